@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode, Stdio};
 
 use libtest_mimic::{Arguments, Trial};
 
-use crate::lab::Ground;
+use crate::lab::Backend;
 
 /// The tests of one test target.
 #[derive(Default)]
@@ -35,37 +35,38 @@ impl Tests {
 
     /// Adds a test that runs on both backends, as `namespaces::NAME` and `containers::NAME`.
     #[must_use]
-    pub fn on_each_ground(self, name: &str, run: impl FnOnce(Ground) + Send + Clone + 'static) -> Tests {
+    pub fn on_each_backend(self, name: &str, run: impl FnOnce(Backend) + Send + Clone + 'static) -> Tests {
         let (first, second) = (run.clone(), run);
-        self.on_namespaces(name, || first(Ground::Namespaces)).on(Ground::Containers, name, second)
+        self.on_namespaces(name, || first(Backend::Namespaces)).on(Backend::Containers, name, second)
     }
 
     /// Adds a test that runs only on the namespaces backend.
     #[must_use]
     pub fn on_namespaces(self, name: &str, run: impl FnOnce() + Send + 'static) -> Tests {
-        self.on(Ground::Namespaces, name, |_| run())
+        self.on(Backend::Namespaces, name, |_| run())
     }
 
     /// Adds a test that runs on `backend`, as `BACKEND::NAME`.
     #[must_use]
-    pub fn on(self, ground: Ground, name: &str, run: impl FnOnce(Ground) + Send + 'static) -> Tests {
-        self.on_with(&[], ground, name, run)
+    pub fn on(self, backend: Backend, name: &str, run: impl FnOnce(Backend) + Send + 'static) -> Tests {
+        self.on_if_installed(&[], backend, name, run)
     }
 
     /// Like [`Tests::on`], but the test is ignored unless `programs` are installed on this machine.
     #[must_use]
-    pub fn on_with(
+    pub fn on_if_installed(
         self,
         programs: &[&str],
-        ground: Ground,
+        backend: Backend,
         name: &str,
-        run: impl FnOnce(Ground) + Send + 'static,
+        run: impl FnOnce(Backend) + Send + 'static,
     ) -> Tests {
-        if env::var(GROUND_SWITCH).is_ok_and(|only| only != ground.name()) {
+        if env::var(BACKEND_VARIABLE).is_ok_and(|only| only != backend.name()) {
             return self;
         }
-        let possible = is_possible(ground) && programs.iter().all(|program| is_installed(program));
-        self.add(format!("{}::{name}", ground.name()), possible, move || run(ground))
+        let is_runnable =
+            is_backend_available(backend) && programs.iter().all(|program| is_installed(program));
+        self.add(format!("{}::{name}", backend.name()), is_runnable, move || run(backend))
     }
 
     /// Runs the tests selected on the command line; `main` should return the result.
@@ -74,23 +75,23 @@ impl Tests {
         libtest_mimic::run(&Arguments::from_args(), self.trials).exit_code()
     }
 
-    fn add(mut self, name: String, possible: bool, run: impl FnOnce() + Send + 'static) -> Tests {
+    fn add(mut self, name: String, is_runnable: bool, run: impl FnOnce() + Send + 'static) -> Tests {
         let trial = Trial::test(name, move || {
             run();
             Ok(())
         });
-        self.trials.push(trial.with_ignored_flag(!possible));
+        self.trials.push(trial.with_ignored_flag(!is_runnable));
         self
     }
 }
 
-fn is_possible(ground: Ground) -> bool {
+fn is_backend_available(backend: Backend) -> bool {
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
     is_root
-        && match ground {
-            Ground::Namespaces => true,
-            Ground::Containers => has_container_engine(),
-            Ground::Machines(_) => EMULATION.iter().all(|program| is_installed(program)),
+        && match backend {
+            Backend::Namespaces => true,
+            Backend::Containers => has_container_engine(),
+            Backend::Machines(_) => EMULATION_PROGRAMS.iter().all(|program| is_installed(program)),
         }
 }
 
@@ -106,7 +107,7 @@ fn has_container_engine() -> bool {
 }
 
 /// Programs needed to build and run emulated machines.
-const EMULATION: [&str; 5] = ["busybox", "cpio", "ip", "qemu-system-x86_64", "xz"];
+const EMULATION_PROGRAMS: [&str; 5] = ["busybox", "cpio", "ip", "qemu-system-x86_64", "xz"];
 
 /// Environment variable that restricts the tests to one backend.
-pub const GROUND_SWITCH: &str = "HOMING_LAB";
+pub const BACKEND_VARIABLE: &str = "HOMING_LAB";

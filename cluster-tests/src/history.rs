@@ -24,7 +24,7 @@ pub trait Action: fmt::Debug {
     fn apply(&self, state: &Self::State) -> Option<Self::State>;
 
     /// Returns whether this action leaves the object unchanged in every state that allows its reply.
-    fn only_reads(&self) -> bool;
+    fn is_read_only(&self) -> bool;
 }
 
 /// One operation of a client.
@@ -33,35 +33,37 @@ pub struct Operation<A> {
     /// The action and its reply.
     pub action: A,
     /// Time of the request, on a clock that all clients share.
-    pub begun: u64,
+    pub started: u64,
     /// When and whether the operation completed.
-    pub end: End,
+    pub end: Completion,
     /// ID of the server that replied. A restarted server gets a new ID.
     pub server: u64,
     /// Whether this is a local read, served from the server's own copy.
-    pub is_look: bool,
+    pub is_local_read: bool,
 }
 
 /// When and whether an operation completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum Completion {
     /// The client received the reply at this time.
     At(u64),
     /// The operation took effect at some unknown time after it started.
-    Sometime,
+    UnknownTime,
     /// The operation may have taken effect at any time after it started, or not at all.
-    Perhaps,
+    Indeterminate,
 }
 
 /// Error for a history that no order of operations explains.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("history is not linearizable: the longest valid order ends in state {state}, which allows none of \
- {stuck:#?}")]
-pub struct Unexplained {
+#[error(
+    "history is not linearizable: the longest valid order ends in state {state}, which allows none of \
+ {conflicting:#?}"
+)]
+pub struct NotLinearizable {
     /// State after the longest valid partial order.
     pub state: String,
     /// The operations that could come next but contradict that state.
-    pub stuck: Vec<String>,
+    pub conflicting: Vec<String>,
 }
 
 /// Searches for an order of `operations` that explains all replies.
@@ -71,11 +73,14 @@ pub struct Unexplained {
 ///
 /// # Panics
 /// Panics if the search needs more than [`STATES_MAX`] states.
-pub fn explain<A: Action>(start: &A::State, operations: &[Operation<A>]) -> Result<(), Unexplained> {
-    let nothing = Unexplained { state: format!("{start:?}"), stuck: Vec::new() };
-    let mut search = Search { operations, seen: HashSet::new(), longest: (0, nothing) };
+pub fn check_linearizable<A: Action>(
+    start: &A::State,
+    operations: &[Operation<A>],
+) -> Result<(), NotLinearizable> {
+    let empty_order = NotLinearizable { state: format!("{start:?}"), conflicting: Vec::new() };
+    let mut search = Search { operations, seen: HashSet::new(), longest: (0, empty_order) };
     let done = vec![false; operations.len()];
-    if search.goes_on(done, start.clone()) { Ok(()) } else { Err(search.longest.1) }
+    if search.can_complete(done, start.clone()) { Ok(()) } else { Err(search.longest.1) }
 }
 
 struct Search<'a, A: Action> {
@@ -83,69 +88,70 @@ struct Search<'a, A: Action> {
     /// Visited pairs of applied operations and resulting state; the rest of the search depends on nothing else.
     seen: HashSet<(Vec<bool>, A::State)>,
     /// Length of the longest valid order so far, and the error that describes its end.
-    longest: (usize, Unexplained),
+    longest: (usize, NotLinearizable),
 }
 
 impl<A: Action> Search<'_, A> {
     /// Returns whether some order of the remaining operations explains their replies, starting from `state`.
-    fn goes_on(&mut self, mut done: Vec<bool>, state: A::State) -> bool {
+    fn can_complete(&mut self, mut done: Vec<bool>, state: A::State) -> bool {
         // A read-only operation that is valid in the current state can be applied immediately without loss.
-        let mut next = self.next(&done);
+        let mut next = self.candidates(&done);
         loop {
-            let reads = next.iter().copied().filter(|at| self.operations[*at].action.only_reads());
-            let right: Vec<usize> =
-                reads.filter(|at| self.operations[*at].action.apply(&state).is_some()).collect();
-            if right.is_empty() {
+            let reads = next.iter().copied().filter(|index| self.operations[*index].action.is_read_only());
+            let valid_reads: Vec<usize> =
+                reads.filter(|index| self.operations[*index].action.apply(&state).is_some()).collect();
+            if valid_reads.is_empty() {
                 break;
             }
-            right.into_iter().for_each(|at| done[at] = true);
-            next = self.next(&done);
+            valid_reads.into_iter().for_each(|index| done[index] = true);
+            next = self.candidates(&done);
         }
-        let is_over = |(at, done): (usize, &bool)| *done || self.operations[at].end == End::Perhaps;
-        if done.iter().enumerate().all(is_over) {
+        let is_settled =
+            |(index, done): (usize, &bool)| *done || self.operations[index].end == Completion::Indeterminate;
+        if done.iter().enumerate().all(is_settled) {
             return true;
         }
         if !self.seen.insert((done.clone(), state.clone())) {
             return false;
         }
         assert!(self.seen.len() <= STATES_MAX, "this history cannot be decided with {STATES_MAX} states");
-        self.remember(&done, &state, &next);
-        next.into_iter().any(|at| {
-            let operation = &self.operations[at];
+        self.record_if_longest(&done, &state, &next);
+        next.into_iter().any(|index| {
+            let operation = &self.operations[index];
             let after = operation.action.apply(&state);
             // Skip an indeterminate operation that would not change the state, since it need not have happened.
-            let counts = |after: &A::State| operation.end != End::Perhaps || *after != state;
+            let counts = |after: &A::State| operation.end != Completion::Indeterminate || *after != state;
             after.filter(counts).is_some_and(|after| {
                 let mut done = done.clone();
-                done[at] = true;
-                self.goes_on(done, after)
+                done[index] = true;
+                self.can_complete(done, after)
             })
         })
     }
 
     /// Returns the operations that may come next: those that no other remaining operation must precede.
-    fn next(&self, done: &[bool]) -> Vec<usize> {
-        let left = || self.operations.iter().enumerate().filter(|(at, _)| !done[*at]);
+    fn candidates(&self, done: &[bool]) -> Vec<usize> {
+        let remaining = || self.operations.iter().enumerate().filter(|(index, _)| !done[*index]);
         let (mut first_end, mut first_ends) = (u64::MAX, BTreeMap::new());
-        for (_, operation) in left() {
-            if let End::At(end) = operation.end {
+        for (_, operation) in remaining() {
+            if let Completion::At(end) = operation.end {
                 first_end = first_end.min(end);
-                let there = first_ends.entry(operation.server).or_insert(end);
-                *there = end.min(*there);
+                let server_first_end = first_ends.entry(operation.server).or_insert(end);
+                *server_first_end = end.min(*server_first_end);
             }
         }
         let is_next = |operation: &Operation<A>| {
-            let there = first_ends.get(&operation.server).copied().unwrap_or(u64::MAX);
-            operation.begun <= if operation.is_look { there } else { first_end }
+            let server_first_end = first_ends.get(&operation.server).copied().unwrap_or(u64::MAX);
+            operation.started <= if operation.is_local_read { server_first_end } else { first_end }
         };
-        left().filter(|(_, operation)| is_next(operation)).map(|(at, _)| at).collect()
+        remaining().filter(|(_, operation)| is_next(operation)).map(|(index, _)| index).collect()
     }
 
-    fn remember(&mut self, done: &[bool], state: &A::State, next: &[usize]) {
+    fn record_if_longest(&mut self, done: &[bool], state: &A::State, next: &[usize]) {
         let count = done.iter().filter(|done| **done).count();
         if count >= self.longest.0 {
-            let stuck = next.iter().map(|at| format!("{:?}", self.operations[*at])).collect();
-            self.longest = (count, Unexplained { state: format!("{state:?}"), stuck });
+            let conflicting = next.iter().map(|index| format!("{:?}", self.operations[*index])).collect();
+            self.longest = (count, NotLinearizable { state: format!("{state:?}"), conflicting });
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::{env, fmt};
 
-use crate::lab::{Ground, Lab};
+use crate::lab::{Backend, Lab};
 
 /// A cluster of three nodes.
 #[derive(Debug)]
@@ -16,8 +16,8 @@ pub struct Cluster {
 impl Cluster {
     /// Starts the nodes and their agents.
     #[must_use]
-    pub fn start(ground: Ground) -> Cluster {
-        let lab = Lab::new(ground, 3).unwrap();
+    pub fn start(backend: Backend) -> Cluster {
+        let lab = Lab::new(backend, 3).unwrap();
         lab.start_cluster().unwrap();
         Cluster { lab }
     }
@@ -33,12 +33,12 @@ impl Cluster {
             tally.migrations += 1;
             return true;
         }
-        let errors = String::from_utf8_lossy(&moved.errors);
-        if errors.contains("came home by itself") {
+        let stderr = String::from_utf8_lossy(&moved.stderr);
+        if stderr.contains("came home by itself") {
             // Another thread may already have cleared the requirement to stay at home.
-            let _ = home.end_stays();
+            let _ = home.clear_home_stays();
         }
-        let reason = errors.lines().filter(|line| !line.trim_start().starts_with("next:"));
+        let reason = stderr.lines().filter(|line| !line.trim_start().starts_with("next:"));
         let words = reason.flat_map(str::split_whitespace);
         let is_number = |word: &str| word.trim_start_matches('n').starts_with(|c: char| c.is_ascii_digit());
         let words = words.map(|word| if is_number(word) { "N" } else { word });
@@ -79,7 +79,7 @@ impl fmt::Display for Tally {
 
 /// Parses an environment variable as a number, if it is set.
 #[must_use]
-pub fn number_from(variable: &str) -> Option<usize> {
+pub fn number_from_env(variable: &str) -> Option<usize> {
     let text = env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number")))
 }

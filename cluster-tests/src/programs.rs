@@ -102,7 +102,7 @@ impl GuestProgram {
 
     /// Returns the program's exit code when all its checks pass.
     #[must_use]
-    pub fn right_code(self) -> i32 {
+    pub fn success_code(self) -> i32 {
         match self {
             GuestProgram::Counter => 7,
             _ => 0,
@@ -118,12 +118,12 @@ impl GuestProgram {
         let (program, sources) =
             (directory.join(name), Path::new(env!("CARGO_MANIFEST_DIR")).join("programs").join(name));
         let (compiler, mut command) = match self {
-            GuestProgram::Memhash | GuestProgram::Ledger => return Ok(lab::programs()?.join(name)),
+            GuestProgram::Memhash | GuestProgram::Ledger => return Ok(lab::programs_dir()?.join(name)),
             GuestProgram::Goroutines => ("go", go(&program, &sources.with_extension("go"), directory)),
             GuestProgram::Counter => ("gcc", gcc("-static", &program, &sources.with_extension("c"))),
             _ => ("gcc", gcc("-pie", &program, &sources.with_extension("c"))),
         };
-        succeed(compiler, name, &mut command).map(|()| program)
+        run_compiler(compiler, name, &mut command).map(|()| program)
     }
 }
 
@@ -220,11 +220,15 @@ impl HostileProgram {
 fn compile(name: &'static str, directory: &Path) -> Result<PathBuf, ProgramError> {
     let program = directory.join(name);
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("programs").join(name).with_extension("c");
-    succeed("gcc", name, &mut gcc("-pie", &program, &source)).map(|()| program)
+    run_compiler("gcc", name, &mut gcc("-pie", &program, &source)).map(|()| program)
 }
 
 /// Runs a compiler command for the program `name` and checks that it succeeds.
-fn succeed(compiler: &'static str, name: &'static str, command: &mut Command) -> Result<(), ProgramError> {
+fn run_compiler(
+    compiler: &'static str,
+    name: &'static str,
+    command: &mut Command,
+) -> Result<(), ProgramError> {
     match command.status().map_err(|source| ProgramError::Compiler { compiler, source })? {
         status if status.success() => Ok(()),
         status => Err(ProgramError::Compile { name, status }),
@@ -242,7 +246,7 @@ pub enum ProgramError {
     #[error("test program {name} failed: {reason}")]
     Run { name: &'static str, reason: String },
     #[error("cannot find the programs that cargo has built")]
-    Place(#[from] LabError),
+    ProgramsDir(#[from] LabError),
 }
 
 fn gcc(linking: &str, program: &Path, source: &Path) -> Command {

@@ -6,23 +6,23 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use crate::harness::Tests;
-use crate::lab::{Ground, Lab, kill};
+use crate::lab::{Backend, Lab, kill};
 
 /// Returns whether the full test suite was requested with `HOMING_FULL=1`.
 #[must_use]
 pub fn is_full() -> bool {
-    env::var_os(FULL_SWITCH).is_some()
+    env::var_os(FULL_VARIABLE).is_some()
 }
 
 /// Returns `full` repetitions in the full test suite, otherwise `short`.
 #[must_use]
-pub fn times(short: usize, full: usize) -> usize {
+pub fn repetitions(short: usize, full: usize) -> usize {
     if is_full() { full } else { short }
 }
 
 /// Returns the CPU time of all threads of a process, or `None` once it has exited.
 #[must_use]
-pub fn processor_time(pid: u32) -> Option<Duration> {
+pub fn cpu_time(pid: u32) -> Option<Duration> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
     let times = threads.filter_map(|thread| {
         let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
@@ -40,34 +40,34 @@ pub fn nice(pid: u32) -> Option<i64> {
 
 /// Adds a test that needs the programs `needs`. It runs on namespaces, and in the full suite also in containers.
 #[must_use]
-pub fn on_grounds(tests: Tests, needs: &[&str], name: &str, run: fn(Ground)) -> Tests {
-    let tests = tests.on_with(needs, Ground::Namespaces, name, run);
-    if is_full() { tests.on_with(needs, Ground::Containers, name, run) } else { tests }
+pub fn on_backends(tests: Tests, needs: &[&str], name: &str, run: fn(Backend)) -> Tests {
+    let tests = tests.on_if_installed(needs, Backend::Namespaces, name, run);
+    if is_full() { tests.on_if_installed(needs, Backend::Containers, name, run) } else { tests }
 }
 
 /// A seeded pseudorandom number generator for tests.
 #[derive(Clone, Debug)]
-pub struct Chance(u64);
+pub struct Rng(u64);
 
-impl Chance {
+impl Rng {
     /// Creates a generator seeded from `HOMING_SEED`, or else from the PID, and prints the seed.
     #[must_use]
-    pub fn new() -> Chance {
-        let seed =
-            env::var(SEED).map_or_else(|_| u64::from(std::process::id()), |seed| seed.parse().unwrap());
-        println!("{SEED}={seed}");
-        Chance(seed)
+    pub fn new() -> Rng {
+        let seed = env::var(SEED_VARIABLE)
+            .map_or_else(|_| u64::from(std::process::id()), |seed| seed.parse().unwrap());
+        println!("{SEED_VARIABLE}={seed}");
+        Rng(seed)
     }
 
     /// Returns an independent generator, for example for another thread.
     #[must_use]
-    pub fn split(&mut self) -> Chance {
-        Chance(self.next())
+    pub fn split(&mut self) -> Rng {
+        Rng(self.next())
     }
 
     /// Returns a number in `0.0..1.0`.
     #[allow(clippy::cast_precision_loss, reason = "the values have at most 53 bits")]
-    pub fn part(&mut self) -> f64 {
+    pub fn fraction(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
@@ -88,16 +88,16 @@ impl Chance {
     }
 }
 
-impl Default for Chance {
-    fn default() -> Chance {
-        Chance::new()
+impl Default for Rng {
+    fn default() -> Rng {
+        Rng::new()
     }
 }
 
 /// Starts a cluster of `count` nodes.
 #[must_use]
-pub fn cluster(ground: Ground, count: u8) -> Lab {
-    let lab = Lab::new(ground, count).unwrap();
+pub fn cluster(backend: Backend, count: u8) -> Lab {
+    let lab = Lab::new(backend, count).unwrap();
     lab.start_cluster().unwrap();
     lab
 }
@@ -119,13 +119,13 @@ pub fn try_to_migrate(lab: &Lab, pid: u32, to: &str) -> Result<(), String> {
     let moved = lab.node(1).homing(&["move", &pid.to_string(), to]).unwrap();
     match moved.code {
         0 => Ok(()),
-        code => Err(format!("move to {to}: code {code}, {}", String::from_utf8_lossy(&moved.errors))),
+        code => Err(format!("move to {to}: code {code}, {}", String::from_utf8_lossy(&moved.stderr))),
     }
 }
 
 /// Returns the node and state of a process, as `n1` reports them.
 #[must_use]
-pub fn place(lab: &Lab, pid: u32) -> Option<(String, String)> {
+pub fn location_and_state(lab: &Lab, pid: u32) -> Option<(String, String)> {
     let listed = lab.node(1).homing(&["ps", "--all", "--json"]).unwrap();
     let listed: serde_json::Value = serde_json::from_slice(&listed.output).unwrap_or_default();
     let process = listed["processes"].as_array()?.iter().find(|process| process["pid"] == pid)?;
@@ -134,7 +134,7 @@ pub fn place(lab: &Lab, pid: u32) -> Option<(String, String)> {
 
 /// Kills the agents of these nodes, restarts them with the given flags and environment, and waits for the cluster.
 #[track_caller]
-pub fn restart(lab: &Lab, nodes: RangeInclusive<usize>, flags: &[&str], env: &[(&str, &str)]) {
+pub fn restart_agents(lab: &Lab, nodes: RangeInclusive<usize>, flags: &[&str], env: &[(&str, &str)]) {
     for node in nodes.map(|number| lab.node(number)) {
         kill(node.agent_pid().unwrap());
         wait_for("the agent to exit", || node.agent_pid().is_none());
@@ -145,14 +145,14 @@ pub fn restart(lab: &Lab, nodes: RangeInclusive<usize>, flags: &[&str], env: &[(
 
 /// Returns whether no node has a body or a guest warden.
 #[must_use]
-pub fn nobody_is_away(lab: &Lab) -> bool {
+pub fn no_process_is_away(lab: &Lab) -> bool {
     lab.nodes().iter().all(|node| node.bodies().unwrap().is_empty() && node.guest_wardens().is_empty())
 }
 
 /// Returns the reasons for which programs of `n1` came home by themselves. All programs must have exited.
 #[must_use]
-pub fn homecomings(lab: &Lab) -> Vec<String> {
-    wait_for("the wardens' final reports", || !lab.node(1).awaits_homecomings());
+pub fn home_return_reasons(lab: &Lab) -> Vec<String> {
+    wait_for("the wardens' final reports", || !lab.node(1).has_pending_home_returns());
     let events = lab.node(1).homing(&["events"]).unwrap().text();
     events
         .lines()
@@ -163,18 +163,18 @@ pub fn homecomings(lab: &Lab) -> Vec<String> {
 /// Polls a condition, and panics on timeout with a message that names `what`.
 #[track_caller]
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out after {PATIENCE:?} waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out after {WAIT_TIMEOUT:?} waiting for: {what}");
         thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Timeout for every wait, generous enough for any machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Environment variable that sets the random seed, to reproduce a run.
-const SEED: &str = "HOMING_SEED";
+const SEED_VARIABLE: &str = "HOMING_SEED";
 
-const FULL_SWITCH: &str = "HOMING_FULL";
+const FULL_VARIABLE: &str = "HOMING_FULL";

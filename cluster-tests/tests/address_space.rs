@@ -10,22 +10,28 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Ground, Program, Running, User};
-use cluster_tests::migrator::{Cluster, Tally, number_from};
+use cluster_tests::lab::{Backend, Program, RunningProgram, User};
+use cluster_tests::migrator::{Cluster, Tally, number_from_env};
 use cluster_tests::programs::address_space;
-use cluster_tests::support::{PATIENCE, times};
+use cluster_tests::support::{WAIT_TIMEOUT, repetitions};
 use tempfile::TempDir;
 
 fn main() -> ExitCode {
-    Tests::new().on(Ground::Namespaces, "memory_matches_its_model_under_constant_migration", compare).run()
+    Tests::new()
+        .on(
+            Backend::Namespaces,
+            "memory_matches_its_model_under_constant_migration",
+            memory_matches_its_model_under_constant_migration,
+        )
+        .run()
 }
 
-fn compare(ground: Ground) {
-    let cluster = Cluster::start(ground);
+fn memory_matches_its_model_under_constant_migration(backend: Backend) {
+    let cluster = Cluster::start(backend);
     let directory = TempDir::new().unwrap();
     cluster.lab.node(1).install(&address_space(directory.path()).unwrap(), PROGRAM).unwrap();
-    let first = number_from("HOMING_SEED").unwrap_or(1);
-    let end = first + number_from("HOMING_PROGRAMS").unwrap_or(times(SHORT_COUNT, FULL_COUNT));
+    let first = number_from_env("HOMING_SEED").unwrap_or(1);
+    let end = first + number_from_env("HOMING_PROGRAMS").unwrap_or(repetitions(SHORT_COUNT, FULL_COUNT));
     let (mut tally, mut different) = (Tally::default(), Vec::new());
     for from in (first..end).step_by(BATCH) {
         let seeds = from..(from + BATCH).min(end);
@@ -38,7 +44,8 @@ fn compare(ground: Ground) {
             }
         }
         if let Some(failure) = failure {
-            let (seed, unfinished) = (from + logs(&migrated).count(), migrated.rsplit(END).next().unwrap());
+            let (seed, unfinished) =
+                (from + logs(&migrated).count(), migrated.rsplit(END_MARKER).next().unwrap());
             panic!("program {seed} {failure}\n{tally}\nprogram log so far:\n{unfinished}");
         }
         assert_eq!(logs(&migrated).count(), seeds.len());
@@ -56,7 +63,7 @@ fn compare(ground: Ground) {
     assert!(different.is_empty(), "these programs differ from their native runs: {different:?}");
 }
 
-fn start(cluster: &Cluster, seeds: &Range<usize>, mode: &str) -> Running {
+fn start(cluster: &Cluster, seeds: &Range<usize>, mode: &str) -> RunningProgram {
     let classes = env::var("HOMING_CLASSES").unwrap_or_else(|_| "all".to_owned());
     let args = [&seeds.start.to_string(), &seeds.len().to_string(), User::Worker.home(), &classes, mode];
     let trace = env::var_os("HOMING_TRACE").map(|_| "trace");
@@ -64,11 +71,11 @@ fn start(cluster: &Cluster, seeds: &Range<usize>, mode: &str) -> Running {
 }
 
 fn run_natively(cluster: &Cluster, seeds: &Range<usize>) -> String {
-    let finished = start(cluster, seeds, "native").finish(PATIENCE).unwrap();
-    assert_eq!(finished.code, 0, "native run failed: {}", String::from_utf8_lossy(&finished.errors));
+    let finished = start(cluster, seeds, "native").finish(WAIT_TIMEOUT).unwrap();
+    assert_eq!(finished.code, 0, "native run failed: {}", String::from_utf8_lossy(&finished.stderr));
     let output = String::from_utf8(finished.output).unwrap();
     assert_eq!(logs(&output).count(), seeds.len());
-    let wrong = logs(&output).find(|log| log.contains(WRONG));
+    let wrong = logs(&output).find(|log| log.contains(MISMATCH_MARKER));
     assert!(wrong.is_none(), "the model does not describe this kernel:\n{}", wrong.unwrap());
     output
 }
@@ -77,21 +84,21 @@ fn run_natively(cluster: &Cluster, seeds: &Range<usize>) -> String {
 /// the failure.
 fn run_migrating(cluster: &Cluster, seeds: &Range<usize>, tally: &mut Tally) -> (String, Option<String>) {
     let mut running = start(cluster, seeds, "migrating");
-    let (mut output, mut progressed) = (Vec::new(), Instant::now());
+    let (mut output, mut last_progress) = (Vec::new(), Instant::now());
     let mut route = ROUTE.iter().cycle();
-    while !running.has_ended().unwrap() {
+    while !running.has_exited().unwrap() {
         cluster.migrate(running.pid(), route.next().unwrap(), tally);
         let now = running.output_so_far();
         if now.len() > output.len() {
-            (output, progressed) = (now, Instant::now());
-        } else if progressed.elapsed() > PATIENCE {
+            (output, last_progress) = (now, Instant::now());
+        } else if last_progress.elapsed() > WAIT_TIMEOUT {
             // Returning kills the process, so the diagnosis cannot be left to the caller.
             let failure = format!("hangs or cannot leave home\n{}", cluster.diagnosis());
             return (String::from_utf8_lossy(&output).into_owned(), Some(failure));
         }
     }
-    let finished = running.finish(PATIENCE).unwrap();
-    let errors = String::from_utf8_lossy(&finished.errors);
+    let finished = running.finish(WAIT_TIMEOUT).unwrap();
+    let errors = String::from_utf8_lossy(&finished.stderr);
     let failure = (finished.code != 0)
         .then(|| format!("exited with {}: {errors}\n{}", finished.code, cluster.diagnosis()));
     (String::from_utf8_lossy(&finished.output).into_owned(), failure)
@@ -99,7 +106,7 @@ fn run_migrating(cluster: &Cluster, seeds: &Range<usize>, tally: &mut Tally) -> 
 
 /// Splits `output` into the logs of the programs that have finished.
 fn logs(output: &str) -> impl Iterator<Item = &str> {
-    output.split_inclusive(END).filter(|log| log.ends_with(END))
+    output.split_inclusive(END_MARKER).filter(|log| log.ends_with(END_MARKER))
 }
 
 /// Prints a log up to its first difference.
@@ -116,8 +123,8 @@ fn report(seed: usize, native: &str, migrated: &str) {
 const PROGRAM: &str = "/tmp/address_space";
 
 /// The last line of a program's log, and the marker of a line that reports a mismatch with the model.
-const END: &str = "end\n";
-const WRONG: &str = "WRONG";
+const END_MARKER: &str = "end\n";
+const MISMATCH_MARKER: &str = "WRONG";
 
 /// Migration targets in order. Most moves are between guests, because the programs pause while they are at home.
 const ROUTE: [&str; 5] = ["n2", "n3", "n2", "n3", "home"];

@@ -4,28 +4,28 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use cluster_tests::check::{CheckError, Expect, Scenario, Stop, check};
+use cluster_tests::check::{CheckError, Destination, Expectations, Scenario, check};
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Ground, Lab, LabError, Program, Stay, User, Work};
+use cluster_tests::lab::{Backend, Lab, LabError, Program, Stay, User, Work};
 use cluster_tests::programs::GuestProgram;
 use tempfile::TempDir;
 
 fn main() -> ExitCode {
     Tests::new()
-        .on_each_ground("guest_programs_pass_without_migration", guest_programs_pass_when_left_alone)
-        .on_namespaces("detects_different_output", a_difference_is_found)
-        .on_namespaces("detects_a_wrong_exit_code", a_wrong_code_is_found)
-        .on_namespaces("detects_a_failed_migration", a_failed_move_is_found)
-        .on_namespaces("detects_a_hanging_program", a_hanging_program_is_found)
-        .on_namespaces("a_program_at_home_is_not_reported_as_away", a_program_at_home_is_not_away)
+        .on_each_backend("guest_programs_pass_without_migration", guest_programs_pass_without_migration)
+        .on_namespaces("detects_different_output", detects_different_output)
+        .on_namespaces("detects_a_wrong_exit_code", detects_a_wrong_exit_code)
+        .on_namespaces("detects_a_failed_migration", detects_a_failed_migration)
+        .on_namespaces("detects_a_hanging_program", detects_a_hanging_program)
+        .on_namespaces("a_program_at_home_is_not_reported_as_away", a_program_at_home_is_not_reported_as_away)
         .run()
 }
 
-fn guest_programs_pass_when_left_alone(ground: Ground) {
-    let (lab, directory) = (Lab::new(ground, 1).unwrap(), TempDir::new().unwrap());
+fn guest_programs_pass_without_migration(backend: Backend) {
+    let (lab, directory) = (Lab::new(backend, 1).unwrap(), TempDir::new().unwrap());
     for program in GuestProgram::ALL {
-        let at_home = format!("/home/worker/{}", program.name());
-        lab.node(1).install(&program.build(directory.path()).unwrap(), &at_home).unwrap();
+        let installed_path = format!("/home/worker/{}", program.name());
+        lab.node(1).install(&program.build(directory.path()).unwrap(), &installed_path).unwrap();
         let args: &[&str] = match program {
             GuestProgram::Counter => &["3", "100000"],
             GuestProgram::Memhash => &["1", "2"],
@@ -35,72 +35,72 @@ fn guest_programs_pass_when_left_alone(ground: Ground) {
             GuestProgram::Sharing => &["20"],
             _ => &["3"],
         };
-        let scenario = Scenario::new(Program::new(at_home).args(args));
-        check(&lab, &scenario, left_alone(program.right_code())).unwrap();
+        let scenario = Scenario::new(Program::new(installed_path).args(args));
+        check(&lab, &scenario, expect_no_moves(program.success_code())).unwrap();
     }
 }
 
-fn a_difference_is_found() {
-    let lab = Lab::new(Ground::Namespaces, 1).unwrap();
+fn detects_different_output() {
+    let lab = Lab::new(Backend::Namespaces, 1).unwrap();
     let mut scenario = shell("read line; echo $line; cat /home/worker/data; echo more >>/home/worker/data");
     scenario.input = b"input\n".to_vec();
     scenario.files = vec![("/home/worker/data".into(), b"data\n".to_vec())];
-    check(&lab, &scenario, left_alone(0)).unwrap();
+    check(&lab, &scenario, expect_no_moves(0)).unwrap();
 
-    let error = check(&lab, &shell("echo start; echo $$"), left_alone(0)).unwrap_err();
+    let error = check(&lab, &shell("echo start; echo $$"), expect_no_moves(0)).unwrap_err();
     assert!(matches!(&error, CheckError::Output { difference, .. } if difference.offset >= 6), "{error}");
 }
 
-fn a_wrong_code_is_found() {
-    let lab = Lab::new(Ground::Namespaces, 1).unwrap();
-    let error = check(&lab, &shell("echo why >&2; echo what; exit 3"), left_alone(0)).unwrap_err();
+fn detects_a_wrong_exit_code() {
+    let lab = Lab::new(Backend::Namespaces, 1).unwrap();
+    let error = check(&lab, &shell("echo why >&2; echo what; exit 3"), expect_no_moves(0)).unwrap_err();
     assert_eq!(
         error.to_string(),
         "the native run exited with 3, expected 0; stderr: why; last line of output: what"
     );
     let second_run = "test -e /tmp/ran && exit 4; touch /tmp/ran";
-    let error = check(&lab, &shell(second_run), left_alone(0)).unwrap_err();
+    let error = check(&lab, &shell(second_run), expect_no_moves(0)).unwrap_err();
     assert!(matches!(error, CheckError::Code { run: "moved", code: 4, .. }), "{error}");
 }
 
 /// No agent runs in this test, so every migration fails.
-fn a_failed_move_is_found() {
-    let lab = Lab::new(Ground::Namespaces, 2).unwrap();
-    let scenario = shell("exec sleep 5").along(&[Stop::Node(2), Stop::Home], 1);
-    let error = check(&lab, &scenario, left_alone(0)).unwrap_err();
+fn detects_a_failed_migration() {
+    let lab = Lab::new(Backend::Namespaces, 2).unwrap();
+    let scenario = shell("exec sleep 5").with_route(&[Destination::Node(2), Destination::Home], 1);
+    let error = check(&lab, &scenario, expect_no_moves(0)).unwrap_err();
     assert!(matches!(error, CheckError::Move { number: 1, code: 1.., .. }), "{error}");
 
-    let expect = Expect { moves_min: 1, ..left_alone(0) };
-    let error = check(&lab, &shell("true").along(&[Stop::Node(2)], 1), expect).unwrap_err();
+    let expect = Expectations { moves_min: 1, ..expect_no_moves(0) };
+    let error = check(&lab, &shell("true").with_route(&[Destination::Node(2)], 1), expect).unwrap_err();
     assert!(matches!(error, CheckError::TooFewMoves { moves: 0, expected: 1 }), "{error}");
 
-    let expect = Expect { native_time_min: Duration::from_secs(60), ..left_alone(0) };
+    let expect = Expectations { native_time_min: Duration::from_secs(60), ..expect_no_moves(0) };
     let error = check(&lab, &shell("true"), expect).unwrap_err();
     assert!(matches!(error, CheckError::TooShort { .. }), "{error}");
 }
 
-fn a_hanging_program_is_found() {
-    let lab = Lab::new(Ground::Namespaces, 1).unwrap();
-    let scenario = Scenario { patience: Duration::from_millis(300), ..shell("exec sleep 1000") };
-    let error = check(&lab, &scenario, left_alone(0)).unwrap_err();
-    assert!(matches!(error, CheckError::Lab(LabError::Late { what: "exited", .. })), "{error}");
+fn detects_a_hanging_program() {
+    let lab = Lab::new(Backend::Namespaces, 1).unwrap();
+    let scenario = Scenario { timeout: Duration::from_millis(300), ..shell("exec sleep 1000") };
+    let error = check(&lab, &scenario, expect_no_moves(0)).unwrap_err();
+    assert!(matches!(error, CheckError::Lab(LabError::Timeout { expected_event: "exited", .. })), "{error}");
 }
 
-/// `Stay::prove` fails for a program at home, even if the guest has a process with the same PID in a nested PID
+/// `Stay::verify` fails for a program at home, even if the guest has a process with the same PID in a nested PID
 /// namespace.
-fn a_program_at_home_is_not_away() {
-    let lab = Lab::new(Ground::Namespaces, 2).unwrap();
+fn a_program_at_home_is_not_reported_as_away() {
+    let lab = Lab::new(Backend::Namespaces, 2).unwrap();
     let spin = |node: usize, args: &[&str]| {
         lab.node(node).exec(&Program::new("/usr/bin/env").args(args).user(User::Root)).unwrap()
     };
     let home = spin(1, &["sh", "-c", "while :; do :; done"]);
-    let prove = || Stay::prove(home.outer_pid(), lab.node(2), Work::Computes, Duration::from_secs(5));
+    let prove = || Stay::verify(home.outer_pid(), lab.node(2), Work::Computes, Duration::from_secs(5));
     let error = prove().unwrap_err();
     assert!(error.to_string().contains("no body"), "{error}");
 
-    let namesake =
+    let same_pid_script =
         format!("echo {} >/proc/sys/kernel/ns_last_pid; (while :; do :; done) & wait", home.pid() - 1);
-    let _body = spin(2, &["unshare", "--pid", "--fork", "--mount-proc", "sh", "-c", &namesake]);
+    let _body = spin(2, &["unshare", "--pid", "--fork", "--mount-proc", "sh", "-c", &same_pid_script]);
     let deadline = std::time::Instant::now() + Duration::from_secs(10);
     let error = loop {
         let error = prove().unwrap_err().to_string();
@@ -116,6 +116,6 @@ fn shell(script: &str) -> Scenario {
     Scenario::new(Program::new("sh").args(&["-c", script]))
 }
 
-fn left_alone(code: i32) -> Expect {
-    Expect { code, native_time_min: Duration::ZERO, moves_min: 0, away_share_min: 0.0 }
+fn expect_no_moves(code: i32) -> Expectations {
+    Expectations { code, native_time_min: Duration::ZERO, moves_min: 0, away_share_min: 0.0 }
 }

@@ -7,21 +7,27 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Ground, Lab, LabNode, Program, Running, User};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User};
 
 fn main() -> ExitCode {
     Tests::new()
-        .on_each_ground("killing_the_guest_warden_terminates_the_job_with_exit_code_75", a_killed_guest_warden)
-        .on_each_ground("killing_the_home_warden_leaves_nothing_at_the_guest", a_killed_home_warden)
+        .on_each_backend(
+            "killing_the_guest_warden_terminates_the_job_with_exit_code_75",
+            killing_the_guest_warden_terminates_the_job_with_exit_code_75,
+        )
+        .on_each_backend(
+            "killing_the_home_warden_leaves_nothing_at_the_guest",
+            killing_the_home_warden_leaves_nothing_at_the_guest,
+        )
         .run()
 }
 
-fn a_killed_guest_warden(ground: Ground) {
-    let lab = Lab::new(ground, 2).unwrap();
+fn killing_the_guest_warden_terminates_the_job_with_exit_code_75(backend: Backend) {
+    let lab = Lab::new(backend, 2).unwrap();
     let away = sleeper_at_n2(&lab);
     let killed = Instant::now();
     kill_wardens(lab.node(2), "guest");
-    let finished = away.finish(PATIENCE).unwrap();
+    let finished = away.finish(TIMEOUT).unwrap();
     println!("the job exited after {:?}", killed.elapsed());
     assert_eq!(finished.code, 75, "{}", lab.node(1).logs());
     assert!(lab.node(2).bodies().unwrap().is_empty(), "no body should remain at the guest");
@@ -32,20 +38,22 @@ fn a_killed_guest_warden(ground: Ground) {
     );
 }
 
-fn a_killed_home_warden(ground: Ground) {
-    let lab = Lab::new(ground, 2).unwrap();
+fn killing_the_home_warden_leaves_nothing_at_the_guest(backend: Backend) {
+    let lab = Lab::new(backend, 2).unwrap();
     let away = sleeper_at_n2(&lab);
     let killed = Instant::now();
     kill_wardens(lab.node(1), "home");
-    assert_eq!(away.finish(PATIENCE).unwrap().code, KILLED, "{}", lab.node(1).logs());
-    while !(lab.node(2).bodies().unwrap().is_empty() && wardens(lab.node(2), "guest", "echo").is_empty()) {
-        assert!(killed.elapsed() < PATIENCE, "{}", lab.node(2).logs());
+    assert_eq!(away.finish(TIMEOUT).unwrap().code, KILLED, "{}", lab.node(1).logs());
+    while !(lab.node(2).bodies().unwrap().is_empty()
+        && for_each_warden(lab.node(2), "guest", "echo").is_empty())
+    {
+        assert!(killed.elapsed() < TIMEOUT, "{}", lab.node(2).logs());
         thread::sleep(Duration::from_millis(20));
     }
     println!("the guest was cleaned up after {:?}", killed.elapsed());
 }
 
-fn sleeper_at_n2(lab: &Lab) -> Running {
+fn sleeper_at_n2(lab: &Lab) -> RunningProgram {
     lab.start_cluster().unwrap();
     let sleeper = lab.node(1).exec(&Program::new("sleep").args(&["300"]).user(User::Worker)).unwrap();
     homing(lab.node(1), &["move", &sleeper.pid().to_string(), "n2"]);
@@ -55,17 +63,21 @@ fn sleeper_at_n2(lab: &Lab) -> Running {
 
 fn homing(node: &LabNode, args: &[&str]) -> String {
     let finished = node.homing(args).unwrap();
-    assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.errors));
+    assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.stderr));
     finished.text()
 }
 
 fn kill_wardens(node: &LabNode, side: &str) {
-    assert_eq!(wardens(node, side, "kill -9 $pid; echo").lines().count(), 1, "expected exactly one warden");
+    assert_eq!(
+        for_each_warden(node, side, "kill -9 $pid; echo").lines().count(),
+        1,
+        "expected exactly one warden"
+    );
 }
 
 /// Runs `command` for each home or guest warden (`side`) at the node. Skips a family's init process, which has the same
 /// command line but a second PID in its own namespace.
-fn wardens(node: &LabNode, side: &str, command: &str) -> String {
+fn for_each_warden(node: &LabNode, side: &str, command: &str) -> String {
     let script = format!(
         "for task in /proc/[0-9]*; do pid=${{task#/proc/}}
          tr '\\0' ' ' <$task/cmdline 2>/dev/null | grep -q ' [w]arden {side} ' || continue
@@ -74,11 +86,11 @@ fn wardens(node: &LabNode, side: &str, command: &str) -> String {
          done"
     );
     let listing = Program::new("sh").args(&["-c", &script]).user(User::Root);
-    node.exec(&listing).unwrap().finish(PATIENCE).unwrap().text()
+    node.exec(&listing).unwrap().finish(TIMEOUT).unwrap().text()
 }
 
 /// Five times the target of one second.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Exit status that a shell reports for SIGKILL: 128 + 9.
 const KILLED: i32 = 137;

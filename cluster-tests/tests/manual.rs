@@ -11,17 +11,20 @@ use machine::config::{AGENT_PORT, WARDEN_PORTS};
 use node_agent::mover::place::{FAMILIES_MAX, THREADS_MAX};
 
 const README: &str = include_str!("../../README.md");
-const CALLS: &str = include_str!("../../docs/what-moves.md");
-const LIMITS: [&str; 2] = [include_str!("../../docs/cluster.md"), include_str!("../../docs/jobs.md")];
+const SYSCALLS_PAGE: &str = include_str!("../../docs/what-moves.md");
+const LIMITS_PAGES: [&str; 2] = [include_str!("../../docs/cluster.md"), include_str!("../../docs/jobs.md")];
 
 #[test]
-fn the_table_of_system_calls_is_the_generated_one() {
+fn the_system_call_table_is_up_to_date() {
     let table = coverage::markdown();
-    assert!(CALLS.contains(&table), "replace the table of system calls in docs/what-moves.md with:\n{table}");
+    assert!(
+        SYSCALLS_PAGE.contains(&table),
+        "replace the table of system calls in docs/what-moves.md with:\n{table}"
+    );
 }
 
 #[test]
-fn the_limits_are_those_of_the_code() {
+fn the_documented_limits_match_the_code() {
     for row in [
         format!("| nodes of a cluster | {} |", MEMBERS_MAX + 1),
         format!("| families that a node holds for others | {FAMILIES_MAX} |"),
@@ -39,14 +42,14 @@ fn the_limits_are_those_of_the_code() {
         format!("| UDP ports: agent, wardens and relay | {AGENT_PORT}, {WARDEN_PORTS} |"),
     ] {
         assert!(
-            LIMITS.iter().any(|page| page.contains(&row)),
+            LIMITS_PAGES.iter().any(|page| page.contains(&row)),
             "neither docs/cluster.md nor docs/jobs.md contains: {row}"
         );
     }
 }
 
 #[test]
-fn the_trust_sentence_is_there() {
+fn the_readme_contains_the_trust_warning() {
     let text: Vec<&str> = README.split_whitespace().collect();
     let sentence = "Any root user of a node that holds your process can act as you on your home machine. Join only \
                     nodes you would give an ssh key to.";
@@ -54,10 +57,10 @@ fn the_trust_sentence_is_there() {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let pages = fs::read_dir(top.join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    for page in pages.chain([top.join("README.md")]) {
+fn every_relative_link_resolves() {
+    let workspace_root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let pages = fs::read_dir(workspace_root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    for page in pages.chain([workspace_root.join("README.md")]) {
         let text = fs::read_to_string(&page).unwrap();
         let links = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
         for link in links.filter(|link| !link.is_empty() && !link.contains("://")) {

@@ -10,20 +10,20 @@ use tempfile::TempDir;
 
 fn main() -> ExitCode {
     let tests = GuestProgram::ALL.into_iter().fold(Tests::new(), |tests, program| {
-        tests.plain(&format!("native::{}", program.name()), move || runs_right_natively(program))
+        tests.plain(&format!("native::{}", program.name()), move || check_native_run(program))
     });
     let tests = LinesProgram::ALL.into_iter().fold(tests, |tests, program| {
-        tests.plain(&format!("native::{}", program.file()), move || writes_the_same_lines(program))
+        tests.plain(&format!("native::{}", program.file()), move || check_lines_are_deterministic(program))
     });
     tests
-        .plain("memhash_rejects_an_invalid_argument", memhash_refuses_nonsense)
+        .plain("memhash_rejects_an_invalid_argument", memhash_rejects_an_invalid_argument)
         .plain("ledger_refuses_an_existing_file", ledger_refuses_an_existing_file)
         .run()
 }
 
 /// Runs the program twice at its default length. The output must be identical, or it could not be compared with a
 /// migrated run.
-fn runs_right_natively(program: GuestProgram) {
+fn check_native_run(program: GuestProgram) {
     let directory = TempDir::new().unwrap();
     let path = program.build(directory.path()).unwrap();
     let file = directory.path().join("records");
@@ -33,7 +33,7 @@ fn runs_right_natively(program: GuestProgram) {
             command.arg(&file);
         }
         let output = command.output().unwrap();
-        assert_eq!(output.status.code(), Some(program.right_code()), "{}", text(&output));
+        assert_eq!(output.status.code(), Some(program.success_code()), "{}", text(&output));
         output
     };
     let (first, second) = (run(), run());
@@ -44,16 +44,16 @@ fn runs_right_natively(program: GuestProgram) {
 }
 
 /// Checks that a shorter run's output is a prefix of a longer run's.
-fn writes_the_same_lines(program: LinesProgram) {
+fn check_lines_are_deterministic(program: LinesProgram) {
     let directory = TempDir::new().unwrap();
     let path = program.build(directory.path()).unwrap();
-    let [few, more] = [5, 20].map(|lines| program.native(&path, lines).unwrap());
+    let [few, more] = [5, 20].map(|lines| program.native_output(&path, lines).unwrap());
     let few = few.strip_suffix(b"end\n").unwrap();
     assert_eq!(few.iter().filter(|&&byte| byte == b'\n').count(), 5);
     assert!(more.starts_with(few) && more.ends_with(b"end\n"), "{}", String::from_utf8_lossy(&more));
 }
 
-fn memhash_refuses_nonsense() {
+fn memhash_rejects_an_invalid_argument() {
     let program = GuestProgram::Memhash.build(TempDir::new().unwrap().path()).unwrap();
     let output = Command::new(program).arg("many").output().unwrap();
     assert_eq!(output.status.code(), Some(2));

@@ -12,17 +12,24 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Finished, Ground, LabNode, Program, Running, User};
-use cluster_tests::migrator::{Cluster, Tally, number_from};
-use cluster_tests::support::{Chance, PATIENCE, nobody_is_away, times, wait_for};
+use cluster_tests::lab::{Backend, LabNode, Program, ProgramOutput, RunningProgram, User};
+use cluster_tests::migrator::{Cluster, Tally, number_from_env};
+use cluster_tests::support::{Rng, WAIT_TIMEOUT, no_process_is_away, repetitions, wait_for};
 
 fn main() -> ExitCode {
     let name = "real_work_is_unchanged_by_constant_migration";
-    Tests::new().on_with(&NEEDS, Ground::Namespaces, name, soak).run()
+    Tests::new()
+        .on_if_installed(
+            &REQUIRED_PROGRAMS,
+            Backend::Namespaces,
+            name,
+            real_work_is_unchanged_by_constant_migration,
+        )
+        .run()
 }
 
-fn soak(ground: Ground) {
-    let cluster = Cluster::start(ground);
+fn real_work_is_unchanged_by_constant_migration(backend: Backend) {
+    let cluster = Cluster::start(backend);
     let names = env::var("HOMING_WORKLOADS").unwrap_or_else(|_| WORKLOADS.to_owned());
     let workloads: Vec<Workload> = thread::scope(|scope| {
         let cluster = &cluster;
@@ -30,19 +37,19 @@ fn soak(ground: Ground) {
         let threads: Vec<_> = names.split(',').map(prepare).collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
-    let seconds = number_from("HOMING_SECONDS").unwrap_or(times(SHORT_SECONDS, FULL_SECONDS));
+    let seconds = number_from_env("HOMING_SECONDS").unwrap_or(repetitions(SHORT_SECONDS, FULL_SECONDS));
     let deadline = Instant::now() + Duration::from_secs(seconds as u64);
-    let (mut chance, has_failed) = (Chance::new(), AtomicBool::new(false));
+    let (mut rng, has_failed) = (Rng::new(), AtomicBool::new(false));
     thread::scope(|scope| {
         for workload in &workloads {
-            let (chance, has_failed) = (chance.split(), &has_failed);
+            let (rng, has_failed) = (rng.split(), &has_failed);
             scope.spawn(move || {
                 let _guard = SetOnPanic(has_failed);
-                workload.repeat(chance, || Instant::now() < deadline && !has_failed.load(Ordering::Relaxed));
+                workload.repeat(rng, || Instant::now() < deadline && !has_failed.load(Ordering::Relaxed));
             });
         }
     });
-    wait_for("all bodies and guest wardens to exit", || nobody_is_away(&cluster.lab));
+    wait_for("all bodies and guest wardens to exit", || no_process_is_away(&cluster.lab));
 }
 
 /// Sets a flag on panic, so that the other workloads stop when one fails.
@@ -58,7 +65,7 @@ impl Drop for SetOnPanic<'_> {
 struct Workload<'a> {
     cluster: &'a Cluster,
     name: &'a str,
-    native: Finished,
+    native: ProgramOutput,
 }
 
 impl<'a> Workload<'a> {
@@ -76,10 +83,10 @@ impl<'a> Workload<'a> {
     }
 
     /// Runs the workload repeatedly and migrates its processes while `continues` returns true.
-    fn repeat(&self, mut chance: Chance, continues: impl Fn() -> bool) {
+    fn repeat(&self, mut rng: Rng, continues: impl Fn() -> bool) {
         let (mut tally, mut rounds) = (Tally::default(), 0);
         while continues() {
-            let finished = self.run(&mut chance, &mut tally, &continues);
+            let finished = self.run(&mut rng, &mut tally, &continues);
             rounds += 1;
             assert!(
                 finished == self.native,
@@ -94,35 +101,35 @@ impl<'a> Workload<'a> {
         assert!(tally.migrations > 0, "no process of {} has migrated", self.name);
     }
 
-    fn run(&self, chance: &mut Chance, tally: &mut Tally, continues: impl Fn() -> bool) -> Finished {
+    fn run(&self, rng: &mut Rng, tally: &mut Tally, continues: impl Fn() -> bool) -> ProgramOutput {
         let home = self.cluster.lab.node(1);
         let mut running = start(home, self.name, "run");
-        let (mut printed, mut progressed) = (0, Instant::now());
-        while !running.has_ended().unwrap() {
+        let (mut printed, mut last_progress) = (0, Instant::now());
+        while !running.has_exited().unwrap() {
             let pids = if continues() { processes(home, self.name) } else { Vec::new() };
             if pids.is_empty() {
                 thread::sleep(POLL_INTERVAL);
             } else {
-                self.cluster.migrate(pids[chance.below(pids.len())], NODES[chance.below(NODES.len())], tally);
+                self.cluster.migrate(pids[rng.below(pids.len())], NODES[rng.below(NODES.len())], tally);
             }
             let output = running.output_so_far();
             if output.len() > printed {
-                (printed, progressed) = (output.len(), Instant::now());
+                (printed, last_progress) = (output.len(), Instant::now());
             }
             assert!(
-                progressed.elapsed() < SILENCE_MAX,
+                last_progress.elapsed() < SILENCE_MAX,
                 "{} hangs after this output:\n{}\n{tally}\n{}",
                 self.name,
                 String::from_utf8_lossy(&output),
                 self.cluster.diagnosis()
             );
         }
-        running.finish(PATIENCE).unwrap_or_else(|error| panic!("{error}\n{}", self.cluster.diagnosis()))
+        running.finish(WAIT_TIMEOUT).unwrap_or_else(|error| panic!("{error}\n{}", self.cluster.diagnosis()))
     }
 }
 
 /// Calls a function of a workload's script in the workload's directory.
-fn start(home: &LabNode, name: &str, function: &str) -> Running {
+fn start(home: &LabNode, name: &str, function: &str) -> RunningProgram {
     let script = format!("mkdir -p {0}; cd {0}; . /tmp/{name}.sh; {function}", directory(name));
     home.exec(&Program::new("bash").args(&["-euo", "pipefail", "-c", &script])).unwrap()
 }
@@ -135,17 +142,17 @@ fn directory(name: &str) -> String {
 fn processes(home: &LabNode, name: &str) -> Vec<u32> {
     let directory = directory(name);
     let entries = fs::read_dir(format!("/proc/{}/root/proc", home.init_pid())).unwrap().flatten();
-    let ours = entries
+    let matching = entries
         .filter(|entry| fs::read_link(entry.path().join("cwd")).is_ok_and(|cwd| cwd.starts_with(&directory)));
-    ours.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+    matching.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
-fn describe(finished: &Finished) -> String {
-    format!("exit code {}\n{}\n{}", finished.code, finished.text(), String::from_utf8_lossy(&finished.errors))
+fn describe(finished: &ProgramOutput) -> String {
+    format!("exit code {}\n{}\n{}", finished.code, finished.text(), String::from_utf8_lossy(&finished.stderr))
 }
 
 const WORKLOADS: &str = "make,git,tar,pools,dlopen";
-const NEEDS: [&str; 6] = ["gcc", "git", "gzip", "make", "python3", "tar"];
+const REQUIRED_PROGRAMS: [&str; 6] = ["gcc", "git", "gzip", "make", "python3", "tar"];
 const NODES: [&str; 3] = ["home", "n2", "n3"];
 
 const SHORT_SECONDS: usize = 60;

@@ -2,7 +2,7 @@
 //!
 //! Root on a guest can make a body's deputy execute any call, with all privileges of its user at home. A profile
 //! narrows that: home checks each call before executing it, using copies of the arguments that no other process can
-//! change (see [`Contained`]), and denies anything beyond the profile. A program that is running at home is not
+//! change (see [`ContainedCall`]), and denies anything beyond the profile. A program that is running at home is not
 //! restricted.
 //!
 //! Memory that returns from a guest may have been tampered with, and would run unrestricted at home. A confined family
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::syscall::at_home::{Flags, Last, Reach};
 use crate::syscall::commands::{self, sockopt};
-use crate::syscall::marshal::{Contained, Placed};
+use crate::syscall::marshal::{ContainedCall, PlacedCall};
 use crate::syscall::table::row;
 use crate::syscall::vocabulary::{Arg, Row};
 
@@ -60,14 +60,14 @@ impl FromStr for Profile {
 
 /// The confinement settings of one program.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bounds {
+pub struct ConfinementPolicy {
     /// The confinement profile.
     pub profile: Profile,
     /// The directory in which the program was started.
     pub directory: PathBuf,
 }
 
-impl fmt::Display for Bounds {
+impl fmt::Display for ConfinementPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.profile {
             Profile::Compute => write!(f, "compute: the descriptors it has open"),
@@ -78,33 +78,34 @@ impl fmt::Display for Bounds {
     }
 }
 
-impl Bounds {
+impl ConfinementPolicy {
     /// Returns the reasons why this policy cannot be enforced for a process that is running at home.
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn ties(&self, pid: u32) -> io::Result<Vec<String>> {
-        let mut ties = paths::memory_files(pid)?;
-        if self.profile == Profile::Files && !paths::are_shared_with(pid)? {
-            let reason = "it is confined to files, but its root directory or mount namespace differs from the agent's";
-            ties.push(format!("{reason}; start it with --confine compute"));
+    pub fn migration_blockers(&self, pid: u32) -> io::Result<Vec<String>> {
+        let mut blockers = paths::open_mem_file_blockers(pid)?;
+        if self.profile == Profile::Files && !paths::has_same_root(pid)? {
+            let reason =
+                "it is confined to files, but its root directory or mount namespace differs from the agent's";
+            blockers.push(format!("{reason}; start it with --confine compute"));
         }
-        Ok(ties)
+        Ok(blockers)
     }
 }
 
 /// The policy of a confined family that is away, with counts of its denied calls.
 #[derive(Debug)]
 pub struct Confinement {
-    bounds: Bounds,
+    policy: ConfinementPolicy,
     refused: BTreeMap<&'static str, u64>,
 }
 
 impl Confinement {
     /// Creates a confinement with no denied calls yet.
     #[must_use]
-    pub fn new(bounds: Bounds) -> Confinement {
-        Confinement { bounds, refused: BTreeMap::new() }
+    pub fn new(policy: ConfinementPolicy) -> Confinement {
+        Confinement { policy, refused: BTreeMap::new() }
     }
 
     /// Returns the number of denied calls for each system call name.
@@ -117,72 +118,78 @@ impl Confinement {
     ///
     /// # Errors
     /// Returns the (positive) errno with which the call must fail.
-    pub fn admit(
+    pub fn authorize(
         &mut self,
         (pid, slot): (u32, std::ops::Range<u64>),
         nr: u32,
-        placed: &mut Placed,
+        placed: &mut PlacedCall,
         is_family: impl Fn(u32) -> bool,
     ) -> Result<(), i32> {
-        let mut call = Contained::check(nr, placed, slot).ok_or(libc::EFAULT)?;
-        let admitted = match row(nr).and_then(|row| Some((row, row.at_home?.reach))) {
-            Some((row, reach)) => self.bounds.check(pid, (row, reach), &mut call, is_family),
+        let mut call = ContainedCall::check(nr, placed, slot).ok_or(libc::EFAULT)?;
+        let verdict = match row(nr).and_then(|row| Some((row, row.at_home?.reach))) {
+            Some((row, reach)) => self.policy.check(pid, (row, reach), &mut call, is_family),
             None => Err(libc::EPERM),
         };
-        if let Err(libc::EPERM | libc::EACCES) = admitted {
-            self.count(nr);
+        if let Err(libc::EPERM | libc::EACCES) = verdict {
+            self.count_denied(nr);
         }
-        admitted
+        verdict
     }
 
     /// Counts a denied call.
-    pub fn count(&mut self, nr: u32) {
+    pub fn count_denied(&mut self, nr: u32) {
         *self.refused.entry(crate::syscall::name(nr)).or_default() += 1;
     }
 }
 
-impl Bounds {
+impl ConfinementPolicy {
     fn check(
         &self,
         pid: u32,
         (row, reach): (&Row, Reach),
-        call: &mut Contained<'_>,
+        call: &mut ContainedCall<'_>,
         is_family: impl Fn(u32) -> bool,
     ) -> Result<(), i32> {
         let args = *call.args();
-        let number = |i: usize| low(args[i]);
+        let number = |i: usize| low_32_bits(args[i]);
         // A negative ID means a process group or all processes.
         let is_own = |i: usize| i32::try_from(number(i)).is_ok_and(|id| id > 0) && is_family(number(i));
         let is_allowed = match reach {
             Reach::Open => true,
-            Reach::Peer(i) => !call.names_somebody(row, i),
+            Reach::Peer(i) => !call.has_destination(row, i),
             Reach::Signal(i) => is_own(i),
             Reach::Process(i) => number(i) == 0 || is_own(i),
             Reach::PerCommand => {
-                commands::of(row).is_some_and(|commands| commands.reach(&args) == Reach::Open)
+                commands::for_row(row).is_some_and(|commands| commands.reach(&args) == Reach::Open)
             }
             Reach::PerOption => sockopt::reach(&args) == Reach::Open,
             Reach::Network | Reach::World => false,
-            Reach::Look(_) if paths_of(row).all(|i| call.text(i) == Some(b"")) => true,
-            Reach::Look(_) | Reach::File(_) | Reach::Change(_) | Reach::Rename
+            Reach::Inspect(_) if path_args(row).all(|i| call.text(i) == Some(b"")) => true,
+            Reach::Inspect(_) | Reach::File(_) | Reach::Change(_) | Reach::Rename
                 if self.profile == Profile::Compute =>
             {
                 false
             }
-            Reach::Look(last) => return self.lead(pid, row, call, (follows(last, &args), Use::Read)),
-            Reach::Change(last) => return self.lead(pid, row, call, (follows(last, &args), Use::Write)),
-            Reach::Rename => return self.lead(pid, row, call, (false, Use::Rename)),
-            Reach::File(Flags::Creat) => return self.lead(pid, row, call, (true, Use::Write)),
+            Reach::Inspect(last) => {
+                return self.resolve_paths(pid, row, call, (follows_symlink(last, &args), PathAccess::Read));
+            }
+            Reach::Change(last) => {
+                return self.resolve_paths(pid, row, call, (follows_symlink(last, &args), PathAccess::Write));
+            }
+            Reach::Rename => return self.resolve_paths(pid, row, call, (false, PathAccess::Rename)),
+            Reach::File(Flags::Creat) => {
+                return self.resolve_paths(pid, row, call, (true, PathAccess::Write));
+            }
             Reach::File(Flags::As(i)) => {
                 let has = |flag: i32| number(i) & flag.unsigned_abs() != 0;
                 let writes = has(libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC);
-                let purpose = if writes { Use::Write } else { Use::Read };
-                return self.lead(pid, row, call, (!has(libc::O_NOFOLLOW), purpose));
+                let purpose = if writes { PathAccess::Write } else { PathAccess::Read };
+                return self.resolve_paths(pid, row, call, (!has(libc::O_NOFOLLOW), purpose));
             }
         };
         match is_allowed {
             true => Ok(()),
-            false if paths_of(row).next().is_some() || reach == Reach::Network => Err(libc::EACCES),
+            false if path_args(row).next().is_some() || reach == Reach::Network => Err(libc::EACCES),
             false => Err(libc::EPERM),
         }
     }
@@ -191,70 +198,80 @@ impl Bounds {
     ///
     /// The result cannot be redirected before the call runs, because a confined family can neither create nor move
     /// links.
-    fn lead(
+    fn resolve_paths(
         &self,
         pid: u32,
         row: &Row,
-        call: &mut Contained<'_>,
-        (follows, purpose): (bool, Use),
+        call: &mut ContainedCall<'_>,
+        (follows, purpose): (bool, PathAccess),
     ) -> Result<(), i32> {
-        for i in paths_of(row) {
+        for i in path_args(row) {
             let text = call.text(i).ok_or(libc::EFAULT)?;
             if text.is_empty() {
                 continue;
             }
-            let from = i.checked_sub(1).filter(|before| row.args[*before] == Arg::Fd);
-            let from = from.map_or(libc::AT_FDCWD, |before| low(call.args()[before]).cast_signed());
-            let named = paths::named(pid, from, text)?;
-            let paths::Place { path: place, can_be_renamed } = match paths::place(pid, &named, follows) {
-                Ok(place) => place,
-                // Report the real errno only for permitted paths, so as not to reveal which files exist elsewhere.
-                Err(errno) if paths::is_plain(&named) && self.covers(&named, purpose) => return Err(errno),
-                Err(_) => return Err(libc::EACCES),
-            };
+            let dirfd = i.checked_sub(1).filter(|before| row.args[*before] == Arg::Fd);
+            let dirfd = dirfd.map_or(libc::AT_FDCWD, |before| low_32_bits(call.args()[before]).cast_signed());
+            let absolute = paths::absolute_path(pid, dirfd, text)?;
+            let paths::Place { path: resolved, can_be_renamed } =
+                match paths::resolved(pid, &absolute, follows) {
+                    Ok(resolved) => resolved,
+                    // Report the real errno only for permitted paths, so as not to reveal which files exist elsewhere.
+                    Err(errno)
+                        if paths::has_no_parent_components(&absolute) && self.permits(&absolute, purpose) =>
+                    {
+                        return Err(errno);
+                    }
+                    Err(_) => return Err(libc::EACCES),
+                };
             // Any other link may resolve to one of this warden's own descriptors, which are mostly `/dev/null`.
-            let is_known = place == named || named.starts_with(format!("/proc/{pid}"));
-            let is_detour = !is_known && DEVICES.iter().any(|device| place == Path::new(device));
-            if is_detour || !self.covers(&place, purpose) || purpose == Use::Rename && !can_be_renamed {
+            let is_trusted_path = resolved == absolute || absolute.starts_with(format!("/proc/{pid}"));
+            let is_link_to_device =
+                !is_trusted_path && DEVICES.iter().any(|device| resolved == Path::new(device));
+            if is_link_to_device
+                || !self.permits(&resolved, purpose)
+                || purpose == PathAccess::Rename && !can_be_renamed
+            {
                 return Err(libc::EACCES);
             }
-            if !call.set_text(i, place.as_os_str().as_encoded_bytes()) {
+            if !call.set_text(i, resolved.as_os_str().as_encoded_bytes()) {
                 return Err(libc::ENAMETOOLONG);
             }
         }
         Ok(())
     }
 
-    fn covers(&self, place: &Path, purpose: Use) -> bool {
-        place.starts_with(&self.directory)
-            || DEVICES.iter().any(|device| place == Path::new(device))
-            || purpose == Use::Read && SYSTEM.iter().any(|directory| place.starts_with(directory))
+    fn permits(&self, resolved: &Path, purpose: PathAccess) -> bool {
+        resolved.starts_with(&self.directory)
+            || DEVICES.iter().any(|device| resolved == Path::new(device))
+            || purpose == PathAccess::Read
+                && SYSTEM_PATHS.iter().any(|directory| resolved.starts_with(directory))
     }
 }
 
 /// The kind of access that a call needs to a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Use {
+enum PathAccess {
     Read,
     Write,
     Rename,
 }
 
-fn paths_of(row: &Row) -> impl Iterator<Item = usize> {
+fn path_args(row: &Row) -> impl Iterator<Item = usize> {
     row.args.iter().enumerate().filter(|(_, arg)| **arg == Arg::Path).map(|(i, _)| i)
 }
 
-fn follows(last: Last, args: &[u64; 6]) -> bool {
+fn follows_symlink(last: Last, args: &[u64; 6]) -> bool {
     match last {
-        Last::Followed => true,
-        Last::Itself => false,
-        Last::By(i) => low(args[i]) & libc::AT_SYMLINK_NOFOLLOW.unsigned_abs() == 0,
+        Last::Follow => true,
+        Last::NoFollow => false,
+        Last::ByFlag(i) => low_32_bits(args[i]) & libc::AT_SYMLINK_NOFOLLOW.unsigned_abs() == 0,
     }
 }
 
 /// Truncates an argument to 32 bits, because the kernel takes IDs and flags as `int`.
 #[expect(clippy::cast_possible_truncation, reason = "the kernel uses only the low 32 bits")]
-fn low(arg: u64) -> u32 {
+fn low_32_bits(arg: u64) -> u32 {
     arg as u32
 }
 
@@ -262,7 +279,7 @@ fn low(arg: u64) -> u32 {
 const DEVICES: [&str; 5] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom"];
 
 /// Paths that the `files` profile permits for reading: programs, libraries, configuration and machine information.
-const SYSTEM: [&str; 15] = [
+const SYSTEM_PATHS: [&str; 15] = [
     "/usr",
     "/etc",
     "/opt",

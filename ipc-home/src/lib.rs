@@ -2,12 +2,12 @@
 //! and offloads pipes and sockets to direct channels.
 #![forbid(unsafe_code)]
 
+pub mod channels;
 pub mod confinement;
 pub mod deputy;
 pub mod guest;
+pub mod placement;
 pub mod proc_files;
 pub mod protocol;
 pub mod replies;
-pub mod residence;
 pub mod syscall;
-pub mod ways;

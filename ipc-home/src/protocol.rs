@@ -19,9 +19,9 @@ use migration::travel::pages::{PAGE, PAGE_BYTES};
 use serde::{Deserialize, Serialize};
 use transport::Epoch;
 
-use crate::proc_files::counters::Counters;
+use crate::channels::protocol::ChannelId;
+use crate::proc_files::counters::CounterFile;
 use crate::syscall::marshal::Request;
-use crate::ways::protocol::WayId;
 
 /// A message from a body thread to its shadow thread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ pub enum FromBody {
         /// The marshalled system call.
         request: Request,
         /// Whether this is the first attempt or a retry after a migration.
-        issue: Issue,
+        attempt: Attempt,
     },
     /// Maps a file at the address that the body has already reserved.
     MapFile {
@@ -52,7 +52,7 @@ pub enum FromBody {
         args: [u64; 6],
     },
     /// Creates the matching thread or process at home.
-    Birth {
+    Spawn {
         /// Per-thread sequence number of the call.
         seq: u64,
         /// `CLONE_*`, without the exit signal.
@@ -68,11 +68,11 @@ pub enum FromBody {
         request: Request,
     },
     /// Acknowledges that every signal up to this number has been queued for the body thread.
-    Heard(u64),
+    SignalAck(u64),
     /// Sets the thread's signal mask.
-    Mask(u64),
+    SignalMask(u64),
     /// Sets the action for a signal.
-    Action(i32, SignalAction),
+    SignalAction(i32, SignalAction),
     /// The thread has exited with this status.
     ThreadExit(i32),
     /// The process is exiting with this status.
@@ -81,7 +81,7 @@ pub enum FromBody {
     ProcessKilled(i32),
     /// Ends a call that was in flight during a migration, because a signal is about to interrupt it. The call's
     /// `Return` gives the outcome. This keeps the signal handler's own calls from being mistaken for the pending one.
-    Settle {
+    FinishPending {
         /// Per-thread sequence number of the call.
         seq: u64,
     },
@@ -109,22 +109,22 @@ impl FromBody {
     /// Returns the sequence number if this message is a call that must be executed only once, even if it is received
     /// again.
     #[must_use]
-    pub fn call(&self) -> Option<u64> {
+    pub fn call_seq(&self) -> Option<u64> {
         match self {
             FromBody::Call { seq, .. }
             | FromBody::MapFile { seq, .. }
             | FromBody::Unmap { seq, .. }
-            | FromBody::Birth { seq, .. }
+            | FromBody::Spawn { seq, .. }
             | FromBody::Exec { seq, .. } => Some(*seq),
             FromBody::Attach { .. }
-            | FromBody::Heard(_)
+            | FromBody::SignalAck(_)
             | FromBody::Mappings(_)
-            | FromBody::Mask(_)
-            | FromBody::Action(..)
+            | FromBody::SignalMask(_)
+            | FromBody::SignalAction(..)
             | FromBody::ThreadExit(_)
             | FromBody::ProcessExit(_)
             | FromBody::ProcessKilled(_)
-            | FromBody::Settle { .. }
+            | FromBody::FinishPending { .. }
             | FromBody::Interrupt { .. } => None,
         }
     }
@@ -132,11 +132,11 @@ impl FromBody {
 
 /// Whether a call is new or is being reissued after a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Issue {
+pub enum Attempt {
     /// A new call by the program.
     First,
     /// A retry of a call that a migration interrupted. Without the migration it would have kept running.
-    Again,
+    Retry,
     /// Like `Retry`, but the remaining timeout is in the shadow thread's restart block.
     Resumed,
 }
@@ -172,10 +172,10 @@ pub enum ToBody {
     },
     /// This direct channel is falling back because of an event that the next message may reveal. Home's fallback
     /// command uses another stream and may arrive later.
-    Fold(WayId),
+    FallBack(ChannelId),
     /// The next message gives the process a new descriptor for this channel's pipe. The process must not use it until
     /// the channel has fallen back.
-    Reopened(WayId),
+    Reopened(ChannelId),
 }
 
 impl ToBody {
@@ -206,31 +206,31 @@ pub enum FileClass {
     #[default]
     Other,
     /// A `/proc` counter file of the family member with this PID. Sent only to guests with the supplements capability.
-    Counters(u32, Counters),
+    Counters(u32, CounterFile),
 }
 
 /// Describes a mapping that home created, if the family's processes can share its memory. It is sent as the tail of the
 /// reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SharedPart {
+pub struct SharedMapping {
     /// ID of the shared memory object (see [`migration::travel::shared`]).
     pub memory: u64,
     /// Offset of the mapping within the object.
     pub offset: u64,
     /// Whether the mapping is writable or `mprotect` can make it so. False only for guests that support read-only
     /// shared mappings.
-    pub writes: bool,
+    pub may_write: bool,
     /// Size of the shared memory object in bytes.
     pub bytes: u64,
     /// Pages that were written before the object was shared, keyed by offset.
     pub content: BTreeMap<u64, Vec<u8>>,
 }
 
-impl SharedPart {
+impl SharedMapping {
     /// Encodes the mapping as a frame tail.
     #[must_use]
-    pub fn tell(&self) -> Vec<u8> {
-        let offset = if self.writes { self.offset } else { self.offset | READ_ONLY };
+    pub fn encode(&self) -> Vec<u8> {
+        let offset = if self.may_write { self.offset } else { self.offset | READ_ONLY };
         let mut tail = [self.memory, offset, self.bytes].map(u64::to_le_bytes).concat();
         for (at, page) in &self.content {
             tail.extend(at.to_le_bytes());
@@ -241,17 +241,17 @@ impl SharedPart {
 
     /// Decodes a frame tail. Returns `None` if it is malformed.
     #[must_use]
-    pub fn told(tail: &[u8]) -> Option<SharedPart> {
+    pub fn decode(tail: &[u8]) -> Option<SharedMapping> {
         let word = |at: usize| Some(u64::from_le_bytes(*tail.get(at..)?.first_chunk()?));
         let (memory, offset, bytes) = (word(0)?, word(8)?, word(16)?);
-        let (offset, writes) = (offset & !READ_ONLY, offset & READ_ONLY == 0);
+        let (offset, may_write) = (offset & !READ_ONLY, offset & READ_ONLY == 0);
         let pages = tail[24..].chunks(8 + PAGE_BYTES).map(|page| {
             let (at, content) = page.split_first_chunk()?;
             (content.len() == PAGE_BYTES).then(|| (u64::from_le_bytes(*at), content.to_vec()))
         });
         let content: BTreeMap<u64, Vec<u8>> = pages.collect::<Option<_>>()?;
         let is_inside = content.keys().all(|at| at.is_multiple_of(PAGE) && *at < bytes);
-        is_inside.then_some(SharedPart { memory, offset, writes, bytes, content })
+        is_inside.then_some(SharedMapping { memory, offset, may_write, bytes, content })
     }
 }
 
@@ -263,16 +263,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_is_told_from_no_part() {
-        let mut part =
-            SharedPart { memory: 7, offset: 4096, writes: true, bytes: 1 << 40, content: BTreeMap::new() };
-        assert_eq!(SharedPart::told(&part.tell()), Some(part.clone()));
-        assert_eq!(part.tell()[8..16], 4096_u64.to_le_bytes(), "earlier versions must be able to read the offset");
-        part.writes = false;
+    fn shared_mapping_round_trips_and_malformed_input_is_rejected() {
+        let mut part = SharedMapping {
+            memory: 7,
+            offset: 4096,
+            may_write: true,
+            bytes: 1 << 40,
+            content: BTreeMap::new(),
+        };
+        assert_eq!(SharedMapping::decode(&part.encode()), Some(part.clone()));
+        assert_eq!(
+            part.encode()[8..16],
+            4096_u64.to_le_bytes(),
+            "earlier versions must be able to read the offset"
+        );
+        part.may_write = false;
         part.content.insert(8192, vec![3; PAGE_BYTES]);
-        assert_eq!(SharedPart::told(&part.tell()), Some(part.clone()));
-        assert_eq!((SharedPart::told(&[]), SharedPart::told(&part.tell()[1..])), (None, None));
+        assert_eq!(SharedMapping::decode(&part.encode()), Some(part.clone()));
+        assert_eq!((SharedMapping::decode(&[]), SharedMapping::decode(&part.encode()[1..])), (None, None));
         part.bytes = 8192;
-        assert_eq!(SharedPart::told(&part.tell()), None, "a page beyond the end of the object must be rejected");
+        assert_eq!(
+            SharedMapping::decode(&part.encode()),
+            None,
+            "a page beyond the end of the object must be rejected"
+        );
     }
 }

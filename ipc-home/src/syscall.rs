@@ -17,4 +17,4 @@ pub mod filter;
 pub mod marshal;
 
 pub use classify::classify;
-pub use syscalls::{at_home, beyond, commands, describe, name, rest, row, table, vocabulary};
+pub use syscalls::{at_home, commands, describe, home_only, name, rest, row, table, vocabulary};

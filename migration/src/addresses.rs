@@ -5,20 +5,20 @@
 //! | [`STUB_PAGE`](crate::sys::spawn::STUB_PAGE) | the only page of a stub process | at a guest, until a body is built |
 //! | [`KERNEL_MAPPINGS_TEMP`] | the kernel's own mappings, while they are being relocated | at a guest, while a body is built |
 //! | [`SCRATCH`] | a page for the results of injected calls | in a program at home, while its state is captured |
-//! | [`RESERVED_REGIONS`] | homing's code and buffers ([`Foothold`](crate::process::foothold::Foothold)); deputy memory that is being freed gradually lies in the next free slot | in every process of a family |
+//! | [`RESERVED_REGIONS`] | homing's code and buffers ([`ReservedRegion`](crate::process::reserved_region::ReservedRegion)); deputy memory that is being freed gradually lies in the next free slot | in every process of a family |
 //! | [`STAGED_LOW`] and above | memory that comes home, until its final address is free; wherever the program has mapped nothing | in a deputy |
 
 /// Temporary address for the kernel's own mappings while they are relocated. It lies below the other areas in this
 /// module.
-pub(crate) const SWAPPING: u64 = 0x1000_0000_0000;
+pub(crate) const KERNEL_MAPPINGS_TEMP: u64 = 0x1000_0000_0000;
 
 /// Address of the scratch page, just below the first reserved region.
 pub(crate) const SCRATCH: u64 = 0x1233_0000_0000;
 
 /// The first candidate address for a reserved region, and the distance to the next ones. They lie below the addresses
 /// that the kernel chooses and above every heap and static program.
-pub(crate) const FOOTHOLDS: u64 = 0x1234_0000_0000;
-pub(crate) const FOOTHOLD_STEP: u64 = 0x40_0000_0000;
+pub(crate) const RESERVED_REGIONS: u64 = 0x1234_0000_0000;
+pub(crate) const RESERVED_REGION_STEP: u64 = 0x40_0000_0000;
 
 /// Start of the staging area, which ends at [`STAGED_END`]. All of homing's other addresses lie below it.
 pub(crate) const STAGED_LOW: u64 = 0x1400_0000_0000;
@@ -42,11 +42,16 @@ mod tests {
     use crate::sys::spawn::STUB_PAGE as STUB;
 
     #[test]
-    fn nothing_lies_on_anything_else() {
+    fn the_fixed_areas_do_not_overlap() {
         let stage = STAGED_LOW..STAGED_END;
-        let places =
-            [STUB..STUB + 4096, SWAPPING..SCRATCH, SCRATCH..SCRATCH + 4096, FOOTHOLDS..stage.start, stage];
-        assert!(places.is_sorted_by(|below, above| below.end <= above.start), "{places:x?}");
+        let areas = [
+            STUB..STUB + 4096,
+            KERNEL_MAPPINGS_TEMP..SCRATCH,
+            SCRATCH..SCRATCH + 4096,
+            RESERVED_REGIONS..stage.start,
+            stage,
+        ];
+        assert!(areas.is_sorted_by(|below, above| below.end <= above.start), "{areas:x?}");
         assert!(stage_distances().all(|distance| distance % (1 << 30) == 0));
     }
 }

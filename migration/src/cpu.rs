@@ -5,9 +5,9 @@ use std::fs::File;
 
 use serde::{Deserialize, Serialize};
 
-use crate::arrive::vessel::BuildError;
+use crate::arrive::stub::BuildError;
 use crate::process::tracee::Stopped;
-use crate::sys::processor;
+use crate::sys::xcr0;
 use crate::travel::image::{FamilyImage, ThreadImage};
 
 mod features;
@@ -17,10 +17,10 @@ pub mod linker;
 mod registers;
 pub(crate) mod tiles;
 
-pub(crate) use frames::interrupted;
+pub(crate) use frames::resume_addresses;
 pub use level::{Level, TUNABLES};
-pub use registers::Unfit;
-use registers::fitted;
+pub use registers::UnsupportedRegisters;
+use registers::convert_area;
 pub(crate) use registers::without_xsave;
 
 /// A set of CPU features: either those that a body requires or those that a node offers.
@@ -28,7 +28,7 @@ pub(crate) use registers::without_xsave;
 /// A program chooses its instructions once, at start (IFUNCs, JIT compilers), so a node must offer every feature
 /// that programs can use at the node where the program started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CpuNeeds {
+pub struct CpuFeatures {
     /// Feature names as in `/proc/cpuinfo`, sorted. Older nodes send all listed flags, including kernel-only ones.
     pub flags: Vec<String>,
     /// Size of the XSAVE area in bytes, as `PTRACE_GETREGSET(NT_X86_XSTATE)` returns it. Needed by older nodes, which
@@ -38,32 +38,32 @@ pub struct CpuNeeds {
     pub xfeatures: u64,
 }
 
-impl CpuNeeds {
+impl CpuFeatures {
     /// Returns the features that user programs can use on this machine.
     #[must_use]
-    pub fn of_this_machine() -> CpuNeeds {
-        let xfeatures = processor::enabled_components();
-        CpuNeeds { flags: features::offered(xfeatures), xsave_bytes: area_bytes(), xfeatures }
+    pub fn detect() -> CpuFeatures {
+        let xfeatures = xcr0::enabled_components();
+        CpuFeatures { flags: features::offered(xfeatures), xsave_bytes: area_bytes(), xfeatures }
     }
 
     /// Removes the features that this kernel does not list in `/proc/cpuinfo`, since older nodes know only listed ones.
     #[must_use]
-    pub fn as_listed(mut self) -> CpuNeeds {
-        let listed = features::listed();
+    pub fn only_listed_in_cpuinfo(mut self) -> CpuFeatures {
+        let listed = features::cpuinfo_flags();
         self.flags.retain(|flag| listed.contains(flag));
         self
     }
 
     /// Returns the features in `needs` that this set lacks, ignoring those that user programs cannot use.
     #[must_use]
-    pub fn lacks(&self, needs: &CpuNeeds) -> Vec<String> {
-        let is_missing = |flag: &&String| features::is_for_programs(flag) && !self.flags.contains(flag);
+    pub fn missing_features(&self, needs: &CpuFeatures) -> Vec<String> {
+        let is_missing = |flag: &&String| features::is_user_feature(flag) && !self.flags.contains(flag);
         needs.flags.iter().filter(is_missing).cloned().collect()
     }
 
     /// Returns the XSAVE state components in `needs` that this set lacks, as XCR0 bits.
     #[must_use]
-    pub fn lacks_state(&self, needs: &CpuNeeds) -> u64 {
+    pub fn missing_components(&self, needs: &CpuFeatures) -> u64 {
         needs.xfeatures & registers::ALL & !self.xfeatures
     }
 }
@@ -72,19 +72,19 @@ impl CpuNeeds {
 ///
 /// # Errors
 /// Fails if the thread dies or has data in registers that this CPU lacks.
-pub(crate) fn give_registers(task: &Stopped, thread: &ThreadImage, memory: &File) -> Result<(), BuildError> {
-    let own = task.xstate()?;
-    let fitted = fitted(&thread.xstate, &own)?;
-    if fitted != thread.xstate {
-        frames::fit(memory, thread.registers.rsp, &own)?;
+pub(crate) fn restore_xstate(task: &Stopped, thread: &ThreadImage, memory: &File) -> Result<(), BuildError> {
+    let local_area = task.xstate()?;
+    let converted = convert_area(&thread.xstate, &local_area)?;
+    if converted != thread.xstate {
+        frames::convert_signal_frames(memory, thread.registers.rsp, &local_area)?;
     }
-    Ok(task.set_xstate(&fitted)?)
+    Ok(task.set_xstate(&converted)?)
 }
 
 /// Formats a short summary of CPU features, with the best-known ones first.
 #[must_use]
-pub fn in_short(flags: &[String]) -> String {
-    features::in_short(flags)
+pub fn summarize_features(flags: &[String]) -> String {
+    features::summarize(flags)
 }
 
 /// Formats the names of the state components that are set in an XCR0 mask.
@@ -97,10 +97,10 @@ pub fn state_names(components: u64) -> String {
 ///
 /// # Errors
 /// Fails if a thread has data in registers that this CPU lacks.
-pub fn check_registers(family: &FamilyImage) -> Result<(), Unfit> {
-    let own = registers::area(area_bytes() as usize, processor::enabled_components(), 0);
+pub fn check_registers(family: &FamilyImage) -> Result<(), UnsupportedRegisters> {
+    let local_area = registers::new_area(area_bytes() as usize, xcr0::enabled_components(), 0);
     let mut threads = family.processes.iter().flat_map(|process| &process.threads);
-    threads.try_for_each(|thread| fitted(&thread.xstate, &own).map(drop))
+    threads.try_for_each(|thread| convert_area(&thread.xstate, &local_area).map(drop))
 }
 
 /// Returns the size of an XSAVE area with all components that are enabled on this machine.

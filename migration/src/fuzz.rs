@@ -4,21 +4,21 @@
 use std::fmt::Debug;
 use std::fs;
 
-use fuzzing::{Decoder, Outcome, choice, chosen, codec, target};
+use fuzzing::{Decoder, Outcome, choice, choice_input, codec, target};
 use rangemap::RangeSet;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use transport::wire::{self, MESSAGE_BYTES_MAX, WireError};
 
-use crate::arrive::relayout::{Held, Step, plan};
-use crate::cpu::CpuNeeds;
+use crate::arrive::relayout::{ExistingMapping, LayoutStep, plan};
+use crate::cpu::CpuFeatures;
 use crate::leave::unused::UnusedMemory;
-use crate::process::foothold::Foothold;
+use crate::process::reserved_region::ReservedRegion;
 use crate::procfs;
 use crate::travel::image::{FamilyImage, Layout, ProcessImage, SignalAction, ThreadImage};
 use crate::travel::layout::{self, Side};
-use crate::travel::pages::{self, Run};
-use crate::travel::{digest, packing};
+use crate::travel::pages::{self, PageRun};
+use crate::travel::{compression, digest};
 
 fn encoded<T: Serialize>(message: &T) -> Result<Vec<u8>, WireError> {
     let mut bytes = Vec::new();
@@ -26,7 +26,9 @@ fn encoded<T: Serialize>(message: &T) -> Result<Vec<u8>, WireError> {
 }
 
 /// Returns a decoder that also runs `compute` on every message that it decodes.
-fn used<T: Serialize + DeserializeOwned + Debug + 'static>(mut compute: impl FnMut(T) + 'static) -> Decoder {
+fn decode_and_use<T: Serialize + DeserializeOwned + Debug + 'static>(
+    mut compute: impl FnMut(T) + 'static,
+) -> Decoder {
     let mut decoder = codec(wire::decode::<T>, encoded);
     Box::new(move |input| {
         if let Ok(message) = wire::decode(input) {
@@ -40,37 +42,37 @@ fn own_layout() -> Layout {
     layout::read(std::process::id(), &Side::Home).unwrap().0
 }
 
-fn follow(layout: &Layout, held: &[Held]) {
-    let foothold = Foothold::find(layout);
-    let free = foothold.map(Foothold::range);
+fn exercise_layout(layout: &Layout, existing: &[ExistingMapping]) {
+    let reserved_region = ReservedRegion::find(layout);
+    let free = reserved_region.map(ReservedRegion::range);
     assert!(
         free.is_none_or(|free| layout.vmas.iter().all(|vma| vma.end <= free.start || free.end <= vma.start))
     );
-    if let Some(foothold) = foothold {
-        let _ = UnusedMemory::beside(layout, foothold);
+    if let Some(reserved_region) = reserved_region {
+        let _ = UnusedMemory::for_layout(layout, reserved_region);
     }
-    let mut there = RangeSet::new();
-    layout.vmas.iter().for_each(|vma| there.insert(vma.start..vma.end));
-    for step in plan(held, &layout.vmas) {
-        if let Step::Map(vma) = step {
-            assert!(!vma.is_empty() && there.overlaps(&(vma.start..vma.end)));
+    let mut ranges = RangeSet::new();
+    layout.vmas.iter().for_each(|vma| ranges.insert(vma.start..vma.end));
+    for step in plan(existing, &layout.vmas) {
+        if let LayoutStep::Map(vma) = step {
+            assert!(!vma.is_empty() && ranges.overlaps(&(vma.start..vma.end)));
         }
     }
 }
 
 /// Exercises the operations that senders and receivers of pages perform on runs.
-fn mark(runs: &[Run]) {
-    let mut there = RangeSet::new();
-    runs.iter().for_each(|run| there.insert(run.start..run.end()));
-    runs.iter().for_each(|run| there.remove(run.start..run.end()));
+fn exercise_runs(runs: &[PageRun]) {
+    let mut ranges = RangeSet::new();
+    runs.iter().for_each(|run| ranges.insert(run.start..run.end()));
+    runs.iter().for_each(|run| ranges.remove(run.start..run.end()));
     let _ = digest::batch(7, runs, b"");
     let few = pages::batches(runs, 16).take(1000);
     assert!(few.flatten().all(|run| run.pages > 0));
-    assert!(there.is_empty());
+    assert!(ranges.is_empty());
 }
 
 #[test]
-fn images_of_processes() {
+fn process_images() {
     let valid = || {
         let mut layout = own_layout();
         layout.vmas.truncate(8);
@@ -85,27 +87,30 @@ fn images_of_processes() {
             ..Default::default()
         };
         let family = FamilyImage { processes: vec![process] };
-        let runs = [Run { start: 0x1000, pages: 3 }, Run { start: 0x7fff_0000_0000, pages: 1 }];
-        let cpu = CpuNeeds { flags: vec!["avx2".into(), "sse2".into()], xsave_bytes: 832, xfeatures: 7 };
+        let runs = [PageRun { start: 0x1000, pages: 3 }, PageRun { start: 0x7fff_0000_0000, pages: 1 }];
+        let cpu = CpuFeatures { flags: vec!["avx2".into(), "sse2".into()], xsave_bytes: 832, xfeatures: 7 };
         vec![
-            ("family", chosen(0, &encoded(&family).unwrap())),
-            ("layout", chosen(1, &encoded(&layout).unwrap())),
-            ("runs", chosen(2, &encoded(&runs.to_vec()).unwrap())),
-            ("foothold", chosen(3, &encoded(&Foothold::find(&layout).unwrap()).unwrap())),
-            ("cpu", chosen(4, &encoded(&cpu).unwrap())),
+            ("family", choice_input(0, &encoded(&family).unwrap())),
+            ("layout", choice_input(1, &encoded(&layout).unwrap())),
+            ("runs", choice_input(2, &encoded(&runs.to_vec()).unwrap())),
+            ("foothold", choice_input(3, &encoded(&ReservedRegion::find(&layout).unwrap()).unwrap())),
+            ("cpu", choice_input(4, &encoded(&cpu).unwrap())),
         ]
     };
-    let held: Vec<Held> = own_layout().vmas.iter().map(Held::from).collect();
-    let foothold = |foothold: Foothold| {
-        assert!(foothold.slot(crate::process::foothold::SLOTS_MAX - 1) < foothold.range().end);
-        assert!(foothold.code() < foothold.scratch());
+    let existing: Vec<ExistingMapping> = own_layout().vmas.iter().map(ExistingMapping::from).collect();
+    let reserved_region = |reserved_region: ReservedRegion| {
+        assert!(
+            reserved_region.slot(crate::process::reserved_region::SLOTS_MAX - 1)
+                < reserved_region.range().end
+        );
+        assert!(reserved_region.code() < reserved_region.scratch());
     };
-    target!("images").valid(valid).length_max(MESSAGE_BYTES_MAX).run(choice([
-        used::<FamilyImage>(|_| {}),
-        used::<Layout>(move |layout| follow(&layout, &held)),
-        used::<Vec<Run>>(|runs| mark(&runs)),
-        used::<Foothold>(foothold),
-        used::<CpuNeeds>(|_| {}),
+    target!("images").valid_inputs(valid).length_max(MESSAGE_BYTES_MAX).run(choice([
+        decode_and_use::<FamilyImage>(|_| {}),
+        decode_and_use::<Layout>(move |layout| exercise_layout(&layout, &existing)),
+        decode_and_use::<Vec<PageRun>>(|runs| exercise_runs(&runs)),
+        decode_and_use::<ReservedRegion>(reserved_region),
+        decode_and_use::<CpuFeatures>(|_| {}),
     ]));
 }
 
@@ -116,24 +121,24 @@ fn packed_pages() {
         let steps = (0..=250).flat_map(|step| [step; 16]).collect();
         [("steps", steps), ("even", vec![7; BYTES_MAX])]
             .map(|(name, data)| {
-                let (packed, size) = packing::Packer::default().pack(data);
+                let (packed, size) = compression::Compressor::default().compress(data);
                 (name, [&size.to_le_bytes(), &packed[..]].concat())
             })
             .to_vec()
     };
-    target!("packed").valid(valid).run(|input| {
+    target!("packed").valid_inputs(valid).run(|input| {
         let (size, packed) = input.split_first_chunk().unwrap_or((&[0; 4], &[]));
         let size = u32::from_le_bytes(*size);
-        let unpacked = packing::unpack(packed, size, BYTES_MAX).map_err(|error| error.to_string());
+        let unpacked = compression::decompress(packed, size, BYTES_MAX).map_err(|error| error.to_string());
         if let Ok(data) = &unpacked {
             assert!(data.len() <= size as usize && data.len() <= BYTES_MAX);
         }
-        Outcome::of(&unpacked.map(|data| data.len() == size as usize))
+        Outcome::from_result(&unpacked.map(|data| data.len() == size as usize))
     });
 }
 
 #[test]
-fn files_of_proc() {
+fn proc_files() {
     let valid = || {
         let head = |file: &str| {
             let mut text = fs::read(format!("/proc/self/{file}")).unwrap();
@@ -142,10 +147,10 @@ fn files_of_proc() {
             text
         };
         vec![
-            ("maps", chosen(0, &head("maps"))),
-            ("smaps", chosen(1, &head("smaps"))),
-            ("stat", chosen(2, &head("stat"))),
-            ("status", chosen(3, &head("status"))),
+            ("maps", choice_input(0, &head("maps"))),
+            ("smaps", choice_input(1, &head("smaps"))),
+            ("stat", choice_input(2, &head("stat"))),
+            ("status", choice_input(3, &head("status"))),
         ]
     };
     let words: &[&[u8]] = &[
@@ -160,15 +165,17 @@ fn files_of_proc() {
     let text = |input: &[u8]| String::from_utf8_lossy(input).into_owned();
     let maps: Decoder = Box::new(move |input| {
         let maps = procfs::parse_maps(&text(input)).map_err(|error| error.to_string());
-        Outcome::of(&maps.map(|maps| maps.iter().map(procfs::MapLine::is_special).collect::<Vec<_>>()))
+        Outcome::from_result(
+            &maps.map(|maps| maps.iter().map(procfs::MapLine::is_special).collect::<Vec<_>>()),
+        )
     });
     let flags: Decoder = Box::new(move |input| {
         Outcome::accepted(&procfs::parse_smaps(&text(input)).map(|maps| maps.len().min(4)).ok())
     });
     let stat: Decoder =
-        Box::new(move |input| Outcome::of(&procfs::parse_stat(&text(input)).ok_or("no name")));
+        Box::new(move |input| Outcome::from_result(&procfs::parse_stat(&text(input)).ok_or("no name")));
     let status: Decoder = Box::new(move |input| {
-        Outcome::of(&procfs::parse_status(&text(input), "SigBlk").ok_or("no such line"))
+        Outcome::from_result(&procfs::parse_status(&text(input), "SigBlk").ok_or("no such line"))
     });
-    target!("proc").valid(valid).words(words).run(choice([maps, flags, stat, status]));
+    target!("proc").valid_inputs(valid).dictionary(words).run(choice([maps, flags, stat, status]));
 }

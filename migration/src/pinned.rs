@@ -14,27 +14,27 @@ use rustix::fs::fstatfs;
 
 /// An `O_PATH` descriptor that pins a file of another process.
 #[derive(Debug)]
-pub struct Pinned(File);
+pub struct PinnedFile(File);
 
-impl Pinned {
+impl PinnedFile {
     /// Pins the file behind a descriptor of a process.
     ///
     /// # Errors
     /// The kernel's error; `NotFound` if the descriptor is closed.
-    pub fn descriptor(pid: u32, fd: u64) -> io::Result<Pinned> {
-        Pinned::at(&format!("/proc/{pid}/fd/{fd}"))
+    pub fn from_descriptor(pid: u32, fd: u64) -> io::Result<PinnedFile> {
+        PinnedFile::from_link(&format!("/proc/{pid}/fd/{fd}"))
     }
 
     /// Pins the file behind the mapping that has exactly this range.
     ///
     /// # Errors
     /// The kernel's error; `NotFound` if there is no such mapping.
-    pub fn mapping(pid: u32, Range { start, end }: Range<u64>) -> io::Result<Pinned> {
-        Pinned::at(&format!("/proc/{pid}/map_files/{start:x}-{end:x}"))
+    pub fn from_mapping(pid: u32, Range { start, end }: Range<u64>) -> io::Result<PinnedFile> {
+        PinnedFile::from_link(&format!("/proc/{pid}/map_files/{start:x}-{end:x}"))
     }
 
-    fn at(link: &str) -> io::Result<Pinned> {
-        File::options().read(true).custom_flags(libc::O_PATH).open(link).map(Pinned)
+    fn from_link(link: &str) -> io::Result<PinnedFile> {
+        File::options().read(true).custom_flags(libc::O_PATH).open(link).map(PinnedFile)
     }
 
     /// Returns the file's metadata, as fstat(2) does.
@@ -75,8 +75,8 @@ impl Pinned {
     ///
     /// # Errors
     /// Fails if open(2) fails.
-    pub fn open(&self, writes: bool) -> io::Result<File> {
-        File::options().read(true).write(writes).open(self.link())
+    pub fn open(&self, writable: bool) -> io::Result<File> {
+        File::options().read(true).write(writable).open(self.link())
     }
 
     fn link(&self) -> PathBuf {
@@ -88,8 +88,8 @@ impl Pinned {
 mod tests {
     use super::*;
 
-    fn pin(file: &File) -> Pinned {
-        Pinned::descriptor(std::process::id(), file.as_raw_fd().unsigned_abs().into()).unwrap()
+    fn pin(file: &File) -> PinnedFile {
+        PinnedFile::from_descriptor(std::process::id(), file.as_raw_fd().unsigned_abs().into()).unwrap()
     }
 
     #[test]

@@ -4,7 +4,7 @@ mod relatives;
 mod signals;
 
 pub use relatives::{children, is_forked_worker};
-pub use signals::{Signals, signals};
+pub use signals::{SignalSets, signals};
 
 use std::fs;
 use std::io;
@@ -41,7 +41,7 @@ impl MapLine {
     /// Returns the ID of the System V segment, if this mapping is one.
     #[must_use]
     pub fn segment(&self) -> Option<u64> {
-        is_segment(&self.name).then_some(self.inode & !SEGMENT)
+        is_segment(&self.name).then_some(self.inode & !SEGMENT_BIT)
     }
 }
 
@@ -54,8 +54,8 @@ impl MapLine {
 /// Fails if the file cannot be read or a line is malformed.
 pub fn maps(pid: u32) -> io::Result<Vec<MapLine>> {
     for _ in 0..READS_MAX {
-        let maps = parse_maps(&text(format!("/proc/{pid}/maps"))?)?;
-        if are_apart(&maps) {
+        let maps = parse_maps(&read_text(format!("/proc/{pid}/maps"))?)?;
+        if are_disjoint(&maps) {
             return Ok(maps);
         }
     }
@@ -63,10 +63,10 @@ pub fn maps(pid: u32) -> io::Result<Vec<MapLine>> {
 }
 
 pub(crate) fn parse_maps(text: &str) -> io::Result<Vec<MapLine>> {
-    text.lines().map(|line| map_line(line).ok_or_else(bad)).collect()
+    text.lines().map(|line| parse_map_line(line).ok_or_else(malformed)).collect()
 }
 
-fn are_apart(maps: &[MapLine]) -> bool {
+fn are_disjoint(maps: &[MapLine]) -> bool {
     maps.is_sorted_by(|before, after| before.end <= after.start)
 }
 
@@ -77,7 +77,7 @@ fn are_apart(maps: &[MapLine]) -> bool {
 /// # Errors
 /// When the file cannot be read, or is not of the documented form.
 pub fn maps_with_flags(pid: u32) -> io::Result<Vec<(MapLine, Vec<String>)>> {
-    parse_smaps(&text(format!("/proc/{pid}/smaps"))?)
+    parse_smaps(&read_text(format!("/proc/{pid}/smaps"))?)
 }
 
 pub(crate) fn parse_smaps(text: &str) -> io::Result<Vec<(MapLine, Vec<String>)>> {
@@ -85,11 +85,11 @@ pub(crate) fn parse_smaps(text: &str) -> io::Result<Vec<(MapLine, Vec<String>)>>
     let mut header = None;
     for line in text.lines() {
         if let Some(flags) = line.strip_prefix("VmFlags:") {
-            let map: MapLine = header.take().ok_or_else(bad)?;
+            let map: MapLine = header.take().ok_or_else(malformed)?;
             // A running program may have merged mappings that were already listed. The later entry is the newer one.
             maps.truncate(maps.partition_point(|(earlier, _)| earlier.end <= map.start));
             maps.push((map, flags.split_whitespace().map(str::to_owned).collect()));
-        } else if let Some(map) = map_line(line) {
+        } else if let Some(map) = parse_map_line(line) {
             header = Some(map);
         }
     }
@@ -107,12 +107,13 @@ pub fn may_write_through(pid: u32, map: &MapLine) -> io::Result<bool> {
     if !map.shared || map.protection & libc::PROT_WRITE.unsigned_abs() != 0 {
         return Ok(map.shared);
     }
-    Ok(is_listed_as_writable(&text(format!("/proc/{pid}/smaps"))?, map))
+    Ok(is_listed_as_writable(&read_text(format!("/proc/{pid}/smaps"))?, map))
 }
 
 fn is_listed_as_writable(smaps: &str, map: &MapLine) -> bool {
-    let is_it = |line: MapLine| (line.start, &line.device, line.inode) == (map.start, &map.device, map.inode);
-    let mut entry = smaps.lines().skip_while(|line| !map_line(line).is_some_and(is_it));
+    let is_same_mapping =
+        |line: MapLine| (line.start, &line.device, line.inode) == (map.start, &map.device, map.inode);
+    let mut entry = smaps.lines().skip_while(|line| !parse_map_line(line).is_some_and(is_same_mapping));
     let flags = entry.find_map(|line| line.strip_prefix("VmFlags:")).unwrap_or_default();
     // `sh` is set only if the file was opened for writing, and a write seal clears `mw`.
     ["sh", "mw"].iter().all(|wanted| flags.split_whitespace().any(|flag| flag == *wanted))
@@ -123,7 +124,7 @@ fn is_listed_as_writable(smaps: &str, map: &MapLine) -> bool {
 /// # Errors
 /// Fails if the file cannot be read.
 pub fn stat_numbers(pid: u32) -> io::Result<Vec<u64>> {
-    parse_stat(&text(format!("/proc/{pid}/stat"))?).ok_or_else(bad)
+    parse_stat(&read_text(format!("/proc/{pid}/stat"))?).ok_or_else(malformed)
 }
 
 pub(crate) fn parse_stat(text: &str) -> Option<Vec<u64>> {
@@ -139,8 +140,8 @@ pub(crate) fn parse_stat(text: &str) -> Option<Vec<u64>> {
 /// Returns whether a thread is running or runnable (state `R`).
 #[must_use]
 pub fn is_runnable(tid: u32) -> bool {
-    let text = text(format!("/proc/{tid}/stat")).unwrap_or_default();
-    text.rsplit_once(") ").is_some_and(|(_, behind_name)| behind_name.starts_with('R'))
+    let text = read_text(format!("/proc/{tid}/stat")).unwrap_or_default();
+    text.rsplit_once(") ").is_some_and(|(_, after_name)| after_name.starts_with('R'))
 }
 
 /// Returns field `number` of `/proc/PID/stat`, numbered as in proc(5). `number` must be at least 4.
@@ -148,7 +149,7 @@ pub fn is_runnable(tid: u32) -> bool {
 /// # Errors
 /// Fails if the file cannot be read or lacks the field.
 pub fn stat_field(pid: u32, number: usize) -> io::Result<u64> {
-    stat_numbers(pid)?.get(number - 4).copied().ok_or_else(bad)
+    stat_numbers(pid)?.get(number - 4).copied().ok_or_else(malformed)
 }
 
 /// Returns the value of a line of `/proc/TASK/status`, where `task` is `PID` or `PID/task/TID`.
@@ -156,8 +157,8 @@ pub fn stat_field(pid: u32, number: usize) -> io::Result<u64> {
 /// # Errors
 /// Fails if the file cannot be read or lacks the key.
 pub fn status_value(task: &str, key: &str) -> io::Result<String> {
-    let text = text(format!("/proc/{task}/status"))?;
-    parse_status(&text, key).map(str::to_owned).ok_or_else(bad)
+    let text = read_text(format!("/proc/{task}/status"))?;
+    parse_status(&text, key).map(str::to_owned).ok_or_else(malformed)
 }
 
 /// The real user of a process.
@@ -166,7 +167,7 @@ pub fn status_value(task: &str, key: &str) -> io::Result<String> {
 /// When the process is gone.
 pub fn user_of(pid: u32) -> io::Result<u32> {
     let uids = status_value(&pid.to_string(), "Uid")?;
-    uids.split_whitespace().next().and_then(|uid| uid.parse().ok()).ok_or_else(bad)
+    uids.split_whitespace().next().and_then(|uid| uid.parse().ok()).ok_or_else(malformed)
 }
 
 /// Returns the peak resident set size of a process in KiB, or 0 once it has released its memory.
@@ -178,7 +179,7 @@ pub fn peak_kib(pid: u32) -> u64 {
 
 /// Returns how often a thread has slept or stopped (its voluntary context switches).
 #[must_use]
-pub fn sleeps(pid: u32, tid: u32) -> Option<u64> {
+pub fn sleep_count(pid: u32, tid: u32) -> Option<u64> {
     status_value(&format!("{pid}/task/{tid}"), "voluntary_ctxt_switches").ok()?.parse().ok()
 }
 
@@ -193,7 +194,7 @@ pub fn parse_status<'a>(text: &'a str, key: &str) -> Option<&'a str> {
 /// # Errors
 /// See [`status_value`].
 pub fn state(task: &str) -> io::Result<char> {
-    status_value(task, "State")?.chars().next().ok_or_else(bad)
+    status_value(task, "State")?.chars().next().ok_or_else(malformed)
 }
 
 /// Returns the thread IDs of a process in ascending order. The leader's ID is the PID.
@@ -216,14 +217,14 @@ pub fn threads(pid: u32) -> io::Result<Vec<u32>> {
 /// # Errors
 /// Fails if the process has exited.
 pub fn command(pid: u32) -> io::Result<String> {
-    Ok(text(format!("/proc/{pid}/comm"))?.trim_end().to_owned())
+    Ok(read_text(format!("/proc/{pid}/comm"))?.trim_end().to_owned())
 }
 
 /// Reads a file as text, replacing invalid UTF-8, since names chosen by programs may contain any bytes.
 ///
 /// # Errors
 /// Fails if the file cannot be read.
-pub fn text(path: impl AsRef<Path>) -> io::Result<String> {
+pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
     let bytes = fs::read(path)?;
     Ok(String::from_utf8(bytes)
         .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
@@ -231,7 +232,7 @@ pub fn text(path: impl AsRef<Path>) -> io::Result<String> {
 
 /// Parses one line of `maps`. Returns `None` for other lines, such as the detail lines of `smaps`.
 #[must_use]
-pub fn map_line(line: &str) -> Option<MapLine> {
+pub fn parse_map_line(line: &str) -> Option<MapLine> {
     let mut words = line.splitn(6, ' ');
     let (start, end) = words.next()?.split_once('-')?;
     let letters = words.next()?.as_bytes();
@@ -258,7 +259,7 @@ pub fn map_line(line: &str) -> Option<MapLine> {
 
 /// Returns the value of [`MapLine::inode`] for the file with this inode number and name.
 pub(crate) fn listed_inode(inode: u64, name: &str) -> u64 {
-    if is_segment(name) { inode | SEGMENT } else { inode }
+    if is_segment(name) { inode | SEGMENT_BIT } else { inode }
 }
 
 fn is_segment(name: &str) -> bool {
@@ -267,13 +268,13 @@ fn is_segment(name: &str) -> bool {
 
 /// Marker bit for System V segments. The kernel shows a segment's ID in place of the inode, and that ID may be 0 or
 /// equal to a real inode.
-const SEGMENT: u64 = 1 << 40;
+const SEGMENT_BIT: u64 = 1 << 40;
 
 /// Maximum attempts to read a consistent `maps` file. Even if a program does nothing but split and merge mappings,
 /// fewer than 1 % of reads are inconsistent.
 const READS_MAX: u32 = 20;
 
-fn bad() -> io::Error {
+fn malformed() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "unexpected format of a /proc file")
 }
 
@@ -289,16 +290,16 @@ mod tests {
             .map(|(start, flags)| format!("{}\nSize: 4 kB\nVmFlags: {flags}\n", line(start, 7)))
             .concat();
         let is_writable =
-            |start, inode| is_listed_as_writable(&smaps, &map_line(&line(start, inode)).unwrap());
+            |start, inode| is_listed_as_writable(&smaps, &parse_map_line(&line(start, inode)).unwrap());
         assert_eq!([0x1000, 0x2000, 0x3000].map(|start| is_writable(start, 7)), [false, true, false]);
         assert!(!is_writable(0x2000, 8), "another file has replaced the mapping");
     }
 
     #[test]
-    fn a_line_of_maps_is_taken_apart() {
+    fn a_maps_line_is_parsed() {
         let line =
             "7f0a1c000000-7f0a1c021000 r-xs 00001000 fe:00 1234                       /a path/with spaces";
-        let map = map_line(line).expect("cannot parse the line");
+        let map = parse_map_line(line).expect("cannot parse the line");
         assert_eq!((map.start, map.end), (0x7f0a_1c00_0000, 0x7f0a_1c02_1000));
         assert_eq!(map.protection, (libc::PROT_READ | libc::PROT_EXEC).unsigned_abs());
         assert!(map.shared);
@@ -306,13 +307,13 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_in_which_mappings_overlap_is_told_apart() {
-        let told = |text: &str| -> Vec<MapLine> {
-            text.lines().map(|line| map_line(line).expect("cannot parse the line")).collect()
+    fn overlapping_mappings_are_detected() {
+        let parse = |text: &str| -> Vec<MapLine> {
+            text.lines().map(|line| parse_map_line(line).expect("cannot parse the line")).collect()
         };
         let first = "1000-3000 rw-p 00000000 00:00 0\n";
-        assert!(are_apart(&told(&format!("{first}3000-4000 r--p 00000000 00:00 0\n"))));
-        assert!(!are_apart(&told(&format!("{first}1000-4000 rw-p 00000000 00:00 0\n"))));
+        assert!(are_disjoint(&parse(&format!("{first}3000-4000 r--p 00000000 00:00 0\n"))));
+        assert!(!are_disjoint(&parse(&format!("{first}1000-4000 rw-p 00000000 00:00 0\n"))));
     }
 
     #[test]
@@ -323,22 +324,29 @@ mod tests {
         let dir = tempfile::tempdir().expect("cannot create a temporary directory");
         let program = dir.path().join(OsStr::from_bytes(b"\xff) S \xfe"));
         fs::copy("/bin/sleep", &program).expect("cannot copy the program");
-        let mut child = std::process::Command::new(&program).arg("60").spawn().expect("cannot start the child");
+        let mut child =
+            std::process::Command::new(&program).arg("60").spawn().expect("cannot start the child");
         let pid = child.id();
         // `spawn` returns as soon as the child has its own address space, before its name is set and its file is
         // mapped.
         while maps(pid).is_ok_and(|maps| !maps.iter().any(|map| map.name.ends_with('\u{fffd}'))) {
             std::thread::yield_now();
         }
-        let seen =
+        let results =
             (command(pid), stat_field(pid, 22), state(&pid.to_string()), maps(pid), maps_with_flags(pid));
         child.kill().expect("cannot kill the child");
         child.wait().expect("cannot reap the child");
-        assert_eq!(seen.0.expect("cannot read the command name"), "\u{fffd}) S \u{fffd}");
-        assert!(seen.1.expect("cannot read the start time") > 0);
-        assert!(seen.2.is_ok());
-        assert!(seen.3.expect("cannot read the mappings").iter().any(|map| map.name.ends_with("/\u{fffd}) S \u{fffd}")));
-        assert!(!seen.4.expect("cannot read the VmFlags").is_empty());
+        assert_eq!(results.0.expect("cannot read the command name"), "\u{fffd}) S \u{fffd}");
+        assert!(results.1.expect("cannot read the start time") > 0);
+        assert!(results.2.is_ok());
+        assert!(
+            results
+                .3
+                .expect("cannot read the mappings")
+                .iter()
+                .any(|map| map.name.ends_with("/\u{fffd}) S \u{fffd}"))
+        );
+        assert!(!results.4.expect("cannot read the VmFlags").is_empty());
     }
 
     #[test]

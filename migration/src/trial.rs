@@ -10,14 +10,14 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Child, Command, Stdio};
 
 use crate::arrive::body::{Body, FilterInstruction};
-use crate::arrive::groups::Groups;
+use crate::arrive::cgroups::FamilyCgroups;
 use crate::arrive::init::{ClockOffsets, FamilyInit};
-use crate::arrive::vessel::Vessel;
-use crate::causes::in_words;
-use crate::leave::capture::{Access, capture};
-use crate::leave::freeze::Frozen;
-use crate::process::foothold::Foothold;
-use crate::process::landing::HealingArea;
+use crate::arrive::stub::Stub;
+use crate::causes::error_chain;
+use crate::leave::capture::{Injection, capture};
+use crate::leave::freeze::FrozenProcess;
+use crate::process::call_site::RecoveryArea;
+use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::{TraceError, Waiter};
 use crate::sys::spawn;
 use crate::travel::image::{Layout, ProcessImage};
@@ -25,11 +25,11 @@ use crate::travel::layout::{self, Side};
 
 /// The results of the self-test, with the reasons for failures.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trial {
+pub struct SelfTestReport {
     /// Whether a process on this machine can be frozen and captured.
-    pub leaves: Result<(), String>,
+    pub capture_result: Result<(), String>,
     /// Whether a body can be built here.
-    pub comes: Result<(), String>,
+    pub restore_result: Result<(), String>,
     /// The kernel does not let even a tracer write to read-only pages (`proc_mem.force_override=never`).
     pub is_text_protected: bool,
 }
@@ -38,52 +38,56 @@ pub struct Trial {
 ///
 /// It leaves nothing behind except the family's helper processes, which exit with this process at the latest.
 #[must_use]
-pub fn make(groups: &Groups, filter: &[FilterInstruction]) -> Trial {
+pub fn run_self_test(groups: &FamilyCgroups, filter: &[FilterInstruction]) -> SelfTestReport {
     let family = FamilyInit::start(ClockOffsets::default(), groups, 0);
     let waiter = match Waiter::new() {
         Ok(waiter) => waiter,
         Err(error) => {
-            let reason = in_words(&error);
-            return Trial { leaves: Err(reason.clone()), comes: Err(reason), is_text_protected: false };
+            let reason = error_chain(&error);
+            return SelfTestReport {
+                capture_result: Err(reason.clone()),
+                restore_result: Err(reason),
+                is_text_protected: false,
+            };
         }
     };
-    let taken = take_out(&waiter);
-    let comes = family.map_err(|error| in_words(&error)).and_then(|family| {
-        let built = build(&family, taken.as_ref().ok(), filter, &waiter);
+    let captured = capture_stub(&waiter);
+    let restore_result = family.map_err(|error| error_chain(&error)).and_then(|family| {
+        let built = build(&family, captured.as_ref().ok(), filter, &waiter);
         verdict(built)
     });
-    let is_text_protected = taken.as_ref().is_err_and(|error| error.is::<ProtectedText>());
-    Trial { leaves: verdict(taken), comes, is_text_protected }
+    let is_text_protected = captured.as_ref().is_err_and(|error| error.is::<ProtectedTextError>());
+    SelfTestReport { capture_result: verdict(captured), restore_result, is_text_protected }
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot write to the code of a traced program")]
-struct ProtectedText(#[source] io::Error);
+struct ProtectedTextError(#[source] io::Error);
 
 /// Starts the stub program, freezes it and captures its image.
-fn take_out(waiter: &Waiter) -> Result<ProcessImage, Box<dyn Error>> {
+fn capture_stub(waiter: &Waiter) -> Result<ProcessImage, Box<dyn Error>> {
     let program = spawn::stub_executable()?;
     let mut child = start(&program)?;
-    let taken = (|| {
+    let captured = (|| {
         let pid = child.id();
-        let mut frozen = Frozen::new(pid, waiter)?;
-        let taken = HealingArea::find_unused(&frozen).map_err(Into::into).and_then(|area| {
-            area.erase().map_err(ProtectedText)?;
+        let mut frozen = FrozenProcess::new(pid, waiter)?;
+        let captured = RecoveryArea::find_unused(&frozen).map_err(Into::into).and_then(|area| {
+            area.erase().map_err(ProtectedTextError)?;
             let layout = layout::read(pid, &Side::Home)?.0;
-            Ok(capture(&mut frozen, layout, Access::Healing(&area), waiter)?)
+            Ok(capture(&mut frozen, layout, Injection::Recoverable(&area), waiter)?)
         });
         frozen.thaw();
-        taken
+        captured
     })();
     // The stub never exits by itself. An error only means that it is already dead.
     let _ = child.kill().and_then(|()| child.wait());
-    taken
+    captured
 }
 
 fn start(program: &OwnedFd) -> io::Result<Child> {
     let mut command = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
     // The agent kills this process on a timeout, and the stub must not outlive it.
-    spawn::end_with_this_thread(&mut command);
+    spawn::kill_on_thread_exit(&mut command);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).env_clear().spawn()
 }
 
@@ -95,8 +99,8 @@ fn build(
     waiter: &Waiter,
 ) -> Result<(), Box<dyn Error>> {
     let (pid, layout) = image.map_or((PID, Layout::default()), |image| (image.pid, image.layout.clone()));
-    let foothold = Foothold::find(&layout).ok_or("the address space is full")?;
-    let vessel = Vessel::build(family, waiter, pid, layout, foothold, None)?;
+    let foothold = ReservedRegion::find(&layout).ok_or("the address space is full")?;
+    let vessel = Stub::build(family, waiter, pid, layout, foothold, None)?;
     if let Some(image) = image {
         // The body is killed together with its family.
         Body::complete(vessel, image, filter, family, waiter)?;
@@ -109,8 +113,8 @@ fn build(
 fn verdict<T>(result: Result<T, Box<dyn Error>>) -> Result<(), String> {
     let Err(error) = result else { return Ok(()) };
     let mut causes = std::iter::successors(Some(&*error as &(dyn Error + 'static)), |&error| error.source());
-    let is_late = causes.any(|cause| matches!(cause.downcast_ref(), Some(TraceError::Late(..))));
-    if is_late { Ok(()) } else { Err(in_words(&*error)) }
+    let timed_out = causes.any(|cause| matches!(cause.downcast_ref(), Some(TraceError::TimedOut(..))));
+    if timed_out { Ok(()) } else { Err(error_chain(&*error)) }
 }
 
 /// An arbitrary PID other than that of the family's init process.
@@ -124,8 +128,8 @@ mod tests {
     use crate::leave::freeze::FreezeError;
 
     #[test]
-    fn a_busy_machine_is_no_obstacle() {
-        let late = FreezeError::Thread(7, TraceError::Late(7, Duration::from_secs(2)));
+    fn a_timeout_on_a_busy_machine_is_not_a_failure() {
+        let late = FreezeError::Thread(7, TraceError::TimedOut(7, Duration::from_secs(2)));
         assert_eq!(verdict::<()>(Err(late.into())), Ok(()));
         let gone = FreezeError::Thread(7, TraceError::Died(7));
         assert!(verdict::<()>(Err(gone.into())).unwrap_err().ends_with(": task 7 has died"));

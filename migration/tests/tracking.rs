@@ -7,14 +7,14 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
-use migration::leave::freeze::Frozen;
+use migration::leave::freeze::FrozenProcess;
 use migration::leave::watch;
-use migration::process::landing::HealingArea;
+use migration::process::call_site::RecoveryArea;
 use migration::process::tracee::Waiter;
 use migration::sys::kernel;
 use migration::travel::layout::{self, Side};
-use migration::travel::pages::Changed;
-use migration::travel::tracking::{Phase, SharedWritten, Tracking};
+use migration::travel::pages::DirtyCriterion;
+use migration::travel::tracking::{DirtyTracker, Phase, SharedWriteHistory};
 
 /// Runs the tests on the main thread only, because SIGCHLD must be blocked in every thread.
 fn main() {
@@ -22,48 +22,49 @@ fn main() {
 }
 
 const TESTS: [(&str, fn()); 2] = [
-    ("an_untrackable_mapping_does_not_prevent_tracking_of_others", beside_what_cannot_be_watched),
-    ("older_kernels_track_writes_too", as_on_an_older_kernel),
+    ("an_untrackable_mapping_does_not_prevent_tracking_of_others", with_untrackable_mapping),
+    ("older_kernels_track_writes_too", with_older_kernel_emulation),
 ];
 
 /// Must run last, because the emulation of an old kernel cannot be switched off.
-fn as_on_an_older_kernel() {
-    kernel::play_old();
-    beside_what_cannot_be_watched();
+fn with_older_kernel_emulation() {
+    kernel::simulate_old_kernel();
+    with_untrackable_mapping();
 }
 
 /// Tracks a program with a shared read-only file mapping, like Java's modules file or glibc's gconv cache.
-fn beside_what_cannot_be_watched() {
-    let mut python = with_a_file_shared_for_reading();
+fn with_untrackable_mapping() {
+    let mut python = spawn_with_shared_read_only_mapping();
     let (pid, waiter) = (python.id(), Waiter::new().expect("cannot create the waiter"));
-    let mut frozen = Frozen::new(pid, &waiter).expect("cannot freeze the program");
-    let area = HealingArea::find_unused(&frozen).expect("no space for the healing area");
-    let reports =
-        watch::writes(&mut frozen, &area, &waiter).expect("the program died").expect("cannot create a userfaultfd");
+    let mut frozen = FrozenProcess::new(pid, &waiter).expect("cannot freeze the program");
+    let area = RecoveryArea::find_unused(&frozen).expect("no space for the healing area");
+    let uffd_events = watch::start_write_tracking(&mut frozen, &area, &waiter)
+        .expect("the program died")
+        .expect("cannot create a userfaultfd");
     frozen.thaw();
     area.erase().expect("cannot erase the healing area");
 
     let pagemap = File::open(format!("/proc/{pid}/pagemap")).expect("cannot open the pagemap");
-    let mut tracking = Tracking::new(
+    let mut tracking = DirtyTracker::new(
         pagemap,
-        Changed::Copied,
-        Some(Arc::new(reports)),
-        SharedWritten::default(),
+        DirtyCriterion::Copied,
+        Some(Arc::new(uffd_events)),
+        SharedWriteHistory::default(),
         Vec::new(),
     );
-    let mut look = || {
+    let mut scan = || {
         let (layout, _) = layout::read(pid, &Side::HomeTracked).expect("cannot read the layout");
-        let changes = tracking.look(&layout, Phase::Running).expect("cannot scan for dirty pages");
-        tracking.sent(&changes.send);
+        let changes = tracking.scan(&layout, Phase::Running).expect("cannot scan for dirty pages");
+        tracking.mark_sent(&changes.send);
         changes.bytes()
     };
-    let (all, later) = (look(), look());
+    let (all, later) = (scan(), scan());
     python.kill().and_then(|()| python.wait()).expect("cannot kill and reap python");
     assert!(all >= HEAP_BYTES, "the first scan found only {all} bytes");
     assert!(later < HEAP_BYTES / 8, "{later} bytes changed in an idle program");
 }
 
-fn with_a_file_shared_for_reading() -> Child {
+fn spawn_with_shared_read_only_mapping() -> Child {
     let script = format!(
         "import mmap, sys\n\
          heap = bytearray(b'x' * {HEAP_BYTES})\n\
@@ -75,10 +76,11 @@ fn with_a_file_shared_for_reading() -> Child {
     let python = command.args(["-c", &script]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut python = python.spawn().expect("cannot start python3");
     let mut line = String::new();
-    let said = python.stdout.take().expect("stdout should be piped");
-    BufReader::new(said).read_line(&mut line).expect("cannot read python's output");
+    let stdout = python.stdout.take().expect("stdout should be piped");
+    BufReader::new(stdout).read_line(&mut line).expect("cannot read python's output");
     assert_eq!(line, "ready\n");
-    let maps = std::fs::read_to_string(format!("/proc/{}/maps", python.id())).expect("cannot read the mappings");
+    let maps =
+        std::fs::read_to_string(format!("/proc/{}/maps", python.id())).expect("cannot read the mappings");
     assert!(maps.lines().any(|map| map.contains(" r--s ")), "{maps}");
     python
 }

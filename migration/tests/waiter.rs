@@ -4,7 +4,7 @@ mod common;
 
 use std::process::Command;
 
-use migration::process::landing::HealingArea;
+use migration::process::call_site::RecoveryArea;
 use migration::process::remote::Remote;
 use migration::process::tracee::{Running, TraceError, Waiter};
 use migration::sys::ptrace::{OPTIONS, Resume};
@@ -17,11 +17,11 @@ fn main() {
 }
 
 const TESTS: [(&str, fn()); 2] = [
-    ("an_exit_seen_while_waiting_for_a_stop_is_reported_by_the_next_poll", an_end),
-    ("a_stop_signal_stays_pending_across_injected_calls", a_stop),
+    ("an_exit_seen_while_waiting_for_a_stop_is_reported_by_the_next_poll", exit_during_wait),
+    ("a_stop_signal_stays_pending_across_injected_calls", stop_during_injected_calls),
 ];
 
-fn an_end() {
+fn exit_during_wait() {
     let waiter = Waiter::new().expect("cannot create the waiter");
     let mut sleeper = Command::new("sleep").arg("60").spawn().expect("cannot start sleep");
     let task = Running::seize(sleeper.id(), OPTIONS).expect("cannot attach to the child");
@@ -29,14 +29,14 @@ fn an_end() {
     let tid = task.tid();
     assert_eq!(waiter.next(task), Err(TraceError::Died(tid)));
     assert!(waiter.has_missed());
-    assert_eq!(waiter.any(), Ok(Some((tid, Event::Killed(libc::SIGKILL)))));
-    assert_eq!(waiter.any(), Ok(None));
+    assert_eq!(waiter.poll_any(), Ok(Some((tid, Event::Killed(libc::SIGKILL)))));
+    assert_eq!(waiter.poll_any(), Ok(None));
     assert!(!waiter.has_missed());
     // The waiter has already reaped the child.
     assert!(sleeper.wait().is_err());
 }
 
-fn a_stop() {
+fn stop_during_injected_calls() {
     let waiter = Waiter::new().expect("cannot create the waiter");
     let mut sleeper = Command::new("sleep").arg("60").spawn().expect("cannot start sleep");
     let tid = sleeper.id();
@@ -52,13 +52,17 @@ fn a_stop() {
     task.interrupt().expect("cannot interrupt the child");
     let (task, event) = waiter.next(task).expect("the child did not stop");
     assert_eq!(event, Event::Stop(libc::SIGTRAP));
-    let area = HealingArea::find(tid).expect("no space for the healing area");
-    let mut remote = Remote::healing(&waiter, task, &area).expect("cannot prepare call injection");
+    let area = RecoveryArea::find(tid).expect("no space for the healing area");
+    let mut remote = Remote::recoverable(&waiter, task, &area).expect("cannot prepare call injection");
     signal::tkill(tid, libc::SIGSTOP).expect("cannot send SIGSTOP");
     for _ in 0..3 {
         assert_eq!(remote.call(libc::SYS_getpid, [0; 6]), Ok(Ok(u64::from(tid))));
     }
-    let task = remote.leave().expect("cannot restore the thread").resume(Resume::Cont, 0).expect("cannot resume the thread");
+    let task = remote
+        .restore()
+        .expect("cannot restore the thread")
+        .resume(Resume::Cont, 0)
+        .expect("cannot resume the thread");
     let (task, event) = waiter.next(task).expect("the child did not stop");
     assert_eq!((task.tid(), event), (tid, Event::Signal(libc::SIGSTOP)));
     sleeper.kill().expect("cannot kill the child");

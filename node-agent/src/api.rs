@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ipc_home::confinement::Profile;
 use machine::exit::Failure;
-use machine::mark::Mark;
+use machine::mark::RunMark;
 use serde::{Deserialize, Serialize};
 use tui::model::{LoggedEvent, View};
 use wardens::control::MoveReport;
@@ -19,7 +19,7 @@ pub mod jobs;
 mod report;
 
 pub use report::{
-    AuthorityReport, Connection, Gain, NodeAnswer, Passage, Passages, Plan, RaftReport, Reason,
+    CaReport, Connection, ConnectivityReport, Gain, NodeVerdict, Plan, RaftReport, Reachability, Reason,
     RotationReport, TokenInfo, WhyReport,
 };
 
@@ -41,7 +41,7 @@ pub struct Greeting {
 impl Greeting {
     /// Returns the greeting of this binary.
     #[must_use]
-    pub fn ours() -> Greeting {
+    pub fn current() -> Greeting {
         Greeting { version: VERSION, program: env!("CARGO_PKG_VERSION").into() }
     }
 }
@@ -103,7 +103,7 @@ pub enum Request {
         /// The pid at home.
         pid: u32,
         /// True to pin, false to unpin.
-        stays: bool,
+        pinned: bool,
     },
     /// A request about submitted jobs. Reply: `Job`.
     Job(JobRequest),
@@ -129,15 +129,15 @@ pub enum Request {
         blocks: bool,
     },
     /// Requests the state of the cluster's CA. Reply: `CaStatus`.
-    Authority,
+    CaStatus,
     /// Starts a CA rotation. Reply: `Ack`, as soon as the rotation has started.
-    Rotate,
+    RotateCa,
     /// Probes whether agent and warden traffic reaches the other nodes. Reply: `Connectivity`.
-    Passages,
+    Connectivity,
     /// Asks which programs hold the two ends of each pipe or connection. Reply: `Connections`.
     Connections,
     /// Asks which of those ends are offloaded to direct channels. Reply: `OffloadedEnds`.
-    LentEnds,
+    OffloadedEnds,
 }
 
 /// A request to migrate a process.
@@ -178,7 +178,7 @@ pub enum Response {
     /// Reply to `Register`.
     Registered {
         /// The mark that the process must apply to itself.
-        mark: Mark,
+        mark: RunMark,
         /// Why the process is not managed, if it is not.
         unmanaged: Option<String>,
     },
@@ -242,18 +242,18 @@ pub enum Response {
     /// Reply to `Job`.
     Job(JobResponse),
     /// Reply to `Confine`, `Drain`, `Reclaim`, `Block` and `RotateCa`: the request was accepted.
-    Agreed,
+    Ack,
     /// Reply to `Best`.
     Best {
         /// Node names, best first. Empty if no node has capacity.
         nodes: Vec<String>,
     },
     /// Reply to the `CaStatus` request.
-    Authority(AuthorityReport),
+    CaStatus(CaReport),
     /// Reply to the `Connectivity` request.
-    Passages(Passages),
+    Connectivity(ConnectivityReport),
     /// Reply to the `Connections` request.
     Connections(Vec<Connection>),
     /// Reply to `OffloadedEnds`: the inode numbers of those ends, for each home.
-    LentEnds(Vec<(String, Vec<u64>)>),
+    OffloadedEnds(Vec<(String, Vec<u64>)>),
 }

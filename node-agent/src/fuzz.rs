@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use cluster::queue::{Home, Owner, ResourceLimit, Setting, Spec, TaskId};
-use fuzzing::messages::{all, encoded, messages};
-use fuzzing::{Decoder, Outcome, choice, chosen, codec, target};
+use cluster::queue::{ExecEnvironment, Home, Owner, ResourceLimit, Spec, TaskId};
+use fuzzing::messages::{encoded, messages, valid_inputs};
+use fuzzing::{Decoder, Outcome, choice, choice_input, codec, target};
 use machine::exit::{ExitCode, Failure};
 use policy::balance::decision::Estimate;
 use policy::balance::{Cause, NodeNumber, Peer};
@@ -18,14 +18,14 @@ use wardens::control::{
     Accept, FromWarden, MoveReport, Needs, Offer, ProcessStatus, ToWarden, WardenRole, WardenStatus,
 };
 
-use crate::agent::balance::talk::{Facts, Room, RoomAnswer, Wish};
+use crate::agent::balance::messages::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 use crate::agent::protocol::{
-    BodySample, Details, Hello, Machine, NodeSample, PeerRequest, PeerResponse, Report, Stay, TaskUsage,
-    TreeNode,
+    BodySample, Details, GuestUsage, Hello, Machine, NodeSample, PeerRequest, PeerResponse, Report,
+    TaskUsage, TreeNode,
 };
 use crate::api::jobs::{JobRequest, NewJob};
 use crate::api::{
-    AuthorityReport, Greeting, MoveRequest, Reason, Request, Response, RotationReport, Target, WhyReport,
+    CaReport, Greeting, MoveRequest, Reason, Request, Response, RotationReport, Target, WhyReport,
 };
 use crate::dev::keeper::protocol::{FromKeeper, ToKeeper};
 use crate::members::{Member, Members};
@@ -38,7 +38,7 @@ fn process() -> ProcessId {
 }
 
 fn offer() -> Offer {
-    let cpu = migration::cpu::CpuNeeds { flags: vec!["avx2".into()], xsave_bytes: 832, xfeatures: 7 };
+    let cpu = migration::cpu::CpuFeatures { flags: vec!["avx2".into()], xsave_bytes: 832, xfeatures: 7 };
     let needs = Needs { memory_bytes: 1 << 20, processes: 1, threads: 2, uid: 1000, nice: 10, cpu };
     let (home_name, command) = ("alpha".into(), "sim".into());
     Offer { process: process(), home_name, command, epoch: Epoch(2), home_key: KeyHash([9; 32]), needs }
@@ -47,10 +47,10 @@ fn offer() -> Offer {
 fn new_job() -> NewJob {
     let spec = Spec {
         array: "0-99%8".parse().ok(),
-        setting: Setting {
+        setting: ExecEnvironment {
             limits: vec![ResourceLimit { resource: 7, soft: Some(1024), hard: None }],
             env: vec![(b"MODE".to_vec(), b"fast".to_vec())],
-            ..Setting::of(b"/tmp".to_vec())
+            ..ExecEnvironment::in_dir(b"/tmp".to_vec())
         },
         ..Spec::new(vec![b"sim".to_vec()], b"/tmp".to_vec(), Home::Node("alpha".into()))
     };
@@ -89,12 +89,12 @@ fn details() -> Details {
             nodes,
         }],
         immobile: vec![(71, "sim: it is pinned".into())],
-        stays: vec![Stay { family: process(), warden: 5, cpu_ms: 700, memory_bytes: Some(4096) }],
+        stays: vec![GuestUsage { family: process(), warden: 5, cpu_ms: 700, memory_bytes: Some(4096) }],
     }
 }
 
 fn report() -> Report {
-    let shown = model::Process {
+    let row = model::Process {
         pid: 77,
         command: "sim".into(),
         user: "ana".into(),
@@ -127,7 +127,7 @@ fn report() -> Report {
         node: None,
         text: "moved".into(),
     };
-    let under_way = model::MoveInProgress {
+    let in_progress = model::MoveInProgress {
         process: process_ref,
         from,
         to,
@@ -146,7 +146,7 @@ fn report() -> Report {
             closed: Some(model::Closed::Drained),
             disk_fails: true,
         },
-        processes: vec![shown],
+        processes: vec![row],
         bodies: vec![BodySample {
             family: process(),
             pid: 77,
@@ -155,7 +155,7 @@ fn report() -> Report {
             threads: 2,
         }],
         flows: vec![flow],
-        moves: vec![under_way],
+        moves: vec![in_progress],
         events: vec![(1, event)],
     }
 }
@@ -164,9 +164,9 @@ fn load() -> LoadEntry {
     LoadEntry { node: 7, cores_x64: 64, speed_permille: 1000, mem_total_mib: 9, ..LoadEntry::default() }
 }
 
-fn facts() -> Facts {
+fn family_load() -> FamilyUsage {
     let peers = vec![Peer { node: NodeNumber(7), messages_per_cpu_s: 1.0 }];
-    Facts {
+    FamilyUsage {
         process: process(),
         demand: 1.0,
         age_s: 9.0,
@@ -177,26 +177,38 @@ fn facts() -> Facts {
     }
 }
 
-fn wish() -> Wish {
+fn move_proposal() -> RebalanceRequest {
     let targets = vec![(load(), Estimate::default())];
-    Wish { facts: facts(), cause: Cause::Benefit, here: load(), benefit_min_s: 0.5, targets }
+    RebalanceRequest {
+        usage: family_load(),
+        cause: Cause::Benefit,
+        source: load(),
+        benefit_min_s: 0.5,
+        targets,
+    }
 }
 
-fn room() -> Room {
-    let left = vec![(NodeNumber(7), Duration::from_secs(1))];
-    Room { facts: facts(), cause: Cause::Memory, here: load(), benefit_min_s: 0.5, left }
+fn capacity_request() -> CapacityRequest {
+    let previous_nodes = vec![(NodeNumber(7), Duration::from_secs(1))];
+    CapacityRequest {
+        usage: family_load(),
+        cause: Cause::Memory,
+        source: load(),
+        benefit_min_s: 0.5,
+        previous_nodes,
+    }
 }
 
 fn hello() -> Hello {
     let member =
         |id: u8| Member { id: NodeId([id; 32]), name: "alpha".into(), addr: ([10, 0, 0, 1], 7749).into() };
     let machine = Machine { boot_id: "b".into(), network_namespace: 7, started_ticks: 8 };
-    Hello { member: member(1), machine, members: vec![member(2), member(3)], signs: true }
+    Hello { member: member(1), machine, members: vec![member(2), member(3)], has_ca_key: true }
 }
 
 /// Processes a report the way an agent does before displaying it.
-fn show(report: &Report) {
-    let known = view::Known {
+fn build_view(report: &Report) {
+    let known = view::NodeSnapshot {
         id: process().home,
         name: "alpha",
         state: NodeState::Lost,
@@ -205,81 +217,82 @@ fn show(report: &Report) {
         load_history: Vec::new(),
         report: Some(report),
     };
-    let shown = view::build("lab", 1, &[known], Vec::new());
-    assert!(shown.processes.len() <= view::PROCESSES_MAX);
-    let _ = view::add_up(shown.flows);
-    assert!(shown.moves.iter().all(|one| one.percent().is_none_or(|percent| percent < 100)));
+    let built = view::build("lab", 1, &[known], Vec::new());
+    assert!(built.processes.len() <= view::PROCESSES_MAX);
+    let _ = view::sum_flows(built.flows);
+    assert!(built.moves.iter().all(|one| one.percent().is_none_or(|percent| percent < 100)));
 }
 
 /// Covers long lists whose elements are small on the wire but large in memory, which random inputs rarely produce.
 #[test]
-fn the_longest_messages_have_room_when_they_are_decoded() {
+fn longest_messages_decode_within_the_allocation_limit() {
     let refusals = vec![Refusal::NotHome; ITEMS_MAX];
     let reasons = vec![Text::default(); ITEMS_MAX];
     let refused = encoded(&PeerResponse::Refused(refusals)).unwrap();
-    let room = fuzzing::allocated(|| drop(wire::decode::<PeerResponse>(&refused).unwrap()));
-    assert!(room < fuzzing::ALLOCATED_MAX, "{room}");
+    let allocated_bytes = fuzzing::peak_allocation(|| drop(wire::decode::<PeerResponse>(&refused).unwrap()));
+    assert!(allocated_bytes < fuzzing::ALLOCATED_MAX, "{allocated_bytes}");
     let refused = encoded(&FromWarden::Refused(reasons)).unwrap();
-    let room = fuzzing::allocated(|| drop(wire::decode::<FromWarden>(&refused).unwrap()));
-    assert!(room < fuzzing::ALLOCATED_MAX, "{room}");
+    let allocated_bytes = fuzzing::peak_allocation(|| drop(wire::decode::<FromWarden>(&refused).unwrap()));
+    assert!(allocated_bytes < fuzzing::ALLOCATED_MAX, "{allocated_bytes}");
 }
 
 #[test]
 fn messages_of_other_agents() {
     let valid = || {
-        let asked = [
+        let decode_request = [
             PeerRequest::Hello(hello()),
             PeerRequest::Report(Box::new(report())),
             PeerRequest::Place(Box::new(offer())),
             PeerRequest::WardenGone { process: process(), key: KeyHash([1; 32]) },
             PeerRequest::Certify { request_der: vec![48; 200] },
-            PeerRequest::Facts,
-            PeerRequest::Wish(Box::new(wish())),
-            PeerRequest::Room(Box::new(room())),
-            PeerRequest::Signal { task: TaskId { job: 71, index: 3 }, attempt: 1, signal: 15, by: 1000 },
-            PeerRequest::EndLeftovers { job: 71, index: Some(3), by: 1000 },
+            PeerRequest::Capabilities,
+            PeerRequest::ProposeMove(Box::new(move_proposal())),
+            PeerRequest::Capacity(Box::new(capacity_request())),
+            PeerRequest::Signal { task: TaskId { job: 71, index: 3 }, attempt: 1, signal: 15, uid: 1000 },
+            PeerRequest::KillLeftovers { job: 71, index: Some(3), uid: 1000 },
             PeerRequest::Details(Box::new(details())),
         ];
         let refused = Refusal::CpuFlags { missing: vec!["avx512f".into()] };
-        let answered = [
+        let responses = [
             PeerResponse::Hello(hello()),
-            PeerResponse::Noted,
+            PeerResponse::Ack,
             PeerResponse::Accepted(accept()),
             PeerResponse::Refused(vec![refused, Refusal::Memory { needs_bytes: 2, free_bytes: 1 }]),
             PeerResponse::Certified(Err("no authority".into())),
             PeerResponse::Decided(Some(NodeNumber(7))),
-            PeerResponse::Room(Box::new(RoomAnswer { load: load(), promise: Ok(Estimate::default()) })),
+            PeerResponse::Capacity(Box::new(CapacityReply { load: load(), result: Ok(Estimate::default()) })),
         ];
         let gossip = Message {
             version: gossip::message::VERSION,
             cluster: 0,
             sender: 7,
             incarnation: 1,
-            number: 2,
+            sequence: 2,
             flags: 0,
             entries: vec![load(); 3],
             updates: Vec::new(),
         };
-        let gossip = ("gossip".to_owned(), chosen(2, &gossip.encode().unwrap()));
-        [all(0, "asked", &asked), all(1, "answered", &answered), vec![gossip]].concat()
+        let gossip = ("gossip".to_owned(), choice_input(2, &gossip.encode().unwrap()));
+        [valid_inputs(0, "asked", &decode_request), valid_inputs(1, "answered", &responses), vec![gossip]]
+            .concat()
     };
-    let mut asked = messages::<PeerRequest>();
-    let asked: Decoder = Box::new(move |input| {
+    let mut decode_request = messages::<PeerRequest>();
+    let decode_request: Decoder = Box::new(move |input| {
         match wire::decode(input) {
-            Ok(PeerRequest::Report(report)) => show(&report),
+            Ok(PeerRequest::Report(report)) => build_view(&report),
             Ok(PeerRequest::Hello(hello)) => {
                 let mut members = Members::default();
                 for member in hello.members {
-                    members.learn(member);
+                    members.upsert(member);
                 }
                 assert!(members.iter().count() <= cluster::MEMBERS_MAX);
             }
             _ => {}
         }
-        asked(input)
+        decode_request(input)
     });
-    let target = target!("peers").valid(valid).length_max(MESSAGE_BYTES_MAX);
-    target.run(choice([asked, messages::<PeerResponse>(), codec(Message::decode, Message::encode)]));
+    let target = target!("peers").valid_inputs(valid).length_max(MESSAGE_BYTES_MAX);
+    target.run(choice([decode_request, messages::<PeerResponse>(), codec(Message::decode, Message::encode)]));
 }
 
 #[test]
@@ -293,9 +306,9 @@ fn job_files_of_users() {
     };
     let read: Decoder = Box::new(|input| {
         let text = String::from_utf8_lossy(input);
-        Outcome::of(&crate::cli::jobs::read_job_file(&text))
+        Outcome::from_result(&crate::cli::jobs::read_job_file(&text))
     });
-    target!("job-files").valid(valid).length_max(64 << 10).run(read);
+    target!("job-files").valid_inputs(valid).length_max(64 << 10).run(read);
 }
 
 #[test]
@@ -310,7 +323,7 @@ fn messages_of_users_and_answers_to_them() {
             Request::Why { pid: 7, node: Some("bravo".into()) },
             Request::Events { after: 1 },
             Request::Job(JobRequest::Submit {
-                once: cluster::Request::numbered(7, 1),
+                submission_id: cluster::ProposalId::from_number(7, 1),
                 job: Box::new(new_job()),
             }),
             Request::Job(JobRequest::Output {
@@ -321,7 +334,7 @@ fn messages_of_users_and_answers_to_them() {
             }),
             Request::TokenCreate { ttl: Duration::from_secs(60), server: true },
             Request::TokenRevoke { id: "0a0b0c0d".into() },
-            Request::Rotate,
+            Request::RotateCa,
         ];
         let why = WhyReport {
             pid: 7,
@@ -340,23 +353,23 @@ fn messages_of_users_and_answers_to_them() {
             Response::Moved { from: "alpha".into(), report: MoveReport::default() },
             Response::Why(why),
             Response::Failed(Failure::new(ExitCode::Failed, "cannot", "because").next("try")),
-            Response::Authority(AuthorityReport {
+            Response::CaStatus(CaReport {
                 authorities: vec![("5f3c".into(), 7), ("91aa".into(), 8)],
                 signs_here: true,
                 rotation: Some(RotationReport { shows: true, waits_for: vec!["bravo".into()] }),
             }),
         ];
-        let keeper = [FromKeeper::Held { by: 7 }, FromKeeper::Said("up".into()), FromKeeper::Stopped];
+        let keeper = [FromKeeper::InUse { pid: 7 }, FromKeeper::Notice("up".into()), FromKeeper::Stopped];
         [
-            all(0, "greeting", &[Greeting::ours()]),
-            all(1, "request", &requests),
-            all(2, "response", &responses),
-            all(3, "keeper", &keeper),
-            all(4, "front", &[ToKeeper::Stop]),
+            valid_inputs(0, "greeting", &[Greeting::current()]),
+            valid_inputs(1, "request", &requests),
+            valid_inputs(2, "response", &responses),
+            valid_inputs(3, "keeper", &keeper),
+            valid_inputs(4, "front", &[ToKeeper::Stop]),
         ]
         .concat()
     };
-    target!("users").valid(valid).length_max(MESSAGE_BYTES_MAX).run(choice([
+    target!("users").valid_inputs(valid).length_max(MESSAGE_BYTES_MAX).run(choice([
         messages::<Greeting>(),
         messages::<Request>(),
         messages::<Response>(),
@@ -383,30 +396,30 @@ fn messages_between_agent_and_warden() {
             effects: 0,
             refused_calls: vec![("shmget".into(), 1)],
         };
-        let asked = [
+        let requests = [
             ToWarden::Prepare,
             ToWarden::Move { node: "bravo".into(), accept: accept() },
             ToWarden::PeerGone { key: KeyHash([1; 32]) },
             ToWarden::NodeGone { node: "bravo".into() },
             ToWarden::NodeAt { node: "bravo".into(), ip: [10, 0, 0, 2].into() },
         ];
-        let said = [
+        let replies = [
             FromWarden::Offer(offer()),
             FromWarden::Refused(vec!["a reason".into()]),
             FromWarden::Progress { round: 1, bytes: 2 },
             FromWarden::Moved(MoveReport::default()),
-            FromWarden::Failed { reason: "no".into(), goes_on: true },
+            FromWarden::Failed { reason: "no".into(), still_runs: true },
             FromWarden::Status(status),
         ];
         [
-            all(0, "asked", &asked),
-            all(1, "said", &said),
-            all(2, "offer", &[offer()]),
-            all(3, "accept", &[accept()]),
+            valid_inputs(0, "asked", &requests),
+            valid_inputs(1, "said", &replies),
+            valid_inputs(2, "offer", &[offer()]),
+            valid_inputs(3, "accept", &[accept()]),
         ]
         .concat()
     };
-    target!("control").valid(valid).length_max(MESSAGE_BYTES_MAX).run(choice([
+    target!("control").valid_inputs(valid).length_max(MESSAGE_BYTES_MAX).run(choice([
         messages::<ToWarden>(),
         messages::<FromWarden>(),
         messages::<Offer>(),
@@ -420,14 +433,14 @@ fn lists_of_members() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("members.json");
         let mut members = Members::default();
-        members.learn(hello().member);
+        members.upsert(hello().member);
         members.save(&path).unwrap();
         vec![("members", std::fs::read(&path).unwrap())]
     };
     let words: &[&[u8]] = &[b"\"", b"[", b"{", b"null", b"1e999", b"\\u0000"];
-    target!("members").valid(valid).words(words).run(|input| {
+    target!("members").valid_inputs(valid).dictionary(words).run(|input| {
         // Classify the error, because its text quotes the input.
         let rows = serde_json::from_slice(input).map_err(|error| error.classify());
-        Outcome::of(&rows.map(|rows| Members::of(rows).iter().count().min(3)))
+        Outcome::from_result(&rows.map(|rows| Members::from_rows(rows).iter().count().min(3)))
     });
 }

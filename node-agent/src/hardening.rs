@@ -16,8 +16,8 @@ pub(crate) fn close_inherited() -> Result<(), Errno> {
 ///
 /// # Errors
 /// The `errno` of the failed system call.
-pub(crate) fn of_agent() -> Result<(), Errno> {
-    confine::not_dumpable()
+pub(crate) fn harden_agent() -> Result<(), Errno> {
+    confine::set_not_dumpable()
 }
 
 /// Makes a warden non-dumpable. A warden starts only processes of its family, so it also sets `no_new_privs` and
@@ -25,8 +25,8 @@ pub(crate) fn of_agent() -> Result<(), Errno> {
 ///
 /// # Errors
 /// The `errno` of the failed system call.
-pub(crate) fn of_warden() -> Result<(), Errno> {
-    confine::not_dumpable()?;
-    confine::no_new_privileges()?;
-    confine::limit((confine::CORE_BYTES, 0))
+pub(crate) fn harden_warden() -> Result<(), Errno> {
+    confine::set_not_dumpable()?;
+    confine::set_no_new_privs()?;
+    confine::set_limit((confine::CORE_BYTES, 0))
 }

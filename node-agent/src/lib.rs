@@ -11,6 +11,6 @@ mod fuzz;
 mod hardening;
 pub mod members;
 pub mod mover;
+pub mod self_test;
 pub mod service;
-pub mod trial;
 pub mod view;

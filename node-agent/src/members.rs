@@ -10,7 +10,7 @@ use machine::config::{self, ConfigError};
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
-use crate::agent::identity::Presence;
+use crate::agent::identity::MachineIdentity;
 
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,14 +26,14 @@ pub struct Member {
 /// The other nodes of the cluster, by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    known: BTreeMap<NodeId, Member>,
+    by_id: BTreeMap<NodeId, Member>,
     /// The machine that each member last identified itself as.
-    seen: BTreeMap<NodeId, Presence>,
+    presences: BTreeMap<NodeId, MachineIdentity>,
     /// Alternative addresses that each member reported itself or was seen at, newest last.
-    also: BTreeMap<NodeId, Vec<SocketAddr>>,
+    alternative_addrs: BTreeMap<NodeId, Vec<SocketAddr>>,
     /// Alternative addresses that other nodes reported. They are kept separately so that they cannot displace a
     /// member's own.
-    said: BTreeMap<NodeId, Vec<SocketAddr>>,
+    third_party_addrs: BTreeMap<NodeId, Vec<SocketAddr>>,
 }
 
 impl Members {
@@ -42,16 +42,16 @@ impl Members {
     /// # Errors
     /// If the file exists but cannot be read or parsed.
     pub fn load(path: &Path) -> Result<Members, ConfigError> {
-        Ok(Members::of(config::read_json(path)?.unwrap_or_default()))
+        Ok(Members::from_rows(config::read_json(path)?.unwrap_or_default()))
     }
 
-    pub(crate) fn of(rows: Vec<Row>) -> Members {
+    pub(crate) fn from_rows(rows: Vec<Row>) -> Members {
         let mut members = Members::default();
         for row in rows.into_iter().take(MEMBERS_MAX) {
             let Some(id) = node_id_from_hex(&row.id) else { continue };
-            members.known.insert(id, Member { id, name: row.name, addr: row.addr });
-            members.seen.extend(row.seen.map(|seen| (id, seen)));
-            row.also.into_iter().for_each(|addr| members.may_be_at(id, addr));
+            members.by_id.insert(id, Member { id, name: row.name, addr: row.addr });
+            members.presences.extend(row.seen.map(|seen| (id, seen)));
+            row.also.into_iter().for_each(|addr| members.add_alternative_addr(id, addr));
         }
         members
     }
@@ -65,114 +65,114 @@ impl Members {
             id: node_id_to_hex(member.id),
             name: member.name.clone(),
             addr: member.addr,
-            seen: self.seen.get(&member.id).cloned(),
-            also: self.elsewhere(member.id).rev().collect(),
+            seen: self.presences.get(&member.id).cloned(),
+            also: self.alternatives(member.id).rev().collect(),
         };
-        config::write_json(path, &self.known.values().map(row).collect::<Vec<_>>())
+        config::write_json(path, &self.by_id.values().map(row).collect::<Vec<_>>())
     }
 
     /// Adds or updates a member from another node's report. Returns whether anything changed.
     ///
     /// The name of a known node changes only through its certificate; its address follows the latest report.
-    pub fn learn(&mut self, member: Member) -> bool {
-        let room = self.known.len() < MEMBERS_MAX;
-        match self.known.entry(member.id) {
-            Entry::Occupied(known) if known.get().addr == member.addr => false,
-            Entry::Occupied(mut known) => {
-                known.get_mut().addr = member.addr;
+    pub fn upsert(&mut self, member: Member) -> bool {
+        let has_capacity = self.by_id.len() < MEMBERS_MAX;
+        match self.by_id.entry(member.id) {
+            Entry::Occupied(entry) if entry.get().addr == member.addr => false,
+            Entry::Occupied(mut entry) => {
+                entry.get_mut().addr = member.addr;
                 true
             }
-            Entry::Vacant(place) => {
-                if room {
-                    place.insert(member);
+            Entry::Vacant(slot) => {
+                if has_capacity {
+                    slot.insert(member);
                 }
-                room
+                has_capacity
             }
         }
     }
 
     /// Removes a node from the list. Returns whether it was a member.
-    pub fn forget(&mut self, id: NodeId) -> bool {
-        self.seen.remove(&id);
-        self.also.remove(&id);
-        self.said.remove(&id);
-        self.known.remove(&id).is_some()
+    pub fn remove(&mut self, id: NodeId) -> bool {
+        self.presences.remove(&id);
+        self.alternative_addrs.remove(&id);
+        self.third_party_addrs.remove(&id);
+        self.by_id.remove(&id).is_some()
     }
 
     /// Records an alternative address that a member reported itself or was seen at.
-    pub fn may_be_at(&mut self, id: NodeId, addr: SocketAddr) {
-        if self.known.get(&id).is_some_and(|member| member.addr != addr) {
-            keep(self.also.entry(id).or_default(), addr);
+    pub fn add_alternative_addr(&mut self, id: NodeId, addr: SocketAddr) {
+        if self.by_id.get(&id).is_some_and(|member| member.addr != addr) {
+            push_addr(self.alternative_addrs.entry(id).or_default(), addr);
         }
     }
 
     /// Records an alternative address that another node reported, which may be stale or forged.
-    pub fn is_said_at(&mut self, id: NodeId, addr: SocketAddr) {
-        if self.known.get(&id).is_some_and(|member| member.addr != addr) {
-            keep(self.said.entry(id).or_default(), addr);
+    pub fn add_third_party_addr(&mut self, id: NodeId, addr: SocketAddr) {
+        if self.by_id.get(&id).is_some_and(|member| member.addr != addr) {
+            push_addr(self.third_party_addrs.entry(id).or_default(), addr);
         }
     }
 
     /// Iterates over a member's alternative addresses: first its own, then those from other nodes, each newest first.
-    fn elsewhere(&self, id: NodeId) -> impl DoubleEndedIterator<Item = SocketAddr> {
-        let own = self.also.get(&id).map_or(&[][..], Vec::as_slice);
-        let said = self.said.get(&id).map_or(&[][..], Vec::as_slice);
-        let said = said.iter().rev().filter(move |addr| !own.contains(addr));
-        own.iter().rev().chain(said).copied()
+    fn alternatives(&self, id: NodeId) -> impl DoubleEndedIterator<Item = SocketAddr> {
+        let own = self.alternative_addrs.get(&id).map_or(&[][..], Vec::as_slice);
+        let third_party = self.third_party_addrs.get(&id).map_or(&[][..], Vec::as_slice);
+        let third_party = third_party.iter().rev().filter(move |addr| !own.contains(addr));
+        own.iter().rev().chain(third_party).copied()
     }
 
     /// Returns the addresses at which to dial a member: its advertised address, then the alternatives.
     #[must_use]
-    pub fn ways(&self, id: NodeId) -> Vec<SocketAddr> {
-        let told = self.known.get(&id).map(|member| member.addr);
-        told.into_iter().chain(self.elsewhere(id).filter(|addr| Some(*addr) != told)).collect()
+    pub fn dial_addrs(&self, id: NodeId) -> Vec<SocketAddr> {
+        let advertised = self.by_id.get(&id).map(|member| member.addr);
+        advertised.into_iter().chain(self.alternatives(id).filter(|addr| Some(*addr) != advertised)).collect()
     }
 
     /// Records which machine a member runs on. Returns whether that changed.
-    pub(crate) fn saw(&mut self, id: NodeId, presence: Presence) -> bool {
-        let is_news = self.known.contains_key(&id) && self.seen.get(&id) != Some(&presence);
-        if is_news {
-            self.seen.insert(id, presence);
+    pub(crate) fn set_presence(&mut self, id: NodeId, presence: MachineIdentity) -> bool {
+        let has_changed = self.by_id.contains_key(&id) && self.presences.get(&id) != Some(&presence);
+        if has_changed {
+            self.presences.insert(id, presence);
         }
-        is_news
+        has_changed
     }
 
     /// Returns the machine that a member last identified itself as.
-    pub(crate) fn presence(&self, id: NodeId) -> Option<&Presence> {
-        self.seen.get(&id)
+    pub(crate) fn presence(&self, id: NodeId) -> Option<&MachineIdentity> {
+        self.presences.get(&id)
     }
 
     /// Sets a member's name to the one in its certificate.
-    pub fn certify(&mut self, id: NodeId, name: &str) {
-        if let Some(known) = self.known.get_mut(&id) {
-            name.clone_into(&mut known.name);
+    pub fn set_certified_name(&mut self, id: NodeId, name: &str) {
+        if let Some(member) = self.by_id.get_mut(&id) {
+            name.clone_into(&mut member.name);
         }
     }
 
     /// Returns the member with this name.
     #[must_use]
-    pub fn named(&self, name: &str) -> Option<&Member> {
-        self.known.values().find(|member| member.name == name)
+    pub fn by_name(&self, name: &str) -> Option<&Member> {
+        self.by_id.values().find(|member| member.name == name)
     }
 
     /// Returns the member with this ID.
     #[must_use]
     pub fn get(&self, id: NodeId) -> Option<&Member> {
-        self.known.get(&id)
+        self.by_id.get(&id)
     }
 
     /// Iterates over all members, in a stable order.
     pub fn iter(&self) -> impl Iterator<Item = &Member> {
-        self.known.values()
+        self.by_id.values()
     }
 }
 
 /// Appends an address to the list, and drops the oldest one if the list is full.
-fn keep(known: &mut Vec<SocketAddr>, addr: SocketAddr) {
-    known.retain(|former| *former != addr);
-    known.push(addr);
-    if known.len() > ALSO_MAX {
-        known.remove(0);
+fn push_addr(addrs: &mut Vec<SocketAddr>, addr: SocketAddr) {
+    addrs.retain(|existing| *existing != addr);
+    addrs.push(addr);
+    if addrs.len() > ALTERNATIVE_ADDRS_MAX {
+        addrs.remove(0);
     }
 }
 
@@ -203,13 +203,13 @@ pub(crate) struct Row {
     addr: SocketAddr,
     /// The member's last known machine. Older versions omit this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    seen: Option<Presence>,
+    seen: Option<MachineIdentity>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     also: Vec<SocketAddr>,
 }
 
 /// Maximum number of alternative addresses per member, separately for its own and for those from other nodes.
-const ALSO_MAX: usize = 4;
+const ALTERNATIVE_ADDRS_MAX: usize = 4;
 
 #[cfg(test)]
 mod tests {
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_survive_their_digits() {
+    fn node_ids_round_trip_through_hex() {
         let id = NodeId([0x0f; 32]);
         assert_eq!(node_id_from_hex(&node_id_to_hex(id)), Some(id));
         for bad in ["", "0f", &"zz".repeat(32), &"é".repeat(32)] {
@@ -229,32 +229,32 @@ mod tests {
     }
 
     #[test]
-    fn news_is_learned_once_and_kept_on_disk() {
+    fn changes_are_reported_once_and_saved() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("members.json");
         let mut members = Members::load(&path).unwrap();
-        assert!(members.learn(member(1, 1)));
-        assert!(!members.learn(member(1, 1)));
-        assert!(members.learn(member(1, 2)));
+        assert!(members.upsert(member(1, 1)));
+        assert!(!members.upsert(member(1, 1)));
+        assert!(members.upsert(member(1, 2)));
         members.save(&path).unwrap();
         assert_eq!(Members::load(&path).unwrap(), members);
-        assert_eq!(members.named("n1").map(|found| found.addr.port()), Some(2));
+        assert_eq!(members.by_name("n1").map(|found| found.addr.port()), Some(2));
     }
 
     #[test]
-    fn what_others_say_of_a_member_does_not_hide_what_it_says_itself() {
+    fn third_party_addresses_do_not_displace_a_members_own() {
         let dir = tempfile::tempdir().unwrap();
         let (id, addr) = (member(1, 1).id, |port| member(1, port).addr);
         let mut members = Members::default();
-        members.learn(member(1, 1));
-        members.may_be_at(id, addr(2));
-        (10..30).for_each(|port| members.is_said_at(id, addr(port)));
-        let ways = members.ways(id);
-        assert_eq!(ways[..3], [addr(1), addr(2), addr(29)]);
-        assert_eq!(ways.len(), 2 + ALSO_MAX);
+        members.upsert(member(1, 1));
+        members.add_alternative_addr(id, addr(2));
+        (10..30).for_each(|port| members.add_third_party_addr(id, addr(port)));
+        let addrs = members.dial_addrs(id);
+        assert_eq!(addrs[..3], [addr(1), addr(2), addr(29)]);
+        assert_eq!(addrs.len(), 2 + ALTERNATIVE_ADDRS_MAX);
         members.save(&dir.path().join("members.json")).unwrap();
-        let again = Members::load(&dir.path().join("members.json")).unwrap();
-        assert_eq!(again.ways(id)[..2], ways[..2]);
+        let reloaded = Members::load(&dir.path().join("members.json")).unwrap();
+        assert_eq!(reloaded.dial_addrs(id)[..2], addrs[..2]);
     }
 
     #[test]
@@ -263,8 +263,8 @@ mod tests {
         for number in 0..=MEMBERS_MAX {
             let mut id = [0; 32];
             id[..8].copy_from_slice(&number.to_le_bytes());
-            let news = members.learn(Member { id: NodeId(id), ..member(1, 1) });
-            assert_eq!(news, number < MEMBERS_MAX);
+            let is_added = members.upsert(Member { id: NodeId(id), ..member(1, 1) });
+            assert_eq!(is_added, number < MEMBERS_MAX);
         }
     }
 }

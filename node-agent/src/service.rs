@@ -8,13 +8,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::thread;
 
-use migration::arrive::groups;
+use migration::arrive::cgroups;
 
 /// Notifies the service manager that the agent is ready, as sd_notify(3) does. A `Type=notify` unit waits for this.
 ///
 /// # Errors
 /// If `NOTIFY_SOCKET` is set but the notification cannot be sent.
-pub(crate) fn tell_ready() -> io::Result<()> {
+pub(crate) fn notify_ready() -> io::Result<()> {
     let Some(socket) = env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
@@ -28,8 +28,8 @@ pub(crate) fn tell_ready() -> io::Result<()> {
 /// # Errors
 /// When the unit's groups cannot be prepared.
 pub(crate) fn hold_guest_cgroup() -> io::Result<()> {
-    groups::accept_delegation()?;
-    tell_ready()?;
+    cgroups::accept_delegation()?;
+    notify_ready()?;
     loop {
         thread::park();
     }

@@ -9,7 +9,7 @@ use crate::agent::protocol::{BodySample, NodeSample, Report};
 
 /// An agent's information about one node, the input to [`build`].
 #[derive(Clone, Debug)]
-pub struct Known<'a> {
+pub struct NodeSnapshot<'a> {
     /// Node ID.
     pub id: NodeId,
     /// Node name.
@@ -28,7 +28,7 @@ pub struct Known<'a> {
 
 /// Merges the nodes' reports into a view. A process's location comes from its home, its resource usage from its guest.
 #[must_use]
-pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[Known<'_>], events: Vec<LoggedEvent>) -> View {
+pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[NodeSnapshot<'_>], events: Vec<LoggedEvent>) -> View {
     let names: HashMap<NodeId, &str> = nodes.iter().map(|node| (node.id, node.name)).collect();
     let reports = || nodes.iter().filter_map(|node| Some((node, node.report?)));
     let bodies: HashMap<(&str, u32), &BodySample> = reports()
@@ -37,18 +37,18 @@ pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[Known<'_>], events: Vec<L
         .collect();
     // The first node is the one that builds the view. A node that only it cannot reach counts as lost for its own
     // processes, but not for those of other homes.
-    let own = nodes.first().map(|node| node.name);
+    let local_node = nodes.first().map(|node| node.name);
     let is_lost = |process: &Process| {
         nodes.iter().filter(|node| node.name == process.at).any(|node| match node.state {
             NodeState::Lost => true,
-            NodeState::Unreached => own == Some(&process.home),
+            NodeState::Unreached => local_node == Some(&process.home),
             NodeState::Ok | NodeState::Suspect => false,
         })
     };
     let processes = reports()
         // Trust a node's report only for processes whose home is that node.
         .flat_map(|(node, report)| report.processes.iter().filter(|process| process.home == node.name))
-        .map(|process| complete(process.clone(), &bodies, is_lost(process)))
+        .map(|process| merge_body_sample(process.clone(), &bodies, is_lost(process)))
         .take(PROCESSES_MAX)
         .collect();
     View {
@@ -56,7 +56,7 @@ pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[Known<'_>], events: Vec<L
         cluster: cluster.to_owned(),
         node: nodes.first().map(|node| node.name.to_owned()).unwrap_or_default(),
         taken_at_unix_ms: now_unix_ms,
-        nodes: nodes.iter().map(row).collect(),
+        nodes: nodes.iter().map(node_row).collect(),
         processes,
         flows: reports().flat_map(|(_, report)| report.flows.clone()).take(FLOWS_MAX).collect(),
         events,
@@ -68,7 +68,7 @@ pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[Known<'_>], events: Vec<L
 
 /// Sums flows of the same kind between the same two nodes.
 #[must_use]
-pub fn add_up(flows: impl IntoIterator<Item = Flow>) -> Vec<Flow> {
+pub fn sum_flows(flows: impl IntoIterator<Item = Flow>) -> Vec<Flow> {
     let mut sums: Vec<Flow> = Vec::new();
     for flow in flows {
         let same = |sum: &&mut Flow| sum.from == flow.from && sum.to == flow.to && sum.kind == flow.kind;
@@ -85,7 +85,7 @@ pub fn add_up(flows: impl IntoIterator<Item = Flow>) -> Vec<Flow> {
 
 /// Drops processes from the end of the view until it fits into one message.
 #[must_use]
-pub fn fitted(mut view: View) -> View {
+pub fn fit_to_message(mut view: View) -> View {
     let mut bytes = Vec::new();
     loop {
         let listed: HashSet<_> = view.processes.iter().map(Process::id).collect();
@@ -103,7 +103,11 @@ pub fn shorten(command: &str) -> String {
     command.chars().take(COMMAND_CHARS_MAX).collect()
 }
 
-fn complete(mut process: Process, bodies: &HashMap<(&str, u32), &BodySample>, is_lost: bool) -> Process {
+fn merge_body_sample(
+    mut process: Process,
+    bodies: &HashMap<(&str, u32), &BodySample>,
+    is_lost: bool,
+) -> Process {
     if process.at == process.home {
         return process;
     }
@@ -118,7 +122,7 @@ fn complete(mut process: Process, bodies: &HashMap<(&str, u32), &BodySample>, is
     process
 }
 
-fn row(node: &Known<'_>) -> Node {
+fn node_row(node: &NodeSnapshot<'_>) -> Node {
     let away =
         |report: &&Report| report.processes.iter().filter(|process| process.at != process.home).count();
     let count = |number: Option<usize>| number.and_then(|number| u32::try_from(number).ok()).unwrap_or(0);
@@ -190,9 +194,17 @@ mod tests {
         Report { incarnation: 1, sample, processes, bodies, flows: vec![], moves: vec![], events: vec![] }
     }
 
-    fn known<'a>(id: u8, name: &'a str, state: NodeState, report: Option<&'a Report>) -> Known<'a> {
+    fn snapshot<'a>(id: u8, name: &'a str, state: NodeState, report: Option<&'a Report>) -> NodeSnapshot<'a> {
         let id = NodeId([id; 32]);
-        Known { id, name, state, rtt_ms: Some(1.0), last_seen_unix_ms: Some(1), load_history: vec![], report }
+        NodeSnapshot {
+            id,
+            name,
+            state,
+            rtt_ms: Some(1.0),
+            last_seen_unix_ms: Some(1),
+            load_history: vec![],
+            report,
+        }
     }
 
     fn body() -> BodySample {
@@ -201,10 +213,12 @@ mod tests {
     }
 
     #[test]
-    fn home_says_where_and_the_guest_says_how_much() {
+    fn location_comes_from_home_and_usage_from_the_guest() {
         let (alpha, bravo) = (report(vec![process("bravo")], vec![]), report(vec![], vec![body()]));
-        let nodes =
-            [known(1, "alpha", NodeState::Ok, Some(&alpha)), known(2, "bravo", NodeState::Ok, Some(&bravo))];
+        let nodes = [
+            snapshot(1, "alpha", NodeState::Ok, Some(&alpha)),
+            snapshot(2, "bravo", NodeState::Ok, Some(&bravo)),
+        ];
         let view = build("lab", 5, &nodes, vec![]);
         let [shown] = view.processes.as_slice() else { panic!("{view:?}") };
         assert_eq!((shown.cpu_percent, shown.rss_bytes, shown.threads), (Some(99.0), Some(4096), 5));
@@ -218,8 +232,8 @@ mod tests {
         let alpha = report(vec![process("bravo")], vec![]);
         let bravo = report(vec![], vec![body()]);
         let nodes = [
-            known(1, "alpha", NodeState::Ok, Some(&alpha)),
-            known(2, "bravo", NodeState::Lost, Some(&bravo)),
+            snapshot(1, "alpha", NodeState::Ok, Some(&alpha)),
+            snapshot(2, "bravo", NodeState::Lost, Some(&bravo)),
         ];
         let view = build("lab", 5, &nodes, vec![]);
         assert_eq!(view.processes[0].state, ProcessState::Frozen);
@@ -227,41 +241,43 @@ mod tests {
     }
 
     #[test]
-    fn a_body_that_its_home_cannot_reach_is_frozen_and_no_other() {
+    fn a_body_is_frozen_only_if_its_own_home_cannot_reach_it() {
         let alpha = report(vec![process("bravo")], vec![]);
-        let alpha = |state| known(1, "alpha", state, Some(&alpha));
-        let bravo = known(2, "bravo", NodeState::Unreached, None);
-        let seen_by = |nodes: &[Known<'_>]| build("lab", 5, nodes, vec![]).processes[0].state;
+        let alpha = |state| snapshot(1, "alpha", state, Some(&alpha));
+        let bravo = snapshot(2, "bravo", NodeState::Unreached, None);
+        let seen_by = |nodes: &[NodeSnapshot<'_>]| build("lab", 5, nodes, vec![]).processes[0].state;
         assert_eq!(seen_by(&[alpha(NodeState::Ok), bravo.clone()]), ProcessState::Frozen);
-        let charlie = known(3, "charlie", NodeState::Ok, None);
+        let charlie = snapshot(3, "charlie", NodeState::Ok, None);
         assert_eq!(seen_by(&[charlie, alpha(NodeState::Ok), bravo]), ProcessState::Away);
     }
 
     #[test]
     fn a_view_of_a_large_cluster_fits_a_message() {
         let command = "€".repeat(COMMAND_CHARS_MAX);
-        let crowd = report(vec![Process { command, ..process("alpha") }; PROCESSES_MAX], vec![]);
+        let full_report = report(vec![Process { command, ..process("alpha") }; PROCESSES_MAX], vec![]);
         let nodes: Vec<_> = (0..255)
             .map(|id| {
                 let load_history = vec![1.0; tui::model::HISTORY_MAX];
-                Known { load_history, ..known(id, "alpha", NodeState::Ok, Some(&crowd)) }
+                NodeSnapshot { load_history, ..snapshot(id, "alpha", NodeState::Ok, Some(&full_report)) }
             })
             .collect();
-        let view = fitted(build("lab", 5, &nodes, vec![]));
+        let view = fit_to_message(build("lab", 5, &nodes, vec![]));
         assert!(view.processes.len() > PROCESSES_MAX / 4);
         wire::check(&view).unwrap();
     }
 
     #[test]
-    fn nobody_reports_the_processes_of_another_home() {
+    fn reports_about_processes_of_another_home_are_ignored() {
         let (alpha, bravo) = (report(vec![], vec![]), report(vec![process("bravo")], vec![]));
-        let nodes =
-            [known(1, "alpha", NodeState::Ok, Some(&alpha)), known(2, "bravo", NodeState::Ok, Some(&bravo))];
+        let nodes = [
+            snapshot(1, "alpha", NodeState::Ok, Some(&alpha)),
+            snapshot(2, "bravo", NodeState::Ok, Some(&bravo)),
+        ];
         assert_eq!(build("lab", 5, &nodes, vec![]).processes, []);
     }
 
     #[test]
-    fn flows_between_two_nodes_are_one() {
+    fn flows_between_the_same_nodes_are_summed() {
         let flow = |from: &str, calls_per_s| Flow {
             from: from.into(),
             to: "alpha".into(),
@@ -269,7 +285,7 @@ mod tests {
             calls_per_s,
             bytes_per_s: 10.0,
         };
-        let sums = add_up([flow("bravo", 1.0), flow("charlie", 2.0), flow("bravo", 3.0)]);
+        let sums = sum_flows([flow("bravo", 1.0), flow("charlie", 2.0), flow("bravo", 3.0)]);
         assert_eq!(sums.len(), 2);
         assert_eq!((sums[0].calls_per_s, sums[0].bytes_per_s), (4.0, 20.0));
     }

@@ -15,7 +15,7 @@ pub struct NodeId(pub [u8; 32]);
 impl NodeId {
     /// Returns the ID of the node that has this public key.
     #[must_use]
-    pub fn of_public_key(subject_public_key_info_der: &[u8]) -> NodeId {
+    pub fn from_public_key(subject_public_key_info_der: &[u8]) -> NodeId {
         NodeId(sha256(subject_public_key_info_der))
     }
 
@@ -33,7 +33,7 @@ pub struct KeyHash(pub [u8; 32]);
 impl KeyHash {
     /// Computes the hash of a warden's certificate.
     #[must_use]
-    pub fn of_certificate(certificate_der: &[u8]) -> KeyHash {
+    pub fn from_certificate(certificate_der: &[u8]) -> KeyHash {
         KeyHash(sha256(certificate_der))
     }
 }
@@ -135,12 +135,12 @@ pub(crate) fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     }
     let mut bytes = [0; N];
     for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = digit(pair[0])? << 4 | digit(pair[1])?;
+        *byte = hex_digit(pair[0])? << 4 | hex_digit(pair[1])?;
     }
     Some(bytes)
 }
 
-fn digit(ascii: u8) -> Option<u8> {
+fn hex_digit(ascii: u8) -> Option<u8> {
     char::from(ascii).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
@@ -149,15 +149,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_read_back_from_its_digits() {
-        let id = NodeId::of_public_key(b"a key");
+    fn ids_round_trip_through_hex() {
+        let id = NodeId::from_public_key(b"a key");
         assert_eq!(id.to_hex().parse(), Ok(id));
-        let hash = KeyHash::of_certificate(b"a certificate");
+        let hash = KeyHash::from_certificate(b"a certificate");
         assert_eq!(hash.to_string().parse(), Ok(hash));
     }
 
     #[test]
-    fn anything_else_is_refused() {
+    fn invalid_hex_is_rejected() {
         for text in ["", "12345678", &"g".repeat(64), &"0".repeat(65), &"é".repeat(32)] {
             assert_eq!(text.parse::<NodeId>(), Err(NotHex), "{text}");
         }

@@ -64,13 +64,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_numbers_never_change() {
+    fn channel_numbers_are_stable() {
         let numbers: Vec<u8> = Channel::ALL.iter().map(|channel| u8::from(*channel)).collect();
         assert_eq!(numbers, [1, 2, 3, 4, 5, 6]);
     }
 
     #[test]
-    fn every_other_byte_is_refused() {
+    fn unknown_channel_bytes_are_rejected() {
         for byte in (0..=u8::MAX).filter(|byte| !(1..=6).contains(byte)) {
             assert_eq!(Channel::try_from(byte), Err(UnknownChannel(byte)));
         }

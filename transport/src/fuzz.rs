@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use fuzzing::{Decoder, Outcome, choice, chosen, codec, target, text};
+use fuzzing::{Decoder, Outcome, choice, choice_input, codec, target, text};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde::Serialize;
@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use crate::channel::Channel;
 use crate::frame::{FrameError, HEADER_BYTES_MAX, Reader, TAIL_BYTES_MAX, Writer};
 use crate::identity::{
-    Authority, AuthorityPin, JoinToken, NodeCertificate, NodeIdentity, TokenError, TokenStore,
+    CaPin, CertificateAuthority, JoinToken, NodeCertificate, NodeIdentity, TokenError, TokenStore,
 };
 use crate::join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest};
 use crate::version::{Protocol, Versions};
@@ -29,68 +29,68 @@ fn encoded<T: Serialize>(message: &T) -> Result<Vec<u8>, WireError> {
     wire::encode(message, &mut bytes).map(|()| bytes)
 }
 
-fn messages<T: Serialize + DeserializeOwned + Debug + 'static>() -> Decoder {
+fn message_decoder<T: Serialize + DeserializeOwned + Debug + 'static>() -> Decoder {
     codec(wire::decode::<T>, encoded)
 }
 
 fn token() -> JoinToken {
-    let pin = AuthorityPin([7; 16]);
+    let pin = CaPin([7; 16]);
     TokenStore::default().create(pin, Duration::from_secs(60), SystemTime::now()).unwrap()
 }
 
-fn authority() -> Authority {
-    Authority::create("lab", SystemTime::now()).unwrap()
+fn authority() -> CertificateAuthority {
+    CertificateAuthority::create("lab", SystemTime::now()).unwrap()
 }
 
 /// A reader that returns at most `chunk_bytes` bytes per read.
-struct Pieces<'a> {
+struct ChunkedReader<'a> {
     rest: &'a [u8],
-    bytes: usize,
+    chunk_bytes: usize,
 }
 
-impl AsyncRead for Pieces<'_> {
+impl AsyncRead for ChunkedReader<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
         to: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (piece, rest) = self.rest.split_at(self.rest.len().min(self.bytes).min(to.remaining()));
+        let (piece, rest) = self.rest.split_at(self.rest.len().min(self.chunk_bytes).min(to.remaining()));
         to.put_slice(piece);
         self.rest = rest;
         Poll::Ready(Ok(()))
     }
 }
 
-type Heard = (Vec<(JoinRefusal, Bytes)>, Result<(), String>);
+type ReceivedFrames = (Vec<(JoinRefusal, Bytes)>, Result<(), String>);
 
 /// Reads all frames until the end of the stream or the first error.
-fn frames(stream: &[u8], bytes: usize) -> Heard {
+fn read_frames(stream: &[u8], chunk_bytes: usize) -> ReceivedFrames {
     let reading = async {
-        let mut reader = Reader::new(Pieces { rest: stream, bytes });
-        let mut heard = Vec::new();
+        let mut reader = Reader::new(ChunkedReader { rest: stream, chunk_bytes });
+        let mut received = Vec::new();
         loop {
             match reader.recv::<JoinRefusal>().await {
                 Ok(Some((message, tail))) => {
                     assert!(tail.len() <= TAIL_BYTES_MAX);
-                    heard.push((message, tail));
+                    received.push((message, tail));
                 }
-                Ok(None) => return (heard, Ok(())),
+                Ok(None) => return (received, Ok(())),
                 Err(FrameError::Truncated(read)) => {
                     assert!(read <= 8 + HEADER_BYTES_MAX + TAIL_BYTES_MAX);
-                    return (heard, Err("truncated".into()));
+                    return (received, Err("truncated".into()));
                 }
-                Err(error) => return (heard, Err(format!("{error:?}"))),
+                Err(error) => return (received, Err(format!("{error:?}"))),
             }
         }
     };
     match pin!(reading).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(heard) => heard,
+        Poll::Ready(received) => received,
         Poll::Pending => panic!("the in-memory stream must never return Pending"),
     }
 }
 
 #[test]
-fn frames_in_any_pieces() {
+fn frames_decode_the_same_in_any_chunk_size() {
     let valid = || {
         let refusals = [
             JoinRefusal::NameTaken("bravo".into()),
@@ -105,14 +105,14 @@ fn frames_in_any_pieces() {
             }
         };
         assert!(pin!(written).poll(&mut Context::from_waker(Waker::noop())).is_ready());
-        vec![("three", chosen(200, &stream)), ("byte-by-byte", chosen(0, &stream))]
+        vec![("three", choice_input(200, &stream)), ("byte-by-byte", choice_input(0, &stream))]
     };
-    let target = target!("frames").valid(valid).length_max(64 * 1024);
+    let target = target!("frames").valid_inputs(valid).length_max(64 * 1024);
     target.run(|input| {
         let (piece, stream) = input.split_first().unwrap_or((&0, &[]));
-        let heard = frames(stream, usize::from(*piece) + 1);
-        assert_eq!(heard, frames(stream, usize::MAX));
-        let (messages, end) = &heard;
+        let received = read_frames(stream, usize::from(*piece) + 1);
+        assert_eq!(received, read_frames(stream, usize::MAX));
+        let (messages, end) = &received;
         match end {
             Ok(()) => Outcome::accepted(&messages),
             Err(error) => Outcome::refused(&(messages.len().min(3), error)),
@@ -121,7 +121,7 @@ fn frames_in_any_pieces() {
 }
 
 #[test]
-fn messages_of_joining() {
+fn join_messages() {
     let valid = || {
         let request = JoinRequest { token: token(), name: "bravo".into(), request_der: vec![0x30; 40] };
         let grant = JoinGrant {
@@ -131,73 +131,78 @@ fn messages_of_joining() {
         };
         let refused = JoinReply::Refused(JoinRefusal::Token(TokenError::Expired));
         vec![
-            ("request", chosen(0, &encoded(&request).unwrap())),
-            ("granted", chosen(1, &encoded(&JoinReply::Granted(grant)).unwrap())),
-            ("refused", chosen(1, &encoded(&refused).unwrap())),
+            ("request", choice_input(0, &encoded(&request).unwrap())),
+            ("granted", choice_input(1, &encoded(&JoinReply::Granted(grant)).unwrap())),
+            ("refused", choice_input(1, &encoded(&refused).unwrap())),
         ]
     };
-    let target = target!("join").valid(valid).length_max(MESSAGE_BYTES_MAX);
-    target.run(choice([messages::<JoinRequest>(), messages::<JoinReply>()]));
+    let target = target!("join").valid_inputs(valid).length_max(MESSAGE_BYTES_MAX);
+    target.run(choice([message_decoder::<JoinRequest>(), message_decoder::<JoinReply>()]));
 }
 
 #[test]
-fn texts_of_tokens_and_addresses() {
+fn token_and_id_strings() {
     let valid = || {
         let id = NodeId([0x5a; 32]).to_hex().into_bytes();
         vec![
-            ("token", chosen(0, token().to_string().as_bytes())),
-            ("node", chosen(1, &id)),
-            ("key", chosen(2, &id)),
-            ("offer", chosen(3, b"homing-join/1")),
-            ("channel", chosen(4, &[4])),
+            ("token", choice_input(0, token().to_string().as_bytes())),
+            ("node", choice_input(1, &id)),
+            ("key", choice_input(2, &id)),
+            ("offer", choice_input(3, b"homing-join/1")),
+            ("channel", choice_input(4, &[4])),
         ]
     };
     let offer: Decoder = Box::new(|input| {
-        let agreed = Versions::announcing(2).agreed(input);
-        if let Some((protocol, _)) = agreed {
-            assert!(Versions::announcing(2).offers(&[protocol]).iter().any(|offer| offer == input));
+        let negotiated = Versions::with_newest(2).parse_alpn(input);
+        if let Some((protocol, _)) = negotiated {
+            assert!(Versions::with_newest(2).alpn_ids(&[protocol]).iter().any(|offer| offer == input));
         }
-        Outcome::of(&agreed.ok_or("not offered"))
+        Outcome::from_result(&negotiated.ok_or("not offered"))
     });
-    let channel: Decoder = Box::new(|input| Outcome::of(&Channel::try_from(*input.first().unwrap_or(&0))));
-    target!("texts").valid(valid).words(&[b"HM1-", b"-", b"homing/2", b"homing-warden/1"]).run(choice([
-        text(str::parse::<JoinToken>, JoinToken::to_string),
-        text(str::parse::<NodeId>, |id| id.to_hex()),
-        text(str::parse::<KeyHash>, KeyHash::to_string),
-        offer,
-        channel,
-    ]));
-    assert_eq!(Versions::announcing(2).agreed(b"homing/2"), Some((Protocol::Agent, 2)));
+    let channel: Decoder =
+        Box::new(|input| Outcome::from_result(&Channel::try_from(*input.first().unwrap_or(&0))));
+    target!("texts").valid_inputs(valid).dictionary(&[b"HM1-", b"-", b"homing/2", b"homing-warden/1"]).run(
+        choice([
+            text(str::parse::<JoinToken>, JoinToken::to_string),
+            text(str::parse::<NodeId>, |id| id.to_hex()),
+            text(str::parse::<KeyHash>, KeyHash::to_string),
+            offer,
+            channel,
+        ]),
+    );
+    assert_eq!(Versions::with_newest(2).parse_alpn(b"homing/2"), Some((Protocol::Agent, 2)));
 }
 
 #[test]
-fn certificates_of_strangers() {
+fn untrusted_certificates() {
     let valid = || {
         let dir = tempfile::tempdir().unwrap();
         authority().issue("bravo", SystemTime::now()).unwrap().save(dir.path()).unwrap();
         let pem = std::fs::read(dir.path().join("node.crt")).unwrap();
         let der = CertificateDer::from_pem_slice(&pem).unwrap().to_vec();
-        vec![("der", chosen(0, &der)), ("pem", chosen(1, &pem))]
+        vec![("der", choice_input(0, &der)), ("pem", choice_input(1, &pem))]
     };
-    let der: Decoder = Box::new(|input| Outcome::of(&NodeCertificate::parse(&input.into())));
+    let der: Decoder = Box::new(|input| Outcome::from_result(&NodeCertificate::parse(&input.into())));
     let pem: Decoder = Box::new(|input| {
         let read = CertificateDer::from_pem_slice(input).map_err(|error| format!("{error:?}"));
-        Outcome::of(&read.and_then(|der| NodeCertificate::parse(&der).map_err(|error| error.to_string())))
+        Outcome::from_result(
+            &read.and_then(|der| NodeCertificate::parse(&der).map_err(|error| error.to_string())),
+        )
     });
-    target!("certificates").valid(valid).run(choice([der, pem]));
+    target!("certificates").valid_inputs(valid).run(choice([der, pem]));
 }
 
 #[test]
-fn signing_requests_of_joiners() {
-    let valid = || vec![("request", NodeIdentity::for_joiner().unwrap().1)];
+fn untrusted_signing_requests() {
+    let valid = || vec![("request", NodeIdentity::generate_key_and_request().unwrap().1)];
     let authority = authority();
     let now = SystemTime::now();
-    target!("signing-requests").valid(valid).run(|request| {
+    target!("signing-requests").valid_inputs(valid).run(|request| {
         let signed = authority.sign(request, "bravo", now).map(|pem| {
             let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
             let node = NodeCertificate::parse(&certificate).unwrap();
             assert_eq!(node.name, "bravo", "the name must not depend on the signing request");
         });
-        Outcome::of(&signed)
+        Outcome::from_result(&signed)
     });
 }

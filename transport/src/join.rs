@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::channel::Channel;
-use crate::endpoint::{CODE_DONE, Connection, EndpointError, Visit, dial_to_join};
+use crate::endpoint::{CODE_DONE, Connection, EndpointError, JoinConnection, dial_to_join};
 use crate::frame::FrameError;
 use crate::identity::{
-    Authority, AuthorityPin, IdentityError, JoinToken, NodeIdentity, TokenError, TokenStore,
+    CaPin, CertificateAuthority, IdentityError, JoinToken, NodeIdentity, TokenError, TokenStore,
 };
 use crate::version::Versions;
 
@@ -83,8 +83,8 @@ pub enum JoinError {
     #[error("the connection failed during the join request")]
     Frame(#[from] FrameError),
     /// The peer timed out or closed the connection without a reply.
-    #[error("no reply from the peer within {} s", JOIN_TIME_MAX.as_secs())]
-    Silent,
+    #[error("no reply from the peer within {} s", JOIN_TIMEOUT.as_secs())]
+    NoReply,
     /// The node refused the request.
     #[error("the node refuses the join request: {0}")]
     Refused(JoinRefusal),
@@ -95,7 +95,7 @@ pub enum JoinError {
 
 /// The result of a successful join.
 #[derive(Debug)]
-pub struct Joined {
+pub struct JoinOutcome {
     /// The new node's key and certificates.
     pub identity: NodeIdentity,
     /// Addresses of other nodes, as the cluster stores them.
@@ -107,13 +107,13 @@ pub struct Joined {
 /// # Errors
 /// See [`JoinError`]. Only after [`JoinError::Frame`] and [`JoinError::NoReply`] is it unknown whether the token was
 /// used.
-pub async fn join(addr: SocketAddr, token: &JoinToken, name: &str) -> Result<Joined, JoinError> {
-    let (key, request_der) = NodeIdentity::for_joiner()?;
-    let visit = dial_to_join(addr, token.pin(), &Versions::default()).await?;
+pub async fn join(addr: SocketAddr, token: &JoinToken, name: &str) -> Result<JoinOutcome, JoinError> {
+    let (key, request_der) = NodeIdentity::generate_key_and_request()?;
+    let join_connection = dial_to_join(addr, token.pin(), &Versions::default()).await?;
     let request = JoinRequest { token: token.clone(), name: name.to_owned(), request_der };
-    match exchange(visit, &request).await? {
+    match exchange(join_connection, &request).await? {
         JoinReply::Granted(JoinGrant { certificate_pem, authorities_pem, peers }) => {
-            Ok(Joined { identity: key.complete(certificate_pem, &authorities_pem)?, peers })
+            Ok(JoinOutcome { identity: key.complete(certificate_pem, &authorities_pem)?, peers })
         }
         JoinReply::Refused(refusal) => Err(JoinError::Refused(refusal)),
     }
@@ -127,34 +127,34 @@ pub async fn join(addr: SocketAddr, token: &JoinToken, name: &str) -> Result<Joi
 /// # Errors
 /// See [`JoinError`].
 pub async fn renew(addr: SocketAddr, member: &NodeIdentity) -> Result<JoinGrant, JoinError> {
-    let request_der = member.request()?;
-    let mut last = JoinError::Silent;
+    let request_der = member.renewal_request()?;
+    let mut last_error = JoinError::NoReply;
     // Try the newest CA first: after a rotation it may be the only one that the cluster still has.
-    for (pin, _) in member.authorities().into_iter().rev() {
-        let visit = match dial_to_join(addr, pin, &Versions::default()).await {
-            Ok(visit) => visit,
+    for (pin, _) in member.trusted_cas().into_iter().rev() {
+        let join_connection = match dial_to_join(addr, pin, &Versions::default()).await {
+            Ok(join_connection) => join_connection,
             Err(error) => {
-                last = error.into();
+                last_error = error.into();
                 continue;
             }
         };
-        let (token, name) = (JoinToken::of_member(pin), member.name().to_owned());
+        let (token, name) = (JoinToken::for_member(pin), member.name().to_owned());
         let request = JoinRequest { token, name, request_der };
-        return match exchange(visit, &request).await? {
+        return match exchange(join_connection, &request).await? {
             JoinReply::Granted(grant) => Ok(grant),
             JoinReply::Refused(refusal) => Err(JoinError::Refused(refusal)),
         };
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Returns whether any QUIC endpoint responds at `addr`. Only a handshake is attempted.
-pub async fn answers(addr: SocketAddr) -> bool {
-    let nobody = AuthorityPin([0; 16]);
-    let dialled = dial_to_join(addr, nobody, &Versions::default()).await;
+pub async fn is_reachable(addr: SocketAddr) -> bool {
+    let dummy_pin = CaPin([0; 16]);
+    let dialled = dial_to_join(addr, dummy_pin, &Versions::default()).await;
     !matches!(
         dialled,
-        Err(EndpointError::Unanswered { .. } | EndpointError::Dial { .. } | EndpointError::Bind { .. })
+        Err(EndpointError::NoReply { .. } | EndpointError::Dial { .. } | EndpointError::Bind { .. })
     )
 }
 
@@ -165,21 +165,22 @@ pub async fn answers(addr: SocketAddr) -> bool {
 /// # Errors
 /// [`JoinError::Frame`] and [`JoinError::NoReply`]. The request may have been granted without the joining node knowing
 /// it.
-pub async fn answer(
+pub async fn serve_request(
     connection: Connection,
     decide: impl AsyncFnOnce(JoinRequest) -> Result<JoinGrant, JoinRefusal>,
 ) -> Result<JoinReply, JoinError> {
     let exchange = async {
-        let asked = async {
-            let (_, sender, mut receiver) = connection.accept().await.ok_or(JoinError::Silent)?;
+        let incoming_request = async {
+            let (_, sender, mut receiver) = connection.accept().await.ok_or(JoinError::NoReply)?;
             // The peer is unauthenticated, so allocate no more memory than a request needs.
-            if receiver.announced().await?.is_none_or(|bytes| bytes > REQUEST_BYTES_MAX) {
-                return Err(JoinError::Silent);
+            if receiver.peek_frame_len().await?.is_none_or(|bytes| bytes > REQUEST_BYTES_MAX) {
+                return Err(JoinError::NoReply);
             }
-            let (request, _) = receiver.recv::<JoinRequest>().await?.ok_or(JoinError::Silent)?;
+            let (request, _) = receiver.recv::<JoinRequest>().await?.ok_or(JoinError::NoReply)?;
             Ok::<_, JoinError>((sender, request))
         };
-        let (mut sender, request) = timeout(QUESTION_MAX, asked).await.map_err(|_| JoinError::Silent)??;
+        let (mut sender, request) =
+            timeout(REQUEST_TIMEOUT, incoming_request).await.map_err(|_| JoinError::NoReply)??;
         let reply = decide(request).await.map_or_else(JoinReply::Refused, JoinReply::Granted);
         sender.send(&reply, &[]).await?;
         sender.finish();
@@ -187,9 +188,9 @@ pub async fn answer(
         connection.closed().await;
         Ok(reply)
     };
-    let result = timeout(JOIN_TIME_MAX, exchange).await;
+    let result = timeout(JOIN_TIMEOUT, exchange).await;
     connection.close(CODE_DONE, "join request finished");
-    result.map_err(|_| JoinError::Silent)?
+    result.map_err(|_| JoinError::NoReply)?
 }
 
 /// Signs the request and then redeems the token, so that a mistyped name does not use up the token. Only a peer with a
@@ -200,7 +201,7 @@ pub async fn answer(
 pub fn grant(
     request: &JoinRequest,
     tokens: &mut TokenStore,
-    authority: &Authority,
+    authority: &CertificateAuthority,
     taken: impl FnOnce(&str) -> bool,
     peers: Vec<String>,
     now: SystemTime,
@@ -216,17 +217,17 @@ pub fn grant(
     Ok(JoinGrant { certificate_pem, authorities_pem: authority.certificate_pem().to_owned(), peers })
 }
 
-async fn exchange(visit: Visit, request: &JoinRequest) -> Result<JoinReply, JoinError> {
-    let reply = timeout(JOIN_TIME_MAX, ask(&visit.connection, request)).await;
-    visit.end().await;
-    reply.map_err(|_| JoinError::Silent)?
+async fn exchange(join_connection: JoinConnection, request: &JoinRequest) -> Result<JoinReply, JoinError> {
+    let reply = timeout(JOIN_TIMEOUT, send_request(&join_connection.connection, request)).await;
+    join_connection.close().await;
+    reply.map_err(|_| JoinError::NoReply)?
 }
 
-async fn ask(connection: &Connection, request: &JoinRequest) -> Result<JoinReply, JoinError> {
+async fn send_request(connection: &Connection, request: &JoinRequest) -> Result<JoinReply, JoinError> {
     let (mut sender, mut receiver) = connection.open(Channel::Agent).await?;
     sender.send(request, &[]).await?;
     sender.finish();
-    let (reply, _) = receiver.recv::<JoinReply>().await?.ok_or(JoinError::Silent)?;
+    let (reply, _) = receiver.recv::<JoinReply>().await?.ok_or(JoinError::NoReply)?;
     Ok(reply)
 }
 
@@ -234,10 +235,10 @@ async fn ask(connection: &Connection, request: &JoinRequest) -> Result<JoinReply
 const REQUEST_BYTES_MAX: usize = 128 * 1024;
 
 /// Time within which a joining node must send its request.
-const QUESTION_MAX: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time that either side waits for the whole exchange, which includes a Raft commit.
-const JOIN_TIME_MAX: Duration = Duration::from_secs(15);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[cfg(test)]
 mod tests;

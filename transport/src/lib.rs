@@ -38,9 +38,9 @@
 #![forbid(unsafe_code)]
 
 pub mod addr;
+pub mod capabilities;
 pub mod channel;
 pub mod endpoint;
-pub mod facts;
 pub mod frame;
 pub mod identity;
 pub mod join;
@@ -53,4 +53,4 @@ pub mod wire;
 mod fuzz;
 
 pub use addr::{Epoch, KeyHash, NodeId, ProcessId};
-pub use facts::Facts;
+pub use capabilities::Capabilities;

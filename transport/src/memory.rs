@@ -13,7 +13,7 @@ pub type Time = Duration;
 
 /// Identifies a host on the simulated network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct End(pub u32);
+pub struct HostId(pub u32);
 
 /// A probability in thousandths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,9 +42,9 @@ pub struct Delivery {
     /// Arrival time.
     pub at: Time,
     /// The sending host.
-    pub from: End,
+    pub from: HostId,
     /// The receiving host.
-    pub to: End,
+    pub to: HostId,
     /// Payload of the datagram.
     pub bytes: Vec<u8>,
 }
@@ -52,16 +52,16 @@ pub struct Delivery {
 /// The simulated network and its datagrams in flight.
 #[derive(Debug)]
 pub struct Network {
-    random: Random,
+    rng: Rng,
     faults: Faults,
     /// Partitioned pairs of hosts, with the lower ID first.
-    cut: BTreeSet<(End, End)>,
+    partitions: BTreeSet<(HostId, HostId)>,
     /// Datagrams in flight, keyed by arrival time and then by sequence number to break ties.
-    under_way: BTreeMap<(Time, u64), Delivery>,
+    in_flight: BTreeMap<(Time, u64), Delivery>,
     /// Sequence number of the last queued datagram.
-    numbered: u64,
+    last_sequence: u64,
     /// For each direction, the arrival time of the last datagram that was not reordered.
-    latest: BTreeMap<(End, End), Time>,
+    last_arrival: BTreeMap<(HostId, HostId), Time>,
 }
 
 impl Network {
@@ -69,12 +69,12 @@ impl Network {
     #[must_use]
     pub fn new(seed: u64, faults: Faults) -> Network {
         Network {
-            random: Random(seed),
+            rng: Rng(seed),
             faults,
-            cut: BTreeSet::new(),
-            under_way: BTreeMap::new(),
-            numbered: 0,
-            latest: BTreeMap::new(),
+            partitions: BTreeSet::new(),
+            in_flight: BTreeMap::new(),
+            last_sequence: 0,
+            last_arrival: BTreeMap::new(),
         }
     }
 
@@ -84,74 +84,74 @@ impl Network {
     }
 
     /// Partitions two hosts from each other and drops the datagrams in flight between them.
-    pub fn partition(&mut self, one: End, other: End) {
-        self.cut.insert(pair(one, other));
-        let cut = &self.cut;
-        self.under_way.retain(|_, delivery| !cut.contains(&pair(delivery.from, delivery.to)));
+    pub fn partition(&mut self, one: HostId, other: HostId) {
+        self.partitions.insert(pair(one, other));
+        let partitions = &self.partitions;
+        self.in_flight.retain(|_, delivery| !partitions.contains(&pair(delivery.from, delivery.to)));
     }
 
     /// Removes the partition between two hosts.
-    pub fn heal(&mut self, one: End, other: End) {
-        self.cut.remove(&pair(one, other));
+    pub fn heal(&mut self, one: HostId, other: HostId) {
+        self.partitions.remove(&pair(one, other));
     }
 
     /// Sends a datagram.
-    pub fn send(&mut self, now: Time, from: End, to: End, bytes: Vec<u8>) {
+    pub fn send(&mut self, now: Time, from: HostId, to: HostId, bytes: Vec<u8>) {
         // Draw the same random numbers for every datagram, whatever happens to it, so that one fault more or less does
         // not affect later datagrams.
-        let lost = self.random.chance(self.faults.loss);
-        let doubled = self.random.chance(self.faults.duplication);
+        let lost = self.rng.probability(self.faults.loss);
+        let duplicated = self.rng.probability(self.faults.duplication);
         let first = self.arrival(now, from, to);
         let second = self.arrival(now, from, to);
-        if lost || self.cut.contains(&pair(from, to)) {
+        if lost || self.partitions.contains(&pair(from, to)) {
             return;
         }
-        if doubled {
-            self.carry(second, from, to, bytes.clone());
+        if duplicated {
+            self.enqueue(second, from, to, bytes.clone());
         }
-        self.carry(first, from, to, bytes);
+        self.enqueue(first, from, to, bytes);
     }
 
     /// Removes and returns the next datagram to arrive, or `None` if none is in flight.
     pub fn next_delivery(&mut self) -> Option<Delivery> {
-        self.under_way.pop_first().map(|(_, delivery)| delivery)
+        self.in_flight.pop_first().map(|(_, delivery)| delivery)
     }
 
     /// Returns when the next datagram arrives, so that the test can fire earlier timers first.
     #[must_use]
     pub fn next_time(&self) -> Option<Time> {
-        self.under_way.first_key_value().map(|(_, delivery)| delivery.at)
+        self.in_flight.first_key_value().map(|(_, delivery)| delivery.at)
     }
 
-    fn arrival(&mut self, now: Time, from: End, to: End) -> Time {
-        let usual = now + self.faults.delay + self.random.up_to(self.faults.jitter);
-        let held_back = self.random.chance(self.faults.reorder);
-        let extra = self.random.up_to(self.faults.reorder_delay);
+    fn arrival(&mut self, now: Time, from: HostId, to: HostId) -> Time {
+        let base_arrival = now + self.faults.delay + self.rng.up_to(self.faults.jitter);
+        let held_back = self.rng.probability(self.faults.reorder);
+        let extra = self.rng.up_to(self.faults.reorder_delay);
         // Jitter alone preserves order: a datagram never arrives before an earlier one in the same direction.
-        let latest = self.latest.entry((from, to)).or_default();
-        let in_order = usual.max(*latest);
+        let last_arrival = self.last_arrival.entry((from, to)).or_default();
+        let in_order = base_arrival.max(*last_arrival);
         if held_back {
             return in_order + extra;
         }
-        *latest = in_order;
+        *last_arrival = in_order;
         in_order
     }
 
-    fn carry(&mut self, at: Time, from: End, to: End, bytes: Vec<u8>) {
-        self.numbered += 1;
-        self.under_way.insert((at, self.numbered), Delivery { at, from, to, bytes });
+    fn enqueue(&mut self, at: Time, from: HostId, to: HostId, bytes: Vec<u8>) {
+        self.last_sequence += 1;
+        self.in_flight.insert((at, self.last_sequence), Delivery { at, from, to, bytes });
     }
 }
 
-fn pair(one: End, other: End) -> (End, End) {
+fn pair(one: HostId, other: HostId) -> (HostId, HostId) {
     (one.min(other), one.max(other))
 }
 
 /// SplitMix64, a small generator that is good enough for fault injection.
 #[derive(Debug)]
-struct Random(u64);
+struct Rng(u64);
 
-impl Random {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -160,8 +160,8 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    fn chance(&mut self, chance: PerMille) -> bool {
-        self.next() % 1000 < u64::from(chance.0)
+    fn probability(&mut self, probability: PerMille) -> bool {
+        self.next() % 1000 < u64::from(probability.0)
     }
 
     fn up_to(&mut self, max: Duration) -> Duration {
@@ -174,13 +174,13 @@ impl Random {
 mod tests {
     use super::*;
 
-    const A: End = End(1);
-    const B: End = End(2);
-    const C: End = End(3);
+    const A: HostId = HostId(1);
+    const B: HostId = HostId(2);
+    const C: HostId = HostId(3);
     const MS: Duration = Duration::from_millis(1);
 
     /// Sends `count` numbered datagrams from A to B, one per millisecond.
-    fn sent(network: &mut Network, count: u32) {
+    fn send_numbered(network: &mut Network, count: u32) {
         for n in 0..count {
             network.send(n * MS, A, B, n.to_le_bytes().to_vec());
         }
@@ -188,7 +188,7 @@ mod tests {
 
     fn run(seed: u64, faults: Faults, count: u32) -> Vec<Delivery> {
         let mut network = Network::new(seed, faults);
-        sent(&mut network, count);
+        send_numbered(&mut network, count);
         std::iter::from_fn(|| network.next_delivery()).collect()
     }
 
@@ -196,7 +196,7 @@ mod tests {
         deliveries.iter().map(|delivery| u32::from_le_bytes(delivery.bytes[..].try_into().unwrap())).collect()
     }
 
-    fn everything_wrong() -> Faults {
+    fn all_faults() -> Faults {
         Faults {
             loss: PerMille(100),
             duplication: PerMille(100),
@@ -208,9 +208,9 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_is_the_same_run() {
-        assert_eq!(run(7, everything_wrong(), 1000), run(7, everything_wrong(), 1000));
-        assert_ne!(run(7, everything_wrong(), 1000), run(8, everything_wrong(), 1000));
+    fn the_same_seed_gives_the_same_deliveries() {
+        assert_eq!(run(7, all_faults(), 1000), run(7, all_faults(), 1000));
+        assert_ne!(run(7, all_faults(), 1000), run(8, all_faults(), 1000));
     }
 
     #[test]
@@ -222,14 +222,14 @@ mod tests {
     }
 
     #[test]
-    fn loss_loses_about_its_share() {
+    fn the_loss_rate_matches_its_probability() {
         let arrived = run(1, Faults { loss: PerMille(300), ..Faults::default() }, 10_000).len();
         assert!((6_700..7_300).contains(&arrived), "{arrived}");
         assert!(run(1, Faults { loss: PerMille(1000), ..Faults::default() }, 100).is_empty());
     }
 
     #[test]
-    fn duplication_doubles_about_its_share() {
+    fn the_duplication_rate_matches_its_probability() {
         let arrived = run(1, Faults { duplication: PerMille(300), ..Faults::default() }, 10_000).len();
         assert!((12_700..13_300).contains(&arrived), "{arrived}");
     }
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn one_fault_less_does_not_change_the_fate_of_others() {
+    fn one_fault_does_not_affect_other_datagrams() {
         let lossy = Faults { loss: PerMille(200), delay: MS, jitter: 5 * MS, ..Faults::default() };
         let cut_once = |cut: bool| {
             let mut network = Network::new(3, lossy);
@@ -279,7 +279,7 @@ mod tests {
             }
             network.send(Time::ZERO, A, B, vec![9; 4]);
             network.heal(A, B);
-            sent(&mut network, 200);
+            send_numbered(&mut network, 200);
             let deliveries: Vec<_> = std::iter::from_fn(|| network.next_delivery()).collect();
             deliveries.into_iter().filter(|delivery| delivery.bytes != [9; 4]).collect::<Vec<_>>()
         };

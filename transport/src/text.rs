@@ -13,7 +13,7 @@ pub struct Text(String);
 
 impl From<String> for Text {
     fn from(mut text: String) -> Text {
-        cut(&mut text, TEXT_BYTES_MAX);
+        truncate(&mut text, TEXT_BYTES_MAX);
         // Replace control characters, so that a newline cannot forge further log lines.
         if text.contains(char::is_control) {
             text = text.replace(char::is_control, "?");
@@ -51,21 +51,22 @@ impl fmt::Display for Text {
 }
 
 /// Truncates `text` to at most `bytes_max` bytes and marks the cut with an ellipsis.
-pub fn cut(text: &mut String, bytes_max: usize) {
+pub fn truncate(text: &mut String, bytes_max: usize) {
     if text.len() > bytes_max {
-        let end = (0..=bytes_max.saturating_sub(CUT.len())).rev().find(|end| text.is_char_boundary(*end));
+        let end =
+            (0..=bytes_max.saturating_sub(ELLIPSIS.len())).rev().find(|end| text.is_char_boundary(*end));
         text.truncate(end.unwrap_or(0));
-        text.push_str(CUT);
+        text.push_str(ELLIPSIS);
     }
 }
 
 /// Shortens a list of reasons to its first entries, followed by a count of the omitted ones.
 #[must_use]
-pub fn few<T: Into<Text>>(all: Vec<T>) -> Vec<Text> {
+pub fn first_reasons<T: Into<Text>>(reasons: Vec<T>) -> Vec<Text> {
     // A list that was already shortened must keep its final count entry.
-    let kept = if all.len() == REASONS_MAX + 1 { all.len() } else { REASONS_MAX };
-    let more = all.len().saturating_sub(kept);
-    let first = all.into_iter().take(kept).map(Into::into);
+    let kept = if reasons.len() == REASONS_MAX + 1 { reasons.len() } else { REASONS_MAX };
+    let more = reasons.len().saturating_sub(kept);
+    let first = reasons.into_iter().take(kept).map(Into::into);
     first.chain((more > 0).then(|| format!("and {more} more reasons").into())).collect()
 }
 
@@ -75,8 +76,8 @@ pub fn short<S: Serializer>(text: &str, encoder: S) -> Result<S::Ok, S::Error> {
 }
 
 /// Serialises a list of reasons, shortened and sanitised. For use with `serialize_with`.
-pub fn short_list<S: Serializer>(all: &[String], encoder: S) -> Result<S::Ok, S::Error> {
-    few(all.iter().map(String::as_str).collect()).serialize(encoder)
+pub fn short_list<S: Serializer>(reasons: &[String], encoder: S) -> Result<S::Ok, S::Error> {
+    first_reasons(reasons.iter().map(String::as_str).collect()).serialize(encoder)
 }
 
 /// Maximum length of a [`Text`]. A report contains 32 of them, which take a sixteenth of the message size limit.
@@ -86,7 +87,7 @@ pub const TEXT_BYTES_MAX: usize = 2048;
 const REASONS_MAX: usize = 64;
 
 /// Marker appended to truncated text.
-const CUT: &str = "…";
+const ELLIPSIS: &str = "…";
 
 #[cfg(test)]
 mod tests {
@@ -102,7 +103,7 @@ mod tests {
                 let texts = [Text::from(long.clone()), Text::from(long.as_str())];
                 assert_eq!(texts[0], texts[1]);
                 assert!(texts[0].len() <= TEXT_BYTES_MAX && !texts[0].contains('\n'));
-                assert_eq!(texts[0].ends_with(CUT), long.len() > TEXT_BYTES_MAX);
+                assert_eq!(texts[0].ends_with(ELLIPSIS), long.len() > TEXT_BYTES_MAX);
                 assert!(long.len() > TEXT_BYTES_MAX || texts[0].len() == long.len());
             }
         }
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_a_string_on_the_wire_and_bounded_when_it_is_there() {
+    fn text_is_encoded_as_a_string_and_truncated_on_decode() {
         let (mut plain, mut bounded) = (Vec::new(), Vec::new());
         wire::encode("no room", &mut plain).unwrap();
         wire::encode(&Text::from("no room"), &mut bounded).unwrap();
@@ -125,10 +126,10 @@ mod tests {
     }
 
     #[test]
-    fn of_many_reasons_the_first_are_told() {
-        let reasons = few(vec!["shared"; 1000]);
+    fn a_long_list_of_reasons_is_shortened() {
+        let reasons = first_reasons(vec!["shared"; 1000]);
         assert_eq!(reasons.len(), REASONS_MAX + 1);
         assert_eq!(&*reasons[REASONS_MAX], "and 936 more reasons");
-        assert_eq!(few(vec!["shared"; REASONS_MAX]).len(), REASONS_MAX);
+        assert_eq!(first_reasons(vec!["shared"; REASONS_MAX]).len(), REASONS_MAX);
     }
 }

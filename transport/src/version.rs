@@ -43,7 +43,7 @@ impl Protocol {
 /// The first warden protocol version in which wardens start by exchanging [capabilities](crate::capabilities), so that
 /// later builds can add features without a new version. From this version on, memory that returns home also uses a
 /// connection that home has opened.
-pub const WITH_FACTS: u16 = 2;
+pub const WITH_CAPABILITIES: u16 = 2;
 
 /// The versions an endpoint offers, newest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,31 +59,31 @@ impl Default for Versions {
 impl Versions {
     /// Returns the versions of the warden protocol that this build supports. That protocol is versioned separately.
     #[must_use]
-    pub fn of_wardens() -> Versions {
-        Versions::announcing(WITH_FACTS)
+    pub fn for_wardens() -> Versions {
+        Versions::with_newest(WITH_CAPABILITIES)
     }
 
     /// Returns the versions that a build with `newest` as its newest version would offer. Tests use it to simulate
     /// older or newer nodes.
     #[must_use]
-    pub fn announcing(newest: u16) -> Versions {
+    pub fn with_newest(newest: u16) -> Versions {
         Versions([newest, newest.saturating_sub(1)].into_iter().filter(|version| *version > 0).collect())
     }
 
     /// Returns the ALPN IDs for these protocols, newest first, followed by the fallback ID.
-    pub(crate) fn offers(&self, protocols: &[Protocol]) -> Vec<Vec<u8>> {
-        let mut offers: Vec<_> = protocols
+    pub(crate) fn alpn_ids(&self, protocols: &[Protocol]) -> Vec<Vec<u8>> {
+        let mut alpn_ids: Vec<_> = protocols
             .iter()
             .flat_map(|protocol| self.0.iter().map(|version| alpn(*protocol, *version)))
             .collect();
-        offers.push(NO_COMMON_VERSION.to_vec());
-        offers
+        alpn_ids.push(NO_COMMON_VERSION.to_vec());
+        alpn_ids
     }
 
     /// Maps a negotiated ALPN ID to its protocol and version. Returns `None` if it is not one of these versions.
-    pub(crate) fn agreed(&self, offer: &[u8]) -> Option<(Protocol, u16)> {
+    pub(crate) fn parse_alpn(&self, alpn_id: &[u8]) -> Option<(Protocol, u16)> {
         [Protocol::Agent, Protocol::Warden, Protocol::Join].into_iter().find_map(|protocol| {
-            let version = self.0.iter().find(|version| offer == alpn(protocol, **version))?;
+            let version = self.0.iter().find(|version| alpn_id == alpn(protocol, **version))?;
             Some((protocol, *version))
         })
     }
@@ -112,25 +112,25 @@ mod tests {
     fn at_most_two_versions_newest_first() {
         assert!(Version::ALL.len() <= 2);
         assert!(Version::ALL.is_sorted_by(|newer, older| newer > older));
-        assert_eq!(Versions::announcing(3).to_string(), "3, 2");
-        assert_eq!(Versions::announcing(1), Versions::default());
+        assert_eq!(Versions::with_newest(3).to_string(), "3, 2");
+        assert_eq!(Versions::with_newest(1), Versions::default());
     }
 
     #[test]
-    fn the_offers_never_change() {
+    fn the_alpn_ids_are_stable() {
         let versions = Versions::default();
-        assert_eq!(versions.offers(&[Protocol::Agent]), [b"homing/1".to_vec(), b"homing-version".to_vec()]);
-        assert_eq!(versions.offers(&[Protocol::Warden, Protocol::Join])[0], b"homing-warden/1");
-        assert_eq!(versions.offers(&[Protocol::Warden, Protocol::Join])[1], b"homing-join/1");
+        assert_eq!(versions.alpn_ids(&[Protocol::Agent]), [b"homing/1".to_vec(), b"homing-version".to_vec()]);
+        assert_eq!(versions.alpn_ids(&[Protocol::Warden, Protocol::Join])[0], b"homing-warden/1");
+        assert_eq!(versions.alpn_ids(&[Protocol::Warden, Protocol::Join])[1], b"homing-join/1");
     }
 
     #[test]
-    fn an_offer_is_agreed_only_if_it_was_made() {
-        let versions = Versions::announcing(2);
-        assert_eq!(versions.agreed(b"homing/2"), Some((Protocol::Agent, 2)));
-        assert_eq!(versions.agreed(b"homing-join/1"), Some((Protocol::Join, 1)));
+    fn only_offered_alpn_ids_are_accepted() {
+        let versions = Versions::with_newest(2);
+        assert_eq!(versions.parse_alpn(b"homing/2"), Some((Protocol::Agent, 2)));
+        assert_eq!(versions.parse_alpn(b"homing-join/1"), Some((Protocol::Join, 1)));
         for other in [&b"homing/3"[..], b"homing-version", b"homing", b""] {
-            assert_eq!(versions.agreed(other), None);
+            assert_eq!(versions.parse_alpn(other), None);
         }
     }
 }

@@ -30,8 +30,10 @@ pub const LONG_BYTES_MAX: usize = 64 * 1024 * 1024;
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
     /// A message exceeds [`MESSAGE_BYTES_MAX`], or a long value exceeds [`LONG_BYTES_MAX`].
-    #[error("data too large: the limit is {MESSAGE_BYTES_MAX} bytes for a message and {LONG_BYTES_MAX} for \
-     other values")]
+    #[error(
+        "data too large: the limit is {MESSAGE_BYTES_MAX} bytes for a message and {LONG_BYTES_MAX} for \
+     other values"
+    )]
     TooLong,
     /// The value cannot be written, for instance because it holds a sequence of unknown length.
     #[error("cannot encode the message")]
@@ -54,7 +56,7 @@ pub fn encode<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result
     // The decoder counts integers at their in-memory size. Only a long message can exceed the limit that way.
     if (bytes.len() - start) * NUMBER_BYTES_MAX > MESSAGE_BYTES_MAX {
         let mut size = SizeWriter::default();
-        bincode::serde::encode_into_writer(message, &mut size, FIXED).map_err(WireError::Encode)?;
+        bincode::serde::encode_into_writer(message, &mut size, FIXED_CONFIG).map_err(WireError::Encode)?;
         if size.bytes_written > MESSAGE_BYTES_MAX {
             bytes.truncate(start);
             return Err(WireError::TooLong);
@@ -69,7 +71,7 @@ pub fn encode<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result
 /// # Errors
 /// See [`encode`].
 pub fn encode_fixed<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result<(), WireError> {
-    encode_as(message, bytes, MESSAGE_BYTES_MAX, FIXED)
+    encode_as(message, bytes, MESSAGE_BYTES_MAX, FIXED_CONFIG)
 }
 
 /// Like [`encode`], but for large values such as a state snapshot, up to [`LONG_BYTES_MAX`].
@@ -87,7 +89,7 @@ fn encode_as<T: Serialize + ?Sized>(
     config: impl Config,
 ) -> Result<(), WireError> {
     let start = bytes.len();
-    let mut writer = Bounded { bytes, end: start.saturating_add(bytes_max), overrun: false };
+    let mut writer = BoundedWriter { bytes, end: start.saturating_add(bytes_max), overrun: false };
     let result = bincode::serde::encode_into_writer(message, &mut writer, config);
     let overrun = writer.overrun;
     result.map_err(|error| {
@@ -112,14 +114,17 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
 /// # Errors
 /// See [`decode`].
 pub fn decode_fixed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    decode_as(bytes, FIXED)
+    decode_as(bytes, FIXED_CONFIG)
 }
 
 fn decode_as<T: DeserializeOwned>(bytes: &[u8], config: impl Config) -> Result<T, WireError> {
     if bytes.len() > MESSAGE_BYTES_MAX {
         return Err(WireError::TooLong);
     }
-    whole(bincode::serde::seed_decode_from_slice(bounds::message::<T>(), bytes, config), bytes)
+    reject_trailing_bytes(
+        bincode::serde::seed_decode_from_slice(bounds::message::<T>(), bytes, config),
+        bytes,
+    )
 }
 
 /// Decodes a value written by [`encode_long`].
@@ -130,7 +135,7 @@ pub fn decode_long<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     if bytes.len() > LONG_BYTES_MAX {
         return Err(WireError::TooLong);
     }
-    whole(bincode::serde::decode_from_slice(bytes, LONG_CONFIG), bytes)
+    reject_trailing_bytes(bincode::serde::decode_from_slice(bytes, LONG_CONFIG), bytes)
 }
 
 /// Decodes a message that [`encode_long`] wrote, with the bounds of [`decode`] on its strings, lists and nesting.
@@ -141,10 +146,13 @@ pub fn decode_long_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireE
     if bytes.len() > LONG_BYTES_MAX {
         return Err(WireError::TooLong);
     }
-    whole(bincode::serde::seed_decode_from_slice(bounds::message::<T>(), bytes, LONG_CONFIG), bytes)
+    reject_trailing_bytes(
+        bincode::serde::seed_decode_from_slice(bounds::message::<T>(), bytes, LONG_CONFIG),
+        bytes,
+    )
 }
 
-fn whole<T>(decoded: Result<(T, usize), DecodeError>, bytes: &[u8]) -> Result<T, WireError> {
+fn reject_trailing_bytes<T>(decoded: Result<(T, usize), DecodeError>, bytes: &[u8]) -> Result<T, WireError> {
     let (message, used) = decoded.map_err(WireError::Decode)?;
     match bytes.len() - used {
         0 => Ok(message),
@@ -163,13 +171,13 @@ pub fn check<T: Serialize + DeserializeOwned>(message: &T) -> Result<(), WireErr
 }
 
 /// A writer that fails at the size limit, before it allocates more.
-struct Bounded<'a> {
+struct BoundedWriter<'a> {
     bytes: &'a mut Vec<u8>,
     end: usize,
     overrun: bool,
 }
 
-impl Writer for Bounded<'_> {
+impl Writer for BoundedWriter<'_> {
     fn write(&mut self, piece: &[u8]) -> Result<(), EncodeError> {
         if piece.len() > self.end - self.bytes.len() {
             self.overrun = true;
@@ -188,7 +196,8 @@ const CONFIG: Configuration<LittleEndian, Varint, Limit<MESSAGE_BYTES_MAX>> =
     config::standard().with_limit::<MESSAGE_BYTES_MAX>();
 
 /// Like `CONFIG`, but with fixed-width integers.
-const FIXED: Configuration<LittleEndian, Fixint, Limit<MESSAGE_BYTES_MAX>> = CONFIG.with_fixed_int_encoding();
+const FIXED_CONFIG: Configuration<LittleEndian, Fixint, Limit<MESSAGE_BYTES_MAX>> =
+    CONFIG.with_fixed_int_encoding();
 
 /// Configuration for long values. The limit is twice the encoded size, because the decoder counts a length as eight
 /// bytes.
@@ -223,13 +232,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_can_be_decoded_up_to_the_last_byte() {
+    fn encode_and_decode_have_the_same_size_limit() {
         // Two bytes each on the wire, sixteen in memory.
         let pairs = |count: usize| vec![(1_u64, 2_u64); count];
-        let most = MESSAGE_BYTES_MAX / 16 - 1;
-        super::check(&pairs(most)).unwrap();
+        let max_pairs = MESSAGE_BYTES_MAX / 16 - 1;
+        super::check(&pairs(max_pairs)).unwrap();
         let mut bytes = vec![42];
-        assert!(matches!(encode(&pairs(most + 1), &mut bytes), Err(WireError::TooLong)));
+        assert!(matches!(encode(&pairs(max_pairs + 1), &mut bytes), Err(WireError::TooLong)));
         assert_eq!(bytes, [42]);
     }
 
@@ -253,11 +262,14 @@ mod tests {
         super::check(&nested(NESTING_MAX / 2)).unwrap();
         assert!(matches!(super::check(&nested(NESTING_MAX / 2 + 1)), Err(WireError::Decode(_))));
         let hostile = [4, 1].repeat(MESSAGE_BYTES_MAX / 2);
-        assert!(matches!(decode::<Sample>(&hostile), Err(WireError::Decode(_))), "deep nesting must be rejected before the stack overflows");
+        assert!(
+            matches!(decode::<Sample>(&hostile), Err(WireError::Decode(_))),
+            "deep nesting must be rejected before the stack overflows"
+        );
     }
 
     #[test]
-    fn a_field_of_bytes_is_written_as_ever_and_may_be_long() {
+    fn a_bytes_field_encodes_like_a_list_but_has_no_item_limit() {
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         struct Long(#[serde(with = "bytes")] Vec<u8>);
         let long = vec![7; 2 * ITEMS_MAX];
@@ -267,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_message_never_change() {
+    fn the_message_encoding_is_stable() {
         check(Sample::Empty, &[0]);
         check(Sample::Pages { start: 0x7000, count: 2 }, &[1, 251, 0, 0x70, 2]);
         check(Sample::Named("ab".into(), Some(-1)), &[2, 2, b'a', b'b', 1, 1]);
@@ -277,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_a_fixed_size_take_what_they_have_in_memory() {
+    fn fixed_encoding_uses_full_width_integers() {
         let mut bytes = Vec::new();
         encode_fixed(&(7_u32, 1_u16, [1_u8, 2]), &mut bytes).unwrap();
         assert_eq!(bytes, [7, 0, 0, 0, 1, 0, 1, 2]);
@@ -309,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_holds_in_both_directions() {
+    fn the_size_limit_applies_to_encode_and_decode() {
         let mut bytes = vec![42];
         let fits = vec![0u8; MESSAGE_BYTES_MAX - 8];
         encode(&fits, &mut bytes).unwrap();
@@ -323,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_may_be_longer() {
+    fn long_values_may_exceed_the_message_limit() {
         let (long, mut bytes) = (vec![7u8; 2 * MESSAGE_BYTES_MAX], Vec::new());
         encode_long(&long, &mut bytes).unwrap();
         assert!(decode_long::<Vec<u8>>(&bytes).unwrap() == long);
@@ -333,7 +345,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_decode_or_fail_in_peace(bytes in proptest::collection::vec(any::<u8>(), 0..512)) {
+        fn any_bytes_decode_or_fail_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..512)) {
             if let Ok(message) = decode::<Sample>(&bytes) {
                 prop_assert!(decode::<Sample>(&encoded(&message)).unwrap() == message);
             }

@@ -23,14 +23,14 @@ const MOVE_STEPS: u64 = 4;
 fn main() -> Result<(), TerminalError> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let (still, ends) = match words[..] {
+    let (is_static, stop_after) = match words[..] {
         ["still"] => (true, None),
         ["ends", seconds] => (false, seconds.parse().ok().map(Duration::from_secs)),
         _ => (false, None),
     };
     let (events, received) = channel();
-    let (requests, asked) = channel();
-    thread::spawn(move || source(&events, &asked, still, ends));
+    let (requests, request_rx) = channel();
+    thread::spawn(move || run_source(&events, &request_rx, is_static, stop_after));
     let app = App::new(Theme::from_environment(), 0);
     // Sending fails once the source thread has exited; the dashboard already reports that.
     run(Terminal::enter()?, app, &received, |request| {
@@ -40,24 +40,29 @@ fn main() -> Result<(), TerminalError> {
 }
 
 /// Sends views and replies to requests until the dashboard exits.
-fn source(events: &Sender<Event>, asked: &Receiver<Request>, still: bool, ends: Option<Duration>) {
+fn run_source(
+    events: &Sender<Event>,
+    request_rx: &Receiver<Request>,
+    is_static: bool,
+    stop_after: Option<Duration>,
+) {
     let start = Instant::now();
     let mut cluster = Cluster::new();
     loop {
-        if ends.is_some_and(|ends| start.elapsed() >= ends)
+        if stop_after.is_some_and(|stop_after| start.elapsed() >= stop_after)
             || events.send(Event::View(cluster.view.clone())).is_err()
         {
             return;
         }
         let next = Instant::now() + PERIOD;
-        while let Ok(request) = asked.recv_timeout(next.saturating_duration_since(Instant::now())) {
-            let result = cluster.answer(&request);
+        while let Ok(request) = request_rx.recv_timeout(next.saturating_duration_since(Instant::now())) {
+            let result = cluster.reply(&request);
             if events.send(Event::RequestDone(request, result)).is_err() {
                 return;
             }
         }
         thread::sleep(next.saturating_duration_since(Instant::now()));
-        if !still {
+        if !is_static {
             cluster.step();
         }
     }
@@ -134,13 +139,13 @@ impl Cluster {
             process.call_bytes_per_s = process.calls_per_s * 700.0;
         }
         if steps.is_multiple_of(2 * MOVE_STEPS) {
-            self.begin_move();
+            self.start_move();
         }
         self.advance_moves();
-        self.sum_up(wave(5));
+        self.update_totals(wave(5));
     }
 
-    fn begin_move(&mut self) {
+    fn start_move(&mut self) {
         let index = usize::try_from(self.steps / (2 * MOVE_STEPS)).unwrap_or(0) % self.view.processes.len();
         let number = 1 + (self.steps / (2 * MOVE_STEPS)) % 3;
         let to = format!("n{number}");
@@ -162,11 +167,11 @@ impl Cluster {
 
     fn advance_moves(&mut self) {
         let view = &mut self.view;
-        for under_way in &mut view.moves {
-            under_way.round += 1;
-            under_way.bytes_sent += under_way.bytes_total.unwrap_or(0) / MOVE_STEPS;
+        for migration in &mut view.moves {
+            migration.round += 1;
+            migration.bytes_sent += migration.bytes_total.unwrap_or(0) / MOVE_STEPS;
         }
-        let done = view.moves.extract_if(.., |under_way| u64::from(under_way.round) >= MOVE_STEPS);
+        let done = view.moves.extract_if(.., |migration| u64::from(migration.round) >= MOVE_STEPS);
         for moved in done {
             let found = view.processes.iter_mut().find(|process| process.id() == moved.process);
             let Some(process) = found else { continue };
@@ -189,7 +194,7 @@ impl Cluster {
         }
     }
 
-    fn sum_up(&mut self, wave: f32) {
+    fn update_totals(&mut self, wave: f32) {
         let view = &mut self.view;
         let mut flows = Vec::new();
         for node in &mut view.nodes {
@@ -218,18 +223,18 @@ impl Cluster {
                 flows.push(flow("n1", &node.name, calls * 200.0));
             }
         }
-        let pages = |under_way: &MoveInProgress| Flow {
-            from: under_way.from.clone(),
-            to: under_way.to.clone(),
+        let pages = |migration: &MoveInProgress| Flow {
+            from: migration.from.clone(),
+            to: migration.to.clone(),
             kind: FlowKind::Pages,
             calls_per_s: 0.0,
-            bytes_per_s: under_way.bytes_total.unwrap_or(0) as f32 / MOVE_STEPS as f32,
+            bytes_per_s: migration.bytes_total.unwrap_or(0) as f32 / MOVE_STEPS as f32,
         };
         flows.extend(view.moves.iter().map(pages));
         view.flows = flows;
     }
 
-    fn answer(&self, request: &Request) -> Result<String, String> {
+    fn reply(&self, request: &Request) -> Result<String, String> {
         match request {
             Request::Why { process } => Ok(format!(
                 "{} can move\n  n1  can: yes  (home)\n  n2  can: yes\n  n3  can: yes  load too high for a gain",

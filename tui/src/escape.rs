@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_several_lines_keep_newlines_and_tabs() {
+    fn only_multi_line_escaping_keeps_newlines_and_tabs() {
         let text = "é\x1b[2J\u{9b}\u{202e}\r\n\t日本";
         assert_eq!(line(text), "é?[2J?????日本");
         assert_eq!(lines(text), "é?[2J???\n\t日本");

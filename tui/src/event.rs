@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_menu_starts_with_the_gentlest_signal_and_repeats_none() {
+    fn the_menu_starts_with_sigterm_and_has_no_duplicates() {
         assert_eq!(Signal::ALL[0], Signal::Term);
         let mut numbers: Vec<i32> = Signal::ALL.iter().map(|signal| signal.number()).collect();
         numbers.sort_unstable();

@@ -5,12 +5,12 @@
 
 use serde::{Deserialize, Serialize};
 
+mod activity;
 mod conversation;
-mod happenings;
 mod lineage;
 
-pub use conversation::{Conversation, Talker};
-pub use happenings::{EventLevel, LoggedEvent, MoveInProgress};
+pub use activity::{EventLevel, LoggedEvent, MoveInProgress};
+pub use conversation::{Conversation, ConversationEnd};
 pub use lineage::Lineage;
 
 /// Version of these types; it changes when a reader of version 1 would misinterpret them.
@@ -108,10 +108,10 @@ pub struct Node {
 impl Node {
     /// Returns the node's state as shown in tables, or the reason why it is closed if it is otherwise healthy.
     #[must_use]
-    pub fn word(&self) -> &'static str {
+    pub fn label(&self) -> &'static str {
         match self.closed {
-            Some(closed) if self.state == NodeState::Ok => closed.word(),
-            _ => self.state.word(),
+            Some(closed) if self.state == NodeState::Ok => closed.label(),
+            _ => self.state.label(),
         }
     }
 }
@@ -131,7 +131,7 @@ pub enum Closed {
 impl Closed {
     /// Returns the reason as shown in tables.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             Closed::Drained => "drained",
             Closed::Reclaimed => "reclaimed",
@@ -157,7 +157,7 @@ pub enum NodeState {
 impl NodeState {
     /// Returns the state as shown in tables.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             NodeState::Ok => "ok",
             NodeState::Suspect => "suspect",
@@ -238,7 +238,7 @@ pub enum ProcessState {
 impl ProcessState {
     /// Returns the state as shown in tables.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             ProcessState::Home => "home",
             ProcessState::Away => "away",
@@ -278,7 +278,7 @@ pub enum FlowKind {
 impl FlowKind {
     /// Returns the kind as shown in tables.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             FlowKind::Calls => "calls",
             FlowKind::Pages => "pages",

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use crate::app::{App, update};
 use crate::draw;
 use crate::event::{Event, Request};
-use crate::pace::Pace;
+use crate::pace::FramePacer;
 use crate::screen::Screen;
 use crate::terminal::{Terminal, TerminalError};
 
 /// Timeout of one poll for keys, and therefore the longest delay of the caller's events.
-const LOOK_MAX: Duration = Duration::from_millis(50);
+const KEY_POLL_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Message shown when the caller has dropped its end of the event channel.
-const SOURCE_ENDED: &str = "agent connection closed; restart the dashboard";
+const SOURCE_CLOSED_MESSAGE: &str = "agent connection closed; restart the dashboard";
 
 /// Maximum number of keys handled between two redraws; the limit for keys and caller events together is twice this.
 const BATCH_MAX: usize = 256;
@@ -34,42 +34,42 @@ pub fn run(
     terminal: Terminal,
     mut app: App,
     events: &Receiver<Event>,
-    mut ask: impl FnMut(Request),
+    mut on_request: impl FnMut(Request),
 ) -> Result<(), TerminalError> {
     let start = Instant::now();
     let mut screen = Screen::new(terminal.output());
-    let mut pace = Pace::default();
-    let mut source_ended = false;
+    let mut pace = FramePacer::default();
+    let mut source_closed = false;
     let mut next_tick = Duration::ZERO;
     let (columns, rows) = terminal.size()?;
     update(&mut app, Event::Resize { columns, rows });
-    pace.urgent(start.elapsed());
+    pace.on_input(start.elapsed());
     loop {
         let now = start.elapsed();
         if now >= next_tick {
             next_tick = now + TICK;
-            pace.changed(now, app.rate_hz());
+            pace.on_change(now, app.rate_hz());
         }
-        if pace.wait(now) == Some(Duration::ZERO) {
+        if pace.time_until_frame(now) == Some(Duration::ZERO) {
             let (columns, rows) = terminal.size()?;
             screen.show(columns, rows, |buffer| draw::frame(&app, buffer)).map_err(TerminalError::Draw)?;
-            pace.drawn(now);
+            pace.on_drawn(now);
         }
         let mut batch = Vec::new();
-        let mut within = pace.wait(now).unwrap_or(LOOK_MAX).min(LOOK_MAX);
+        let mut timeout = pace.time_until_frame(now).unwrap_or(KEY_POLL_TIMEOUT).min(KEY_POLL_TIMEOUT);
         while batch.len() < BATCH_MAX
-            && let Some(event) = terminal.next_event(within)?
+            && let Some(event) = terminal.next_event(timeout)?
         {
-            within = Duration::ZERO;
+            timeout = Duration::ZERO;
             batch.push(event);
         }
-        while batch.len() < 2 * BATCH_MAX && !source_ended {
+        while batch.len() < 2 * BATCH_MAX && !source_closed {
             match events.try_recv() {
                 Ok(event) => batch.push(event),
                 Err(TryRecvError::Empty) => break,
                 Err(TryRecvError::Disconnected) => {
-                    source_ended = true;
-                    batch.push(Event::Disconnected(SOURCE_ENDED.to_owned()));
+                    source_closed = true;
+                    batch.push(Event::Disconnected(SOURCE_CLOSED_MESSAGE.to_owned()));
                 }
             }
         }
@@ -77,18 +77,18 @@ pub fn run(
         update(&mut app, Event::Tick(now));
         for event in batch {
             match event {
-                Event::View(_) => pace.changed(now, app.rate_hz()),
-                Event::Resize { .. } => pace.resized(now),
-                _ => pace.urgent(now),
+                Event::View(_) => pace.on_change(now, app.rate_hz()),
+                Event::Resize { .. } => pace.on_resize(now),
+                _ => pace.on_input(now),
             }
             match update(&mut app, event) {
                 None => {}
                 Some(Request::Quit) => return Ok(()),
                 // Nothing is left to execute the request and report back, so fail it here.
-                Some(request) if source_ended => {
-                    update(&mut app, Event::RequestDone(request, Err(SOURCE_ENDED.to_owned())));
+                Some(request) if source_closed => {
+                    update(&mut app, Event::RequestDone(request, Err(SOURCE_CLOSED_MESSAGE.to_owned())));
                 }
-                Some(request) => ask(request),
+                Some(request) => on_request(request),
             }
         }
     }

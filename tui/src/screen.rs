@@ -33,26 +33,26 @@ impl<W: Write> Screen<W> {
     /// Fails if the terminal cannot be written to; the next frame is then drawn in full.
     pub fn show(&mut self, width: u16, height: u16, draw: impl FnOnce(&mut Buffer)) -> io::Result<usize> {
         let area = Rect::new(0, 0, width, height);
-        let mut wanted = Buffer::empty(area);
-        draw(&mut wanted);
-        let known = self.shown.take().filter(|shown| shown.area == area);
+        let mut next_frame = Buffer::empty(area);
+        draw(&mut next_frame);
+        let previous = self.shown.take().filter(|shown| shown.area == area);
         let mut bytes = Vec::new();
         queue!(bytes, BeginSynchronizedUpdate)?;
         let mut backend = CrosstermBackend::new(&mut bytes);
-        if known.is_none() {
+        if previous.is_none() {
             backend.clear_region(ClearType::All)?;
         }
-        let before = known.as_ref().map_or_else(|| Buffer::empty(area), Clone::clone);
-        let changes = before.diff(&wanted);
-        if known.is_some() && changes.is_empty() {
-            self.shown = known;
+        let before = previous.as_ref().map_or_else(|| Buffer::empty(area), Clone::clone);
+        let changes = before.diff(&next_frame);
+        if previous.is_some() && changes.is_empty() {
+            self.shown = previous;
             return Ok(0);
         }
         backend.draw(changes.into_iter())?;
         queue!(bytes, EndSynchronizedUpdate)?;
         self.out.write_all(&bytes)?;
         self.out.flush()?;
-        self.shown = Some(wanted);
+        self.shown = Some(next_frame);
         Ok(bytes.len())
     }
 }
@@ -94,9 +94,9 @@ mod tests {
     }
 
     /// A writer whose second write fails.
-    struct Breaking(u32);
+    struct FlakyWriter(u32);
 
-    impl Write for Breaking {
+    impl Write for FlakyWriter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0 += 1;
             if self.0 == 2 { Err(io::Error::other("gone")) } else { Ok(bytes.len()) }
@@ -108,8 +108,8 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failed_write_the_next_frame_is_whole() {
-        let mut screen = Screen::new(Breaking(0));
+    fn after_a_failed_write_the_next_frame_is_drawn_in_full() {
+        let mut screen = Screen::new(FlakyWriter(0));
         let whole = screen.show(20, 3, write("one")).unwrap();
         screen.show(20, 3, write("two")).unwrap_err();
         assert_eq!(screen.show(20, 3, write("two")).unwrap(), whole);

@@ -15,13 +15,13 @@ use ratatui::crossterm::{event, execute};
 use crate::event::{Event, Key};
 
 /// Maximum bytes of panic messages buffered while the dashboard is on screen; later messages are dropped.
-const HELD_BACK_MAX: usize = 64 << 10;
+const DEFERRED_PANICS_BYTES_MAX: usize = 64 << 10;
 
 /// The thread that owns the active [`Terminal`], if any.
 static OWNER: Mutex<Option<ThreadId>> = Mutex::new(None);
 
 /// Panic messages from other threads, printed when the terminal is restored.
-static HELD_BACK: Mutex<String> = Mutex::new(String::new());
+static DEFERRED_PANICS: Mutex<String> = Mutex::new(String::new());
 
 /// Guard that keeps this process's terminal in raw mode on the alternate screen. Restores it on drop and on a panic.
 #[derive(Debug)]
@@ -85,11 +85,11 @@ impl Terminal {
     }
 
     /// Waits up to `timeout` for the next key or resize.
-    pub(crate) fn next_event(&self, within: Duration) -> Result<Option<Event>, TerminalError> {
-        if !event::poll(within).map_err(TerminalError::Read)? {
+    pub(crate) fn next_event(&self, timeout: Duration) -> Result<Option<Event>, TerminalError> {
+        if !event::poll(timeout).map_err(TerminalError::Read)? {
             return Ok(None);
         }
-        Ok(translated(event::read().map_err(TerminalError::Read)?))
+        Ok(translate_event(event::read().map_err(TerminalError::Read)?))
     }
 }
 
@@ -106,7 +106,7 @@ pub fn restore() {
         // The terminal may be gone, in which case there is nowhere to report an error.
         let _ = execute!(io::stdout(), EndSynchronizedUpdate, Show, LeaveAlternateScreen);
         let _ = disable_raw_mode();
-        let _ = io::stderr().write_all(std::mem::take(&mut *lock(&HELD_BACK)).as_bytes());
+        let _ = io::stderr().write_all(std::mem::take(&mut *lock(&DEFERRED_PANICS)).as_bytes());
     }
 }
 
@@ -119,9 +119,9 @@ fn restore_on_panic() {
         std::panic::set_hook(Box::new(move |panic| {
             let owner = *lock(&OWNER);
             if owner.is_some_and(|owner| owner != thread::current().id()) {
-                let mut held_back = lock(&HELD_BACK);
-                if held_back.len() < HELD_BACK_MAX {
-                    held_back.push_str(&format!("{panic}\n"));
+                let mut deferred = lock(&DEFERRED_PANICS);
+                if deferred.len() < DEFERRED_PANICS_BYTES_MAX {
+                    deferred.push_str(&format!("{panic}\n"));
                 }
                 return;
             }
@@ -135,17 +135,17 @@ fn lock<T>(mutex: &'static Mutex<T>) -> MutexGuard<'static, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn translated(event: event::Event) -> Option<Event> {
+fn translate_event(event: event::Event) -> Option<Event> {
     match event {
         event::Event::Resize(columns, rows) => Some(Event::Resize { columns, rows }),
         event::Event::Key(key) if key.kind != event::KeyEventKind::Release => {
-            translated_key(key).map(Event::Key)
+            translate_key(key).map(Event::Key)
         }
         _ => None,
     }
 }
 
-fn translated_key(key: event::KeyEvent) -> Option<Key> {
+fn translate_key(key: event::KeyEvent) -> Option<Key> {
     use event::{KeyCode, KeyModifiers};
     let key = match key.code {
         KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => Key::Interrupt,
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_with_control_are_not_taken_for_plain_ones() {
+    fn control_keys_are_not_mistaken_for_plain_keys() {
         for (code, modifiers, expected) in [
             (KeyCode::Char('c'), KeyModifiers::CONTROL, Some(Key::Interrupt)),
             (KeyCode::Char('x'), KeyModifiers::CONTROL, None),
@@ -185,12 +185,12 @@ mod tests {
             (KeyCode::BackTab, KeyModifiers::SHIFT, Some(Key::BackTab)),
             (KeyCode::F(1), KeyModifiers::NONE, None),
         ] {
-            assert_eq!(translated_key(KeyEvent::new(code, modifiers)), expected, "{code:?} {modifiers:?}");
+            assert_eq!(translate_key(KeyEvent::new(code, modifiers)), expected, "{code:?} {modifiers:?}");
         }
     }
 
     #[test]
-    fn restoring_what_was_never_taken_does_nothing() {
+    fn restore_without_enter_does_nothing() {
         restore();
         assert!(lock(&OWNER).is_none());
     }

@@ -2,7 +2,7 @@
 
 mod common;
 
-use common::{busy, picture, showing, text};
+use common::{app_with_view, busy_view, render, text};
 use tui::model::{EventLevel, NodeState, ProcessState, View};
 use tui::{App, Event, Key, Theme, update};
 
@@ -10,18 +10,18 @@ const SIZES: [(u16, u16); 3] = [(80, 24), (100, 30), (160, 50)];
 
 #[test]
 fn a_busy_cluster() {
-    let app = showing(busy());
+    let app = app_with_view(busy_view());
     for (width, height) in SIZES {
-        insta::assert_snapshot!(format!("busy_{width}x{height}"), text(&picture(&app, width, height)));
+        insta::assert_snapshot!(format!("busy_{width}x{height}"), text(&render(&app, width, height)));
     }
 }
 
 #[test]
 fn an_agent_that_went_away() {
-    let mut app = showing(busy());
+    let mut app = app_with_view(busy_view());
     update(&mut app, Event::Disconnected("no answer on /run/homing/agent.sock".into()));
     for (width, height) in SIZES {
-        insta::assert_snapshot!(format!("unreachable_{width}x{height}"), text(&picture(&app, width, height)));
+        insta::assert_snapshot!(format!("unreachable_{width}x{height}"), text(&render(&app, width, height)));
     }
 }
 
@@ -38,39 +38,39 @@ fn dialogs() {
         ("flows", vec![Key::Char('3')]),
         ("events_only", vec![Key::Char('4'), Key::Char('4')]),
     ] {
-        let mut app = showing(busy());
+        let mut app = app_with_view(busy_view());
         for key in keys {
             update(&mut app, Event::Key(key));
         }
-        insta::assert_snapshot!(format!("dialog_{name}"), text(&picture(&app, 80, 24)));
+        insta::assert_snapshot!(format!("dialog_{name}"), text(&render(&app, 80, 24)));
     }
 }
 
 #[test]
 fn before_the_first_view_and_in_an_empty_cluster() {
     let mut app = App::new(Theme::Default, 0);
-    insta::assert_snapshot!("waiting_80x24", text(&picture(&app, 80, 24)));
+    insta::assert_snapshot!("waiting_80x24", text(&render(&app, 80, 24)));
     update(&mut app, Event::View(View { cluster: "lab".into(), node: "n1".into(), ..View::default() }));
-    insta::assert_snapshot!("empty_80x24", text(&picture(&app, 80, 24)));
-    insta::assert_snapshot!("empty_160x50", text(&picture(&app, 160, 50)));
+    insta::assert_snapshot!("empty_80x24", text(&render(&app, 80, 24)));
+    insta::assert_snapshot!("empty_160x50", text(&render(&app, 160, 50)));
 }
 
 #[test]
 fn small_terminals_show_one_pane_without_frames() {
-    let mut app = showing(busy());
-    insta::assert_snapshot!("small_40x10", text(&picture(&app, 40, 10)));
+    let mut app = app_with_view(busy_view());
+    insta::assert_snapshot!("small_40x10", text(&render(&app, 40, 10)));
     update(&mut app, Event::Key(Key::Char('1')));
-    insta::assert_snapshot!("small_nodes_50x8", text(&picture(&app, 50, 8)));
+    insta::assert_snapshot!("small_nodes_50x8", text(&render(&app, 50, 8)));
 }
 
 /// Every state must be shown by a label or marker: changing only the state must change the text.
 #[test]
 fn states_differ_without_colours() {
     let shown = |change: &dyn Fn(&mut View)| {
-        let mut view = busy();
+        let mut view = busy_view();
         view.moves.clear();
         change(&mut view);
-        text(&picture(&showing(view), 80, 24))
+        text(&render(&app_with_view(view), 80, 24))
     };
     let nodes = [NodeState::Ok, NodeState::Suspect, NodeState::Lost, NodeState::Unreached];
     let nodes = nodes.map(|state| shown(&|view| view.nodes[1].state = state));
@@ -78,9 +78,9 @@ fn states_differ_without_colours() {
     let processes = processes.map(|state| shown(&|view| view.processes[0].state = state));
     let levels = [EventLevel::Info, EventLevel::Warning, EventLevel::Error];
     let levels = levels.map(|level| shown(&|view| view.events[3].level = level));
-    for pictures in [&nodes[..], &processes, &levels] {
-        for (index, one) in pictures.iter().enumerate() {
-            assert!(!pictures[..index].contains(one), "two states look the same:\n{one}");
+    for screens in [&nodes[..], &processes, &levels] {
+        for (index, screen) in screens.iter().enumerate() {
+            assert!(!screens[..index].contains(screen), "two states look the same:\n{screen}");
         }
     }
 }
@@ -88,10 +88,10 @@ fn states_differ_without_colours() {
 #[test]
 fn the_mono_theme_shows_the_same_text_without_colours() {
     let mut app = App::new(Theme::Mono, 0);
-    update(&mut app, Event::View(busy()));
+    update(&mut app, Event::View(busy_view()));
     for (width, height) in SIZES {
-        let mono = picture(&app, width, height);
-        assert_eq!(text(&mono), text(&picture(&showing(busy()), width, height)));
+        let mono = render(&app, width, height);
+        assert_eq!(text(&mono), text(&render(&app_with_view(busy_view()), width, height)));
         for cell in mono.content() {
             assert_eq!((cell.fg, cell.bg), (ratatui::style::Color::Reset, ratatui::style::Color::Reset));
         }
@@ -101,7 +101,7 @@ fn the_mono_theme_shows_the_same_text_without_colours() {
 #[test]
 fn no_background_is_ever_set() {
     for (width, height) in SIZES {
-        for cell in picture(&showing(busy()), width, height).content() {
+        for cell in render(&app_with_view(busy_view()), width, height).content() {
             assert_eq!(cell.bg, ratatui::style::Color::Reset);
         }
     }

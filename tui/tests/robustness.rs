@@ -2,12 +2,12 @@
 
 mod common;
 
-use common::{busy, picture, showing, text};
+use common::{app_with_view, busy_view, render, text};
 use tui::model::{Flow, LoggedEvent, MoveInProgress, Node, Process, ProcessRef, View};
 use tui::screen::Screen;
 use tui::{App, Event, Key, Request, draw, update};
 
-const OPENERS: [Option<Key>; 8] = [
+const DIALOG_KEYS: [Option<Key>; 8] = [
     None,
     Some(Key::Char('?')),
     Some(Key::Char('m')),
@@ -19,10 +19,10 @@ const OPENERS: [Option<Key>; 8] = [
 ];
 
 #[test]
-fn a_thousand_sizes_do_no_harm() {
-    for opener in OPENERS {
-        let mut app = showing(busy());
-        if let Some(key) = opener {
+fn drawing_at_a_thousand_sizes_does_not_panic() {
+    for dialog_key in DIALOG_KEYS {
+        let mut app = app_with_view(busy_view());
+        if let Some(key) = dialog_key {
             update(&mut app, Event::Key(key));
         }
         let mut screen = Screen::new(Vec::new());
@@ -34,25 +34,25 @@ fn a_thousand_sizes_do_no_harm() {
             screen.show(columns, rows, |buffer| draw::frame(&app, buffer)).unwrap();
         }
         for size in 1..=4 {
-            picture(&app, size, size);
+            render(&app, size, size);
         }
     }
 }
 
 #[test]
 fn the_same_view_again_writes_nothing() {
-    let mut app = showing(busy());
+    let mut app = app_with_view(busy_view());
     let mut screen = Screen::new(Vec::new());
     let mut show = |app: &App| screen.show(80, 24, |buffer| draw::frame(app, buffer)).unwrap();
     assert!(show(&app) > 0);
-    update(&mut app, Event::View(busy()));
+    update(&mut app, Event::View(busy_view()));
     assert_eq!(show(&app), 0);
 }
 
 #[test]
-fn text_from_programs_cannot_reach_the_terminal_as_a_command() {
+fn text_from_programs_cannot_inject_control_sequences() {
     let nasty = "\x1b]0;owned\x07\x1b[2J\u{9b}31m\r\n\u{202e}evil\u{0}日本語🦀é";
-    let mut view = busy();
+    let mut view = busy_view();
     view.cluster = nasty.into();
     view.node = nasty.into();
     for node in &mut view.nodes {
@@ -73,12 +73,12 @@ fn text_from_programs_cannot_reach_the_terminal_as_a_command() {
         event.process = None;
         event.node = Some(nasty.into());
     }
-    for under_way in &mut view.moves {
-        under_way.to = nasty.into();
+    for migration in &mut view.moves {
+        migration.to = nasty.into();
     }
-    for opener in OPENERS {
-        let mut app = showing(view.clone());
-        if let Some(key) = opener {
+    for dialog_key in DIALOG_KEYS {
+        let mut app = app_with_view(view.clone());
+        if let Some(key) = dialog_key {
             update(&mut app, Event::Key(key));
         }
         let why = Request::Why { process: view.processes[0].id() };
@@ -88,17 +88,17 @@ fn text_from_programs_cannot_reach_the_terminal_as_a_command() {
                 if let Some(reason) = reason {
                     update(&mut app, Event::Disconnected(reason.into()));
                 }
-                let shown = text(&picture(&app, width, height));
-                let acts = |c: &char| c.is_control() && *c != '\n' || *c == '\u{202e}';
-                assert_eq!(shown.chars().find(acts), None, "{opener:?} {width}x{height}");
+                let shown = text(&render(&app, width, height));
+                let is_control = |c: &char| c.is_control() && *c != '\n' || *c == '\u{202e}';
+                assert_eq!(shown.chars().find(is_control), None, "{dialog_key:?} {width}x{height}");
             }
         }
     }
 }
 
 #[test]
-fn absurd_amounts_are_drawn() {
-    let mut view = View { taken_at_unix_ms: 0, ..busy() };
+fn extreme_values_are_drawn() {
+    let mut view = View { taken_at_unix_ms: 0, ..busy_view() };
     for node in &mut view.nodes {
         *node = Node {
             cpu_percent: Some(f32::NAN),
@@ -134,11 +134,11 @@ fn absurd_amounts_are_drawn() {
         });
         view.events.push(LoggedEvent { text: "long ".repeat(500), ..view.events[0].clone() });
     }
-    let mut app = showing(view);
+    let mut app = app_with_view(view);
     for key in [Key::End, Key::Char('1'), Key::End, Key::Char('3'), Key::End, Key::Char('4'), Key::End] {
         update(&mut app, Event::Key(key));
         for (width, height) in [(1, 1), (40, 10), (80, 24), (100, 30), (160, 50), (400, 200)] {
-            picture(&app, width, height);
+            render(&app, width, height);
         }
     }
 }

@@ -18,9 +18,9 @@ use rustix::termios::{LocalModes, Termios, Winsize, tcgetattr, tcsetwinsize};
 /// Timeout for every wait, generous enough for any machine.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-const BEGIN: &str = "\x1b[?2026h";
-const END: &str = "\x1b[?2026l";
-const LEAVE: &str = "\x1b[?1049l";
+const BEGIN_FRAME: &str = "\x1b[?2026h";
+const END_FRAME: &str = "\x1b[?2026l";
+const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?1049l";
 const SHOW_CURSOR: &str = "\x1b[?25h";
 
 /// A program running on its own pseudoterminal; killed when dropped.
@@ -42,7 +42,7 @@ impl Session {
         let size = Winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&terminal, size).unwrap();
         let modes_before = format!("{:?}", tcgetattr(&terminal).unwrap());
-        let child = Command::new(demo())
+        let child = Command::new(demo_path())
             .args(mode.split_whitespace())
             .env("TERM", "xterm-256color")
             .env_remove("NO_COLOR")
@@ -77,7 +77,7 @@ impl Session {
         let deadline = Instant::now() + DEADLINE;
         loop {
             let shown = String::from_utf8_lossy(&self.output[start..]);
-            if shown.contains(text) && shown.ends_with(END) {
+            if shown.contains(text) && shown.ends_with(END_FRAME) {
                 return;
             }
             let shown = shown.into_owned();
@@ -87,9 +87,9 @@ impl Session {
     }
 
     /// Reads output for up to `timeout` and returns the number of bytes, 0 if none arrived.
-    fn read(&mut self, within: Duration) -> usize {
+    fn read(&mut self, timeout: Duration) -> usize {
         let mut ready = [PollFd::new(&self.keyboard, PollFlags::IN)];
-        if poll(&mut ready, Some(&within.try_into().unwrap())).unwrap() == 0 {
+        if poll(&mut ready, Some(&timeout.try_into().unwrap())).unwrap() == 0 {
             return 0;
         }
         let mut buffer = [0; 1 << 16];
@@ -99,7 +99,7 @@ impl Session {
     }
 
     /// Waits for the program to exit and returns its status and all of its output.
-    fn end(&mut self) -> (ExitStatus, String) {
+    fn wait_for_exit(&mut self) -> (ExitStatus, String) {
         let deadline = Instant::now() + DEADLINE;
         loop {
             self.read(Duration::from_millis(10));
@@ -125,34 +125,35 @@ impl Drop for Session {
 }
 
 /// Returns the path of the demo example, which cargo builds together with the tests.
-fn demo() -> PathBuf {
+fn demo_path() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.parent().unwrap().parent().unwrap().join("examples/demo")
 }
 
 #[test]
-fn quitting_gives_the_terminal_back() {
+fn quitting_restores_the_terminal() {
     for key in ["q", "\x03"] {
         let mut session = Session::start("still");
         session.expect("Processes");
         assert!(!session.modes().local_modes.contains(LocalModes::ICANON));
         session.press(key);
-        let (status, output) = session.end();
+        let (status, output) = session.wait_for_exit();
         assert!(status.success(), "{status}");
         assert_eq!(format!("{:?}", session.modes()), session.modes_before);
-        assert!(output.ends_with(&format!("{END}{SHOW_CURSOR}{LEAVE}")), "{output:?}");
+        assert!(output.ends_with(&format!("{END_FRAME}{SHOW_CURSOR}{LEAVE_ALTERNATE_SCREEN}")), "{output:?}");
     }
 }
 
 #[test]
-fn a_panic_gives_the_terminal_back_before_its_message() {
+fn a_panic_restores_the_terminal_before_printing_its_message() {
     let mut session = Session::start("panics");
     session.expect("python3");
     session.press("w");
-    let (status, output) = session.end();
+    let (status, output) = session.wait_for_exit();
     assert!(!status.success(), "{status}");
     assert_eq!(format!("{:?}", session.modes()), session.modes_before);
-    let (_, after) = output.split_once(LEAVE).expect("the dashboard must leave the alternate screen");
+    let (_, after) =
+        output.split_once(LEAVE_ALTERNATE_SCREEN).expect("the dashboard must leave the alternate screen");
     assert!(after.contains("deliberate panic on request"), "{after:?}");
 }
 
@@ -163,23 +164,23 @@ fn every_frame_is_one_synchronized_update_and_nothing_is_written_when_nothing_ch
     session.press("?");
     session.expect("Keys");
     session.press("\x1b");
-    session.expect(END);
+    session.expect(END_FRAME);
     // At least two views arrive in this time, each identical to the previous one.
     assert_eq!(session.read(Duration::from_millis(2_500)), 0, "an idle dashboard must not write anything");
     session.press("q");
-    let (_, output) = session.end();
+    let (_, output) = session.wait_for_exit();
     let mut outside = String::new();
     let mut rest = output.as_str();
-    while let Some((before, frame)) = rest.split_once(BEGIN) {
+    while let Some((before, frame)) = rest.split_once(BEGIN_FRAME) {
         outside.push_str(before);
-        rest = frame.split_once(END).expect("every frame must be terminated").1;
+        rest = frame.split_once(END_FRAME).expect("every frame must be terminated").1;
     }
     outside.push_str(rest);
-    assert_eq!(outside, format!("\x1b[?1049h\x1b[?25l{END}{SHOW_CURSOR}{LEAVE}"));
+    assert_eq!(outside, format!("\x1b[?1049h\x1b[?25l{END_FRAME}{SHOW_CURSOR}{LEAVE_ALTERNATE_SCREEN}"));
 }
 
 #[test]
-fn a_resize_is_followed_to_any_size() {
+fn the_dashboard_follows_resizes_to_any_size() {
     let mut session = Session::start("still");
     session.expect("Events");
     for step in 0..200_u16 {
@@ -191,15 +192,15 @@ fn a_resize_is_followed_to_any_size() {
     session.resize(80, 24);
     session.expect("Events");
     session.press("q");
-    assert!(session.end().0.success());
+    assert!(session.wait_for_exit().0.success());
 }
 
 #[test]
-fn a_source_that_ends_is_told_and_the_dashboard_goes_on() {
+fn a_closed_event_source_is_reported_and_the_dashboard_continues() {
     let mut session = Session::start("ends 1");
     session.expect("agent not reachable");
     session.press("h");
     session.expect("home to n1: agent connection closed");
     session.press("q");
-    assert!(session.end().0.success());
+    assert!(session.wait_for_exit().0.success());
 }

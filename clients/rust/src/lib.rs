@@ -77,20 +77,20 @@ impl Port {
     /// Sends one message. To hand a descriptor over completely, close the local copy afterwards.
     pub fn send(&self, body: &[u8], rights: &[BorrowedFd<'_>]) -> io::Result<()> {
         if body.len() < INLINE_BYTES {
-            return self.put(INLINE, body, rights);
+            return self.send_tagged(INLINE, body, rights);
         }
         if body.len() as u64 > BODY_BYTES_MAX {
             return Err(rustix::io::Errno::MSGSIZE.into());
         }
-        let mut memory = File::from(memfd_create("body", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
-        memory.write_all(body)?;
-        fcntl_add_seals(&memory, SEALS)?;
-        self.put(IN_MEMORY, &[], &[rights, &[memory.as_fd()]].concat())
+        let mut memfd = File::from(memfd_create("body", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
+        memfd.write_all(body)?;
+        fcntl_add_seals(&memfd, SEALS)?;
+        self.send_tagged(IN_MEMFD, &[], &[rights, &[memfd.as_fd()]].concat())
     }
 
     /// Replies to a request with an error, which the caller receives with the kind `Other`.
-    pub fn refuse(&self, why: &str) -> io::Result<()> {
-        self.put(REFUSAL, &why.as_bytes()[..why.floor_char_boundary(INLINE_BYTES - 1)], &[])
+    pub fn refuse(&self, reason: &str) -> io::Result<()> {
+        self.send_tagged(REFUSAL, &reason.as_bytes()[..reason.floor_char_boundary(INLINE_BYTES - 1)], &[])
     }
 
     /// Receives the next message. Returns `None` when the last copy of the other end is closed.
@@ -111,8 +111,8 @@ impl Port {
             _ if received.flags.intersects(ReturnFlags::TRUNC | ReturnFlags::CTRUNC) => None,
             [] => return Ok(None),
             [INLINE, body @ ..] => Some(body.to_vec()),
-            [IN_MEMORY] => rights.pop().and_then(|memory| content(&memory.into())),
-            [REFUSAL, why @ ..] => return Err(io::Error::other(String::from_utf8_lossy(why))),
+            [IN_MEMFD] => rights.pop().and_then(|memfd| read_sealed_memfd(&memfd.into())),
+            [REFUSAL, reason @ ..] => return Err(io::Error::other(String::from_utf8_lossy(reason))),
             _ => None,
         };
         let body = body.ok_or_else(|| {
@@ -128,19 +128,14 @@ impl Port {
             .try_for_each(|kind| set_socket_timeout(self, kind, limit))?)
     }
 
-    fn put(&self, form: u8, body: &[u8], rights: &[BorrowedFd<'_>]) -> io::Result<()> {
+    fn send_tagged(&self, tag: u8, body: &[u8], rights: &[BorrowedFd<'_>]) -> io::Result<()> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(RIGHTS_MAX))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         if !rights.is_empty() && !control.push(SendAncillaryMessage::ScmRights(rights)) {
             return Err(rustix::io::Errno::TOOMANYREFS.into());
         }
         retry_on_intr(|| {
-            net::sendmsg(
-                self,
-                &[IoSlice::new(&[form]), IoSlice::new(body)],
-                &mut control,
-                SendFlags::NOSIGNAL,
-            )
+            net::sendmsg(self, &[IoSlice::new(&[tag]), IoSlice::new(body)], &mut control, SendFlags::NOSIGNAL)
         })?;
         Ok(())
     }
@@ -190,11 +185,11 @@ fn socket() -> io::Result<OwnedFd> {
     Ok(net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
 
-fn content(memory: &File) -> Option<Vec<u8>> {
-    fcntl_get_seals(memory).ok().filter(|seals| seals.contains(SEALS))?;
-    let bytes = Some(memory.metadata().ok()?.len()).filter(|bytes| *bytes <= BODY_BYTES_MAX)?;
+fn read_sealed_memfd(memfd: &File) -> Option<Vec<u8>> {
+    fcntl_get_seals(memfd).ok().filter(|seals| seals.contains(SEALS))?;
+    let bytes = Some(memfd.metadata().ok()?.len()).filter(|bytes| *bytes <= BODY_BYTES_MAX)?;
     let mut body = vec![0; bytes.try_into().ok()?];
-    memory.read_exact_at(&mut body, 0).ok().map(|()| body)
+    memfd.read_exact_at(&mut body, 0).ok().map(|()| body)
 }
 
 /// Maximum number of descriptors in one message (the kernel's `SCM_MAX_FD`).
@@ -211,7 +206,7 @@ const INLINE_BYTES: usize = 64 << 10;
 
 // Format tags, stored in the first byte of a message.
 const INLINE: u8 = b'm';
-const IN_MEMORY: u8 = b'M';
+const IN_MEMFD: u8 = b'M';
 const REFUSAL: u8 = b'e';
 
 #[cfg(test)]
@@ -221,11 +216,11 @@ mod tests {
     #[test]
     fn a_body_of_64_kib_or_more_goes_in_a_memfd() {
         let (sender, receiver) = link().unwrap();
-        for (bytes, form) in [((64 << 10) - 1, b"m"), (64 << 10, b"M")] {
+        for (bytes, tag) in [((64 << 10) - 1, b"m"), (64 << 10, b"M")] {
             let (body, mut first) = (vec![7; bytes], [0]);
             sender.send(&body, &[]).unwrap();
             net::recv(&receiver, &mut first, RecvFlags::PEEK).unwrap();
-            assert_eq!(&first, form);
+            assert_eq!(&first, tag);
             assert!(receiver.recv().unwrap().unwrap().body == body);
         }
     }

@@ -2,8 +2,8 @@
 
 use cluster_tests::programs::BenchProgram;
 
-use crate::ground::{Bench, Result, warm};
-use crate::peers::{self, Carrier};
+use crate::fixture::{Bench, Result, prefault_memory};
+use crate::peers::{self, BulkTransport};
 use crate::sample::Sample;
 use crate::table::{Row, Section, Unit};
 
@@ -11,24 +11,24 @@ use crate::table::{Row, Section, Unit};
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let mebibytes = bench.pick(256, 1024);
     let bytes = (mebibytes << 20) as u64;
-    let (mut out, mut back, mut tcp, mut tls) =
+    let (mut outbound, mut back, mut tcp, mut tls) =
         (Sample::default(), Sample::default(), Sample::default(), Sample::default());
     let mut rows = Vec::new();
     for (content, random) in [("that does not compress", "4096"), ("of which half compresses", "2048")] {
         let (mut sent, mut resident) = (Sample::default(), Sample::default());
-        warm(mebibytes * 2);
-        let program = bench.start_in_care(BenchProgram::Ticks, &[&mebibytes.to_string(), "0", random])?;
+        prefault_memory(mebibytes * 2);
+        let program = bench.start_managed(BenchProgram::Ticks, &[&mebibytes.to_string(), "0", random])?;
         for _ in 0..bench.pick(2, 3) {
-            let report = bench.carry(&program, "n2")?;
+            let report = bench.migrate(&program, "n2")?;
             sent.push(report.bytes_sent as f64 / 1e6);
             resident.push(report.bytes_resident as f64 / 1e6);
             let rate = |total_us: u64| bytes as f64 / total_us as f64;
-            let home = bench.carry(&program, "home")?;
+            let home = bench.migrate(&program, "home")?;
             if random == "4096" {
-                out.push(rate(report.total_us));
+                outbound.push(rate(report.total_us));
                 back.push(rate(home.total_us));
-                tcp.push(peers::bulk(bench, Carrier::Tcp, bytes)?);
-                tls.push(peers::bulk(bench, Carrier::Tls, bytes)?);
+                tcp.push(peers::bulk(bench, BulkTransport::Tcp, bytes)?);
+                tls.push(peers::bulk(bench, BulkTransport::Tls, bytes)?);
             }
         }
         let what = format!("sent of a heap {content}");
@@ -36,8 +36,8 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     }
     let speed = |what: &str, values: &Sample| Row::new(what, Unit::MegabytesPerSecond, values.clone());
     let mut all = vec![
-        speed("home -> B, the whole move", &out).against("TCP", &tcp),
-        speed("home -> B, the whole move", &out).against("TCP with TLS", &tls),
+        speed("home -> B, the whole move", &outbound).against("TCP", &tcp),
+        speed("home -> B, the whole move", &outbound).against("TCP with TLS", &tls),
         speed("B -> home, the whole move", &back).against("TCP", &tcp),
         speed("B -> home, the whole move", &back).against("TCP with TLS", &tls),
     ];

@@ -2,8 +2,8 @@
 
 use cluster_tests::lab::Program;
 
-use crate::ground::{Bench, Result, warm};
-use crate::programs::TELLS_ITS_GAPS;
+use crate::fixture::{Bench, Result, prefault_memory};
+use crate::programs::PYTHON_GAP_LOOP;
 use crate::sample::Sample;
 use crate::table::{Row, Section, Unit};
 
@@ -18,24 +18,24 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
 
 fn family(bench: &Bench, shared: usize, own: usize) -> Result<Vec<Row>> {
     let mebibytes = shared + 4 * own;
-    warm(mebibytes * 2);
-    let source = format!("shared, own = {shared} << 20, {own} << 20\n{FAMILY}{TELLS_ITS_GAPS}");
+    prefault_memory(mebibytes * 2);
+    let source = format!("shared, own = {shared} << 20, {own} << 20\n{FAMILY}{PYTHON_GAP_LOOP}");
     let parent = bench.run(&Program::new("python3").args(&["-c", &source]))?;
-    let (mut out, mut back) = (Sample::default(), Sample::default());
-    let (mut total, mut sent, mut held) = (Sample::default(), Sample::default(), Sample::default());
+    let (mut outbound, mut back) = (Sample::default(), Sample::default());
+    let (mut total, mut sent, mut resident) = (Sample::default(), Sample::default(), Sample::default());
     for _ in 0..bench.pick(1, 3) {
-        let (report, gaps) = parent.carried(bench, "n2")?;
-        out.push(gaps.longest_ms);
+        let (report, gaps) = parent.migrate_with_gaps(bench, "n2")?;
+        outbound.push(gaps.longest_ms);
         total.push(report.total_us as f64 / 1e3);
         sent.push(report.bytes_sent as f64 / 1e6);
-        held.push((mebibytes << 20) as f64 / 1e6);
-        back.push(parent.carried(bench, "home")?.1.longest_ms);
+        resident.push((mebibytes << 20) as f64 / 1e6);
+        back.push(parent.migrate_with_gaps(bench, "home")?.1.longest_ms);
     }
     Ok(vec![
-        Row::new(format!("{shared} MiB shared, {own} of each, home -> B"), Unit::Millis, out),
+        Row::new(format!("{shared} MiB shared, {own} of each, home -> B"), Unit::Millis, outbound),
         Row::new("  B -> home", Unit::Millis, back),
         Row::new("  the whole move there", Unit::Millis, total),
-        Row::new("  sent", Unit::Megabytes, sent).against("what the four hold", &held),
+        Row::new("  sent", Unit::Megabytes, sent).against("what the four hold", &resident),
     ])
 }
 

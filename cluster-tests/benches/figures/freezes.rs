@@ -2,7 +2,7 @@
 
 use cluster_tests::programs::BenchProgram;
 
-use crate::ground::{Bench, Gaps, Measured, Result, warm};
+use crate::fixture::{Bench, Gaps, MeasuredProgram, Result, prefault_memory};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
@@ -17,9 +17,9 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
 }
 
 fn heap(bench: &Bench, mebibytes: usize, dirtied: u32) -> Result<Vec<Row>> {
-    warm(mebibytes * 5 / 2 + 64);
+    prefault_memory(mebibytes * 5 / 2 + 64);
     let args = [mebibytes.to_string(), dirtied.to_string()];
-    let program = bench.start_in_care(BenchProgram::Ticks, &[&args[0], &args[1]])?;
+    let program = bench.start_managed(BenchProgram::Ticks, &[&args[0], &args[1]])?;
     let (mut undisturbed, mut undisturbed_lost) = (Sample::default(), Sample::default());
     let mut legs = LEGS.map(|_| Leg::default());
     // Repeat large heaps less often: each migration takes seconds, of which the freeze is a small part.
@@ -29,7 +29,7 @@ fn heap(bench: &Bench, mebibytes: usize, dirtied: u32) -> Result<Vec<Row>> {
         undisturbed.push(gaps.longest_ms);
         undisturbed_lost.push(gaps.lost_ms);
         for ((_, to), leg) in LEGS.iter().zip(&mut legs) {
-            leg.take(bench, &program, to)?;
+            leg.measure(bench, &program, to)?;
         }
     }
     let load = if dirtied == 0 { "idle".to_owned() } else { format!("{dirtied} MB/s") };
@@ -61,8 +61,8 @@ struct Leg {
 }
 
 impl Leg {
-    fn take(&mut self, bench: &Bench, program: &Measured, to: &str) -> Result<()> {
-        let (report, Gaps { longest_ms, lost_ms }) = program.carried(bench, to)?;
+    fn measure(&mut self, bench: &Bench, program: &MeasuredProgram, to: &str) -> Result<()> {
+        let (report, Gaps { longest_ms, lost_ms }) = program.migrate_with_gaps(bench, to)?;
         self.freeze.push(longest_ms);
         self.lost.push(lost_ms);
         self.total.push(report.total_us as f64 / 1e3);

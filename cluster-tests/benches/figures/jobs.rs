@@ -6,12 +6,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cluster::queue::{Home, Owner, Spec};
-use cluster_tests::support::processor_time;
+use cluster_tests::support::cpu_time;
 use node_agent::api::client::Client;
 use node_agent::api::jobs::{JobRequest, JobResponse, NewJob};
 use node_agent::api::{Request, Response};
 
-use crate::ground::{AGENT_SOCKET, Bench, PATIENCE, Result};
+use crate::fixture::{AGENT_SOCKET, Bench, Result, WAIT_TIMEOUT};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
@@ -24,35 +24,35 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     for number in 0..running {
         user.submit(u32::from(number < cores))?;
     }
-    let began = Instant::now();
+    let started = Instant::now();
     while user.running()? < running {
-        if began.elapsed() > PATIENCE {
+        if started.elapsed() > WAIT_TIMEOUT {
             return Err("the jobs did not start in time".into());
         }
-        thread::sleep(LOOK_INTERVAL);
+        thread::sleep(POLL_INTERVAL);
     }
-    let (mut submits, mut orders, mut lists) = (Sample::default(), Sample::default(), Sample::default());
+    let (mut submits, mut holds, mut lists) = (Sample::default(), Sample::default(), Sample::default());
     for _ in 0..waiting {
-        let began = Instant::now();
+        let started = Instant::now();
         let job = user.submit(1)?;
-        submits.push(millis(began));
-        let began = Instant::now();
-        user.ask(JobRequest::Hold { job: job.to_string() })?;
-        orders.push(millis(began));
-        user.ask(JobRequest::Resume { job: job.to_string() })?;
+        submits.push(millis(started));
+        let started = Instant::now();
+        user.request_job(JobRequest::Hold { job: job.to_string() })?;
+        holds.push(millis(started));
+        user.request_job(JobRequest::Resume { job: job.to_string() })?;
     }
     for _ in 0..bench.pick(10, 50) {
-        let began = Instant::now();
-        user.ask(JobRequest::List { job: None, all: false })?;
-        lists.push(millis(began));
+        let started = Instant::now();
+        user.request_job(JobRequest::List { job: None, all: false })?;
+        lists.push(millis(started));
     }
     let pid = bench.lab.node(1).agent_pid().ok_or("n1 has no running agent")?;
     let mut percents = Sample::default();
     for _ in 0..bench.pick(3, 10) {
-        let used = || processor_time(pid).unwrap_or_default();
-        let (began, before) = (Instant::now(), used());
+        let used = || cpu_time(pid).unwrap_or_default();
+        let (started, before) = (Instant::now(), used());
         thread::sleep(IDLE);
-        percents.push(used().saturating_sub(before).div_duration_f64(began.elapsed()) * 100.0);
+        percents.push(used().saturating_sub(before).div_duration_f64(started.elapsed()) * 100.0);
     }
     let memory = [resident_kib(pid) as f64 / 1024.0].into_iter().collect();
     let what = format!("{waiting} jobs wait, {running} run");
@@ -62,7 +62,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
             Row::new(format!("{what}: the agent's CPU"), Unit::Percent, percents).goal(Goal::AtMost(1.0)),
             Row::new("  its memory", Unit::Megabytes, memory).goal(Goal::AtMost(150.0)),
             Row::new("  all of them are listed", Unit::Millis, lists).goal(Goal::AtMost(50.0)),
-            Row::new("  one more is submitted", Unit::Millis, submits).against("an order is agreed", &orders),
+            Row::new("  one more is submitted", Unit::Millis, submits).against("an order is agreed", &holds),
         ],
     })
 }
@@ -81,15 +81,17 @@ impl User {
         Ok(User { client, runtime })
     }
 
-    fn ask(&mut self, request: JobRequest) -> Result<JobResponse> {
-        match self.runtime.block_on(self.client.ask(&Request::Job(request), |_, _| {}))? {
+    fn request_job(&mut self, request: JobRequest) -> Result<JobResponse> {
+        match self.runtime.block_on(self.client.request(&Request::Job(request), |_, _| {}))? {
             Response::Job(response) => Ok(response),
             other => Err(format!("unexpected response from the agent: {other:?}").into()),
         }
     }
 
     fn submit(&mut self, cpus: u32) -> Result<u64> {
-        let JobResponse::Once(once) = self.ask(JobRequest::Once)? else { return Err("the agent returned no request ID".into()) };
+        let JobResponse::SubmissionId(submission_id) = self.request_job(JobRequest::SubmissionId)? else {
+            return Err("the agent returned no request ID".into());
+        };
         let command = vec![b"/bin/sleep".to_vec(), b"100000".to_vec()];
         let spec = Spec { cpus, ..Spec::new(command, b"/".to_vec(), Home::Any) };
         let owner = Owner { uid: 0, gid: 0, groups: vec![] };
@@ -101,14 +103,14 @@ impl User {
             after: vec![],
             after_any: vec![],
         });
-        match self.ask(JobRequest::Submit { once, job })? {
+        match self.request_job(JobRequest::Submit { submission_id, job })? {
             JobResponse::Submitted { job } => Ok(job),
             other => Err(format!("unexpected response from the agent: {other:?}").into()),
         }
     }
 
     fn running(&mut self) -> Result<usize> {
-        match self.ask(JobRequest::List { job: None, all: false })? {
+        match self.request_job(JobRequest::List { job: None, all: false })? {
             JobResponse::Rows { rows, .. } => Ok(rows.iter().filter(|row| row.pid.is_some()).count()),
             other => Err(format!("unexpected response from the agent: {other:?}").into()),
         }
@@ -126,4 +128,4 @@ fn millis(since: Instant) -> f64 {
 }
 
 const IDLE: Duration = Duration::from_secs(2);
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);

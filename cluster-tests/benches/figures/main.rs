@@ -13,8 +13,8 @@ mod calls;
 mod computing;
 mod failures;
 mod families;
+mod fixture;
 mod freezes;
-mod ground;
 mod jobs;
 mod peers;
 mod ports;
@@ -30,13 +30,13 @@ use std::fs;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use ground::{Bench, Result};
+use fixture::{Bench, Result};
 use table::{Report, Section};
 
 fn main() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
     let done = match args.split_first() {
-        Some((first, rest)) if first == peers::PEER => peers::play(rest),
+        Some((first, rest)) if first == peers::PEER => peers::run_peer(rest),
         _ => measure(&args),
     };
     match done {
@@ -57,11 +57,11 @@ fn measure(args: &[String]) -> Result<()> {
     if let Some(unknown) = named.iter().find(|word| !SECTIONS.iter().any(|(name, _)| selects(word, name))) {
         return Err(format!("unknown benchmark section {unknown}").into());
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let bench = Bench::new(is_quick)?;
-    let mut report = Report { about: about(), sections: Vec::new() };
+    let mut report = Report { about: describe_machine(), sections: Vec::new() };
     if !is_json {
-        println!("{}\n\n{}", report.about.join("\n"), table::head());
+        println!("{}\n\n{}", report.about.join("\n"), table::header());
     }
     for (name, section) in SECTIONS {
         let is_default = named.is_empty() && !selects("workers", name);
@@ -73,7 +73,11 @@ fn measure(args: &[String]) -> Result<()> {
             report.sections.push(section);
         }
     }
-    report.about.push(format!("took {:.0} s; load at the end {}", began.elapsed().as_secs_f64(), load()));
+    report.about.push(format!(
+        "took {:.0} s; load at the end {}",
+        started.elapsed().as_secs_f64(),
+        load_averages()
+    ));
     if is_json {
         println!("{}", serde_json::to_string(&report)?);
     } else {
@@ -88,19 +92,19 @@ fn selects(word: &str, section: &str) -> bool {
 }
 
 /// Describes the machine and its current load.
-fn about() -> Vec<String> {
+fn describe_machine() -> Vec<String> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let processor = read("/proc/cpuinfo");
-    let processor = processor.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or_default();
+    let cpu = read("/proc/cpuinfo");
+    let cpu = cpu.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     vec![
-        format!("{cores} cores of {}", processor.trim_start_matches(['\t', ' ', ':'])),
-        format!("Linux {}; load at the start {}", read("/proc/sys/kernel/osrelease").trim(), load()),
+        format!("{cores} cores of {}", cpu.trim_start_matches(['\t', ' ', ':'])),
+        format!("Linux {}; load at the start {}", read("/proc/sys/kernel/osrelease").trim(), load_averages()),
     ]
 }
 
 /// Returns the load averages over 1, 5 and 15 minutes.
-fn load() -> String {
+fn load_averages() -> String {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split_whitespace().take(3).collect::<Vec<_>>().join(" ")
 }

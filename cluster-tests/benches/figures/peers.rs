@@ -9,41 +9,41 @@ mod ports;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
-pub(crate) use bulk::{Carrier, NAME, bulk};
+pub(crate) use bulk::{BulkTransport, TLS_SERVER_NAME, bulk};
 pub(crate) use ping::ping_pong;
 pub(crate) use ports::CERTIFICATE;
 
-use crate::ground::Result;
+use crate::fixture::Result;
 
 /// First argument that makes this executable act as a baseline peer.
 pub(crate) const PEER: &str = "peer";
 
 /// Runs the baseline peer that the arguments select.
-pub(crate) fn play(args: &[String]) -> Result<()> {
+pub(crate) fn run_peer(args: &[String]) -> Result<()> {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     match args[..] {
         ["echo"] => ping::echo(),
         ["ping", addr, count] => ping::ping(addr.parse()?, count.parse()?),
-        ["sink", carrier, ip] => bulk::sink(Carrier::parse(carrier)?, ip.parse()?),
+        ["sink", carrier, ip] => bulk::sink(BulkTransport::parse(carrier)?, ip.parse()?),
         ["source", carrier, addr, bytes, certificate] => {
-            bulk::source(Carrier::parse(carrier)?, addr.parse()?, bytes.parse()?, certificate)
+            bulk::source(BulkTransport::parse(carrier)?, addr.parse()?, bytes.parse()?, certificate)
         }
-        _ => ports::play(&args),
+        _ => ports::run_peer(&args),
     }
 }
 
 /// A peer process on the host, killed when dropped.
-struct Local {
+struct LocalPeer {
     child: Child,
     lines: BufReader<std::process::ChildStdout>,
 }
 
-impl Local {
-    fn start(args: &[&str]) -> Result<Local> {
+impl LocalPeer {
+    fn start(args: &[&str]) -> Result<LocalPeer> {
         let mut command = Command::new(std::env::current_exe()?);
         let mut child = command.arg(PEER).args(args).stdout(Stdio::piped()).spawn()?;
         let lines = BufReader::new(child.stdout.take().ok_or("the peer's stdout is not a pipe")?);
-        Ok(Local { child, lines })
+        Ok(LocalPeer { child, lines })
     }
 
     fn line(&mut self) -> Result<String> {
@@ -53,7 +53,7 @@ impl Local {
     }
 }
 
-impl Drop for Local {
+impl Drop for LocalPeer {
     fn drop(&mut self) {
         // The peer may have exited already.
         let _ = self.child.kill();

@@ -5,8 +5,8 @@ use std::path::Path;
 use cluster_tests::lab::{Program, User};
 use cluster_tests::support::wait_for;
 
-use crate::ground::{Bench, PATIENCE, Result};
-use crate::peers::{CERTIFICATE, NAME, PEER};
+use crate::fixture::{Bench, Result, WAIT_TIMEOUT};
+use crate::peers::{CERTIFICATE, PEER, TLS_SERVER_NAME};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
@@ -21,7 +21,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
             rows: Vec::new(),
         });
     }
-    hand_out_keys(bench)?;
+    install_keys(bench)?;
     let (peer, ip) = (format!("{} {PEER}", std::env::current_exe()?.display()), bench.lab.node(1).address());
     let start = |node, user, line: &str| {
         let script = format!("P=/run/homing/port/n1/worker; peer='{peer}'; ip={ip}; exec {line}");
@@ -32,7 +32,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         servers.push(start(node, user, line)?);
         wait_for(line, || {
             start(2, User::Worker, is_ready)
-                .and_then(|test| test.finish(PATIENCE))
+                .and_then(|test| test.finish(WAIT_TIMEOUT))
                 .is_ok_and(|test| test.code == 0)
         });
     }
@@ -41,27 +41,27 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         "nats-answer",
         &format!("{ip}:4222"),
     ]))?;
-    let figure = |node, words: &str| -> Result<f64> {
-        let finished = start(node, User::Worker, words)?.finish(PATIENCE)?;
+    let measure = |node, command: &str| -> Result<f64> {
+        let finished = start(node, User::Worker, command)?.finish(WAIT_TIMEOUT)?;
         Ok(finished
             .text()
             .parse()
-            .map_err(|_| format!("{words}: {}", String::from_utf8_lossy(&finished.errors)))?)
+            .map_err(|_| format!("{command}: {}", String::from_utf8_lossy(&finished.stderr)))?)
     };
     let (mut samples, mut flood) = (CLIENTS.map(|_| Sample::default()), Sample::default());
     for _ in 0..bench.pick(3, 9) {
-        for ((node, words), sample) in CLIENTS.iter().zip(&mut samples) {
-            sample.push(figure(*node, words)?);
+        for ((node, command), sample) in CLIENTS.iter().zip(&mut samples) {
+            sample.push(measure(*node, command)?);
         }
     }
-    flood.push(figure(2, "$peer flood $P/sleeper")?);
-    let [near, plain, far, nats, bulk, ssh, erlang] = samples;
+    flood.push(measure(2, "$peer flood $P/sleeper")?);
+    let [same_node, plain, cross_node, nats, bulk, ssh, erlang] = samples;
     let rows = vec![
-        Row::new("request and reply on one node", Unit::Micros, near).against("seqpacket", &plain),
-        Row::new("request and reply between two", Unit::Micros, far.clone())
+        Row::new("request and reply on one node", Unit::Micros, same_node).against("seqpacket", &plain),
+        Row::new("request and reply between two", Unit::Micros, cross_node.clone())
             .against("NATS", &nats)
             .goal(Goal::AtMost(1.0)),
-        Row::new("the same", Unit::Micros, far).against("Erlang", &erlang),
+        Row::new("the same", Unit::Micros, cross_node).against("Erlang", &erlang),
         Row::new("bulk between two", Unit::MegabytesPerSecond, bulk)
             .against("ssh -L", &ssh)
             .goal(Goal::AtLeast(1.0)),
@@ -71,9 +71,12 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
 }
 
 /// Installs the TLS certificate and the ssh key. The same ssh key serves as host key and user key.
-fn hand_out_keys(bench: &Bench) -> Result<()> {
-    let (home, other, tls) =
-        (bench.lab.node(1), bench.lab.node(2), rcgen::generate_simple_self_signed([NAME.to_owned()])?);
+fn install_keys(bench: &Bench) -> Result<()> {
+    let (home, other, tls) = (
+        bench.lab.node(1),
+        bench.lab.node(2),
+        rcgen::generate_simple_self_signed([TLS_SERVER_NAME.to_owned()])?,
+    );
     home.write_file(CERTIFICATE, (tls.cert.pem() + &tls.signing_key.serialize_pem()).as_bytes())?;
     other.write_file(CERTIFICATE, tls.cert.pem().as_bytes())?;
     home.run(&["sh", "-c", "mkdir -p /run/sshd && ssh-keygen -t ed25519 -N '' -f /tmp/key"])?;

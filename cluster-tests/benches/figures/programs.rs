@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 
 use cluster_tests::lab::Program;
 
-use crate::ground::{Bench, Result};
+use crate::fixture::{Bench, Result};
 use crate::sample::Sample;
 use crate::table::{Row, Section, Unit};
 
@@ -16,7 +16,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         let (mut longest, mut pause, mut total, mut sent) =
             (Sample::default(), Sample::default(), Sample::default(), Sample::default());
         for to in ["n2", "n3", "home"].repeat(bench.pick(1, 5)) {
-            let (report, gaps) = program.carried(bench, to)?;
+            let (report, gaps) = program.migrate_with_gaps(bench, to)?;
             longest.push(gaps.longest_ms);
             pause.push(report.pause_us as f64 / 1e3);
             total.push(report.total_us as f64 / 1e3);
@@ -32,7 +32,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
 
 fn programs(bench: &Bench) -> Result<Vec<(&'static str, Program)>> {
     let mut programs = vec![
-        ("python3", Program::new("python3").args(&["-c", &format!("{PYTHON}{TELLS_ITS_GAPS}")])),
+        ("python3", Program::new("python3").args(&["-c", &format!("{PYTHON}{PYTHON_GAP_LOOP}")])),
         ("perl", Program::new("perl").args(&["-e", PERL])),
         ("bash", Program::new("bash").args(&["-c", BASH])),
     ];
@@ -53,7 +53,7 @@ kept = {str(number): [number] for number in range(100000)}
 ";
 
 /// Python loop that prints its gaps, to be appended to a script that has imported `time`.
-pub(crate) const TELLS_ITS_GAPS: &str = "\
+pub(crate) const PYTHON_GAP_LOOP: &str = "\
 print('ready', flush=True)
 before = time.monotonic()
 while True:

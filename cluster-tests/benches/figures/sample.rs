@@ -39,10 +39,14 @@ impl Sample {
     }
 
     /// Returns the value that the given fraction of the sample does not exceed, or NaN for an empty sample.
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the rank is a fraction of the sample size")]
-    pub(crate) fn upper(&self, part: f64) -> f64 {
+    #[allow(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "the rank is a fraction of the sample size"
+    )]
+    pub(crate) fn quantile(&self, fraction: f64) -> f64 {
         let sorted = self.sorted();
-        let rank = (sorted.len() as f64 * part).ceil() as usize;
+        let rank = (sorted.len() as f64 * fraction).ceil() as usize;
         sorted.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
     }
 
@@ -59,10 +63,10 @@ impl Sample {
         let sorted = self.sorted();
         let mut rank = 0;
         // The probability that at most `rank` of the values lie on one side of the median.
-        let mut beyond = binomial(sorted.len(), 0);
-        while rank < sorted.len() / 2 && 2.0 * beyond <= 1.0 - CONFIDENCE {
+        let mut tail_probability = binomial(sorted.len(), 0);
+        while rank < sorted.len() / 2 && 2.0 * tail_probability <= 1.0 - CONFIDENCE {
             rank += 1;
-            beyond += binomial(sorted.len(), rank);
+            tail_probability += binomial(sorted.len(), rank);
         }
         match rank {
             0 => self.range(),
@@ -85,8 +89,9 @@ impl FromIterator<f64> for Sample {
 
 /// Returns the probability of exactly `hits` heads in `count` coin tosses.
 fn binomial(count: usize, hits: usize) -> f64 {
-    let ways = (0..hits).fold(1.0, |ways, hit| ways * (count - hit) as f64 / (hit + 1) as f64);
-    ways * 0.5f64.powi(i32::try_from(count).unwrap_or(i32::MAX))
+    let combinations =
+        (0..hits).fold(1.0, |combinations, hit| combinations * (count - hit) as f64 / (hit + 1) as f64);
+    combinations * 0.5f64.powi(i32::try_from(count).unwrap_or(i32::MAX))
 }
 
 const CONFIDENCE: f64 = 0.95;

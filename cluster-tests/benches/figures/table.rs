@@ -13,14 +13,14 @@ pub(crate) struct Row {
     pub(crate) unit: Unit,
     pub(crate) values: Sample,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) peer: Option<Peer>,
+    pub(crate) peer: Option<Baseline>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) goal: Option<Goal>,
 }
 
 /// The baseline that a row is compared with, measured alternately in the same run.
 #[derive(Debug, Serialize)]
-pub(crate) struct Peer {
+pub(crate) struct Baseline {
     pub(crate) name: &'static str,
     pub(crate) values: Sample,
     /// The row's values divided by the baseline's, repetition by repetition.
@@ -58,7 +58,7 @@ impl Row {
 
     pub(crate) fn against(mut self, name: &'static str, values: &Sample) -> Row {
         let ratios = self.values.ratio(values);
-        self.peer = Some(Peer { name, values: values.clone(), ratios });
+        self.peer = Some(Baseline { name, values: values.clone(), ratios });
         self
     }
 
@@ -80,20 +80,20 @@ impl Row {
     }
 
     fn line(&self) -> String {
-        let values = format!("{:>9} {:<4}", number(self.values.median()), self.unit.name());
+        let values = format!("{:>9} {:<4}", format_number(self.values.median()), self.unit.name());
         let (low, high) = self.values.range();
-        let spread = format!("{} .. {}", number(low), number(high));
-        let mut line = format!("  {:<WHAT$} {values:<14} {spread:<19}", self.what);
+        let spread = format!("{} .. {}", format_number(low), format_number(high));
+        let mut line = format!("  {:<LABEL_WIDTH$} {values:<14} {spread:<19}", self.what);
         if let Some(peer) = &self.peer {
-            let other = format!("{} {}", peer.name, number(peer.values.median()));
+            let other = format!("{} {}", peer.name, format_number(peer.values.median()));
             let (low, high) = match self.goal {
                 Some(Goal::IntervalWithin(..)) => peer.ratios.median_interval(),
                 _ => peer.ratios.range(),
             };
             let ratio = format!("{:.3} ({low:.3} .. {high:.3})", peer.ratios.median());
-            let _ = write!(line, " {other:<PEER$} {ratio:<25}");
+            let _ = write!(line, " {other:<BASELINE_WIDTH$} {ratio:<25}");
         } else {
-            let _ = write!(line, " {:<PEER$} {:<25}", "", "");
+            let _ = write!(line, " {:<BASELINE_WIDTH$} {:<25}", "", "");
         }
         if let (Some(goal), Some(is_met)) = (self.goal, self.is_met()) {
             let _ = write!(line, " {} {}", goal.text(), if is_met { "met" } else { "MISSED" });
@@ -128,9 +128,9 @@ impl Section {
 }
 
 /// Returns the column headers for [`Section::text`].
-pub(crate) fn head() -> String {
+pub(crate) fn header() -> String {
     format!(
-        "  {:<WHAT$} {:<14} {:<19} {:<PEER$} {:<25} goal",
+        "  {:<LABEL_WIDTH$} {:<14} {:<19} {:<BASELINE_WIDTH$} {:<25} goal",
         "", "   median", "smallest .. largest", "compared with", "ratio (of the medians)"
     )
 }
@@ -158,7 +158,7 @@ impl Goal {
 }
 
 /// Formats a number with about three significant digits.
-fn number(value: f64) -> String {
+fn format_number(value: f64) -> String {
     match value.abs() {
         size if size >= 100.0 => format!("{value:.0}"),
         size if size >= 10.0 => format!("{value:.1}"),
@@ -166,5 +166,5 @@ fn number(value: f64) -> String {
     }
 }
 
-const WHAT: usize = 44;
-const PEER: usize = 26;
+const LABEL_WIDTH: usize = 44;
+const BASELINE_WIDTH: usize = 26;

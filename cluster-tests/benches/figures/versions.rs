@@ -10,8 +10,8 @@ use cluster_tests::programs::BenchProgram;
 use tempfile::TempPath;
 
 use crate::calls::{self, KINDS};
+use crate::fixture::{Bench, Result, prefault_memory};
 use crate::freezes::LEGS;
-use crate::ground::{Bench, Result, warm};
 use crate::sample::Sample;
 use crate::table::{Row, Section, Unit};
 
@@ -23,9 +23,9 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         });
     };
     // Copy the binary into the programs directory, which the nodes can see.
-    let shared = TempPath::try_from_path(lab::programs()?.join("bench-another-homing"))?;
+    let shared = TempPath::try_from_path(lab::programs_dir()?.join("bench-another-homing"))?;
     fs::copy(Path::new(&program), &shared)?;
-    let other = Bench::of(&shared, bench.is_quick)?;
+    let other = Bench::with_binary(&shared, bench.is_quick)?;
     let mut figures = [Figures::default(), Figures::default()];
     for measure in [forwarded_calls, statements, moves] {
         for round in 0..bench.pick(3, 9) {
@@ -34,8 +34,9 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
             }
         }
     }
-    let [Figures(ours), Figures(theirs)] = figures;
-    let rows = ours.into_iter().zip(theirs).map(|(row, other)| row.against("the other", &other.values));
+    let [Figures(this_build), Figures(other_build)] = figures;
+    let rows =
+        this_build.into_iter().zip(other_build).map(|(row, other)| row.against("the other", &other.values));
     Ok(Section { name: "Beside another version", rows: rows.collect() })
 }
 
@@ -43,42 +44,46 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
 struct Figures(Vec<Row>);
 
 impl Figures {
-    fn add(&mut self, what: &str, unit: Unit, value: f64) {
-        if self.0.iter().all(|row| row.what != what) {
-            self.0.push(Row::new(what, unit, Sample::default()));
+    fn add(&mut self, label: &str, unit: Unit, value: f64) {
+        if self.0.iter().all(|row| row.what != label) {
+            self.0.push(Row::new(label, unit, Sample::default()));
         }
-        self.0.iter_mut().filter(|row| row.what == what).for_each(|row| row.values.push(value));
+        self.0.iter_mut().filter(|row| row.what == label).for_each(|row| row.values.push(value));
     }
 }
 
 fn forwarded_calls(bench: &Bench, figures: &mut Figures) -> Result<()> {
     bench.lab.node(1).write_file(calls::FILE, &vec![b'x'; calls::FILE_BYTES])?;
     let mut program = bench.start(BenchProgram::Calls, &[calls::FILE])?;
-    bench.order(&program, "n2")?;
+    bench.migrate_via_cli(&program, "n2")?;
     for kind in KINDS {
-        figures.add(kind.what, Unit::Micros, calls::call(&mut program, kind, kind.count / 2)?.p50_us);
+        figures.add(kind.label, Unit::Micros, calls::time_calls(&mut program, kind, kind.count / 2)?.p50_us);
     }
     Ok(())
 }
 
 fn statements(bench: &Bench, figures: &mut Figures) -> Result<()> {
     let mut python = bench.run(&Program::new("python3").args(&["-uc", TIMER]))?;
-    bench.order(&python, "n2")?;
-    for (what, statement) in STATEMENTS {
-        figures.add(what, Unit::Micros, *python.ask(statement)?.first().ok_or("expected a time from the Python timer")?);
+    bench.migrate_via_cli(&python, "n2")?;
+    for (label, statement) in STATEMENTS {
+        figures.add(
+            label,
+            Unit::Micros,
+            *python.query(statement)?.first().ok_or("expected a time from the Python timer")?,
+        );
     }
     Ok(())
 }
 
 fn moves(bench: &Bench, figures: &mut Figures) -> Result<()> {
     for mebibytes in [16, 256] {
-        warm(mebibytes * 3);
+        prefault_memory(mebibytes * 3);
         let program = bench.start(BenchProgram::Ticks, &[&mebibytes.to_string(), "0"])?;
         for (leg, to) in LEGS {
             let mut whole_ms = 0.0;
             let gaps = program.gaps_while(|| {
-                let began = Instant::now();
-                bench.order(&program, to).map(|()| whole_ms = began.elapsed().as_secs_f64() * 1e3)
+                let started = Instant::now();
+                bench.migrate_via_cli(&program, to).map(|()| whole_ms = started.elapsed().as_secs_f64() * 1e3)
             })?;
             figures.add(&format!("freeze, {mebibytes} MiB, {leg}"), Unit::Millis, gaps.longest_ms);
             figures.add(&format!("whole move, {mebibytes} MiB, {leg}"), Unit::Millis, whole_ms);

@@ -1,33 +1,33 @@
 //! Compares direct channels with the same programs using forwarded calls, running natively, and running at home with
 //! only the seccomp traps.
 
-use cluster_tests::lab::{Ground, Program, User, homing};
+use cluster_tests::lab::{Backend, Program, User, homing};
 use cluster_tests::programs::BenchProgram;
 use cluster_tests::support::cluster;
 use tempfile::TempDir;
 
-use crate::ground::{Bench, PATIENCE, Result};
+use crate::fixture::{Bench, Result, WAIT_TIMEOUT};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     // One home and three guests.
-    let lab = cluster(Ground::Namespaces, 4);
+    let lab = cluster(Backend::Namespaces, 4);
     lab.node(1).install(&BenchProgram::Traps.build(TempDir::new()?.path())?, "/tmp/traps")?;
     let (homing, size) = (homing()?, bench.pick("128", "1024"));
     let mut samples = RUNS.map(|_| Sample::default());
     for _ in 0..bench.pick(1, 3) {
-        for ([load, how], sample) in RUNS.iter().zip(&mut samples) {
-            let words = ["-c", include_str!("ways.py"), &homing.to_string_lossy(), load, how, size];
+        for ([load, mode], sample) in RUNS.iter().zip(&mut samples) {
+            let args = ["-c", include_str!("ways.py"), &homing.to_string_lossy(), load, mode, size];
             let finished = lab
                 .node(1)
-                .exec(&Program::new("python3").args(&words).user(User::Worker))?
-                .finish(PATIENCE * 3)?;
+                .exec(&Program::new("python3").args(&args).user(User::Worker))?
+                .finish(WAIT_TIMEOUT * 3)?;
             sample.push(
                 finished
                     .text()
                     .parse()
-                    .map_err(|_| format!("{load}: {}", String::from_utf8_lossy(&finished.errors)))?,
+                    .map_err(|_| format!("{load}: {}", String::from_utf8_lossy(&finished.stderr)))?,
             );
         }
     }
@@ -41,8 +41,8 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         redis_native,
         redis_trapped,
     ] = samples;
-    let pipeline = |what, direct, forwarded| {
-        Row::new(what, Unit::MegabytesPerSecond, direct)
+    let pipeline = |label, direct, forwarded| {
+        Row::new(label, Unit::MegabytesPerSecond, direct)
             .against("forwarded", forwarded)
             .goal(Goal::AtLeast(2.0))
     };

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::support::processor_time;
+use cluster_tests::support::cpu_time;
 use serde_json::Value;
 
-use crate::ground::{Bench, PATIENCE, Result};
+use crate::fixture::{Bench, Result, WAIT_TIMEOUT};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
-use containers::{Containers, NODES, Start};
+use containers::{Containers, NODES, StartMode};
 
 mod containers;
 
@@ -22,7 +22,7 @@ pub(crate) fn xargs(bench: &Bench) -> Result<Section> {
     for _ in 0..bench.pick(1, 3) {
         let cluster = Containers::new(Some(QUOTA_THOUSANDTHS))?;
         cluster.write("worker", WORKER)?;
-        times.push(cluster.time_ms(Start::Managed, &xargs_command(workers, seconds))?);
+        times.push(cluster.time_ms(StartMode::Managed, &xargs_command(workers, seconds))?);
         ideal.push(f64::from(workers * seconds) * 1000.0 / cores);
     }
     let row = Row::new(format!("{workers} workers of {seconds} s from one xargs"), Unit::Millis, times);
@@ -45,15 +45,17 @@ fn spread_with(bench: &Bench, quota_thousandths: u32) -> Result<Row> {
         // The workers outlast the measurement and end with the containers. `xargs` would wait for the `exec` of each, which
         // under the quota takes longer than spreading them.
         let command = format!("bash -c 'for _ in {{1..{SPREAD_WORKERS}}}; do perl worker 1000 & done; wait'");
-        let (_running, started_unix_ms) = cluster.start(Start::Managed, &command)?;
-        let deadline = Instant::now() + PATIENCE;
+        let (_running, started_unix_ms) = cluster.start(StartMode::Managed, &command)?;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let spread_unix_ms = loop {
             thread::sleep(EVENTS_INTERVAL);
             let (placement, spread_unix_ms) = replay(&cluster.events()?);
             match spread_unix_ms {
                 Some(time) => break time,
                 None if Instant::now() > deadline => {
-                    return Err(format!("the workers did not spread in time; placement: {placement:?}").into());
+                    return Err(
+                        format!("the workers did not spread in time; placement: {placement:?}").into()
+                    );
                 }
                 None => {}
             }
@@ -72,7 +74,7 @@ pub(crate) fn make(bench: &Bench) -> Result<Section> {
     cluster.write("unit.c", SMALL_SOURCE)?;
     let command = "make -s -B -j8";
     // The first build fills the page cache.
-    cluster.time_ms(Start::Native, command)?;
+    cluster.time_ms(StartMode::Native, command)?;
     let (managed, native) = in_pairs(bench.pick(3, 11), |start| cluster.time_ms(start, command))?;
     let row = Row::new("make -j8 of 100 small C files", Unit::Millis, managed).against("native", &native);
     Ok(Section { name: "Workers: a build that stays at home", rows: vec![row.goal(Goal::AtMost(1.03))] })
@@ -82,17 +84,17 @@ pub(crate) fn make(bench: &Bench) -> Result<Section> {
 pub(crate) fn forks(bench: &Bench) -> Result<Section> {
     let cluster = Containers::new(None)?;
     cluster.write("forks.c", FORKS)?;
-    cluster.time_ms(Start::Native, "gcc -O2 -o forks forks.c")?;
+    cluster.time_ms(StartMode::Native, "gcc -O2 -o forks forks.c")?;
     let steps = steps_between_forks(&cluster)?;
     let count = FORKS_PER_S * bench.pick(2, 5);
     let command = format!("./forks {count} {steps:.0}");
     let agent = cluster.agent_pid()?;
     let mut agent_percent = Sample::default();
     let (managed, native) = in_pairs(bench.pick(3, 15), |start| {
-        let before = processor_time(agent).ok_or("the agent has exited")?;
+        let before = cpu_time(agent).ok_or("the agent has exited")?;
         let time_ms = cluster.time_ms(start, &command)?;
-        let used = processor_time(agent).ok_or("the agent has exited")?.saturating_sub(before);
-        if start == Start::Managed {
+        let used = cpu_time(agent).ok_or("the agent has exited")?.saturating_sub(before);
+        if start == StartMode::Managed {
             agent_percent.push(used.as_secs_f64() * 1000.0 / time_ms * 100.0);
         }
         Ok(time_ms)
@@ -107,12 +109,12 @@ pub(crate) fn forks(bench: &Bench) -> Result<Section> {
 }
 
 /// Measures with and without homing, and alternates which comes first. Returns the managed and the native times.
-fn in_pairs(pairs: usize, mut measure: impl FnMut(Start) -> Result<f64>) -> Result<(Sample, Sample)> {
+fn in_pairs(pairs: usize, mut measure: impl FnMut(StartMode) -> Result<f64>) -> Result<(Sample, Sample)> {
     let (mut managed, mut native) = (Sample::default(), Sample::default());
-    let mut order = [Start::Managed, Start::Native];
+    let mut order = [StartMode::Managed, StartMode::Native];
     for _ in 0..pairs {
         for start in order {
-            let sample = if start == Start::Managed { &mut managed } else { &mut native };
+            let sample = if start == StartMode::Managed { &mut managed } else { &mut native };
             sample.push(measure(start)?);
         }
         order.reverse();
@@ -124,8 +126,8 @@ fn in_pairs(pairs: usize, mut measure: impl FnMut(Start) -> Result<f64>) -> Resu
 /// rate.
 fn steps_between_forks(cluster: &Containers) -> Result<f64> {
     let trial_steps = 200_000_u32;
-    let bare_ms = cluster.time_ms(Start::Native, &format!("./forks {FORKS_PER_S} 0"))?;
-    let slowed_ms = cluster.time_ms(Start::Native, &format!("./forks {FORKS_PER_S} {trial_steps}"))?;
+    let bare_ms = cluster.time_ms(StartMode::Native, &format!("./forks {FORKS_PER_S} 0"))?;
+    let slowed_ms = cluster.time_ms(StartMode::Native, &format!("./forks {FORKS_PER_S} {trial_steps}"))?;
     Ok(f64::from(trial_steps) * (1000.0 - bare_ms).max(0.0) / (slowed_ms - bare_ms).max(1.0))
 }
 

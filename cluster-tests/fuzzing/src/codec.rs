@@ -16,14 +16,22 @@ pub fn codec<T: Debug + 'static, E: Debug + 'static>(
 ) -> Decoder {
     Box::new(move |input| {
         let decoded = decode(input);
-        let outcome = Outcome::of(&decoded);
+        let outcome = Outcome::from_result(&decoded);
         if let Ok(value) = decoded {
-            let once = encode(&value).expect("a decoded value must be encodable");
-            assert!(once.len() <= input.len(), "re-encoding grew the input from {} to {} bytes", input.len(), once.len());
+            let encoded = encode(&value).expect("a decoded value must be encodable");
+            assert!(
+                encoded.len() <= input.len(),
+                "re-encoding grew the input from {} to {} bytes",
+                input.len(),
+                encoded.len()
+            );
             // Drop the first value before decoding again, since each may use the whole memory limit.
             drop(value);
-            let again = decode(&once).expect("an encoded value must be decodable");
-            assert!(encode(&again).expect("a decoded value must be encodable again") == once, "the encoding changed in a round trip");
+            let again = decode(&encoded).expect("an encoded value must be decodable");
+            assert!(
+                encode(&again).expect("a decoded value must be encodable again") == encoded,
+                "the encoding changed in a round trip"
+            );
         }
         outcome
     })
@@ -40,7 +48,7 @@ pub fn text<T: Debug + PartialEq + 'static, E: Debug + 'static>(
         if let Ok(value) = &parsed {
             assert_eq!(&parse(&show(value)).expect("a displayed value must be parsable"), value);
         }
-        Outcome::of(&parsed)
+        Outcome::from_result(&parsed)
     })
 }
 
@@ -59,6 +67,6 @@ pub fn choice<const N: usize>(mut decoders: [Decoder; N]) -> Decoder {
 
 /// Builds an input for a [`choice`] by prefixing the number of the decoder.
 #[must_use]
-pub fn chosen(decoder: u8, input: &[u8]) -> Vec<u8> {
+pub fn choice_input(decoder: u8, input: &[u8]) -> Vec<u8> {
     [&[decoder], input].concat()
 }

@@ -35,15 +35,15 @@ mod pool;
 mod random;
 mod search;
 mod target;
-mod watch;
+mod watchdog;
 
-pub use codec::{Decoder, choice, chosen, codec, text};
+pub use codec::{Decoder, choice, choice_input, codec, text};
 pub use outcome::Outcome;
-pub use search::{Budget, Finding, Flaw, Ran};
+pub use search::{Budget, FailureKind, Finding, FuzzStats};
 pub use target::{ALLOCATED_MAX, Target};
 
 /// Returns the peak number of bytes that `run` allocates on this thread.
-pub fn allocated(run: impl FnOnce()) -> u64 {
+pub fn peak_allocation(run: impl FnOnce()) -> u64 {
     allocation_counter::measure(run).bytes_max
 }
 

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use transport::wire::{self, WireError};
 
-use crate::codec::{Decoder, chosen, codec};
+use crate::codec::{Decoder, choice_input, codec};
 
 /// Encodes one message in the wire format.
 ///
@@ -28,8 +28,8 @@ pub fn messages<T: Serialize + DeserializeOwned + Debug + 'static>() -> Decoder 
 /// # Panics
 /// Panics if a message cannot be encoded.
 #[must_use]
-pub fn all<T: Serialize>(decoder: u8, name: &str, messages: &[T]) -> Vec<(String, Vec<u8>)> {
+pub fn valid_inputs<T: Serialize>(decoder: u8, name: &str, messages: &[T]) -> Vec<(String, Vec<u8>)> {
     let encoded = |message| encoded(message).expect("a sample message must be encodable");
     let named = messages.iter().enumerate();
-    named.map(|(n, message)| (format!("{name}-{n}"), chosen(decoder, &encoded(message)))).collect()
+    named.map(|(n, message)| (format!("{name}-{n}"), choice_input(decoder, &encoded(message)))).collect()
 }

@@ -15,62 +15,62 @@ pub struct Outcome {
 impl Outcome {
     /// Classifies a result. A value's class depends on its variants, fields and types, but not on the numbers and
     /// strings in it; an error's class depends on its text without numbers.
-    pub fn of<T: Debug, E: Debug>(result: &Result<T, E>) -> Outcome {
+    pub fn from_result<T: Debug, E: Debug>(result: &Result<T, E>) -> Outcome {
         match result {
-            Ok(value) => Outcome { accepted: true, class: shape(value, Texts::LeftOut) },
-            Err(error) => Outcome { accepted: false, class: shape(error, Texts::Kept) },
+            Ok(value) => Outcome { accepted: true, class: shape_hash(value, QuotedStrings::Ignored) },
+            Err(error) => Outcome { accepted: false, class: shape_hash(error, QuotedStrings::Included) },
         }
     }
 
     /// Returns an accepted outcome, classified by `value`.
     pub fn accepted(value: &impl Debug) -> Outcome {
-        Outcome { accepted: true, class: shape(value, Texts::LeftOut) }
+        Outcome { accepted: true, class: shape_hash(value, QuotedStrings::Ignored) }
     }
 
     /// Returns a refused outcome, classified by `error`.
     pub fn refused(error: &impl Debug) -> Outcome {
-        Outcome { accepted: false, class: shape(error, Texts::Kept) }
+        Outcome { accepted: false, class: shape_hash(error, QuotedStrings::Included) }
     }
 }
 
 /// Whether quoted strings contribute to the class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Texts {
+enum QuotedStrings {
     /// Include them, because they come from the decoder.
-    Kept,
+    Included,
     /// Ignore them, because they come from the input and would give every input its own class.
-    LeftOut,
+    Ignored,
 }
 
-fn shape(value: &impl Debug, texts: Texts) -> u64 {
-    let mut words = Words {
-        texts,
+fn shape_hash(value: &impl Debug, strings: QuotedStrings) -> u64 {
+    let mut words = WordHasher {
+        strings,
         in_text: false,
         escaped: false,
         word: 0,
         last: 0,
-        left: SHAPE_BYTES_MAX,
+        bytes_left: SHAPE_BYTES_MAX,
         hasher: DefaultHasher::new(),
     };
     // Writing fails only when `SHAPE_BYTES_MAX` is reached.
     let _ = write!(words, "{value:?}");
-    words.end();
+    words.finish_word();
     words.hasher.finish()
 }
 
 /// Hashes the words of `Debug` output; consecutive repetitions of a word, as in a list, count once.
-struct Words {
-    texts: Texts,
+struct WordHasher {
+    strings: QuotedStrings,
     in_text: bool,
     escaped: bool,
     word: u64,
     last: u64,
-    left: usize,
+    bytes_left: usize,
     hasher: DefaultHasher,
 }
 
-impl Words {
-    fn end(&mut self) {
+impl WordHasher {
+    fn finish_word(&mut self) {
         if self.word != 0 && self.word != self.last {
             self.hasher.write_u64(self.word);
             self.last = self.word;
@@ -79,9 +79,9 @@ impl Words {
     }
 }
 
-impl Write for Words {
+impl Write for WordHasher {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        for byte in text.bytes().take(self.left) {
+        for byte in text.bytes().take(self.bytes_left) {
             if self.in_text && !self.escaped && byte == b'\\' {
                 self.escaped = true;
                 continue;
@@ -90,15 +90,16 @@ impl Write for Words {
                 self.in_text = !self.in_text;
             }
             self.escaped = false;
-            let counts = byte.is_ascii_alphabetic() && (!self.in_text || self.texts == Texts::Kept);
+            let counts =
+                byte.is_ascii_alphabetic() && (!self.in_text || self.strings == QuotedStrings::Included);
             if counts {
                 self.word = (self.word ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
             } else {
-                self.end();
+                self.finish_word();
             }
         }
-        self.left = self.left.saturating_sub(text.len());
-        if self.left == 0 { Err(fmt::Error) } else { Ok(()) }
+        self.bytes_left = self.bytes_left.saturating_sub(text.len());
+        if self.bytes_left == 0 { Err(fmt::Error) } else { Ok(()) }
     }
 }
 
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_texts_are_alike_and_variants_are_not() {
+    fn the_class_depends_on_variants_but_not_on_numbers_or_strings() {
         let class = |value: &dyn Debug| Outcome::accepted(&value).class;
         assert_eq!(class(&Some(7)), class(&Some(9)));
         assert_eq!(class(&Some("a \" b")), class(&Some("c")));
@@ -121,8 +122,8 @@ mod tests {
 
     #[test]
     fn errors_differ_by_their_words() {
-        let of = |text: &str| Outcome::refused(&text).class;
-        assert_eq!(of("at 7"), of("at 8"));
-        assert_ne!(of("too long"), of("too short"));
+        let class_of = |text: &str| Outcome::refused(&text).class;
+        assert_eq!(class_of("at 7"), class_of("at 8"));
+        assert_ne!(class_of("too long"), class_of("too short"));
     }
 }

@@ -18,7 +18,7 @@ impl Entry {
     /// Returns whether the target must accept this input. This catches seeds that have become invalid and would find
     /// little.
     pub(crate) fn must_be_accepted(&self) -> bool {
-        self.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(VALID))
+        self.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(VALID_PREFIX))
     }
 }
 
@@ -36,45 +36,45 @@ pub(crate) fn write(dir: &Path, valid: &[(String, Vec<u8>)]) -> io::Result<()> {
     for former in read(dir)?.iter().filter(|entry| entry.must_be_accepted()) {
         fs::remove_file(&former.path)?;
     }
-    valid.iter().try_for_each(|(name, input)| fs::write(dir.join(format!("{VALID}{name}")), input))
+    valid.iter().try_for_each(|(name, input)| fs::write(dir.join(format!("{VALID_PREFIX}{name}")), input))
 }
 
 /// File name prefix of inputs that the target must accept.
-const VALID: &str = "valid-";
+const VALID_PREFIX: &str = "valid-";
 
 /// The inputs to mutate, and the outcome signatures seen so far.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     inputs: Vec<Vec<u8>>,
     /// Number of corpus inputs at the start of `inputs`; they are never evicted.
-    kept: usize,
+    corpus_len: usize,
     seen: HashSet<u64>,
 }
 
 impl Pool {
     /// Adds an input from the corpus.
-    pub(crate) fn keep(&mut self, input: Vec<u8>) {
+    pub(crate) fn add_corpus_input(&mut self, input: Vec<u8>) {
         self.inputs.push(input);
-        self.kept = self.inputs.len();
+        self.corpus_len = self.inputs.len();
     }
 
     /// Adds a generated input if its outcome signature is new.
-    pub(crate) fn offer(&mut self, input: &[u8], signature: u64, random: &mut Random) {
+    pub(crate) fn add_if_new(&mut self, input: &[u8], signature: u64, random: &mut Random) {
         if input.len() > INPUT_BYTES_MAX || self.seen.len() >= SEEN_MAX || !self.seen.insert(signature) {
             return;
         }
-        if self.inputs.len() < self.kept + FOUND_MAX {
+        if self.inputs.len() < self.corpus_len + GENERATED_MAX {
             self.inputs.push(input.to_vec());
         } else {
-            let replaced = self.kept + random.below(FOUND_MAX);
+            let replaced = self.corpus_len + random.below(GENERATED_MAX);
             self.inputs[replaced] = input.to_vec();
         }
     }
 
     pub(crate) fn pick(&self, random: &mut Random) -> &[u8] {
         // Pick only from the corpus a quarter of the time, so that generated inputs do not crowd it out.
-        let among = if random.one_in(4) { self.kept } else { self.inputs.len() };
-        random.pick(&self.inputs[..among]).map_or(&[], Vec::as_slice)
+        let candidates = if random.one_in(4) { self.corpus_len } else { self.inputs.len() };
+        random.pick(&self.inputs[..candidates]).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the number of distinct outcomes seen.
@@ -87,7 +87,7 @@ impl Pool {
 const INPUT_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum number of generated inputs kept in addition to the corpus.
-const FOUND_MAX: usize = 1024;
+const GENERATED_MAX: usize = 1024;
 
 /// Maximum number of signatures remembered; a target that exceeds it has signatures too fine-grained to be useful.
 const SEEN_MAX: usize = 64 * 1024;

@@ -32,14 +32,14 @@ impl Random {
         self.next().to_le_bytes()[0]
     }
 
-    pub(crate) fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
-        from.get(self.below(from.len()))
+    pub(crate) fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
+        items.get(self.below(items.len()))
     }
 
     /// Returns a length of at most `max`, biased towards small values: every order of magnitude is equally likely.
-    pub(crate) fn length(&mut self, most: usize) -> usize {
-        let orders = most.checked_ilog2().map_or(0, |order| order as usize + 1);
+    pub(crate) fn length(&mut self, max: usize) -> usize {
+        let orders = max.checked_ilog2().map_or(0, |order| order as usize + 1);
         let order = self.below(orders + 1);
-        (self.below(1 << order) + 1).min(most)
+        (self.below(1 << order) + 1).min(max)
     }
 }

@@ -12,10 +12,10 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::Outcome;
-use crate::mutate::{Material, mutate};
+use crate::mutate::{MutationContext, mutate};
 use crate::pool::{Entry, Pool};
 use crate::random::Random;
-use crate::watch::Watch;
+use crate::watchdog::Watchdog;
 
 /// Limits for a whole fuzzing run and for each input.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub struct Budget {
 
 /// Statistics of a fuzzing run that found no failure.
 #[derive(Clone, Debug)]
-pub struct Ran {
+pub struct FuzzStats {
     /// Number of inputs run, including those of the corpus.
     pub inputs: u64,
     /// CPU time used.
@@ -48,14 +48,14 @@ pub struct Ran {
     /// CPU time of the slowest input.
     pub slowest: Duration,
     /// Highest peak allocation of any input, in bytes.
-    pub allocated: u64,
+    pub peak_allocated: u64,
 }
 
 /// An input that made the target fail.
 #[derive(Clone, Debug)]
 pub struct Finding {
     /// How the target failed.
-    pub flaw: Flaw,
+    pub kind: FailureKind,
     /// The failing input.
     pub input: Vec<u8>,
     /// Number of inputs run, including this one.
@@ -64,7 +64,7 @@ pub struct Finding {
 
 /// The kinds of failure that the fuzzer detects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum FailureKind {
     /// The target panicked, with this message.
     Panic(String),
     /// The input took this much CPU time, even when retried.
@@ -72,19 +72,21 @@ pub enum Flaw {
     /// The input's peak allocation, in bytes, exceeded the limit.
     Allocated(u64),
     /// The target rejected this corpus file, which is marked as valid.
-    Refused(PathBuf),
+    Rejected(PathBuf),
     /// The input could not be written to the trace file.
     Trace(io::ErrorKind),
 }
 
-impl fmt::Display for Flaw {
+impl fmt::Display for FailureKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Flaw::Panic(message) => write!(f, "the target panicked: {message}"),
-            Flaw::Slow(time) => write!(f, "one input took {time:?}"),
-            Flaw::Allocated(bytes) => write!(f, "one input had a peak allocation of {bytes} bytes"),
-            Flaw::Refused(path) => write!(f, "{} is marked as valid, but the target rejected it", path.display()),
-            Flaw::Trace(error) => write!(f, "cannot write the input to the trace file: {error}"),
+            FailureKind::Panic(message) => write!(f, "the target panicked: {message}"),
+            FailureKind::Slow(time) => write!(f, "one input took {time:?}"),
+            FailureKind::Allocated(bytes) => write!(f, "one input had a peak allocation of {bytes} bytes"),
+            FailureKind::Rejected(path) => {
+                write!(f, "{} is marked as valid, but the target rejected it", path.display())
+            }
+            FailureKind::Trace(error) => write!(f, "cannot write the input to the trace file: {error}"),
         }
     }
 }
@@ -92,43 +94,43 @@ impl fmt::Display for Flaw {
 /// Runs the corpus, then mutations of it.
 pub(crate) fn search(
     corpus: &[Entry],
-    (words, length_max): (&[&[u8]], usize),
+    (dictionary, length_max): (&[&[u8]], usize),
     budget: &Budget,
-    watch: &Watch,
+    watchdog: &Watchdog,
     target: &mut dyn FnMut(&[u8]) -> Outcome,
-) -> Result<Ran, Finding> {
-    let began = processor_time();
+) -> Result<FuzzStats, Finding> {
+    let started = thread_cpu_time();
     let mut random = Random::new(budget.seed);
     let mut pool = Pool::default();
-    let mut trial = Trial { budget, watch, target, ran: Ran::default() };
+    let mut runner = Runner { budget, watchdog, target, stats: FuzzStats::default() };
     for entry in corpus {
-        let heard = trial.run(&entry.input)?;
-        if entry.must_be_accepted() && !heard.outcome.accepted {
-            return Err(trial.finding(Flaw::Refused(entry.path.clone()), &entry.input));
+        let observation = runner.run(&entry.input)?;
+        if entry.must_be_accepted() && !observation.outcome.accepted {
+            return Err(runner.finding(FailureKind::Rejected(entry.path.clone()), &entry.input));
         }
-        pool.keep(entry.input.clone());
-        pool.offer(&entry.input, heard.signature(), &mut random);
+        pool.add_corpus_input(entry.input.clone());
+        pool.add_if_new(&entry.input, observation.signature(), &mut random);
     }
     let mut input = Vec::new();
-    while trial.ran.inputs < budget.inputs && processor_time() - began < budget.time {
+    while runner.stats.inputs < budget.inputs && thread_cpu_time() - started < budget.time {
         input.clear();
         input.extend_from_slice(pool.pick(&mut random));
-        let material = Material { other: pool.pick(&mut random), words, length_max };
+        let material = MutationContext { other: pool.pick(&mut random), dictionary, length_max };
         mutate(&mut input, &material, &mut random);
-        let heard = trial.run(&input)?;
-        pool.offer(&input, heard.signature(), &mut random);
+        let observation = runner.run(&input)?;
+        pool.add_if_new(&input, observation.signature(), &mut random);
     }
-    Ok(Ran { time: processor_time() - began, outcomes: pool.outcomes(), ..trial.ran })
+    Ok(FuzzStats { time: thread_cpu_time() - started, outcomes: pool.outcomes(), ..runner.stats })
 }
 
 /// The outcome and allocation counts of one input.
-struct Heard {
+struct Observation {
     outcome: Outcome,
     allocations: u64,
     allocated_total: u64,
 }
 
-impl Heard {
+impl Observation {
     /// Returns a hash that groups similar inputs. The allocation count approximates how far the decoder got.
     fn signature(&self) -> u64 {
         let order = |number: u64| number.checked_ilog2().map_or(0, |order| order + 1);
@@ -141,80 +143,87 @@ impl Heard {
     }
 }
 
-struct Trial<'a> {
+struct Runner<'a> {
     budget: &'a Budget,
-    watch: &'a Watch,
+    watchdog: &'a Watchdog,
     target: &'a mut dyn FnMut(&[u8]) -> Outcome,
-    ran: Ran,
+    stats: FuzzStats,
 }
 
-impl Trial<'_> {
-    fn run(&mut self, input: &[u8]) -> Result<Heard, Finding> {
-        self.ran.inputs += 1;
+impl Runner<'_> {
+    fn run(&mut self, input: &[u8]) -> Result<Observation, Finding> {
+        self.stats.inputs += 1;
         if let Some(trace) = &self.budget.trace
             && let Err(error) = fs::write(trace, input)
         {
-            return Err(self.finding(Flaw::Trace(error.kind()), input));
+            return Err(self.finding(FailureKind::Trace(error.kind()), input));
         }
-        let (heard, mut time) = self.once(input)?;
+        let (observation, mut time) = self.run_once(input)?;
         // Interrupts can make any input slow once, so retry before reporting it.
         for _ in 0..RETRIES {
             if time > self.budget.input_time_max {
-                time = time.min(self.once(input)?.1);
+                time = time.min(self.run_once(input)?.1);
             }
         }
-        self.ran.slowest = self.ran.slowest.max(time);
-        self.ran.accepted += u64::from(heard.outcome.accepted);
-        if time > self.budget.input_time_max { Err(self.finding(Flaw::Slow(time), input)) } else { Ok(heard) }
+        self.stats.slowest = self.stats.slowest.max(time);
+        self.stats.accepted += u64::from(observation.outcome.accepted);
+        if time > self.budget.input_time_max {
+            Err(self.finding(FailureKind::Slow(time), input))
+        } else {
+            Ok(observation)
+        }
     }
 
-    fn once(&mut self, input: &[u8]) -> Result<(Heard, Duration), Finding> {
+    fn run_once(&mut self, input: &[u8]) -> Result<(Observation, Duration), Finding> {
         let mut outcome = Err("the target did not run".to_owned());
         let target = &mut self.target;
-        self.watch.begin(input);
-        let began = processor_time();
+        self.watchdog.input_started(input);
+        let started = thread_cpu_time();
         let memory = allocation_counter::measure(|| {
             // A panic ends the run, so any inconsistent state that it leaves is never observed.
-            outcome = catch_unwind(AssertUnwindSafe(|| target(input))).map_err(|panic| message(&*panic));
+            outcome =
+                catch_unwind(AssertUnwindSafe(|| target(input))).map_err(|panic| panic_message(&*panic));
         });
-        let time = processor_time() - began;
-        self.watch.end();
-        self.ran.allocated = self.ran.allocated.max(memory.bytes_max);
-        let outcome = outcome.map_err(|message| self.finding(Flaw::Panic(message), input))?;
+        let time = thread_cpu_time() - started;
+        self.watchdog.input_finished();
+        self.stats.peak_allocated = self.stats.peak_allocated.max(memory.bytes_max);
+        let outcome = outcome.map_err(|message| self.finding(FailureKind::Panic(message), input))?;
         if memory.bytes_max > self.budget.allocated_max {
-            return Err(self.finding(Flaw::Allocated(memory.bytes_max), input));
+            return Err(self.finding(FailureKind::Allocated(memory.bytes_max), input));
         }
-        let heard = Heard { outcome, allocations: memory.count_total, allocated_total: memory.bytes_total };
-        Ok((heard, time))
+        let observation =
+            Observation { outcome, allocations: memory.count_total, allocated_total: memory.bytes_total };
+        Ok((observation, time))
     }
 
-    fn finding(&self, flaw: Flaw, input: &[u8]) -> Finding {
-        Finding { flaw, input: input.to_vec(), inputs: self.ran.inputs }
+    fn finding(&self, kind: FailureKind, input: &[u8]) -> Finding {
+        Finding { kind, input: input.to_vec(), inputs: self.stats.inputs }
     }
 }
 
-impl Default for Ran {
-    fn default() -> Ran {
-        Ran {
+impl Default for FuzzStats {
+    fn default() -> FuzzStats {
+        FuzzStats {
             inputs: 0,
             time: Duration::ZERO,
             accepted: 0,
             outcomes: 0,
             slowest: Duration::ZERO,
-            allocated: 0,
+            peak_allocated: 0,
         }
     }
 }
 
 /// Returns the CPU time of the calling thread.
-fn processor_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-fn message(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "(no panic message)".to_owned())
+    text.or_else(|| panic.downcast_ref::<String>().cloned())
+        .unwrap_or_else(|| "(no panic message)".to_owned())
 }
 
 /// Number of retries for an input that seems slow.

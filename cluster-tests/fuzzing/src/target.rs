@@ -11,8 +11,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::Outcome;
 use crate::pool;
-use crate::search::{Budget, Finding, Ran, search};
-use crate::watch::Watch;
+use crate::search::{Budget, Finding, FuzzStats, search};
+use crate::watchdog::Watchdog;
 
 /// The name, corpus and limits of a decoder to fuzz.
 #[derive(Clone, Debug)]
@@ -21,7 +21,7 @@ pub struct Target {
     corpus: PathBuf,
     length_max: usize,
     allocated_max: u64,
-    words: &'static [&'static [u8]],
+    dictionary: &'static [&'static [u8]],
 }
 
 impl Target {
@@ -33,7 +33,7 @@ impl Target {
             corpus: Path::new(corpora).join(name),
             length_max: LENGTH_MAX,
             allocated_max: ALLOCATED_MAX,
-            words: &[],
+            dictionary: &[],
         }
     }
 
@@ -51,8 +51,8 @@ impl Target {
 
     /// Sets the dictionary: tokens of the input format that random mutation would rarely produce.
     #[must_use]
-    pub fn words(self, words: &'static [&'static [u8]]) -> Target {
-        Target { words, ..self }
+    pub fn dictionary(self, dictionary: &'static [&'static [u8]]) -> Target {
+        Target { dictionary, ..self }
     }
 
     /// Supplies named valid inputs, which are written to the corpus if `HOMING_FUZZ_CORPUS=write` is set.
@@ -60,8 +60,8 @@ impl Target {
     /// # Panics
     /// If writing the corpus fails.
     #[must_use]
-    pub fn valid<N: Into<String>>(self, inputs: impl FnOnce() -> Vec<(N, Vec<u8>)>) -> Target {
-        if env::var("HOMING_FUZZ_CORPUS").is_ok_and(|wish| wish == "write") {
+    pub fn valid_inputs<N: Into<String>>(self, inputs: impl FnOnce() -> Vec<(N, Vec<u8>)>) -> Target {
+        if env::var("HOMING_FUZZ_CORPUS").is_ok_and(|mode| mode == "write") {
             let inputs: Vec<_> = inputs().into_iter().map(|(name, input)| (name.into(), input)).collect();
             pool::write(&self.corpus, &inputs).expect("cannot write the corpus");
         }
@@ -78,15 +78,18 @@ impl Target {
         limit_address_space();
         let stuck = self.clone();
         // A stuck thread cannot be interrupted, so abort the process.
-        let watch = Watch::start(STUCK_AFTER, move |input| {
-            eprintln!("{}", stuck.report(&format!("one input did not finish within {STUCK_AFTER:?}"), input));
+        let watchdog = Watchdog::start(HANG_TIMEOUT, move |input| {
+            eprintln!(
+                "{}",
+                stuck.report(&format!("one input did not finish within {HANG_TIMEOUT:?}"), input)
+            );
             std::process::abort();
         });
-        match self.search(&budget, &watch, &mut decoder) {
-            Ok(ran) => println!("{}", self.figures(&ran)),
+        match self.search(&budget, &watchdog, &mut decoder) {
+            Ok(stats) => println!("{}", self.format_stats(&stats)),
             Err(finding) => {
-                let what = format!("{} (input {} of seed {})", finding.flaw, finding.inputs, budget.seed);
-                panic!("{}", self.report(&what, &finding.input));
+                let problem = format!("{} (input {} of seed {})", finding.kind, finding.inputs, budget.seed);
+                panic!("{}", self.report(&problem, &finding.input));
             }
         }
     }
@@ -98,32 +101,37 @@ impl Target {
     ///
     /// # Panics
     /// If the corpus is missing.
-    pub fn within(&self, budget: &Budget, mut decoder: impl FnMut(&[u8]) -> Outcome) -> Result<Ran, Finding> {
-        self.search(budget, &Watch::start(STUCK_AFTER, |_| {}), &mut decoder)
+    pub fn run_with_budget(
+        &self,
+        budget: &Budget,
+        mut decoder: impl FnMut(&[u8]) -> Outcome,
+    ) -> Result<FuzzStats, Finding> {
+        self.search(budget, &Watchdog::start(HANG_TIMEOUT, |_| {}), &mut decoder)
     }
 
     fn search(
         &self,
         budget: &Budget,
-        watch: &Watch,
+        watchdog: &Watchdog,
         decoder: &mut dyn FnMut(&[u8]) -> Outcome,
-    ) -> Result<Ran, Finding> {
+    ) -> Result<FuzzStats, Finding> {
         let corpus = pool::read(&self.corpus).unwrap_or_default();
         assert!(!corpus.is_empty(), "no corpus in {}", self.corpus.display());
-        search(&corpus, (self.words, self.length_max), budget, watch, decoder)
+        search(&corpus, (self.dictionary, self.length_max), budget, watchdog, decoder)
     }
 
     fn budget(&self) -> Budget {
         let number = |name: &str| env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
         let full = env::var_os("HOMING_FULL").is_some();
-        let seconds = number("HOMING_FUZZ_S").unwrap_or(if full { FULL_S } else { SHORT_S });
-        let moment = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
+        let seconds = number("HOMING_FUZZ_S").unwrap_or(if full { FULL_RUN_S } else { DEFAULT_RUN_S });
+        let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
         // Default runs use a fixed seed so that failures are reproducible; full runs use a new seed to find new
         // failures.
-        let seed = number("HOMING_FUZZ_SEED").unwrap_or(if full { moment } else { 1 });
-        let trace = env::var_os("HOMING_FUZZ_TRACE").map(|_| findings().join(format!("{}-trace", self.name)));
+        let seed = number("HOMING_FUZZ_SEED").unwrap_or(if full { unix_time } else { 1 });
+        let trace =
+            env::var_os("HOMING_FUZZ_TRACE").map(|_| findings_dir().join(format!("{}-trace", self.name)));
         if trace.is_some() {
-            let _ = fs::create_dir_all(findings());
+            let _ = fs::create_dir_all(findings_dir());
         }
         Budget {
             seed,
@@ -135,24 +143,24 @@ impl Target {
         }
     }
 
-    fn figures(&self, ran: &Ran) -> String {
-        let Ran { inputs, time, accepted, outcomes, slowest, allocated } = ran;
+    fn format_stats(&self, stats: &FuzzStats) -> String {
+        let FuzzStats { inputs, time, accepted, outcomes, slowest, peak_allocated } = stats;
         let seconds = time.as_secs_f64();
         let per_s = if seconds > 0.0 { *inputs as f64 / seconds } else { 0.0 };
         format!(
             "{}: {inputs} inputs in {seconds:.1} s ({per_s:.0}/s), {accepted} accepted, {outcomes} \
-             distinct outcomes, slowest input {slowest:?}, peak allocation {allocated} bytes",
+             distinct outcomes, slowest input {slowest:?}, peak allocation {peak_allocated} bytes",
             self.name
         )
     }
 
     /// Saves the input to a file and returns a report that explains how to reproduce the failure.
-    fn report(&self, what: &str, input: &[u8]) -> String {
+    fn report(&self, problem: &str, input: &[u8]) -> String {
         let mut hasher = DefaultHasher::new();
         input.hash(&mut hasher);
-        let path = findings().join(format!("{}-{:016x}", self.name, hasher.finish()));
-        let written = fs::create_dir_all(findings()).and_then(|()| fs::write(&path, input));
-        let mut text = format!("{}: {what}\n  input of {} bytes", self.name, input.len());
+        let path = findings_dir().join(format!("{}-{:016x}", self.name, hasher.finish()));
+        let written = fs::create_dir_all(findings_dir()).and_then(|()| fs::write(&path, input));
+        let mut text = format!("{}: {problem}\n  input of {} bytes", self.name, input.len());
         let _ = match written {
             Ok(()) => write!(text, ": {}", path.display()),
             Err(error) => write!(text, ", which cannot be written to {}: {error}", path.display()),
@@ -161,14 +169,17 @@ impl Target {
             let digits: String = input.iter().map(|byte| format!("{byte:02x}")).collect();
             let _ = write!(text, "\n  in hexadecimal: {digits}");
         }
-        let _ =
-            write!(text, "\n  to reproduce, copy it to {}: every run starts with the files in that directory", self.corpus.display());
+        let _ = write!(
+            text,
+            "\n  to reproduce, copy it to {}: every run starts with the files in that directory",
+            self.corpus.display()
+        );
         text
     }
 }
 
 /// Returns the directory for failing inputs. It is in the build directory, so the files are temporary.
-fn findings() -> PathBuf {
+fn findings_dir() -> PathBuf {
     let binary = env::current_exe().unwrap_or_default();
     binary.parent().and_then(Path::parent).map_or_else(env::temp_dir, Path::to_owned).join("fuzz")
 }
@@ -176,8 +187,10 @@ fn findings() -> PathBuf {
 /// Limits the address space, so that a huge allocation aborts the process instead of exhausting the machine's memory.
 fn limit_address_space() {
     let Rlimit { maximum, .. } = getrlimit(Resource::As);
-    let limit =
-        Rlimit { current: Some(maximum.map_or(ADDRESS_SPACE, |most| most.min(ADDRESS_SPACE))), maximum };
+    let limit = Rlimit {
+        current: Some(maximum.map_or(ADDRESS_SPACE_MAX, |hard_limit| hard_limit.min(ADDRESS_SPACE_MAX))),
+        maximum,
+    };
     // If this fails, a stricter limit is already in place.
     let _ = setrlimit(Resource::As, limit);
 }
@@ -189,19 +202,19 @@ const LENGTH_MAX: usize = 4096;
 pub const ALLOCATED_MAX: u64 = 16 * 1024 * 1024;
 
 /// Address space limit of the whole process, in bytes.
-const ADDRESS_SPACE: u64 = 4 << 30;
+const ADDRESS_SPACE_MAX: u64 = 4 << 30;
 
 /// Maximum CPU time for one input.
 const INPUT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// An input that runs this long is treated as a hang.
-const STUCK_AFTER: Duration = Duration::from_secs(10);
+const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Seconds per target in a default run.
-const SHORT_S: u64 = 1;
+const DEFAULT_RUN_S: u64 = 1;
 
 /// Seconds per target in a full run (`HOMING_FULL`).
-const FULL_S: u64 = 600;
+const FULL_RUN_S: u64 = 600;
 
 /// Inputs up to this length are also printed in hexadecimal.
 const SHOWN_BYTES_MAX: usize = 256;

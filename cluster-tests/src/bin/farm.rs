@@ -38,7 +38,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    match arguments(std::env::args().skip(1)) {
+    match parse_arguments(std::env::args().skip(1)) {
         Ok(arguments) => report(&arguments),
         Err(error) => {
             eprintln!("farm: {error}\n{USAGE}");
@@ -47,7 +47,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn arguments(mut given: impl Iterator<Item = String>) -> Result<Arguments, String> {
+fn parse_arguments(mut args: impl Iterator<Item = String>) -> Result<Arguments, String> {
     let mut arguments = Arguments {
         scenario: Scenario::reference(256, 0.7, 1),
         first_seed: 1,
@@ -59,21 +59,21 @@ fn arguments(mut given: impl Iterator<Item = String>) -> Result<Arguments, Strin
         gossip_ages: None,
     };
     let mut window_s = None;
-    while let Some(flag) = given.next() {
-        let mut value = || given.next().ok_or(format!("{flag} needs a value"));
+    while let Some(flag) = args.next() {
+        let mut value = || args.next().ok_or(format!("{flag} needs a value"));
         match flag.as_str() {
-            "--nodes" => arguments.scenario.nodes = count(&flag, &value()?, 1, 100_000)?,
-            "--load" => arguments.scenario.load = number(&flag, &value()?, 0.01, 0.99)?,
-            "--seeds" => arguments.seeds = count(&flag, &value()?, 1, 1000)? as u64,
-            "--first-seed" => arguments.first_seed = count(&flag, &value()?, 0, 1_000_000)? as u64,
-            "--window" => window_s = Some(number(&flag, &value()?, 1.0, 1e6)?),
-            "--gossip" => arguments.scenario.gossip_s = number(&flag, &value()?, 0.01, 10.0)?,
-            "--policy" => arguments.policies = policies(&value()?)?,
+            "--nodes" => arguments.scenario.nodes = parse_count(&flag, &value()?, 1, 100_000)?,
+            "--load" => arguments.scenario.load = parse_number(&flag, &value()?, 0.01, 0.99)?,
+            "--seeds" => arguments.seeds = parse_count(&flag, &value()?, 1, 1000)? as u64,
+            "--first-seed" => arguments.first_seed = parse_count(&flag, &value()?, 0, 1_000_000)? as u64,
+            "--window" => window_s = Some(parse_number(&flag, &value()?, 1.0, 1e6)?),
+            "--gossip" => arguments.scenario.gossip_s = parse_number(&flag, &value()?, 0.01, 10.0)?,
+            "--policy" => arguments.policies = parse_policies(&value()?)?,
             "--no-ties" => arguments.scenario.ties = false,
             "--no-burst" => arguments.burst = false,
             "--json" => arguments.json = true,
             "--plot" => arguments.plot = Some(value()?.into()),
-            "--gossip-ages" => arguments.gossip_ages = Some(count(&flag, &value()?, 2, 1_000_000)?),
+            "--gossip-ages" => arguments.gossip_ages = Some(parse_count(&flag, &value()?, 2, 1_000_000)?),
             _ => return Err(format!("unknown option {flag}")),
         }
     }
@@ -82,22 +82,30 @@ fn arguments(mut given: impl Iterator<Item = String>) -> Result<Arguments, Strin
     Ok(arguments)
 }
 
-fn number(flag: &str, text: &str, min: f64, max: f64) -> Result<f64, String> {
+fn parse_number(flag: &str, text: &str, min: f64, max: f64) -> Result<f64, String> {
     let number = text.parse().map_err(|_| format!("{flag}: {text} is not a number"))?;
-    if (min..=max).contains(&number) { Ok(number) } else { Err(format!("{flag} must be between {min} and {max}")) }
+    if (min..=max).contains(&number) {
+        Ok(number)
+    } else {
+        Err(format!("{flag} must be between {min} and {max}"))
+    }
 }
 
-fn count(flag: &str, text: &str, min: usize, max: usize) -> Result<usize, String> {
+fn parse_count(flag: &str, text: &str, min: usize, max: usize) -> Result<usize, String> {
     let count = text.parse().map_err(|_| format!("{flag}: {text} is not an integer"))?;
-    if (min..=max).contains(&count) { Ok(count) } else { Err(format!("{flag} must be between {min} and {max}")) }
+    if (min..=max).contains(&count) {
+        Ok(count)
+    } else {
+        Err(format!("{flag} must be between {min} and {max}"))
+    }
 }
 
-fn policies(names: &str) -> Result<Vec<Policy>, String> {
+fn parse_policies(names: &str) -> Result<Vec<Policy>, String> {
     if names == "all" {
         return Ok(Policy::ALL.to_vec());
     }
     let named = |name| {
-        Policy::named(name).ok_or_else(|| {
+        Policy::from_name(name).ok_or_else(|| {
             let all: Vec<_> = Policy::ALL.iter().map(|policy| policy.name()).collect();
             format!("unknown policy {name}; the policies are {}", all.join(", "))
         })
@@ -107,7 +115,7 @@ fn policies(names: &str) -> Result<Vec<Policy>, String> {
 
 fn report(arguments: &Arguments) -> ExitCode {
     if let Some(nodes) = arguments.gossip_ages {
-        let ages = gossip::ages(nodes, 20, 0.05, arguments.first_seed);
+        let ages = gossip::measure(nodes, 20, 0.05, arguments.first_seed);
         println!("{nodes} nodes, 5 % of the messages lost: {ages:?}");
         return ExitCode::SUCCESS;
     }
@@ -141,25 +149,25 @@ fn report(arguments: &Arguments) -> ExitCode {
             Err(error) => eprintln!("farm: {error}"),
         }
     } else {
-        table(&summaries);
+        print_table(&summaries);
     }
     ExitCode::SUCCESS
 }
 
-fn table(summaries: &[Summary]) {
+fn print_table(summaries: &[Summary]) {
     println!("| policy | mean | p99 | >= 10 s mean | >= 10 s p99 | moves/job | overcommit | burst |");
     println!("|---|---:|---:|---:|---:|---:|---:|---:|");
-    for one in summaries {
-        let burst = one.makespan_ratio.map_or(String::new(), |ratio| format!("{ratio:.2}"));
+    for summary in summaries {
+        let burst = summary.makespan_ratio.map_or(String::new(), |ratio| format!("{ratio:.2}"));
         println!(
             "| {} | {:.3} | {:.2} | {:.3} | {:.2} | {:.3} | {:.4} | {burst} |",
-            one.policy,
-            one.mean_slowdown,
-            one.p99,
-            one.mean_long,
-            one.p99_long,
-            one.migrations_per_job,
-            one.overcommit
+            summary.policy,
+            summary.mean_slowdown,
+            summary.p99,
+            summary.mean_long,
+            summary.p99_long,
+            summary.migrations_per_job,
+            summary.overcommit
         );
     }
 }

@@ -5,7 +5,7 @@
 use std::io;
 use std::process::ExitCode;
 
-use cluster_tests::lab::machines::{Order, call, serve};
+use cluster_tests::lab::machines::{ExecRequest, call, serve};
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -25,8 +25,8 @@ fn run(args: &[String]) -> io::Result<u8> {
             Ok(0)
         }
         [verb, address, id, args @ ..] if verb == "call" => {
-            let order = Order { id: id.parse().map_err(io::Error::other)?, args: args.to_vec() };
-            let code = call(address.parse().map_err(io::Error::other)?, &order)?;
+            let request = ExecRequest { id: id.parse().map_err(io::Error::other)?, args: args.to_vec() };
+            let code = call(address.parse().map_err(io::Error::other)?, &request)?;
             Ok(u8::try_from(code).unwrap_or(u8::MAX))
         }
         _ => Err(io::Error::other("usage: lab-shell serve PORT | call ADDRESS:PORT UID PROGRAM [ARG...]")),

@@ -19,8 +19,8 @@ fn main() -> ExitCode {
         eprintln!("ledger: usage: ledger FILE [RECORDS [ENOUGH]]");
         return ExitCode::from(2);
     };
-    let enough = args.next();
-    match keep(&file, records, enough.as_deref().map(Path::new)) {
+    let stop_file = args.next();
+    match write_and_verify(&file, records, stop_file.as_deref().map(Path::new)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("wrong: {error}");
@@ -29,11 +29,11 @@ fn main() -> ExitCode {
     }
 }
 
-fn keep(file: &str, records: u64, enough: Option<&Path>) -> io::Result<()> {
+fn write_and_verify(file: &str, records: u64, stop_file: Option<&Path>) -> io::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut connection = TcpStream::connect(listener.local_addr()?)?;
     let (peer, _) = listener.accept()?;
-    let reader = thread::spawn(move || count("connection", BufReader::new(peer)));
+    let reader = thread::spawn(move || verify_records("connection", BufReader::new(peer)));
     let mut ledger = OpenOptions::new().create_new(true).append(true).open(file)?;
     let mut pipe = io::stdout();
     let mut written = 0;
@@ -43,17 +43,19 @@ fn keep(file: &str, records: u64, enough: Option<&Path>) -> io::Result<()> {
         pipe.write_all(line.as_bytes())?;
         connection.write_all(line.as_bytes())?;
         written = number;
-        if number % LOOK_EVERY == 0 && enough.is_some_and(Path::exists) {
+        if number % STOP_CHECK_RECORDS == 0 && stop_file.is_some_and(Path::exists) {
             break;
         }
         thread::sleep(INTERVAL);
     }
     drop(connection);
     let sent = reader.join().map_err(|_| io::Error::other("the reading thread panicked"))??;
-    let kept = count("file", BufReader::new(fs::File::open(file)?))?;
-    for (place, found) in [("connection", sent), ("file", kept)] {
+    let stored = verify_records("file", BufReader::new(fs::File::open(file)?))?;
+    for (source, found) in [("connection", sent), ("file", stored)] {
         if found != written {
-            return Err(io::Error::other(format!("{place}: read {found} records, but {written} were written")));
+            return Err(io::Error::other(format!(
+                "{source}: read {found} records, but {written} were written"
+            )));
         }
     }
     println!("end {written}");
@@ -61,12 +63,12 @@ fn keep(file: &str, records: u64, enough: Option<&Path>) -> io::Result<()> {
 }
 
 /// Verifies the content and order of the records and returns their number.
-fn count(place: &str, lines: impl BufRead) -> io::Result<u64> {
+fn verify_records(source: &str, lines: impl BufRead) -> io::Result<u64> {
     let mut last = 0;
     for line in lines.lines() {
         let (line, expected) = (line?, record(last + 1));
         if expected.strip_suffix('\n') != Some(&line) {
-            return Err(io::Error::other(format!("{place}: read {line:?}, expected {expected:?}")));
+            return Err(io::Error::other(format!("{source}: read {line:?}, expected {expected:?}")));
         }
         last += 1;
     }
@@ -79,6 +81,6 @@ fn record(number: u64) -> String {
 }
 
 /// Number of records between two checks for the stop file.
-const LOOK_EVERY: u64 = 50;
+const STOP_CHECK_RECORDS: u64 = 50;
 
 const INTERVAL: Duration = Duration::from_millis(1);

@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_difference_is_named() {
+    fn the_first_difference_is_reported() {
         check("", "", None);
         check("a\n", "a\n", None);
         check("one\ntwo\n", "one\nto\n", Some(r#"at byte 5: got "o\n", expected "wo\n""#));

@@ -4,20 +4,20 @@
 //! runs.
 
 mod difference;
-mod journey;
 mod load;
+mod migrations;
 mod record;
 
 use std::time::{Duration, Instant};
 
 use thiserror::Error;
 
-use crate::lab::{Finished, Lab, LabError, LabNode, Program, Running, Work};
+use crate::lab::{Lab, LabError, LabNode, Program, ProgramOutput, RunningProgram, Work};
 pub use difference::Difference;
-pub use journey::{Journey, Stop};
-use load::UnderLoad;
-pub use load::{Client, Load, Served, Talk};
-pub use record::{Deviation, Record};
+use load::RunningLoad;
+pub use load::{Client, ClientSession, ClientStats, Load};
+pub use migrations::{Destination, MigrationLog};
+pub use record::{CallLog, Deviation};
 
 /// A program with its inputs and its migration route.
 #[derive(Clone, Debug)]
@@ -31,13 +31,13 @@ pub struct Scenario {
     /// Files to write on `n1` before each run, as path and content.
     pub files: Vec<(String, Vec<u8>)>,
     /// Files that the program writes on `n1`, which are compared like its output.
-    pub results: Vec<String>,
+    pub output_files: Vec<String>,
     /// Name of the child process to migrate; `None` migrates the program itself.
-    pub part: Option<String>,
+    pub migrated_child: Option<String>,
     /// Clients that send requests to the program from outside the cluster.
     pub load: Option<Load>,
     /// The migration targets in order; repeated `rounds` times.
-    pub route: Vec<Stop>,
+    pub route: Vec<Destination>,
     /// Number of times to follow the route, unless the program exits first.
     pub rounds: usize,
     /// Time that the program spends on each guest.
@@ -47,7 +47,7 @@ pub struct Scenario {
     /// Whether the program computes continuously, which determines how a stay on a guest is verified.
     pub work: Work,
     /// Time after which a run counts as failed.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 impl Scenario {
@@ -59,21 +59,21 @@ impl Scenario {
             input: Vec::new(),
             input_time: Duration::ZERO,
             files: Vec::new(),
-            results: Vec::new(),
-            part: None,
+            output_files: Vec::new(),
+            migrated_child: None,
             load: None,
             route: Vec::new(),
             rounds: 0,
             dwell: DEFAULT_DWELL,
             dwell_home: DEFAULT_DWELL,
             work: Work::Computes,
-            patience: DEFAULT_PATIENCE,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 
     /// Sets the route and the number of times to follow it.
     #[must_use]
-    pub fn along(mut self, route: &[Stop], rounds: usize) -> Scenario {
+    pub fn with_route(mut self, route: &[Destination], rounds: usize) -> Scenario {
         self.route = route.to_vec();
         self.rounds = rounds;
         self
@@ -82,7 +82,7 @@ impl Scenario {
 
 /// Requirements on a scenario besides matching the output of the native run.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Expect {
+pub struct Expectations {
     /// Exit code of the program in both runs.
     pub code: i32,
     /// Minimum duration of the native run.
@@ -97,39 +97,39 @@ pub struct Expect {
 ///
 /// # Errors
 /// Returns a [`CheckError`] for the first check that fails.
-pub fn check(lab: &Lab, scenario: &Scenario, expect: Expect) -> Result<Journey, CheckError> {
+pub fn check(lab: &Lab, scenario: &Scenario, expect: Expectations) -> Result<MigrationLog, CheckError> {
     let home = lab.node(1);
-    let began = Instant::now();
+    let started = Instant::now();
     let (native, _) = run(lab, scenario, false)?;
-    let native_time = began.elapsed();
-    right_code("native", &native, expect.code)?;
+    let native_time = started.elapsed();
+    check_exit_code("native", &native, expect.code)?;
     if native_time < expect.native_time_min {
         return Err(CheckError::TooShort { time: native_time, expected: expect.native_time_min });
     }
-    let native_results = results(home, scenario)?;
-    let (moved, mut journey) = run(lab, scenario, true)?;
-    journey.native_time = native_time;
+    let native_results = read_output_files(home, scenario)?;
+    let (moved, mut migrations) = run(lab, scenario, true)?;
+    migrations.native_time = native_time;
     if let Some(difference) = Difference::between(&native.output, &moved.output) {
-        return Err(CheckError::Output { code: moved.code, difference, errors: errors(&moved) });
+        return Err(CheckError::Output { code: moved.code, difference, errors: stderr_text(&moved) });
     }
-    right_code("moved", &moved, expect.code)?;
+    check_exit_code("moved", &moved, expect.code)?;
     for (path, (native, moved)) in
-        scenario.results.iter().zip(native_results.iter().zip(results(home, scenario)?))
+        scenario.output_files.iter().zip(native_results.iter().zip(read_output_files(home, scenario)?))
     {
         if let Some(difference) = Difference::between(native, &moved) {
             return Err(CheckError::Result { path: path.clone(), difference });
         }
     }
-    if journey.moves < expect.moves_min {
-        return Err(CheckError::TooFewMoves { moves: journey.moves, expected: expect.moves_min });
+    if migrations.moves < expect.moves_min {
+        return Err(CheckError::TooFewMoves { moves: migrations.moves, expected: expect.moves_min });
     }
-    if journey.away_share() < expect.away_share_min {
+    if migrations.away_share() < expect.away_share_min {
         return Err(CheckError::TooMuchAtHome {
-            share: journey.away_share(),
+            share: migrations.away_share(),
             expected: expect.away_share_min,
         });
     }
-    Ok(journey)
+    Ok(migrations)
 }
 
 /// How a scenario failed.
@@ -138,7 +138,9 @@ pub fn check(lab: &Lab, scenario: &Scenario, expect: Expect) -> Result<Journey, 
 pub enum CheckError {
     #[error("lab operation failed")]
     Lab(#[from] LabError),
-    #[error("the {run} run exited with {code}, expected {expected}; stderr: {errors}; last line of output: {last}")]
+    #[error(
+        "the {run} run exited with {code}, expected {expected}; stderr: {errors}; last line of output: {last}"
+    )]
     Code { run: &'static str, code: i32, expected: i32, errors: String, last: String },
     #[error(
         "the output of the migrated run (exit code {code}) differs from the native run: {difference}; stderr: {errors}"
@@ -159,38 +161,39 @@ pub enum CheckError {
 }
 
 /// Runs the program until it exits, migrating it along its route if `moved` is set.
-fn run(lab: &Lab, scenario: &Scenario, moved: bool) -> Result<(Finished, Journey), CheckError> {
+fn run(lab: &Lab, scenario: &Scenario, moved: bool) -> Result<(ProgramOutput, MigrationLog), CheckError> {
     let home = lab.node(1);
     let running = start(home, scenario)?;
-    let under_load =
-        |load| UnderLoad::start(load, home.address(), scenario.patience).map(|under| (load, under));
-    let load = scenario.load.as_ref().map(under_load).transpose()?;
-    let mut journey = Journey::new(match &scenario.part {
-        Some(name) if moved => running.child(name, scenario.patience)?,
-        _ => running.whole(),
+    let start_load = |load| {
+        RunningLoad::start(load, home.address(), scenario.timeout).map(|running_load| (load, running_load))
+    };
+    let load = scenario.load.as_ref().map(start_load).transpose()?;
+    let mut migrations = MigrationLog::new(match &scenario.migrated_child {
+        Some(name) if moved => running.child(name, scenario.timeout)?,
+        _ => running.main_process(),
     });
-    let taken = if moved { journey.take(lab, scenario) } else { Ok(()) };
+    let route_result = if moved { migrations.follow_route(lab, scenario) } else { Ok(()) };
     let served = match load {
-        Some((load, under_load)) => {
-            journey.stay_while(|| !under_load.is_enough());
-            Some((load, under_load.end(load, home, &running)?))
+        Some((load, start_load)) => {
+            migrations.sample_while(|| !start_load.is_done());
+            Some((load, start_load.finish(load, home, &running)?))
         }
         None => None,
     };
-    taken?;
+    route_result?;
     // Keep sampling until the program exits, so that its remaining CPU time counts for the node where it runs.
-    let deadline = Instant::now() + scenario.patience;
-    journey.stay_while(|| Instant::now() < deadline);
-    journey.leave();
-    let finished = running.finish(scenario.patience)?;
+    let deadline = Instant::now() + scenario.timeout;
+    migrations.sample_while(|| Instant::now() < deadline);
+    migrations.finish_stay();
+    let finished = running.finish(scenario.timeout)?;
     if let Some((load, served)) = served {
-        (load.after)(home, &served).map_err(CheckError::Load)?;
-        journey.served = served;
+        (load.final_check)(home, &served).map_err(CheckError::Load)?;
+        migrations.client_stats = served;
     }
-    Ok((finished, journey))
+    Ok((finished, migrations))
 }
 
-fn start(home: &LabNode, scenario: &Scenario) -> Result<Running, LabError> {
+fn start(home: &LabNode, scenario: &Scenario) -> Result<RunningProgram, LabError> {
     for (path, content) in &scenario.files {
         home.write_file(path, content)?;
     }
@@ -199,22 +202,22 @@ fn start(home: &LabNode, scenario: &Scenario) -> Result<Running, LabError> {
     Ok(running)
 }
 
-fn right_code(run: &'static str, finished: &Finished, expected: i32) -> Result<(), CheckError> {
+fn check_exit_code(run: &'static str, finished: &ProgramOutput, expected: i32) -> Result<(), CheckError> {
     if finished.code == expected {
         return Ok(());
     }
-    let errors = errors(finished);
+    let errors = stderr_text(finished);
     let last = finished.text().lines().last().unwrap_or_default().to_owned();
     Err(CheckError::Code { run, code: finished.code, expected, errors, last })
 }
 
-fn errors(finished: &Finished) -> String {
-    String::from_utf8_lossy(&finished.errors).trim().to_owned()
+fn stderr_text(finished: &ProgramOutput) -> String {
+    String::from_utf8_lossy(&finished.stderr).trim().to_owned()
 }
 
-fn results(home: &LabNode, scenario: &Scenario) -> Result<Vec<Vec<u8>>, LabError> {
-    scenario.results.iter().map(|path| home.read_file(path)).collect()
+fn read_output_files(home: &LabNode, scenario: &Scenario) -> Result<Vec<Vec<u8>>, LabError> {
+    scenario.output_files.iter().map(|path| home.read_file(path)).collect()
 }
 
 const DEFAULT_DWELL: Duration = Duration::from_millis(200);
-const DEFAULT_PATIENCE: Duration = Duration::from_secs(120);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);

@@ -9,7 +9,7 @@ use super::world::node_number;
 
 /// Measured entry ages and traffic.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Ages {
+pub struct GossipStats {
     /// Mean age of the freshest 32 entries of a node, in intervals.
     pub mean: f64,
     /// 99th percentile of the age of those entries, in intervals.
@@ -25,23 +25,24 @@ pub struct Ages {
 /// Runs gossip among `nodes` nodes for `intervals` intervals with the given message loss rate, then inspects the
 /// tables.
 #[must_use]
-pub fn ages(nodes: usize, intervals: u32, lost: f64, seed: u64) -> Ages {
+pub fn measure(nodes: usize, intervals: u32, loss_rate: f64, seed: u64) -> GossipStats {
     let mut random = Random::new(seed);
     let settings = Settings::default();
     let members: Vec<NodeNumber> = (0..nodes).map(node_number).collect();
-    let new = |node: &NodeNumber| Gossip::new(settings, *node, 1, random.bits());
+    let new = |node: &NodeNumber| Gossip::new(settings, *node, 1, random.next_bits());
     let mut all: Vec<Gossip> = members.iter().map(new).collect();
-    let own = LoadEntry { cores_x64: 256, speed_permille: 1000, mem_total_mib: 1024, ..LoadEntry::default() };
+    let own_load =
+        LoadEntry { cores_x64: 256, speed_permille: 1000, mem_total_mib: 1024, ..LoadEntry::default() };
     let (mut sent, mut received) = (0_usize, vec![0_usize; nodes]);
     // Time advances in steps. Nodes whose rounds fall into the same step gossip in arbitrary order, as real ones would.
-    let step = settings.interval / STEPS;
+    let step = settings.interval / STEPS_PER_INTERVAL;
     let mut due: Vec<Vec<usize>> = vec![(0..nodes).collect()];
-    let steps = intervals * STEPS;
+    let steps = intervals * STEPS_PER_INTERVAL;
     due.resize(steps as usize + 1, Vec::new());
     for number in 0..steps {
         let now = step * number;
         for node in std::mem::take(&mut due[number as usize]) {
-            let actions = all[node].step(Event::Tick { now, own, members: &members });
+            let actions = all[node].step(Event::Tick { now, own: own_load, members: &members });
             let next = all[node].next_round().map_or(0, |next| next.as_nanos().div_ceil(step.as_nanos()));
             let next = usize::try_from(next).unwrap_or(usize::MAX).max(number as usize + 1);
             if let Some(due) = due.get_mut(next) {
@@ -50,9 +51,9 @@ pub fn ages(nodes: usize, intervals: u32, lost: f64, seed: u64) -> Ages {
             for action in actions {
                 let Action::Send { to, message } = action else { continue };
                 for peer in to {
-                    sent += message.bytes();
-                    if random.unit() >= lost {
-                        received[peer.0 as usize] += message.bytes();
+                    sent += message.encoded_len();
+                    if random.next_fraction() >= loss_rate {
+                        received[peer.0 as usize] += message.encoded_len();
                         all[peer.0 as usize].step(Event::Received { now, message: &message });
                     }
                 }
@@ -61,10 +62,10 @@ pub fn ages(nodes: usize, intervals: u32, lost: f64, seed: u64) -> Ages {
     }
     let now = step * steps;
     let age = |entry: &LoadEntry| entry.age().as_secs_f64() / settings.interval.as_secs_f64();
-    let looked_at = || all.iter().step_by((nodes / NODES_LOOKED_AT).max(1));
+    let sampled_nodes = || all.iter().step_by((nodes / SAMPLED_NODES).max(1));
     let freshest: Vec<f64> =
-        looked_at().flat_map(|node| node.table().freshest(now, 32)).map(|entry| age(&entry)).collect();
-    let kept: Vec<f64> = looked_at()
+        sampled_nodes().flat_map(|node| node.table().freshest(now, 32)).map(|entry| age(&entry)).collect();
+    let all_ages: Vec<f64> = sampled_nodes()
         .flat_map(|node| node.table().freshest(now, usize::MAX))
         .map(|entry| age(&entry))
         .collect();
@@ -72,17 +73,17 @@ pub fn ages(nodes: usize, intervals: u32, lost: f64, seed: u64) -> Ages {
     let bytes = |bytes: usize| bytes as f64 / f64::from(intervals);
     #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
     let count = nodes as f64;
-    Ages {
+    GossipStats {
         mean: mean(&freshest),
         p99: quantile(&freshest, 0.99),
-        mean_of_all: mean(&kept),
+        mean_of_all: mean(&all_ages),
         bytes_sent: bytes(sent) / count,
         bytes_received_max: bytes(received.into_iter().max().unwrap_or(0)),
     }
 }
 
 /// Number of nodes whose tables are sampled.
-const NODES_LOOKED_AT: usize = 512;
+const SAMPLED_NODES: usize = 512;
 
 /// Simulation steps per gossip interval.
-const STEPS: u32 = 100;
+const STEPS_PER_INTERVAL: u32 = 100;

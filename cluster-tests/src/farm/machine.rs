@@ -1,9 +1,9 @@
 //! The state of a simulated node and of a simulated job.
 
-use policy::balance::brake::Brake;
-use policy::balance::desk::Desk;
-use policy::balance::journey::Journey;
-use policy::balance::sends::Sends;
+use policy::balance::brake::ChurnBrake;
+use policy::balance::migration_history::MigrationHistory;
+use policy::balance::reservations::Reservations;
+use policy::balance::sent_load::SentLoad;
 use policy::balance::{Cause, NodeLoad, NodeNumber, Peer};
 use policy::gossip::Gossip;
 
@@ -42,7 +42,7 @@ pub struct Job {
     /// The job that this one communicates with, while that one runs.
     pub peers: Vec<Peer>,
     /// Migration history.
-    pub journey: Journey,
+    pub journey: MigrationHistory,
     /// Reason for the current migration.
     pub cause: Cause,
     /// Time of the last migration, in seconds.
@@ -65,19 +65,19 @@ pub struct Machine {
     /// Memory of the jobs that run on this node, in MiB.
     pub mem_mib: f64,
     /// Memory of the jobs that are being copied to this node, in MiB.
-    pub landing_mib: f64,
+    pub incoming_mib: f64,
     /// Incremented to invalidate events that were scheduled for an earlier state.
     pub version: u64,
     /// Number of outgoing migrations in progress.
-    pub leaving: usize,
+    pub outgoing_moves: usize,
     /// Total time for which memory was overcommitted, in seconds.
     pub overcommit_s: f64,
     /// Capacity that the node has reserved for incoming jobs.
-    pub desk: Desk,
+    pub reservations: Reservations,
     /// Jobs that the node recently sent to other nodes.
-    pub sends: Sends,
+    pub sends: SentLoad,
     /// Rate limiter for the node's migrations.
-    pub brake: Brake,
+    pub rate_limiter: ChurnBrake,
     /// Gossip state, with the loads received from other nodes.
     pub gossip: Option<Gossip>,
 }
@@ -97,23 +97,23 @@ impl Machine {
             jobs: Vec::new(),
             accounted_s: 0.0,
             mem_mib: 0.0,
-            landing_mib: 0.0,
+            incoming_mib: 0.0,
             version: 0,
-            leaving: 0,
+            outgoing_moves: 0,
             overcommit_s: 0.0,
-            desk: Desk::default(),
-            sends: Sends::default(),
-            brake: Brake::default(),
+            reservations: Reservations::default(),
+            sends: SentLoad::default(),
+            rate_limiter: ChurnBrake::default(),
             gossip,
         }
     }
 
     /// Returns the load that an agent would measure on this node, without reservations.
     #[must_use]
-    pub fn measured(&self) -> NodeLoad {
+    pub fn measured_load(&self) -> NodeLoad {
         #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
         let demand = self.jobs.len() as f64;
-        self.base.with(demand, self.mem_mib)
+        self.base.plus_load(demand, self.mem_mib)
     }
 
     /// Returns the CPU seconds per second that a job that never waits gets on this node.
@@ -121,18 +121,18 @@ impl Machine {
     pub fn rate(&self) -> f64 {
         #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
         let share = f64::from(self.spec.cores) / self.jobs.len() as f64;
-        self.spec.speed * share.min(1.0) * self.swapping()
+        self.spec.speed * share.min(1.0) * self.swap_speed_factor()
     }
 
     /// Returns whether more memory is in use than the node has.
     #[must_use]
     pub fn overcommitted(&self) -> bool {
-        self.mem_mib + self.landing_mib > self.spec.mem_mib
+        self.mem_mib + self.incoming_mib > self.spec.mem_mib
     }
 
     /// Returns the fraction of the node's speed that remains when it swaps.
-    fn swapping(&self) -> f64 {
-        let over = (self.mem_mib + self.landing_mib) / self.spec.mem_mib - 1.0;
+    fn swap_speed_factor(&self) -> f64 {
+        let over = (self.mem_mib + self.incoming_mib) / self.spec.mem_mib - 1.0;
         if over <= 0.0 { 1.0 } else { (1.0 / (1.0 + SWAPPING_SLOPE * over)).max(SPEED_MIN) }
     }
 }

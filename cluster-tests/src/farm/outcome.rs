@@ -8,7 +8,7 @@ pub struct Outcome {
     /// For each job, its response time divided by its run time alone on the fastest CPU.
     pub slowdowns: Vec<f64>,
     /// For each job, whether it has at least [`LONG_S`] of work.
-    pub long: Vec<bool>,
+    pub is_long: Vec<bool>,
     /// From the first arrival to the end of the last job, in seconds.
     pub makespan_s: f64,
     /// Number of completed migrations.
@@ -16,7 +16,7 @@ pub struct Outcome {
     /// Number of migrations back to a node that the process had left less than a minute before.
     pub returns: usize,
     /// Number of migrations before the minimum residency time had passed.
-    pub hasty: usize,
+    pub early_moves: usize,
     /// Total time that nodes were overcommitted, divided by the number of nodes and the length of the arrival window.
     pub overcommit: f64,
 }
@@ -30,7 +30,7 @@ impl Outcome {
         let first_s = workload.jobs.first().map_or(0.0, |job| job.arrival_s);
         Outcome {
             slowdowns: jobs().map(|(job, end_s)| (end_s - job.arrival_s) * speed / job.work_s).collect(),
-            long: workload.jobs.iter().map(|job| job.work_s >= LONG_S).collect(),
+            is_long: workload.jobs.iter().map(|job| job.work_s >= LONG_S).collect(),
             makespan_s: finishes_s.iter().fold(0.0, |last, end_s| end_s.max(last)) - first_s,
             ..Outcome::default()
         }
@@ -38,8 +38,8 @@ impl Outcome {
 
     /// Returns the slowdowns of the long jobs.
     #[must_use]
-    pub fn of_long(&self) -> Vec<f64> {
-        let all = self.slowdowns.iter().zip(&self.long);
+    pub fn long_job_slowdowns(&self) -> Vec<f64> {
+        let all = self.slowdowns.iter().zip(&self.is_long);
         all.filter(|(_, long)| **long).map(|(slowdown, _)| *slowdown).collect()
     }
 }
@@ -54,7 +54,7 @@ pub fn mean(values: &[f64]) -> f64 {
 
 /// Returns the value that the given fraction of `values` does not exceed, or 0 for an empty slice.
 #[must_use]
-pub fn quantile(values: &[f64], part: f64) -> f64 {
+pub fn quantile(values: &[f64], fraction: f64) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     #[expect(
@@ -63,8 +63,8 @@ pub fn quantile(values: &[f64], part: f64) -> f64 {
         clippy::cast_precision_loss,
         reason = "the result is an index into the list"
     )]
-    let place = (sorted.len() as f64 * part) as usize;
-    sorted.get(place.min(sorted.len().saturating_sub(1))).copied().unwrap_or(0.0)
+    let index = (sorted.len() as f64 * fraction) as usize;
+    sorted.get(index.min(sorted.len().saturating_sub(1))).copied().unwrap_or(0.0)
 }
 
 /// Minimum work of a long job, in CPU seconds.

@@ -42,7 +42,7 @@ fn distribution(slowdowns: &[f64]) -> Vec<(f64, f64)> {
     let mut sorted = slowdowns.to_vec();
     sorted.sort_by(f64::total_cmp);
     #[expect(clippy::cast_precision_loss, reason = "the counts are far below 2^52")]
-    let point = |place: usize| (sorted[place].min(SLOWDOWN_MAX), place as f64 / sorted.len() as f64);
+    let point = |index: usize| (sorted[index].min(SLOWDOWN_MAX), index as f64 / sorted.len() as f64);
     (0..sorted.len()).step_by((sorted.len() / POINTS).max(1)).map(point).collect()
 }
 

@@ -71,19 +71,19 @@ impl Policy {
 
     /// Looks up a policy by name.
     #[must_use]
-    pub fn named(name: &str) -> Option<Policy> {
+    pub fn from_name(name: &str) -> Option<Policy> {
         Policy::ALL.into_iter().find(|policy| policy.name() == name)
     }
 
     /// Returns whether the policy uses gossiped load information.
     #[must_use]
-    pub fn listens(self) -> bool {
+    pub fn uses_gossip(self) -> bool {
         !matches!(self, Policy::Ideal | Policy::HomeOnly | Policy::Random | Policy::PowerOfTwo)
     }
 
     /// Returns whether the policy migrates running jobs.
     #[must_use]
-    pub fn moves(self) -> bool {
+    pub fn migrates(self) -> bool {
         matches!(self, Policy::Homing | Policy::HomingProfile | Policy::EMosix | Policy::HarcholBalter)
     }
 
@@ -91,12 +91,12 @@ impl Policy {
     /// interval and residency time, which suit them better than this project's defaults.
     #[must_use]
     pub fn tunables(self) -> Tunables {
-        let ours = Tunables::default();
+        let defaults = Tunables::default();
         match self {
             Policy::EMosix | Policy::HarcholBalter => {
-                Tunables { tick: Duration::from_secs(1), residency: Duration::from_secs(10), ..ours }
+                Tunables { tick: Duration::from_secs(1), min_residency: Duration::from_secs(10), ..defaults }
             }
-            _ => ours,
+            _ => defaults,
         }
     }
 }

@@ -75,15 +75,21 @@ pub fn run(options: &Options) -> Vec<Summary> {
         }
     });
     let outcomes = outcomes.into_inner().expect("a simulation thread panicked");
-    let of = |number: usize| outcomes[number * seeds..][..seeds].iter().flatten().collect::<Vec<_>>();
-    options.policies.iter().enumerate().map(|(number, policy)| summary(*policy, &of(number))).collect()
+    let outcomes_of =
+        |number: usize| outcomes[number * seeds..][..seeds].iter().flatten().collect::<Vec<_>>();
+    options
+        .policies
+        .iter()
+        .enumerate()
+        .map(|(number, policy)| summary(*policy, &outcomes_of(number)))
+        .collect()
 }
 
 fn summary(policy: Policy, outcomes: &[&(Outcome, f64)]) -> Summary {
     let slowdowns: Vec<f64> = outcomes.iter().flat_map(|(outcome, _)| outcome.slowdowns.clone()).collect();
-    let long: Vec<f64> = outcomes.iter().flat_map(|(outcome, _)| outcome.of_long()).collect();
+    let long: Vec<f64> = outcomes.iter().flat_map(|(outcome, _)| outcome.long_job_slowdowns()).collect();
     let migrations: usize = outcomes.iter().map(|(outcome, _)| outcome.migrations).sum();
-    let over = |value: fn(&(Outcome, f64)) -> f64| {
+    let mean_of = |value: fn(&(Outcome, f64)) -> f64| {
         mean(&outcomes.iter().map(|outcome| value(outcome)).collect::<Vec<_>>())
     };
     #[expect(clippy::cast_precision_loss, reason = "the counts are far below 2^52")]
@@ -96,9 +102,9 @@ fn summary(policy: Policy, outcomes: &[&(Outcome, f64)]) -> Summary {
         p99_long: quantile(&long, 0.99),
         migrations_per_job,
         returns: outcomes.iter().map(|(outcome, _)| outcome.returns).sum(),
-        hasty: outcomes.iter().map(|(outcome, _)| outcome.hasty).sum(),
-        overcommit: over(|(outcome, _)| outcome.overcommit),
-        makespan_ratio: Some(over(|(_, ratio)| *ratio)),
+        hasty: outcomes.iter().map(|(outcome, _)| outcome.early_moves).sum(),
+        overcommit: mean_of(|(outcome, _)| outcome.overcommit),
+        makespan_ratio: Some(mean_of(|(_, ratio)| *ratio)),
         slowdowns,
     }
 }

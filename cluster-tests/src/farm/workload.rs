@@ -81,12 +81,12 @@ impl Workload {
     #[must_use]
     pub fn generate(scenario: &Scenario) -> Workload {
         let mut random = Random::new(scenario.seed);
-        let nodes: Vec<NodeSpec> = (0..scenario.nodes).map(|_| node(&mut random)).collect();
+        let nodes: Vec<NodeSpec> = (0..scenario.nodes).map(|_| random_node(&mut random)).collect();
         let capacity: f64 = nodes.iter().map(|node| f64::from(node.cores) * node.speed).sum();
         let mut workload = Workload { nodes, jobs: Vec::new() };
         match scenario.burst {
-            None => workload.stream(scenario, capacity, &mut random),
-            Some(per_core) => workload.burst(scenario, per_core, &mut random),
+            None => workload.add_job_stream(scenario, capacity, &mut random),
+            Some(per_core) => workload.add_job_burst(scenario, per_core, &mut random),
         }
         workload
     }
@@ -110,7 +110,7 @@ impl Workload {
         (work / capacity).max(self.jobs.iter().map(alone_s).fold(0.0, f64::max))
     }
 
-    fn stream(&mut self, scenario: &Scenario, capacity: f64, random: &mut Random) {
+    fn add_job_stream(&mut self, scenario: &Scenario, capacity: f64, random: &mut Random) {
         let batches_per_s = scenario.load * capacity / WORK.mean() / BATCH_MEAN;
         // Some homes are much busier than others.
         let mut bounds = Vec::with_capacity(scenario.nodes);
@@ -125,59 +125,64 @@ impl Workload {
             if now_s >= scenario.window_s {
                 break;
             }
-            let at = random.unit() * sum;
+            let at = random.next_fraction() * sum;
             let home = bounds.partition_point(|bound| *bound <= at).min(scenario.nodes - 1);
             let first = self.jobs.len();
             loop {
-                self.jobs.push(job(WARM_UP_S + now_s, home, scenario.ties, random));
-                if random.unit() < 1.0 / BATCH_MEAN {
+                self.jobs.push(random_job(WARM_UP_S + now_s, home, scenario.ties, random));
+                if random.next_fraction() < 1.0 / BATCH_MEAN {
                     break;
                 }
             }
             if scenario.ties {
-                self.pair(first, random);
+                self.pair_up_jobs(first, random);
             }
         }
     }
 
-    fn burst(&mut self, scenario: &Scenario, per_core: f64, random: &mut Random) {
+    fn add_job_burst(&mut self, scenario: &Scenario, per_core: f64, random: &mut Random) {
         let cores: u32 = self.nodes.iter().map(|node| node.cores).sum();
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the job count is small and positive")]
+        #[expect(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "the job count is small and positive"
+        )]
         let jobs = (f64::from(cores) * per_core) as usize;
         let homes = (scenario.nodes / NODES_PER_BURST_HOME).max(1);
         for number in 0..jobs {
             #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
             let after_s = (number / homes) as f64 * START_S;
             let home = (number % homes) * NODES_PER_BURST_HOME.min(scenario.nodes);
-            self.jobs.push(job(WARM_UP_S + after_s, home, scenario.ties, random));
+            self.jobs.push(random_job(WARM_UP_S + after_s, home, scenario.ties, random));
         }
     }
 
     /// Makes some adjacent jobs of a batch communicate with each other.
-    fn pair(&mut self, first: usize, random: &mut Random) {
-        let mut one = first;
-        while one + 1 < self.jobs.len() {
-            if random.unit() < PAIRED {
-                let per_cpu_s = MESSAGES_PER_S.0 + random.unit() * (MESSAGES_PER_S.1 - MESSAGES_PER_S.0);
-                self.jobs[one].peer = Some((one + 1, per_cpu_s));
-                self.jobs[one + 1].peer = Some((one, per_cpu_s));
+    fn pair_up_jobs(&mut self, first: usize, random: &mut Random) {
+        let mut index = first;
+        while index + 1 < self.jobs.len() {
+            if random.next_fraction() < PAIR_PROBABILITY {
+                let per_cpu_s =
+                    MESSAGES_PER_S.0 + random.next_fraction() * (MESSAGES_PER_S.1 - MESSAGES_PER_S.0);
+                self.jobs[index].peer = Some((index + 1, per_cpu_s));
+                self.jobs[index + 1].peer = Some((index, per_cpu_s));
             }
-            one += 2;
+            index += 2;
         }
     }
 }
 
-fn node(random: &mut Random) -> NodeSpec {
+fn random_node(random: &mut Random) -> NodeSpec {
     let cores = [4, 8, 16][random.below(3)];
     let speed = [0.7, 1.0, 1.0, 1.5][random.below(4)];
     let per_core_mib = [2048.0, 4096.0, 8192.0][random.below(3)];
     NodeSpec { cores, speed, mem_mib: f64::from(cores) * per_core_mib }
 }
 
-fn job(arrival_s: f64, home: usize, ties: bool, random: &mut Random) -> JobSpec {
+fn random_job(arrival_s: f64, home: usize, ties: bool, random: &mut Random) -> JobSpec {
     let work_s = WORK.draw(random);
     let mem_mib = MEMORY.draw(random);
-    let kind = random.unit();
+    let kind = random.next_fraction();
     let calls = CALLS_PER_S.iter().find(|(below, _)| kind < *below).map_or(0.0, |(_, calls)| *calls);
     let calls_per_cpu_s = if ties { calls } else { 0.0 };
     JobSpec { arrival_s, home, work_s, mem_mib, calls_per_cpu_s, peer: None }
@@ -193,7 +198,7 @@ struct Pareto {
 impl Pareto {
     fn draw(&self, random: &mut Random) -> f64 {
         let tail = (self.min / self.max).powf(self.alpha);
-        self.min / (1.0 - random.unit() * (1.0 - tail)).powf(1.0 / self.alpha)
+        self.min / (1.0 - random.next_fraction() * (1.0 - tail)).powf(1.0 / self.alpha)
     }
 
     fn mean(&self) -> f64 {
@@ -209,13 +214,13 @@ impl Pareto {
 
 /// Samples an exponential distribution with mean 1.
 fn exponential(random: &mut Random) -> f64 {
-    -(1.0 - random.unit()).ln()
+    -(1.0 - random.next_fraction()).ln()
 }
 
 /// Samples the standard normal distribution with the Box-Muller transform.
 fn normal(random: &mut Random) -> f64 {
     let radius = (2.0 * exponential(random)).sqrt();
-    radius * (2.0 * std::f64::consts::PI * random.unit()).cos()
+    radius * (2.0 * std::f64::consts::PI * random.next_fraction()).cos()
 }
 
 /// Distribution of a job's CPU seconds; lifetimes of UNIX processes have a Pareto index of 1.
@@ -232,7 +237,7 @@ const BATCH_MEAN: f64 = 4.0;
 const CALLS_PER_S: [(f64, f64); 3] = [(0.75, 20.0), (0.9, 2000.0), (1.0, 20_000.0)];
 
 /// Probability that two adjacent jobs communicate, chosen so that a fifth of all jobs do.
-const PAIRED: f64 = 0.233;
+const PAIR_PROBABILITY: f64 = 0.233;
 
 /// Minimum and maximum messages per CPU second between paired jobs.
 const MESSAGES_PER_S: (f64, f64) = (1000.0, 10_000.0);
@@ -251,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_load_is_what_was_asked_for() {
+    fn the_generated_load_matches_the_scenario() {
         let scenario = Scenario::reference(256, 0.7, 1);
         let workload = Workload::generate(&scenario);
         let capacity: f64 = workload.nodes.iter().map(|node| f64::from(node.cores) * node.speed).sum();

@@ -4,7 +4,7 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-use policy::balance::{Cause, NodeNumber, Random, SameDistance, Ties, Tunables};
+use policy::balance::{Affinity, Cause, NodeNumber, Random, Tunables, UniformDistance};
 use policy::gossip::{Action, Event as GossipEvent, Gossip, LoadEntry, Settings};
 
 use super::machine::{Job, Machine, Stage};
@@ -19,7 +19,7 @@ mod compute;
 #[must_use]
 pub fn simulate(scenario: &Scenario, workload: &Workload, policy: Policy) -> Outcome {
     if policy == Policy::Ideal {
-        return Outcome::new(workload, &ideal::finishes_s(workload));
+        return Outcome::new(workload, &ideal::finish_times_s(workload));
     }
     simulate_with(scenario, workload, policy, policy.tunables())
 }
@@ -44,60 +44,60 @@ pub struct World<'a> {
     pub(super) workload: &'a Workload,
     pub(super) policy: Policy,
     pub(super) tunables: Tunables,
-    pub(super) distance: SameDistance,
+    pub(super) distance: UniformDistance,
     pub(super) machines: Vec<Machine>,
     pub(super) jobs: Vec<Job>,
     pub(super) random: Random,
     pub(super) now_s: f64,
-    events: BinaryHeap<Reverse<Due>>,
+    events: BinaryHeap<Reverse<ScheduledEvent>>,
     next_arrival: usize,
     unfinished: usize,
     members: Vec<NodeNumber>,
     pub(super) migrations: usize,
     pub(super) returns: usize,
-    pub(super) hasty: usize,
-    pub(super) left: Vec<Vec<(usize, f64)>>,
+    pub(super) early_moves: usize,
+    pub(super) departures: Vec<Vec<(usize, f64)>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Event {
     Finish { node: usize, version: u64 },
     Start { job: usize },
-    Look { node: usize },
+    Balance { node: usize },
     Gossip { node: usize },
     Freeze { job: usize },
-    Land { job: usize },
+    Resume { job: usize },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Due {
+struct ScheduledEvent {
     at_s: f64,
     event: Event,
 }
 
-impl Eq for Due {}
+impl Eq for ScheduledEvent {}
 
-impl PartialOrd for Due {
-    fn partial_cmp(&self, other: &Due) -> Option<Ordering> {
+impl PartialOrd for ScheduledEvent {
+    fn partial_cmp(&self, other: &ScheduledEvent) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Due {
-    fn cmp(&self, other: &Due) -> Ordering {
+impl Ord for ScheduledEvent {
+    fn cmp(&self, other: &ScheduledEvent) -> Ordering {
         self.at_s.total_cmp(&other.at_s).then(self.event.cmp(&other.event))
     }
 }
 
 impl<'a> World<'a> {
     fn new(scenario: &'a Scenario, workload: &'a Workload, policy: Policy) -> World<'a> {
-        let mut random = Random::new(scenario.seed ^ SEED_OF_CHANCE);
+        let mut random = Random::new(scenario.seed ^ SEED_SALT);
         let interval = Duration::from_secs_f64(scenario.gossip_s);
         let settings = Settings { interval, ..Settings::default() };
         let nodes = workload.nodes.iter().enumerate();
         let machines = nodes.map(|(number, spec)| {
-            let seed = random.bits();
-            let gossip = policy.listens().then(|| Gossip::new(settings, node_number(number), 1, seed));
+            let seed = random.next_bits();
+            let gossip = policy.uses_gossip().then(|| Gossip::new(settings, node_number(number), 1, seed));
             Machine::new(number, *spec, gossip)
         });
         let machines: Vec<Machine> = machines.collect();
@@ -108,7 +108,7 @@ impl<'a> World<'a> {
             age_s: 0.0,
             slowdown: 1.0,
             peers: Vec::new(),
-            journey: policy::balance::journey::Journey::default(),
+            journey: policy::balance::migration_history::MigrationHistory::default(),
             cause: Cause::Benefit,
             moved_s: None,
             finished_s: 0.0,
@@ -118,7 +118,7 @@ impl<'a> World<'a> {
             workload,
             policy,
             tunables: policy.tunables(),
-            distance: SameDistance(RTT_S),
+            distance: UniformDistance(RTT_S),
             jobs: workload.jobs.iter().map(|spec| job(spec.work_s)).collect(),
             random,
             now_s: 0.0,
@@ -129,19 +129,19 @@ impl<'a> World<'a> {
             machines,
             migrations: 0,
             returns: 0,
-            hasty: 0,
-            left: vec![Vec::new(); workload.jobs.len()],
+            early_moves: 0,
+            departures: vec![Vec::new(); workload.jobs.len()],
         }
     }
 
     fn run(&mut self) {
         for node in 0..self.machines.len() {
-            if self.policy.listens() {
+            if self.policy.uses_gossip() {
                 self.gossip(node);
             }
-            if self.policy.moves() {
-                let at_s = WARM_UP_S + self.random.unit() * self.tunables.tick.as_secs_f64();
-                self.schedule(at_s, Event::Look { node });
+            if self.policy.migrates() {
+                let at_s = WARM_UP_S + self.random.next_fraction() * self.tunables.tick.as_secs_f64();
+                self.schedule(at_s, Event::Balance { node });
             }
         }
         while self.unfinished > 0 {
@@ -172,14 +172,14 @@ impl<'a> World<'a> {
         Outcome {
             migrations: self.migrations,
             returns: self.returns,
-            hasty: self.hasty,
+            early_moves: self.early_moves,
             overcommit: overcommit_s / node_time_s,
             ..Outcome::new(self.workload, &finishes)
         }
     }
 
     pub(super) fn schedule(&mut self, at_s: f64, event: Event) {
-        self.events.push(Reverse(Due { at_s, event }));
+        self.events.push(Reverse(ScheduledEvent { at_s, event }));
     }
 
     /// Returns the simulated time as the `Duration` that the policy code expects.
@@ -197,17 +197,20 @@ impl<'a> World<'a> {
             Event::Start { job } => {
                 let node = self.jobs[job].node;
                 let key = (self.home(job), job as u64);
-                self.machines[node].desk.release(key);
-                self.enter(job, node);
+                self.machines[node].reservations.release(key);
+                self.add_to_node(job, node);
             }
-            Event::Look { node } => {
-                migrate::look(self, node);
-                let jitter = 0.9 + 0.2 * self.random.unit();
-                self.schedule(self.now_s + jitter * self.tunables.tick.as_secs_f64(), Event::Look { node });
+            Event::Balance { node } => {
+                migrate::balance(self, node);
+                let jitter = 0.9 + 0.2 * self.random.next_fraction();
+                self.schedule(
+                    self.now_s + jitter * self.tunables.tick.as_secs_f64(),
+                    Event::Balance { node },
+                );
             }
             Event::Gossip { node } => self.gossip(node),
             Event::Freeze { job } => self.freeze(job),
-            Event::Land { job } => self.land(job),
+            Event::Resume { job } => self.resume_on_target(job),
         }
     }
 
@@ -216,9 +219,9 @@ impl<'a> World<'a> {
     }
 
     /// Returns the home and peers of a job, with the call rate as its home would measure it.
-    pub(super) fn ties(&self, job: usize) -> Ties<'_> {
+    pub(super) fn ties(&self, job: usize) -> Affinity<'_> {
         let calls_per_cpu_s = self.workload.jobs[job].calls_per_cpu_s;
-        Ties { home: self.home(job), calls_per_cpu_s, peers: &self.jobs[job].peers }
+        Affinity { home: self.home(job), calls_per_cpu_s, peers: &self.jobs[job].peers }
     }
 
     /// Starts a job on `node`: immediately at home, after `REMOTE_START_S` elsewhere.
@@ -226,24 +229,24 @@ impl<'a> World<'a> {
         self.jobs[job].node = node;
         self.jobs[job].stage = Stage::Starting;
         if node == self.workload.jobs[job].home {
-            self.enter(job, node);
+            self.add_to_node(job, node);
         } else {
             self.schedule(self.now_s + REMOTE_START_S, Event::Start { job });
         }
     }
 
-    pub(super) fn enter(&mut self, job: usize, node: usize) {
+    pub(super) fn add_to_node(&mut self, job: usize, node: usize) {
         self.account(node);
         let machine = &mut self.machines[node];
         machine.jobs.push(job);
         machine.mem_mib += self.workload.jobs[job].mem_mib;
         self.jobs[job].node = node;
         self.jobs[job].stage = Stage::Running;
-        self.meet(job);
+        self.update_peers(job);
         self.reschedule(node);
     }
 
-    pub(super) fn leave(&mut self, job: usize) {
+    pub(super) fn remove_from_node(&mut self, job: usize) {
         let node = self.jobs[job].node;
         self.account(node);
         let machine = &mut self.machines[node];
@@ -255,10 +258,13 @@ impl<'a> World<'a> {
     fn gossip(&mut self, node: usize) {
         let now = self.now();
         let machine = &mut self.machines[node];
-        let moves_30s = machine.brake.recent(now, &self.tunables);
-        let own = LoadEntry { moves_30s, ..LoadEntry::of(&machine.desk.load(&machine.measured(), now)) };
+        let moves_30s = machine.rate_limiter.recent_count(now, &self.tunables);
+        let own_load = LoadEntry {
+            moves_30s,
+            ..LoadEntry::from_load(&machine.reservations.load(&machine.measured_load(), now))
+        };
         let Some(gossip) = &mut machine.gossip else { return };
-        let actions = gossip.step(GossipEvent::Tick { now, own, members: &self.members });
+        let actions = gossip.step(GossipEvent::Tick { now, own: own_load, members: &self.members });
         let next_s = gossip.next_round().map_or(self.now_s + 1.0, |next| next.as_secs_f64());
         self.schedule(next_s.max(self.now_s), Event::Gossip { node });
         for action in actions {
@@ -274,8 +280,8 @@ impl<'a> World<'a> {
 }
 
 /// Converts a node's index to its node number.
-pub(super) fn node_number(place: usize) -> NodeNumber {
-    NodeNumber(u32::try_from(place).expect("the node index must fit a u32"))
+pub(super) fn node_number(index: usize) -> NodeNumber {
+    NodeNumber(u32::try_from(index).expect("the node index must fit a u32"))
 }
 
 /// Round-trip time between any two nodes, in seconds.
@@ -285,7 +291,7 @@ pub(super) const RTT_S: f64 = 100e-6;
 const REMOTE_START_S: f64 = 0.02;
 
 /// Remaining work below this many seconds is treated as a rounding error.
-const WORK_LEFT_S: f64 = 1e-9;
+const WORK_EPSILON_S: f64 = 1e-9;
 
 /// XORed into the seed so that the simulation's random numbers differ from the workload generator's.
-const SEED_OF_CHANCE: u64 = 0x5eed_0fc4_a4ce_0001;
+const SEED_SALT: u64 = 0x5eed_0fc4_a4ce_0001;

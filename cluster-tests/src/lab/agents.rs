@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use machine::config::CAME_HOME_FILE;
 
-use super::exec::{Finished, Program, User};
+use super::exec::{Program, ProgramOutput, User};
 use super::{Lab, LabError, LabNode, process};
 
 impl Lab {
@@ -17,17 +17,17 @@ impl Lab {
     /// [`AGENT_LOG`]. Processes of uid 0 may migrate.
     ///
     /// # Errors
-    /// Returns [`LabError::Homing`] if a command fails, or [`LabError::Late`] if a node does not appear in time.
+    /// Returns [`LabError::Homing`] if a command fails, or [`LabError::Timeout`] if a node does not appear in time.
     pub fn start_cluster(&self) -> Result<(), LabError> {
-        self.start_cluster_by(1, listen, LabNode::start_agent)
+        self.start_cluster_by(1, listen_args, LabNode::start_agent)
     }
 
     /// Like [`Lab::start_cluster`], but the first `servers` nodes are Raft servers.
     ///
     /// # Errors
     /// See [`Lab::start_cluster`].
-    pub fn start_cluster_with(&self, servers: usize) -> Result<(), LabError> {
-        self.start_cluster_by(servers, listen, LabNode::start_agent)
+    pub fn start_cluster_with_servers(&self, servers: usize) -> Result<(), LabError> {
+        self.start_cluster_by(servers, listen_args, LabNode::start_agent)
     }
 
     /// Like [`Lab::start_cluster`], but with load balancing enabled; `flags` describe the nodes' resources to the
@@ -36,8 +36,8 @@ impl Lab {
     /// # Errors
     /// See [`Lab::start_cluster`].
     pub fn start_balancing(&self, flags: &[&str]) -> Result<(), LabError> {
-        self.start_cluster_by(1, listen, |node| {
-            node.start_agent_as(&[&["--allow-root"], flags].concat(), &[])
+        self.start_cluster_by(1, listen_args, |node| {
+            node.spawn_agent(&[&["--allow-root"], flags].concat(), &[])
         })
     }
 
@@ -46,15 +46,15 @@ impl Lab {
     ///
     /// # Errors
     /// See [`Lab::start_cluster`].
-    pub fn start_distrustful(&self, env: &[(&str, &str)]) -> Result<(), LabError> {
-        self.start_cluster_by(1, listen, |node| node.start_agent_as(&["--no-balance"], env))
+    pub fn start_untrusted_cluster(&self, env: &[(&str, &str)]) -> Result<(), LabError> {
+        self.start_cluster_by(1, listen_args, |node| node.spawn_agent(&["--no-balance"], env))
     }
 
     /// Like [`Lab::start_cluster`], but without `--listen`, so that agents follow changes of their machine's address.
     ///
     /// # Errors
     /// See [`Lab::start_cluster`].
-    pub fn start_anywhere(&self) -> Result<(), LabError> {
+    pub fn start_roaming_cluster(&self) -> Result<(), LabError> {
         self.start_cluster_by(1, |_| Vec::new(), LabNode::start_agent)
     }
 
@@ -65,15 +65,15 @@ impl Lab {
         start: impl Fn(&LabNode) -> Result<(), LabError>,
     ) -> Result<(), LabError> {
         let [first, others @ ..] = self.nodes() else { return Ok(()) };
-        done(first, &with(&["init", "--name", first.name()], &listen(first)))?;
+        run_homing(first, &concat_args(&["init", "--name", first.name()], &listen(first)))?;
         start(first)?;
         for (node, number) in others.iter().zip(2..) {
             let role = if number <= servers { "server" } else { "node" };
             // The output is `homing join ADDRESS TOKEN`, which is run as a user would type it.
-            let line = done(first, &["token", "create", "--role", role])?.text();
+            let line = run_homing(first, &["token", "create", "--role", role])?.text();
             let mut join: Vec<&str> = line.split_whitespace().skip(1).collect();
             join.extend(["--name", node.name()]);
-            done(node, &with(&join, &listen(node)))?;
+            run_homing(node, &concat_args(&join, &listen(node)))?;
             start(node)?;
         }
         self.wait_for_members()
@@ -83,24 +83,25 @@ impl Lab {
     /// since.
     ///
     /// # Errors
-    /// Returns [`LabError::Homing`] if an agent does not respond, or [`LabError::Late`] on timeout.
+    /// Returns [`LabError::Homing`] if an agent does not respond, or [`LabError::Timeout`] on timeout.
     pub fn wait_for_members(&self) -> Result<(), LabError> {
-        let deadline = Instant::now() + JOIN_PATIENCE;
+        let deadline = Instant::now() + JOIN_TIMEOUT;
         for node in self.nodes() {
             loop {
-                let listed = done(node, &["nodes", "--json"])?.output;
+                let listed = run_homing(node, &["nodes", "--json"])?.output;
                 let listed: serde_json::Value = serde_json::from_slice(&listed).unwrap_or_default();
                 let nodes = listed["nodes"].as_array();
-                let up = nodes.map_or(0, |nodes| nodes.iter().filter(|node| node["state"] == UP).count());
+                let up =
+                    nodes.map_or(0, |nodes| nodes.iter().filter(|node| node["state"] == STATE_OK).count());
                 if up == self.nodes().len() {
                     break;
                 }
                 if Instant::now() > deadline {
                     let program = format!("homing nodes --json at {}, {listed}", node.name());
-                    return Err(LabError::Late {
+                    return Err(LabError::Timeout {
                         program,
-                        what: "listed all nodes",
-                        patience: JOIN_PATIENCE,
+                        expected_event: "listed all nodes",
+                        timeout: JOIN_TIMEOUT,
                     });
                 }
                 thread::sleep(POLL_INTERVAL);
@@ -114,7 +115,7 @@ impl LabNode {
     /// Starts the node's agent and waits until it responds.
     ///
     /// # Errors
-    /// Returns [`LabError::Late`], which includes the agent's log, if it does not respond in time.
+    /// Returns [`LabError::Timeout`], which includes the agent's log, if it does not respond in time.
     pub fn start_agent(&self) -> Result<(), LabError> {
         self.start_agent_with(&[], &[])
     }
@@ -124,24 +125,28 @@ impl LabNode {
     /// # Errors
     /// See [`LabNode::start_agent`].
     pub fn start_agent_with(&self, flags: &[&str], env: &[(&str, &str)]) -> Result<(), LabError> {
-        self.start_agent_as(&[&["--allow-root", "--no-balance"], flags].concat(), env)
+        self.spawn_agent(&[&["--allow-root", "--no-balance"], flags].concat(), env)
     }
 
-    fn start_agent_as(&self, flags: &[&str], env: &[(&str, &str)]) -> Result<(), LabError> {
+    fn spawn_agent(&self, flags: &[&str], env: &[(&str, &str)]) -> Result<(), LabError> {
         let start = format!("setsid \"$0\" agent \"$@\" </dev/null >>{AGENT_LOG} 2>&1 &");
-        let start = Program::new("sh").args(&["-c", &start, &self.program()?.to_string_lossy()]);
+        let start = Program::new("sh").args(&["-c", &start, &self.homing_path()?.to_string_lossy()]);
         let mut start = start.args(flags).user(User::Root);
         if let Ok(filter) = env::var(LOG_FILTER) {
             start = start.env(LOG_FILTER, &filter);
         }
         start = env.iter().fold(start, |start, (key, value)| start.env(key, value));
-        self.exec(&start)?.finish(START_PATIENCE)?;
-        let deadline = Instant::now() + START_PATIENCE;
+        self.exec(&start)?.finish(START_TIMEOUT)?;
+        let deadline = Instant::now() + START_TIMEOUT;
         while self.homing(&["nodes"])?.code != 0 {
             if Instant::now() > deadline {
                 let log = self.read_file(AGENT_LOG).unwrap_or_default();
                 let program = format!("the agent of {}, {}", self.name(), String::from_utf8_lossy(&log));
-                return Err(LabError::Late { program, what: "responded", patience: START_PATIENCE });
+                return Err(LabError::Timeout {
+                    program,
+                    expected_event: "responded",
+                    timeout: START_TIMEOUT,
+                });
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -153,7 +158,7 @@ impl LabNode {
     /// Set `HOMING_LOG=debug` in the test's environment for more detail.
     #[must_use]
     pub fn logs(&self) -> String {
-        let all = format!("tail -v -n +1 {WARDENS}/*.log {AGENT_LOG} 2>/dev/null || true");
+        let all = format!("tail -v -n +1 {WARDENS_DIR}/*.log {AGENT_LOG} 2>/dev/null || true");
         let logs = self.run(&["sh", "-c", &all]).map_or_else(|error| error.to_string(), |logs| logs.text());
         format!("{}: {logs}\n", self.name())
     }
@@ -161,15 +166,15 @@ impl LabNode {
     /// Returns whether a home warden may still report that a process came home, or has a report that the agent has not
     /// read.
     #[must_use]
-    pub fn awaits_homecomings(&self) -> bool {
+    pub fn has_pending_home_returns(&self) -> bool {
         !self.home_wardens().is_empty()
-            || self.run(&["ls", WARDENS]).is_ok_and(|files| files.text().contains(CAME_HOME_FILE))
+            || self.run(&["ls", WARDENS_DIR]).is_ok_and(|files| files.text().contains(CAME_HOME_FILE))
     }
 
     /// Allows programs that came home by themselves to migrate again immediately; returns false if there are none.
     #[must_use]
-    pub fn end_stays(&self) -> bool {
-        self.run(&["sh", "-c", &format!("rm {WARDENS}/*.stay")]).is_ok()
+    pub fn clear_home_stays(&self) -> bool {
+        self.run(&["sh", "-c", &format!("rm {WARDENS_DIR}/*.stay")]).is_ok()
     }
 
     /// Returns the PID of the node's agent in this process's PID namespace, or `None` if it is not running.
@@ -199,35 +204,35 @@ impl LabNode {
     /// Returns the latest epoch of any family of this node's process `pid`. Epoch files remain after a family exits.
     #[must_use]
     pub fn epoch(&self, pid: u32) -> u64 {
-        let (entries, prefix) = (fs::read_dir(self.outside(WARDENS)), format!("home-{pid}-"));
+        let (entries, prefix) = (fs::read_dir(self.host_path(WARDENS_DIR)), format!("home-{pid}-"));
         let names =
             entries.into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
         let records = names.filter(|name| name.starts_with(&prefix) && name.ends_with(".epoch"));
         let epochs = records.filter_map(|name| {
-            let text = self.read_file(&format!("{WARDENS}/{name}")).ok()?;
+            let text = self.read_file(&format!("{WARDENS_DIR}/{name}")).ok()?;
             String::from_utf8(text).ok()?.split_whitespace().next()?.parse().ok()
         });
         epochs.max().unwrap_or(0)
     }
 
     /// Returns the PIDs of the node's `homing` processes whose first one or two arguments satisfy `matches_args`.
-    fn homing_pids(&self, is_it: impl Fn(&[&str]) -> bool) -> Vec<u32> {
+    fn homing_pids(&self, matches_args: impl Fn(&[&str]) -> bool) -> Vec<u32> {
         let Ok(namespace) = process::pid_namespace(self.init_pid()) else { return Vec::new() };
-        let runs_it = |&pid: &u32| {
+        let is_match = |&pid: &u32| {
             let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
             let mut words = line.split('\0');
-            let is_homing = words.next().is_some_and(|program| program.ends_with(HOMING));
+            let is_homing = words.next().is_some_and(|program| program.ends_with(HOMING_SUFFIX));
             let words: Vec<&str> = words.collect();
             is_homing
-                && (1..=words.len().min(2)).any(|count| is_it(&words[..count]))
+                && (1..=words.len().min(2)).any(|count| matches_args(&words[..count]))
                 && process::pid_namespace(pid).is_ok_and(|other| other == namespace)
         };
-        process::all_processes().into_iter().filter(runs_it).collect()
+        process::all_processes().into_iter().filter(is_match).collect()
     }
 }
 
 /// Runs a `homing` command that must succeed.
-fn done(node: &LabNode, args: &[&str]) -> Result<Finished, LabError> {
+fn run_homing(node: &LabNode, args: &[&str]) -> Result<ProgramOutput, LabError> {
     let finished = node.homing(args)?;
     if finished.code == 0 {
         return Ok(finished);
@@ -236,15 +241,15 @@ fn done(node: &LabNode, args: &[&str]) -> Result<Finished, LabError> {
         node: node.name().to_owned(),
         command: args.join(" "),
         code: finished.code,
-        reason: String::from_utf8_lossy(&finished.errors).trim().to_owned(),
+        reason: String::from_utf8_lossy(&finished.stderr).trim().to_owned(),
     })
 }
 
-fn listen(node: &LabNode) -> Vec<String> {
+fn listen_args(node: &LabNode) -> Vec<String> {
     vec!["--listen".to_owned(), format!("{}:{AGENT_PORT}", node.address())]
 }
 
-fn with<'a>(words: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
+fn concat_args<'a>(words: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
     words.iter().copied().chain(more.iter().map(String::as_str)).collect()
 }
 
@@ -255,13 +260,13 @@ pub const AGENT_LOG: &str = "/var/log/homing.log";
 const LOG_FILTER: &str = "HOMING_LOG";
 
 /// Directory of a node's warden sockets and logs.
-pub(super) const WARDENS: &str = "/run/homing/wardens";
+pub(super) const WARDENS_DIR: &str = "/run/homing/wardens";
 
 /// Suffix of the path of the `homing` binary.
-const HOMING: &str = "homing";
+const HOMING_SUFFIX: &str = "homing";
 
 const AGENT_PORT: u16 = 7749;
-const UP: &str = "ok";
-const JOIN_PATIENCE: Duration = Duration::from_secs(20);
-const START_PATIENCE: Duration = Duration::from_secs(20);
+const STATE_OK: &str = "ok";
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

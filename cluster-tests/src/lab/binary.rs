@@ -6,14 +6,14 @@ use std::{env, fs, io};
 
 use tempfile::NamedTempFile;
 
-use super::{LabError, programs};
+use super::{LabError, programs_dir};
 
 /// The `homing` command under test: this build, or a copy of the file that `HOMING_BINARY` names.
 ///
 /// # Errors
-/// As [`programs`], or [`LabError::Binary`].
+/// As [`programs_dir`], or [`LabError::Binary`].
 pub fn homing() -> Result<PathBuf, LabError> {
-    let programs = programs()?;
+    let programs = programs_dir()?;
     let Some(path) = env::var_os("HOMING_BINARY").map(PathBuf::from) else { return Ok(programs.join(NAME)) };
     // The nodes see no other directory of this machine.
     copy_once(&path, &programs.join("other-builds")).map_err(|source| LabError::Binary { path, source })

@@ -12,7 +12,7 @@ use node_agent::dev::node::spec_argument;
 use node_agent::dev::root;
 use node_agent::dev::spec::{NODE_INIT_VERB, NodeSpec};
 
-use super::{LabError, programs};
+use super::{LabError, programs_dir};
 
 /// The lab's private Docker image, removed when dropped.
 #[derive(Debug)]
@@ -26,17 +26,17 @@ impl Image {
     pub(super) fn build(directory: &Path) -> Result<Image, LabError> {
         let files = directory.join("image");
         fs::create_dir(&files).map_err(LabError::Directory)?;
-        root::lay_out(&files)?;
+        root::populate(&files)?;
         let name = format!("homing-lab-{}", std::process::id());
         let mut tar = Command::new("tar");
         tar.arg("-C").arg(&files).args(["-c", "."]).stdout(Stdio::piped());
         let mut tar = tar.spawn().map_err(|source| LabError::Run { program: "tar".into(), source })?;
         let content = tar.stdout.take().expect("stdout is piped");
         docker("import", Command::new("docker").args(["import", "-", &name]).stdin(content))?;
-        let packed = tar.wait().map_err(|source| LabError::Run { program: "tar".into(), source })?;
-        let image = Image { name, programs: programs()?.to_string_lossy().into_owned() };
-        if !packed.success() {
-            return Err(LabError::Docker { verb: "import".into(), reason: format!("tar: {packed}") });
+        let tar_status = tar.wait().map_err(|source| LabError::Run { program: "tar".into(), source })?;
+        let image = Image { name, programs: programs_dir()?.to_string_lossy().into_owned() };
+        if !tar_status.success() {
+            return Err(LabError::Docker { verb: "import".into(), reason: format!("tar: {tar_status}") });
         }
         fs::remove_dir_all(&files).map_err(LabError::Directory)?;
         Ok(image)
@@ -114,7 +114,7 @@ impl Container {
 }
 
 /// Returns whether Docker has an image or a container of this name.
-pub(super) fn knows(name: &str) -> bool {
+pub(super) fn exists(name: &str) -> bool {
     docker("inspect", Command::new("docker").args(["inspect", name])).is_ok()
 }
 

@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::node::Entrance;
+use super::node::ExecMethod;
 use super::stream::Stream;
 use super::{LabError, LabNode};
 use running::POLL_INTERVAL;
 
 mod running;
 
-pub use running::{Finished, Part, Running};
+pub use running::{LabProcess, ProgramOutput, RunningProgram};
 
 /// A program to run on a node.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub struct Program {
     args: Vec<String>,
     env: Vec<(String, String)>,
     user: User,
-    is_command: bool,
+    is_control_command: bool,
 }
 
 impl Program {
@@ -31,7 +31,7 @@ impl Program {
     pub fn new(program: impl Into<PathBuf>) -> Program {
         let program: PathBuf = program.into();
         let args = vec![program.to_string_lossy().into_owned()];
-        Program { args, env: Vec::new(), user: User::Worker, is_command: false }
+        Program { args, env: Vec::new(), user: User::Worker, is_control_command: false }
     }
 
     /// Adds arguments.
@@ -51,8 +51,8 @@ impl Program {
     /// Marks the program as a control command that is not itself under test. It then enters a container with `nsenter`,
     /// because `docker exec` takes a third of a second.
     #[must_use]
-    pub(super) fn command(mut self) -> Program {
-        self.is_command = true;
+    pub(super) fn control_command(mut self) -> Program {
+        self.is_control_command = true;
         self
     }
 
@@ -77,7 +77,7 @@ pub enum User {
 
 impl User {
     /// The unprivileged users.
-    pub const ORDINARY: [User; 2] = [User::Worker, User::Colleague];
+    pub const UNPRIVILEGED: [User; 2] = [User::Worker, User::Colleague];
 
     /// Returns the user's UID, which is also the GID.
     #[must_use]
@@ -110,16 +110,17 @@ impl User {
     }
 }
 
-pub(super) fn start(node: &LabNode, program: &Program) -> Result<Running, LabError> {
+pub(super) fn start(node: &LabNode, program: &Program) -> Result<RunningProgram, LabError> {
     let (mut command, pid_file) = command(node, program);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let name = program.args.join(" ");
     let mut child = command.spawn().map_err(|source| run_error(&name, source))?;
     let output = Stream::read(child.stdout.take().expect("stdout is piped"));
-    let errors = Stream::read(child.stderr.take().expect("stderr is piped"));
+    let stderr = Stream::read(child.stderr.take().expect("stderr is piped"));
     let stdin = child.stdin.take();
-    let mut running = Running { program: name, child, stdin, output, errors, pid: 0, outer_pid: 0 };
-    running.pid = wait_for_pid(node, &pid_file).ok_or_else(|| running.late("started", START_PATIENCE))?;
+    let mut running = RunningProgram { program: name, child, stdin, output, stderr, pid: 0, outer_pid: 0 };
+    running.pid =
+        wait_for_pid(node, &pid_file).ok_or_else(|| running.timeout_error("started", START_TIMEOUT))?;
     running.outer_pid = node.outer_pid(running.pid).unwrap_or_default();
     Ok(running)
 }
@@ -129,7 +130,7 @@ pub(super) fn command(node: &LabNode, program: &Program) -> (Command, String) {
     static STARTED: AtomicU32 = AtomicU32::new(0);
     let number = STARTED.fetch_add(1, Ordering::Relaxed);
     let pid_file = format!("{PID_DIRECTORY}/{}-{number}", std::process::id());
-    let mut command = enter(node, program);
+    let mut command = enter_command(node, program);
     command.args(["/usr/bin/env", "-i", "PATH=/usr/sbin:/usr/bin", "LANG=C.UTF-8"]);
     command.arg(format!("HOME={}", program.user.home()));
     command.args(program.env.iter().map(|(key, value)| format!("{key}={value}")));
@@ -138,11 +139,13 @@ pub(super) fn command(node: &LabNode, program: &Program) -> (Command, String) {
     (command, pid_file)
 }
 
-fn enter(node: &LabNode, program: &Program) -> Command {
+fn enter_command(node: &LabNode, program: &Program) -> Command {
     let user = program.user;
-    match node.entrance() {
-        Entrance::Container(container) if !program.is_command => return container.exec_command(user.id()),
-        Entrance::Machine(machine) => return machine.exec_command(user.id()),
+    match node.exec_method() {
+        ExecMethod::Container(container) if !program.is_control_command => {
+            return container.exec_command(user.id());
+        }
+        ExecMethod::Machine(machine) => return machine.exec_command(user.id()),
         _ => {}
     }
     let mut command = Command::new("nsenter");
@@ -153,10 +156,10 @@ fn enter(node: &LabNode, program: &Program) -> Command {
 
 /// Waits for a program to write its PID to `file`; returns `None` on timeout.
 pub(super) fn wait_for_pid(node: &LabNode, file: &str) -> Option<u32> {
-    let deadline = Instant::now() + START_PATIENCE;
+    let deadline = Instant::now() + START_TIMEOUT;
     while Instant::now() < deadline {
-        let told = node.read_file(file).ok().and_then(|text| String::from_utf8(text).ok());
-        if let Some(pid) = told.and_then(|text| text.strip_suffix('\n')?.parse().ok()) {
+        let content = node.read_file(file).ok().and_then(|text| String::from_utf8(text).ok());
+        if let Some(pid) = content.and_then(|text| text.strip_suffix('\n')?.parse().ok()) {
             return Some(pid);
         }
         thread::sleep(POLL_INTERVAL);
@@ -164,7 +167,7 @@ pub(super) fn wait_for_pid(node: &LabNode, file: &str) -> Option<u32> {
     None
 }
 
-pub(super) fn shell_code(status: ExitStatus) -> i32 {
+pub(super) fn shell_exit_code(status: ExitStatus) -> i32 {
     status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(-1)
 }
 
@@ -175,4 +178,4 @@ fn run_error(program: &str, source: io::Error) -> LabError {
 /// Directory on every node in which programs write their PID files.
 pub(super) const PID_DIRECTORY: &str = "/run/lab";
 
-const START_PATIENCE: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);

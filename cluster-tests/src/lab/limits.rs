@@ -33,13 +33,13 @@ impl Group {
     /// # Errors
     /// Returns [`LabError::Group`] if the controller is missing or may not be used.
     pub fn new(limit: Limit) -> Result<Group, LabError> {
-        static MADE: AtomicU32 = AtomicU32::new(0);
-        let (parent, files) = place(limit);
+        static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
+        let (parent, files) = limit_files(limit);
         let failed = |path: &Path| {
             let path = path.to_owned();
             move |source| LabError::Group { path, source }
         };
-        let number = MADE.fetch_add(1, Ordering::Relaxed);
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let path = parent.join(format!("homing-lab-{}-{number}", std::process::id()));
         fs::create_dir(&path).map_err(failed(&path))?;
         let group = Group { path, parent };
@@ -54,8 +54,8 @@ impl Group {
     ///
     /// # Errors
     /// Returns [`LabError::Group`] if the process no longer exists.
-    pub fn take(&self, pid: u32) -> Result<(), LabError> {
-        let file = self.path.join(PROCESSES);
+    pub fn add_process(&self, pid: u32) -> Result<(), LabError> {
+        let file = self.path.join(PROCS_FILE);
         fs::write(&file, pid.to_string()).map_err(|source| LabError::Group { path: file, source })
     }
 
@@ -73,17 +73,17 @@ impl Group {
     /// Returns the host PIDs of the processes in the cgroup.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
-        let text = fs::read_to_string(self.path.join(PROCESSES)).unwrap_or_default();
+        let text = fs::read_to_string(self.path.join(PROCS_FILE)).unwrap_or_default();
         text.lines().filter_map(|line| line.parse().ok()).collect()
     }
 }
 
 impl Drop for Group {
     fn drop(&mut self) {
-        let deadline = Instant::now() + REMOVE_PATIENCE;
+        let deadline = Instant::now() + REMOVE_TIMEOUT;
         while let Err(error) = fs::remove_dir(&self.path) {
             // Moving fails harmlessly for a process that has exited in the meantime.
-            self.pids().iter().for_each(|pid| drop(fs::write(self.parent.join(PROCESSES), pid.to_string())));
+            self.pids().iter().for_each(|pid| drop(fs::write(self.parent.join(PROCS_FILE), pid.to_string())));
             if error.kind() == io::ErrorKind::NotFound || Instant::now() > deadline {
                 tracing::warn!(%error, path = %self.path.display(), "could not remove the cgroup");
                 return;
@@ -98,13 +98,13 @@ impl Drop for Group {
 /// # Errors
 /// Returns [`LabError::Group`] if the process is in no such cgroup.
 pub fn tighten(pid: u32, limit: Limit) -> Result<(), LabError> {
-    let (root, files) = place(limit);
+    let (root, files) = limit_files(limit);
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     // Lines look like `8:pids:/path`, or `0::/path` for cgroup v2.
     let mut paths = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-    let is_it = |controllers: &str| controllers.split(',').any(|name| root.ends_with(name));
-    let path =
-        paths.find(|(controllers, path)| *path != "/" && (controllers.is_empty() || is_it(controllers)));
+    let has_controller = |controllers: &str| controllers.split(',').any(|name| root.ends_with(name));
+    let path = paths
+        .find(|(controllers, path)| *path != "/" && (controllers.is_empty() || has_controller(controllers)));
     let group = root.join(path.map_or(NO_GROUP, |(_, path)| path.trim_start_matches('/')));
     files.into_iter().try_for_each(|(file, text)| {
         let file = group.join(file);
@@ -113,19 +113,19 @@ pub fn tighten(pid: u32, limit: Limit) -> Result<(), LabError> {
 }
 
 /// Returns the parent directory for a cgroup with this limit, and the files and values that set the limit.
-fn place(limit: Limit) -> (PathBuf, Vec<(&'static str, String)>) {
+fn limit_files(limit: Limit) -> (PathBuf, Vec<(&'static str, String)>) {
     let root = Path::new(ROOT);
-    let (controller, one, two) = match limit {
+    let (controller, v1_files, v2_file) = match limit {
         Limit::Memory(bytes) => {
             ("memory", vec![("memory.limit_in_bytes", bytes.to_string())], ("memory.max", bytes.to_string()))
         }
         Limit::Cpu(thousandths) => {
             let quota_us = u64::from(thousandths) * PERIOD_US / 1000;
-            let one = vec![
+            let v1_files = vec![
                 ("cpu.cfs_period_us", PERIOD_US.to_string()),
                 ("cpu.cfs_quota_us", quota_us.to_string()),
             ];
-            ("cpu", one, ("cpu.max", format!("{quota_us} {PERIOD_US}")))
+            ("cpu", v1_files, ("cpu.max", format!("{quota_us} {PERIOD_US}")))
         }
         Limit::Pids(count) => {
             ("pids", vec![("pids.max", count.to_string())], ("pids.max", count.to_string()))
@@ -134,14 +134,14 @@ fn place(limit: Limit) -> (PathBuf, Vec<(&'static str, String)>) {
     if root.join("cgroup.controllers").exists() {
         // This has no effect if the controller is already enabled. If it fails, the new cgroup lacks the limit file.
         let _ = fs::write(root.join("cgroup.subtree_control"), format!("+{controller}"));
-        return (root.to_owned(), vec![two]);
+        return (root.to_owned(), vec![v2_file]);
     }
-    (root.join(controller), one)
+    (root.join(controller), v1_files)
 }
 
 const ROOT: &str = "/sys/fs/cgroup";
 const NO_GROUP: &str = "a group of its own";
-const PROCESSES: &str = "cgroup.procs";
+const PROCS_FILE: &str = "cgroup.procs";
 const PERIOD_US: u64 = 100_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const REMOVE_PATIENCE: Duration = Duration::from_secs(5);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(5);

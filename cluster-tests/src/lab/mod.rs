@@ -7,10 +7,11 @@
 
 mod agents;
 mod binary;
-mod census;
 mod containers;
+mod error;
 mod exec;
-mod failure;
+mod host_resources;
+mod leaks;
 mod limits;
 pub mod machines;
 mod node;
@@ -19,7 +20,6 @@ mod process;
 mod stay;
 mod stream;
 mod terminal;
-mod traces;
 mod unit;
 
 use std::path::{Path, PathBuf};
@@ -31,17 +31,17 @@ use tempfile::TempDir;
 
 pub use agents::AGENT_LOG;
 pub use binary::homing;
-pub use census::{control_groups, is_deserted};
 use containers::Image;
-pub use exec::{Finished, Part, Program, Running, User};
-pub use failure::LabError;
+pub use error::LabError;
+pub use exec::{LabProcess, Program, ProgramOutput, RunningProgram, User};
+pub use host_resources::HostResources;
+pub use leaks::{control_groups, is_cgroup_empty};
 pub use limits::{Group, Limit, tighten};
 use machines::Machine;
 pub use node::{CLOCK_STEP_S, LabNode, NAME_PORT};
 pub use process::{Ticks, Usage, is_suspended, kill, resume, suspend, usage};
 pub use stay::{HOME_RESIDENT_KIB_MAX, Stay, Work};
 pub use terminal::Terminal;
-pub use traces::Traces;
 pub use unit::{KillMode, Unit};
 
 /// A set of nodes `n1`, `n2`... on one network. The host is on the same network but outside the cluster.
@@ -62,27 +62,28 @@ impl Lab {
     ///
     /// # Errors
     /// Returns a [`LabError`] if setup fails, and leaves nothing behind.
-    pub fn new(ground: Ground, count: u8) -> Result<Lab, LabError> {
-        Lab::mixed(&vec![ground; usize::from(count)])
+    pub fn new(backend: Backend, count: u8) -> Result<Lab, LabError> {
+        Lab::mixed(&vec![backend; usize::from(count)])
     }
 
     /// Creates one node on each of the given backends.
     ///
     /// # Errors
     /// Returns a [`LabError`] if setup fails, and leaves nothing behind.
-    pub fn mixed(grounds: &[Ground]) -> Result<Lab, LabError> {
+    pub fn mixed(backends: &[Backend]) -> Result<Lab, LabError> {
         let switch = Switch::new()?;
         let uplink = Uplink::new(&switch)?;
         let directory = TempDir::with_prefix("homing-lab-").map_err(LabError::Directory)?;
-        let has_containers = grounds.contains(&Ground::Containers);
+        let has_containers = backends.contains(&Backend::Containers);
         let image = has_containers.then(|| Image::build(directory.path())).transpose()?;
         let mut lab = Lab { nodes: Vec::new(), image, uplink, switch, directory };
         lab.nodes = thread::scope(|scope| {
             let lab = &lab;
             let starts =
-                (1..).zip(grounds).map(|(number, &ground)| scope.spawn(move || lab.start(number, ground)));
+                (1..).zip(backends).map(|(number, &backend)| scope.spawn(move || lab.start(number, backend)));
             let starts: Vec<_> = starts.collect();
-            let nodes = starts.into_iter().map(|start| start.join().expect("a thread that starts a node panicked"));
+            let nodes =
+                starts.into_iter().map(|start| start.join().expect("a thread that starts a node panicked"));
             nodes.collect::<Result<_, _>>()
         })?;
         Ok(lab)
@@ -107,20 +108,20 @@ impl Lab {
     ///
     /// # Errors
     /// Returns [`LabError::Process`] if a node is no longer running.
-    pub fn traces(&self) -> Result<Traces, LabError> {
-        Traces::of(self)
+    pub fn host_resources(&self) -> Result<HostResources, LabError> {
+        HostResources::from_lab(self)
     }
 
-    fn start(&self, number: u8, ground: Ground) -> Result<LabNode, LabError> {
+    fn start(&self, number: u8, backend: Backend) -> Result<LabNode, LabError> {
         let address = self.uplink.address(number + 1);
         let (image, directory) = (self.image.as_ref(), self.directory.path());
-        LabNode::start(number, ground, address, &self.switch, image, directory)
+        LabNode::start(number, backend, address, &self.switch, image, directory)
     }
 }
 
 /// The technology that lab nodes are built on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ground {
+pub enum Backend {
     /// Network, mount, uts, ipc, pid and time namespaces.
     Namespaces,
     /// Docker containers.
@@ -129,14 +130,14 @@ pub enum Ground {
     Machines(Machine),
 }
 
-impl Ground {
+impl Backend {
     /// Returns the backend's name in test names and in `HOMING_LAB`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Ground::Namespaces => "namespaces",
-            Ground::Containers => "containers",
-            Ground::Machines(_) => "machines",
+            Backend::Namespaces => "namespaces",
+            Backend::Containers => "containers",
+            Backend::Machines(_) => "machines",
         }
     }
 }
@@ -145,9 +146,9 @@ impl Ground {
 ///
 /// # Errors
 /// Returns [`LabError::Directory`] if the path of this executable cannot be read.
-pub fn programs() -> Result<PathBuf, LabError> {
-    let own = std::env::current_exe().map_err(LabError::Directory)?;
-    let directory = own.parent().unwrap_or(Path::new("/"));
+pub fn programs_dir() -> Result<PathBuf, LabError> {
+    let current_exe = std::env::current_exe().map_err(LabError::Directory)?;
+    let directory = current_exe.parent().unwrap_or(Path::new("/"));
     let is_test = directory.file_name().is_some_and(|name| name == "deps");
     Ok(if is_test { directory.parent().unwrap_or(directory) } else { directory }.to_owned())
 }

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use machine::interface::Address;
 use node_agent::dev::node::Node;
-use node_agent::dev::spec::{FileSpec, NodeSpec, RootSpec, Walls};
+use node_agent::dev::spec::{FileSpec, Isolation, NodeSpec, RootSpec};
 use node_agent::dev::switch::Switch;
 
 use super::containers::{Container, Image};
-use super::exec::{self, Finished, Program, Running, User};
-use super::machines::Emulated;
-use super::{Ground, LabError, Terminal, homing, process, programs};
+use super::exec::{self, Program, ProgramOutput, RunningProgram, User};
+use super::machines::EmulatedMachine;
+use super::{Backend, LabError, Terminal, homing, process, programs_dir};
 
 mod files;
 
@@ -22,29 +22,29 @@ mod files;
 #[derive(Debug)]
 pub struct LabNode {
     name: String,
-    ground: Ground,
+    backend: Backend,
     address: Address,
-    entrance: Entrance,
+    exec_method: ExecMethod,
     node: Node,
     /// A `homing` binary that this node uses instead of the one under test.
-    program: OnceLock<PathBuf>,
+    homing_override: OnceLock<PathBuf>,
 }
 
 /// The mechanism by which commands are run on a node.
 #[derive(Debug)]
-pub(super) enum Entrance {
+pub(super) enum ExecMethod {
     /// By entering the node's namespaces.
     Namespaces,
     /// With `docker exec`.
     Container(Container),
     /// Over the network, with `lab-shell`.
-    Machine(Emulated),
+    Machine(EmulatedMachine),
 }
 
 impl LabNode {
     pub(super) fn start(
         number: u8,
-        ground: Ground,
+        backend: Backend,
         address: Address,
         switch: &Switch,
         image: Option<&Image>,
@@ -54,41 +54,41 @@ impl LabNode {
         let directory = directory.join(&name);
         let spec = NodeSpec {
             name: name.clone(),
-            walls: Walls::Container,
+            walls: Isolation::Container,
             address,
             root: None,
             binds: Vec::new(),
-            files: marks(&name)?,
+            files: marker_files(&name)?,
             name_port: Some(NAME_PORT),
             command: None,
         };
         let failed = |source| LabError::Node { name: name.clone(), source: Box::new(source) };
-        let (node, entrance) = match ground {
-            Ground::Namespaces => {
-                let walls = Walls::Namespaces { clock_ahead_s: CLOCK_STEP_S * i64::from(number) };
-                let spec = NodeSpec { walls, root: Some(own_root(directory)?), ..spec };
-                (Node::start(&homing()?, &spec, switch).map_err(failed)?, Entrance::Namespaces)
+        let (node, exec_method) = match backend {
+            Backend::Namespaces => {
+                let walls = Isolation::Namespaces { clock_ahead_s: CLOCK_STEP_S * i64::from(number) };
+                let spec = NodeSpec { walls, root: Some(private_root(directory)?), ..spec };
+                (Node::start(&homing()?, &spec, switch).map_err(failed)?, ExecMethod::Namespaces)
             }
-            Ground::Containers => {
+            Backend::Containers => {
                 let container = image.expect("a lab with containers has an image").container(&name);
                 let command = container.start_command(&spec, &homing()?);
-                let node = Node::start_by(command, |_| container.init_pid(), switch).map_err(failed)?;
-                (node, Entrance::Container(container))
+                let node = Node::start_with(command, |_| container.init_pid(), switch).map_err(failed)?;
+                (node, ExecMethod::Container(container))
             }
-            Ground::Machines(machine) => {
-                let (node, emulated) = Emulated::boot(machine, spec, switch, &directory)?;
-                (node, Entrance::Machine(emulated))
+            Backend::Machines(machine) => {
+                let (node, emulated) = EmulatedMachine::boot(machine, spec, switch, &directory)?;
+                (node, ExecMethod::Machine(emulated))
             }
         };
-        let node = LabNode { name, ground, address, entrance, node, program: OnceLock::new() };
+        let node = LabNode { name, backend, address, exec_method, node, homing_override: OnceLock::new() };
         node.prepare()?;
         Ok(node)
     }
 
     /// Returns the node's backend.
     #[must_use]
-    pub fn ground(&self) -> Ground {
-        self.ground
+    pub fn backend(&self) -> Backend {
+        self.backend
     }
 
     /// Returns the node's name: `n1`, `n2` and so on.
@@ -113,15 +113,15 @@ impl LabNode {
     ///
     /// # Errors
     /// Returns [`LabError::Command`] with the command's stderr if it fails; see also [`LabNode::exec`].
-    pub fn run(&self, words: &[&str]) -> Result<Finished, LabError> {
-        let (name, args) = words.split_first().expect("the command must not be empty");
-        let program = Program::new(*name).args(args).user(User::Root).command();
-        let finished = self.exec(&program)?.finish(COMMAND_PATIENCE)?;
+    pub fn run(&self, argv: &[&str]) -> Result<ProgramOutput, LabError> {
+        let (name, args) = argv.split_first().expect("the command must not be empty");
+        let program = Program::new(*name).args(args).user(User::Root).control_command();
+        let finished = self.exec(&program)?.finish(COMMAND_TIMEOUT)?;
         if finished.code == 0 {
             return Ok(finished);
         }
-        let reason = String::from_utf8_lossy(&finished.errors).trim().to_owned();
-        Err(LabError::Command { node: self.name.clone(), command: words.join(" "), reason })
+        let reason = String::from_utf8_lossy(&finished.stderr).trim().to_owned();
+        Err(LabError::Command { node: self.name.clone(), command: argv.join(" "), reason })
     }
 
     /// Returns the host PID of the node's PID 1.
@@ -133,15 +133,15 @@ impl LabNode {
     /// Starts `program` on the node, with pipes for stdin, stdout and stderr.
     ///
     /// # Errors
-    /// Returns [`LabError::Run`] if it cannot be spawned, or [`LabError::Late`] if it does not start in time.
-    pub fn exec(&self, program: &Program) -> Result<Running, LabError> {
+    /// Returns [`LabError::Run`] if it cannot be spawned, or [`LabError::Timeout`] if it does not start in time.
+    pub fn exec(&self, program: &Program) -> Result<RunningProgram, LabError> {
         exec::start(self, program)
     }
 
     /// Opens a terminal on the node with an interactive shell of `user`.
     ///
     /// # Errors
-    /// Returns [`LabError::Run`] if it cannot be opened, or [`LabError::Late`] if no prompt appears in time.
+    /// Returns [`LabError::Run`] if it cannot be opened, or [`LabError::Timeout`] if no prompt appears in time.
     pub fn terminal(&self, user: User) -> Result<Terminal, LabError> {
         Terminal::open(self, user)
     }
@@ -150,31 +150,31 @@ impl LabNode {
     ///
     /// # Panics
     /// Panics if a binary has been set already.
-    pub fn play_version(&self, program: PathBuf) {
-        self.program.set(program).expect("a node's homing binary can be set only once");
+    pub fn set_homing_binary(&self, program: PathBuf) {
+        self.homing_override.set(program).expect("a node's homing binary can be set only once");
     }
 
     /// Returns the path of the `homing` binary that this node uses.
     ///
     /// # Errors
     /// See [`homing`].
-    pub fn program(&self) -> Result<PathBuf, LabError> {
-        self.program.get().map_or_else(homing, |program| Ok(program.clone()))
+    pub fn homing_path(&self) -> Result<PathBuf, LabError> {
+        self.homing_override.get().map_or_else(homing, |program| Ok(program.clone()))
     }
 
     /// Runs `homing` on the node as root and waits for it to exit.
     ///
     /// # Errors
     /// See [`LabNode::exec`]. A non-zero exit code is not an error.
-    pub fn homing(&self, args: &[&str]) -> Result<Finished, LabError> {
-        self.start_homing(args)?.finish(COMMAND_PATIENCE)
+    pub fn homing(&self, args: &[&str]) -> Result<ProgramOutput, LabError> {
+        self.start_homing(args)?.finish(COMMAND_TIMEOUT)
     }
 
     /// Starts `homing` on the node as root.
     ///
     /// # Errors
     /// See [`LabNode::exec`].
-    pub fn start_homing(&self, args: &[&str]) -> Result<Running, LabError> {
+    pub fn start_homing(&self, args: &[&str]) -> Result<RunningProgram, LabError> {
         self.start_homing_as(User::Root, args)
     }
 
@@ -182,8 +182,8 @@ impl LabNode {
     ///
     /// # Errors
     /// See [`LabNode::exec`].
-    pub fn start_homing_as(&self, user: User, args: &[&str]) -> Result<Running, LabError> {
-        self.exec(&Program::new(self.program()?).args(args).user(user).command())
+    pub fn start_homing_as(&self, user: User, args: &[&str]) -> Result<RunningProgram, LabError> {
+        self.exec(&Program::new(self.homing_path()?).args(args).user(user).control_command())
     }
 
     /// Returns the host PIDs of the bodies on this node: the processes in PID namespaces nested below the node's,
@@ -195,52 +195,52 @@ impl LabNode {
         process::inner_processes(self.init_pid())
     }
 
-    pub(super) fn entrance(&self) -> &Entrance {
-        &self.entrance
+    pub(super) fn exec_method(&self) -> &ExecMethod {
+        &self.exec_method
     }
 
     /// Translates a PID on the node to a host PID; `None` if the process is not visible from the host.
     pub(super) fn outer_pid(&self, pid: u32) -> Option<u32> {
-        let is_seen = !matches!(self.entrance, Entrance::Machine(_));
-        is_seen.then(|| process::outer_pid(self.init_pid(), pid)).flatten()
+        let is_visible = !matches!(self.exec_method, ExecMethod::Machine(_));
+        is_visible.then(|| process::outer_pid(self.init_pid(), pid)).flatten()
     }
 
     fn prepare(&self) -> Result<(), LabError> {
-        if let Entrance::Machine(_) = self.entrance {
-            return User::ORDINARY.into_iter().try_for_each(|user| {
+        if let ExecMethod::Machine(_) = self.exec_method {
+            return User::UNPRIVILEGED.into_iter().try_for_each(|user| {
                 let id = user.id().to_string();
                 self.run(&["install", "-d", "-o", &id, "-g", &id, user.home()]).map(drop)
             });
         }
-        let made = |path: &str, mode: u32, owner: u32| {
-            let at = self.outside(path);
+        let create_dir = |path: &str, mode: u32, owner: u32| {
+            let at = self.host_path(path);
             fs::create_dir_all(&at)
                 .and_then(|()| fs::set_permissions(&at, fs::Permissions::from_mode(mode)))
                 .and_then(|()| chown(&at, Some(owner), Some(owner)))
                 .map_err(|source| self.file_error(path, source))
         };
-        made(exec::PID_DIRECTORY, 0o1777, 0)?;
-        User::ORDINARY.into_iter().try_for_each(|user| made(user.home(), 0o755, user.id()))
+        create_dir(exec::PID_DIRECTORY, 0o1777, 0)?;
+        User::UNPRIVILEGED.into_iter().try_for_each(|user| create_dir(user.home(), 0o755, user.id()))
     }
 }
 
-fn own_root(at: PathBuf) -> Result<RootSpec, LabError> {
+fn private_root(at: PathBuf) -> Result<RootSpec, LabError> {
     // The directory exists already if the node has been started before.
     fs::create_dir_all(&at).map_err(LabError::Directory)?;
-    Ok(RootSpec { at, shared: vec![programs()?] })
+    Ok(RootSpec { at, shared: vec![programs_dir()?] })
 }
 
 /// Returns the files that distinguish a node from all others.
-fn marks(name: &str) -> Result<Vec<FileSpec>, LabError> {
+fn marker_files(name: &str) -> Result<Vec<FileSpec>, LabError> {
     let passwd = fs::read_to_string("/etc/passwd").map_err(LabError::Directory)?;
-    let ids = User::ORDINARY.map(|user| user.id().to_string());
+    let ids = User::UNPRIVILEGED.map(|user| user.id().to_string());
     let mut lines: Vec<String> = passwd
         .lines()
         .filter(|line| ids.iter().all(|id| line.split(':').nth(2) != Some(id)))
         .map(str::to_owned)
         .collect();
     lines.extend(
-        User::ORDINARY
+        User::UNPRIVILEGED
             .map(|user| format!("{0}:x:{1}:{1}::{2}:/bin/bash", user.name(), user.id(), user.home())),
     );
     lines.push(format!("marker-{name}:x:64000:64000:only at {name}:/:/usr/sbin/nologin"));
@@ -254,4 +254,4 @@ pub const CLOCK_STEP_S: i64 = 1000;
 /// TCP port on every node's 127.0.0.1 that replies with the node's name.
 pub const NAME_PORT: u16 = 7;
 
-const COMMAND_PATIENCE: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);

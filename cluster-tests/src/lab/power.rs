@@ -6,7 +6,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use migration::arrive::groups;
+use migration::arrive::cgroups;
 
 use super::{Lab, LabError, LabNode, kill, process};
 
@@ -14,26 +14,26 @@ impl Lab {
     /// Kills node `n<number>` and all its processes at once, so that none can notify a peer.
     ///
     /// # Errors
-    /// Returns [`LabError::Disk`] if its disk cannot be saved, or [`LabError::Late`] if it does not exit in time.
+    /// Returns [`LabError::Disk`] if its disk cannot be saved, or [`LabError::Timeout`] if it does not exit in time.
     ///
     /// # Panics
     /// Panics if the lab has no such node.
     pub fn power_off(&self, number: usize) -> Result<(), LabError> {
         let node = self.node(number);
-        let (init, disk) = (node.init_pid(), self.disk(node));
+        let (init, disk) = (node.init_pid(), self.saved_disk_path(node));
         fs::create_dir_all(&disk).map_err(LabError::Directory)?;
-        copy(node, node.outside(DISK), &disk)?;
+        copy(node, node.host_path(PERSISTENT_DIR), &disk)?;
         kill(init);
-        let deadline = Instant::now() + END_PATIENCE;
-        while !process::has_ended(init) {
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        while !process::has_exited(init) {
             if Instant::now() > deadline {
                 let program = format!("PID 1 of {}", node.name());
-                return Err(LabError::Late { program, what: "exited", patience: END_PATIENCE });
+                return Err(LabError::Timeout { program, expected_event: "exited", timeout: EXIT_TIMEOUT });
             }
             thread::sleep(POLL_INTERVAL);
         }
         // A real machine loses its cgroups with its power, but this node's cgroups are in the host's tree.
-        groups::sweep();
+        cgroups::remove_stale();
         Ok(())
     }
 
@@ -45,16 +45,16 @@ impl Lab {
     /// # Panics
     /// Panics if the lab has no such node.
     pub fn power_on(&mut self, number: u8) -> Result<(), LabError> {
-        let ground = self.node(usize::from(number)).ground();
-        let node = self.start(number, ground)?;
-        let disk = self.disk(&node);
-        copy(&node, disk, &node.outside(DISK))?;
+        let backend = self.node(usize::from(number)).backend();
+        let node = self.start(number, backend)?;
+        let disk = self.saved_disk_path(&node);
+        copy(&node, disk, &node.host_path(PERSISTENT_DIR))?;
         self.nodes[usize::from(number) - 1] = node;
         Ok(())
     }
 
     /// Returns the directory that holds a node's disk while the node is powered off.
-    fn disk(&self, node: &LabNode) -> PathBuf {
+    fn saved_disk_path(&self, node: &LabNode) -> PathBuf {
         self.directory.path().join(format!("{}-disk", node.name()))
     }
 }
@@ -71,7 +71,7 @@ fn copy(node: &LabNode, from: PathBuf, to: &PathBuf) -> Result<(), LabError> {
 }
 
 /// The directory that survives a power loss. It holds the node's identity; the run directory is lost.
-const DISK: &str = "/var/lib";
+const PERSISTENT_DIR: &str = "/var/lib";
 
-const END_PATIENCE: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -34,7 +34,7 @@ pub struct Ticks {
 impl Ticks {
     /// Returns the sum of user and system time.
     #[must_use]
-    pub fn all(self) -> u64 {
+    pub fn total(self) -> u64 {
         self.user + self.system
     }
 
@@ -88,7 +88,7 @@ pub(super) fn descendants_ticks(leader: u32) -> Ticks {
     let mut family = vec![leader];
     let mut next = 0;
     while let Some(&parent) = family.get(next) {
-        family.extend(stats.iter().filter(|(_, of)| *of == parent).map(|(pid, _)| pid));
+        family.extend(stats.iter().filter(|(_, parent_pid)| *parent_pid == parent).map(|(pid, _)| pid));
         next += 1;
     }
     family.into_iter().filter_map(|pid| usage(pid).ok()).map(|usage| usage.own + usage.reaped).sum()
@@ -99,8 +99,9 @@ pub(super) fn descendants_ticks(leader: u32) -> Ticks {
 /// Exited orphans are included, because the namespace's PID 1 reaps them.
 pub(super) fn namespace_ticks(body: u32) -> Ticks {
     let Ok(namespace) = pid_namespace(body) else { return Ticks::default() };
-    let there = all_processes().into_iter().filter(|pid| pid_namespace(*pid).is_ok_and(|of| of == namespace));
-    there.filter_map(|pid| usage(pid).ok()).map(|usage| usage.own + usage.reaped).sum()
+    let members =
+        all_processes().into_iter().filter(|pid| pid_namespace(*pid).is_ok_and(|other| other == namespace));
+    members.filter_map(|pid| usage(pid).ok()).map(|usage| usage.own + usage.reaped).sum()
 }
 
 /// Returns the child of process `parent` that runs a program of this name.
@@ -111,34 +112,34 @@ pub(super) fn child(parent: u32, program: &str) -> Option<u32> {
 }
 
 /// Returns whether a process has exited, even if it has not been reaped yet.
-pub(super) fn has_ended(pid: u32) -> bool {
+pub(super) fn has_exited(pid: u32) -> bool {
     Stat::read(pid).map_or(true, |stat| stat.field(STATE) == Some("Z"))
 }
 
 /// Returns the host PID of the process that is `pid` in the PID namespace of process `init`.
 pub(super) fn outer_pid(init: u32, pid: u32) -> Option<u32> {
     let namespace = pid_namespace(init).ok()?;
-    let pid_there = pid.to_string();
+    let inner_pid_text = pid.to_string();
     all_processes().into_iter().find(|&candidate| {
-        let is_there = pid_namespace(candidate).is_ok_and(|other| other == namespace);
-        is_there && numbers(candidate).last() == Some(&pid_there)
+        let in_namespace = pid_namespace(candidate).is_ok_and(|other| other == namespace);
+        in_namespace && namespace_pids(candidate).last() == Some(&inner_pid_text)
     })
 }
 
 /// Returns the PID of process `pid` in its innermost PID namespace.
 pub(super) fn inner_pid(pid: u32) -> Option<u32> {
-    numbers(pid).last()?.parse().ok()
+    namespace_pids(pid).last()?.parse().ok()
 }
 
 /// Returns the processes in the PID namespace of process `init` and in all namespaces nested below it.
-pub(super) fn below(init: u32) -> Result<Vec<u32>, LabError> {
-    let own = pid_namespace(init).map_err(|source| LabError::Process { pid: init, source })?;
+pub(super) fn processes_under(init: u32) -> Result<Vec<u32>, LabError> {
+    let init_namespace = pid_namespace(init).map_err(|source| LabError::Process { pid: init, source })?;
     // The node's own `/proc` shows exactly its processes and those of nested namespaces.
     let visible = PathBuf::from(format!("/proc/{init}/root/proc"));
-    let seen = processes_of(&visible).into_iter();
+    let seen = list_pids(&visible).into_iter();
     let mut namespaces: BTreeSet<PathBuf> =
         seen.filter_map(|pid| fs::read_link(visible.join(format!("{pid}/ns/pid"))).ok()).collect();
-    namespaces.insert(own);
+    namespaces.insert(init_namespace);
     let is_below = |&pid: &u32| pid_namespace(pid).is_ok_and(|namespace| namespaces.contains(&namespace));
     Ok(all_processes().into_iter().filter(is_below).collect())
 }
@@ -146,20 +147,20 @@ pub(super) fn below(init: u32) -> Result<Vec<u32>, LabError> {
 /// Returns the processes in PID namespaces nested below that of `init`. Excludes each namespace's PID 1 and the body of
 /// the agent's trial migration, which on a busy machine may appear long after the agent has started.
 pub(super) fn inner_processes(init: u32) -> Result<Vec<u32>, LabError> {
-    let own = pid_namespace(init).map_err(|source| LabError::Process { pid: init, source })?;
+    let init_namespace = pid_namespace(init).map_err(|source| LabError::Process { pid: init, source })?;
     let is_inner = |&pid: &u32| {
-        pid_namespace(pid).is_ok_and(|namespace| namespace != own)
+        pid_namespace(pid).is_ok_and(|namespace| namespace != init_namespace)
             && inner_pid(pid).is_some_and(|number| number != 1)
-            && !is_of_trial(pid)
+            && !belongs_to_trial(pid)
     };
-    Ok(below(init)?.into_iter().filter(is_inner).collect())
+    Ok(processes_under(init)?.into_iter().filter(is_inner).collect())
 }
 
-fn is_of_trial(pid: u32) -> bool {
+fn belongs_to_trial(pid: u32) -> bool {
     let mut ancestors = std::iter::successors(Some(pid), |pid| Stat::read(*pid).ok()?.parent());
     ancestors.any(|pid| {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split('\0').nth(1) == Some(node_agent::trial::TRIAL_VERB)
+        line.split('\0').nth(1) == Some(node_agent::self_test::TRIAL_VERB)
     })
 }
 
@@ -198,10 +199,10 @@ pub(super) fn pid_namespace(pid: u32) -> io::Result<PathBuf> {
 
 /// Returns the PIDs of all processes that are visible on the host.
 pub(super) fn all_processes() -> Vec<u32> {
-    processes_of(Path::new("/proc"))
+    list_pids(Path::new("/proc"))
 }
 
-fn processes_of(proc: &Path) -> Vec<u32> {
+fn list_pids(proc: &Path) -> Vec<u32> {
     let entries = fs::read_dir(proc).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
@@ -230,7 +231,7 @@ impl Stat {
 }
 
 /// Returns the PIDs of a process in each of its namespaces, from the host's inwards.
-fn numbers(pid: u32) -> Vec<String> {
+fn namespace_pids(pid: u32) -> Vec<String> {
     status_field(pid, "NSpid:").unwrap_or_default()
 }
 

@@ -26,17 +26,18 @@ impl Stay {
     /// Returns [`LabError::NotAway`] if `guest` has no body with the same PID, if the deputy holds more than
     /// [`HOME_RESIDENT_KIB_MAX`] for longer than two seconds, or if within `timeout` there is no interval in which the
     /// deputy is idle and a CPU-bound body computes.
-    pub fn prove(home: u32, guest: &LabNode, work: Work, patience: Duration) -> Result<Stay, LabError> {
+    pub fn verify(home: u32, guest: &LabNode, work: Work, timeout: Duration) -> Result<Stay, LabError> {
         let not_away = |reason: String| LabError::NotAway { reason };
-        let number = process::inner_pid(home);
-        let body = guest.bodies()?.into_iter().find(|&body| process::inner_pid(body) == number);
-        let body = body.ok_or_else(|| not_away(format!("no body with PID {number:?} on {}", guest.name())))?;
+        let inner_pid = process::inner_pid(home);
+        let body = guest.bodies()?.into_iter().find(|&body| process::inner_pid(body) == inner_pid);
+        let body =
+            body.ok_or_else(|| not_away(format!("no body with PID {inner_pid:?} on {}", guest.name())))?;
         let arrived = Instant::now();
-        let deadline = arrived + patience;
+        let deadline = arrived + timeout;
         let (mut started, mut before) = (Instant::now(), ticks(home, body)?);
         loop {
             let home_resident_kib = usage(home)?.resident_kib;
-            if home_resident_kib > HOME_RESIDENT_KIB_MAX && arrived.elapsed() < GIVE_BACK_MAX {
+            if home_resident_kib > HOME_RESIDENT_KIB_MAX && arrived.elapsed() < MEMORY_RELEASE_TIMEOUT {
                 thread::sleep(SAMPLE_INTERVAL);
                 continue;
             }
@@ -45,8 +46,8 @@ impl Stay {
             }
             let now = ticks(home, body)?;
             let (home_gained, gained) = (now.0.since(before.0).user, now.1.since(before.1).user);
-            let stands_still = home_gained <= HOME_TICKS_MAX + gained / FAMILY_TICKS_PER_HOME_TICK;
-            if stands_still && gained >= work.gain_ticks_min() && started.elapsed() >= STAND_STILL_MIN {
+            let is_home_idle = home_gained <= HOME_TICKS_MAX + gained / FAMILY_TICKS_PER_HOME_TICK;
+            if is_home_idle && gained >= work.gain_ticks_min() && started.elapsed() >= OBSERVATION_MIN {
                 return Ok(Stay {
                     body,
                     home_resident_kib,
@@ -55,10 +56,14 @@ impl Stay {
                 });
             }
             if Instant::now() > deadline {
-                let gains = format!("process {home} at home used {home_gained} ticks and the family {gained}");
-                return Err(not_away(format!("{gains}, in an interval of {:?} (timeout {patience:?})", started.elapsed())));
+                let gains =
+                    format!("process {home} at home used {home_gained} ticks and the family {gained}");
+                return Err(not_away(format!(
+                    "{gains}, in an interval of {:?} (timeout {timeout:?})",
+                    started.elapsed()
+                )));
             }
-            if !stands_still && started.elapsed() >= INTERVAL_MAX {
+            if !is_home_idle && started.elapsed() >= INTERVAL_MAX {
                 (started, before) = (Instant::now(), now);
             }
             thread::sleep(SAMPLE_INTERVAL);
@@ -99,7 +104,7 @@ impl Work {
 pub const HOME_RESIDENT_KIB_MAX: u64 = 1024;
 
 /// Time allowed for the deputy to release its memory, which it does gradually after the body has started elsewhere.
-const GIVE_BACK_MAX: Duration = Duration::from_secs(2);
+const MEMORY_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Ticks of deputy user time that count as none. The kernel charges a whole tick to whichever thread runs when the
 /// timer fires, including a shadow thread that is about to make a system call.
@@ -110,7 +115,7 @@ const HOME_TICKS_MAX: u64 = 2;
 const FAMILY_TICKS_PER_HOME_TICK: u64 = 10;
 
 /// Minimum time for which the deputy is observed.
-const STAND_STILL_MIN: Duration = Duration::from_millis(50);
+const OBSERVATION_MIN: Duration = Duration::from_millis(50);
 
 /// If the deputy was not idle over an interval of this length, a new interval is started.
 const INTERVAL_MAX: Duration = Duration::from_secs(2);

@@ -14,7 +14,7 @@ pub(super) struct Stream {
 #[derive(Debug, Default)]
 struct Content {
     bytes: Vec<u8>,
-    ended: bool,
+    at_eof: bool,
 }
 
 impl Stream {
@@ -27,9 +27,9 @@ impl Stream {
                 let count = pipe.read(&mut buffer).unwrap_or(0);
                 let mut content = writer.0.lock().expect("the mutex is not poisoned");
                 content.bytes.extend_from_slice(&buffer[..count]);
-                content.ended = count == 0;
+                content.at_eof = count == 0;
                 writer.1.notify_all();
-                if content.ended {
+                if content.at_eof {
                     return;
                 }
             }
@@ -37,23 +37,23 @@ impl Stream {
         Stream { shared }
     }
 
-    pub(super) fn wait(&self, patience: Duration, condition: impl Fn(&[u8]) -> bool) -> bool {
-        self.wait_until(Instant::now() + patience, |content| condition(&content.bytes) || content.ended);
+    pub(super) fn wait(&self, timeout: Duration, condition: impl Fn(&[u8]) -> bool) -> bool {
+        self.wait_until(Instant::now() + timeout, |content| condition(&content.bytes) || content.at_eof);
         condition(&self.shared.0.lock().expect("the mutex is not poisoned").bytes)
     }
 
-    pub(super) fn wait_end(&self, deadline: Instant) -> bool {
-        self.wait_until(deadline, |content| content.ended)
+    pub(super) fn wait_for_eof(&self, deadline: Instant) -> bool {
+        self.wait_until(deadline, |content| content.at_eof)
     }
 
     fn wait_until(&self, deadline: Instant, condition: impl Fn(&Content) -> bool) -> bool {
-        let patience = deadline.saturating_duration_since(Instant::now());
+        let timeout = deadline.saturating_duration_since(Instant::now());
         let content = self.shared.0.lock().expect("the mutex is not poisoned");
-        let waited = self.shared.1.wait_timeout_while(content, patience, |content| !condition(content));
+        let waited = self.shared.1.wait_timeout_while(content, timeout, |content| !condition(content));
         !waited.expect("the mutex is not poisoned").1.timed_out()
     }
 
-    pub(super) fn so_far(&self) -> Vec<u8> {
+    pub(super) fn contents(&self) -> Vec<u8> {
         self.shared.0.lock().expect("the mutex is not poisoned").bytes.clone()
     }
 

@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use super::exec::{self, Part, Program, User};
+use super::exec::{self, LabProcess, Program, User};
 use super::stream::Stream;
 use super::{LabError, LabNode, process};
 
@@ -26,31 +26,38 @@ pub struct Terminal {
     /// Length of the output consumed so far, not counting carriage returns.
     read_chars: usize,
     child: Child,
-    shell: Part,
+    shell: LabProcess,
 }
 
 impl Terminal {
     /// Opens an 80x24 terminal on `node` and waits for the shell's prompt.
     pub(super) fn open(node: &LabNode, user: User) -> Result<Terminal, LabError> {
         let failed = |source| LabError::Run { program: "a terminal".into(), source };
-        let (keyboard, line) = pair().map_err(failed)?;
+        let (keyboard, slave) = open_pty().map_err(failed)?;
         // The shell becomes the leader of the terminal's session.
         let shell = ["--ctty", "bash", "--norc", "--noprofile", "--noediting", "-i"];
         let shell = Program::new("setsid").args(&shell).user(user).env("PS1", PROMPT).env("TERM", "dumb");
         let (mut command, pid_file) = exec::command(node, &shell);
-        let end = || line.try_clone().map_err(failed);
-        let child = command.stdin(end()?).stdout(end()?).stderr(end()?).spawn().map_err(failed)?;
+        let clone_slave = || slave.try_clone().map_err(failed);
+        let child = command
+            .stdin(clone_slave()?)
+            .stdout(clone_slave()?)
+            .stderr(clone_slave()?)
+            .spawn()
+            .map_err(failed)?;
         // Close our copies of the slave, so that the terminal hangs up when its last program exits.
-        drop((command, line));
+        drop((command, slave));
         let is_open = Arc::new(AtomicBool::new(true));
         let output = Output { master: keyboard.try_clone().map_err(failed)?, is_open: Arc::clone(&is_open) };
-        let (screen, shell) = (Stream::read(output), Part { pid: 0, outer_pid: 0 });
+        let (screen, shell) = (Stream::read(output), LabProcess { pid: 0, outer_pid: 0 });
         let mut terminal = Terminal { keyboard, is_open, screen, read_chars: 0, child, shell };
         terminal.resize(24, 80).map_err(failed)?;
-        let told = exec::wait_for_pid(node, &pid_file);
-        let part = told.and_then(|pid| Some(Part { pid, outer_pid: node.outer_pid(pid)? }));
-        terminal.shell = part.ok_or_else(|| late("a shell on a terminal".into(), "started"))?;
-        terminal.wait_prompt().map_err(|shown| late(shown, "shown a prompt"))?;
+        let shell_pid = exec::wait_for_pid(node, &pid_file);
+        let shell_process =
+            shell_pid.and_then(|pid| Some(LabProcess { pid, outer_pid: node.outer_pid(pid)? }));
+        terminal.shell =
+            shell_process.ok_or_else(|| timeout_error("a shell on a terminal".into(), "started"))?;
+        terminal.wait_prompt().map_err(|shown| timeout_error(shown, "shown a prompt"))?;
         Ok(terminal)
     }
 
@@ -59,13 +66,13 @@ impl Terminal {
     /// # Errors
     /// Returns the terminal's contents if the prompt does not appear.
     pub fn run(&mut self, line: &str) -> Result<String, String> {
-        self.begin(line);
+        self.type_line(line);
         let shown = self.wait_prompt()?;
         Ok(shown.split_once('\n').map_or_else(String::new, |(_, rest)| rest.to_owned()))
     }
 
     /// Types a line without waiting for the command to finish.
-    pub fn begin(&mut self, line: &str) {
+    pub fn type_line(&mut self, line: &str) {
         self.press(line);
         self.press("\n");
     }
@@ -88,23 +95,23 @@ impl Terminal {
     ///
     /// # Errors
     /// Returns the terminal's contents if the text does not appear.
-    pub fn wait_text(&mut self, words: &str) -> Result<String, String> {
+    pub fn wait_text(&mut self, text: &str) -> Result<String, String> {
         let start = self.read_chars;
         let find = |bytes: &[u8]| {
             let shown = String::from_utf8_lossy(bytes).replace('\r', "");
-            let at = shown.get(start..).and_then(|rest| rest.find(words));
+            let at = shown.get(start..).and_then(|rest| rest.find(text));
             (at, shown)
         };
-        self.screen.wait(PATIENCE, |bytes| find(bytes).0.is_some());
-        let (at, shown) = find(&self.screen.so_far());
-        let Some(at) = at else { return Err(format!("`{words}` did not appear on the terminal: {shown}")) };
-        self.read_chars = start + at + words.len();
+        self.screen.wait(OUTPUT_TIMEOUT, |bytes| find(bytes).0.is_some());
+        let (at, shown) = find(&self.screen.contents());
+        let Some(at) = at else { return Err(format!("`{text}` did not appear on the terminal: {shown}")) };
+        self.read_chars = start + at + text.len();
         Ok(shown[start..start + at].to_owned())
     }
 
     /// Returns the shell's process.
     #[must_use]
-    pub fn shell(&self) -> Part {
+    pub fn shell(&self) -> LabProcess {
         self.shell
     }
 
@@ -123,10 +130,10 @@ impl Terminal {
     /// Fails if waiting for the shell fails.
     pub fn hang_up(mut self) -> io::Result<()> {
         self.is_open.store(false, Ordering::Relaxed);
-        self.screen.wait_end(Instant::now() + PATIENCE);
+        self.screen.wait_for_eof(Instant::now() + OUTPUT_TIMEOUT);
         // This is the last descriptor of the master side, so closing it causes the hangup.
-        let nowhere = File::open("/dev/null")?;
-        drop(std::mem::replace(&mut self.keyboard, nowhere));
+        let dev_null = File::open("/dev/null")?;
+        drop(std::mem::replace(&mut self.keyboard, dev_null));
         self.child.wait().map(drop)
     }
 }
@@ -148,10 +155,10 @@ struct Output {
 
 impl Read for Output {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let look = Timespec { tv_sec: 0, tv_nsec: LOOK_NS };
+        let poll_timeout = Timespec { tv_sec: 0, tv_nsec: POLL_INTERVAL_NS };
         while self.is_open.load(Ordering::Relaxed) {
             let mut polled = [PollFd::new(&self.master, PollFlags::IN)];
-            if poll(&mut polled, Some(&look))? > 0 {
+            if poll(&mut polled, Some(&poll_timeout))? > 0 {
                 return self.master.read(buffer);
             }
         }
@@ -159,22 +166,22 @@ impl Read for Output {
     }
 }
 
-fn pair() -> io::Result<(File, OwnedFd)> {
+fn open_pty() -> io::Result<(File, OwnedFd)> {
     let keyboard = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
     grantpt(&keyboard)?;
     unlockpt(&keyboard)?;
     let name = ptsname(&keyboard, Vec::new())?.into_string().map_err(io::Error::other)?;
-    let line = File::options().read(true).write(true).open(PathBuf::from(name))?;
-    Ok((keyboard.into(), line.into()))
+    let slave = File::options().read(true).write(true).open(PathBuf::from(name))?;
+    Ok((keyboard.into(), slave.into()))
 }
 
-fn late(program: String, what: &'static str) -> LabError {
-    LabError::Late { program, what, patience: PATIENCE }
+fn timeout_error(program: String, expected_event: &'static str) -> LabError {
+    LabError::Timeout { program, expected_event, timeout: OUTPUT_TIMEOUT }
 }
 
 /// The shell's prompt.
 const PROMPT: &str = "ready> ";
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between checks of whether the terminal was closed, in nanoseconds.
-const LOOK_NS: i64 = 20_000_000;
+const POLL_INTERVAL_NS: i64 = 20_000_000;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{ProgramError, gcc, succeed};
+use super::{ProgramError, gcc, run_compiler};
 
 /// Compiles into `directory` the program that runs system call sequences generated from seeds. Its `main.c` has the
 /// usage.
@@ -43,6 +43,7 @@ fn build(name: &'static str, optimisation: &str, directory: &Path) -> Result<Pat
         .filter(|path| path.extension().is_some_and(|ext| ext == "c"));
     let mut files: Vec<_> = files.collect();
     files.sort();
-    let (first, rest) = files.split_first().ok_or(ProgramError::Run { name, reason: "no C source files".into() })?;
-    succeed("gcc", name, gcc("-pie", &program, first).arg(optimisation).args(rest)).map(|()| program)
+    let (first, rest) =
+        files.split_first().ok_or(ProgramError::Run { name, reason: "no C source files".into() })?;
+    run_compiler("gcc", name, gcc("-pie", &program, first).arg(optimisation).args(rest)).map(|()| program)
 }

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{ProgramError, gcc, go, succeed};
+use super::{ProgramError, gcc, go, run_compiler};
 
 /// A line-writing program. Its source says what else it does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,8 +64,8 @@ impl LinesProgram {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("programs/lines").join(self.file());
         let program = directory.join(self.file()).with_extension("");
         match self {
-            LinesProgram::Routines => succeed("go", self.file(), &mut go(&program, &source, directory))?,
-            LinesProgram::Vdso => succeed("gcc", self.file(), &mut gcc("-static", &program, &source))?,
+            LinesProgram::Routines => run_compiler("go", self.file(), &mut go(&program, &source, directory))?,
+            LinesProgram::Vdso => run_compiler("gcc", self.file(), &mut gcc("-static", &program, &source))?,
             _ => return Ok(source),
         }
         Ok(program)
@@ -75,7 +75,7 @@ impl LinesProgram {
     ///
     /// # Errors
     /// Returns a [`ProgramError`] if the program does not exit successfully.
-    pub fn native(self, program: &Path, lines: usize) -> Result<Vec<u8>, ProgramError> {
+    pub fn native_output(self, program: &Path, lines: usize) -> Result<Vec<u8>, ProgramError> {
         let mut command = Command::new(self.interpreter().map_or(program, Path::new));
         if self.interpreter().is_some() {
             command.arg(program);

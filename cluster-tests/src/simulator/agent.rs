@@ -4,34 +4,41 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use machine::exit::ExitCode;
-use migration::cpu::CpuNeeds;
-use node_agent::mover::{Action, Event, Mover, Order, Outcome, Refusal};
+use migration::cpu::CpuFeatures;
+use node_agent::mover::{Action, Event, MoveCommand, Mover, Outcome, Refusal};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 use wardens::control::{Accept, FromWarden, Needs, Offer};
 
-use super::points::Point;
-use super::stage::{Stage, Wish};
-use super::word::{Address, Timer, Word};
+use super::context::{Effect, SimContext};
+use super::fail_points::FailPoint;
+use super::messages::{Address, SimMessage, Timer};
 
 #[derive(Debug)]
 pub(super) struct Agent {
     pub(super) node: usize,
-    pub(super) life: u64,
+    pub(super) generation: u64,
     pub(super) is_up: bool,
     movers: BTreeMap<u64, (Mover, usize)>,
-    tickets: u64,
+    ticket_counter: u64,
     /// Result of the last migration request: true if the family reached the requested node.
-    pub(super) last: Option<bool>,
+    pub(super) last_move_succeeded: Option<bool>,
 }
 
 impl Agent {
     pub(super) fn new(node: usize) -> Agent {
-        Agent { node, life: 0, is_up: true, movers: BTreeMap::new(), tickets: 0, last: None }
+        Agent {
+            node,
+            generation: 0,
+            is_up: true,
+            movers: BTreeMap::new(),
+            ticket_counter: 0,
+            last_move_succeeded: None,
+        }
     }
 
     pub(super) fn die(&mut self) {
         self.is_up = false;
-        self.life += 1;
+        self.generation += 1;
         self.movers.clear();
     }
 
@@ -39,116 +46,128 @@ impl Agent {
         self.movers.is_empty()
     }
 
-    pub(super) fn hear(&mut self, stage: &mut Stage, from: Address, word: Word) {
-        match word {
-            Word::Order { family, from, to } => self.order(stage, family, from, to),
-            Word::Place { ticket, family } => self.place(stage, from, ticket, family),
-            Word::Placed { ticket, accepted } => {
+    pub(super) fn on_message(&mut self, ctx: &mut SimContext, from: Address, msg: SimMessage) {
+        match msg {
+            SimMessage::MoveRequest { family, from, to } => self.start_move(ctx, family, from, to),
+            SimMessage::Place { ticket, family } => self.spawn_guest_warden(ctx, from, ticket, family),
+            SimMessage::Placed { ticket, accepted } => {
                 let event = match accepted {
                     Some(incarnation) => Event::Placed(accept(incarnation)),
                     None => Event::Checked(vec![Refusal::Root]),
                 };
-                self.step(stage, ticket, event);
+                self.step(ctx, ticket, event);
             }
-            Word::FromWarden { ticket, message } => self.step(stage, ticket, Event::WardenSaid(message)),
-            Word::WardenLost { ticket } => self.step(stage, ticket, Event::WardenLost("killed".to_owned())),
+            SimMessage::FromWarden { ticket, message } => {
+                self.step(ctx, ticket, Event::WardenMessage(message))
+            }
+            SimMessage::WardenLost { ticket } => {
+                self.step(ctx, ticket, Event::WardenLost("killed".to_owned()))
+            }
             // The home warden that the movers were talking to no longer exists.
-            Word::Nobody(Address::Home(family)) => {
-                let concerned = self.movers.iter().filter(|(_, (_, moved))| *moved == family);
-                for ticket in concerned.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
-                    self.step(stage, ticket, Event::WardenLost("not running".to_owned()));
+            SimMessage::NoSuchActor(Address::Home(family)) => {
+                let affected = self.movers.iter().filter(|(_, (_, moved))| *moved == family);
+                for ticket in affected.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
+                    self.step(ctx, ticket, Event::WardenLost("not running".to_owned()));
                 }
             }
             _ => {}
         }
     }
 
-    pub(super) fn ring(&mut self, stage: &mut Stage) {
+    pub(super) fn on_timer(&mut self, ctx: &mut SimContext) {
         for ticket in self.movers.keys().copied().collect::<Vec<_>>() {
-            self.step(stage, ticket, Event::Tick);
+            self.step(ctx, ticket, Event::Tick);
         }
     }
 
-    fn order(&mut self, stage: &mut Stage, family: usize, from: usize, to: usize) {
-        self.last = None;
+    fn start_move(&mut self, ctx: &mut SimContext, family: usize, from: usize, to: usize) {
+        self.last_move_succeeded = None;
         if self.movers.values().any(|(_, moved)| *moved == family) {
             // A migration of this family is already in progress.
             return;
         }
-        self.tickets += 1;
+        self.ticket_counter += 1;
         // Include the generation, so that a restarted agent does not reuse tickets.
-        let ticket = self.life << 32 | self.tickets;
+        let ticket = self.generation << 32 | self.ticket_counter;
         let pid = u32::try_from(family).unwrap_or(0);
-        let order = Order { pid, home: name(self.node), from: name(from), to: name(to), dry_run: false };
-        let (mover, actions) = Mover::begin(order, now(stage));
+        let request = MoveCommand {
+            pid,
+            home: node_name(self.node),
+            from: node_name(from),
+            to: node_name(to),
+            dry_run: false,
+        };
+        let (mover, actions) = Mover::start(request, now(ctx));
         self.movers.insert(ticket, (mover, family));
-        self.perform(stage, ticket, actions);
-        stage.after(TICK, Timer::Mover);
+        self.perform(ctx, ticket, actions);
+        ctx.set_timer(DEADLINE_MARGIN, Timer::Mover);
     }
 
-    fn step(&mut self, stage: &mut Stage, ticket: u64, event: Event) {
+    fn step(&mut self, ctx: &mut SimContext, ticket: u64, event: Event) {
         let Some((mover, _)) = self.movers.get_mut(&ticket) else { return };
-        let actions = mover.step(now(stage), event);
+        let actions = mover.step(now(ctx), event);
         let deadline = mover.deadline();
-        if !mover.is_over() {
-            stage.after(deadline.saturating_sub(now(stage)) + TICK, Timer::Mover);
+        if !mover.is_finished() {
+            ctx.set_timer(deadline.saturating_sub(now(ctx)) + DEADLINE_MARGIN, Timer::Mover);
         }
-        self.perform(stage, ticket, actions);
+        self.perform(ctx, ticket, actions);
     }
 
-    fn perform(&mut self, stage: &mut Stage, ticket: u64, actions: Vec<Action>) {
+    fn perform(&mut self, ctx: &mut SimContext, ticket: u64, actions: Vec<Action>) {
         for action in actions {
             let Some((mover, family)) = self.movers.get(&ticket) else { return };
             let family = *family;
             match action {
-                Action::FindWarden => self.step(stage, ticket, Event::WardenFound),
-                Action::Tell(message) => {
-                    let point = Point::AgentDiesAfterMove;
+                Action::FindWarden => self.step(ctx, ticket, Event::WardenFound),
+                Action::SendToWarden(message) => {
+                    let point = FailPoint::AgentDiesAfterMove;
                     let is_move = matches!(message, wardens::control::ToWarden::Move { .. });
-                    stage.send(Address::Home(family), Word::ToWarden { ticket, message });
-                    if is_move && stage.hits(point) {
-                        stage.wishes.push(Wish::Die);
+                    ctx.send(Address::Home(family), SimMessage::ToWarden { ticket, message });
+                    if is_move && ctx.should_fail(point) {
+                        ctx.effects.push(Effect::Die);
                     }
                 }
                 Action::Place { node, .. } => {
-                    stage.send(Address::Agent(number(&node)), Word::Place { ticket, family });
+                    ctx.send(Address::Agent(node_index(&node)), SimMessage::Place { ticket, family });
                 }
                 Action::Check { .. } | Action::Progress { .. } => {}
                 Action::Finish(outcome) => {
-                    let order = mover.order().clone();
+                    let request = mover.command().clone();
                     self.movers.remove(&ticket);
-                    self.finish(stage, &order, &outcome);
+                    self.finish(ctx, &request, &outcome);
                 }
             }
         }
     }
 
-    fn finish(&mut self, stage: &mut Stage, order: &Order, outcome: &Outcome) {
-        self.last = Some(matches!(outcome, Outcome::Moved(_)));
+    fn finish(&mut self, ctx: &mut SimContext, request: &MoveCommand, outcome: &Outcome) {
+        self.last_move_succeeded = Some(matches!(outcome, Outcome::Moved(_)));
         match outcome {
-            Outcome::Moved(report) if report.at != order.to => {
-                stage.witness.complain(|| format!("request {order:?} ended on the wrong node: {report:?}"));
+            Outcome::Moved(report) if report.at != request.to => {
+                ctx.checker
+                    .report_violation(|| format!("request {request:?} ended on the wrong node: {report:?}"));
             }
             Outcome::Failed(failure)
                 if failure.why.iter().all(String::is_empty) || failure.code == ExitCode::UnderWay =>
             {
-                stage.witness.complain(|| format!("request {order:?} failed without a reason: {failure}"));
+                ctx.checker
+                    .report_violation(|| format!("request {request:?} failed without a reason: {failure}"));
             }
             Outcome::Moved(_) | Outcome::Possible(_) | Outcome::Failed(_) => {}
         }
     }
 
     /// Handles another agent's request to start a guest warden on this node.
-    fn place(&mut self, stage: &mut Stage, from: Address, ticket: u64, family: usize) {
-        if stage.hits(Point::PlaceIsRefused) {
-            return stage.send(from, Word::Placed { ticket, accepted: None });
+    fn spawn_guest_warden(&mut self, ctx: &mut SimContext, from: Address, ticket: u64, family: usize) {
+        if ctx.should_fail(FailPoint::PlaceIsRefused) {
+            return ctx.send(from, SimMessage::Placed { ticket, accepted: None });
         }
-        stage.incarnations += 1;
-        let incarnation = stage.incarnations;
-        stage.wishes.push(Wish::Spawn(incarnation, family));
-        stage.send(from, Word::Placed { ticket, accepted: Some(incarnation) });
-        if stage.hits(Point::AgentDiesAfterPlace) {
-            stage.wishes.push(Wish::Die);
+        ctx.incarnations += 1;
+        let incarnation = ctx.incarnations;
+        ctx.effects.push(Effect::Spawn(incarnation, family));
+        ctx.send(from, SimMessage::Placed { ticket, accepted: Some(incarnation) });
+        if ctx.should_fail(FailPoint::AgentDiesAfterPlace) {
+            ctx.effects.push(Effect::Die);
         }
     }
 }
@@ -161,7 +180,14 @@ pub(super) fn offer(family: usize) -> FromWarden {
         command: String::new(),
         epoch: Epoch(0),
         home_key: KeyHash([0; 32]),
-        needs: Needs { memory_bytes: 0, processes: 1, threads: 1, uid: 1, nice: 0, cpu: CpuNeeds::default() },
+        needs: Needs {
+            memory_bytes: 0,
+            processes: 1,
+            threads: 1,
+            uid: 1,
+            nice: 0,
+            cpu: CpuFeatures::default(),
+        },
     })
 }
 
@@ -178,17 +204,17 @@ pub(super) fn incarnation(accept: &Accept) -> u64 {
     u64::from_le_bytes(bytes)
 }
 
-fn now(stage: &Stage) -> Duration {
-    Duration::from_micros(stage.now * stage.rate / 1000)
+fn now(ctx: &SimContext) -> Duration {
+    Duration::from_micros(ctx.now * ctx.clock_rate / 1000)
 }
 
-pub(super) fn name(node: usize) -> String {
+pub(super) fn node_name(node: usize) -> String {
     format!("n{node}")
 }
 
-pub(super) fn number(name: &str) -> usize {
+pub(super) fn node_index(name: &str) -> usize {
     name.trim_start_matches('n').parse().unwrap_or(0)
 }
 
 /// Margin by which a mover's timer fires after its deadline.
-const TICK: Duration = Duration::from_millis(1);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(1);

@@ -22,7 +22,7 @@ pub(super) struct Thread {
     pub(super) history: u64,
     /// Argument of the call that the thread is waiting for.
     pub(super) outstanding: Option<u64>,
-    pub(super) is_over: bool,
+    pub(super) has_exited: bool,
 }
 
 impl Thread {
@@ -32,12 +32,12 @@ impl Thread {
     }
 
     /// Applies the reply to call `seq`; returns true if the thread was waiting for it.
-    pub(super) fn learn(&mut self, seq: u64, reply: Reply) -> bool {
-        let Some(asked) = self.outstanding.filter(|_| self.seq() == seq) else { return false };
+    pub(super) fn apply_reply(&mut self, seq: u64, reply: Reply) -> bool {
+        let Some(argument) = self.outstanding.filter(|_| self.seq() == seq) else { return false };
         self.calls += 1;
-        self.history = mix(self.history, asked);
+        self.history = mix(self.history, argument);
         self.outstanding = None;
-        self.is_over = reply.is_last;
+        self.has_exited = reply.is_last;
         true
     }
 }
@@ -53,10 +53,10 @@ impl Body {
     }
 
     pub(super) fn digest(&self) -> Digest {
-        let of_thread = |digest, thread: &Thread| {
-            let outstanding = thread.outstanding.map_or(0, |asked| mix(asked, 1));
-            mix(mix(digest, thread.calls), mix(thread.history, outstanding ^ u64::from(thread.is_over)))
+        let mix_thread = |digest, thread: &Thread| {
+            let outstanding = thread.outstanding.map_or(0, |argument| mix(argument, 1));
+            mix(mix(digest, thread.calls), mix(thread.history, outstanding ^ u64::from(thread.has_exited)))
         };
-        Digest(self.threads.iter().fold(7, of_thread))
+        Digest(self.threads.iter().fold(7, mix_thread))
     }
 }

@@ -2,121 +2,121 @@
 
 use std::time::Duration;
 
-use ipc_home::replies::Asked;
-use ipc_home::residence::Verdict;
-use migration::travel::handoff::{Incarnation, Seat};
+use ipc_home::placement::Verdict;
+use ipc_home::replies::CallStatus;
+use migration::travel::handoff::{Incarnation, Location};
 
-use super::at_guest::COMPUTE_MS_MAX;
-use super::at_home::Home;
-use super::original::Original;
-use super::plant::Bug;
-use super::points::Point;
-use super::stage::Stage;
-use super::witness::Job;
-use super::word::{Address, Call, Timer, Word};
+use super::bugs::Bug;
+use super::checker::JobState;
+use super::context::SimContext;
+use super::fail_points::FailPoint;
+use super::guest_driver::COMPUTE_MS_MAX;
+use super::home_driver::Home;
+use super::messages::{Address, Call, SimMessage, Timer};
+use super::original::OriginalProcess;
 
 impl Home {
     /// Handles a forwarded call from a body.
-    pub(super) fn serve(&mut self, stage: &mut Stage, from: u64, call: Call) {
-        if self.original == Original::Ended {
+    pub(super) fn handle_call(&mut self, ctx: &mut SimContext, from: u64, call: Call) {
+        if self.original == OriginalProcess::Exited {
             return;
         }
-        let (verdict, actions) = self.warden.called(Incarnation(from), call.epoch);
-        self.act(stage, actions);
+        let (verdict, actions) = self.warden.on_call(Incarnation(from), call.epoch);
+        self.execute_actions(ctx, actions);
         match verdict {
-            Verdict::Fence if !stage.has(Bug::NobodyIsFenced) => {
-                return stage.send(Address::Guest(from), Word::Fenced(call.epoch));
+            Verdict::Fence if !ctx.has_bug(Bug::NobodyIsFenced) => {
+                return ctx.send(Address::Guest(from), SimMessage::Fenced(call.epoch));
             }
             // Drop the call; the body will resend it.
-            Verdict::Keep if !stage.has(Bug::TakenBackAfterCalls) => return,
-            Verdict::Execute | Verdict::Keep | Verdict::Fence => {}
+            Verdict::Defer if !ctx.has_bug(Bug::TakenBackAfterCalls) => return,
+            Verdict::Execute | Verdict::Defer | Verdict::Fence => {}
         }
         let Call { thread, seq, .. } = call;
-        let kept = if stage.has(Bug::RepliesAreShared) { 0 } else { thread };
-        let is_under_way = self.under_way[thread].is_some_and(|other| other.seq == seq);
-        match self.replies[kept].asked(seq, is_under_way) {
-            Asked::New => self.begin_call(stage, call),
-            Asked::Answered(_) if stage.has(Bug::RepeatsAreExecuted) => self.begin_call(stage, call),
-            Asked::Answered(_) if stage.has(Bug::RepliesAreSentOnce) => {}
-            Asked::Answered(reply) => {
+        let reply_slot = if ctx.has_bug(Bug::RepliesAreShared) { 0 } else { thread };
+        let is_in_progress = self.calls_in_progress[thread].is_some_and(|other| other.seq == seq);
+        match self.replies[reply_slot].on_call(seq, is_in_progress) {
+            CallStatus::New => self.start_call(ctx, call),
+            CallStatus::Answered(_) if ctx.has_bug(Bug::RepeatsAreExecuted) => self.start_call(ctx, call),
+            CallStatus::Answered(_) if ctx.has_bug(Bug::RepliesAreSentOnce) => {}
+            CallStatus::Answered(reply) => {
                 let reply = *reply;
-                stage.send(Address::Guest(from), Word::Return { thread, seq, reply });
+                ctx.send(Address::Guest(from), SimMessage::Return { thread, seq, reply });
             }
-            Asked::UnderWay | Asked::Stale => {}
+            CallStatus::InProgress | CallStatus::Stale => {}
         }
     }
 
-    fn begin_call(&mut self, stage: &mut Stage, call: Call) {
+    fn start_call(&mut self, ctx: &mut SimContext, call: Call) {
         let Call { thread, seq, .. } = call;
-        self.under_way[thread] = Some(call);
-        let blocks = stage.hits(Point::CallBlocks);
-        let time = if blocks { stage.while_ms(100, 4_000) } else { AT_ONCE };
-        stage.after(time, Timer::CallDone { thread, seq });
+        self.calls_in_progress[thread] = Some(call);
+        let blocks = ctx.should_fail(FailPoint::CallBlocks);
+        let time = if blocks { ctx.random_duration_ms(100, 4_000) } else { NONBLOCKING_CALL_TIME };
+        ctx.set_timer(time, Timer::CallDone { thread, seq });
     }
 
     /// Completes a call, which takes effect atomically at this instant.
-    pub(super) fn call_done(&mut self, stage: &mut Stage, thread: usize, seq: u64) {
-        let Some(call) = self.under_way[thread].take_if(|call| call.seq == seq) else { return };
-        let reply = stage.witness.execute(self.family, &call);
-        let kept = if stage.has(Bug::RepliesAreShared) { 0 } else { thread };
-        self.replies[kept].answered(seq, reply);
-        match (self.warden.residence().listener(), &mut self.original) {
-            (_, Original::Runs(body)) => {
+    pub(super) fn complete_call(&mut self, ctx: &mut SimContext, thread: usize, seq: u64) {
+        let Some(call) = self.calls_in_progress[thread].take_if(|call| call.seq == seq) else { return };
+        let reply = ctx.checker.execute(self.family, &call);
+        let reply_slot = if ctx.has_bug(Bug::RepliesAreShared) { 0 } else { thread };
+        self.replies[reply_slot].store(seq, reply);
+        match (self.warden.placement().reply_target(), &mut self.original) {
+            (_, OriginalProcess::Running(body)) => {
                 let before = body.threads[thread];
-                if body.threads[thread].learn(seq, reply) {
-                    stage.witness.learn(self.family, thread, &before, reply);
-                    self.compute(stage, thread);
+                if body.threads[thread].apply_reply(seq, reply) {
+                    ctx.checker.check_reply(self.family, thread, &before, reply);
+                    self.compute(ctx, thread);
                 }
             }
-            (Some(Seat::Guest(Incarnation(to))), _) => {
-                stage.send(Address::Guest(to), Word::Return { thread, seq, reply });
+            (Some(Location::Guest(Incarnation(to))), _) => {
+                ctx.send(Address::Guest(to), SimMessage::Return { thread, seq, reply });
             }
-            (None | Some(Seat::Home), _) => {}
+            (None | Some(Location::Home), _) => {}
         }
-        if stage.witness.is_over(self.family) {
-            self.end(stage, Job::Exited);
+        if ctx.checker.has_exited(self.family) {
+            self.end_job(ctx, JobState::Exited);
         }
     }
 
     /// Resumes the program at home. Each call left over from its time away is completed, left running or made now.
-    pub(super) fn let_go(&mut self, stage: &mut Stage) {
-        self.run += 1;
-        let Original::Runs(body) = &mut self.original else { return };
+    pub(super) fn resume_threads(&mut self, ctx: &mut SimContext) {
+        self.run_id += 1;
+        let OriginalProcess::Running(body) = &mut self.original else { return };
         for (number, thread) in body.threads.iter_mut().enumerate() {
-            let known =
-                self.replies[number].to(thread.seq()).copied().filter(|_| thread.outstanding.is_some());
-            if let Some(reply) = known {
-                stage.witness.learn(self.family, number, thread, reply);
-                thread.learn(thread.seq(), reply);
+            let cached_reply =
+                self.replies[number].get(thread.seq()).copied().filter(|_| thread.outstanding.is_some());
+            if let Some(reply) = cached_reply {
+                ctx.checker.check_reply(self.family, number, thread, reply);
+                thread.apply_reply(thread.seq(), reply);
             }
         }
         let threads = body.threads.clone();
         for (number, thread) in threads.iter().enumerate() {
             match thread.outstanding {
-                None => self.compute(stage, number),
-                Some(_) if self.under_way[number].is_some_and(|call| call.seq == thread.seq()) => {}
-                Some(_) => self.call_natively(stage, number),
+                None => self.compute(ctx, number),
+                Some(_) if self.calls_in_progress[number].is_some_and(|call| call.seq == thread.seq()) => {}
+                Some(_) => self.call_natively(ctx, number),
             }
         }
     }
 
-    fn compute(&self, stage: &mut Stage, thread: usize) {
-        let Original::Runs(body) = &self.original else { return };
-        if !body.threads[thread].is_over {
-            let time = stage.while_ms(1, COMPUTE_MS_MAX);
-            stage.after(time, Timer::Compute { thread, run: self.run });
+    fn compute(&self, ctx: &mut SimContext, thread: usize) {
+        let OriginalProcess::Running(body) = &self.original else { return };
+        if !body.threads[thread].has_exited {
+            let time = ctx.random_duration_ms(1, COMPUTE_MS_MAX);
+            ctx.set_timer(time, Timer::Compute { thread, run_id: self.run_id });
         }
     }
 
-    pub(super) fn call_natively(&mut self, stage: &mut Stage, thread: usize) {
-        let epoch = self.warden.residence().epoch();
-        let Original::Runs(body) = &mut self.original else { return };
+    pub(super) fn call_natively(&mut self, ctx: &mut SimContext, thread: usize) {
+        let epoch = self.warden.placement().epoch();
+        let OriginalProcess::Running(body) = &mut self.original else { return };
         let caller = &mut body.threads[thread];
-        let asked = *caller.outstanding.get_or_insert_with(|| stage.random.next());
+        let argument = *caller.outstanding.get_or_insert_with(|| ctx.random.next());
         let (seq, history) = (caller.seq(), caller.history);
-        self.begin_call(stage, Call { epoch, thread, seq, asked, history });
+        self.start_call(ctx, Call { epoch, thread, seq, argument, history });
     }
 }
 
 /// Duration of a call that does not block.
-const AT_ONCE: Duration = Duration::from_micros(50);
+const NONBLOCKING_CALL_TIME: Duration = Duration::from_micros(50);

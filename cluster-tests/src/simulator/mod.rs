@@ -1,7 +1,7 @@
 //! Deterministic simulation of homing's real state machines: one thread, virtual time, and all randomness from a seed.
 //!
 //! The simulation runs product code: the state machines of the [wardens](wardens::decide), home's
-//! [`Replies`](ipc_home::replies::Replies) and the agents' [`Mover`](node_agent::mover::Mover). It surrounds them with
+//! [`ReplyCache`](ipc_home::replies::ReplyCache) and the agents' [`Mover`](node_agent::mover::Mover). It surrounds them with
 //! simulated bodies whose threads make calls, drivers and disks that are slow or fail, clocks that drift, and a network
 //! that loses, duplicates, delays and partitions. Agents, wardens and nodes die at random times and at named [fail
 //! points](FailPoint).
@@ -23,29 +23,29 @@
 //! `on_timer`.
 
 mod agent;
-mod at_guest;
-mod at_home;
 mod body;
+mod bugs;
 mod calls;
-mod check;
-mod ending;
+mod checker;
+mod context;
+mod fail_points;
+mod faults;
+mod guest_driver;
+mod home_driver;
+mod invariants;
+mod messages;
 mod network;
-mod orders;
 mod original;
 mod plan;
-mod plant;
-mod points;
 mod random;
+mod requests;
 mod servers;
-mod stage;
-mod strikes;
 mod tasks;
-mod witness;
-mod word;
+mod termination;
 mod world;
 
-pub use plant::Bug;
-pub use points::{Deed, Point};
+pub use bugs::Bug;
+pub use fail_points::{FailPoint, HandoffStep};
 
 /// The kind of property that a run checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub enum Mode {
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// The first invariant violation, if any.
-    pub wrong: Option<String>,
+    pub violation: Option<String>,
     /// Number of events processed.
     pub events: u64,
     /// Hash of the whole event trace.
@@ -72,7 +72,7 @@ pub struct Outcome {
     /// Number of tasks started, in a run with a cluster.
     pub tasks: u64,
     /// Number of times that each fail point was triggered.
-    pub hits: [u64; Point::COUNT],
+    pub hits: [u64; FailPoint::COUNT],
 }
 
 /// Runs one simulation, optionally with an injected bug. Odd seeds also check liveness.

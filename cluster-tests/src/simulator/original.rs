@@ -1,64 +1,75 @@
 //! The state of the original process at home, and the handoff steps that home's driver executes on it.
 
-use migration::travel::handoff::{Answer, Ask};
+use migration::travel::handoff::{HandoffReply, HandoffRequest};
 
-use super::at_home::Home;
 use super::body::Body;
-use super::stage::Stage;
+use super::context::SimContext;
+use super::home_driver::Home;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Original {
-    Runs(Body),
-    Stands(Body),
+pub(super) enum OriginalProcess {
+    Running(Body),
+    Stopped(Body),
     Deputy,
-    Ended,
+    Exited,
 }
 
 impl Home {
     /// Executes a handoff request at home and returns its reply, if it has one.
-    pub(super) fn come_of(&mut self, stage: &mut Stage, ask: Ask) -> Option<Answer> {
-        let original = std::mem::replace(&mut self.original, Original::Deputy);
-        let (original, answer) = match (ask, original) {
-            (Ask::Prepare(epoch), original) => (original, Some(Answer::Prepared(epoch))),
-            (Ask::Copy(epoch), original) => (original, Some(Answer::Copied(epoch))),
-            (Ask::Stop(epoch), Original::Runs(body)) => {
-                self.run += 1;
+    pub(super) fn execute_locally(
+        &mut self,
+        ctx: &mut SimContext,
+        request: HandoffRequest,
+    ) -> Option<HandoffReply> {
+        let original = std::mem::replace(&mut self.original, OriginalProcess::Deputy);
+        let (original, reply) = match (request, original) {
+            (HandoffRequest::Prepare(epoch), original) => (original, Some(HandoffReply::Prepared(epoch))),
+            (HandoffRequest::Copy(epoch), original) => (original, Some(HandoffReply::Copied(epoch))),
+            (HandoffRequest::Stop(epoch), OriginalProcess::Running(body)) => {
+                self.run_id += 1;
                 // An interrupted call has had no effect.
-                self.under_way.fill(None);
-                (Original::Stands(body), Some(Answer::Stopped(epoch)))
+                self.calls_in_progress.fill(None);
+                (OriginalProcess::Stopped(body), Some(HandoffReply::Stopped(epoch)))
             }
-            (Ask::Take(epoch), Original::Stands(body)) => {
+            (HandoffRequest::Take(epoch), OriginalProcess::Stopped(body)) => {
                 self.image = Some(body.clone());
                 let digest = body.digest();
-                (Original::Stands(body), Some(Answer::Taken(epoch, digest)))
+                (OriginalProcess::Stopped(body), Some(HandoffReply::Taken(epoch, digest)))
             }
-            (Ask::Accept(epoch, expected), Original::Deputy) => {
-                self.arrived = self.image.take();
-                let digest = self.arrived.as_ref().map(Body::digest);
-                let is_good = digest == Some(expected);
-                let answer = if is_good { Answer::Accepted(epoch, expected) } else { Answer::Failed(ask) };
-                (Original::Deputy, Some(answer))
+            (HandoffRequest::Accept(epoch, expected), OriginalProcess::Deputy) => {
+                self.received_body = self.image.take();
+                let digest = self.received_body.as_ref().map(Body::digest);
+                let digest_matches = digest == Some(expected);
+                let reply = if digest_matches {
+                    HandoffReply::Accepted(epoch, expected)
+                } else {
+                    HandoffReply::Failed(request)
+                };
+                (OriginalProcess::Deputy, Some(reply))
             }
-            (Ask::Start(epoch), Original::Deputy) => {
-                let body = self.arrived.take();
-                let answer = body.is_some().then_some(Answer::Runs(epoch));
-                (body.map_or(Original::Deputy, Original::Runs), answer)
+            (HandoffRequest::Start(epoch), OriginalProcess::Deputy) => {
+                let body = self.received_body.take();
+                let reply = body.is_some().then_some(HandoffReply::Running(epoch));
+                (body.map_or(OriginalProcess::Deputy, OriginalProcess::Running), reply)
             }
-            (Ask::GoOn { epoch, .. }, Original::Stands(body) | Original::Runs(body)) => {
-                (Original::Runs(body), Some(Answer::Runs(epoch)))
+            (
+                HandoffRequest::Resume { epoch, .. },
+                OriginalProcess::Stopped(body) | OriginalProcess::Running(body),
+            ) => (OriginalProcess::Running(body), Some(HandoffReply::Running(epoch))),
+            (HandoffRequest::Discard(_), OriginalProcess::Deputy) => {
+                self.received_body = None;
+                (OriginalProcess::Deputy, None)
             }
-            (Ask::Discard(_), Original::Deputy) => {
-                self.arrived = None;
-                (Original::Deputy, None)
+            (HandoffRequest::Discard(_), OriginalProcess::Running(_) | OriginalProcess::Stopped(_)) => {
+                (OriginalProcess::Deputy, None)
             }
-            (Ask::Discard(_), Original::Runs(_) | Original::Stands(_)) => (Original::Deputy, None),
-            (_, Original::Ended) => (Original::Ended, None),
-            (_, original) => (original, Some(Answer::Failed(ask))),
+            (_, OriginalProcess::Exited) => (OriginalProcess::Exited, None),
+            (_, original) => (original, Some(HandoffReply::Failed(request))),
         };
         self.original = original;
-        if matches!(ask, Ask::Start(_) | Ask::GoOn { .. }) {
-            self.let_go(stage);
+        if matches!(request, HandoffRequest::Start(_) | HandoffRequest::Resume { .. }) {
+            self.resume_threads(ctx);
         }
-        answer
+        reply
     }
 }

@@ -1,12 +1,12 @@
 //! The fault schedule of a run, generated up front from its seed. Each kind of fault occurs in only some of the seeds.
 
+use super::context::Time;
 use super::random::Random;
-use super::stage::Time;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Fault {
     /// A user requests migrating this family to this node.
-    Order {
+    MoveRequest {
         family: usize,
         to: usize,
     },
@@ -14,14 +14,14 @@ pub(super) enum Fault {
         family: usize,
     },
     AgentDies(usize),
-    AgentReturns(usize),
+    AgentRestarts(usize),
     HomeWardenDies {
         family: usize,
     },
     /// All guest wardens on a node die.
     GuestWardensDie(usize),
     NodeDies(usize),
-    NodeReturns(usize),
+    NodeRestarts(usize),
     Cut {
         from: usize,
         to: usize,
@@ -34,11 +34,11 @@ pub(super) enum Fault {
     /// All faults are healed, and no new ones occur.
     Heal,
     /// Every family is migrated one last time.
-    LastOrder,
+    FinalMove,
     /// All programs are told to exit.
-    Enough,
+    StopPrograms,
     /// The run ends; in liveness mode everything must have finished.
-    Census,
+    FinalCheck,
 }
 
 /// The numbers of nodes and families in a run.
@@ -49,87 +49,88 @@ pub(super) struct Size {
 }
 
 /// Generates the external events of a run, with their times.
-pub(super) fn draw(random: &mut Random, size: Size, is_live: bool) -> Vec<(Time, Fault)> {
+pub(super) fn generate_faults(random: &mut Random, size: Size, checks_liveness: bool) -> Vec<(Time, Fault)> {
     let mut faults = Vec::new();
     let pick = |random: &mut Random, count: usize| usize::try_from(random.below(count as u64)).unwrap_or(0);
-    let moment = |random: &mut Random| random.within(SECOND, TROUBLE);
-    for _ in 0..random.within(3, 9) {
+    let random_time = |random: &mut Random| random.in_range(SECOND, FAULT_WINDOW_END);
+    for _ in 0..random.in_range(3, 9) {
         let (family, to) = (pick(random, size.families), pick(random, size.nodes));
-        let time = moment(random);
-        faults.push((time, Fault::Order { family, to }));
-        if random.in_thousand(200) {
+        let time = random_time(random);
+        faults.push((time, Fault::MoveRequest { family, to }));
+        if random.with_permille(200) {
             // A second, competing request at nearly the same time.
             let to = pick(random, size.nodes);
-            faults.push((time + random.below(SECOND / 2), Fault::Order { family, to }));
+            faults.push((time + random.below(SECOND / 2), Fault::MoveRequest { family, to }));
         }
     }
-    let some = |random: &mut Random, seldom: u64, most: u64| {
-        if random.in_thousand(seldom) { random.within(1, most + 1) } else { 0 }
+    let fault_count = |random: &mut Random, permille: u64, max: u64| {
+        if random.with_permille(permille) { random.in_range(1, max + 1) } else { 0 }
     };
-    for _ in 0..some(random, 100, 1) {
-        faults.push((moment(random), Fault::Kill { family: pick(random, size.families) }));
+    for _ in 0..fault_count(random, 100, 1) {
+        faults.push((random_time(random), Fault::Kill { family: pick(random, size.families) }));
     }
-    for _ in 0..some(random, 400, 3) {
-        let (node, time) = (pick(random, size.nodes), moment(random));
+    for _ in 0..fault_count(random, 400, 3) {
+        let (node, time) = (pick(random, size.nodes), random_time(random));
         faults.push((time, Fault::AgentDies(node)));
-        faults.push((time + random.within(SECOND / 10, 5 * SECOND), Fault::AgentReturns(node)));
+        faults.push((time + random.in_range(SECOND / 10, 5 * SECOND), Fault::AgentRestarts(node)));
     }
-    for _ in 0..some(random, 150, 1) {
-        faults.push((moment(random), Fault::HomeWardenDies { family: pick(random, size.families) }));
+    for _ in 0..fault_count(random, 150, 1) {
+        faults.push((random_time(random), Fault::HomeWardenDies { family: pick(random, size.families) }));
     }
-    for _ in 0..some(random, 150, 1) {
-        faults.push((moment(random), Fault::GuestWardensDie(pick(random, size.nodes))));
+    for _ in 0..fault_count(random, 150, 1) {
+        faults.push((random_time(random), Fault::GuestWardensDie(pick(random, size.nodes))));
     }
-    for _ in 0..some(random, 100, 1) {
-        let (node, time) = (pick(random, size.nodes), moment(random));
+    for _ in 0..fault_count(random, 100, 1) {
+        let (node, time) = (pick(random, size.nodes), random_time(random));
         faults.push((time, Fault::NodeDies(node)));
-        faults.push((time + random.within(SECOND, 10 * SECOND), Fault::NodeReturns(node)));
+        faults.push((time + random.in_range(SECOND, 10 * SECOND), Fault::NodeRestarts(node)));
     }
-    for _ in 0..some(random, 400, 4) {
-        let (from, to, time) = (pick(random, size.nodes), pick(random, size.nodes), moment(random));
-        let end = time + random.within(SECOND / 5, 12 * SECOND);
-        let both = random.in_thousand(500);
+    for _ in 0..fault_count(random, 400, 4) {
+        let (from, to, time) = (pick(random, size.nodes), pick(random, size.nodes), random_time(random));
+        let end = time + random.in_range(SECOND / 5, 12 * SECOND);
+        let both = random.with_permille(500);
         for (from, to) in [(from, to), (to, from)].into_iter().take(1 + usize::from(both)) {
             faults.push((time, Fault::Cut { from, to, is_cut: true }));
             faults.push((end, Fault::Cut { from, to, is_cut: false }));
         }
     }
-    if is_live {
+    if checks_liveness {
         faults.extend([
-            (HEALED, Fault::Heal),
-            (HEALED + CALM + LAST_MOVE, Fault::Enough),
-            (HEALED + CALM + LAST_MOVE + CALM, Fault::Census),
+            (HEAL_TIME, Fault::Heal),
+            (HEAL_TIME + SETTLE_TIME + FINAL_MOVE_TIME, Fault::StopPrograms),
+            (HEAL_TIME + SETTLE_TIME + FINAL_MOVE_TIME + SETTLE_TIME, Fault::FinalCheck),
         ]);
         // A migration could unstick a stuck family and so hide a bug, so only half of the runs make a final one.
-        if random.in_thousand(500) {
-            faults.push((HEALED + CALM, Fault::LastOrder));
+        if random.with_permille(500) {
+            faults.push((HEAL_TIME + SETTLE_TIME, Fault::FinalMove));
         }
     } else {
-        faults.push((HEALED, Fault::Census));
+        faults.push((HEAL_TIME, Fault::FinalCheck));
     }
     faults
 }
 
 /// Generates the users' job submissions and cancellations, with their times.
-pub(super) fn jobs(random: &mut Random) -> Vec<(Time, Fault)> {
-    let moment = |random: &mut Random| random.within(SECOND, 20 * SECOND);
-    let mut wanted: Vec<_> = (0..random.within(1, 4)).map(|_| (moment(random), Fault::Submit)).collect();
-    if random.in_thousand(300) {
-        wanted.push((moment(random), Fault::Cancel));
+pub(super) fn generate_job_events(random: &mut Random) -> Vec<(Time, Fault)> {
+    let random_time = |random: &mut Random| random.in_range(SECOND, 20 * SECOND);
+    let mut events: Vec<_> =
+        (0..random.in_range(1, 4)).map(|_| (random_time(random), Fault::Submit)).collect();
+    if random.with_permille(300) {
+        events.push((random_time(random), Fault::Cancel));
     }
-    wanted
+    events
 }
 
 const SECOND: Time = 1_000_000;
 
 /// Migration requests and faults start before this time.
-const TROUBLE: Time = 25 * SECOND;
+const FAULT_WINDOW_END: Time = 25 * SECOND;
 
 /// Time at which all faults are healed in a liveness run.
-const HEALED: Time = 30 * SECOND;
+const HEAL_TIME: Time = 30 * SECOND;
 
 /// Time for operations in progress to settle: longer than the deadlines of all steps of a migration plus two leases.
-const CALM: Time = 35 * SECOND;
+const SETTLE_TIME: Time = 35 * SECOND;
 
 /// Time allowed for a migration without faults.
-const LAST_MOVE: Time = 6 * SECOND;
+const FINAL_MOVE_TIME: Time = 6 * SECOND;

@@ -10,7 +10,7 @@ impl Random {
     }
 
     pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(GOLDEN);
+        self.0 = self.0.wrapping_add(GOLDEN_GAMMA);
         scramble(self.0)
     }
 
@@ -20,19 +20,19 @@ impl Random {
     }
 
     /// Returns a number in `start..end`.
-    pub(super) fn within(&mut self, start: u64, end: u64) -> u64 {
+    pub(super) fn in_range(&mut self, start: u64, end: u64) -> u64 {
         start + self.below(end - start)
     }
 
     /// Returns true with a probability of `permille` in 1000.
-    pub(super) fn in_thousand(&mut self, cases: u64) -> bool {
-        self.below(1000) < cases
+    pub(super) fn with_permille(&mut self, permille: u64) -> bool {
+        self.below(1000) < permille
     }
 }
 
 /// Hashes two numbers into one.
-pub(super) fn mix(one: u64, other: u64) -> u64 {
-    scramble(one.rotate_left(23).wrapping_add(GOLDEN) ^ other)
+pub(super) fn mix(first: u64, second: u64) -> u64 {
+    scramble(first.rotate_left(23).wrapping_add(GOLDEN_GAMMA) ^ second)
 }
 
 fn scramble(number: u64) -> u64 {
@@ -41,4 +41,4 @@ fn scramble(number: u64) -> u64 {
     number ^ number >> 31
 }
 
-const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
+const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -1,38 +1,38 @@
-//! Simulated Raft consensus. Each agent runs the real [`Core`] on a disk that survives the agent.
+//! Simulated Raft consensus. Each agent runs the real [`RaftCore`] on a disk that survives the agent.
 
 use std::collections::BTreeMap;
 
-use cluster::membership::{Node, Role, log_number};
+use cluster::membership::{Node, Role, raft_id};
 use cluster::observer::Observer;
-use cluster::raft::{Core, Pace, TICK_MS, founded};
-use cluster::rows::{Batch, Disk, Message, Saved};
-use cluster::{Command, Proposal, Request, State};
+use cluster::raft::{ElectionTimeout, RaftCore, TICK_MS, bootstrap_batch};
+use cluster::raft_types::{Batch, Disk, Message, StoredLog};
+use cluster::{Command, Proposal, ProposalId, State};
 use transport::NodeId;
 
-use super::plant::Bug;
-use super::stage::{Stage, Time};
+use super::bugs::Bug;
+use super::context::{SimContext, Time};
 
 /// The Raft servers of all nodes, and their clients.
 pub(super) struct Servers {
     servers: Vec<Server>,
     observer: Observer,
     /// Pending client requests. Each is retried, no earlier than the given time, until its outcome is seen.
-    waiting: BTreeMap<Request, (Command, Time)>,
+    waiting: BTreeMap<ProposalId, (Command, Time)>,
     commands: u128,
 }
 
 struct Server {
-    core: Option<Core>,
-    disk: Plate,
+    core: Option<RaftCore>,
+    disk: MemoryDisk,
     /// Generation of the agent that runs this server.
-    life: u64,
+    generation: u64,
     starts: usize,
 }
 
 /// An in-memory disk.
-struct Plate(Saved);
+struct MemoryDisk(StoredLog);
 
-impl Disk for Plate {
+impl Disk for MemoryDisk {
     fn write(&mut self, batch: &Batch) -> Result<(), String> {
         self.0.write(batch);
         Ok(())
@@ -49,26 +49,26 @@ impl Servers {
     /// Creates an established cluster in which every node is a Raft server and knows the membership.
     pub(super) fn new(nodes: usize) -> Servers {
         let member = |node| {
-            let known = Node { name: super::agent::name(node), addr: None, role: Role::Server };
-            (node_id(node), known)
+            let info = Node { name: super::agent::node_name(node), addr: None, role: Role::Server };
+            (node_id(node), info)
         };
-        let state = State::founded((0..nodes).map(member).collect(), Vec::new());
-        let numbers: Vec<u64> = (0..nodes).map(|node| log_number(node_id(node))).collect();
+        let state = State::bootstrap((0..nodes).map(member).collect(), Vec::new());
+        let numbers: Vec<u64> = (0..nodes).map(|node| raft_id(node_id(node))).collect();
         let (voters, learners) = numbers.split_at(if nodes < 3 { 1 } else { 3 });
-        let mut batch = founded(voters[0], &state).expect("a small state must be encodable");
+        let mut batch = bootstrap_batch(voters[0], &state).expect("a small state must be encodable");
         if let Some(snapshot) = &mut batch.snapshot {
             (snapshot.conf.voters, snapshot.conf.learners) = (voters.to_vec(), learners.to_vec());
         }
-        let mut saved = Saved::nothing();
+        let mut saved = StoredLog::empty();
         saved.write(&batch);
-        let server = || Server { core: None, disk: Plate(saved.clone()), life: 0, starts: 0 };
+        let server = || Server { core: None, disk: MemoryDisk(saved.clone()), generation: 0, starts: 0 };
         let servers = (0..nodes).map(|_| server()).collect();
         Servers { servers, observer: Observer::default(), waiting: BTreeMap::new(), commands: 0 }
     }
 
     /// Returns the replicated state as this node has applied it.
     pub(super) fn state(&self, node: usize) -> Option<&State> {
-        self.servers[node].core.as_ref().map(Core::state)
+        self.servers[node].core.as_ref().map(RaftCore::state)
     }
 
     /// Returns the most recent replicated state of any node.
@@ -77,71 +77,78 @@ impl Servers {
     }
 
     /// Submits a client command, which is retried at arbitrary servers until it has an outcome.
-    pub(super) fn ask(&mut self, command: Command) -> Request {
+    pub(super) fn submit(&mut self, command: Command) -> ProposalId {
         self.commands += 1;
-        let request = Request::numbered(self.commands, self.observer.applied());
+        let request = ProposalId::from_number(self.commands, self.observer.applied());
         self.waiting.insert(request, (command, 0));
         request
     }
 
     /// Returns the number of client requests that have no outcome yet.
-    pub(super) fn waits(&self) -> usize {
+    pub(super) fn pending_count(&self) -> usize {
         self.waiting.len()
     }
 
     /// Stops a node's Raft server because its agent has died.
-    pub(super) fn end(&mut self, node: usize) {
+    pub(super) fn stop(&mut self, node: usize) {
         self.servers[node].core = None;
     }
 
     /// Advances a node's server by one tick of [`TICK_MS`]. Returns whether its agent has restarted, and the messages
     /// to send.
-    pub(super) fn tick(&mut self, stage: &mut Stage, node: usize, life: u64) -> (bool, Vec<Message>) {
+    pub(super) fn tick(
+        &mut self,
+        ctx: &mut SimContext,
+        node: usize,
+        generation: u64,
+    ) -> (bool, Vec<Message>) {
         let server = &mut self.servers[node];
-        let is_new = server.core.is_none() || server.life != life;
+        let is_new = server.core.is_none() || server.generation != generation;
         if is_new {
-            self.open(stage, node, life);
+            self.open(ctx, node, generation);
         }
-        let due: Vec<Request> = self
+        let due: Vec<ProposalId> = self
             .waiting
             .iter()
-            .filter(|(_, (_, due))| *due <= stage.now)
+            .filter(|(_, (_, due))| *due <= ctx.now)
             .map(|(request, _)| *request)
-            .take(ASKED_AT_ONCE)
+            .take(PROPOSALS_PER_TICK_MAX)
             .collect();
         for request in due {
-            if stage.random.in_thousand(400) {
-                self.propose(stage, node, request);
+            if ctx.random.with_permille(400) {
+                self.propose(ctx, node, request);
             }
         }
         if let Some(core) = &mut self.servers[node].core {
             core.tick();
         }
-        (is_new, self.flush(stage, node))
+        (is_new, self.flush(ctx, node))
     }
 
-    fn open(&mut self, stage: &mut Stage, node: usize, life: u64) {
+    fn open(&mut self, ctx: &mut SimContext, node: usize, generation: u64) {
         let server = &mut self.servers[node];
-        (server.life, server.starts) = (life, server.starts + 1);
+        (server.generation, server.starts) = (generation, server.starts + 1);
         // Use a fixed timeout that differs per start, so that the raft crate's own randomness cannot affect the run.
         let election_ticks = 10 + (node * 7 + server.starts * 3) % 10;
-        let pace = Pace { election_ticks, election_ticks_max: election_ticks + 1 };
-        match Core::open(log_number(node_id(node)), &server.disk.0, pace) {
+        let pace = ElectionTimeout { election_ticks, election_ticks_max: election_ticks + 1 };
+        match RaftCore::open(raft_id(node_id(node)), &server.disk.0, pace) {
             Ok(core) => {
-                self.observer.begins(log_number(node_id(node)), &core);
+                self.observer.on_start(raft_id(node_id(node)), &core);
                 server.core = Some(core);
             }
-            Err(error) => stage.witness.complain(|| format!("the Raft server of n{node} failed to start: {error}")),
+            Err(error) => ctx
+                .checker
+                .report_violation(|| format!("the Raft server of n{node} failed to start: {error}")),
         }
     }
 
-    fn propose(&mut self, stage: &Stage, node: usize, request: Request) {
+    fn propose(&mut self, ctx: &SimContext, node: usize, request: ProposalId) {
         let Some((command, due)) = self.waiting.get_mut(&request) else { return };
-        let is_repeated = std::mem::replace(due, stage.now + REPEATED_AFTER) > 0;
+        let is_repeated = std::mem::replace(due, ctx.now + RETRY_INTERVAL) > 0;
         let command = command.clone();
-        let request = if is_repeated && stage.has(Bug::RepeatsAreNew) {
+        let request = if is_repeated && ctx.has_bug(Bug::RepeatsAreNew) {
             self.waiting.remove(&request);
-            self.ask(command.clone())
+            self.submit(command.clone())
         } else {
             request
         };
@@ -153,27 +160,32 @@ impl Servers {
     }
 
     /// Handles a Raft message from another server and returns the messages to send.
-    pub(super) fn hear(&mut self, stage: &mut Stage, node: usize, message: &Message) -> Vec<Message> {
+    pub(super) fn on_message(
+        &mut self,
+        ctx: &mut SimContext,
+        node: usize,
+        message: &Message,
+    ) -> Vec<Message> {
         if let Some(core) = &mut self.servers[node].core {
             core.step(message);
         }
-        self.flush(stage, node)
+        self.flush(ctx, node)
     }
 
-    fn flush(&mut self, stage: &mut Stage, node: usize) -> Vec<Message> {
+    fn flush(&mut self, ctx: &mut SimContext, node: usize) -> Vec<Message> {
         let server = &mut self.servers[node];
         let Some(core) = &mut server.core else { return Vec::new() };
-        let out = match core.ready(&mut server.disk) {
+        let out = match core.process_ready(&mut server.disk) {
             Ok(out) => out,
             Err(error) => {
-                stage.witness.complain(|| format!("the Raft server of n{node} failed: {error}"));
+                ctx.checker.report_violation(|| format!("the Raft server of n{node} failed: {error}"));
                 return Vec::new();
             }
         };
-        if let Err(wrong) = self.observer.look(log_number(node_id(node)), core, &out) {
-            stage.witness.complain(|| wrong);
+        if let Err(violation) = self.observer.check_output(raft_id(node_id(node)), core, &out) {
+            ctx.checker.report_violation(|| violation);
         }
-        for (request, _) in out.agreed.iter().filter_map(|agreed| agreed.outcome.as_ref()) {
+        for (request, _) in out.committed.iter().filter_map(|committed| committed.outcome.as_ref()) {
             self.waiting.remove(request);
         }
         out.messages
@@ -183,6 +195,6 @@ impl Servers {
 /// Interval between two ticks of a Raft server.
 pub(super) const TICK: Time = TICK_MS * 1000;
 
-const REPEATED_AFTER: Time = 500_000;
+const RETRY_INTERVAL: Time = 500_000;
 
-const ASKED_AT_ONCE: usize = 16;
+const PROPOSALS_PER_TICK_MAX: usize = 16;

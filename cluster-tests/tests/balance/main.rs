@@ -10,25 +10,40 @@ mod spread;
 use std::process::ExitCode;
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Ground, Lab, LabNode, Program, Running, homing};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, homing};
 use cluster_tests::support::{is_full, try_to_migrate, wait_for};
 
 fn main() -> ExitCode {
     let tests = Tests::new()
         .on_namespaces("programs_spread_out_and_then_stay", spread::programs_spread_out_and_then_stay)
-        .on_namespaces("two_communicating_programs_end_up_on_one_node", home::two_that_exchange_messages)
-        .on_namespaces("a_program_migrates_to_its_direct_channel_peer", home::follows_its_direct_way)
-        .on_namespaces("drain_empties_a_node_while_programs_run", drain::a_node_is_emptied_while_programs_run)
+        .on_namespaces(
+            "two_communicating_programs_end_up_on_one_node",
+            home::two_communicating_programs_end_up_on_one_node,
+        )
+        .on_namespaces(
+            "a_program_migrates_to_its_direct_channel_peer",
+            home::a_program_migrates_to_its_direct_channel_peer,
+        )
+        .on_namespaces(
+            "drain_empties_a_node_while_programs_run",
+            drain::drain_empties_a_node_while_programs_run,
+        )
         .on_namespaces(
             "drain_moves_a_family_whose_first_process_has_exited",
-            drain::a_family_leaves_without_its_first_process,
+            drain::drain_moves_a_family_whose_first_process_has_exited,
         )
-        .on_namespaces("a_node_low_on_memory_migrates_a_program_away", memory::a_node_without_memory_makes_room)
-        .on_namespaces("reclaim_frees_the_cpus_and_evicts_guest_processes", drain::an_owner_has_the_machine_back);
+        .on_namespaces(
+            "a_node_low_on_memory_migrates_a_program_away",
+            memory::a_node_low_on_memory_migrates_a_program_away,
+        )
+        .on_namespaces(
+            "reclaim_frees_the_cpus_and_evicts_guest_processes",
+            drain::reclaim_frees_the_cpus_and_evicts_guest_processes,
+        );
     // This test takes ten minutes and needs the whole machine.
     let share = share::forty_programs_share_four_unequal_nodes;
     let tests = if is_full() {
-        tests.on_each_ground("forty_programs_share_four_unequal_nodes", share)
+        tests.on_each_backend("forty_programs_share_four_unequal_nodes", share)
     } else {
         tests
     };
@@ -37,13 +52,13 @@ fn main() -> ExitCode {
 
 /// Starts three nodes with one CPU each and load balancing enabled.
 fn three_nodes() -> Lab {
-    let lab = Lab::new(Ground::Namespaces, 3).unwrap();
+    let lab = Lab::new(Backend::Namespaces, 3).unwrap();
     lab.start_balancing(&["--part", "--cpus", "1", "--speed", "1"]).unwrap();
     lab
 }
 
 /// Starts a program with `homing run`, so that it can be migrated.
-fn run(node: &LabNode, command: &[&str]) -> Running {
+fn run(node: &LabNode, command: &[&str]) -> RunningProgram {
     let args = [&["run", "--"], command].concat();
     let running = node.exec(&Program::new(homing().unwrap()).args(&args)).unwrap();
     let name = || std::fs::read_to_string(format!("/proc/{}/comm", running.outer_pid())).unwrap_or_default();
@@ -53,7 +68,7 @@ fn run(node: &LabNode, command: &[&str]) -> Running {
 }
 
 /// Migrates a program manually, retrying while an automatic migration is in progress.
-fn put(lab: &Lab, pid: u32, to: &str) {
+fn move_manually(lab: &Lab, pid: u32, to: &str) {
     wait_for("a manual migration", || match try_to_migrate(lab, pid, to) {
         Ok(()) => true,
         Err(reason) if reason.contains("busy: moving") => false,

@@ -2,73 +2,76 @@
 
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Ground, Group, Lab, LabNode, Limit, Program, Running, homing};
-use cluster_tests::support::{processor_time, wait_for};
+use cluster_tests::lab::{Backend, Group, Lab, LabNode, Limit, Program, RunningProgram, homing};
+use cluster_tests::support::{cpu_time, wait_for};
 
 use super::{events, processes};
 
 /// Idle programs fill their node's memory while they are pinned. Once they are unpinned, the node migrates one away
 /// before the OOM killer kills any.
-pub(crate) fn a_node_without_memory_makes_room() {
-    let lab = Lab::new(Ground::Namespaces, 2).unwrap();
+pub(crate) fn a_node_low_on_memory_migrates_a_program_away() {
+    let lab = Lab::new(Backend::Namespaces, 2).unwrap();
     let group = Group::new(Limit::Memory(LIMIT_BYTES)).unwrap();
     let home = lab.node(1);
-    group.take(home.init_pid()).unwrap();
+    group.add_process(home.init_pid()).unwrap();
     // Declare enough CPUs that no program migrates because of CPU load.
     lab.start_balancing(&["--part", "--cpus", "64", "--speed", "1"]).unwrap();
-    group.take(home.agent_pid().unwrap()).unwrap();
-    let mut running: Vec<Running> = Vec::new();
+    group.add_process(home.agent_pid().unwrap()).unwrap();
+    let mut running: Vec<RunningProgram> = Vec::new();
     while group.memory_bytes().unwrap() < FULL_BYTES {
-        let began = group.memory_bytes().unwrap();
+        let usage_before = group.memory_bytes().unwrap();
         // Each program takes half of the remainder, so that the last one does not exceed the limit.
-        let held = ((FULL_BYTES - began) / 2).max(HELD_MIN_BYTES);
-        running.push(hold(home, &group, held));
-        wait_for("the program to allocate its memory", || group.memory_bytes().unwrap() >= began + held);
+        let held = ((FULL_BYTES - usage_before) / 2).max(HELD_MIN_BYTES);
+        running.push(start_memory_holder(home, &group, held));
+        wait_for("the program to allocate its memory", || {
+            group.memory_bytes().unwrap() >= usage_before + held
+        });
     }
-    wait_for_rest(&running);
-    running.iter().for_each(|program| order(home, "unpin", program));
+    wait_until_idle(&running);
+    running.iter().for_each(|program| run_verb(home, "unpin", program));
     println!("{} programs hold {} MiB", running.len(), group.memory_bytes().unwrap() >> 20);
-    let left = || processes(&lab).iter().filter(|process| process["at"] == "n2").count();
-    wait_for("a program to migrate to n2", || left() > 0);
+    let away_count = || processes(&lab).iter().filter(|process| process["at"] == "n2").count();
+    wait_for("a program to migrate to n2", || away_count() > 0);
     wait_for("memory usage to drop", || group.memory_bytes().unwrap() < FULL_BYTES);
     println!("{}", events(&lab));
     assert!(events(&lab).contains("the node is low on memory"), "{}", events(&lab));
     for mut program in running {
-        assert!(!program.has_ended().unwrap(), "a program was killed");
+        assert!(!program.has_exited().unwrap(), "a program was killed");
     }
 }
 
 /// Waits until the programs are idle. Allocating uses CPU time, which could trigger a migration for CPU load instead of
 /// memory.
-fn wait_for_rest(running: &[Running]) {
-    let ran = || -> Vec<Duration> {
-        running.iter().map(|program| processor_time(program.outer_pid()).unwrap()).collect()
+fn wait_until_idle(running: &[RunningProgram]) {
+    let cpu_times = || -> Vec<Duration> {
+        running.iter().map(|program| cpu_time(program.outer_pid()).unwrap()).collect()
     };
-    let (mut since, mut before) = (Instant::now(), ran());
+    let (mut since, mut before) = (Instant::now(), cpu_times());
     wait_for("the programs to become idle", || {
-        let now = ran();
-        if now.iter().zip(&before).any(|(now, before)| *now - *before > AT_REST) {
+        let now = cpu_times();
+        if now.iter().zip(&before).any(|(now, before)| *now - *before > IDLE_CPU_TIME_MAX) {
             (since, before) = (Instant::now(), now);
         }
-        since.elapsed() > FORGOTTEN_AFTER
+        since.elapsed() > LOAD_DECAY_TIME
     });
 }
 
-fn order(home: &LabNode, verb: &str, program: &Running) {
+fn run_verb(home: &LabNode, verb: &str, program: &RunningProgram) {
     let done = home.homing(&[verb, &program.pid().to_string()]).unwrap();
-    assert_eq!(done.code, 0, "{}", String::from_utf8_lossy(&done.errors));
+    assert_eq!(done.code, 0, "{}", String::from_utf8_lossy(&done.stderr));
 }
 
 /// Starts a pinned program that allocates `bytes` only after it has joined the cgroup.
-fn hold(home: &LabNode, group: &Group, bytes: u64) -> Running {
-    home.run(&["rm", "-f", GO]).unwrap();
+fn start_memory_holder(home: &LabNode, group: &Group, bytes: u64) -> RunningProgram {
+    home.run(&["rm", "-f", START_FILE]).unwrap();
     let program = homing().unwrap().to_string_lossy().into_owned();
     let held = bytes.to_string();
-    let script = format!("until [ -e {GO} ]; do sleep 0.02; done; exec {program} testload --mem {held}");
+    let script =
+        format!("until [ -e {START_FILE} ]; do sleep 0.02; done; exec {program} testload --mem {held}");
     let running = home.exec(&Program::new(&program).args(&["run", "--", "sh", "-c", &script])).unwrap();
-    group.take(running.outer_pid()).unwrap();
-    order(home, "pin", &running);
-    home.write_file(GO, b"").unwrap();
+    group.add_process(running.outer_pid()).unwrap();
+    run_verb(home, "pin", &running);
+    home.write_file(START_FILE, b"").unwrap();
     running
 }
 
@@ -81,10 +84,10 @@ const FULL_BYTES: u64 = LIMIT_BYTES / 1000 * 972;
 const HELD_MIN_BYTES: u64 = 4 << 20;
 
 /// Maximum CPU time within [`LOAD_DECAY_TIME`] for an idle program, which still touches its memory occasionally.
-const AT_REST: Duration = Duration::from_millis(500);
+const IDLE_CPU_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Time after which earlier load has almost no effect on an agent's smoothed figures.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
+const LOAD_DECAY_TIME: Duration = Duration::from_secs(5);
 
 /// File whose creation lets the program start.
-const GO: &str = "/tmp/go";
+const START_FILE: &str = "/tmp/go";

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Lab, Program, Running, programs};
+use cluster_tests::lab::{Lab, Program, RunningProgram, programs_dir};
 use cluster_tests::support::{is_full, wait_for};
 
 use super::{events, processes, run, three_nodes};
@@ -14,17 +14,17 @@ use super::{events, processes, run, three_nodes};
 pub(crate) fn programs_spread_out_and_then_stay() {
     let lab = three_nodes();
     let home = lab.node(1);
-    let program = programs().unwrap().join("memhash").to_string_lossy().into_owned();
+    let program = programs_dir().unwrap().join("memhash").to_string_lossy().into_owned();
     let (passes, steady_min) = if is_full() { LONG } else { SHORT };
     let args = [program.as_str(), MEBIBYTES, passes];
     let started = Instant::now();
-    let mut running: Vec<Running> = (0..6).map(|_| run(home, &args)).collect();
+    let mut running: Vec<RunningProgram> = (0..6).map(|_| run(home, &args)).collect();
 
-    wait_for("two programs at each node", || places(&lab).values().eq(&[2, 2, 2]));
+    wait_for("two programs at each node", || counts_by_node(&lab).values().eq(&[2, 2, 2]));
     println!("two programs at each node after {:.1?}", started.elapsed());
     let moves = count_moves(&lab);
     let steady = Instant::now();
-    while !running.iter_mut().any(|program| program.has_ended().unwrap()) {
+    while !running.iter_mut().any(|program| program.has_exited().unwrap()) {
         assert_eq!(
             count_moves(&lab),
             moves,
@@ -36,25 +36,29 @@ pub(crate) fn programs_spread_out_and_then_stay() {
     }
     println!("{moves} migrations, and none in the following {:.1?}", steady.elapsed());
     println!("{}", events(&lab));
-    assert!(steady.elapsed() > steady_min, "the programs exited too soon to show a steady state: {:?}", steady.elapsed());
+    assert!(
+        steady.elapsed() > steady_min,
+        "the programs exited too soon to show a steady state: {:?}",
+        steady.elapsed()
+    );
 
-    let native = home.exec(&Program::new(&program).args(&args[1..])).unwrap().finish(PATIENCE).unwrap();
+    let native = home.exec(&Program::new(&program).args(&args[1..])).unwrap().finish(TIMEOUT).unwrap();
     assert_eq!(native.code, 0, "{}", native.text());
     for program in running {
-        let finished = program.finish(PATIENCE).unwrap();
-        assert!(finished == native, "code {}, {}", finished.code, String::from_utf8_lossy(&finished.errors));
+        let finished = program.finish(TIMEOUT).unwrap();
+        assert!(finished == native, "code {}, {}", finished.code, String::from_utf8_lossy(&finished.stderr));
     }
 }
 
 /// Returns the number of managed processes at each node, by node name.
-fn places(lab: &Lab) -> BTreeMap<String, usize> {
-    let mut places = BTreeMap::new();
+fn counts_by_node(lab: &Lab) -> BTreeMap<String, usize> {
+    let mut counts_by_node = BTreeMap::new();
     for process in processes(lab) {
         if process["state"] != "moving" {
-            *places.entry(process["at"].as_str().unwrap().to_owned()).or_default() += 1;
+            *counts_by_node.entry(process["at"].as_str().unwrap().to_owned()).or_default() += 1;
         }
     }
-    places
+    counts_by_node
 }
 
 /// Counts the migrations in the event log.
@@ -72,4 +76,4 @@ const SHORT: (&str, Duration) = ("350", Duration::from_secs(10));
 /// The values of [`SHORT`] for `HOMING_FULL=1`.
 const LONG: (&str, Duration) = ("900", Duration::from_secs(60));
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);

@@ -2,28 +2,28 @@
 
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Ground, Program, Stay, User, Work, kill};
+use cluster_tests::lab::{Backend, Program, Stay, User, Work, kill};
 use cluster_tests::programs::GuestProgram;
-use cluster_tests::support::{PATIENCE, cluster, migrate, place, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, location_and_state, migrate, wait_for};
 use tempfile::TempDir;
 
 use crate::work::Worker;
 
-pub(crate) fn agents_may_die_while_families_are_away(ground: Ground) {
-    let lab = cluster(ground, 3);
+pub(crate) fn families_away_survive_the_death_of_all_agents(backend: Backend) {
+    let lab = cluster(backend, 3);
     let home = lab.node(1);
     // The third family forks and executes other programs continuously.
     let directory = TempDir::new().unwrap();
     home.install(&GuestProgram::Forks.build(directory.path()).unwrap(), "/tmp/forks").unwrap();
-    let forks = Program::new("/tmp/forks").args(&[FORKS]);
-    let natively = home.exec(&forks).unwrap().finish(PATIENCE).unwrap();
+    let forks = Program::new("/tmp/forks").args(&[FORK_ROUNDS]);
+    let native = home.exec(&forks).unwrap().finish(WAIT_TIMEOUT).unwrap();
     let workers = [("root", User::Root), ("worker", User::Worker)];
     let workers = workers.map(|(name, user)| Worker::start(home, name, user));
     let forks = home.exec(&forks).unwrap();
     let families = [(&workers[0].running, 2), (&workers[1].running, 3), (&forks, 2)];
     for (running, node) in families {
         migrate(&lab, running.pid(), lab.node(node).name());
-        Stay::prove(running.outer_pid(), lab.node(node), Work::Waits, PATIENCE).unwrap();
+        Stay::verify(running.outer_pid(), lab.node(node), Work::Waits, WAIT_TIMEOUT).unwrap();
     }
 
     for node in lab.nodes() {
@@ -31,8 +31,8 @@ pub(crate) fn agents_may_die_while_families_are_away(ground: Ground) {
         wait_for("the agent to exit", || node.agent_pid().is_none());
     }
     let since = Instant::now();
-    while since.elapsed() < WITHOUT_AGENTS {
-        workers.iter().for_each(Worker::wait_for_more);
+    while since.elapsed() < AGENT_DOWNTIME {
+        workers.iter().for_each(Worker::wait_for_progress);
         assert!(lab.nodes().iter().all(|node| node.agent_pid().is_none()));
     }
 
@@ -41,9 +41,9 @@ pub(crate) fn agents_may_die_while_families_are_away(ground: Ground) {
         lab.node(number).start_agent().unwrap();
     }
     lab.wait_for_members().unwrap();
-    let places = || families.map(|(running, _)| place(&lab, running.pid()));
+    let locations = || families.map(|(running, _)| location_and_state(&lab, running.pid()));
     let expected = families.map(|(_, node)| (lab.node(node).name().to_owned(), "away".to_owned()));
-    wait_for("all families to be listed as away", || places() == expected.clone().map(Some));
+    wait_for("all families to be listed as away", || locations() == expected.clone().map(Some));
     println!("all agents restarted and list all families after {:.1?}", started.elapsed());
 
     for (running, node) in families {
@@ -51,13 +51,13 @@ pub(crate) fn agents_may_die_while_families_are_away(ground: Ground) {
         migrate(&lab, running.pid(), "home");
     }
     for worker in workers {
-        worker.wait_for_more();
+        worker.wait_for_progress();
         println!("{} output lines match the native run", worker.finish());
     }
-    let moved = forks.finish(PATIENCE).unwrap();
-    assert_eq!((moved.code, moved.text()), (natively.code, natively.text()));
+    let moved = forks.finish(WAIT_TIMEOUT).unwrap();
+    assert_eq!((moved.code, moved.text()), (native.code, native.text()));
 }
 
 /// Number of fork rounds, enough to outlast the agents' downtime.
-const FORKS: &str = "400";
-const WITHOUT_AGENTS: Duration = Duration::from_secs(2);
+const FORK_ROUNDS: &str = "400";
+const AGENT_DOWNTIME: Duration = Duration::from_secs(2);

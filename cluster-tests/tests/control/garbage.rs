@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::UdpSocket;
 
-use cluster_tests::lab::{Ground, LabNode, User};
+use cluster_tests::lab::{Backend, LabNode, User};
 use cluster_tests::support::{cluster, migrate};
 
 use crate::work::Worker;
 
-pub(crate) fn garbage_on_the_ports_harms_nobody() {
-    let lab = cluster(Ground::Namespaces, 3);
+pub(crate) fn garbage_datagrams_are_harmless() {
+    let lab = cluster(Backend::Namespaces, 3);
     let worker = Worker::start(lab.node(1), "garbage", User::Worker);
     migrate(&lab, worker.pid(), "n2");
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
@@ -18,10 +18,10 @@ pub(crate) fn garbage_on_the_ports_harms_nobody() {
         let mut sent = 0;
         for node in lab.nodes() {
             for port in udp_ports(node) {
-                sent += pelt(&socket, node, port);
+                sent += send_garbage(&socket, node, port);
             }
         }
-        worker.wait_for_more();
+        worker.wait_for_progress();
         migrate(&lab, worker.pid(), to);
         println!("sent {sent} garbage datagrams, then migrated to {to}");
     }
@@ -34,17 +34,17 @@ pub(crate) fn garbage_on_the_ports_harms_nobody() {
 
 /// Sends random datagrams of many lengths and returns their number. Some start like a QUIC handshake, a QUIC data
 /// packet or an unknown QUIC version.
-fn pelt(socket: &UdpSocket, node: &LabNode, port: u16) -> usize {
+fn send_garbage(socket: &UdpSocket, node: &LabNode, port: u16) -> usize {
     let mut noise: u32 = u32::from(port);
     let mut sent = 0;
-    let beginnings: [&[u8]; 4] = [&[], &[0xc3, 0, 0, 0, 1, 8], &[0x43], &[0xd0, 0xfa, 0xce, 0xb0, 0x0c, 20]];
-    for beginning in beginnings {
+    let prefixes: [&[u8]; 4] = [&[], &[0xc3, 0, 0, 0, 1, 8], &[0x43], &[0xd0, 0xfa, 0xce, 0xb0, 0x0c, 20]];
+    for prefix in prefixes {
         for length in (0..1400).step_by(50) {
             let rest = std::iter::repeat_with(|| {
                 noise = noise.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
                 noise.to_be_bytes()[0]
             });
-            let datagram: Vec<u8> = beginning.iter().copied().chain(rest.take(length)).collect();
+            let datagram: Vec<u8> = prefix.iter().copied().chain(rest.take(length)).collect();
             socket.send_to(&datagram, (node.address(), port)).unwrap();
             sent += 1;
         }

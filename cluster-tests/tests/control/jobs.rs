@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use cluster_tests::lab::{Work, homing};
-use cluster_tests::support::{PATIENCE, is_full, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, is_full, wait_for};
 
 use crate::session::Session;
 
@@ -18,9 +18,9 @@ const WAIT: &str = r#"perl -MPOSIX -e '$SIG{CONT} = sub { print "goes on\n" if t
 
 /// A command whose signal handler changes the signal mask and then restores the handler's own mask, as curses handlers
 /// do.
-const MASKS: &str = r#"perl -MPOSIX -e 'sub main::got { my $old = POSIX::SigSet->new; sigprocmask(SIG_BLOCK, POSIX::SigSet->new(SIGALRM), $old); print "got it\n"; sigprocmask(SIG_SETMASK, $old) } sigaction(SIGUSR1, POSIX::SigAction->new("main::got")); $| = 1; print "up\n"; sleep 1 while 1'"#;
+const MASKING_HANDLER: &str = r#"perl -MPOSIX -e 'sub main::got { my $old = POSIX::SigSet->new; sigprocmask(SIG_BLOCK, POSIX::SigSet->new(SIGALRM), $old); print "got it\n"; sigprocmask(SIG_SETMASK, $old) } sigaction(SIGUSR1, POSIX::SigAction->new("main::got")); $| = 1; print "up\n"; sleep 1 while 1'"#;
 
-pub(crate) fn keys_and_signals_end_a_job(session: &mut Session<'_>) {
+pub(crate) fn keys_and_signals_terminate_a_job(session: &mut Session<'_>) {
     session.run("ulimit -c 0; trap -p");
     for (line, program, work) in [(SPIN, "perl", Work::Computes), (SLEEP, "sleep", Work::Waits)] {
         for (name, key) in [("Ctrl-C", "\x03"), ("Ctrl-\\", "\x1c")] {
@@ -29,30 +29,30 @@ pub(crate) fn keys_and_signals_end_a_job(session: &mut Session<'_>) {
             session.run("echo $?");
         }
         for signal in ["TERM", "KILL", "HUP", "SEGV"] {
-            let job = session.start_behind(line, program, work);
+            let job = session.start_in_background(line, program, work);
             let started = Instant::now();
             session.run(&format!("kill -{signal} %1; wait %1; echo $?"));
-            session.note_time(&format!("kill -{signal} to {program}"), started);
-            assert!(job.has_ended());
+            session.record_time(&format!("kill -{signal} to {program}"), started);
+            assert!(job.has_exited());
         }
     }
-    let leave = r#"perl -e '$SIG{USR1} = sub { exit 3 }; $| = 1; print "up\n"; 1 while 1'"#;
-    let job = session.start(leave, "perl", "up\n", Work::Computes);
+    let exit_in_handler = r#"perl -e '$SIG{USR1} = sub { exit 3 }; $| = 1; print "up\n"; 1 while 1'"#;
+    let job = session.start(exit_in_handler, "perl", "up\n", Work::Computes);
     session.signal(job, "USR1");
     session.press_and_wait("exit in a signal handler", "");
     session.run("echo $?");
 }
 
-pub(crate) fn a_job_stops_and_goes_on(session: &mut Session<'_>) {
-    for (line, first, work) in [(SPIN, "", Work::Computes), (WAIT, "up\n", Work::Waits)] {
+pub(crate) fn a_job_stops_and_continues(session: &mut Session<'_>) {
+    for (line, first_output, work) in [(SPIN, "", Work::Computes), (WAIT, "up\n", Work::Waits)] {
         let name = if work == Work::Computes { "a computing job" } else { "a blocked job" };
-        let job = session.start(line, "perl", first, work);
+        let job = session.start(line, "perl", first_output, work);
         session.press_and_wait(&format!("Ctrl-Z to {name}"), "\x1a");
         session.run("echo $?; jobs");
         if work == Work::Computes {
-            session.wait_until_it("the job to stop", job, false);
+            session.wait_for_cpu_activity("the job to stop", job, false);
         }
-        session.in_front_again(job, work);
+        session.resume_in_foreground(job, work);
         session.press_and_wait(&format!("Ctrl-Z again to {name}"), "\x1a");
         session.run("bg >/dev/null; until jobs -r | grep -q .; do :; done; jobs");
         session.run("kill -STOP %1; until jobs -s | grep -q .; do :; done; jobs");
@@ -62,8 +62,8 @@ pub(crate) fn a_job_stops_and_goes_on(session: &mut Session<'_>) {
 }
 
 /// The kernel restores the signal mask when a handler returns, and home must learn of that.
-pub(crate) fn signals_come_again_after_a_handler(session: &mut Session<'_>) {
-    let job = session.start(MASKS, "perl", "up\n", Work::Waits);
+pub(crate) fn a_signal_is_unblocked_after_its_handler_returns(session: &mut Session<'_>) {
+    let job = session.start(MASKING_HANDLER, "perl", "up\n", Work::Waits);
     for _ in 0..3 {
         session.signal(job, "USR1");
         session.wait_text("got it\n");
@@ -73,14 +73,14 @@ pub(crate) fn signals_come_again_after_a_handler(session: &mut Session<'_>) {
 
 /// A stopped job either migrates and stays stopped, or is refused and stays where it is.
 pub(crate) fn a_stopped_job_stays_stopped(session: &mut Session<'_>) {
-    for (line, first, work) in [(SPIN, "", Work::Computes), (WAIT, "up\n", Work::Waits)] {
-        let job = session.start(line, "perl", first, work);
+    for (line, first_output, work) in [(SPIN, "", Work::Computes), (WAIT, "up\n", Work::Waits)] {
+        let job = session.start(line, "perl", first_output, work);
         for to in ["home", "n2", "home"] {
             session.press_and_wait("Ctrl-Z", "\x1a");
             session.try_move(job, to);
             session.run("jobs");
-            session.wait_until_it("the job to stop", job, false);
-            session.in_front_again(job, work);
+            session.wait_for_cpu_activity("the job to stop", job, false);
+            session.resume_in_foreground(job, work);
         }
         session.press_and_wait("Ctrl-C", "\x03");
         session.run("echo $?");
@@ -88,15 +88,15 @@ pub(crate) fn a_stopped_job_stays_stopped(session: &mut Session<'_>) {
 }
 
 /// A parent at home sees its child stop, continue and exit, wherever the child runs.
-pub(crate) fn a_parent_sees_its_child(session: &mut Session<'_>) {
-    session.lab.node(1).write_file("/tmp/parent", PARENT.as_bytes()).unwrap();
+pub(crate) fn a_parent_sees_state_changes_of_its_child(session: &mut Session<'_>) {
+    session.lab.node(1).write_file("/tmp/parent", PARENT_SCRIPT.as_bytes()).unwrap();
     for last in
         [("USR1", "exits with 5."), ("TERM", "ends by 15."), ("KILL", "ends by 9."), ("SEGV", "ends by 11.")]
     {
-        session.terminal.begin("python3 /tmp/parent");
+        session.terminal.type_line("python3 /tmp/parent");
         let parent = session.job("python3");
         session.wait_text("up\n");
-        let child = parent.child("python3", PATIENCE).unwrap();
+        let child = parent.child("python3", WAIT_TIMEOUT).unwrap();
         session.send_away(child, Work::Computes);
         let steps = [
             ("STOP", "stops by 19."),
@@ -105,47 +105,47 @@ pub(crate) fn a_parent_sees_its_child(session: &mut Session<'_>) {
             ("CONT", "goes on."),
             last,
         ];
-        for (signal, word) in steps {
+        for (signal, expected) in steps {
             let started = Instant::now();
             session.signal(child, signal);
-            session.wait_text(word);
-            session.note_time(&format!("SIGCHLD after {signal}"), started);
+            session.wait_text(expected);
+            session.record_time(&format!("SIGCHLD after {signal}"), started);
         }
         session.press_and_wait("exit of the parent", "");
     }
 }
 
-pub(crate) fn timeout_ends_it(session: &mut Session<'_>) {
+pub(crate) fn timeout_terminates_a_job(session: &mut Session<'_>) {
     let homing = homing().unwrap();
     let jobs = [(SPIN, "perl", Work::Computes), (SLEEP, "sleep", Work::Waits)];
     for (line, program, work) in jobs.into_iter().take(if is_full() { 2 } else { 1 }) {
         let started = Instant::now();
-        session.terminal.begin(&format!("timeout 3 {} run -- {line}", homing.display()));
-        let job = session.job("timeout").child(program, PATIENCE).unwrap();
+        session.terminal.type_line(&format!("timeout 3 {} run -- {line}", homing.display()));
+        let job = session.job("timeout").child(program, WAIT_TIMEOUT).unwrap();
         session.send_away(job, work);
         session.press_and_wait("expiry of the timeout", "");
-        session.note_time(&format!("timeout 3 homing run, {program}"), started);
+        session.record_time(&format!("timeout 3 homing run, {program}"), started);
         let elapsed_s = started.elapsed().as_secs_f32();
         assert!((3.0..6.0).contains(&elapsed_s), "{elapsed_s} s");
         session.run("echo $?");
-        assert!(job.has_ended());
+        assert!(job.has_exited());
     }
 }
 
-pub(crate) fn the_terminal_is_its_own(session: &mut Session<'_>) {
-    session.lab.node(1).write_file("/tmp/watch", WATCH.as_bytes()).unwrap();
+pub(crate) fn a_job_keeps_its_controlling_terminal(session: &mut Session<'_>) {
+    session.lab.node(1).write_file("/tmp/watch", WINDOW_SIZE_SCRIPT.as_bytes()).unwrap();
     session.start("perl /tmp/watch", "perl", "up\n", Work::Computes);
     for (rows, columns) in [(50, 160), (24, 80)] {
         let started = Instant::now();
         session.terminal.resize(rows, columns).unwrap();
         session.wait_text(&format!("size {rows} {columns}."));
-        session.note_time("SIGWINCH", started);
+        session.record_time("SIGWINCH", started);
     }
     session.press_and_wait("Ctrl-C", "\x03");
 
     session.start("cat", "cat", "", Work::Waits);
     for line in ["one", "two"] {
-        session.terminal.begin(line);
+        session.terminal.type_line(line);
         session.wait_text(&format!("{line}\n"));
         session.wait_text(&format!("{line}\n"));
     }
@@ -153,34 +153,34 @@ pub(crate) fn the_terminal_is_its_own(session: &mut Session<'_>) {
     session.run("echo $?");
 
     // A background job that reads the terminal is stopped, and gets its input once it is in the foreground.
-    session.start_behind("{ sleep 1; exec head -n 1; }", "bash", Work::Waits);
+    session.start_in_background("{ sleep 1; exec head -n 1; }", "bash", Work::Waits);
     session.run("until jobs -s | grep -q .; do :; done; jobs");
-    session.terminal.begin("fg");
+    session.terminal.type_line("fg");
     session.wait_text("head -n 1; }\n");
-    session.terminal.begin("a line");
+    session.terminal.type_line("a line");
     session.wait_text("a line\n");
     session.press_and_wait("output of head", "");
     session.run("echo $?");
 }
 
-pub(crate) fn a_hangup_ends_it(session: &mut Session<'_>) {
+pub(crate) fn a_hangup_terminates_jobs(session: &mut Session<'_>) {
     let note = "perl -e '$SIG{HUP} = sub { open my $file, q(>), q(/tmp/note); print $file qq(hung up\\n); exit }; 1 while 1'";
     let jobs = [("perl", note, Work::Computes), ("sleep", SLEEP, Work::Waits)]
-        .map(|(program, line, work)| session.start_behind(line, program, work));
+        .map(|(program, line, work)| session.start_in_background(line, program, work));
     let home = session.lab.node(1);
     home.write_file("/tmp/note", b"").unwrap();
     let started = Instant::now();
     session.hang_up();
     for job in jobs {
-        wait_for("the job to exit", || job.has_ended());
+        wait_for("the job to exit", || job.has_exited());
     }
-    session.note_time("SIGHUP", started);
+    session.record_time("SIGHUP", started);
     let note = home.read_file("/tmp/note").unwrap();
-    session.see("file written by the SIGHUP handler", &String::from_utf8_lossy(&note));
+    session.record_output("file written by the SIGHUP handler", &String::from_utf8_lossy(&note));
 }
 
 /// A script that reports every state change of its child, which computes and makes no system calls.
-const PARENT: &str = r#"
+const PARENT_SCRIPT: &str = r#"
 import os, signal, time
 ended = False
 def changed(*_):
@@ -208,7 +208,7 @@ while not ended:
 "#;
 
 /// A script that prints its terminal's size whenever it changes; 0x5413 is TIOCGWINSZ.
-const WATCH: &str = r#"
+const WINDOW_SIZE_SCRIPT: &str = r#"
 $SIG{WINCH} = sub {
     my $size = "\0" x 8;
     ioctl STDIN, 0x5413, $size or die $!;

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use cluster_tests::lab::{Ground, LabNode, Program, Stay, Work};
+use cluster_tests::lab::{Backend, LabNode, Program, Stay, Work};
 use cluster_tests::programs::GuestProgram;
-use cluster_tests::support::{PATIENCE, cluster, is_full, migrate, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, is_full, migrate, wait_for};
 use ring::digest::{Context, SHA256};
 use tempfile::TempDir;
 
@@ -28,27 +28,27 @@ print "$count ", $sum->hexdigest, "\n";
 "#;
 
 /// The client runs on the test machine, outside the cluster. It connects once, before the first migration.
-pub(crate) fn a_connection_from_outside_outlives_ten_moves(ground: Ground) {
-    let lab = cluster(ground, 3);
+pub(crate) fn an_external_connection_survives_ten_migrations(backend: Backend) {
+    let lab = cluster(backend, 3);
     let server = Program::new("perl").args(&["-e", SERVER, PORT]);
     let server = lab.node(1).exec(&server).unwrap();
-    server.wait_for_output(PATIENCE, |output| output == b"listens\n").unwrap();
+    server.wait_for_output(WAIT_TIMEOUT, |output| output == b"listens\n").unwrap();
     let address = (lab.node(1).address(), PORT.parse().unwrap());
-    let client = Talk::begin(TcpStream::connect(address).unwrap());
+    let client = EchoClient::start(TcpStream::connect(address).unwrap());
     for (number, to) in ["n2", "n3", "home"].into_iter().cycle().take(MOVES).enumerate() {
         let before = client.received();
         migrate(&lab, server.pid(), to);
         if to != "home" {
             let guest = lab.nodes().iter().find(|node| node.name() == to).unwrap();
-            Stay::prove(server.outer_pid(), guest, Work::Waits, PATIENCE).unwrap();
+            Stay::verify(server.outer_pid(), guest, Work::Waits, WAIT_TIMEOUT).unwrap();
         }
         wait_for(&format!("more echoed data after migration {}", number + 1), || client.received() > before);
     }
-    let (sent, sums) = client.end(if is_full() { 100 << 20 } else { 16 << 20 });
+    let (sent, sums) = client.finish(if is_full() { 100 << 20 } else { 16 << 20 });
     let [sent_sum, received_sum] = sums;
     assert_eq!(received_sum, sent_sum, "the echoed data differs from the data sent");
-    let finished = server.finish(PATIENCE).unwrap();
-    assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.errors));
+    let finished = server.finish(WAIT_TIMEOUT).unwrap();
+    assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.stderr));
     assert_eq!(
         finished.text(),
         format!("listens\n{sent} {sent_sum}"),
@@ -58,33 +58,35 @@ pub(crate) fn a_connection_from_outside_outlives_ten_moves(ground: Ground) {
 }
 
 /// A client that sends continuously, checksums the echoed data and exposes its progress.
-struct Talk {
+struct EchoClient {
     stream: TcpStream,
-    enough: Arc<AtomicU64>,
+    stop_after_bytes: Arc<AtomicU64>,
     received: Arc<AtomicU64>,
     broken: Arc<AtomicBool>,
     writer: thread::JoinHandle<(u64, String)>,
     reader: thread::JoinHandle<(u64, String)>,
 }
 
-impl Talk {
-    fn begin(stream: TcpStream) -> Talk {
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        stream.set_write_timeout(Some(PATIENCE)).unwrap();
-        let (enough, received) = (Arc::new(AtomicU64::new(u64::MAX)), Arc::new(AtomicU64::new(0)));
+impl EchoClient {
+    fn start(stream: TcpStream) -> EchoClient {
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        let (stop_after_bytes, received) = (Arc::new(AtomicU64::new(u64::MAX)), Arc::new(AtomicU64::new(0)));
         let broken = Arc::new(AtomicBool::new(false));
         let writer = {
-            let (mut stream, enough) = (stream.try_clone().unwrap(), Arc::clone(&enough));
+            let (mut stream, stop_after_bytes) = (stream.try_clone().unwrap(), Arc::clone(&stop_after_bytes));
             thread::spawn(move || {
                 let (mut sum, mut sent) = (Context::new(&SHA256), 0);
                 let mut noise: u64 = 20_260_101;
-                while sent < enough.load(Ordering::Relaxed) {
-                    let piece: Vec<u8> =
-                        std::iter::repeat_with(|| next(&mut noise)).take(PIECE_WORDS).flatten().collect();
-                    stream.write_all(&piece).expect("cannot write to the connection");
-                    sum.update(&piece);
-                    sent += piece.len() as u64;
-                    thread::sleep(PIECE_INTERVAL);
+                while sent < stop_after_bytes.load(Ordering::Relaxed) {
+                    let chunk: Vec<u8> = std::iter::repeat_with(|| next_random_word(&mut noise))
+                        .take(CHUNK_WORDS)
+                        .flatten()
+                        .collect();
+                    stream.write_all(&chunk).expect("cannot write to the connection");
+                    sum.update(&chunk);
+                    sent += chunk.len() as u64;
+                    thread::sleep(CHUNK_INTERVAL);
                 }
                 stream.shutdown(Shutdown::Write).expect("cannot shut down the connection");
                 (sent, hex(sum))
@@ -108,7 +110,7 @@ impl Talk {
                 }
             })
         };
-        Talk { stream, enough, received, broken, writer, reader }
+        EchoClient { stream, stop_after_bytes, received, broken, writer, reader }
     }
 
     fn received(&self) -> u64 {
@@ -117,8 +119,8 @@ impl Talk {
     }
 
     /// Waits until at least `bytes_min` bytes were sent. Returns the byte count and the checksums of both directions.
-    fn end(self, bytes_min: u64) -> (u64, [String; 2]) {
-        self.enough.store(bytes_min, Ordering::Relaxed);
+    fn finish(self, bytes_min: u64) -> (u64, [String; 2]) {
+        self.stop_after_bytes.store(bytes_min, Ordering::Relaxed);
         let (sent, sent_sum) = self.writer.join().unwrap();
         let (received, received_sum) = self.reader.join().unwrap();
         drop(self.stream);
@@ -128,15 +130,15 @@ impl Talk {
 }
 
 /// Pages go directly from guest to guest; home only coordinates the migration.
-pub(crate) fn home_is_not_in_the_path_of_a_hop() {
-    let (lab, directory) = (cluster(Ground::Namespaces, 3), TempDir::new().unwrap());
+pub(crate) fn pages_bypass_home_in_a_migration_between_guests() {
+    let (lab, directory) = (cluster(Backend::Namespaces, 3), TempDir::new().unwrap());
     let program = GuestProgram::Memhash.build(directory.path()).unwrap();
     lab.node(1).install(&program, "/tmp/memhash").unwrap();
     let program = Program::new("/tmp/memhash").args(&[&HEAP_MIB.to_string(), "100000"]);
     let running = lab.node(1).exec(&program).unwrap();
     // Once the program has reported its first pass, every page is filled.
     running
-        .wait_for_output(PATIENCE, |output| output.iter().filter(|&&byte| byte == b'\n').count() > 1)
+        .wait_for_output(WAIT_TIMEOUT, |output| output.iter().filter(|&&byte| byte == b'\n').count() > 1)
         .unwrap();
     migrate(&lab, running.pid(), "n2");
     for to in ["n3", "n2", "n3"] {
@@ -149,7 +151,7 @@ pub(crate) fn home_is_not_in_the_path_of_a_hop() {
         assert!(home * 20 < image, "too much traffic at home: {home} bytes for a heap of {image}");
     }
     let guest = lab.node(3);
-    Stay::prove(running.outer_pid(), guest, Work::Computes, PATIENCE).unwrap();
+    Stay::verify(running.outer_pid(), guest, Work::Computes, WAIT_TIMEOUT).unwrap();
 }
 
 /// Returns the bytes that a node has sent and received so far, according to its kernel.
@@ -164,7 +166,7 @@ fn traffic(node: &LabNode) -> u64 {
     counted.sum()
 }
 
-fn next(noise: &mut u64) -> [u8; 8] {
+fn next_random_word(noise: &mut u64) -> [u8; 8] {
     *noise = noise.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
     (*noise ^ (*noise >> 32)).to_le_bytes()
 }
@@ -177,9 +179,9 @@ const PORT: &str = "9000";
 const MOVES: usize = 10;
 
 /// Number of eight-byte words per write.
-const PIECE_WORDS: usize = 4096;
+const CHUNK_WORDS: usize = 4096;
 
 /// Pause between writes. It caps the rate at 16 MiB/s, which leaves CPU time for the migrations.
-const PIECE_INTERVAL: Duration = Duration::from_millis(2);
+const CHUNK_INTERVAL: Duration = Duration::from_millis(2);
 
 const HEAP_MIB: u64 = 64;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use cluster_tests::check::Difference;
-use cluster_tests::lab::{LabNode, Program, Running, User};
-use cluster_tests::support::PATIENCE;
+use cluster_tests::lab::{LabNode, Program, RunningProgram, User};
+use cluster_tests::support::WAIT_TIMEOUT;
 
 /// A script in which three threads take turns modifying a 4 MiB heap and print hashes of its contents.
 const SCRIPT: &str = r#"
@@ -31,17 +31,17 @@ while number < count if count else not os.path.exists(stop):
 
 pub(crate) struct Worker<'a> {
     home: &'a LabNode,
-    stop: String,
+    stop_file: String,
     user: User,
-    pub(crate) running: Running,
+    pub(crate) running: RunningProgram,
 }
 
 impl Worker<'_> {
     pub(crate) fn start<'a>(home: &'a LabNode, name: &str, user: User) -> Worker<'a> {
-        let stop = format!("/tmp/stop-{name}");
-        let program = Program::new("python3").args(&["-c", SCRIPT, &stop, "0", PAUSE_S]).user(user);
-        let worker = Worker { home, stop, user, running: home.exec(&program).unwrap() };
-        worker.wait_for_more();
+        let stop_file = format!("/tmp/stop-{name}");
+        let program = Program::new("python3").args(&["-c", SCRIPT, &stop_file, "0", PAUSE_S]).user(user);
+        let worker = Worker { home, stop_file, user, running: home.exec(&program).unwrap() };
+        worker.wait_for_progress();
         worker
     }
 
@@ -51,10 +51,11 @@ impl Worker<'_> {
 
     /// Waits until the worker has written a few more lines.
     #[track_caller]
-    pub(crate) fn wait_for_more(&self) {
+    pub(crate) fn wait_for_progress(&self) {
         let before = self.lines();
-        let goes_on = self.running.wait_for_output(PATIENCE, |output| lines(output) >= before + MORE_LINES);
-        goes_on.unwrap_or_else(|error| panic!("the worker made no progress after {before} lines: {error}"));
+        let progress =
+            self.running.wait_for_output(WAIT_TIMEOUT, |output| lines(output) >= before + MORE_LINES);
+        progress.unwrap_or_else(|error| panic!("the worker made no progress after {before} lines: {error}"));
     }
 
     /// Returns the number of lines written so far.
@@ -64,12 +65,12 @@ impl Worker<'_> {
 
     /// Stops the worker, asserts that its output matches a native run, and returns the number of lines.
     pub(crate) fn finish(self) -> usize {
-        self.home.write_file(&self.stop, b"").unwrap();
-        let moved = self.running.finish(PATIENCE).unwrap();
-        assert_eq!(moved.code, 0, "{}", String::from_utf8_lossy(&moved.errors));
+        self.home.write_file(&self.stop_file, b"").unwrap();
+        let moved = self.running.finish(WAIT_TIMEOUT).unwrap();
+        assert_eq!(moved.code, 0, "{}", String::from_utf8_lossy(&moved.stderr));
         let count = lines(&moved.output);
-        let program = Program::new("python3").args(&["-c", SCRIPT, &self.stop, &count.to_string(), "0"]);
-        let native = self.home.exec(&program.user(self.user)).unwrap().finish(NATIVE_PATIENCE).unwrap();
+        let program = Program::new("python3").args(&["-c", SCRIPT, &self.stop_file, &count.to_string(), "0"]);
+        let native = self.home.exec(&program.user(self.user)).unwrap().finish(NATIVE_TIMEOUT).unwrap();
         if let Some(difference) = Difference::between(&native.output, &moved.output) {
             panic!("the output differs from the native run: {difference}");
         }
@@ -87,4 +88,4 @@ const PAUSE_S: &str = "0.002";
 /// Enough lines to show that every thread makes progress.
 const MORE_LINES: usize = 12;
 
-const NATIVE_PATIENCE: Duration = Duration::from_secs(300);
+const NATIVE_TIMEOUT: Duration = Duration::from_secs(300);

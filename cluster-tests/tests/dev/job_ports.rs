@@ -2,11 +2,11 @@
 
 use cluster_tests::lab;
 
-use crate::support::{Ground, eventually};
+use crate::support::{DevEnv, eventually};
 
 pub(crate) fn at_the_usual_path() {
-    let ground = Ground::new();
-    let mut dev = ground.ready_dev(&["--nodes", "2"]);
+    let ground = DevEnv::new();
+    let mut dev = ground.start_dev_and_wait(&["--nodes", "2"]);
     let homing = |args: &[&str]| ground.command_of(0, args).output().unwrap();
     let served = homing(&["port", "serve", "greet", "--keep", "--", "echo", "hello"]);
     assert!(served.status.success(), "{served:?}");
@@ -34,6 +34,6 @@ pub(crate) fn at_the_usual_path() {
 
     let interface = ground.interface();
     dev.interrupt();
-    assert_eq!(dev.finish(), 0, "{}", dev.said());
+    assert_eq!(dev.finish(), 0, "{}", dev.output());
     ground.assert_nothing_left(&interface);
 }

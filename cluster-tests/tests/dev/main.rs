@@ -5,7 +5,7 @@ use std::process::{Command, ExitCode};
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab;
-use support::{Ground, assert_counting, assert_plain, eventually};
+use support::{DevEnv, assert_counting, assert_running_natively, eventually};
 use tempfile::TempDir;
 
 mod demo;
@@ -16,15 +16,30 @@ mod top;
 
 fn main() -> ExitCode {
     Tests::new()
-        .on_namespaces("ctrl_c_brings_processes_home_and_leaves_nothing", interrupted)
-        .on_namespaces("a_second_instance_is_refused", a_second_one_is_refused)
-        .on_namespaces("the_next_instance_cleans_up_after_a_killed_one", killed)
-        .on_namespaces("a_killed_keeper_process_is_detected_and_cleaned_up", keeper_killed)
-        .on_namespaces("processes_come_home_after_agents_are_killed", agents_may_die)
-        .on_namespaces("an_agent_that_is_already_running_is_left_alone", serving_agent_is_left_alone)
-        .on_namespaces("ordinary_users_have_ports", ports::for_every_user)
+        .on_namespaces(
+            "ctrl_c_brings_processes_home_and_leaves_nothing",
+            ctrl_c_brings_processes_home_and_leaves_nothing,
+        )
+        .on_namespaces("a_second_instance_is_refused", a_second_instance_is_refused)
+        .on_namespaces(
+            "the_next_instance_cleans_up_after_a_killed_one",
+            the_next_instance_cleans_up_after_a_killed_one,
+        )
+        .on_namespaces(
+            "a_killed_keeper_process_is_detected_and_cleaned_up",
+            a_killed_keeper_process_is_detected_and_cleaned_up,
+        )
+        .on_namespaces(
+            "processes_come_home_after_agents_are_killed",
+            processes_come_home_after_agents_are_killed,
+        )
+        .on_namespaces(
+            "an_agent_that_is_already_running_is_left_alone",
+            an_agent_that_is_already_running_is_left_alone,
+        )
+        .on_namespaces("ordinary_users_have_ports", ports::an_unprivileged_user_can_use_ports)
         .on_namespaces("a_job_at_another_node_has_ports", job_ports::at_the_usual_path)
-        .on_namespaces("fails_with_a_hint_without_root", without_root)
+        .on_namespaces("fails_with_a_hint_without_root", fails_with_a_hint_without_root)
         .on_namespaces("the_demo_ends_at_its_time_limit", demo::ends_at_its_time_limit)
         .on_namespaces("q_ends_the_demo_with_its_output", top::q_ends_the_demo_with_its_output)
         .on_namespaces("by_load::the_workers_of_the_demo_spread", demo::workers_spread)
@@ -32,83 +47,83 @@ fn main() -> ExitCode {
         .run()
 }
 
-fn interrupted() {
-    let ground = Ground::new();
-    let mut dev = ground.ready_dev(&["--nodes", "3"]);
-    assert!(ready_after_s(&dev.said()) <= 2.0, "{}", dev.said());
+fn ctrl_c_brings_processes_home_and_leaves_nothing() {
+    let dev_env = DevEnv::new();
+    let mut dev = dev_env.start_dev_and_wait(&["--nodes", "3"]);
+    assert!(ready_after_s(&dev.output()) <= 2.0, "{}", dev.output());
     let names = ["n1", "n2", "n3"].map(|name| (name.to_owned(), "ok".to_owned()));
-    let mut listed = ground.nodes();
+    let mut listed = dev_env.nodes();
     listed.sort();
     assert_eq!(listed, names);
-    let interface = ground.interface();
+    let interface = dev_env.interface();
     assert!(interface.exists(), "{}", interface.display());
-    let counters = ground.counters_at("n2");
+    let counters = dev_env.counters_at("n2");
     dev.wait_for("moved n1 -> n2");
 
     dev.interrupt();
-    assert_eq!(dev.finish(), 0, "{}", dev.said());
+    assert_eq!(dev.finish(), 0, "{}", dev.output());
     dev.assert_brought_home(&counters, "n2");
-    ground.assert_nothing_left(&interface);
-    assert_plain(&counters);
+    dev_env.assert_nothing_left(&interface);
+    assert_running_natively(&counters);
 }
 
-fn a_second_one_is_refused() {
-    let ground = Ground::new();
-    let mut first = ground.ready_dev(&["--nodes", "1"]);
-    let mut second = ground.dev(&[]);
+fn a_second_instance_is_refused() {
+    let dev_env = DevEnv::new();
+    let mut first = dev_env.start_dev_and_wait(&["--nodes", "1"]);
+    let mut second = dev_env.start_dev(&[]);
     assert_eq!(second.finish(), 1);
     let expected = format!("`homing dev` is already running, as process {}", first.pid());
-    assert!(second.said().contains(&expected), "{}", second.said());
-    assert_eq!(ground.nodes().len(), 1, "the first instance should be unaffected");
-    let interface = ground.interface();
+    assert!(second.output().contains(&expected), "{}", second.output());
+    assert_eq!(dev_env.nodes().len(), 1, "the first instance should be unaffected");
+    let interface = dev_env.interface();
     first.interrupt();
     assert_eq!(first.finish(), 0);
-    ground.assert_nothing_left(&interface);
+    dev_env.assert_nothing_left(&interface);
 }
 
-fn killed() {
-    let ground = Ground::new();
-    let mut first = ground.ready_dev(&["--nodes", "3"]);
-    let interface = ground.interface();
-    let counters = ground.counters_at("n3");
-    let keeper = ground.pid_of("dev-keeper").unwrap();
+fn the_next_instance_cleans_up_after_a_killed_one() {
+    let dev_env = DevEnv::new();
+    let mut first = dev_env.start_dev_and_wait(&["--nodes", "3"]);
+    let interface = dev_env.interface();
+    let counters = dev_env.counters_at("n3");
+    let keeper = dev_env.pid_of("dev-keeper").unwrap();
     first.kill();
     assert_counting(&counters);
-    assert_eq!(ground.pid_of("dev-keeper"), Some(keeper));
+    assert_eq!(dev_env.pid_of("dev-keeper"), Some(keeper));
 
-    let mut next = ground.ready_dev(&["--nodes", "2"]);
+    let mut next = dev_env.start_dev_and_wait(&["--nodes", "2"]);
     next.assert_brought_home(&counters, "n3");
-    assert_ne!(ground.pid_of("dev-keeper"), Some(keeper));
-    assert_eq!(ground.nodes().len(), 2);
-    assert_plain(&counters);
+    assert_ne!(dev_env.pid_of("dev-keeper"), Some(keeper));
+    assert_eq!(dev_env.nodes().len(), 2);
+    assert_running_natively(&counters);
     next.interrupt();
     assert_eq!(next.finish(), 0);
-    ground.assert_nothing_left(&interface);
+    dev_env.assert_nothing_left(&interface);
 }
 
-fn keeper_killed() {
-    let ground = Ground::new();
-    let mut first = ground.ready_dev(&["--nodes", "2"]);
-    let interface = ground.interface();
-    let _counters = ground.counters_at("n2");
-    lab::kill(ground.pid_of("dev-keeper").unwrap());
+fn a_killed_keeper_process_is_detected_and_cleaned_up() {
+    let dev_env = DevEnv::new();
+    let mut first = dev_env.start_dev_and_wait(&["--nodes", "2"]);
+    let interface = dev_env.interface();
+    let _counters = dev_env.counters_at("n2");
+    lab::kill(dev_env.pid_of("dev-keeper").unwrap());
     assert_eq!(first.finish(), 1);
-    assert!(first.said().contains("the process that keeps the nodes has exited"), "{}", first.said());
+    assert!(first.output().contains("the process that keeps the nodes has exited"), "{}", first.output());
     // The guest node and the body are gone, but this machine's own agent and warden are still running.
-    assert!(ground.pid_of("agent").is_some());
+    assert!(dev_env.pid_of("agent").is_some());
 
-    let mut next = ground.ready_dev(&["--nodes", "2"]);
+    let mut next = dev_env.start_dev_and_wait(&["--nodes", "2"]);
     next.interrupt();
-    assert_eq!(next.finish(), 0, "{}", next.said());
-    ground.assert_nothing_left(&interface);
+    assert_eq!(next.finish(), 0, "{}", next.output());
+    dev_env.assert_nothing_left(&interface);
 }
 
-fn agents_may_die() {
-    let ground = Ground::new();
-    let mut dev = ground.ready_dev(&["--nodes", "2"]);
-    let interface = ground.interface();
-    let counters = ground.counters_at("n2");
-    let agents = || ground.pid_of("agent");
+fn processes_come_home_after_agents_are_killed() {
+    let dev_env = DevEnv::new();
+    let mut dev = dev_env.start_dev_and_wait(&["--nodes", "2"]);
+    let interface = dev_env.interface();
+    let counters = dev_env.counters_at("n2");
+    let agents = || dev_env.pid_of("agent");
     while let Some(agent) = agents() {
         lab::kill(agent);
         assert!(eventually(|| agents() != Some(agent)), "agent {agent} did not exit");
@@ -118,48 +133,49 @@ fn agents_may_die() {
     assert_counting(&counters);
 
     dev.interrupt();
-    assert_eq!(dev.finish(), 0, "{}", dev.said());
+    assert_eq!(dev.finish(), 0, "{}", dev.output());
     dev.assert_brought_home(&counters, "n2");
-    ground.assert_nothing_left(&interface);
-    assert_plain(&counters);
+    dev_env.assert_nothing_left(&interface);
+    assert_running_natively(&counters);
 }
 
-fn serving_agent_is_left_alone() {
-    let ground = Ground::new();
+fn an_agent_that_is_already_running_is_left_alone() {
+    let dev_env = DevEnv::new();
     let state = TempDir::new().unwrap();
     let homing = |verb: &str| {
         let mut command = Command::new(lab::homing().unwrap());
-        command.arg(verb).env("HOMING_RUN_DIR", ground.run_dir()).env("HOMING_STATE_DIR", state.path());
+        command.arg(verb).env("HOMING_RUN_DIR", dev_env.run_dir()).env("HOMING_STATE_DIR", state.path());
         command
     };
-    let made = homing("init").args(["--name", "alone", "--listen", "127.0.0.1:7748"]).output().unwrap();
-    assert!(made.status.success(), "{made:?}");
+    let init_output =
+        homing("init").args(["--name", "alone", "--listen", "127.0.0.1:7748"]).output().unwrap();
+    assert!(init_output.status.success(), "{init_output:?}");
     let mut agent = homing("agent").stderr(std::process::Stdio::null()).spawn().unwrap();
-    let serves = eventually(|| !ground.nodes().is_empty());
-    let mut dev = ground.dev(&[]);
+    let is_serving = eventually(|| !dev_env.nodes().is_empty());
+    let mut dev = dev_env.start_dev(&[]);
     let code = dev.finish();
-    let listed = ground.nodes();
+    let listed = dev_env.nodes();
     agent.kill().unwrap();
     agent.wait().unwrap();
     // Ignore errors: the directory is not mounted if the test runs in its own mount namespace.
-    let _ = migration::sys::namespaces::umount(&ground.run_dir().join("port/alone"));
-    assert!(serves);
+    let _ = migration::sys::namespaces::umount(&dev_env.run_dir().join("port/alone"));
+    assert!(is_serving);
     assert_eq!(code, 1);
-    assert!(dev.said().contains("an agent is already running"), "{}", dev.said());
+    assert!(dev.output().contains("an agent is already running"), "{}", dev.output());
     assert_eq!(listed, [("alone".to_owned(), "ok".to_owned())]);
 }
 
-fn without_root() {
-    let ground = Ground::new();
-    let output = ground.command_of(NOBODY, &["dev"]).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(4), "{said}");
-    assert!(said.contains("requires root") && said.contains("sudo homing dev"), "{said}");
+fn fails_with_a_hint_without_root() {
+    let dev_env = DevEnv::new();
+    let output = dev_env.command_of(NOBODY, &["dev"]).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(4), "{stderr}");
+    assert!(stderr.contains("requires root") && stderr.contains("sudo homing dev"), "{stderr}");
 }
 
 /// Parses the startup time in seconds from the output of `homing dev`.
-fn ready_after_s(said: &str) -> f32 {
-    let after = said.split("ready in ").nth(1).unwrap();
+fn ready_after_s(output: &str) -> f32 {
+    let after = output.split("ready in ").nth(1).unwrap();
     after.split(' ').next().unwrap().parse().unwrap()
 }
 

@@ -4,17 +4,17 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use crate::support::{Ground, USERS, eventually, for_both};
+use crate::support::{DevEnv, USERS, eventually, for_both};
 
-pub(crate) fn for_every_user() {
-    let ground = Ground::new();
+pub(crate) fn an_unprivileged_user_can_use_ports() {
+    let dev_env = DevEnv::new();
     let homing = |uid: u32, run_dir: &Path, args: &[&str]| {
-        let mut command = ground.command_of(uid, args);
+        let mut command = dev_env.command_of(uid, args);
         command.env("HOMING_RUN_DIR", run_dir);
         command
     };
-    let mut dev = ground.ready_dev(&["--nodes", "3"]);
-    let run_dir = |node: &str| ground.run_dir().join("dev").join(node).join("run");
+    let mut dev = dev_env.start_dev_and_wait(&["--nodes", "3"]);
+    let run_dir = |node: &str| dev_env.run_dir().join("dev").join(node).join("run");
     for node in ["n2", "n3"] {
         let listed = homing(USERS[0], &run_dir(node), &["nodes", "--json"]).output().unwrap();
         assert!(listed.status.success(), "{listed:?}");
@@ -24,26 +24,26 @@ pub(crate) fn for_every_user() {
     }
 
     for_both(|uid| {
-        for (home, at_home, at_client) in
-            [("n1", ground.run_dir(), run_dir("n2")), ("n2", run_dir("n2"), run_dir("n3"))]
+        for (home, home_run_dir, client_run_dir) in
+            [("n1", dev_env.run_dir(), run_dir("n2")), ("n2", run_dir("n2"), run_dir("n3"))]
         {
             let mut server =
-                homing(uid, &at_home, &["port", "serve", "greet", "--", "id", "-u"]).spawn().unwrap();
+                homing(uid, &home_run_dir, &["port", "serve", "greet", "--", "id", "-u"]).spawn().unwrap();
             let name = format!("{home}/uid{uid}/greet");
-            let answers = eventually(|| {
-                homing(uid, &at_client, &["port", "call", &name]).output().unwrap().stdout
+            let replied = eventually(|| {
+                homing(uid, &client_run_dir, &["port", "call", &name]).output().unwrap().stdout
                     == format!("{uid}\n").as_bytes()
             });
             server.kill().unwrap();
             server.wait().unwrap();
-            assert!(answers, "no reply from port {name}");
+            assert!(replied, "no reply from port {name}");
         }
     });
-    let log = fs::metadata(ground.run_dir().join("dev/n2/agent.log")).unwrap();
+    let log = fs::metadata(dev_env.run_dir().join("dev/n2/agent.log")).unwrap();
     assert_eq!(log.permissions().mode() & 0o077, 0, "only root should have access to the agent log");
 
-    let interface = ground.interface();
+    let interface = dev_env.interface();
     dev.interrupt();
-    assert_eq!(dev.finish(), 0, "{}", dev.said());
-    ground.assert_nothing_left(&interface);
+    assert_eq!(dev.finish(), 0, "{}", dev.output());
+    dev_env.assert_nothing_left(&interface);
 }

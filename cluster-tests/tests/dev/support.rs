@@ -14,14 +14,14 @@ use cluster_tests::lab;
 use tempfile::TempDir;
 
 /// The private directory of one test, in which several `homing dev` instances can run in turn.
-pub(crate) struct Ground {
+pub(crate) struct DevEnv {
     directory: TempDir,
     /// A `homing` that all users may run.
     program: PathBuf,
 }
 
-impl Ground {
-    pub(crate) fn new() -> Ground {
+impl DevEnv {
+    pub(crate) fn new() -> DevEnv {
         let directory = TempDir::with_prefix("homing-dev-").unwrap();
         fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
         let mut program = lab::homing().unwrap();
@@ -30,7 +30,7 @@ impl Ground {
             program = directory.path().join("homing");
             fs::copy(lab::homing().unwrap(), &program).unwrap();
         }
-        Ground { directory, program }
+        DevEnv { directory, program }
     }
 
     pub(crate) fn directory(&self) -> &Path {
@@ -42,18 +42,18 @@ impl Ground {
     }
 
     /// Starts `homing dev` without waiting for it to become ready.
-    pub(crate) fn dev(&self, args: &[&str]) -> Dev {
+    pub(crate) fn start_dev(&self, args: &[&str]) -> DevProcess {
         let log = self.directory.path().join(format!("log-{:?}", Instant::now()));
         let (output, errors) =
             (File::create(&log).unwrap(), File::options().append(true).open(&log).unwrap());
         let mut command = self.command("dev");
         let child = command.args(args).stdout(output).stderr(errors).spawn().unwrap();
-        Dev { child, log }
+        DevProcess { child, log }
     }
 
     /// Starts `homing dev` and waits until its nodes are ready.
-    pub(crate) fn ready_dev(&self, args: &[&str]) -> Dev {
-        let mut dev = self.dev(args);
+    pub(crate) fn start_dev_and_wait(&self, args: &[&str]) -> DevProcess {
+        let mut dev = self.start_dev(args);
         dev.wait_for("nodes ready in");
         dev
     }
@@ -73,11 +73,12 @@ impl Ground {
             let script = "$| = 1; for (1 .. 100_000) { print \"$_\\n\"; select(undef, undef, undef, 0.02) }";
             let mut command = self.command_of(uid, &["run", "--", "perl", "-e", script]);
             let child = command.stdout(File::create(&log).unwrap()).spawn().unwrap();
-            let counter = Counter { child, log };
-            assert!(eventually(|| counter.last() > 0), "the counter printed nothing");
-            let moved = self.command_of(uid, &["move", &counter.pid().to_string(), node]).output().unwrap();
+            let start_counter = Counter { child, log };
+            assert!(eventually(|| start_counter.last() > 0), "the counter printed nothing");
+            let moved =
+                self.command_of(uid, &["move", &start_counter.pid().to_string(), node]).output().unwrap();
             assert!(moved.status.success(), "{}", String::from_utf8_lossy(&moved.stderr));
-            counter
+            start_counter
         })
     }
 
@@ -99,7 +100,7 @@ impl Ground {
     }
 
     /// Lists the processes, mounts and files that still refer to the run directory, one per line.
-    pub(crate) fn left(&self) -> Vec<String> {
+    pub(crate) fn leftovers(&self) -> Vec<String> {
         let run = self.run_dir();
         let processes = self.processes().into_iter().map(|(pid, line)| format!("process {pid} {line}"));
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
@@ -110,14 +111,14 @@ impl Ground {
 
     /// Waits until all leftovers, including the network interface, are gone, and panics if they remain.
     pub(crate) fn assert_nothing_left(&self, interface: &Path) {
-        assert!(eventually(|| self.left().is_empty()), "leftovers: {:#?}", self.left());
+        assert!(eventually(|| self.leftovers().is_empty()), "leftovers: {:#?}", self.leftovers());
         assert!(eventually(|| !interface.exists()), "leftover interface: {}", interface.display());
     }
 
     /// Returns the PID of this test's process that runs the given subcommand, if any.
     pub(crate) fn pid_of(&self, verb: &str) -> Option<u32> {
-        let is_it = |line: &str| line.split(' ').nth(1) == Some(verb);
-        self.processes().into_iter().find(|(_, line)| is_it(line)).map(|(pid, _)| pid)
+        let runs_verb = |line: &str| line.split(' ').nth(1) == Some(verb);
+        self.processes().into_iter().find(|(_, line)| runs_verb(line)).map(|(pid, _)| pid)
     }
 
     /// Returns the processes whose command line contains the run directory: keepers, agents, inits and wardens.
@@ -140,7 +141,7 @@ impl Ground {
     }
 }
 
-impl Drop for Ground {
+impl Drop for DevEnv {
     fn drop(&mut self) {
         // Processes remain only if the test failed.
         self.processes().into_iter().for_each(|(pid, _)| lab::kill(pid));
@@ -148,31 +149,36 @@ impl Drop for Ground {
 }
 
 /// A running `homing dev` command and its log file.
-pub(crate) struct Dev {
+pub(crate) struct DevProcess {
     child: Child,
     log: PathBuf,
 }
 
-impl Dev {
+impl DevProcess {
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    pub(crate) fn said(&self) -> String {
+    pub(crate) fn output(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
 
     /// Waits until the output contains `text`.
-    pub(crate) fn wait_for(&mut self, words: &str) {
-        let said = eventually(|| self.said().contains(words) || self.child.try_wait().unwrap().is_some());
-        assert!(said && self.said().contains(words), "`homing dev` did not print `{words}`: {}", self.said());
+    pub(crate) fn wait_for(&mut self, text: &str) {
+        let finished_waiting =
+            eventually(|| self.output().contains(text) || self.child.try_wait().unwrap().is_some());
+        assert!(
+            finished_waiting && self.output().contains(text),
+            "`homing dev` did not print `{text}`: {}",
+            self.output()
+        );
     }
 
     /// Asserts that it has reported the return of these programs.
     pub(crate) fn assert_brought_home(&self, counters: &[Counter], from: &str) {
         for counter in counters {
-            let words = format!("{} is home again from {from}", counter.pid());
-            assert!(self.said().contains(&words), "{}", self.said());
+            let text = format!("{} is home again from {from}", counter.pid());
+            assert!(self.output().contains(&text), "{}", self.output());
         }
     }
 
@@ -193,11 +199,11 @@ impl Dev {
             status = self.child.try_wait().unwrap();
             status.is_some()
         });
-        status.unwrap_or_else(|| panic!("`homing dev` did not exit: {}", self.said())).code().unwrap()
+        status.unwrap_or_else(|| panic!("`homing dev` did not exit: {}", self.output())).code().unwrap()
     }
 }
 
-impl Drop for Dev {
+impl Drop for DevProcess {
     fn drop(&mut self) {
         // The command has already exited unless the test failed.
         let _ = self.child.kill();
@@ -223,7 +229,7 @@ impl Counter {
     }
 
     /// Asserts that it is here, without a tracer, and never missed a number.
-    fn assert_plain(&self) {
+    fn assert_running_natively(&self) {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
         assert!(status.contains("TracerPid:\t0\n"), "{status}");
         let counted = fs::read_to_string(&self.log).unwrap();
@@ -249,9 +255,9 @@ pub(crate) fn assert_counting(counters: &[Counter; 2]) {
 }
 
 /// Asserts that these programs go on counting, and that each [is plain](Counter::assert_plain).
-pub(crate) fn assert_plain(counters: &[Counter; 2]) {
+pub(crate) fn assert_running_natively(counters: &[Counter; 2]) {
     assert_counting(counters);
-    counters.iter().for_each(Counter::assert_plain);
+    counters.iter().for_each(Counter::assert_running_natively);
 }
 
 /// Runs a scenario for both [`USERS`] at once.
@@ -269,7 +275,7 @@ pub(crate) fn signal(pid: u32, name: &str) {
 
 /// Polls `condition` until it holds. Returns false on timeout.
 pub(crate) fn eventually(mut condition: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         if Instant::now() > deadline {
             return false;
@@ -281,5 +287,5 @@ pub(crate) fn eventually(mut condition: impl FnMut() -> bool) -> bool {
 
 pub(crate) const USERS: [u32; 2] = [4242, 4243];
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

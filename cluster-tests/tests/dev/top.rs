@@ -5,15 +5,15 @@ use std::process::{Command, Output, Stdio};
 
 use cluster_tests::lab;
 
-use crate::support::{Ground, eventually};
+use crate::support::{DevEnv, eventually};
 
 pub(crate) fn the_dashboard_shows_the_demo() {
-    let ground = Ground::new();
-    let mut dev = ground.ready_dev(&["--nodes", "3", "--demo", "--for", "10m"]);
-    let interface = ground.interface();
+    let dev_env = DevEnv::new();
+    let mut dev = dev_env.start_dev_and_wait(&["--nodes", "3", "--demo", "--for", "10m"]);
+    let interface = dev_env.interface();
     dev.wait_for(": moved n1 -> ");
-    let screen = Screen::open(&ground);
-    let [before, after] = ["before", "after"].map(|name| ground.directory().join(name));
+    let screen = Screen::open(&dev_env);
+    let [before, after] = ["before", "after"].map(|name| dev_env.directory().join(name));
     let top = format!("{} top", lab::homing().unwrap().display());
     screen.type_line(&format!(
         "stty -g >{}; {top}; stty -g >{}; echo it is over",
@@ -25,14 +25,14 @@ pub(crate) fn the_dashboard_shows_the_demo() {
         // Wait for a frame of that size that shows the nodes, the workers and their forwarded system calls.
         screen.wait_for(&format!("a complete dashboard of {columns}x{rows}"), |lines| {
             let has = |words: &str| lines.iter().any(|line| line.contains(words));
-            let is_whole = lines.first().is_some_and(|line| line.starts_with(" dev at n1  nodes 3/3"))
+            let is_complete = lines.first().is_some_and(|line| line.starts_with(" dev at n1  nodes 3/3"))
                 && lines
                     .iter()
                     .filter(|line| line.chars().count() == columns && line.ends_with(['┐', '┘']))
                     .count()
                     > 2;
             let nodes = ["n1", "n2", "n3"].iter().all(|name| has(&format!("{name}   ok")));
-            is_whole && nodes && has("perl primes") && shows_flow(lines)
+            is_complete && nodes && has("perl primes") && shows_flow(lines)
         });
     }
     // An event line names its process only once.
@@ -49,25 +49,25 @@ pub(crate) fn the_dashboard_shows_the_demo() {
     assert_eq!(modes[0], modes[1], "the terminal modes should be restored");
     drop(screen);
     dev.interrupt();
-    assert_eq!(dev.finish(), 0, "{}", dev.said());
-    ground.assert_nothing_left(&interface);
+    assert_eq!(dev.finish(), 0, "{}", dev.output());
+    dev_env.assert_nothing_left(&interface);
 }
 
 /// The output must come after the dashboard has left the alternate screen, or it would vanish with it.
 pub(crate) fn q_ends_the_demo_with_its_output() {
-    let ground = Ground::new();
-    let screen = Screen::open(&ground);
+    let dev_env = DevEnv::new();
+    let screen = Screen::open(&dev_env);
     screen.resize(160, 50);
     let homing = lab::homing().unwrap();
     screen.type_line(&format!("{} dev --nodes 3 --demo --for 10m; echo status $?", homing.display()));
     screen.wait_for("the dashboard", |lines| lines.iter().any(|line| line.contains("nodes 3/3")));
-    let interface = ground.interface();
+    let interface = dev_env.interface();
     screen.press("q");
     screen.wait_for("the exit status of the demo", |lines| lines.iter().any(|line| line == "status 0"));
     let lines = screen.lines();
     let has = |words: &str| lines.iter().any(|line| line.contains(words));
     assert!(has(" ranges, the largest is ") && has("as a sieve confirms"), "{}", lines.join("\n"));
-    ground.assert_nothing_left(&interface);
+    dev_env.assert_nothing_left(&interface);
 }
 
 /// Returns whether the screen shows calls forwarded from a guest. Depending on the space, they appear as a summary
@@ -92,12 +92,12 @@ struct Screen {
 }
 
 impl Screen {
-    fn open(ground: &Ground) -> Screen {
-        let screen = Screen { socket: ground.directory().join("tmux") };
+    fn open(dev_env: &DevEnv) -> Screen {
+        let screen = Screen { socket: dev_env.directory().join("tmux") };
         let mut command =
             screen.command(&["new-session", "-d", "-x", "80", "-y", "24", "bash --norc --noprofile"]);
         let opened =
-            command.env("HOMING_RUN_DIR", ground.run_dir()).env_remove("HOMING_SOCKET").output().unwrap();
+            command.env("HOMING_RUN_DIR", dev_env.run_dir()).env_remove("HOMING_SOCKET").output().unwrap();
         assert!(opened.status.success(), "{opened:?}");
         screen
     }
@@ -127,7 +127,11 @@ impl Screen {
 
     #[track_caller]
     fn wait_for(&self, what: &str, condition: impl Fn(&[String]) -> bool) {
-        assert!(eventually(|| condition(&self.lines())), "{what} did not appear on the screen:\n{}", self.lines().join("\n"));
+        assert!(
+            eventually(|| condition(&self.lines())),
+            "{what} did not appear on the screen:\n{}",
+            self.lines().join("\n")
+        );
     }
 
     fn tmux(&self, args: &[&str]) -> Output {

@@ -8,38 +8,38 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Ground, Lab, Program, Running, User, kill, usage};
-use cluster_tests::support::{PATIENCE, migrate, restart, times, wait_for};
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, kill, usage};
+use cluster_tests::support::{WAIT_TIMEOUT, migrate, repetitions, restart_agents, wait_for};
 
-use super::case::{Ledger, cluster};
-use super::machines::another_one;
-use super::network::{Direction, Fault};
+use super::fixture::{Ledger, cluster};
+use super::network::{Direction, FirewallRule};
+use super::power_loss::assert_cluster_still_works;
 
 /// A wall clock jump has no effect on a running cluster. An agent that starts with a wrong date is refused and reports
 /// why.
-pub(crate) fn a_date_that_jumps(ground: Ground) {
-    let lab = cluster(ground, 3);
-    install(&lab);
+pub(crate) fn wall_clock_jumps_do_not_affect_programs(backend: Backend) {
+    let lab = cluster(backend, 3);
+    install_clock_library(&lab);
     let jump = |number: usize, seconds: i64| {
         lab.node(number).write_file(JUMP_FILE, seconds.to_string().as_bytes()).unwrap();
     };
     (1..=3).for_each(|number| jump(number, 0));
     let ledger = Ledger::start(&lab);
-    restart(&lab, 1..=3, &["--lease", "5"], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]);
+    restart_agents(&lab, 1..=3, &["--lease", "5"], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]);
     migrate(&lab, ledger.pid(), "n2");
-    for _ in 0..times(1, 5) {
+    for _ in 0..repetitions(1, 5) {
         for (number, seconds) in [(2, DAY_S), (1, -DAY_S), (2, -DAY_S), (3, DAY_S), (1, DAY_S)] {
             jump(number, seconds);
-            let alone = ledger.longest_gap(LOOK);
-            println!("clock of n{number} offset by {seconds} s: longest gap between records {alone:.1?}");
-            assert!(alone < GAP_MAX, "the program stalled for {alone:?}");
-            nobody_is_lost(&lab);
+            let gap = ledger.longest_gap(LOOK);
+            println!("clock of n{number} offset by {seconds} s: longest gap between records {gap:.1?}");
+            assert!(gap < GAP_MAX, "the program stalled for {gap:?}");
+            assert_no_node_is_lost(&lab);
         }
         migrate(&lab, ledger.pid(), "n3");
         migrate(&lab, ledger.pid(), "n2");
         // By now the jumps have lasted longer than the lease.
         (1..=3).for_each(|number| jump(number, 0));
-        assert!(ledger.longest_gap(LOOK) < GAP_MAX);
+        assert!(ledger.longest_gap(OBSERVATION_TIME) < GAP_MAX);
     }
     let agent = lab.node(3).agent_pid().unwrap();
     jump(3, -DAY_S);
@@ -52,13 +52,13 @@ pub(crate) fn a_date_that_jumps(ground: Ground) {
     });
     jump(3, 0);
     lab.wait_for_members().unwrap();
-    ledger.ends_well();
+    ledger.finish_and_verify();
 }
 
 /// Certificates are valid for a year, so a cluster that runs longer must renew them.
-pub(crate) fn certificates_that_end(ground: Ground) {
-    let lab = cluster(ground, 3);
-    install(&lab);
+pub(crate) fn expiring_certificates_are_renewed(backend: Backend) {
+    let lab = cluster(backend, 3);
+    install_clock_library(&lab);
     let jump = |days: i64| {
         let seconds = (days * DAY_S).to_string();
         lab.nodes().iter().for_each(|node| node.write_file(JUMP_FILE, seconds.as_bytes()).unwrap());
@@ -68,74 +68,76 @@ pub(crate) fn certificates_that_end(ground: Ground) {
     for days in [250, 500] {
         jump(days);
         // The certificates of the previous round are now due for renewal.
-        restart(&lab, 1..=3, &[], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]);
+        restart_agents(&lab, 1..=3, &[], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]);
         for node in lab.nodes() {
             let renewed = format!("{} has a new certificate, valid for 360 days", node.name());
-            wait_for("the certificate to be renewed", || node.homing(&["events"]).unwrap().text().contains(&renewed));
+            wait_for("the certificate to be renewed", || {
+                node.homing(&["events"]).unwrap().text().contains(&renewed)
+            });
         }
-        ledger.wait_for_more();
+        ledger.wait_for_progress();
     }
     // Now all certificates have expired, so the nodes cannot connect until they renew them.
     jump(900);
-    restart(&lab, 1..=3, &[], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]);
-    ledger.ends_well();
+    restart_agents(&lab, 1..=3, &[], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]);
+    ledger.finish_and_verify();
 }
 
-fn nobody_is_lost(lab: &Lab) {
+fn assert_no_node_is_lost(lab: &Lab) {
     for node in lab.nodes() {
-        let asked = node.homing(&["nodes", "--json"]).unwrap();
-        let nodes: serde_json::Value = serde_json::from_slice(&asked.output).unwrap();
-        for seen in nodes["nodes"].as_array().unwrap() {
-            assert_ne!(seen["state"], "lost", "a node is reported as lost at {}", node.name());
+        let output = node.homing(&["nodes", "--json"]).unwrap();
+        let nodes: serde_json::Value = serde_json::from_slice(&output.output).unwrap();
+        for peer in nodes["nodes"].as_array().unwrap() {
+            assert_ne!(peer["state"], "lost", "a node is reported as lost at {}", node.name());
         }
     }
 }
 
 /// Even if one clock is off by 10 %, the body freezes before home declares it lost.
-pub(crate) fn a_clock_that_is_fast_or_slow(ground: Ground) {
-    let lab = cluster(ground, 3);
-    install(&lab);
+pub(crate) fn leases_are_safe_despite_clock_drift(backend: Backend) {
+    let lab = cluster(backend, 3);
+    install_clock_library(&lab);
     let cases = [("1000", "900"), ("1100", "1000"), ("900", "1000"), ("1000", "1100")];
-    for (home, guest) in cases.into_iter().cycle().take(times(2, 20)) {
-        restart(&lab, 1..=1, &["--lease", LEASE_S], &[PRELOAD, ("CLOCK_RATE", home)]);
-        restart(&lab, 2..=2, &[], &[PRELOAD, ("CLOCK_RATE", guest)]);
+    for (home, guest) in cases.into_iter().cycle().take(repetitions(2, 20)) {
+        restart_agents(&lab, 1..=1, &["--lease", LEASE_S], &[PRELOAD, ("CLOCK_RATE", home)]);
+        restart_agents(&lab, 2..=2, &[], &[PRELOAD, ("CLOCK_RATE", guest)]);
         let spinner = start_spinner(&lab);
         migrate(&lab, spinner.pid(), "n2");
         let body = *lab.node(2).bodies().unwrap().first().unwrap();
-        let fault = Fault::begin(lab.node(2), "drop", Direction::Both);
-        let cut = Instant::now();
-        let (mut worked, mut ticks) = (Duration::ZERO, 0);
+        let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
+        let cut_at = Instant::now();
+        let (mut last_ran, mut ticks) = (Duration::ZERO, 0);
         let mut spinner = spinner;
-        while !spinner.has_ended().unwrap() {
-            assert!(cut.elapsed() < PATIENCE, "the job did not exit");
+        while !spinner.has_exited().unwrap() {
+            assert!(cut_at.elapsed() < WAIT_TIMEOUT, "the job did not exit");
             let now = usage(body).map_or(ticks, |usage| usage.own.user);
             if now > ticks {
-                (ticks, worked) = (now, cut.elapsed());
+                (ticks, last_ran) = (now, cut_at.elapsed());
             }
             thread::sleep(Duration::from_millis(10));
         }
-        let ended = cut.elapsed();
+        let exited_after = cut_at.elapsed();
         println!(
-            "clock rate {home} at home, {guest} at the guest: the body ran for {worked:.2?}, the job \
-             exited after {ended:.2?}"
+            "clock rate {home} at home, {guest} at the guest: the body ran for {last_ran:.2?}, the job \
+             exited after {exited_after:.2?}"
         );
-        assert_eq!(spinner.finish(PATIENCE).unwrap().code, JOB_LOST);
-        assert!(worked + MARGIN < ended, "the body was still running when home declared it lost");
+        assert_eq!(spinner.finish(WAIT_TIMEOUT).unwrap().code, JOB_LOST);
+        assert!(last_ran + MARGIN < exited_after, "the body was still running when home declared it lost");
         wait_for("the body to exit", || lab.node(2).bodies().unwrap().is_empty());
         drop(fault);
         lab.wait_for_members().unwrap();
     }
-    restart(&lab, 1..=2, &[], &[]);
-    another_one(&lab);
+    restart_agents(&lab, 1..=2, &[], &[]);
+    assert_cluster_still_works(&lab);
 }
 
-fn start_spinner(lab: &Lab) -> Running {
+fn start_spinner(lab: &Lab) -> RunningProgram {
     let spin = Program::new("sh").args(&["-c", "while :; do :; done"]).user(User::Worker);
     lab.node(1).exec(&spin).unwrap()
 }
 
 /// Compiles the fake clock library and installs it at every node.
-fn install(lab: &Lab) {
+fn install_clock_library(lab: &Lab) {
     let directory = tempfile::tempdir().unwrap();
     let library = directory.path().join("clocks.so");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("programs/other_clocks.c");
@@ -160,7 +162,7 @@ const MARGIN: Duration = Duration::from_millis(200);
 const JOB_LOST: i32 = 75;
 
 /// How long the program is observed after each jump.
-const LOOK: Duration = Duration::from_millis(1200);
+const OBSERVATION_TIME: Duration = Duration::from_millis(1200);
 
 /// Longest allowed pause. The program should not pause at all, but a busy machine adds delays.
 const GAP_MAX: Duration = Duration::from_secs(1);

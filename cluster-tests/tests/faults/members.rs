@@ -3,32 +3,32 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Ground, Lab, LabNode, Program, User, kill};
-use cluster_tests::support::{migrate, times, try_to_migrate, wait_for};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, User, kill};
+use cluster_tests::support::{migrate, repetitions, try_to_migrate, wait_for};
 
-use super::case::{Ledger, cluster_with};
-use super::machines::another_one;
+use super::fixture::{Ledger, cluster_with};
+use super::power_loss::assert_cluster_still_works;
 
 /// Kills the leader of three Raft servers. A new leader is elected quickly, and programs that are away or migrating are
 /// unaffected.
-pub(crate) fn the_leader(ground: Ground) {
-    let lab = cluster_with(ground, 3, |lab| lab.start_cluster_with(3).unwrap());
+pub(crate) fn a_program_survives_the_raft_leader(backend: Backend) {
+    let lab = cluster_with(backend, 3, |lab| lab.start_cluster_with_servers(3).unwrap());
     wait_for("three voters", || voters(lab.node(1)) == 3);
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n2");
-    for _ in 0..times(3, 30) {
+    for _ in 0..repetitions(3, 30) {
         let leader = leader(&lab).unwrap();
         let node = lab.nodes().iter().find(|node| node.name() == leader).unwrap();
         let killed = Instant::now();
         kill(node.agent_pid().unwrap());
         let mut next = None;
         wait_for("a new leader", || {
-            next = leader_but(&lab, &leader);
+            next = leader_excluding(&lab, &leader);
             next.is_some()
         });
         println!("leadership passed from {leader} to {} after {:.1?}", next.unwrap(), killed.elapsed());
-        assert!(killed.elapsed() < LED_MAX);
-        ledger.wait_for_more();
+        assert!(killed.elapsed() < ELECTION_TIMEOUT);
+        ledger.wait_for_progress();
         if leader != "n1" {
             // Home's agent performs migrations, whichever node is the leader.
             let (to, back) = if leader == "n2" { ("n3", "home") } else { ("home", "n2") };
@@ -39,32 +39,32 @@ pub(crate) fn the_leader(ground: Ground) {
         lab.wait_for_members().unwrap();
         let _ = try_to_migrate(&lab, ledger.pid(), "n2");
     }
-    ledger.ends_well();
+    ledger.finish_and_verify();
 }
 
 /// With two of three Raft servers down, no node can join and nothing is committed, but programs, migrations and kills
 /// still work.
-pub(crate) fn no_majority(ground: Ground) {
-    let lab = cluster_with(ground, 4, |lab| lab.start_cluster_with(3).unwrap());
+pub(crate) fn programs_run_and_migrate_without_a_quorum(backend: Backend) {
+    let lab = cluster_with(backend, 4, |lab| lab.start_cluster_with_servers(3).unwrap());
     wait_for("three voters", || voters(lab.node(1)) == 3);
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n4");
-    for _ in 0..times(1, 20) {
+    for _ in 0..repetitions(1, 20) {
         for number in [2, 3] {
             kill(lab.node(number).agent_pid().unwrap());
         }
         let refused = lab.node(1).homing(&["token", "create"]).unwrap();
-        let reason = String::from_utf8_lossy(&refused.errors).into_owned();
+        let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
         assert_eq!(refused.code, 5, "{reason}");
         assert!(reason.contains("no majority"), "{reason}");
         for to in ["home", "n4"] {
             migrate(&lab, ledger.pid(), to);
-            ledger.wait_for_more();
+            ledger.wait_for_progress();
         }
         let sleeper = lab.node(1).exec(&Program::new("sleep").args(&["300"]).user(User::Worker)).unwrap();
         migrate(&lab, sleeper.pid(), "n4");
         as_root(lab.node(1), &format!("kill {}", sleeper.pid()));
-        assert_eq!(sleeper.finish(KILLED_MAX).unwrap().code, TERMINATED);
+        assert_eq!(sleeper.finish(EXIT_TIMEOUT).unwrap().code, TERMINATED);
         for number in [2, 3] {
             wait_for("the agent to exit", || lab.node(number).agent_pid().is_none());
             lab.node(number).start_agent().unwrap();
@@ -72,35 +72,35 @@ pub(crate) fn no_majority(ground: Ground) {
         lab.wait_for_members().unwrap();
         wait_for("the quorum to be restored", || lab.node(1).homing(&["token", "create"]).unwrap().code == 0);
     }
-    ledger.ends_well();
+    ledger.finish_and_verify();
 }
 
 /// While home's disks are full, operations that write to them fail with a clear error and running programs are
 /// unaffected. Everything recovers once space is freed.
-pub(crate) fn a_full_disk(ground: Ground) {
-    let lab = cluster_with(ground, 3, |lab| {
+pub(crate) fn programs_survive_a_full_disk_at_home(backend: Backend) {
+    let lab = cluster_with(backend, 3, |lab| {
         for (path, size) in DISKS {
-            let make = format!("mkdir -p {path} && mount -t tmpfs -o size={size} tmpfs {path}");
-            as_root(lab.node(1), &make);
+            let mount_command = format!("mkdir -p {path} && mount -t tmpfs -o size={size} tmpfs {path}");
+            as_root(lab.node(1), &mount_command);
         }
         lab.start_cluster().unwrap();
     });
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n2");
-    for _ in 0..times(1, 10) {
+    for _ in 0..repetitions(1, 10) {
         for (path, _) in DISKS {
             as_root(lab.node(1), &format!("cat /dev/zero >{path}/filler 2>/dev/null; true"));
         }
         let mut reason = String::new();
         wait_for("a write to the full disk to fail", || {
-            let asked = lab.node(1).homing(&["token", "create"]).unwrap();
-            reason = String::from_utf8_lossy(&asked.errors).into_owned();
-            asked.code != 0
+            let output = lab.node(1).homing(&["token", "create"]).unwrap();
+            reason = String::from_utf8_lossy(&output.stderr).into_owned();
+            output.code != 0
         });
         assert!(reason.contains("cannot be written"), "{reason}");
         let refused = try_to_migrate(&lab, ledger.pid(), "n3").unwrap_err();
         assert!(refused.contains("No space left"), "{refused}");
-        ledger.wait_for_more();
+        ledger.wait_for_progress();
         wait_for("n2 to log that n1 is out of Raft", || {
             let events = lab.node(2).homing(&["events"]).unwrap().text();
             events.contains("n1 has dropped out of Raft consensus")
@@ -112,13 +112,13 @@ pub(crate) fn a_full_disk(ground: Ground) {
         migrate(&lab, ledger.pid(), "n3");
         migrate(&lab, ledger.pid(), "n2");
     }
-    ledger.ends_well();
+    ledger.finish_and_verify();
 }
 
 /// The bodies at a revoked node become invalid. Their jobs exit within seconds and the event log gives the reason.
-pub(crate) fn a_node_that_is_removed(ground: Ground) {
-    let count = u8::try_from(times(4, 13)).unwrap();
-    let lab = cluster_with(ground, count, |lab| lab.start_cluster().unwrap());
+pub(crate) fn revoking_a_node_terminates_the_jobs_running_there(backend: Backend) {
+    let count = u8::try_from(repetitions(4, 13)).unwrap();
+    let lab = cluster_with(backend, count, |lab| lab.start_cluster().unwrap());
     for number in (4..=usize::from(count)).rev() {
         let name = lab.node(number).name();
         let records = "i=0; while :; do i=$((i+1)); echo $i >>/tmp/effects; done";
@@ -126,15 +126,15 @@ pub(crate) fn a_node_that_is_removed(ground: Ground) {
         migrate(&lab, running.pid(), name);
         let removed = Instant::now();
         let refused = lab.node(1).homing(&["node", "revoke", name]).unwrap();
-        let why = String::from_utf8_lossy(&refused.errors).into_owned();
+        let why = String::from_utf8_lossy(&refused.stderr).into_owned();
         assert!(refused.code == 6 && why.contains("1 programs of other nodes run there"), "{why}");
-        let done = lab.node(1).homing(&["node", "revoke", "--now", name]).unwrap();
-        assert_eq!(done.code, 0, "{}", String::from_utf8_lossy(&done.errors));
-        assert_eq!(running.finish(REMOVED_MAX).unwrap().code, JOB_LOST);
+        let finished = lab.node(1).homing(&["node", "revoke", "--now", name]).unwrap();
+        assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.stderr));
+        assert_eq!(running.finish(REVOCATION_TIMEOUT).unwrap().code, JOB_LOST);
         println!("the job exited {:.1?} after {name} was revoked", removed.elapsed());
         let written = || lab.node(1).read_file("/tmp/effects").unwrap().len();
         let before = written();
-        thread::sleep(LOOK);
+        thread::sleep(OBSERVATION_TIME);
         assert_eq!(written(), before, "a body at a revoked node is still writing");
         wait_for("the loss in the event log", || {
             lab.node(1).homing(&["events"]).unwrap().text().contains(&format!("lost with {name} after "))
@@ -142,19 +142,19 @@ pub(crate) fn a_node_that_is_removed(ground: Ground) {
         wait_for("the body to exit", || lab.node(number).bodies().unwrap().is_empty());
         assert_eq!(lab.node(1).homing(&["move", "1", name]).unwrap().code, 3, "{name} is still a member");
     }
-    another_one(&lab);
+    assert_cluster_still_works(&lab);
 }
 
 pub(crate) fn as_root(node: &LabNode, script: &str) {
-    let done = node.exec(&Program::new("sh").args(&["-c", script]).user(User::Root)).unwrap();
-    let done = done.finish(KILLED_MAX).unwrap();
-    assert_eq!(done.code, 0, "{script}: {}", String::from_utf8_lossy(&done.errors));
+    let finished = node.exec(&Program::new("sh").args(&["-c", script]).user(User::Root)).unwrap();
+    let finished = finished.finish(EXIT_TIMEOUT).unwrap();
+    assert_eq!(finished.code, 0, "{script}: {}", String::from_utf8_lossy(&finished.stderr));
 }
 
 /// Returns the output of `homing raft status` at a node.
 fn status(node: &LabNode) -> serde_json::Value {
-    let asked = node.homing(&["raft", "status", "--json"]).unwrap();
-    serde_json::from_slice(&asked.output).unwrap_or_default()
+    let output = node.homing(&["raft", "status", "--json"]).unwrap();
+    serde_json::from_slice(&output.output).unwrap_or_default()
 }
 
 fn voters(node: &LabNode) -> usize {
@@ -163,16 +163,16 @@ fn voters(node: &LabNode) -> usize {
 
 /// Returns the name of the Raft leader.
 fn leader(lab: &Lab) -> Option<String> {
-    leader_but(lab, "")
+    leader_excluding(lab, "")
 }
 
 /// Returns the leader according to the nodes other than `excluded`, unless they still name `excluded`.
-fn leader_but(lab: &Lab, gone: &str) -> Option<String> {
-    lab.nodes().iter().filter(|node| node.name() != gone).find_map(|node| {
+fn leader_excluding(lab: &Lab, excluded: &str) -> Option<String> {
+    lab.nodes().iter().filter(|node| node.name() != excluded).find_map(|node| {
         let raft = &status(node)["raft"];
-        let leads = raft["status"]["leader"].as_u64()?;
-        let name = raft["servers"][leads.to_string()].as_str()?;
-        (name != gone).then(|| name.to_owned())
+        let leader_id = raft["status"]["leader"].as_u64()?;
+        let name = raft["servers"][leader_id.to_string()].as_str()?;
+        (name != excluded).then(|| name.to_owned())
     })
 }
 
@@ -180,12 +180,12 @@ fn leader_but(lab: &Lab, gone: &str) -> Option<String> {
 const DISKS: [(&str, &str); 2] = [("/var/lib/homing", "8m"), ("/run/homing", "2m")];
 
 /// Time allowed for a new leader to be elected; the target is two seconds.
-const LED_MAX: Duration = Duration::from_secs(10);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time allowed for a job to exit after its guest is revoked; the target is five seconds.
-const REMOVED_MAX: Duration = Duration::from_secs(25);
-const KILLED_MAX: Duration = Duration::from_secs(20);
-const LOOK: Duration = Duration::from_millis(500);
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(25);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+const OBSERVATION_TIME: Duration = Duration::from_millis(500);
 const JOB_LOST: i32 = 75;
 
 /// Exit status that a shell reports for SIGTERM.

@@ -3,22 +3,24 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Ground, LabNode, Program, User, usage};
-use cluster_tests::support::{PATIENCE, is_full, migrate, restart, times, try_to_migrate, wait_for};
+use cluster_tests::lab::{Backend, LabNode, Program, User, usage};
+use cluster_tests::support::{
+    WAIT_TIMEOUT, is_full, migrate, repetitions, restart_agents, try_to_migrate, wait_for,
+};
 
-use super::case::{Ledger, cluster};
+use super::fixture::{Ledger, cluster};
 
 /// During an outage the family blocks in its next system call, and continues afterwards.
-pub(crate) fn a_cut_link(ground: Ground) {
-    let lab = cluster(ground, 3);
+pub(crate) fn a_family_waits_out_a_link_outage(backend: Backend) {
+    let lab = cluster(backend, 3);
     let cuts: &[u64] = if is_full() { &[1, 1, 1, 3, 10, 40, 100] } else { &[1, 3] };
     let ledger = Ledger::start(&lab);
     for seconds in cuts {
         migrate(&lab, ledger.pid(), "n2");
-        let fault = Fault::begin(lab.node(2), "drop", Direction::Both);
-        let cut = Instant::now();
-        let before = settled(&ledger);
-        while cut.elapsed() < Duration::from_secs(*seconds) {
+        let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
+        let cut_at = Instant::now();
+        let before = settled_record_count(&ledger);
+        while cut_at.elapsed() < Duration::from_secs(*seconds) {
             assert_eq!(ledger.written(), before, "the program wrote at home although the link is down");
             thread::sleep(Duration::from_millis(20));
         }
@@ -29,98 +31,103 @@ pub(crate) fn a_cut_link(ground: Ground) {
         lab.wait_for_members().unwrap();
         migrate(&lab, ledger.pid(), "home");
     }
-    ledger.ends_well();
+    ledger.finish_and_verify();
 }
 
 /// Home declares the job lost when its lease expires; the body is frozen shortly before that.
-pub(crate) fn a_cut_longer_than_the_lease(ground: Ground) {
-    let lab = cluster(ground, 3);
-    restart(&lab, 1..=1, &["--lease", "20"], &[]);
+pub(crate) fn an_outage_longer_than_the_lease_terminates_the_job(backend: Backend) {
+    let lab = cluster(backend, 3);
+    restart_agents(&lab, 1..=1, &["--lease", "20"], &[]);
     // The link returns before the lease expires: the body is only frozen for a while.
     let spin =
         Program::new("sh").args(&["-c", "trap 'echo heard' USR1; while :; do :; done"]).user(User::Worker);
     let spinner = lab.node(1).exec(&spin).unwrap();
     migrate(&lab, spinner.pid(), "n2");
     let body = *lab.node(2).bodies().unwrap().first().unwrap();
-    let works = || {
+    let is_running = || {
         let before = usage(body).unwrap().own.user;
         thread::sleep(Duration::from_millis(300));
         usage(body).unwrap().own.user > before
     };
-    assert!(works());
-    let fault = Fault::begin(lab.node(2), "drop", Direction::Both);
-    let cut = Instant::now();
-    wait_for("the body to freeze", || !works() && !works());
-    let stood = cut.elapsed();
-    println!("the body was frozen {stood:.1?} after the link was cut");
-    assert!(stood >= Duration::from_secs(14), "the body was frozen too early");
+    assert!(is_running());
+    let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
+    let cut_at = Instant::now();
+    wait_for("the body to freeze", || !is_running() && !is_running());
+    let frozen_after = cut_at.elapsed();
+    println!("the body was frozen {frozen_after:.1?} after the link was cut");
+    assert!(frozen_after >= Duration::from_secs(14), "the body was frozen too early");
     drop(fault);
-    wait_for("the body to resume", works);
-    let told = Program::new("kill").args(&["-USR1", &spinner.pid().to_string()]).user(User::Root);
-    assert_eq!(lab.node(1).exec(&told).unwrap().finish(PATIENCE).unwrap().code, 0);
-    spinner.wait_for_output(PATIENCE, |output| output == b"heard\n").unwrap();
+    wait_for("the body to resume", is_running);
+    let send_signal = Program::new("kill").args(&["-USR1", &spinner.pid().to_string()]).user(User::Root);
+    assert_eq!(lab.node(1).exec(&send_signal).unwrap().finish(WAIT_TIMEOUT).unwrap().code, 0);
+    spinner.wait_for_output(WAIT_TIMEOUT, |output| output == b"heard\n").unwrap();
 
     // The link stays down beyond the lease.
-    let fault = Fault::begin(lab.node(2), "drop", Direction::Both);
-    let cut = Instant::now();
-    let finished = spinner.finish(PATIENCE).unwrap();
-    println!("the job exited {:.1?} after the link was cut", cut.elapsed());
+    let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
+    let cut_at = Instant::now();
+    let finished = spinner.finish(WAIT_TIMEOUT).unwrap();
+    println!("the job exited {:.1?} after the link was cut", cut_at.elapsed());
     assert_eq!(finished.code, JOB_LOST, "{}", lab.node(1).logs());
-    assert!(cut.elapsed() >= Duration::from_secs(16), "the job was declared lost too early");
+    assert!(cut_at.elapsed() >= Duration::from_secs(16), "the job was declared lost too early");
     wait_for("the body to exit", || lab.node(2).bodies().unwrap().is_empty());
-    println!("the guest was cleaned up {:.1?} after the link was cut", cut.elapsed());
-    let is_told = |events: &str| events.contains("no sign of life from n2 for 20 s") && events.contains("75");
-    wait_for("the loss in the event log", || is_told(&lab.node(1).homing(&["events"]).unwrap().text()));
+    println!("the guest was cleaned up {:.1?} after the link was cut", cut_at.elapsed());
+    let reports_loss =
+        |events: &str| events.contains("no sign of life from n2 for 20 s") && events.contains("75");
+    wait_for("the loss in the event log", || reports_loss(&lab.node(1).homing(&["events"]).unwrap().text()));
     drop(fault);
     lab.wait_for_members().unwrap();
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n2");
-    ledger.ends_well();
+    ledger.finish_and_verify();
 }
 
 /// Calls arrive and are executed, but their results do not.
-pub(crate) fn a_link_cut_in_one_direction(ground: Ground) {
-    let lab = cluster(ground, 3);
+pub(crate) fn a_family_waits_out_a_one_way_outage(backend: Backend) {
+    let lab = cluster(backend, 3);
     let ledger = Ledger::start(&lab);
     for direction in [Direction::In, Direction::Out] {
         migrate(&lab, ledger.pid(), "n2");
-        let fault = Fault::begin(lab.node(2), "drop", direction);
-        let before = settled(&ledger);
+        let fault = FirewallRule::install(lab.node(2), "drop", direction);
+        let before = settled_record_count(&ledger);
         thread::sleep(Duration::from_secs(2));
-        assert_eq!(ledger.written(), before, "the program made progress although the link is down in one direction");
+        assert_eq!(
+            ledger.written(),
+            before,
+            "the program made progress although the link is down in one direction"
+        );
         drop(fault);
-        ledger.wait_for_more();
+        ledger.wait_for_progress();
         migrate(&lab, ledger.pid(), "home");
     }
-    ledger.ends_well();
+    ledger.finish_and_verify();
 }
 
 /// Two guests can reach home but not each other. A migration between them fails without harm, and succeeds once the
 /// partition heals. Each learns from home that the other is alive.
-pub(crate) fn two_guests_cut_off(ground: Ground) {
-    let lab = cluster(ground, 3);
+pub(crate) fn a_move_between_partitioned_guests_fails_safely(backend: Backend) {
+    let lab = cluster(backend, 3);
     let third = lab.node(3).address();
     let rule = format!("ip saddr {third} drop; meta l4proto udp ip daddr {third} drop");
     let ledger = Ledger::start(&lab);
-    for _ in 0..times(1, 20) {
+    for _ in 0..repetitions(1, 20) {
         migrate(&lab, ledger.pid(), "n2");
-        let fault = Fault::begin(lab.node(2), &rule, Direction::Both);
-        let began = Instant::now();
+        let fault = FirewallRule::install(lab.node(2), &rule, Direction::Both);
+        let started = Instant::now();
         let refused = try_to_migrate(&lab, ledger.pid(), "n3").unwrap_err();
-        println!("after {:.1?}: {}", began.elapsed(), refused.trim());
+        println!("after {:.1?}: {}", started.elapsed(), refused.trim());
         assert!(refused.contains("continues at n2"), "{refused}");
-        ledger.wait_for_more();
+        ledger.wait_for_progress();
         drop(fault);
         lab.wait_for_members().unwrap();
         migrate(&lab, ledger.pid(), "n3");
-        ledger.wait_for_more();
+        ledger.wait_for_progress();
     }
-    ledger.ends_well();
+    ledger.finish_and_verify();
 
-    let fault = Fault::begin(lab.node(2), &rule, Direction::Both);
-    let began = Instant::now();
+    let fault = FirewallRule::install(lab.node(2), &rule, Direction::Both);
+    let started = Instant::now();
     wait_for("n2 to list n3 as unreached", || states(lab.node(2)) == ["ok", "ok", "unreached"]);
-    println!("n2 learned after {:.1?} that n3 is alive but unreachable", began.elapsed());
+    println!("n2 learned after {:.1?} that n3 is alive but unreachable", started.elapsed());
     assert_eq!(states(lab.node(1)), ["ok"; 3]);
     drop(fault);
     lab.wait_for_members().unwrap();
@@ -136,46 +143,52 @@ fn states(node: &LabNode) -> Vec<String> {
 }
 
 /// The link goes down and up repeatedly while the family is away.
-pub(crate) fn a_flapping_link(ground: Ground) {
-    let lab = cluster(ground, 3);
+pub(crate) fn a_family_survives_a_flapping_link(backend: Backend) {
+    let lab = cluster(backend, 3);
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n2");
-    for _ in 0..times(10, 150) {
-        let fault = Fault::begin(lab.node(2), "drop", Direction::Both);
-        thread::sleep(FLAP);
+    for _ in 0..repetitions(10, 150) {
+        let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
+        thread::sleep(FLAP_INTERVAL);
         drop(fault);
-        thread::sleep(FLAP);
+        thread::sleep(FLAP_INTERVAL);
     }
-    ledger.ends_well();
+    ledger.finish_and_verify();
 }
 
 /// Datagrams are dropped at random during migrations. When only about half of the requests get a reply, a migration may
 /// be abandoned; the program then continues and a later attempt succeeds.
-pub(crate) fn lost_datagrams(ground: Ground) {
-    let lab = cluster(ground, 3);
+pub(crate) fn migration_survives_packet_loss(backend: Backend) {
+    let lab = cluster(backend, 3);
     for percent in [1, 10, LOSS_MAX] {
         let ledger = Ledger::start(&lab);
         let started = Instant::now();
         let lossy = format!("numgen random mod 100 < {percent} drop");
-        let fault = Fault::begin(lab.node(2), &lossy, Direction::Both);
-        let mut given_up = 0;
+        let fault = FirewallRule::install(lab.node(2), &lossy, Direction::Both);
+        let mut abandoned = 0;
         for to in ["n2", "n3", "n2", "home"] {
             while let Err(reason) = try_to_migrate(&lab, ledger.pid(), to) {
                 println!("{percent} % loss: {reason}");
-                given_up += 1;
-                assert!(percent == LOSS_MAX && given_up < GIVEN_UP_MAX, "{given_up} migrations were abandoned");
-                ledger.wait_for_more();
+                abandoned += 1;
+                assert!(
+                    percent == LOSS_MAX && abandoned < ABANDONED_MAX,
+                    "{abandoned} migrations were abandoned"
+                );
+                ledger.wait_for_progress();
             }
-            ledger.wait_for_more();
+            ledger.wait_for_progress();
         }
-        println!("{percent} % loss: {given_up} migrations abandoned, four completed in {:.1?}", started.elapsed());
+        println!(
+            "{percent} % loss: {abandoned} migrations abandoned, four completed in {:.1?}",
+            started.elapsed()
+        );
         drop(fault);
-        ledger.ends_well();
+        ledger.finish_and_verify();
     }
 }
 
 /// Waits until the records that were in flight when the link was cut have arrived, and returns the record count.
-fn settled(ledger: &Ledger<'_>) -> usize {
+fn settled_record_count(ledger: &Ledger<'_>) -> usize {
     let mut before = ledger.written();
     loop {
         thread::sleep(Duration::from_millis(100));
@@ -195,10 +208,10 @@ pub(crate) enum Direction {
 }
 
 /// An nftables rule for a node's UDP traffic, removed on drop.
-pub(crate) struct Fault<'a>(&'a LabNode);
+pub(crate) struct FirewallRule<'a>(&'a LabNode);
 
-impl Fault<'_> {
-    pub(crate) fn begin<'a>(node: &'a LabNode, rule: &str, direction: Direction) -> Fault<'a> {
+impl FirewallRule<'_> {
+    pub(crate) fn install<'a>(node: &'a LabNode, rule: &str, direction: Direction) -> FirewallRule<'a> {
         let hooks: &[&str] = match direction {
             Direction::In => &["input"],
             Direction::Out => &["output"],
@@ -208,25 +221,28 @@ impl Fault<'_> {
             format!("chain {hook} {{ type filter hook {hook} priority 0; meta l4proto udp {rule}; }}")
         });
         nft(node, &format!("table inet {TABLE} {{\n{}\n}}", chains.collect::<Vec<_>>().join("\n")));
-        Fault(node)
+        FirewallRule(node)
     }
 }
 
-impl Drop for Fault<'_> {
+impl Drop for FirewallRule<'_> {
     fn drop(&mut self) {
         nft(self.0, &format!("delete table inet {TABLE}"));
     }
 }
 
 fn nft(node: &LabNode, rules: &str) {
-    let done =
-        node.exec(&Program::new("nft").args(&[rules]).user(User::Root)).unwrap().finish(PATIENCE).unwrap();
-    assert_eq!(done.code, 0, "nft {rules}: {}", String::from_utf8_lossy(&done.errors));
+    let finished = node
+        .exec(&Program::new("nft").args(&[rules]).user(User::Root))
+        .unwrap()
+        .finish(WAIT_TIMEOUT)
+        .unwrap();
+    assert_eq!(finished.code, 0, "nft {rules}: {}", String::from_utf8_lossy(&finished.stderr));
 }
 
 /// Exit code of a job whose body was lost.
 const JOB_LOST: i32 = 75;
 const LOSS_MAX: u32 = 30;
-const GIVEN_UP_MAX: u32 = 20;
+const ABANDONED_MAX: u32 = 20;
 const TABLE: &str = "faults";
-const FLAP: Duration = Duration::from_millis(200);
+const FLAP_INTERVAL: Duration = Duration::from_millis(200);

@@ -2,38 +2,41 @@
 
 use std::time::Duration;
 
-use cluster_tests::lab::{Ground, KillMode, LabNode, Program, Running, Unit, User, homing};
-use cluster_tests::support::{PATIENCE, migrate, place, wait_for};
-use machine::group::KILL_MODE;
+use cluster_tests::lab::{Backend, KillMode, LabNode, Program, RunningProgram, Unit, User, homing};
+use cluster_tests::support::{WAIT_TIMEOUT, location_and_state, migrate, wait_for};
+use machine::cgroup::KILL_MODE_VARIABLE;
 
-use super::case::{Census, cluster};
+use super::fixture::{LeakCheckedLab, cluster};
 
 /// The manager kills only the agent, as configured in homing's systemd unit.
-pub(crate) fn by_its_unit(ground: Ground) {
-    let says = |setting: &str| UNIT.lines().any(|line| line == setting);
-    assert!(says("KillMode=process") && says(&format!("Environment={KILL_MODE}=process")), "{UNIT}");
-    restarts(ground, KillMode::Process, &[(KILL_MODE, "process")]);
+pub(crate) fn programs_survive_a_service_restart_with_kill_mode_process(backend: Backend) {
+    let has_setting = |setting: &str| UNIT.lines().any(|line| line == setting);
+    assert!(
+        has_setting("KillMode=process") && has_setting(&format!("Environment={KILL_MODE_VARIABLE}=process")),
+        "{UNIT}"
+    );
+    check_restart(backend, KillMode::Process, &[(KILL_MODE_VARIABLE, "process")]);
 }
 
 /// The manager kills the agent's whole cgroup, as managers do by default.
-pub(crate) fn by_its_whole_group(ground: Ground) {
-    restarts(ground, KillMode::ControlGroup, &[]);
+pub(crate) fn programs_survive_a_service_restart_with_kill_mode_control_group(backend: Backend) {
+    check_restart(backend, KillMode::ControlGroup, &[]);
 }
 
-fn restarts(ground: Ground, mode: KillMode, env: &[(&str, &str)]) {
-    let lab = cluster(ground, 3);
+fn check_restart(backend: Backend, mode: KillMode, env: &[(&str, &str)]) {
+    let lab = cluster(backend, 3);
     // Restart the agents of home and of the guest that runs two of the programs.
     let services: Vec<(&LabNode, Unit)> =
         [1, 2].map(|number| (lab.node(number), Unit::new(mode).unwrap())).into();
     for service @ (node, unit) in &services {
-        unit.take(node.agent_pid().unwrap()).unwrap();
-        start_again(service, env);
+        unit.add_process(node.agent_pid().unwrap()).unwrap();
+        restart_service(service, env);
     }
     lab.wait_for_members().unwrap();
 
     let home = lab.node(1);
     let python = |name: &str| Program::new("python3").args(&["-c", SCRIPT, name]).user(User::Worker);
-    let away: Vec<Running> = (0..3).map(|_| home.exec(&python("away")).unwrap()).collect();
+    let away: Vec<RunningProgram> = (0..3).map(|_| home.exec(&python("away")).unwrap()).collect();
     for (program, to) in away.iter().zip(["n2", "n2", "n3"]) {
         migrate(&lab, program.pid(), to);
     }
@@ -42,34 +45,36 @@ fn restarts(ground: Ground, mode: KillMode, env: &[(&str, &str)]) {
     let jobs: Vec<String> = (0..3)
         .map(|_| {
             let submit = Program::new("sh").args(&["-c", &submit, SCRIPT]).user(User::Worker);
-            let submitted = home.exec(&submit).unwrap().finish(PATIENCE).unwrap();
-            assert_eq!(submitted.code, 0, "{}", String::from_utf8_lossy(&submitted.errors));
+            let submitted = home.exec(&submit).unwrap().finish(WAIT_TIMEOUT).unwrap();
+            assert_eq!(submitted.code, 0, "{}", String::from_utf8_lossy(&submitted.stderr));
             submitted.text()
         })
         .collect();
-    wait_for("the jobs to start", || jobs.iter().all(|job| says(&lab, &["logs", job]) == "begun"));
-    home.write_file(MEASURE, b"").unwrap();
-    wait_for("all programs to start measuring", || home.run(&["sh", "-c", COUNT_MEASURES]).unwrap().text() == "6");
+    wait_for("the jobs to start", || jobs.iter().all(|job| homing_output(&lab, &["logs", job]) == "begun"));
+    home.write_file(MEASURE_FILE, b"").unwrap();
+    wait_for("all programs to start measuring", || {
+        home.run(&["sh", "-c", COUNT_MEASURING_COMMAND]).unwrap().text() == "6"
+    });
 
     for service in &services {
-        start_again(service, env);
+        restart_service(service, env);
     }
     lab.wait_for_members().unwrap();
     for (program, at) in away.iter().zip(["n2", "n2", "n3"]) {
         wait_for("the program to be listed as away", || {
-            place(&lab, program.pid()) == Some((at.to_owned(), "away".to_owned()))
+            location_and_state(&lab, program.pid()) == Some((at.to_owned(), "away".to_owned()))
         });
     }
-    home.write_file(ENOUGH, b"").unwrap();
-    let ended = away.into_iter().map(|program| {
-        let finished = program.finish(PATIENCE).unwrap();
+    home.write_file(STOP_FILE, b"").unwrap();
+    let results = away.into_iter().map(|program| {
+        let finished = program.finish(WAIT_TIMEOUT).unwrap();
         (finished.code, finished.text())
     });
     let jobs = jobs.iter().map(|job| {
         let code = lab.node(1).homing(&["wait", job]).unwrap().code;
-        (code, says(&lab, &["logs", job]))
+        (code, homing_output(&lab, &["logs", job]))
     });
-    for (code, text) in ended.chain(jobs.collect::<Vec<_>>()) {
+    for (code, text) in results.chain(jobs.collect::<Vec<_>>()) {
         let longest = text.lines().last().and_then(|line| line.parse().ok()).map(Duration::from_secs_f64);
         println!("exit code {code}, longest pause {longest:.1?}");
         assert_eq!(code, 0, "{text}");
@@ -78,14 +83,14 @@ fn restarts(ground: Ground, mode: KillMode, env: &[(&str, &str)]) {
 }
 
 /// Restarts an agent as a service manager would.
-fn start_again((node, unit): &(&LabNode, Unit), env: &[(&str, &str)]) {
+fn restart_service((node, unit): &(&LabNode, Unit), env: &[(&str, &str)]) {
     unit.stop(node.agent_pid().unwrap()).unwrap();
     wait_for("the agent to exit", || node.agent_pid().is_none());
     node.start_agent_with(&[], env).unwrap();
-    unit.take(node.agent_pid().unwrap()).unwrap();
+    unit.add_process(node.agent_pid().unwrap()).unwrap();
 }
 
-fn says(lab: &Census, command: &[&str]) -> String {
+fn homing_output(lab: &LeakCheckedLab, command: &[&str]) -> String {
     lab.node(1).homing(command).unwrap().text()
 }
 
@@ -106,11 +111,11 @@ while not os.path.exists("/tmp/enough"):
 print(longest)
 "#;
 
-const MEASURE: &str = "/tmp/measure";
+const MEASURE_FILE: &str = "/tmp/measure";
 
-const COUNT_MEASURES: &str = "ls /tmp | grep -c measures-";
+const COUNT_MEASURING_COMMAND: &str = "ls /tmp | grep -c measures-";
 
-const ENOUGH: &str = "/tmp/enough";
+const STOP_FILE: &str = "/tmp/enough";
 
 /// Longest allowed pause. No program should pause at all, but a busy machine adds delays.
 const PAUSE_MAX: Duration = Duration::from_millis(500);

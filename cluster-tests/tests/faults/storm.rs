@@ -5,55 +5,67 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Ground, Lab, Program, Running, User, kill};
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, kill};
 use cluster_tests::support::{
-    Chance, PATIENCE, cluster, is_full, nobody_is_away, place, try_to_migrate, wait_for,
+    Rng, WAIT_TIMEOUT, cluster, is_full, location_and_state, no_process_is_away, try_to_migrate, wait_for,
 };
 
 /// Runs for one minute (ten in a full run). A slow machine gets up to a minute more to reach the minimum number of
 /// moves and kills.
-pub(crate) fn programs_and_agents(ground: Ground) {
-    let lab = cluster(ground, 3);
-    let mut programs: Vec<Running> = (0..PROGRAMS).map(|number| start(&lab, number)).collect();
-    let mut chance = Chance::new();
-    let length = Duration::from_secs(if is_full() { 600 } else { 60 });
-    let storm =
-        Storm { lab: &lab, programs: &programs, began: Instant::now(), length, counts: Counts::default() };
+pub(crate) fn programs_survive_a_storm_of_moves_and_agent_kills(backend: Backend) {
+    let lab = cluster(backend, 3);
+    let mut programs: Vec<RunningProgram> = (0..PROGRAMS).map(|number| start(&lab, number)).collect();
+    let mut rng = Rng::new();
+    let duration = Duration::from_secs(if is_full() { 600 } else { 60 });
+    let storm = Storm {
+        lab: &lab,
+        programs: &programs,
+        started: Instant::now(),
+        duration,
+        counts: Counts::default(),
+    };
     thread::scope(|scope| {
         for _ in 0..MOVERS {
-            let (storm, chance) = (&storm, chance.split());
-            scope.spawn(move || storm.move_about(chance));
+            let (storm, rng) = (&storm, rng.split());
+            scope.spawn(move || storm.migrate_randomly(rng));
         }
-        storm.kill_agents(chance);
+        storm.kill_agents(rng);
     });
     let Counts { moved, refused, killed } = storm.counts;
     let [moved, refused, killed] = [moved, refused, killed].map(AtomicU64::into_inner);
     println!("{moved} migrations succeeded, {refused} failed, {killed} agents killed");
-    assert!(moved >= MOVES_MIN && killed >= KILLS_MIN, "too few migrations or kills in {:?}", storm.began.elapsed());
+    assert!(
+        moved >= MOVES_MIN && killed >= KILLS_MIN,
+        "too few migrations or kills in {:?}",
+        storm.started.elapsed()
+    );
     lab.wait_for_members().unwrap();
     for (number, program) in programs.iter_mut().enumerate() {
-        assert!(!program.has_ended().unwrap(), "program {number} exited unexpectedly");
+        assert!(!program.has_exited().unwrap(), "program {number} exited unexpectedly");
     }
     // Afterwards every program must still be able to come home.
     for program in &programs {
-        let is_home = || place(&lab, program.pid()).is_none_or(|(at, state)| at == "n1" && state == "home");
+        let is_home = || {
+            location_and_state(&lab, program.pid()).is_none_or(|(at, state)| at == "n1" && state == "home")
+        };
         wait_for("the program to come home", || {
             is_home() || try_to_migrate(&lab, program.pid(), "home").is_ok()
         });
     }
-    lab.node(1).write_file(STOP, b"").unwrap();
-    let lines: usize = programs.into_iter().enumerate().map(|(number, program)| end(number, program)).sum();
+    lab.node(1).write_file(STOP_FILE, b"").unwrap();
+    let lines: usize =
+        programs.into_iter().enumerate().map(|(number, program)| finish_and_verify(number, program)).sum();
     println!("{lines} output lines of {PROGRAMS} programs match a native run");
     wait_for("all wardens and bodies to exit", || {
-        nobody_is_away(&lab) && lab.nodes().iter().all(|node| node.home_wardens().is_empty())
+        no_process_is_away(&lab) && lab.nodes().iter().all(|node| node.home_wardens().is_empty())
     });
 }
 
 struct Storm<'a> {
     lab: &'a Lab,
-    programs: &'a [Running],
-    began: Instant,
-    length: Duration,
+    programs: &'a [RunningProgram],
+    started: Instant,
+    duration: Duration,
     counts: Counts,
 }
 
@@ -67,16 +79,16 @@ struct Counts {
 impl Storm<'_> {
     fn is_over(&self) -> bool {
         let Counts { moved, killed, .. } = &self.counts;
-        let is_one =
+        let has_enough_events =
             moved.load(Ordering::Relaxed) >= MOVES_MIN && killed.load(Ordering::Relaxed) >= KILLS_MIN;
-        let length = if is_one { self.length } else { self.length + PATIENCE };
-        self.began.elapsed() > length
+        let duration = if has_enough_events { self.duration } else { self.duration + WAIT_TIMEOUT };
+        self.started.elapsed() > duration
     }
 
-    fn move_about(&self, mut chance: Chance) {
+    fn migrate_randomly(&self, mut rng: Rng) {
         while !self.is_over() {
-            let program = &self.programs[chance.below(self.programs.len())];
-            let to = ["n2", "n3", "home"][chance.below(3)];
+            let program = &self.programs[rng.below(self.programs.len())];
+            let to = ["n2", "n3", "home"][rng.below(3)];
             let moved = self.lab.node(1).homing(&["move", &program.pid().to_string(), to]).unwrap();
             if moved.code == 0 {
                 self.counts.moved.fetch_add(1, Ordering::Relaxed);
@@ -88,14 +100,14 @@ impl Storm<'_> {
         }
     }
 
-    fn kill_agents(&self, mut chance: Chance) {
+    fn kill_agents(&self, mut rng: Rng) {
         while !self.is_over() {
-            thread::sleep(Duration::from_millis(500 + u64::try_from(chance.below(2500)).unwrap()));
-            let node = self.lab.node(1 + chance.below(3));
+            thread::sleep(Duration::from_millis(500 + u64::try_from(rng.below(2500)).unwrap()));
+            let node = self.lab.node(1 + rng.below(3));
             kill(node.agent_pid().unwrap());
             self.counts.killed.fetch_add(1, Ordering::Relaxed);
             wait_for("the agent to exit", || node.agent_pid().is_none());
-            thread::sleep(Duration::from_millis(u64::try_from(chance.below(500)).unwrap()));
+            thread::sleep(Duration::from_millis(u64::try_from(rng.below(500)).unwrap()));
             node.start_agent().unwrap();
         }
     }
@@ -103,18 +115,18 @@ impl Storm<'_> {
 
 /// Starts a program in one of three languages that computes a checksum, prints it and sleeps until the stop file
 /// appears.
-fn start(lab: &Lab, number: usize) -> Running {
-    let (interpreter, flag, text) = KINDS[number % KINDS.len()];
-    let program = Program::new(interpreter).args(&[flag, text, STOP]).user(User::Worker);
+fn start(lab: &Lab, number: usize) -> RunningProgram {
+    let (interpreter, flag, text) = SCRIPTS[number % SCRIPTS.len()];
+    let program = Program::new(interpreter).args(&[flag, text, STOP_FILE]).user(User::Worker);
     let program = lab.node(1).exec(&program).unwrap();
-    program.wait_for_output(PATIENCE, |output| !output.is_empty()).unwrap();
+    program.wait_for_output(WAIT_TIMEOUT, |output| !output.is_empty()).unwrap();
     program
 }
 
 /// Waits for a program to exit, checks its output, and returns the number of lines.
-fn end(number: usize, program: Running) -> usize {
-    let finished = program.finish(PATIENCE).unwrap();
-    let (text, errors) = (finished.text(), String::from_utf8_lossy(&finished.errors).into_owned());
+fn finish_and_verify(number: usize, program: RunningProgram) -> usize {
+    let finished = program.finish(WAIT_TIMEOUT).unwrap();
+    let (text, errors) = (finished.text(), String::from_utf8_lossy(&finished.stderr).into_owned());
     assert_eq!(finished.code, 0, "program {number}: {errors}");
     let lines: Vec<&str> = text.lines().collect();
     let (last, lines) = lines.split_last().unwrap();
@@ -128,7 +140,7 @@ fn end(number: usize, program: Running) -> usize {
 }
 
 /// Interpreter, flag and script of each program. All compute the same sequence.
-const KINDS: [(&str, &str, &str); 3] =
+const SCRIPTS: [(&str, &str, &str); 3] =
     [("python3", "-c", PYTHON), ("perl", "-e", PERL), ("bash", "-c", BASH)];
 
 const PYTHON: &str = r#"
@@ -186,4 +198,4 @@ const MOVES_MIN: u64 = 50;
 const KILLS_MIN: u64 = 5;
 
 /// File at home whose creation stops all programs.
-const STOP: &str = "/tmp/stop";
+const STOP_FILE: &str = "/tmp/stop";

@@ -2,47 +2,47 @@
 
 use std::time::Duration;
 
-use cluster_tests::lab::{Ground, kill};
-use cluster_tests::support::{cluster, migrate, place, times, wait_for};
+use cluster_tests::lab::{Backend, kill};
+use cluster_tests::support::{cluster, location_and_state, migrate, repetitions, wait_for};
 
-use super::case::Ledger;
+use super::fixture::Ledger;
 
 /// Each agent in turn is killed and restarted with a newer protocol version, while still supporting the older one. The
 /// migrated program is unaffected, and migrates to and from nodes of either version.
-pub(crate) fn node_by_node(ground: Ground) {
-    let lab = cluster(ground, 3);
+pub(crate) fn a_rolling_upgrade_does_not_affect_programs(backend: Backend) {
+    let lab = cluster(backend, 3);
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n2");
-    for round in 0..times(1, 5) {
+    for round in 0..repetitions(1, 5) {
         // Odd rounds downgrade, since an operator may have to roll back an upgrade.
-        let newest = if round % 2 == 0 { NEWER } else { OLDER };
+        let newest = if round % 2 == 0 { NEWER_VERSION } else { OLDER_VERSION };
         for number in [3, 1, 2] {
             let node = lab.node(number);
             kill(node.agent_pid().unwrap());
-            let alone = ledger.longest_gap(LOOK);
-            assert!(alone < GAP_MAX, "the program stalled for {alone:?}");
+            let gap = ledger.longest_gap(OBSERVATION_TIME);
+            assert!(gap < GAP_MAX, "the program stalled for {gap:?}");
             wait_for("the agent to exit", || node.agent_pid().is_none());
             node.start_agent_with(&["--speak-version", newest], &[]).unwrap();
             lab.wait_for_members().unwrap();
             wait_for("the program to be listed as away at n2", || {
-                place(&lab, ledger.pid()) == Some(("n2".to_owned(), "away".to_owned()))
+                location_and_state(&lab, ledger.pid()) == Some(("n2".to_owned(), "away".to_owned()))
             });
             for to in ["n3", "n2"] {
                 migrate(&lab, ledger.pid(), to);
-                ledger.wait_for_more();
+                ledger.wait_for_progress();
             }
-            println!("n{number} runs protocol version {newest}: longest gap between records {alone:.1?}");
+            println!("n{number} runs protocol version {newest}: longest gap between records {gap:.1?}");
         }
     }
-    ledger.ends_well();
+    ledger.finish_and_verify();
 }
 
 /// The protocol version of this build, and that of a simulated next release.
-const OLDER: &str = "1";
-const NEWER: &str = "2";
+const OLDER_VERSION: &str = "1";
+const NEWER_VERSION: &str = "2";
 
 /// How long the program is observed while an agent is down.
-const LOOK: Duration = Duration::from_millis(500);
+const OBSERVATION_TIME: Duration = Duration::from_millis(500);
 
 /// Longest allowed pause. The program should not pause at all, but a busy machine adds delays.
 const GAP_MAX: Duration = Duration::from_millis(500);

@@ -5,34 +5,40 @@
 //! `HOMING_SEED=7` starts with program 7, and `HOMING_PROGRAMS=1` runs only that one.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
+mod rare;
 mod runs;
-mod seldom;
 
 use std::env;
 use std::process::ExitCode;
 
 use cluster_tests::check::Deviation;
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::Ground;
-use cluster_tests::support::{cluster, times};
+use cluster_tests::lab::Backend;
+use cluster_tests::support::{cluster, repetitions};
 
-use runs::{Runs, Travel};
+use runs::{BatchRunner, MigrationMode};
 
 fn main() -> ExitCode {
-    Tests::new().on(Ground::Namespaces, "generated_programs_match_their_native_runs", compare).run()
+    Tests::new()
+        .on(
+            Backend::Namespaces,
+            "generated_programs_match_their_native_runs",
+            generated_programs_match_their_native_runs,
+        )
+        .run()
 }
 
-fn compare(ground: Ground) {
-    let lab = cluster(ground, 3);
-    let mut runs = Runs::new(&lab);
-    let first = number(FIRST_SWITCH).unwrap_or(1);
-    let count = number(COUNT_SWITCH).unwrap_or(times(SHORT_COUNT, FULL_COUNT));
+fn generated_programs_match_their_native_runs(backend: Backend) {
+    let lab = cluster(backend, 3);
+    let mut runner = BatchRunner::new(&lab);
+    let first = env_number(SEED_VARIABLE).unwrap_or(1);
+    let count = env_number(COUNT_VARIABLE).unwrap_or(repetitions(SHORT_COUNT, FULL_COUNT));
     let (mut calls, mut moves, mut returns, mut deviations) = (0, 0, 0, 0);
     for from in (first..first + count).step_by(BATCH) {
         let batch = from..(from + BATCH).min(first + count);
-        let mut native = runs.play(&batch, Travel::None).record;
+        let mut native = runner.run_batch(&batch, MigrationMode::None).record;
         for _ in 1..NATIVE_RUNS {
-            native.keep_common(&runs.play(&batch, Travel::None).record);
+            native.keep_common(&runner.run_batch(&batch, MigrationMode::None).record);
         }
         assert!(
             native.len() >= batch.len() * LINES_MIN,
@@ -40,12 +46,12 @@ fn compare(ground: Ground) {
             native.len(),
             batch.len()
         );
-        for travel in [Travel::Away, Travel::AllTheTime] {
-            let played = runs.play(&batch, travel);
-            moves += played.moves;
-            returns += if travel == Travel::Away { played.returns } else { 0 };
-            let found = native.deviations(&played.record);
-            found.iter().take(DEVIATIONS_MAX).for_each(|deviation| tell(travel, deviation));
+        for mode in [MigrationMode::Away, MigrationMode::Constant] {
+            let result = runner.run_batch(&batch, mode);
+            moves += result.moves;
+            returns += if mode == MigrationMode::Away { result.returns } else { 0 };
+            let found = native.deviations(&result.record);
+            found.iter().take(DEVIATIONS_MAX).for_each(|deviation| print_deviation(mode, deviation));
             deviations += found.len();
         }
         calls += native.len();
@@ -57,34 +63,34 @@ fn compare(ground: Ground) {
             break;
         }
     }
-    assert_eq!(deviations, 0, "system calls differed from the native run on {}", machine());
+    assert_eq!(deviations, 0, "system calls differed from the native run on {}", describe_machine());
     // A program that has come home runs natively, so its comparison proves nothing.
     assert!(returns <= 1 + count / 5, "{returns} of {count} programs came home");
 }
 
-fn tell(travel: Travel, deviation: &Deviation) {
-    println!("{travel:?}, {deviation}");
+fn print_deviation(mode: MigrationMode, deviation: &Deviation) {
+    println!("{mode:?}, {deviation}");
     println!(
-        "  reproduce {FIRST_SWITCH}={} {COUNT_SWITCH}=1 cargo nextest run --workspace --test generated --no-capture",
+        "  reproduce {SEED_VARIABLE}={} {COUNT_VARIABLE}=1 cargo nextest run --workspace --test generated --no-capture",
         deviation.seed
     );
 }
 
 /// Describes the kernel and the CPU, on which deviations can depend.
-fn machine() -> String {
+fn describe_machine() -> String {
     let read = |path| std::fs::read_to_string(path).unwrap();
     let cpus = read("/proc/cpuinfo");
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or_default();
     format!("Linux {}, CPU{}", read("/proc/sys/kernel/osrelease").trim(), model.trim())
 }
 
-fn number(switch: &str) -> Option<usize> {
-    env::var(switch).ok().map(|text| text.parse().unwrap())
+fn env_number(variable: &str) -> Option<usize> {
+    env::var(variable).ok().map(|text| text.parse().unwrap())
 }
 
 /// Environment variables that select the first seed and the number of programs.
-const FIRST_SWITCH: &str = "HOMING_SEED";
-const COUNT_SWITCH: &str = "HOMING_PROGRAMS";
+const SEED_VARIABLE: &str = "HOMING_SEED";
+const COUNT_VARIABLE: &str = "HOMING_PROGRAMS";
 
 const SHORT_COUNT: usize = 100;
 const FULL_COUNT: usize = 10_400;

@@ -5,105 +5,105 @@ use std::ops::Range;
 use std::thread;
 use std::time::Duration;
 
-use cluster_tests::check::Record;
-use cluster_tests::lab::{Lab, Program, Running, Stay, User, Work};
+use cluster_tests::check::CallLog;
+use cluster_tests::lab::{Lab, Program, RunningProgram, Stay, User, Work};
 use cluster_tests::programs::generated;
-use cluster_tests::support::{Chance, PATIENCE, migrate, times, try_to_migrate, wait_for};
+use cluster_tests::support::{Rng, WAIT_TIMEOUT, migrate, repetitions, try_to_migrate, wait_for};
 use tempfile::TempDir;
 
-use super::seldom::SELDOM;
+use super::rare::RARE_OPERATIONS;
 
 /// Where the programs are while they run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Travel {
+pub(crate) enum MigrationMode {
     /// At home, without any involvement of homing.
     None,
     /// At one guest.
     Away,
     /// Migrated from node to node, with short stays.
-    AllTheTime,
+    Constant,
 }
 
 /// The result of running one batch.
-pub(crate) struct Played {
+pub(crate) struct BatchResult {
     /// The log that the programs wrote.
-    pub(crate) record: Record,
+    pub(crate) record: CallLog,
     pub(crate) moves: usize,
     /// Number of times that the process came home by itself, so that the next program had to wait to be sent away.
     pub(crate) returns: usize,
 }
 
 /// Runs generated programs in a lab.
-pub(crate) struct Runs<'l> {
+pub(crate) struct BatchRunner<'l> {
     lab: &'l Lab,
-    chance: Chance,
+    rng: Rng,
 }
 
-impl Runs<'_> {
-    pub(crate) fn new(lab: &Lab) -> Runs<'_> {
+impl BatchRunner<'_> {
+    pub(crate) fn new(lab: &Lab) -> BatchRunner<'_> {
         let directory = TempDir::new().unwrap();
         lab.node(1).install(&generated(directory.path()).unwrap(), PROGRAM).unwrap();
-        Runs { lab, chance: Chance::new() }
+        BatchRunner { lab, rng: Rng::new() }
     }
 
     /// Runs the programs with the given seeds.
-    pub(crate) fn play(&mut self, seeds: &Range<usize>, travel: Travel) -> Played {
+    pub(crate) fn run_batch(&mut self, seeds: &Range<usize>, mode: MigrationMode) -> BatchResult {
         let home = self.lab.node(1);
         let id = User::Worker.id().to_string();
-        home.run(&["rm", "-rf", GROUND]).unwrap();
-        home.run(&["install", "-d", "-o", &id, "-g", &id, GROUND]).unwrap();
-        let args = [&seeds.start.to_string(), &seeds.len().to_string(), GROUND, &SELDOM.join(",")];
+        home.run(&["rm", "-rf", WORK_DIR]).unwrap();
+        home.run(&["install", "-d", "-o", &id, "-g", &id, WORK_DIR]).unwrap();
+        let args = [&seeds.start.to_string(), &seeds.len().to_string(), WORK_DIR, &RARE_OPERATIONS.join(",")];
         let mut running = home.exec(&Program::new(PROGRAM).args(&args)).unwrap();
-        running.wait_for_output(PATIENCE, |output| output == b"ready\n").unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
         let mut moves = 0;
-        if travel != Travel::None {
-            let whole = running.whole();
+        if mode != MigrationMode::None {
+            let whole = running.main_process();
             migrate(self.lab, whole.pid, "n2");
-            Stay::prove(whole.outer_pid, self.lab.node(2), Work::Waits, PATIENCE).unwrap();
+            Stay::verify(whole.outer_pid, self.lab.node(2), Work::Waits, WAIT_TIMEOUT).unwrap();
             moves += 1;
         }
-        let (word, places): (_, &[_]) = match travel {
-            Travel::None => ("home", &[]),
-            Travel::Away => ("away", &["n2"]),
-            Travel::AllTheTime => ("moving", &["n3", "home", "n2"]),
+        let (mode_name, route): (_, &[_]) = match mode {
+            MigrationMode::None => ("home", &[]),
+            MigrationMode::Away => ("away", &["n2"]),
+            MigrationMode::Constant => ("moving", &["n3", "home", "n2"]),
         };
-        writeln!(running.stdin().unwrap(), "{word}").unwrap();
-        for to in places.iter().cycle() {
-            if travel == Travel::Away {
+        writeln!(running.stdin().unwrap(), "{mode_name}").unwrap();
+        for to in route.iter().cycle() {
+            if mode == MigrationMode::Away {
                 wait_for("the process to come home or exit", || {
-                    returns(&running.output_so_far()) >= moves && home.end_stays()
-                        || running.whole().has_ended()
+                    count_returns(&running.output_so_far()) >= moves && home.clear_home_stays()
+                        || running.main_process().has_exited()
                 });
             }
-            if !self.move_on(&mut running, to) {
+            if !self.migrate_unless_exited(&mut running, to) {
                 break;
             }
             moves += 1;
-            if travel == Travel::AllTheTime && *to != "home" {
+            if mode == MigrationMode::Constant && *to != "home" {
                 // Sleep for a random time, so that migrations hit programs at any point and not only at their start.
-                thread::sleep(STAYS_MAX[times(0, 1)].mul_f64(self.chance.part()));
+                thread::sleep(STAYS_MAX[repetitions(0, 1)].mul_f64(self.rng.fraction()));
             }
         }
-        let finished = running.finish(RUN_PATIENCE).unwrap();
-        assert_eq!(finished.code, 0, "{travel:?}: {}{}", finished.text(), home.logs());
+        let finished = running.finish(RUN_TIMEOUT).unwrap();
+        assert_eq!(finished.code, 0, "{mode:?}: {}{}", finished.text(), home.logs());
 
-        let record = home.read_file(&format!("{GROUND}/record")).unwrap();
-        Played {
-            record: Record::parse(&String::from_utf8_lossy(&record)),
+        let record = home.read_file(&format!("{WORK_DIR}/record")).unwrap();
+        BatchResult {
+            record: CallLog::parse(&String::from_utf8_lossy(&record)),
             moves,
-            returns: returns(&finished.output),
+            returns: count_returns(&finished.output),
         }
     }
 
     /// Migrates the process, and returns false if it has exited. Retries while a child is stopped, as some briefly are.
-    fn move_on(&self, running: &mut Running, to: &str) -> bool {
+    fn migrate_unless_exited(&self, running: &mut RunningProgram, to: &str) -> bool {
         let mut has_ended = false;
         wait_for("a successful migration", || {
             let moved = try_to_migrate(self.lab, running.pid(), to);
-            has_ended = running.has_ended().unwrap() || running.whole().has_ended();
+            has_ended = running.has_exited().unwrap() || running.main_process().has_exited();
             match &moved {
                 Err(reason) if reason.contains("came home by itself") => {
-                    assert!(self.lab.node(1).end_stays())
+                    assert!(self.lab.node(1).clear_home_stays())
                 }
                 Err(reason) => assert!(
                     has_ended || reason.contains("stopped") || reason.contains("busy: moving"),
@@ -117,7 +117,7 @@ impl Runs<'_> {
     }
 }
 
-fn returns(output: &[u8]) -> usize {
+fn count_returns(output: &[u8]) -> usize {
     String::from_utf8_lossy(output).matches("home\n").count()
 }
 
@@ -128,7 +128,7 @@ const PROGRAM: &str = "/tmp/generated";
 const STAYS_MAX: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(1500)];
 
 /// Working directory of the programs.
-const GROUND: &str = "/home/worker/ground";
+const WORK_DIR: &str = "/home/worker/ground";
 
 /// Timeout for a batch, which takes a few seconds on an idle machine.
-const RUN_PATIENCE: Duration = Duration::from_secs(300);
+const RUN_TIMEOUT: Duration = Duration::from_secs(300);

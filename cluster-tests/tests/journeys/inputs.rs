@@ -5,7 +5,7 @@ pub(crate) fn text(bytes: usize) -> Vec<u8> {
     let mut text = Vec::with_capacity(bytes + 100);
     let mut state = SEED;
     while text.len() < bytes {
-        state = next(state);
+        state = next_random(state);
         let (word, number) = (WORDS[(state >> 60) as usize], (state >> 32) & 0xffff);
         text.extend_from_slice(format!("{word} {number} {:x}\n", state & 0xff).as_bytes());
     }
@@ -17,7 +17,7 @@ pub(crate) fn c_source(functions: usize) -> Vec<u8> {
     let mut source = String::from("#include <stdint.h>\n#include <stdio.h>\n#include <string.h>\n");
     let mut state = SEED;
     for number in 0..functions {
-        state = next(state);
+        state = next_random(state);
         let (a, b, c) = (state >> 56, (state >> 40) & 0xffff, (state >> 32) & 0xff);
         source.push_str(&format!(
             "uint64_t f{number}(uint64_t *v, int n)\n{{\n  uint64_t s = {b};\n  for (int i = 0; i < n; i++) {{\n    \
@@ -31,7 +31,7 @@ pub(crate) fn c_source(functions: usize) -> Vec<u8> {
     source.into_bytes()
 }
 
-fn next(state: u64) -> u64 {
+fn next_random(state: u64) -> u64 {
     state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407)
 }
 

@@ -3,21 +3,21 @@
 use cluster_tests::check::Scenario;
 use cluster_tests::lab::{LabNode, Program, Work};
 
-use super::{Length, Traveller, inputs};
+use super::{RunLength, Workload, inputs};
 
-pub(crate) const TRAVELLERS: &[Traveller] = &[
-    Traveller { name: "python", needs: &["python3"], code: 0, scenario: python },
-    Traveller { name: "bash", needs: &[], code: 3, scenario: bash },
-    Traveller { name: "perl", needs: &["perl"], code: 0, scenario: perl },
-    Traveller { name: "sha256sum", needs: &[], code: 0, scenario: sha256sum },
-    Traveller { name: "xz", needs: &["xz"], code: 0, scenario: xz },
-    Traveller { name: "gcc", needs: &["gcc"], code: 0, scenario: gcc },
-    Traveller { name: "signal_flood", needs: &["python3"], code: 0, scenario: pestered },
-    Traveller { name: "java", needs: &["java"], code: 0, scenario: java },
+pub(crate) const WORKLOADS: &[Workload] = &[
+    Workload { name: "python", needs: &["python3"], code: 0, scenario: python },
+    Workload { name: "bash", needs: &[], code: 3, scenario: bash },
+    Workload { name: "perl", needs: &["perl"], code: 0, scenario: perl },
+    Workload { name: "sha256sum", needs: &[], code: 0, scenario: sha256sum },
+    Workload { name: "xz", needs: &["xz"], code: 0, scenario: xz },
+    Workload { name: "gcc", needs: &["gcc"], code: 0, scenario: gcc },
+    Workload { name: "signal_flood", needs: &["python3"], code: 0, scenario: signal_flood },
+    Workload { name: "java", needs: &["java"], code: 0, scenario: java },
 ];
 
 /// A Python script with threads, subprocesses and a file that is read line by line.
-fn python(_: &LabNode, length: Length) -> Scenario {
+fn python(_: &LabNode, length: RunLength) -> Scenario {
     let script = "\
 import hashlib, subprocess, sys, threading
 results = {}
@@ -41,12 +41,12 @@ for thread in threads:
     thread.join()
 print(sorted(counts.items()), sorted(results.items()))
 ";
-    let program = Program::new("python3").args(&["-c", script, length.of("150", "4000")]);
-    with_file(program, "/tmp/lines", inputs::text(length.of(1 << 20, 10 << 20)))
+    let program = Program::new("python3").args(&["-c", script, length.select("150", "4000")]);
+    with_file(program, "/tmp/lines", inputs::text(length.select(1 << 20, 10 << 20)))
 }
 
 /// A Bash loop with pipes and command substitution.
-fn bash(_: &LabNode, length: Length) -> Scenario {
+fn bash(_: &LabNode, length: RunLength) -> Scenario {
     let script = "\
 sum=0
 for ((round = 1; round <= $0; round++)); do
@@ -59,12 +59,16 @@ while read -r word number rest; do ((sum += number)); done </tmp/lines
 echo \"$sum\"
 exit 3
 ";
-    let program =
-        Program::new("bash").args(&["-c", script, length.of("10", "80"), length.of("20000", "80000")]);
-    with_file(program, "/tmp/lines", inputs::text(length.of(20_000, 200_000)))
+    let program = Program::new("bash").args(&[
+        "-c",
+        script,
+        length.select("10", "80"),
+        length.select("20000", "80000"),
+    ]);
+    with_file(program, "/tmp/lines", inputs::text(length.select(20_000, 200_000)))
 }
 
-fn perl(_: &LabNode, length: Length) -> Scenario {
+fn perl(_: &LabNode, length: RunLength) -> Scenario {
     let script = "\
 my ($rounds, %seen) = @ARGV;
 for my $round (1 .. $rounds) {
@@ -73,31 +77,31 @@ for my $round (1 .. $rounds) {
     printf \"%d %s\\n\", $round, join ',', map { \"$_=$seen{$_}\" } sort keys %seen;
 }
 ";
-    let program = Program::new("perl").args(&["-e", script, length.of("25", "500")]);
+    let program = Program::new("perl").args(&["-e", script, length.select("25", "500")]);
     with_file(program, "/tmp/lines", inputs::text(1 << 20))
 }
 
-fn sha256sum(_: &LabNode, length: Length) -> Scenario {
+fn sha256sum(_: &LabNode, length: RunLength) -> Scenario {
     let program = Program::new("sha256sum").args(&["/tmp/data"]);
-    with_file(program, "/tmp/data", inputs::text(length.of(200 << 20, 4 << 30)))
+    with_file(program, "/tmp/data", inputs::text(length.select(200 << 20, 4 << 30)))
 }
 
-fn xz(_: &LabNode, length: Length) -> Scenario {
+fn xz(_: &LabNode, length: RunLength) -> Scenario {
     let program = Program::new("xz").args(&["-T2", "-6", "--block-size=2MiB", "-c", "/tmp/data"]);
-    with_file(program, "/tmp/data", inputs::text(length.of(4 << 20, 80 << 20)))
+    with_file(program, "/tmp/data", inputs::text(length.select(4 << 20, 80 << 20)))
 }
 
 /// Migrates the compiler `cc1`, because the `gcc` driver only waits for it.
-fn gcc(_: &LabNode, length: Length) -> Scenario {
+fn gcc(_: &LabNode, length: RunLength) -> Scenario {
     let program = Program::new("gcc").args(&["-O2", "-c", "-o", "/tmp/large.o", "/tmp/large.c"]);
-    let mut scenario = with_file(program, "/tmp/large.c", inputs::c_source(length.of(250, 7000)));
-    scenario.part = Some("cc1".into());
-    scenario.results = vec!["/tmp/large.o".into()];
+    let mut scenario = with_file(program, "/tmp/large.c", inputs::c_source(length.select(250, 7000)));
+    scenario.migrated_child = Some("cc1".into());
+    scenario.output_files = vec!["/tmp/large.o".into()];
     scenario
 }
 
 /// A program that constantly receives both ignored and handled signals, whether or not it is blocked in a system call.
-fn pestered(_: &LabNode, length: Length) -> Scenario {
+fn signal_flood(_: &LabNode, length: RunLength) -> Scenario {
     let script = "\
 import os, signal, sys, time
 seen = {signal.SIGUSR1: 0, signal.SIGUSR2: 0}
@@ -126,14 +130,14 @@ for round in range(int(sys.argv[1])):
 os.kill(pest, signal.SIGKILL)
 print(os.waitpid(pest, 0)[1], all(seen.values()))
 ";
-    let program = Program::new("python3").args(&["-c", script, length.of("300", "5000")]);
+    let program = Program::new("python3").args(&["-c", script, length.select("300", "5000")]);
     Scenario { work: Work::Waits, ..Scenario::new(program) }
 }
 
 /// Runs a Java source file, which the same process compiles first. The heap is limited, because the JVM would otherwise
 /// use a quarter of the machine's memory before collecting garbage.
-fn java(_: &LabNode, length: Length) -> Scenario {
-    let program = Program::new("java").args(&["-Xmx128m", "/tmp/Threads.java", length.of("30", "4000")]);
+fn java(_: &LabNode, length: RunLength) -> Scenario {
+    let program = Program::new("java").args(&["-Xmx128m", "/tmp/Threads.java", length.select("30", "4000")]);
     with_file(program, "/tmp/Threads.java", include_bytes!("../../programs/Threads.java").to_vec())
 }
 

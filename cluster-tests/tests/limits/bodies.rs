@@ -4,22 +4,22 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 
-use cluster_tests::lab::{Ground, Lab, Program, Running, homing};
-use cluster_tests::support::{PATIENCE, cluster, migrate, wait_for};
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, homing};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, wait_for};
 use serde_json::Value;
 
-use crate::subject::Subject;
+use crate::subject::LimitsProgram;
 
 /// A person with the same UID could signal the body.
-pub(crate) fn uid(ground: Ground) {
+pub(crate) fn uid(ground: Backend) {
     let lab = cluster(ground, 2);
-    let mut subject = Subject::start(&lab, "heap 1");
-    subject.go(&lab, "n2");
+    let mut subject = LimitsProgram::start(&lab, "heap 1");
+    subject.migrate_and_check(&lab, "n2");
     let uid = fs::metadata(format!("/proc/{}", lab.node(2).bodies().unwrap()[0])).unwrap().uid();
     assert!(uid > SSSD_UID_MAX, "the body has UID {uid}");
 }
 
-pub(crate) fn effects(ground: Ground) {
+pub(crate) fn effects(ground: Backend) {
     let lab = cluster(ground, 2);
     let running = run_away(&lab, &[], READER);
     let row = || {
@@ -31,20 +31,20 @@ pub(crate) fn effects(ground: Ground) {
     wait_for("the count of its 1000 reads", || effects() >= 1000);
 }
 
-pub(crate) fn confined_page(ground: Ground) {
+pub(crate) fn confined_page(ground: Backend) {
     let lab = cluster(ground, 2);
     let running = run_away(&lab, &["--confine", "compute"], MAPPER);
-    assert_eq!(running.finish(PATIENCE).unwrap().text(), "ready\n4096 mapped\n4097 ENODEV\ndone");
+    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "ready\n4096 mapped\n4097 ENODEV\ndone");
 }
 
 /// Starts a Python script with these flags of `run`, and lets it go on at `n2` until it is done.
-fn run_away(lab: &Lab, flags: &[&str], script: &str) -> Running {
+fn run_away(lab: &Lab, flags: &[&str], script: &str) -> RunningProgram {
     let run = Program::new(homing().unwrap()).args(&["run"]).args(flags);
     let mut running = lab.node(1).exec(&run.args(&["--", "python3", "-u", "-c", script])).unwrap();
-    running.wait_for_output(PATIENCE, |output| output == b"ready\n").unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
     migrate(lab, running.pid(), "n2");
     writeln!(running.stdin().unwrap()).unwrap();
-    running.wait_for_output(PATIENCE, |output| output.ends_with(b"done\n")).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"done\n")).unwrap();
     running
 }
 

@@ -1,12 +1,12 @@
 //! Debian's Linux 6.12: `/proc/PID/mem` restricted to tracers, huge pages `always`, and one `pid_max` for all namespaces.
 
-use cluster_tests::lab::{Ground, Lab, LabNode};
+use cluster_tests::lab::{Backend, Lab, LabNode};
 
-use crate::subject::{Subject, assert_refused};
+use crate::subject::{LimitsProgram, assert_refused};
 
 /// Two machines with this kernel, so that it is home and guest.
-pub(crate) fn debian(ground: Ground) {
-    let lab = Lab::new(ground, 2).unwrap();
+pub(crate) fn debians_kernel_works_as_home_and_guest(backend: Backend) {
+    let lab = Lab::new(backend, 2).unwrap();
     let shell = |node: &LabNode, script: &str| node.run(&["sh", "-c", script]).unwrap().text();
     let (home, guest) = (lab.node(1), lab.node(2));
     for node in [home, guest] {
@@ -19,17 +19,17 @@ pub(crate) fn debian(ground: Ground) {
 
     // The larger process has its dirty pages tracked while it is sent.
     for arguments in ["protected 1", "protected 5", "sparse 200"] {
-        let mut subject = Subject::start(&lab, arguments);
+        let mut subject = LimitsProgram::start(&lab, arguments);
         for to in ["n2", "home"] {
-            subject.go(&lab, to);
-            let resident_mib: u32 = subject.ask("resident").parse().unwrap();
+            subject.migrate_and_check(&lab, to);
+            let resident_mib: u32 = subject.send_command("resident").parse().unwrap();
             assert!(resident_mib < 100, "{arguments}: {resident_mib} MiB at {to}");
         }
     }
 
     shell(home, "echo 4194304 >/proc/sys/kernel/pid_max; echo 100000 >/proc/sys/kernel/ns_last_pid");
-    let mut subject = Subject::start(&lab, "heap 1");
+    let mut subject = LimitsProgram::start(&lab, "heap 1");
     assert_refused(&lab, subject.pid(), "pid_max is 32768");
     shell(guest, "echo 4194304 >/proc/sys/kernel/pid_max");
-    subject.go(&lab, "n2");
+    subject.migrate_and_check(&lab, "n2");
 }

@@ -2,10 +2,10 @@
 
 use std::fmt::Write;
 
-use cluster_tests::lab::{Ground, Lab, LabNode, Program, User};
-use cluster_tests::support::{PATIENCE, cluster, wait_for};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, User};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, wait_for};
 
-pub(crate) fn directories(ground: Ground) {
+pub(crate) fn directories(ground: Backend) {
     let lab = Lab::new(ground, 1).unwrap();
     let node = lab.node(1);
     let mut passwd = "root:x:0:0::/root:/bin/sh\n".to_owned();
@@ -18,16 +18,16 @@ pub(crate) fn directories(ground: Ground) {
     );
 }
 
-pub(crate) fn datagram_clients(ground: Ground) {
+pub(crate) fn datagram_clients(ground: Backend) {
     let lab = cluster(ground, 2);
     let (home, other) = (lab.node(1), lab.node(2));
     let server = home.exec(&Program::new("python3").args(&["-u", "-c", LATE_SERVER])).unwrap();
-    server.wait_for_output(PATIENCE, |output| output == b"bound\n").unwrap();
+    server.wait_for_output(WAIT_TIMEOUT, |output| output == b"bound\n").unwrap();
     wait_for("the mirror", || other.run(&["test", "-S", "/run/homing/port/n1/worker/late"]).is_ok());
     assert_eq!(python(other, DATAGRAM_CLIENTS), "1024 replies, none for the first");
 }
 
-pub(crate) fn node_clients(ground: Ground) {
+pub(crate) fn node_clients(ground: Backend) {
     let lab = cluster(ground, 1);
     let node = lab.node(1);
     // The relay runs only while there is a port.
@@ -36,7 +36,7 @@ pub(crate) fn node_clients(ground: Ground) {
     assert_eq!(python(node, NODE_CLIENTS), "32 of one user, 224 of others");
 }
 
-pub(crate) fn names(ground: Ground) {
+pub(crate) fn names(ground: Backend) {
     let lab = cluster(ground, 1);
     let node = lab.node(1);
     let longest = 107 - "/run/homing/port/n1/worker/".len();
@@ -68,14 +68,14 @@ pub(crate) fn names(ground: Ground) {
 /// Returns the exit code of `homing port serve`.
 fn serve(node: &LabNode, name: &str) -> i32 {
     let running = node.start_homing_as(User::Worker, &["port", "serve", name, "--keep", "--", "true"]);
-    running.unwrap().finish(PATIENCE).unwrap().code
+    running.unwrap().finish(WAIT_TIMEOUT).unwrap().code
 }
 
 /// Returns the output of a script that root runs.
 fn python(node: &LabNode, script: &str) -> String {
     let program = Program::new("python3").args(&["-c", script]).user(User::Root);
-    let finished = node.exec(&program).unwrap().finish(PATIENCE).unwrap();
-    assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.errors));
+    let finished = node.exec(&program).unwrap().finish(WAIT_TIMEOUT).unwrap();
+    assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.stderr));
     finished.text()
 }
 

@@ -1,40 +1,40 @@
 //! Migrations that are refused before they start, with the correct reason.
 
-use cluster_tests::lab::{Ground, Lab, Program, Running, User, kill, resume};
-use cluster_tests::support::{PATIENCE, cluster, migrate, wait_for};
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, kill, resume};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, wait_for};
 
-use crate::subject::{Subject, assert_refused, suspended_warden};
+use crate::subject::{LimitsProgram, assert_refused, suspended_warden};
 
-pub(crate) fn timers(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn timers(backend: Backend) {
+    let lab = cluster(backend, 2);
     let profiled = start(&lab, &format!("{HANDLER}; signal.setitimer(signal.ITIMER_PROF, 100, 100)"));
     assert_refused(&lab, profiled.pid(), "setitimer");
     let only_handler = start(&lab, HANDLER);
     migrate(&lab, only_handler.pid(), "n2");
 }
 
-pub(crate) fn filters(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn filters(backend: Backend) {
+    let lab = cluster(backend, 2);
     let filtered = start(&lab, FILTERED_THREAD);
     assert_refused(&lab, filtered.pid(), "seccomp");
 }
 
 /// Runs a Python script, whose process then sleeps.
-fn start(lab: &Lab, script: &str) -> Running {
+fn start(lab: &Lab, script: &str) -> RunningProgram {
     let script = format!("{script}\nprint('ready', flush=True)\nimport time; time.sleep(1000)");
     let running =
         lab.node(1).exec(&Program::new("python3").args(&["-c", &script]).user(User::Worker)).unwrap();
-    running.wait_for_output(PATIENCE, |output| output == b"ready\n").unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
     running
 }
 
 /// An agent learns a family's members only after a migration has started, so the wardens must lock each other out.
-pub(crate) fn concurrent(ground: Ground) {
-    let lab = Lab::new(ground, 2).unwrap();
-    lab.start_distrustful(&[("HOMING_FAIL", "home.to stop:stop")]).unwrap();
+pub(crate) fn only_one_migration_of_a_family_runs_at_a_time(backend: Backend) {
+    let lab = Lab::new(backend, 2).unwrap();
+    lab.start_untrusted_cluster(&[("HOMING_FAIL", "home.to stop:stop")]).unwrap();
     let home = lab.node(1);
-    let mut subject = Subject::start(&lab, "family 2");
-    let memory = format!("/proc/{}/mem", subject.running.child("limits", PATIENCE).unwrap().pid);
+    let mut subject = LimitsProgram::start(&lab, "family 2");
+    let memory = format!("/proc/{}/mem", subject.running.child("limits", WAIT_TIMEOUT).unwrap().pid);
     let is_claimed = || home.run(&["flock", "--nonblock", &memory, "true"]).is_err();
 
     // This process simulates a warden that the agent does not know about yet.
@@ -42,35 +42,42 @@ pub(crate) fn concurrent(ground: Ground) {
     let mut rival =
         home.exec(&Program::new("bash").args(&["-c", script, &memory]).user(User::Worker)).unwrap();
     let input = rival.stdin().unwrap();
-    rival.wait_for_output(PATIENCE, |output| output == b"locked\n").unwrap();
+    rival.wait_for_output(WAIT_TIMEOUT, |output| output == b"locked\n").unwrap();
     assert_refused(&lab, subject.pid(), "busy: another move");
     drop(input);
-    rival.finish(PATIENCE).unwrap();
+    rival.finish(WAIT_TIMEOUT).unwrap();
     assert!(!is_claimed());
 
-    let order = home.start_homing(&["move", &subject.pid().to_string(), "n2"]).unwrap();
+    let move_command = home.start_homing(&["move", &subject.pid().to_string(), "n2"]).unwrap();
     let warden = suspended_warden(home);
     assert!(is_claimed());
     resume(warden);
-    assert_eq!(order.finish(PATIENCE).unwrap().code, 0);
-    assert_eq!(subject.ask("check"), "ok");
+    assert_eq!(move_command.finish(WAIT_TIMEOUT).unwrap().code, 0);
+    assert_eq!(subject.send_command("check"), "ok");
 }
 
-pub(crate) fn ended(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn a_process_that_exits_during_a_move_is_reported_as_exited(backend: Backend) {
+    let lab = cluster(backend, 2);
     let home = lab.node(1);
     for round in 0..ROUNDS {
         // Releasing this much memory makes the process take a while to exit.
-        let subject = Subject::start(&lab, "heap 128");
-        let order = home.start_homing(&["move", "--dry-run", &subject.pid().to_string(), "n2"]).unwrap();
+        let subject = LimitsProgram::start(&lab, "heap 128");
+        let move_command =
+            home.start_homing(&["move", "--dry-run", &subject.pid().to_string(), "n2"]).unwrap();
         if round % 2 == 1 {
-            wait_for("the home warden to start", || !home.home_wardens().is_empty() || order.whole().has_ended());
+            wait_for("the home warden to start", || {
+                !home.home_wardens().is_empty() || move_command.main_process().has_exited()
+            });
         }
         kill(subject.running.outer_pid());
-        let finished = order.finish(PATIENCE).unwrap();
-        let errors = String::from_utf8_lossy(&finished.errors);
-        let is_ended = errors.contains("has ended") || errors.contains("has no process");
-        assert!(finished.code == 0 || is_ended && !errors.contains("doctor"), "{}: {errors}", finished.code);
+        let finished = move_command.finish(WAIT_TIMEOUT).unwrap();
+        let errors = String::from_utf8_lossy(&finished.stderr);
+        let reports_exit = errors.contains("has ended") || errors.contains("has no process");
+        assert!(
+            finished.code == 0 || reports_exit && !errors.contains("doctor"),
+            "{}: {errors}",
+            finished.code
+        );
     }
 }
 

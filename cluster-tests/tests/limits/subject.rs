@@ -3,23 +3,23 @@
 use std::io::Write;
 use std::process::ChildStdin;
 
-use cluster_tests::lab::{Lab, LabNode, Program, Running, User, is_suspended};
+use cluster_tests::lab::{Lab, LabNode, Program, RunningProgram, User, is_suspended};
 use cluster_tests::programs::HostileProgram;
-use cluster_tests::support::{PATIENCE, migrate, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, migrate, wait_for};
 
-pub(crate) struct Subject {
-    pub(crate) running: Running,
+pub(crate) struct LimitsProgram {
+    pub(crate) running: RunningProgram,
     input: ChildStdin,
     lines: usize,
 }
 
-impl Subject {
-    pub(crate) fn start(lab: &Lab, arguments: &str) -> Subject {
-        Subject::start_after(lab, ":", arguments)
+impl LimitsProgram {
+    pub(crate) fn start(lab: &Lab, arguments: &str) -> LimitsProgram {
+        LimitsProgram::start_after(lab, ":", arguments)
     }
 
     /// Runs a shell command, starts the program in the same shell, and waits until it is ready.
-    pub(crate) fn start_after(lab: &Lab, command: &str, arguments: &str) -> Subject {
+    pub(crate) fn start_after(lab: &Lab, command: &str, arguments: &str) -> LimitsProgram {
         let home = lab.node(1);
         if home.run(&["test", "-e", PATH]).is_err() {
             let directory = tempfile::tempdir().unwrap();
@@ -27,7 +27,7 @@ impl Subject {
         }
         let script = format!("{command} && exec {PATH} {arguments}");
         let mut running = home.exec(&Program::new("bash").args(&["-c", &script]).user(User::Worker)).unwrap();
-        let mut subject = Subject { input: running.stdin().unwrap(), running, lines: 0 };
+        let mut subject = LimitsProgram { input: running.stdin().unwrap(), running, lines: 0 };
         assert_eq!(subject.next_line(), "ready");
         subject
     }
@@ -36,22 +36,22 @@ impl Subject {
         self.running.pid()
     }
 
-    pub(crate) fn ask(&mut self, command: &str) -> String {
+    pub(crate) fn send_command(&mut self, command: &str) -> String {
         writeln!(self.input, "{command}").unwrap();
         self.next_line()
     }
 
     /// Migrates the program and has it run its self-check there.
-    pub(crate) fn go(&mut self, lab: &Lab, to: &str) {
+    pub(crate) fn migrate_and_check(&mut self, lab: &Lab, to: &str) {
         migrate(lab, self.pid(), to);
-        assert_eq!(self.ask("check"), "ok", "self-check failed at {to}");
+        assert_eq!(self.send_command("check"), "ok", "self-check failed at {to}");
     }
 
     fn next_line(&mut self) -> String {
         let index = self.lines;
         self.lines += 1;
-        let has_it = |output: &[u8]| output.split(|byte| *byte == b'\n').count() > index + 1;
-        self.running.wait_for_output(PATIENCE, has_it).unwrap();
+        let has_line = |output: &[u8]| output.split(|byte| *byte == b'\n').count() > index + 1;
+        self.running.wait_for_output(WAIT_TIMEOUT, has_line).unwrap();
         String::from_utf8_lossy(&self.running.output_so_far()).lines().nth(index).unwrap().to_owned()
     }
 }
@@ -61,7 +61,7 @@ pub(crate) fn assert_refused(lab: &Lab, pid: u32, reason: &str) {
     let (home, pid) = (lab.node(1), pid.to_string());
     for command in [&["move", "--dry-run", &pid, "n2"][..], &["move", &pid, "n2"]] {
         let refused = home.homing(command).unwrap();
-        let errors = String::from_utf8_lossy(&refused.errors);
+        let errors = String::from_utf8_lossy(&refused.stderr);
         assert!(
             refused.code == REFUSED && errors.contains(reason),
             "{command:?}: {}, {errors}",

@@ -6,12 +6,14 @@ use std::path::Path;
 use std::process::ChildStdin;
 
 use cluster_tests::lab::machines::UNITS;
-use cluster_tests::lab::{AGENT_LOG, Ground, Lab, LabNode, Program, Running, User, homing, programs};
+use cluster_tests::lab::{
+    AGENT_LOG, Backend, Lab, LabNode, Program, RunningProgram, User, homing, programs_dir,
+};
 use cluster_tests::programs::HostileProgram;
-use cluster_tests::support::{PATIENCE, migrate, try_to_migrate, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, migrate, try_to_migrate, wait_for};
 
 /// `n2` has systemd and is the guest: first with an agent that was started by hand, then with the units.
-pub(crate) fn delegation(ground: Ground) {
+pub(crate) fn delegation(ground: Backend) {
     let lab = lab(ground);
     lab.start_cluster().unwrap();
     let node = lab.node(2);
@@ -56,7 +58,7 @@ pub(crate) fn delegation(ground: Ground) {
     let refusal = try_to_migrate(&lab, large.running.pid(), "n2").unwrap_err();
     assert!(refusal.contains(" MiB free, the program needs "), "{refusal}");
     writeln!(guest.input, "grow").unwrap();
-    assert_eq!(guest.running.finish(PATIENCE).unwrap().code, 128 + 9);
+    assert_eq!(guest.running.finish(WAIT_TIMEOUT).unwrap().code, 128 + 9);
     wait_for("the removal of the family's group and of the scope", || shell(node, ALL_GROUPS).is_empty());
     wait_for("a new main process of the unit", || {
         shell(node, "systemctl show --value --property=MainPID homing-guests") != "0"
@@ -66,12 +68,12 @@ pub(crate) fn delegation(ground: Ground) {
 }
 
 /// A guest that a version without delegation has placed in `system.slice` outlives the upgrade.
-pub(crate) fn upgrade(ground: Ground, released: &Path) {
+pub(crate) fn upgrade(ground: Backend, released: &Path) {
     let lab = lab(ground);
     let node = lab.node(2);
-    let shared = programs().unwrap().join("lab-another-version");
+    let shared = programs_dir().unwrap().join("lab-another-version");
     fs::copy(released, &shared).unwrap();
-    node.play_version(shared);
+    node.set_homing_binary(shared);
     lab.start_cluster().unwrap();
     let mut guest = Guest::start(&lab, "1");
     guest.go_away(&lab);
@@ -90,8 +92,8 @@ pub(crate) fn upgrade(ground: Ground, released: &Path) {
     assert_eq!(guest.ask("check"), "ok");
 }
 
-fn lab(ground: Ground) -> Lab {
-    let lab = Lab::mixed(&[Ground::Namespaces, ground]).unwrap();
+fn lab(ground: Backend) -> Lab {
+    let lab = Lab::mixed(&[Backend::Namespaces, ground]).unwrap();
     let directory = tempfile::tempdir().unwrap();
     lab.node(1).install(&HostileProgram::Limits.build(directory.path()).unwrap(), PROGRAM).unwrap();
     lab
@@ -123,14 +125,14 @@ fn doctor(node: &LabNode) -> String {
 #[track_caller]
 fn shell(node: &LabNode, script: &str) -> String {
     let finished = node.exec(&Program::new("sh").args(&["-c", script]).user(User::Root)).unwrap();
-    let finished = finished.finish(2 * PATIENCE).unwrap();
-    assert_eq!(finished.code, 0, "{script}: {}\n{}", String::from_utf8_lossy(&finished.errors), node.logs());
+    let finished = finished.finish(2 * WAIT_TIMEOUT).unwrap();
+    assert_eq!(finished.code, 0, "{script}: {}\n{}", String::from_utf8_lossy(&finished.stderr), node.logs());
     finished.text()
 }
 
 /// `limits.c` with a heap of some MiB, started at `n1`.
 struct Guest {
-    running: Running,
+    running: RunningProgram,
     input: ChildStdin,
 }
 
@@ -140,7 +142,7 @@ impl Guest {
         let script = format!("exec \"$0\" run --cpu-baseline x86-64-v2 -- {PROGRAM} heap {arguments}");
         let program = Program::new("sh").args(&["-c", &script, &homing().unwrap().display().to_string()]);
         let mut running = lab.node(1).exec(&program.user(User::Worker)).unwrap();
-        running.wait_for_output(PATIENCE, |output| output == b"ready\n").unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
         Guest { input: running.stdin().unwrap(), running }
     }
 
@@ -156,7 +158,7 @@ impl Guest {
     fn ask(&mut self, command: &str) -> String {
         let before = self.running.output_so_far().len();
         writeln!(self.input, "{command}").unwrap();
-        self.running.wait_for_output(PATIENCE, |output| output[before..].ends_with(b"\n")).unwrap();
+        self.running.wait_for_output(WAIT_TIMEOUT, |output| output[before..].ends_with(b"\n")).unwrap();
         String::from_utf8_lossy(&self.running.output_so_far()[before..]).trim().to_owned()
     }
 }

@@ -201,7 +201,7 @@ sbcl --noinform --non-interactive --eval '(require :sb-posix)' --load a.lisp"#,
     Job::new("sqlite", &["sqlite3"], SQLITE),
     Job {
         part: Some("sqlite3"),
-        stays: MAPPED_FILE,
+        allowed_reasons: MAPPED_FILE,
         ..Job::new(
             "sqlite_wal",
             &["sqlite3"],
@@ -224,7 +224,7 @@ classes='--vm 1 --vm-bytes 32m --shm 1 --sem 1 --mq 1 --pipe 1 --sock 1 --timer 
 stress-ng --verify $classes -t $((N * 2 + 2)) > log 2>&1; echo $?; grep -c -i -E 'fail|error' log",
     ),
     Job {
-        prepare: RING,
+        prepare: BUILD_MPI_RING,
         ..Job::new(
             "mpi",
             &["mpirun", "mpicc"],
@@ -232,7 +232,7 @@ stress-ng --verify $classes -t $((N * 2 + 2)) > log 2>&1; echo $?; grep -c -i -E
         )
     },
     Job {
-        prepare: RING,
+        prepare: BUILD_MPI_RING,
         part: Some("ring"),
         ..Job::new(
             "mpi_over_tcp",
@@ -241,7 +241,7 @@ stress-ng --verify $classes -t $((N * 2 + 2)) > log 2>&1; echo $?; grep -c -i -E
         )
     },
     Job {
-        stays: MAPPED_FILE,
+        allowed_reasons: MAPPED_FILE,
         ..Job::new(
             "chromium",
             &["chromium"],
@@ -262,7 +262,7 @@ pub(crate) const MAPPED_FILE: &[&str] =
 
 const SQLITE: &str = include_str!("sqlite.sh");
 
-pub(crate) const RING: &str = r#"cat > ring.c <<'END'
+pub(crate) const BUILD_MPI_RING: &str = r#"cat > ring.c <<'END'
 #include <mpi.h>
 #include <stdio.h>
 #include <stdlib.h>

@@ -53,7 +53,7 @@ kill %1; wait"#,
     Job {
         prepare: "mariadb-install-db --datadir=/tmp/job/data --auth-root-authentication-method=normal",
         part: Some("mariadbd"),
-        stays: super::jobs::MAPPED_FILE,
+        allowed_reasons: super::jobs::MAPPED_FILE,
         ..Job::new(
             "mariadb",
             &["mariadbd", "mariadb"],
@@ -71,14 +71,14 @@ $ask t -e 'checksum table a; check table a'; $ask -e shutdown; wait"#,
     Job {
         prepare: INITDB,
         part: Some("/tmp/job/server"),
-        stays: AT_SHUTDOWN,
+        allowed_reasons: AT_SHUTDOWN,
         ..Job::new("postgres", &["pgbench", "psql"], PGBENCH)
     },
     // Migrating one backend process takes the whole server along.
     Job {
         prepare: INITDB,
         part: Some("/tmp/job/backend"),
-        stays: AT_SHUTDOWN,
+        allowed_reasons: AT_SHUTDOWN,
         ..Job::new("postgres_backend", &["pgbench", "psql"], PGBENCH)
     },
     Job {

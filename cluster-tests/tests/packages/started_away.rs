@@ -3,11 +3,11 @@
 
 use std::io::Write;
 
-use cluster_tests::lab::{Ground, Lab, Program};
-use cluster_tests::support::{PATIENCE, cluster, homecomings, migrate};
+use cluster_tests::lab::{Backend, Lab, Program};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, home_return_reasons, migrate};
 
-use super::jobs::RING;
-use super::{Job, VARIABLES, limit, prepare};
+use super::jobs::BUILD_MPI_RING;
+use super::{Job, VARIABLES, job_timeout, prepare};
 
 pub(crate) const ALL: &[Job] = &[
     Job::new(
@@ -39,7 +39,7 @@ END"#,
         ..Job::new("started_away_joblib_with_an_array", &["python3", "f2py3"], "python3 rows.py")
     },
     Job {
-        prepare: RING,
+        prepare: BUILD_MPI_RING,
         ..Job::new(
             "started_away_mpirun_over_tcp",
             &["mpirun", "mpicc"],
@@ -67,24 +67,24 @@ python3 -c 'import psutil, socket; print(socket.if_nameindex(), psutil.net_if_ad
     },
 ];
 
-pub(crate) fn stays_away(ground: Ground, job: &Job) {
-    let lab = cluster(ground, 2);
+pub(crate) fn assert_stays_away(backend: Backend, job: &Job) {
+    let lab = cluster(backend, 2);
     prepare(&lab, job);
     let native = run(&lab, job, false);
     assert!(!native.is_empty(), "the native run printed nothing");
     assert_eq!(run(&lab, job, true), native);
-    assert_eq!(homecomings(&lab), [""; 0]);
+    assert_eq!(home_return_reasons(&lab), [""; 0]);
 }
 
 fn run(lab: &Lab, job: &Job, is_away: bool) -> String {
     let script = format!("cd /tmp/job && export {VARIABLES} && echo && read || exit 99\n{}", job.run);
     let mut running = lab.node(1).exec(&Program::new("bash").args(&["-c", &script])).unwrap();
-    running.wait_for_output(PATIENCE, |output| !output.is_empty()).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| !output.is_empty()).unwrap();
     if is_away {
         migrate(lab, running.pid(), "n2");
     }
     writeln!(running.stdin().unwrap()).unwrap();
-    let finished = running.finish(limit()).unwrap();
-    assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.errors));
+    let finished = running.finish(job_timeout()).unwrap();
+    assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.stderr));
     finished.text().trim().to_owned()
 }

@@ -3,10 +3,12 @@
 use std::fs;
 use std::io::Write;
 
-use cluster_tests::lab::{Lab, Running};
-use cluster_tests::support::{Chance, PATIENCE, homecomings, is_full, times, wait_for};
+use cluster_tests::lab::{Lab, RunningProgram};
+use cluster_tests::support::{Rng, WAIT_TIMEOUT, home_return_reasons, is_full, repetitions, wait_for};
 
-use crate::ground::{await_port, await_word, end, for_both, lab, output, own, said, send_to, source, start};
+use crate::helpers::{
+    await_output, await_port, finish, for_both, lab, move_to, output, output_text, own, source_path, start,
+};
 
 /// The homes of the server, the client and the third process, and the guests that the first two migrate to.
 struct Placement {
@@ -17,17 +19,18 @@ struct Placement {
 
 /// Returns the file and name of every case.
 pub(crate) fn all() -> Vec<(&'static str, String)> {
-    let of_file = |file| {
-        let text = fs::read_to_string(source(&format!("cluster-tests/programs/ports/{file}.py"))).unwrap();
+    let cases_in_file = |file| {
+        let text =
+            fs::read_to_string(source_path(&format!("cluster-tests/programs/ports/{file}.py"))).unwrap();
         text.lines()
             .filter_map(|line| Some((file, line.strip_prefix("class ")?.strip_suffix(':')?.to_owned())))
             .collect::<Vec<_>>()
     };
-    ["sockets", "rights", "queues"].into_iter().flat_map(of_file).collect()
+    ["sockets", "rights", "queues"].into_iter().flat_map(cases_in_file).collect()
 }
 
 /// Runs one case of a file, or all of its cases if `case` is empty.
-pub(crate) fn play(file: &str, case: &str) {
+pub(crate) fn run_cases(file: &str, case: &str) {
     let lab = lab(3);
     for_both(|user| {
         for queue in
@@ -37,66 +40,68 @@ pub(crate) fn play(file: &str, case: &str) {
         }
         for placement in PLACEMENTS.iter().take(if is_full() { usize::MAX } else { 4 }).skip(user).step_by(2)
         {
-            play_in(&lab, (file, case), placement);
+            run_with_placement(&lab, (file, case), placement);
         }
     });
-    assert_eq!(homecomings(&lab), [""; 0]);
+    assert_eq!(home_return_reasons(&lab), [""; 0]);
     // A relay that had leaked a connection or a passed descriptor would keep running.
     for_both(|_| lab.nodes().iter().for_each(|node| drop(output(node, "rm -f $P/home/$USER/*"))));
     wait_for("the relays to exit", || lab.nodes().iter().all(|node| node.relay_pid().is_none()));
 }
 
 /// These cases use pipes and rely on the order of different connections, so both programs have the same home.
-pub(crate) fn play_ways() {
+pub(crate) fn direct_channels_behave_like_kernel_pipes_and_sockets() {
     let lab = lab(3);
     let placements = [
         ("native", [None, None]),
         ("two-guests", [Some("n2"), Some("n3")]),
-        (RESTLESS, [Some("n2"), Some("n3")]),
+        (CONSTANT_MIGRATION, [Some("n2"), Some("n3")]),
         ("one-guest", [Some("n2"), Some("n2")]),
     ];
     for_both(|user| {
-        for (name, away) in placements.into_iter().take(times(3, 4)).skip(user).step_by(2) {
-            play_in(&lab, ("ways", ""), &Placement { name, homes: [1; 3], away });
+        for (name, away) in placements.into_iter().take(repetitions(3, 4)).skip(user).step_by(2) {
+            run_with_placement(&lab, ("ways", ""), &Placement { name, homes: [1; 3], away });
         }
     });
-    assert_eq!(homecomings(&lab), [""; 0]);
+    assert_eq!(home_return_reasons(&lab), [""; 0]);
 }
 
-fn play_in(lab: &Lab, (file, case): (&str, &str), Placement { name, homes, away }: &Placement) {
-    let begin = |(role, home): (&str, &usize)| {
+fn run_with_placement(lab: &Lab, (file, case): (&str, &str), Placement { name, homes, away }: &Placement) {
+    let start_role = |(role, home): (&str, &usize)| {
         start(lab.node(*home), &format!("exec python3 -S /tmp/{file}.py {role} {name} {case}"))
     };
-    let mut roles: Vec<Running> = ["server", "client", "third"].into_iter().zip(homes).map(begin).collect();
-    roles.iter().for_each(|role| await_word(role, "ready"));
+    let mut roles: Vec<RunningProgram> =
+        ["server", "client", "third"].into_iter().zip(homes).map(start_role).collect();
+    roles.iter().for_each(|role| await_output(role, "ready"));
     for (role, to) in away.iter().enumerate() {
-        to.iter().for_each(|to| send_to(lab.node(homes[role]), &roles[role], to));
+        to.iter().for_each(|to| move_to(lab.node(homes[role]), &roles[role], to));
     }
     let mut inputs: Vec<_> = roles.iter_mut().map(|role| role.stdin().unwrap()).collect();
     inputs.iter_mut().for_each(|input| writeln!(input).unwrap());
-    let (mut chance, began) = (Chance::new(), std::time::Instant::now());
-    while let Some(busy) = roles.iter().find(|role| !said(role).ends_with("done\n")) {
-        let all: Vec<String> = roles.iter().map(said).collect();
-        let is_wrong = all.iter().any(|said| said.contains("Error")) || began.elapsed() > PATIENCE * 2;
+    let (mut rng, started) = (Rng::new(), std::time::Instant::now());
+    while let Some(busy) = roles.iter().find(|role| !output_text(role).ends_with("done\n")) {
+        let all: Vec<String> = roles.iter().map(output_text).collect();
+        let has_failed =
+            all.iter().any(|text| text.contains("Error")) || started.elapsed() > WAIT_TIMEOUT * 2;
         assert!(
-            !is_wrong,
+            !has_failed,
             "{name}:\n{}\n{}",
             all.join("\n"),
             output(lab.node(1), "homing events | grep port || true")
         );
-        if *name == RESTLESS {
-            let role = chance.below(2);
-            send_to(lab.node(homes[role]), &roles[role], ["n1", "n2", "n3"][chance.below(3)]);
+        if *name == CONSTANT_MIGRATION {
+            let role = rng.below(2);
+            move_to(lab.node(homes[role]), &roles[role], ["n1", "n2", "n3"][rng.below(3)]);
         }
         // Wait for this process only; the others are checked in the next iteration.
         let _ =
             busy.wait_for_output(std::time::Duration::from_millis(20), |output| output.ends_with(b"done\n"));
     }
     drop(inputs);
-    assert!(roles.into_iter().all(|role| end(role).0 == 0));
+    assert!(roles.into_iter().all(|role| finish(role).0 == 0));
 }
 
-pub(crate) fn example(name: &str, expected: &str) {
+pub(crate) fn check_example(name: &str, expected: &str) {
     let lab = lab(3);
     for_both(|_| run_example(&lab, name, expected));
 }
@@ -105,27 +110,27 @@ fn run_example(lab: &Lab, name: &str, expected: &str) {
     let server = start(lab.node(1), &format!("exec python3 -S /tmp/{name}.py"));
     await_port(lab.node(2), &own(name));
     let mut client = start(lab.node(2), &format!("exec python3 -S /tmp/{name}.py {}", own(name)));
-    await_word(&client, "Enter");
-    send_to(lab.node(1), &server, "n3");
-    send_to(lab.node(2), &client, "n1");
+    await_output(&client, "Enter");
+    move_to(lab.node(1), &server, "n3");
+    move_to(lab.node(2), &client, "n1");
     writeln!(client.stdin().unwrap()).unwrap();
-    let (code, said) = end(client);
-    let said: Vec<&str> = said.lines().filter(|line| !line.ends_with("Enter")).collect();
-    assert_eq!((code, said.join("\n").as_str()), (0, expected));
-    assert_eq!(end(server), (0, String::new()));
+    let (code, text) = finish(client);
+    let text: Vec<&str> = text.lines().filter(|line| !line.ends_with("Enter")).collect();
+    assert_eq!((code, text.join("\n").as_str()), (0, expected));
+    assert_eq!(finish(server), (0, String::new()));
 }
 
-const RESTLESS: &str = "restless";
-const APART: [usize; 3] = [1, 2, 3];
+const CONSTANT_MIGRATION: &str = "restless";
+const DISTINCT_HOMES: [usize; 3] = [1, 2, 3];
 
 const PLACEMENTS: [Placement; 7] = [
     Placement { name: "native", homes: [1, 1, 1], away: [None, None] },
-    Placement { name: "at-home", homes: APART, away: [None, None] },
-    Placement { name: "two-guests", homes: APART, away: [Some("n2"), Some("n3")] },
-    Placement { name: RESTLESS, homes: APART, away: [Some("n3"), Some("n1")] },
-    Placement { name: "client-away", homes: APART, away: [None, Some("n3")] },
-    Placement { name: "server-away", homes: APART, away: [Some("n3"), None] },
-    Placement { name: "one-guest", homes: APART, away: [Some("n3"), Some("n3")] },
+    Placement { name: "at-home", homes: DISTINCT_HOMES, away: [None, None] },
+    Placement { name: "two-guests", homes: DISTINCT_HOMES, away: [Some("n2"), Some("n3")] },
+    Placement { name: CONSTANT_MIGRATION, homes: DISTINCT_HOMES, away: [Some("n3"), Some("n1")] },
+    Placement { name: "client-away", homes: DISTINCT_HOMES, away: [None, Some("n3")] },
+    Placement { name: "server-away", homes: DISTINCT_HOMES, away: [Some("n3"), None] },
+    Placement { name: "one-guest", homes: DISTINCT_HOMES, away: [Some("n3"), Some("n3")] },
 ];
 
 /// The feature that each example shows, the example's name, and its expected output.

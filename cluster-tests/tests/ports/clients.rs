@@ -5,9 +5,11 @@ use std::path::Path;
 use std::process::Command;
 
 use cluster_tests::lab::{Lab, LabNode, kill};
-use cluster_tests::support::{times, wait_for};
+use cluster_tests::support::{repetitions, wait_for};
 
-use crate::ground::{await_port, compile_numbers, end, for_both, lab, output, own, send_to, source, start};
+use crate::helpers::{
+    await_port, compile_numbers, finish, for_both, lab, move_to, output, own, source_path, start,
+};
 
 /// Bash scripts for a server, whose home is n1, and for its clients.
 pub(crate) struct Service {
@@ -22,17 +24,19 @@ pub(crate) struct Service {
 
 /// Asserts that a client is served while its server migrates, and gets an error if either relay is killed in the middle
 /// of a reply.
-pub(crate) fn all_or_an_error(Service { server, socket, small: (small, expected), large }: &Service) {
+pub(crate) fn assert_full_reply_or_error(
+    Service { server, socket, small: (small, expected), large }: &Service,
+) {
     let lab = lab(2);
     let (home, other) = (lab.node(1), lab.node(2));
     let server = start(home, server);
-    let is_served = || end(start(other, small)) == (0, (*expected).to_owned());
+    let is_served = || finish(start(other, small)) == (0, (*expected).to_owned());
     await_port(other, &format!("n1/worker/{socket}"));
     wait_for("the server to reply", is_served);
     for to in ["n2", "home"] {
         let client = start(other, small);
-        send_to(home, &server, to);
-        assert_eq!((end(client), is_served()), ((0, (*expected).to_owned()), true));
+        move_to(home, &server, to);
+        assert_eq!((finish(client), is_served()), ((0, (*expected).to_owned()), true));
     }
     output(other, &format!("{large} > /dev/null"));
     for victim in [other, home] {
@@ -43,9 +47,9 @@ pub(crate) fn all_or_an_error(Service { server, socket, small: (small, expected)
         wait_for("part of the reply to arrive", || received_bytes(other) > before + 4_000_000);
         kill(victim.relay_pid().unwrap());
         other.run(&["nft", "delete table inet quota5"]).unwrap();
-        let (code, said) = end(client);
-        assert_ne!(code, 0, "{said}");
-        println!("{code}: {}", said.lines().next().unwrap_or_default());
+        let (code, text) = finish(client);
+        assert_ne!(code, 0, "{text}");
+        println!("{code}: {}", text.lines().next().unwrap_or_default());
         wait_for("the relay to restart", is_served);
     }
 }
@@ -58,7 +62,7 @@ fn received_bytes(node: &LabNode) -> u64 {
         .sum()
 }
 
-pub(crate) fn calls() {
+pub(crate) fn calls_work_across_languages_with_a_low_descriptor_limit() {
     let lab = lab(2);
     compile_numbers(&lab);
     for_both(|_| call_between_languages(&lab));
@@ -67,27 +71,27 @@ pub(crate) fn calls() {
 fn call_between_languages(lab: &Lab) {
     let _echo = start(lab.node(1), "ulimit -n 64; exec numbers echo echo");
     await_port(lab.node(2), &own("echo"));
-    let count = times(4000, 50_000).to_string();
+    let count = repetitions(4000, 50_000).to_string();
     assert_eq!(output(lab.node(2), &format!("ulimit -n 64; numbers call n1/$USER/echo {count}")), count);
     output(lab.node(2), "seq 99999 | homing port call n1/$USER/echo - | cmp - <(seq 99999)");
     output(lab.node(1), "homing port serve number --keep -- grep '[0-9]'");
     await_port(lab.node(2), &own("number"));
     let python = "import port; c = port.to('n1/$USER/number'); print(len(port.call(c, b'7' * 99999)[0])); port.call(c, b'x')";
-    let (_, said) = end(start(lab.node(2), &format!("python3 -c \"{python}\"")));
-    assert!(said.starts_with("100000") && said.ends_with("Refused: grep: exit status: 1"), "{said}");
+    let (_, text) = finish(start(lab.node(2), &format!("python3 -c \"{python}\"")));
+    assert!(text.starts_with("100000") && text.ends_with("Refused: grep: exit status: 1"), "{text}");
 }
 
 /// The example is not a workspace member, so this test also checks its formatting and lints.
-pub(crate) fn stubs() {
+pub(crate) fn grpc_stubs_in_rust_and_python_interoperate() {
     let (example, target) =
-        (source("clients/examples/grpc"), Path::new(env!("CARGO_TARGET_TMPDIR")).join("grpc"));
-    for words in ["fmt --check", "clippy -q --locked -- -D warnings", "build -q --locked"] {
-        let done = Command::new("cargo")
-            .args(words.split(' '))
+        (source_path("clients/examples/grpc"), Path::new(env!("CARGO_TARGET_TMPDIR")).join("grpc"));
+    for cargo_args in ["fmt --check", "clippy -q --locked -- -D warnings", "build -q --locked"] {
+        let status = Command::new("cargo")
+            .args(cargo_args.split(' '))
             .current_dir(&example)
             .env("CARGO_TARGET_DIR", &target)
             .status();
-        assert!(done.unwrap().success(), "`cargo {words}` failed");
+        assert!(status.unwrap().success(), "`cargo {cargo_args}` failed");
     }
     let lab = lab(2);
     let (home, other) = (lab.node(1), lab.node(2));
@@ -98,9 +102,10 @@ pub(crate) fn stubs() {
     output(other, "cd /tmp; protoc --python_out=. divider.proto");
     let server = start(home, "exec divider $(homing port dir)/divider");
     await_port(other, "n1/worker/divider");
-    let divide = |by| end(start(other, &format!("python3 /tmp/divide.py n1/worker/divider 84 {by}")));
+    let divide =
+        |divisor| finish(start(other, &format!("python3 /tmp/divide.py n1/worker/divider 84 {divisor}")));
     assert_eq!(divide(2), (0, "42".into()));
-    send_to(home, &server, "n2");
+    move_to(home, &server, "n2");
     assert_eq!([divide(4), divide(0)], [(0, "21".into()), (1, "division by zero".into())]);
 }
 

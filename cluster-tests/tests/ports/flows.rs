@@ -3,9 +3,9 @@
 use cluster_tests::support::wait_for;
 use serde_json::Value;
 
-use crate::ground::{await_port, await_word, lab, output, send_to, start};
+use crate::helpers::{await_output, await_port, lab, move_to, output, start};
 
-pub(crate) fn of_every_kind() {
+pub(crate) fn flows_of_every_kind_are_shown() {
     let lab = lab(2);
     let (one, other) = (lab.node(1), lab.node(2));
     let _server = start(
@@ -19,8 +19,8 @@ pub(crate) fn of_every_kind() {
     let _pipeline = start(one, "exec homing run -- sh -c 'sleep 1000 | cat'");
     let pair = "import os, socket; end = socket.socketpair()[os.fork() == 0]; end.recv(1)";
     let _pair = start(one, &format!("exec homing run -- python3 -c '{pair}'"));
-    await_word(&far, "PONG");
-    send_to(other, &far, "n1");
+    await_output(&far, "PONG");
+    move_to(other, &far, "n1");
     let expected = [
         "redis-cli@n1 redis-cli@n2 calls true Some(true)",
         "redis-cli@n1 redis-server@n1 n1/worker/cache false None",

@@ -4,18 +4,18 @@ use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
-use cluster_tests::lab::{Ground, Lab, User, kill, programs};
-use cluster_tests::support::{PATIENCE, restart, wait_for};
+use cluster_tests::lab::{Backend, Lab, User, kill, programs_dir};
+use cluster_tests::support::{WAIT_TIMEOUT, restart_agents, wait_for};
 
-use crate::ground::{
-    await_event, await_port, await_word, end, for_both, lab, output, own, source, start, start_as,
+use crate::helpers::{
+    await_event, await_output, await_port, finish, for_both, lab, output, own, source_path, start, start_as,
     with_clients,
 };
 
 /// Retries each command of the manual until it prints what the page shows, because names take a moment to propagate.
 /// `…` matches any word.
-pub(crate) fn manual() {
-    let (lab, page) = (lab(2), fs::read_to_string(source("docs/ports.md")).unwrap());
+pub(crate) fn the_manuals_examples_print_what_it_shows() {
+    let (lab, page) = (lab(2), fs::read_to_string(source_path("docs/ports.md")).unwrap());
     let page = page.replace("alpha", "n1").replace("bravo", "n2").replace("ana", "worker");
     let (mut steps, mut servers) = (Vec::<(usize, &str, Vec<&str>)>::new(), Vec::new());
     for line in
@@ -32,48 +32,51 @@ pub(crate) fn manual() {
             servers.push(start(lab.node(node), server));
             continue;
         }
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            let (_, said) = end(start(lab.node(node), command));
-            let words: Vec<&str> = said.split_whitespace().collect();
+            let (_, text) = finish(start(lab.node(node), command));
+            let words: Vec<&str> = text.split_whitespace().collect();
             if words.len() == expected.len()
                 && words.iter().zip(&expected).all(|(word, shown)| word == shown || *shown == "…")
             {
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "the output differs from the manual: {command}\n{said}");
+            assert!(
+                started.elapsed() < WAIT_TIMEOUT,
+                "the output differs from the manual: {command}\n{text}"
+            );
         }
     }
 }
 
-pub(crate) fn follow_their_sockets() {
+pub(crate) fn a_port_name_tracks_the_state_of_its_socket() {
     let lab = lab(2);
     let (home, other) = (lab.node(1), lab.node(2));
     assert_eq!(home.relay_pid(), None);
     assert!(output(other, "homing port call /node/n1/memory").contains("free_bytes"));
-    let answers = |code: i32, words: &str| {
-        wait_for(words, || {
-            let said = end(start(other, "homing port call n1/worker/echo hello"));
-            said.0 == code && said.1.contains(words)
+    let expect_call_result = |code: i32, fragment: &str| {
+        wait_for(fragment, || {
+            let result = finish(start(other, "homing port call n1/worker/echo hello"));
+            result.0 == code && result.1.contains(fragment)
         });
     };
     let server = start(home, "exec homing port serve echo -- cat");
-    answers(0, "hello");
-    assert!(end(start(home, "homing port serve echo --keep -- cat")).1.contains("the name is taken"));
-    assert_eq!(end(start(other, "touch $P/n1/worker/x || touch $P/n2/x || touch $P/any/x")).0, 1);
+    expect_call_result(0, "hello");
+    assert!(finish(start(home, "homing port serve echo --keep -- cat")).1.contains("the name is taken"));
+    assert_eq!(finish(start(other, "touch $P/n1/worker/x || touch $P/n2/x || touch $P/any/x")).0, 1);
     output(home, "chmod 400 $P/n1/worker/echo");
-    answers(4, "Permission denied");
+    expect_call_result(4, "Permission denied");
     output(home, "chmod 600 $P/n1/worker/echo");
     kill(server.outer_pid());
-    answers(1, "no process is serving the port");
+    expect_call_result(1, "no process is serving the port");
 
     let server = start(home, "exec homing port serve echo -- sleep 1000");
     await_port(other, "n1/worker/echo");
-    assert_eq!(end(start(other, "homing port call n1/worker/echo --timeout 500ms")).0, 7);
+    assert_eq!(finish(start(other, "homing port call n1/worker/echo --timeout 500ms")).0, 7);
     wait_for("the cancelled call's process to exit", || home.run(&["pgrep", "-x", "sleep"]).is_err());
     output(home, "homing port rm echo");
-    assert_eq!(end(server).0, 0);
-    answers(3, "there is no such port");
+    assert_eq!(finish(server).0, 0);
+    expect_call_result(3, "there is no such port");
     wait_for("the relays to exit", || lab.nodes().iter().all(|node| node.relay_pid().is_none()));
     assert_eq!(output(other, "ls $P"), "home\nn2");
 }
@@ -82,10 +85,10 @@ pub(crate) fn follow_their_sockets() {
 pub(crate) fn with_another_version(program: &Path) {
     // The nodes can see this directory.
     let shared =
-        tempfile::TempPath::try_from_path(programs().unwrap().join("lab-ports-another-homing")).unwrap();
+        tempfile::TempPath::try_from_path(programs_dir().unwrap().join("lab-ports-another-homing")).unwrap();
     fs::copy(program, &shared).unwrap();
-    let lab = Lab::new(Ground::Namespaces, 2).unwrap();
-    lab.node(2).play_version(shared.to_path_buf());
+    let lab = Lab::new(Backend::Namespaces, 2).unwrap();
+    lab.node(2).set_homing_binary(shared.to_path_buf());
     lab.start_cluster().unwrap();
     let lab = with_clients(lab);
     for (home, other) in [(lab.node(1), lab.node(2)), (lab.node(2), lab.node(1))] {
@@ -98,49 +101,53 @@ pub(crate) fn with_another_version(program: &Path) {
     }
 }
 
-pub(crate) fn system_users() {
+pub(crate) fn remote_clients_cannot_act_as_root_or_system_users() {
     let lab = lab(3);
     let server = start_as(
         User::Root,
         lab.node(1),
         "exec homing port serve me --mode 666 -- printenv HOMING_CLIENT_USER",
     );
-    await_word(&server, "n1/me");
-    let ask = |node: usize, user: &str| {
+    await_output(&server, "n1/me");
+    let call_as = |node: usize, user: &str| {
         await_port(lab.node(node), "n1/me");
-        end(start_as(User::Root, lab.node(node), &format!("setpriv --reuid {user} homing port call n1/me")))
+        finish(start_as(
+            User::Root,
+            lab.node(node),
+            &format!("setpriv --reuid {user} homing port call n1/me"),
+        ))
     };
-    assert_eq!(ask(2, "worker"), (0, "worker".into()));
+    assert_eq!(call_as(2, "worker"), (0, "worker".into()));
     // The client is in root's group at its own node; the port worker must not inherit that.
     let workers =
         output(lab.node(1), "ps -o uid=,gid=,supgid= -C homing-port | awk '$1 == 1000 { print $2, $3 }'");
     assert_eq!(workers, "65534 -");
     for user in ["root", "daemon", "nobody"] {
-        assert_eq!(ask(2, user).0, 1, "{user}");
+        assert_eq!(call_as(2, user).0, 1, "{user}");
         await_event(lab.node(1), &format!("n2 may not speak for {user}"));
     }
-    restart(&lab, 1..=1, &["--port-users", "n2:root"], &[]);
-    wait_for("n1 to trust root of n2", || ask(2, "root") == (0, "root".into()));
-    assert_eq!((ask(3, "root").0, ask(2, "worker").0), (1, 1));
+    restart_agents(&lab, 1..=1, &["--port-users", "n2:root"], &[]);
+    wait_for("n1 to trust root of n2", || call_as(2, "root") == (0, "root".into()));
+    assert_eq!((call_as(3, "root").0, call_as(2, "worker").0), (1, 1));
 }
 
-pub(crate) fn lifetimes() {
+pub(crate) fn a_queue_exits_with_its_creator_unless_kept() {
     let lab = lab(2);
     let (home, other) = (lab.node(1), lab.node(2));
     for_both(|_| {
-        let maker = start(home, "homing port queue kept --keep; exec homing port queue own");
+        let creator = start(home, "homing port queue kept --keep; exec homing port queue own");
         for queue in ["kept", "own"].map(own) {
             await_port(other, &queue);
             output(other, &format!("homing port send {queue} letter"));
         }
-        output(home, &format!("kill {}", maker.pid()));
-        end(maker);
-        assert_ne!(end(start(other, "homing port recv n1/$USER/own")).0, 0);
+        output(home, &format!("kill {}", creator.pid()));
+        finish(creator);
+        assert_ne!(finish(start(other, "homing port recv n1/$USER/own")).0, 0);
         assert_eq!(output(other, "homing port recv n1/$USER/kept"), "letter");
     });
 }
 
-pub(crate) fn owners() {
+pub(crate) fn a_user_cannot_serve_under_another_users_name() {
     let lab = lab(2);
     let (home, other) = (lab.node(1), lab.node(2));
     home.run(&["mkfifo", "-m", "666", "/run/homing/port/n1/roots"]).unwrap();
@@ -158,11 +165,11 @@ pub(crate) fn owners() {
     for (node, script) in
         attempts.into_iter().flatten().chain([(other, "tee $P/n1/worker/in <<< ''".to_owned())])
     {
-        let (_, said) = end(start_as(User::Colleague, node, &script));
-        assert!(said.contains("Permission denied"), "{script}: {said}");
+        let (_, text) = finish(start_as(User::Colleague, node, &script));
+        assert!(text.contains("Permission denied"), "{script}: {text}");
     }
-    assert!(end(start(other, "cat $P/n1/worker/in")).1.contains("Permission denied"));
-    end(start_as(User::Root, other, "echo x > $P/n1/roots"));
+    assert!(finish(start(other, "cat $P/n1/worker/in")).1.contains("Permission denied"));
+    finish(start_as(User::Root, other, "echo x > $P/n1/roots"));
     await_event(home, "n2 may not speak for root");
     assert_eq!(output(other, "homing port call any/worker/mine"), "mine");
 }

@@ -3,11 +3,11 @@
 use std::fs;
 use std::io::Write;
 
-use cluster_tests::lab::{Lab, LabNode, Running, User, kill};
+use cluster_tests::lab::{Lab, LabNode, RunningProgram, User, kill};
 use cluster_tests::support::wait_for;
 use serde_json::Value;
 
-use crate::ground::{await_event, await_port, await_word, end, lab, output, start, start_as};
+use crate::helpers::{await_event, await_output, await_port, finish, lab, output, start, start_as};
 
 pub(crate) fn locked_pipes() {
     let lab = lab(2);
@@ -17,7 +17,7 @@ pub(crate) fn locked_pipes() {
     await_port(other, "n1/worker/pipes");
     let mut lockers = [(home, "lock_fifo n1/worker/a.out"), (other, "send_locked_pipe n1/worker/pipes")]
         .map(|(node, role)| play(User::Worker, node, role));
-    lockers.iter().for_each(|locker| await_word(locker, "locked"));
+    lockers.iter().for_each(|locker| await_output(locker, "locked"));
     let reader = start(other, "cat $P/n1/worker/a.out");
     lab.nodes()
         .iter()
@@ -25,8 +25,8 @@ pub(crate) fn locked_pipes() {
 
     assert_colleague_is_served(&lab);
     lockers.iter_mut().for_each(|locker| writeln!(locker.stdin().unwrap()).unwrap());
-    assert_eq!(end(reader), (0, "unlocked".into()));
-    assert_eq!(lockers.map(end), [(0, "locked".into()), (0, "locked\nunlocked".into())]);
+    assert_eq!(finish(reader), (0, "unlocked".into()));
+    assert_eq!(lockers.map(finish), [(0, "locked".into()), (0, "locked\nunlocked".into())]);
 }
 
 pub(crate) fn blocked_closes() {
@@ -36,7 +36,7 @@ pub(crate) fn blocked_closes() {
     let _sink = play(User::Worker, home, "sink n1/worker/stream n1/worker/datagrams");
     output(home, "homing port serve echo --keep -- cat");
     ["n1/worker/stream", "n1/worker/echo"].into_iter().for_each(|port| await_port(other, port));
-    await_word(&file_system, "mounted");
+    await_output(&file_system, "mounted");
     let mut sender = play(User::Worker, other, "send_copies /tmp/slow n1/worker/stream n1/worker/datagrams");
     await_event(other, "/stream was reset: a file was sent along");
 
@@ -44,10 +44,10 @@ pub(crate) fn blocked_closes() {
     await_event(other, "/stream was reset: worker has sent 256 or more files whose close blocks");
     writeln!(sender.stdin().unwrap()).unwrap();
     await_event(other, "/datagrams is lost: worker has sent 256 or more files");
-    assert_eq!(end(sender), (0, "sent".into()));
+    assert_eq!(finish(sender), (0, "sent".into()));
     kill(file_system.outer_pid());
     wait_for("the user's next call", || {
-        end(start(other, "homing port call n1/worker/echo back")).1 == "back"
+        finish(start(other, "homing port call n1/worker/echo back")).1 == "back"
     });
 }
 
@@ -58,12 +58,12 @@ pub(crate) fn link_to_a_silent_file_system() {
     let serve_by_link = "exec python3 -c \"import os, socket
 server = socket.create_server('/tmp/$USER.socket', family=socket.AF_UNIX); os.symlink('/tmp/$USER.socket', '$P/n1/$USER/link'); input()\"";
     let ports = || {
-        let listed = end(start_as(User::Colleague, node, "homing port ls --json")).1;
+        let listed = finish(start_as(User::Colleague, node, "homing port ls --json")).1;
         serde_json::from_str::<Value>(&listed).unwrap()["ports"].as_array().unwrap().clone()
     };
     let _former = start(node, serve_by_link);
     wait_for("the first link", || ports().len() == 1);
-    await_word(&file_system, "mounted");
+    await_output(&file_system, "mounted");
     output(node, "cd $P/n1/worker; ln -s /tmp/silent/socket new; mv -T new link");
     await_event(node, "the ports of worker that are links are not updated");
 
@@ -80,15 +80,15 @@ server = socket.create_server('/tmp/$USER.socket', family=socket.AF_UNIX); os.sy
 fn assert_colleague_is_served(lab: &Lab) {
     let (home, other) = (lab.node(1), lab.node(2));
     let reader = start_as(User::Colleague, home, "cd $P/n1/colleague; mkfifo in; echo made; cat in");
-    await_word(&reader, "made");
+    await_output(&reader, "made");
     let _server = play(User::Colleague, home, "read_pipes pipes");
     await_port(other, "n1/colleague/pipes");
     assert_eq!(
-        end(play(User::Colleague, other, "send_pipe n1/colleague/pipes")),
+        finish(play(User::Colleague, other, "send_pipe n1/colleague/pipes")),
         (0, "through a pipe".into())
     );
-    assert_eq!(end(start_as(User::Colleague, other, "echo fifo > $P/n1/colleague/in")).0, 0);
-    assert_eq!(end(reader), (0, "made\nfifo".into()));
+    assert_eq!(finish(start_as(User::Colleague, other, "echo fifo > $P/n1/colleague/in")).0, 0);
+    assert_eq!(finish(reader), (0, "made\nfifo".into()));
 }
 
 /// Whether a thread of the relay sleeps uninterruptibly in `read` or `open`.
@@ -103,6 +103,6 @@ fn waits_for_a_pipe(node: &LabNode) -> bool {
 }
 
 /// Runs a function of `stalls.py`.
-fn play(user: User, node: &LabNode, role: &str) -> Running {
+fn play(user: User, node: &LabNode, role: &str) -> RunningProgram {
     start_as(user, node, &format!("exec python3 -S /tmp/stalls.py {role}"))
 }

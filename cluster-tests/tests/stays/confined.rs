@@ -2,123 +2,124 @@
 
 use std::io::Write;
 
-use cluster_tests::lab::{Ground, Lab, Program, Running, User, homing, kill};
-use cluster_tests::support::{PATIENCE, cluster, migrate, wait_for};
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, homing, kill};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, wait_for};
 use serde_json::Value;
 
-use super::go;
+use super::migrate_and_verify;
 
 /// The `files` profile allows access to files below the program's directory.
-pub(crate) fn files(ground: Ground) {
-    let lab = cluster(ground, 3);
-    let mut tries = Tries::start(&lab, "files");
-    let at_home = tries.next();
+pub(crate) fn a_confined_program_can_use_only_its_own_files(backend: Backend) {
+    let lab = cluster(backend, 3);
+    let mut prober = Prober::start(&lab, "files");
+    let at_home = prober.probe();
     assert!(
         at_home["symlink"] == "ok" && at_home["connect"] == "ok",
         "nothing should be refused at home: {at_home}"
     );
-    go(&lab, tries.running.whole(), 2);
-    let expected = |what: &str| match what {
+    migrate_and_verify(&lab, prober.running.main_process(), 2);
+    let expected = |operation: &str| match operation {
         "use what is open" | "create" | "rename" | "mkdir" | "unlink" | "read system" | "signal itself"
         | "fork" | "memfd" | "null" => "ok",
         "signal other" | "pidfd" | "limit other" | "semaphore" | "chmod open" | "send to"
         | "connect open" => "EPERM",
         _ => "EACCES",
     };
-    compare(&tries.next(), expected);
+    assert_outcomes(&prober.probe(), expected);
     // Refused calls are reported, even by an agent that started after the program left, and the program cannot come
     // home.
     kill(lab.node(1).agent_pid().unwrap());
     wait_for("the agent to exit", || lab.node(1).agent_pid().is_none());
     lab.node(1).start_agent().unwrap();
     lab.wait_for_members().unwrap();
-    let pid = tries.running.pid().to_string();
-    let ask = |args: &[&str]| lab.node(1).homing(args).unwrap();
+    let pid = prober.running.pid().to_string();
+    let homing = |args: &[&str]| lab.node(1).homing(args).unwrap();
     wait_for("`homing why` to report the refused calls", || {
-        ask(&["why", &pid]).text().contains("refused away from home: connect")
+        homing(&["why", &pid]).text().contains("refused away from home: connect")
     });
-    let why = ask(&["why", &pid]).text();
+    let why = homing(&["why", &pid]).text();
     assert!(why.contains("confined away from home to files"), "{why}");
     assert!(why.contains("confinement cannot be enforced at home"), "{why}");
-    let listed = ask(&["ps"]).text();
+    let listed = homing(&["ps"]).text();
     assert!(listed.contains("confined to files, ") && listed.contains(" calls refused"), "{listed}");
-    let home = ask(&["move", &pid, "home"]);
-    assert_eq!(home.code, REFUSED, "{}", String::from_utf8_lossy(&home.errors));
-    migrate(&lab, tries.running.pid(), "n3");
-    compare(&tries.next(), expected);
-    tries.end();
+    let home = homing(&["move", &pid, "home"]);
+    assert_eq!(home.code, REFUSED, "{}", String::from_utf8_lossy(&home.stderr));
+    migrate(&lab, prober.running.pid(), "n3");
+    assert_outcomes(&prober.probe(), expected);
+    prober.finish();
 }
 
 /// The `compute` profile allows only descriptors that are already open.
-pub(crate) fn compute(ground: Ground) {
-    let lab = cluster(ground, 2);
-    let mut tries = Tries::start(&lab, "compute");
-    tries.next();
-    go(&lab, tries.running.whole(), 2);
-    compare(&tries.next(), |what| match what {
+pub(crate) fn a_confined_program_can_use_only_its_open_descriptors(backend: Backend) {
+    let lab = cluster(backend, 2);
+    let mut prober = Prober::start(&lab, "compute");
+    prober.probe();
+    migrate_and_verify(&lab, prober.running.main_process(), 2);
+    assert_outcomes(&prober.probe(), |operation| match operation {
         "use what is open" | "signal itself" | "fork" | "memfd" => "ok",
         "signal other" | "pidfd" | "limit other" | "semaphore" | "chmod open" | "send to"
         | "connect open" => "EPERM",
         _ => "EACCES",
     });
-    tries.end();
+    prober.finish();
 }
 
 /// A program that attempts every operation once per line of input.
-struct Tries {
-    running: Running,
+struct Prober {
+    running: RunningProgram,
     /// Another process of the same user, as a target for signals.
-    _other: Running,
-    answers: usize,
+    _other: RunningProgram,
+    reports: usize,
     stdin: std::process::ChildStdin,
 }
 
-impl Tries {
-    fn start(lab: &Lab, profile: &str) -> Tries {
+impl Prober {
+    fn start(lab: &Lab, profile: &str) -> Prober {
         let home = lab.node(1);
         let homing = homing().unwrap();
         let start =
             "mkdir -p /tmp/own /tmp/others; echo secret >/tmp/others/secret; cd /tmp/own; exec \"$@\"";
         let run = ["-c", start, "sh", &homing.to_string_lossy(), "run", "--confine", profile, "--"];
         let other = home.exec(&Program::new("sleep").args(&["1000"])).unwrap();
-        let tries = ["python3", "-u", "-c", TRY, &other.pid().to_string()];
-        let program = Program::new("sh").args(&run).args(&tries).user(User::Worker);
+        let probe_args = ["python3", "-u", "-c", PROBE_SCRIPT, &other.pid().to_string()];
+        let program = Program::new("sh").args(&run).args(&probe_args).user(User::Worker);
         let mut running = home.exec(&program).unwrap();
         let stdin = running.stdin().unwrap();
-        Tries { running, _other: other, answers: 0, stdin }
+        Prober { running, _other: other, reports: 0, stdin }
     }
 
-    fn next(&mut self) -> Value {
-        self.answers += 1;
+    fn probe(&mut self) -> Value {
+        self.reports += 1;
         writeln!(self.stdin).unwrap();
-        let count = self.answers;
+        let count = self.reports;
         let lines = |output: &[u8]| output.iter().filter(|byte| **byte == b'\n').count();
-        let answered = self.running.wait_for_output(PATIENCE, |output| lines(output) >= count);
+        let result = self.running.wait_for_output(WAIT_TIMEOUT, |output| lines(output) >= count);
         let output = String::from_utf8(self.running.output()).unwrap();
-        answered.unwrap_or_else(|error| panic!("{error}: {output}"));
+        result.unwrap_or_else(|error| panic!("{error}: {output}"));
         serde_json::from_str(output.lines().nth(count - 1).unwrap()).unwrap()
     }
 
-    fn end(self) {
+    fn finish(self) {
         drop(self.stdin);
-        let finished = self.running.finish(PATIENCE).unwrap();
-        assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.errors));
+        let finished = self.running.finish(WAIT_TIMEOUT).unwrap();
+        assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.stderr));
     }
 }
 
-fn compare(seen: &Value, expected: impl Fn(&str) -> &'static str) {
-    let seen = seen.as_object().unwrap();
-    assert!(seen.len() > 30);
-    let wrong: Vec<_> = seen.iter().filter(|(what, how)| *how != expected(what)).collect();
-    assert!(wrong.is_empty(), "unexpected outcomes: {wrong:?}");
-    println!("all {} operations had the expected outcome", seen.len());
+fn assert_outcomes(outcomes: &Value, expected: impl Fn(&str) -> &'static str) {
+    let outcomes = outcomes.as_object().unwrap();
+    assert!(outcomes.len() > 30);
+    let unexpected: Vec<_> =
+        outcomes.iter().filter(|(operation, outcome)| *outcome != expected(operation)).collect();
+    assert!(unexpected.is_empty(), "unexpected outcomes: {unexpected:?}");
+    println!("all {} operations had the expected outcome", outcomes.len());
 }
 
 /// Exit code of `homing move` when the migration is refused.
 const REFUSED: i32 = 6;
 
 /// The probing script. It loads all modules and creates all paths before it migrates.
-const TRY: &str = r#"
+const PROBE_SCRIPT: &str = r#"
 import ctypes, errno, json, os, signal, socket, sys
 
 libc = ctypes.CDLL(None, use_errno=True)

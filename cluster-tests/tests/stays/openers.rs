@@ -2,17 +2,19 @@
 
 use std::io::Write;
 
-use cluster_tests::lab::{Ground, Lab, Program, Running, User, homing};
-use cluster_tests::support::{PATIENCE, cluster, migrate, nobody_is_away, place, try_to_migrate, wait_for};
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User, homing};
+use cluster_tests::support::{
+    WAIT_TIMEOUT, cluster, location_and_state, migrate, no_process_is_away, try_to_migrate, wait_for,
+};
 
 /// A `vfork` child keeps the family from coming home. Root's calls on root's files must still work.
-pub(crate) fn other_users(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn other_users_do_not_hang_when_opening_a_mapped_file(backend: Backend) {
+    let lab = cluster(backend, 2);
     as_root(&lab, "for f in /tmp/read /dev/shm/read /dev/shm/written; do printf old >$f; chmod 644 $f; done");
     as_root(&lab, "chmod 666 /dev/shm/written");
-    let mut running = lab.node(1).exec(&Program::new("python3").args(&["-c", STUCK])).unwrap();
+    let mut running = lab.node(1).exec(&Program::new("python3").args(&["-c", BLOCKED_IN_VFORK])).unwrap();
     let mut stdin = running.stdin().unwrap();
-    running.wait_for_output(PATIENCE, |output| output == b"mapped\n").unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"mapped\n").unwrap();
     migrate(&lab, running.pid(), "n2");
     writeln!(stdin).unwrap();
     wait_for("the vfork child to start", || lab.node(2).bodies().unwrap().len() == 2);
@@ -22,76 +24,76 @@ pub(crate) fn other_users(ground: Ground) {
     // This open blocks until its timeout, and may see content that is only partly copied home.
     assert_eq!(as_root(&lab, "head -c 3 /dev/shm/written | wc -c"), "3");
     as_root(&lab, ": >/tmp/fifo");
-    wait_for("the family to come home", || nobody_is_away(&lab));
+    wait_for("the family to come home", || no_process_is_away(&lab));
     writeln!(stdin).unwrap();
-    assert_eq!(running.finish(PATIENCE).unwrap().code, 0);
+    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().code, 0);
 }
 
 /// No file lease can be taken on another user's file, but a change to it is still detected.
-pub(crate) fn changed_by_its_owner(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn a_change_to_another_users_mapped_file_is_detected(backend: Backend) {
+    let lab = cluster(backend, 2);
     for path in ["/tmp/news", "/dev/shm/news"] {
         as_root(&lab, &format!("printf old >{path}; chmod 644 {path}"));
         let mut running = lab.node(1).exec(&Program::new("python3").args(&["-c", READER, path])).unwrap();
         let mut stdin = running.stdin().unwrap();
-        running.wait_for_output(PATIENCE, |output| output == b"mapped\n").unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"mapped\n").unwrap();
         migrate(&lab, running.pid(), "n2");
         as_root(&lab, &format!("printf new | dd of={path} conv=notrunc oflag=nonblock status=none"));
-        wait_for("the family to come home", || nobody_is_away(&lab));
+        wait_for("the family to come home", || no_process_is_away(&lab));
         writeln!(stdin).unwrap();
-        assert_eq!(running.finish(PATIENCE).unwrap().text(), "mapped\nnew");
+        assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "mapped\nnew");
     }
 }
 
 /// Two families hold file leases on one file, and both open it for writing.
-pub(crate) fn two_families(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn two_families_that_write_one_mapped_file_both_come_home(backend: Backend) {
+    let lab = cluster(backend, 2);
     as_root(&lab, &format!("printf ab >/tmp/table; chown {} /tmp/table", User::Worker.id()));
-    let mut writers = ["0", "1"].map(|at| {
-        let running = lab.node(1).exec(&Program::new("python3").args(&["-c", WRITER, at])).unwrap();
-        running.wait_for_output(PATIENCE, |output| output == b"mapped\n").unwrap();
+    let mut writers = ["0", "1"].map(|offset| {
+        let running = lab.node(1).exec(&Program::new("python3").args(&["-c", WRITER, offset])).unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"mapped\n").unwrap();
         migrate(&lab, running.pid(), "n2");
         running
     });
     writers.iter_mut().for_each(|running| writeln!(running.stdin().unwrap()).unwrap());
     for running in writers {
-        assert_eq!(running.finish(PATIENCE).unwrap().text(), "mapped\nx");
+        assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "mapped\nx");
     }
 }
 
 /// No `open` at home recalls a confined program, and it may not have mappings that would require a recall.
-pub(crate) fn confined(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn opening_a_mapped_file_does_not_recall_a_confined_program(backend: Backend) {
+    let lab = cluster(backend, 2);
     let homing = homing().unwrap();
     let run = ["run", "--confine", "compute", "--", "python3", "-u", "-c", CONFINED];
     let mut running = lab.node(1).exec(&Program::new(homing).args(&run)).unwrap();
     let mut stdin = running.stdin().unwrap();
-    let says = |running: &Running, end: &str| {
-        running.wait_for_output(PATIENCE, |output| output.ends_with(end.as_bytes())).unwrap();
+    let await_output = |running: &RunningProgram, suffix: &str| {
+        running.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(suffix.as_bytes())).unwrap();
     };
-    says(&running, "mapped\n");
+    await_output(&running, "mapped\n");
     let refusal = try_to_migrate(&lab, running.pid(), "n2").unwrap_err();
     assert!(refusal.contains("code 6") && refusal.contains("/dev/shm/board: it is confined"), "{refusal}");
     writeln!(stdin).unwrap();
-    says(&running, "unmapped\n");
+    await_output(&running, "unmapped\n");
     migrate(&lab, running.pid(), "n2");
     writeln!(stdin).unwrap();
-    says(&running, "ENODEV\n");
+    await_output(&running, "ENODEV\n");
     let opener = Program::new("truncate").args(&["-s", "4096", "/dev/shm/board", "/dev/shm/table"]);
-    assert_eq!(lab.node(1).exec(&opener).unwrap().finish(PATIENCE).unwrap().code, 0);
-    assert_eq!(place(&lab, running.pid()).unwrap().0, "n2");
+    assert_eq!(lab.node(1).exec(&opener).unwrap().finish(WAIT_TIMEOUT).unwrap().code, 0);
+    assert_eq!(location_and_state(&lab, running.pid()).unwrap().0, "n2");
     writeln!(stdin).unwrap();
-    assert!(running.finish(PATIENCE).unwrap().text().ends_with("still confined"));
+    assert!(running.finish(WAIT_TIMEOUT).unwrap().text().ends_with("still confined"));
 }
 
 fn as_root(lab: &Lab, script: &str) -> String {
     let running = lab.node(1).exec(&Program::new("sh").args(&["-c", script]).user(User::Root)).unwrap();
-    let finished = running.finish(PATIENCE).unwrap();
-    assert_eq!(finished.code, 0, "{script}: {}", String::from_utf8_lossy(&finished.errors));
+    let finished = running.finish(WAIT_TIMEOUT).unwrap();
+    assert_eq!(finished.code, 0, "{script}: {}", String::from_utf8_lossy(&finished.stderr));
     finished.text()
 }
 
-const STUCK: &str = r#"
+const BLOCKED_IN_VFORK: &str = r#"
 import mmap, os, sys
 kept = [mmap.mmap(os.open(path, os.O_RDONLY), 3, prot=mmap.PROT_READ) for path in ("/tmp/read", "/dev/shm/read")]
 kept.append(mmap.mmap(os.open("/dev/shm/written", os.O_RDWR), 3))

@@ -4,29 +4,31 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 
-use cluster_tests::lab::{Ground, Lab, Program};
-use cluster_tests::support::{PATIENCE, cluster, homecomings, migrate, nobody_is_away, wait_for};
+use cluster_tests::lab::{Backend, Lab, Program};
+use cluster_tests::support::{
+    WAIT_TIMEOUT, cluster, home_return_reasons, migrate, no_process_is_away, wait_for,
+};
 
 /// `mprotect` fails away from home as it does natively.
-pub(crate) fn mprotect(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn read_only_memory_cannot_be_made_writable(backend: Backend) {
+    let lab = cluster(backend, 2);
     for mapped in ["home", "away"] {
         create_as_root(&lab);
-        let output = play(&lab, (FILE, mapped, "mprotect"), |_| ());
+        let output = run_mapper(&lab, (FILE, mapped, "mprotect"), |_| ());
         assert_eq!(content(&lab), ORIGINAL, "mapped {mapped}");
         assert!(output.ends_with("errno 13\noriginal"), "mapped {mapped}: {output}");
     }
-    assert_eq!(homecomings(&lab), Vec::<String>::new());
+    assert_eq!(home_return_reasons(&lab), Vec::<String>::new());
 }
 
 /// Root at the guest modifies the guest's copy. Home accepts the change neither when the family comes home nor when it
 /// exits at the guest.
-pub(crate) fn changed_by_the_guest(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn home_ignores_a_guests_changes_to_read_only_memory(backend: Backend) {
+    let lab = cluster(backend, 2);
     for (mapped, returns) in [("home", true), ("home", false), ("away", true), ("away", false)] {
         create_as_root(&lab);
-        let output = play(&lab, (FILE, mapped, "read"), |pid| {
-            change_copy(&lab);
+        let output = run_mapper(&lab, (FILE, mapped, "read"), |pid| {
+            tamper_with_guest_copy(&lab);
             if returns {
                 migrate(&lab, pid, "home");
             }
@@ -38,33 +40,33 @@ pub(crate) fn changed_by_the_guest(ground: Ground) {
 
 /// Like btrfs and overlayfs, ramfs has device major 0 but is not tmpfs. Its files are regular files, even under
 /// `/dev/shm`.
-pub(crate) fn file_with_the_name_of_memory(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn a_regular_file_under_dev_shm_is_not_treated_as_shared_memory(backend: Backend) {
+    let lab = cluster(backend, 2);
     let path = "/dev/shm/mounted/data";
     let script = format!(
         "mkdir /dev/shm/mounted && mount -t ramfs none /dev/shm/mounted && printf original >{path} && chmod 644 {path}"
     );
     lab.node(1).run(&["sh", "-c", &script]).unwrap();
     for mapped in ["home", "away"] {
-        play(&lab, (path, mapped, "read"), |_| assert_eq!(copy(&lab), None, "mapped {mapped}"));
+        run_mapper(&lab, (path, mapped, "read"), |_| assert_eq!(guest_copy(&lab), None, "mapped {mapped}"));
     }
     lab.node(1).run(&["sh", "-c", "umount --lazy /dev/shm/mounted && rmdir /dev/shm/mounted"]).unwrap();
 }
 
 /// Runs [`MAPPER`] at `n2`, calls `on_mapped` with its PID once it has the mapping there, and returns its output.
-fn play(lab: &Lab, (path, mapped, action): (&str, &str, &str), visit: impl FnOnce(u32)) -> String {
+fn run_mapper(lab: &Lab, (path, mapped, action): (&str, &str, &str), on_mapped: impl FnOnce(u32)) -> String {
     let program = Program::new("python3").args(&["-c", MAPPER, path, mapped, action]);
     let mut running = lab.node(1).exec(&program).unwrap();
     let mut stdin = running.stdin().unwrap();
-    running.wait_for_output(PATIENCE, |output| output == b"started\n").unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"started\n").unwrap();
     migrate(lab, running.pid(), "n2");
     writeln!(stdin).unwrap();
-    running.wait_for_output(PATIENCE, |output| output.ends_with(b"mapped\n")).unwrap();
-    visit(running.pid());
+    running.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"mapped\n")).unwrap();
+    on_mapped(running.pid());
     writeln!(stdin).unwrap();
-    let finished = running.finish(PATIENCE).unwrap();
-    assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.errors));
-    wait_for("the body to exit", || nobody_is_away(lab));
+    let finished = running.finish(WAIT_TIMEOUT).unwrap();
+    assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.stderr));
+    wait_for("the body to exit", || no_process_is_away(lab));
     finished.text()
 }
 
@@ -78,15 +80,15 @@ fn content(lab: &Lab) -> String {
 }
 
 /// Returns the path and offset of the guest's copy of the body's shared memory.
-fn copy(lab: &Lab) -> Option<(String, u64)> {
+fn guest_copy(lab: &Lab) -> Option<(String, u64)> {
     let body = lab.node(2).bodies().unwrap()[0];
     let maps = fs::read_to_string(format!("/proc/{body}/maps")).unwrap();
-    let words: Vec<&str> = maps.lines().find(|line| line.contains("homing-shared"))?.split(' ').collect();
-    Some((format!("/proc/{body}/map_files/{}", words[0]), u64::from_str_radix(words[2], 16).unwrap()))
+    let fields: Vec<&str> = maps.lines().find(|line| line.contains("homing-shared"))?.split(' ').collect();
+    Some((format!("/proc/{body}/map_files/{}", fields[0]), u64::from_str_radix(fields[2], 16).unwrap()))
 }
 
-fn change_copy(lab: &Lab) {
-    let (path, offset) = copy(lab).unwrap();
+fn tamper_with_guest_copy(lab: &Lab) {
+    let (path, offset) = guest_copy(lab).unwrap();
     File::options().write(true).open(path).unwrap().write_all_at(b"tampered", offset).unwrap();
 }
 

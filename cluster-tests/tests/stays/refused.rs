@@ -4,52 +4,52 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 
-use cluster_tests::lab::{Ground, Lab, LabNode, Program, Running, User, is_suspended, resume};
-use cluster_tests::support::{PATIENCE, cluster, migrate, place, wait_for};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User, is_suspended, resume};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, location_and_state, migrate, wait_for};
 
 /// Other processes must see the program's writes to the mapped file, so it cannot leave.
-pub(crate) fn mapped_file(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn a_program_with_a_shared_writable_file_mapping_is_refused(backend: Backend) {
+    let lab = cluster(backend, 2);
     let home = lab.node(1);
     let running = home.exec(&Program::new("python3").args(&["-c", WRITES_A_FILE])).unwrap();
-    running.wait_for_output(PATIENCE, |output| output == b"there\n").unwrap();
-    let part = running.whole();
-    let is_left_alone = || {
-        let before = (stops(part.outer_pid), maps(part.outer_pid));
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
+    let part = running.main_process();
+    let is_untouched = || {
+        let before = (context_switches(part.outer_pid), maps(part.outer_pid));
         let refused = home.homing(&["move", &part.pid.to_string(), "n2"]).unwrap();
-        let reason = String::from_utf8_lossy(&refused.errors).into_owned();
+        let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
         assert_eq!(refused.code, REFUSED, "{reason}");
         assert!(reason.contains("/tmp/data") && reason.contains("writable memory shared"), "{reason}");
-        (stops(part.outer_pid), maps(part.outer_pid)) == before
+        (context_switches(part.outer_pid), maps(part.outer_pid)) == before
     };
     // The process may be scheduled for other reasons, so retry. A stop by homing would show in every attempt.
-    assert!((0..ATTEMPTS).any(|_| is_left_alone()), "process {} was stopped by a refused move", part.pid);
+    assert!((0..ATTEMPTS).any(|_| is_untouched()), "process {} was stopped by a refused move", part.pid);
     let why = home.homing(&["why", &part.pid.to_string()]).unwrap().text();
     assert!(why.contains("/tmp/data"), "{why}");
     assert!(lab.node(2).bodies().unwrap().is_empty());
 }
 
 /// However many reasons there are, the refusal reaches the user and the rest of the cluster.
-pub(crate) fn many_reasons(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn a_thousand_refusal_reasons_break_no_connection(backend: Backend) {
+    let lab = cluster(backend, 2);
     let home = lab.node(1);
     let running = home.exec(&Program::new("python3").args(&["-c", MANY_MAPPINGS])).unwrap();
-    running.wait_for_output(PATIENCE, |output| output == b"there\n").unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
     let refused = home.homing(&["move", &running.pid().to_string(), "n2"]).unwrap();
-    let reason = String::from_utf8_lossy(&refused.errors).into_owned();
+    let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert_eq!(refused.code, REFUSED, "{reason}");
     assert!(reason.contains("writable memory shared") && reason.contains("more reasons"), "{reason}");
     for node in lab.nodes() {
-        let tells = || node.homing(&["events"]).unwrap().text().contains("cannot move");
-        wait_for("the refusal in every node's event log", tells);
+        let has_event = || node.homing(&["events"]).unwrap().text().contains("cannot move");
+        wait_for("the refusal in every node's event log", has_event);
     }
     lab.wait_for_members().unwrap();
 }
 
 /// A setuid-root program must not run at a guest, because root there could then act as root at home.
-pub(crate) fn setuid(ground: Ground) {
-    let lab = Lab::new(ground, 2).unwrap();
-    lab.start_distrustful(&[]).unwrap();
+pub(crate) fn executing_a_setuid_program_brings_a_process_home(backend: Backend) {
+    let lab = Lab::new(backend, 2).unwrap();
+    lab.start_untrusted_cluster(&[]).unwrap();
     let home = lab.node(1);
     install_setuid(home, "/bin/sleep", "root");
     let shell = Program::new("bash").args(&["-c", "read word; exec /tmp/bin/setuid 4248"]).user(User::Worker);
@@ -58,31 +58,33 @@ pub(crate) fn setuid(ground: Ground) {
     writeln!(running.stdin().unwrap(), "go").unwrap();
     wait_for("the process to become root", || runs_as(&running, 0));
     wait_for("the body to exit", || lab.node(2).bodies().unwrap().is_empty());
-    wait_for("the process to be listed at home", || place(&lab, running.pid()).is_some_and(|(at, _)| at == "n1"));
+    wait_for("the process to be listed at home", || {
+        location_and_state(&lab, running.pid()).is_some_and(|(at, _)| at == "n1")
+    });
     let refused = home.homing(&["move", &running.pid().to_string(), "n2"]).unwrap();
-    assert_eq!(refused.code, NOT_ALLOWED, "{}", String::from_utf8_lossy(&refused.errors));
+    assert_eq!(refused.code, NOT_ALLOWED, "{}", String::from_utf8_lossy(&refused.stderr));
 }
 
 /// Credentials are checked when the program is frozen, because it may exec a setuid program after the move was
 /// requested.
-pub(crate) fn setuid_under_way(ground: Ground) {
-    let lab = Lab::new(ground, 2).unwrap();
-    lab.start_distrustful(&[("HOMING_FAIL", "home.to copy:stop")]).unwrap();
+pub(crate) fn a_setuid_exec_during_migration_aborts_the_move(backend: Backend) {
+    let lab = Lab::new(backend, 2).unwrap();
+    lab.start_untrusted_cluster(&[("HOMING_FAIL", "home.to copy:stop")]).unwrap();
     let home = lab.node(1);
-    for (owner, uid, script) in [("root", 0, WAITS), ("daemon", DAEMON, BECOMES_ITS_OWNER)] {
+    for (owner, uid, script) in [("root", 0, WAITS), ("daemon", DAEMON_UID, BECOMES_ITS_OWNER)] {
         install_setuid(home, "/usr/bin/python3", owner);
         let script = format!("read word; exec /tmp/bin/setuid -c '{script}'");
         let mut running = home.exec(&Program::new("bash").args(&["-c", &script]).user(User::Worker)).unwrap();
-        let order = home.start_homing(&["move", &running.pid().to_string(), "n2"]).unwrap();
+        let move_command = home.start_homing(&["move", &running.pid().to_string(), "n2"]).unwrap();
         let stopped = || home.home_wardens().into_iter().find(|warden| is_suspended(*warden));
         wait_for("the home warden to pause before inspecting the program", || stopped().is_some());
         writeln!(running.stdin().unwrap(), "go").unwrap();
-        running.wait_for_output(PATIENCE, |output| output == b"there\n").unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
         assert!(runs_as(&running, uid));
         resume(stopped().unwrap());
-        let told = order.finish(PATIENCE).unwrap();
-        let reason = String::from_utf8_lossy(&told.errors).into_owned();
-        assert_ne!(told.code, 0, "{}", home.logs());
+        let finished = move_command.finish(WAIT_TIMEOUT).unwrap();
+        let reason = String::from_utf8_lossy(&finished.stderr).into_owned();
+        assert_ne!(finished.code, 0, "{}", home.logs());
         assert!(reason.contains("it runs ") && reason.contains("continues at n1"), "{reason}");
         wait_for("the prepared body to be removed", || lab.node(2).bodies().unwrap().is_empty());
         assert!(runs_as(&running, uid), "the program should keep running at home");
@@ -90,26 +92,26 @@ pub(crate) fn setuid_under_way(ground: Ground) {
 }
 
 /// A seccomp filter or CPU limit that a program sets while its memory is being copied still prevents the migration.
-pub(crate) fn tied_under_way(ground: Ground) {
-    let lab = Lab::new(ground, 2).unwrap();
-    lab.start_distrustful(&[("HOMING_FAIL", "home.to copy:stop")]).unwrap();
+pub(crate) fn a_filter_or_cpu_limit_set_during_migration_aborts_the_move(backend: Backend) {
+    let lab = Lab::new(backend, 2).unwrap();
+    lab.start_untrusted_cluster(&[("HOMING_FAIL", "home.to copy:stop")]).unwrap();
     let home = lab.node(1);
     for (script, expected) in [(FILTERS_ITSELF, "seccomp"), (LIMITS_ITSELF, "ulimit -t")] {
         let mut running =
             home.exec(&Program::new("python3").args(&["-c", script]).user(User::Worker)).unwrap();
         let mut stdin = running.stdin().unwrap();
-        let order = home.start_homing(&["move", &running.pid().to_string(), "n2"]).unwrap();
+        let move_command = home.start_homing(&["move", &running.pid().to_string(), "n2"]).unwrap();
         let stopped = || home.home_wardens().into_iter().find(|warden| is_suspended(*warden));
         wait_for("the home warden to pause before inspecting the program", || stopped().is_some());
         writeln!(stdin, "go").unwrap();
-        running.wait_for_output(PATIENCE, |output| output == b"there\n").unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
         resume(stopped().unwrap());
-        let told = order.finish(PATIENCE).unwrap();
-        let reason = String::from_utf8_lossy(&told.errors).into_owned();
-        assert_ne!(told.code, 0, "{}", home.logs());
+        let finished = move_command.finish(WAIT_TIMEOUT).unwrap();
+        let reason = String::from_utf8_lossy(&finished.stderr).into_owned();
+        assert_ne!(finished.code, 0, "{}", home.logs());
         assert!(reason.contains(expected) && reason.contains("continues at n1"), "{reason}");
         writeln!(stdin, "on").unwrap();
-        running.wait_for_output(PATIENCE, |output| output == b"there\non\n").unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\non\n").unwrap();
     }
 }
 
@@ -121,8 +123,8 @@ fn install_setuid(home: &LabNode, program: &str, owner: &str) {
     home.run(&["install", "-o", owner, "-m", "4755", program, "/tmp/bin/setuid"]).unwrap();
 }
 
-fn runs_as(running: &Running, uid: u32) -> bool {
-    fs::metadata(format!("/proc/{}", running.outer_pid())).is_ok_and(|of| of.uid() == uid)
+fn runs_as(running: &RunningProgram, uid: u32) -> bool {
+    fs::metadata(format!("/proc/{}", running.outer_pid())).is_ok_and(|metadata| metadata.uid() == uid)
 }
 
 /// A script with 1000 shared writable mappings, each of which is a separate reason for refusal.
@@ -178,10 +180,10 @@ time.sleep(4248)
 "#;
 
 /// UID of the user `daemon` on every system.
-const DAEMON: u32 = 1;
+const DAEMON_UID: u32 = 1;
 
 /// Returns a process's context switch counts. Stopping and resuming an idle process increases them.
-fn stops(pid: u32) -> String {
+fn context_switches(pid: u32) -> String {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     status.lines().filter(|line| line.contains("ctxt_switches")).collect()
 }

@@ -3,62 +3,66 @@
 
 use std::fmt::Write as _;
 
-use cluster_tests::lab::{Ground, Lab, LabNode, Program, User, homing, kill};
-use cluster_tests::support::{PATIENCE, cluster, migrate, restart, wait_for};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, User, homing, kill};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, migrate, restart_agents, wait_for};
 
-pub(crate) fn planted(ground: Ground) {
-    let lab = cluster(ground, 3);
+pub(crate) fn a_programs_secrets_appear_in_no_log_or_output(backend: Backend) {
+    let lab = cluster(backend, 3);
     // Enable the most verbose logging in agents and wardens.
-    restart(&lab, 1..=3, &[], &[("HOMING_LOG", "debug")]);
+    restart_agents(&lab, 1..=3, &[], &[("HOMING_LOG", "debug")]);
     let home = lab.node(1);
-    home.write_file("/tmp/keeper", KEEPER.as_bytes()).unwrap();
+    home.write_file("/tmp/keeper", SECRET_HOLDER_SCRIPT.as_bytes()).unwrap();
     let run = ["run", "--", "python3", "-u", "/tmp/keeper", "planted-argument"];
     let program = Program::new(homing().unwrap()).args(&run).env("PASSWORD", "planted-variable");
-    let keeper = home.exec(&program).unwrap();
-    keeper.wait_for_output(PATIENCE, |output| output.starts_with(b"at work")).unwrap();
-    let pid = keeper.pid().to_string();
-    let mut said = String::new();
+    let secret_holder = home.exec(&program).unwrap();
+    secret_holder.wait_for_output(WAIT_TIMEOUT, |output| output.starts_with(b"at work")).unwrap();
+    let pid = secret_holder.pid().to_string();
+    let mut all_output = String::new();
     for to in ["n2", "n3", "home", "n4", "n2"] {
         match to {
-            "n4" => said += &ask(home, User::Root, &["move", &pid, to]),
-            _ => migrate(&lab, keeper.pid(), to),
+            "n4" => all_output += &homing_output(home, User::Root, &["move", &pid, to]),
+            _ => migrate(&lab, secret_holder.pid(), to),
         }
-        said += &outputs(&lab, &pid);
+        all_output += &outsider_output(&lab, &pid);
     }
     kill(home.agent_pid().unwrap());
     wait_for("the agent to exit", || home.agent_pid().is_none());
     home.start_agent_with(&[], &[("HOMING_LOG", "debug")]).unwrap();
     lab.wait_for_members().unwrap();
-    said += &outputs(&lab, &pid);
+    all_output += &outsider_output(&lab, &pid);
     // The owner and root can see the arguments, even while the program is away. No user can see its memory or
     // environment.
     for user in [User::Root, User::Worker] {
-        wait_for("the arguments to be listed", || ask(home, user, &["ps", "--json"]).contains("planted-argument"));
-        let listed = ask(home, user, &["ps", "--json"]);
+        wait_for("the arguments to be listed", || {
+            homing_output(home, user, &["ps", "--json"]).contains("planted-argument")
+        });
+        let listed = homing_output(home, user, &["ps", "--json"]);
         assert!(!listed.contains("planted-variable") && !listed.contains("planted-memory"), "{listed}");
     }
     kill(lab.node(2).guest_wardens()[0]);
-    assert_ne!(keeper.finish(PATIENCE).unwrap().code, 0);
-    wait_for("the loss in the event log", || ask(home, User::Root, &["events"]).contains("with status 75"));
-    said += &outputs(&lab, &pid);
-    assert!(said.len() > 1000 && !said.contains("planted-"), "{said}");
+    assert_ne!(secret_holder.finish(WAIT_TIMEOUT).unwrap().code, 0);
+    wait_for("the loss in the event log", || {
+        homing_output(home, User::Root, &["events"]).contains("with status 75")
+    });
+    all_output += &outsider_output(&lab, &pid);
+    assert!(all_output.len() > 1000 && !all_output.contains("planted-"), "{all_output}");
     for node in lab.nodes() {
-        let places = ["-rla", "planted-", "/run/homing", "/var/lib/homing", "/var/log", "/tmp"];
+        let grep_args = ["-rla", "planted-", "/run/homing", "/var/lib/homing", "/var/log", "/tmp"];
         let found = node
-            .exec(&Program::new("grep").args(&places).user(User::Root))
+            .exec(&Program::new("grep").args(&grep_args).user(User::Root))
             .unwrap()
-            .finish(PATIENCE)
+            .finish(WAIT_TIMEOUT)
             .unwrap();
         // Only the file that the program itself wrote at home may contain the secret.
-        let own = if node.name() == "n1" { "/tmp/kept" } else { "" };
-        assert_eq!(found.text(), own, "files with secrets at {}", node.name());
+        let expected_files = if node.name() == "n1" { "/tmp/kept" } else { "" };
+        assert_eq!(found.text(), expected_files, "files with secrets at {}", node.name());
         println!("{}: no secret in {} bytes of logs", node.name(), node.logs().len());
     }
 }
 
 /// Returns the command output available to users other than the owner and home's root.
-fn outputs(lab: &Lab, pid: &str) -> String {
-    let mut said = String::new();
+fn outsider_output(lab: &Lab, pid: &str) -> String {
+    let mut all_output = String::new();
     for node in lab.nodes() {
         for verb in [
             &["ps", "--all", "--json"][..],
@@ -75,21 +79,25 @@ fn outputs(lab: &Lab, pid: &str) -> String {
                 "--clear-groups",
                 &homing.to_string_lossy(),
             ]);
-            let finished = node.exec(&as_user.args(verb).user(User::Root)).unwrap().finish(PATIENCE).unwrap();
-            write!(said, "{}{}", finished.text(), String::from_utf8_lossy(&finished.errors)).unwrap();
+            let finished =
+                node.exec(&as_user.args(verb).user(User::Root)).unwrap().finish(WAIT_TIMEOUT).unwrap();
+            write!(all_output, "{}{}", finished.text(), String::from_utf8_lossy(&finished.stderr)).unwrap();
         }
     }
-    said
+    all_output
 }
 
-fn ask(node: &LabNode, user: User, args: &[&str]) -> String {
-    let finished =
-        node.exec(&Program::new(homing().unwrap()).args(args).user(user)).unwrap().finish(PATIENCE).unwrap();
-    finished.text() + &String::from_utf8_lossy(&finished.errors)
+fn homing_output(node: &LabNode, user: User, args: &[&str]) -> String {
+    let finished = node
+        .exec(&Program::new(homing().unwrap()).args(args).user(user))
+        .unwrap()
+        .finish(WAIT_TIMEOUT)
+        .unwrap();
+    finished.text() + &String::from_utf8_lossy(&finished.stderr)
 }
 
 /// A script whose secret also passes through system calls, on a file and a pipe.
-const KEEPER: &str = r#"
+const SECRET_HOLDER_SCRIPT: &str = r#"
 import os, time
 secret = b'yromem-detnalp'[::-1]
 kept = os.open('/tmp/kept', os.O_CREAT | os.O_RDWR, 0o600)

@@ -3,74 +3,83 @@
 use std::io::Write;
 use std::time::Duration;
 
-use cluster_tests::lab::{Ground, Program};
+use cluster_tests::lab::{Backend, Program};
 use cluster_tests::programs::GuestProgram;
-use cluster_tests::support::{PATIENCE, cluster, migrate, nobody_is_away, place, wait_for};
+use cluster_tests::support::{
+    WAIT_TIMEOUT, cluster, location_and_state, migrate, no_process_is_away, wait_for,
+};
 use tempfile::TempDir;
 
 /// Moving any one of the processes migrates all of them, and their shared memory is sent once.
-pub(crate) fn together(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn processes_that_share_memory_migrate_together(backend: Backend) {
+    let lab = cluster(backend, 2);
     let home = lab.node(1);
     let directory = TempDir::new().unwrap();
     home.install(&GuestProgram::Sharing.build(directory.path()).unwrap(), "/tmp/sharing").unwrap();
     let running = home.exec(&Program::new("/tmp/sharing").args(&["100000000"])).unwrap();
-    let child = running.child("sharing", PATIENCE).unwrap();
+    let child = running.child("sharing", WAIT_TIMEOUT).unwrap();
     wait_for("all four processes to be listed", || {
         lab.node(1).homing(&["ps", "--all"]).unwrap().text().matches("sharing").count() == 4
     });
     let moved = home.homing(&["move", &child.pid.to_string(), "n2"]).unwrap();
-    assert_eq!(moved.code, 0, "{}", String::from_utf8_lossy(&moved.errors));
+    assert_eq!(moved.code, 0, "{}", String::from_utf8_lossy(&moved.stderr));
     for pid in [running.pid(), child.pid] {
-        wait_for("the process to be listed at n2", || place(&lab, pid).is_some_and(|(at, _)| at == "n2"));
+        wait_for("the process to be listed at n2", || {
+            location_and_state(&lab, pid).is_some_and(|(at, _)| at == "n2")
+        });
     }
     assert_eq!(lab.node(2).bodies().unwrap().len(), 4);
     migrate(&lab, running.pid(), "home");
-    wait_for("the bodies to exit", || nobody_is_away(&lab));
+    wait_for("the bodies to exit", || no_process_is_away(&lab));
 }
 
 /// Python's locks, pools, queues and named shared memory are created at a guest. None of them brings the program home.
-pub(crate) fn made_away(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn shared_memory_created_at_a_guest_works_there(backend: Backend) {
+    let lab = cluster(backend, 2);
     let home = lab.node(1);
-    let play = |goes_away: bool| {
+    let run_script = |is_migrated: bool| {
         let mut running = home.exec(&Program::new("python3").args(&["-c", MULTIPROCESSING])).unwrap();
-        running.wait_for_output(PATIENCE, |output| output == b"there\n").unwrap();
+        running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
         let pid = running.pid();
-        if goes_away {
+        if is_migrated {
             migrate(&lab, pid, "n2");
         }
         let mut stdin = running.stdin().unwrap();
         writeln!(stdin, "go").unwrap();
-        running.wait_for_output(PATIENCE, |output| output.ends_with(b"done\n")).unwrap();
-        if goes_away {
-            assert_eq!(place(&lab, pid).unwrap().0, "n2", "{}", home.homing(&["events"]).unwrap().text());
+        running.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"done\n")).unwrap();
+        if is_migrated {
+            assert_eq!(
+                location_and_state(&lab, pid).unwrap().0,
+                "n2",
+                "{}",
+                home.homing(&["events"]).unwrap().text()
+            );
             migrate(&lab, pid, "home");
         }
         writeln!(stdin, "end").unwrap();
-        let finished = running.finish(PATIENCE).unwrap();
+        let finished = running.finish(WAIT_TIMEOUT).unwrap();
         (finished.code, finished.text())
     };
-    assert_eq!(play(true), play(false));
+    assert_eq!(run_script(true), run_script(false));
 }
 
 /// Named shared memory is visible to every process at home. An `open` blocks until the content has come home.
-pub(crate) fn wanted_at_home(ground: Ground) {
-    let lab = cluster(ground, 2);
+pub(crate) fn opening_shared_memory_at_home_returns_its_current_content(backend: Backend) {
+    let lab = cluster(backend, 2);
     let home = lab.node(1);
-    let mut running = home.exec(&Program::new("python3").args(&["-c", NAMED])).unwrap();
-    running.wait_for_output(PATIENCE, |output| output == b"there\n").unwrap();
+    let mut running = home.exec(&Program::new("python3").args(&["-c", NAMED_MEMORY_SCRIPT])).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"there\n").unwrap();
     let pid = running.pid();
     migrate(&lab, pid, "n2");
     let mut stdin = running.stdin().unwrap();
     writeln!(stdin, "go").unwrap();
-    running.wait_for_output(PATIENCE, |output| output.ends_with(b"written\n")).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output.ends_with(b"written\n")).unwrap();
     let reader = home.exec(&Program::new("head").args(&["-c", "12", "/dev/shm/board"])).unwrap();
-    let read = reader.finish(PATIENCE).unwrap();
-    assert_eq!(read.text(), "written away", "{}", String::from_utf8_lossy(&read.errors));
-    wait_for("the body to exit", || nobody_is_away(&lab));
-    let told = "came home by itself, for shared memory that others open";
-    wait_for(told, || home.homing(&["events"]).unwrap().text().contains(told));
+    let read = reader.finish(WAIT_TIMEOUT).unwrap();
+    assert_eq!(read.text(), "written away", "{}", String::from_utf8_lossy(&read.stderr));
+    wait_for("the body to exit", || no_process_is_away(&lab));
+    let expected_event = "came home by itself, for shared memory that others open";
+    wait_for(expected_event, || home.homing(&["events"]).unwrap().text().contains(expected_event));
     writeln!(stdin, "end").unwrap();
     assert_eq!(running.finish(Duration::from_secs(20)).unwrap().code, 0);
 }
@@ -114,7 +123,7 @@ board.close()
 board.unlink()
 "#;
 
-const NAMED: &str = r#"
+const NAMED_MEMORY_SCRIPT: &str = r#"
 import mmap, os, sys
 file = os.open("/dev/shm/board", os.O_RDWR | os.O_CREAT, 0o666)
 os.truncate(file, 5000)

@@ -2,18 +2,18 @@
 
 /// The expected outcome when a program is migrated at each of its pause points ("stations").
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Course {
+pub(crate) enum ExpectedOutcome {
     /// The program migrates to every target and stays there.
     Moves,
     /// The program migrates, then comes home by itself for this reason.
     ComesHome(&'static str),
     /// The migration is refused with this message.
-    Stays(&'static str),
+    Refused(&'static str),
 }
 
-use Course::{ComesHome, Moves, Stays};
+use ExpectedOutcome::{ComesHome, Moves, Refused};
 
-pub(crate) const ALL: &[(&str, Course)] = &[
+pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     // calls.c
     ("socket_filter", ComesHome("setsockopt with level 1, option 26")),
     ("queue_notifies_a_thread", ComesHome("mq_notify")),
@@ -69,7 +69,7 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("sealed_memory", ComesHome("mseal")),
     ("sparse_memory", Moves),
     ("many_mappings", Moves),
-    ("too_many_mappings", Stays("at most 30,000")),
+    ("too_many_mappings", Refused("at most 30,000")),
     ("too_many_mappings_that_were_made_away", ComesHome("shmdt")),
     ("stack_that_grows_during_a_move", Moves),
     ("guard_pages", Moves),
@@ -94,13 +94,13 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("named_memory_after_a_kill", Moves),
     ("shared_memory_is_given_back", Moves),
     ("removed_segment", Moves),
-    ("segment_that_others_can_attach", Stays("other processes can attach")),
+    ("segment_that_others_can_attach", Refused("other processes can attach")),
     ("child_with_the_same_memory", ComesHome("clone with CLONE_VM")),
     // process.c
     ("first_thread_ends", ComesHome("the end of its first thread")),
-    ("own_process_numbers", Stays("first process of a container")),
+    ("own_process_numbers", Refused("first process of a container")),
     ("limit_on_addresses", Moves),
-    ("limit_on_processor_time", Stays("ulimit -t")),
+    ("limit_on_processor_time", Refused("ulimit -t")),
     ("large_stack", Moves),
     ("affinity_and_policy", Moves),
     ("name_of_a_thread", Moves),

@@ -8,23 +8,36 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Ground, Lab, Program};
+use cluster_tests::lab::{Backend, Lab, Program};
 use cluster_tests::programs::transparency;
-use cluster_tests::support::{PATIENCE, cluster, homecomings, try_to_migrate, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, cluster, home_return_reasons, try_to_migrate, wait_for};
 use tempfile::TempDir;
 
-use cases::Course;
+use cases::ExpectedOutcome;
 
 fn main() -> ExitCode {
-    let add =
-        |tests: Tests, &(name, course)| tests.on_namespaces(name, move || compare(&lab(), name, course));
+    let add = |tests: Tests, &(name, outcome)| {
+        tests.on_namespaces(name, move || compare_with_native(&lab(), name, outcome))
+    };
     cases::ALL
         .iter()
         .fold(Tests::new(), add)
-        .on_namespaces("a_mapped_file_that_root_cannot_read_keeps_a_program_home", settings::private_file)
-        .on_namespaces("a_mapped_file_migrates_despite_root_squash", settings::squashed_root)
-        .on_namespaces("nscd_caches_are_not_mapped_while_away", settings::name_caches)
-        .on_namespaces("a_mapped_file_too_large_for_the_guest_brings_a_program_home", settings::large_file)
+        .on_namespaces(
+            "a_mapped_file_that_root_cannot_read_keeps_a_program_home",
+            settings::a_mapped_file_that_root_cannot_read_keeps_a_program_home,
+        )
+        .on_namespaces(
+            "a_mapped_file_migrates_despite_root_squash",
+            settings::a_mapped_file_migrates_despite_root_squash,
+        )
+        .on_namespaces(
+            "nscd_caches_are_not_mapped_while_away",
+            settings::nscd_caches_are_not_mapped_while_away,
+        )
+        .on_namespaces(
+            "a_mapped_file_too_large_for_the_guest_brings_a_program_home",
+            settings::a_mapped_file_too_large_for_the_guest_brings_a_program_home,
+        )
         .on_namespaces(
             "a_large_mapped_file_of_a_confined_program",
             settings::large_file_of_a_confined_program,
@@ -35,61 +48,90 @@ fn main() -> ExitCode {
         .on_namespaces("a_large_mapped_file_on_an_old_kernel", || {
             settings::large_file_with_private_pages(&[("HOMING_FAIL", "kernel:old")])
         })
-        .on_namespaces("shared_memory_migrates_with_memfd_noexec", settings::memfd_noexec)
-        .on_namespaces("protected_arguments_work_on_an_old_kernel", settings::protection_on_old_kernel)
-        .on_namespaces("a_crash_terminates_the_program_even_if_it_cannot_come_home", settings::crash_without_return)
+        .on_namespaces(
+            "shared_memory_migrates_with_memfd_noexec",
+            settings::shared_memory_migrates_with_memfd_noexec,
+        )
+        .on_namespaces(
+            "protected_arguments_work_on_an_old_kernel",
+            settings::protected_arguments_work_on_an_old_kernel,
+        )
+        .on_namespaces(
+            "a_crash_terminates_the_program_even_if_it_cannot_come_home",
+            settings::a_crash_terminates_the_program_even_if_it_cannot_come_home,
+        )
         .on_namespaces("a_signal_before_the_first_call_dumps_the_body", settings::core_before_first_call)
         .on_namespaces("timeouts_hold_through_a_tracked_departure", settings::tracked_departure)
         .on_namespaces("timeouts_hold_through_a_departure_that_fails", settings::failed_departure)
-        .on_namespaces("a_sleep_is_not_restarted_by_failed_moves_home", settings::failed_returns)
-        .on_namespaces("signals_are_delivered_after_a_failed_move_between_guests", settings::failed_hop)
-        .on_namespaces("anonymous_memory_mapped_over_a_file_stays_zero", settings::tracked_anonymous_memory)
+        .on_namespaces(
+            "a_sleep_is_not_restarted_by_failed_moves_home",
+            settings::a_sleep_is_not_restarted_by_failed_moves_home,
+        )
+        .on_namespaces(
+            "signals_are_delivered_after_a_failed_move_between_guests",
+            settings::signals_are_delivered_after_a_failed_move_between_guests,
+        )
+        .on_namespaces(
+            "anonymous_memory_mapped_over_a_file_stays_zero",
+            settings::anonymous_memory_mapped_over_a_file_stays_zero,
+        )
         .run()
 }
 
 fn lab() -> Lab {
-    let lab = cluster(Ground::Namespaces, 3);
+    let lab = cluster(Backend::Namespaces, 3);
     let directory = TempDir::new().unwrap();
     lab.node(1).install(&transparency(directory.path()).unwrap(), PROGRAM).unwrap();
     lab
 }
 
-fn compare(lab: &Lab, name: &str, course: Course) {
-    let native = play(lab, name, |_, _| ());
-    assert!(native.1.contains(STATION) && !native.1.contains("wrong"), "the native run failed: {}", native.1);
-    let moved = play(lab, name, |pid, to| match (try_to_migrate(lab, pid, to), course) {
-        (Err(said), Course::Stays(reason)) => assert!(said.contains(reason), "{said}"),
-        (Ok(()), Course::Moves | Course::ComesHome(_)) => {}
-        (order, _) => panic!("the move returned {order:?}, expected {course:?}"),
+fn compare_with_native(lab: &Lab, name: &str, outcome: ExpectedOutcome) {
+    let native = run_case(lab, name, |_, _| ());
+    assert!(
+        native.1.contains(PAUSE_MARKER) && !native.1.contains("wrong"),
+        "the native run failed: {}",
+        native.1
+    );
+    let moved = run_case(lab, name, |pid, to| match (try_to_migrate(lab, pid, to), outcome) {
+        (Err(message), ExpectedOutcome::Refused(reason)) => assert!(message.contains(reason), "{message}"),
+        (Ok(()), ExpectedOutcome::Moves | ExpectedOutcome::ComesHome(_)) => {}
+        (result, _) => panic!("the move returned {result:?}, expected {outcome:?}"),
     });
-    assert!(moved == native, "the native run gave {native:?}, but the migrated run exited with {}:\n{}\n{}", moved.0, moved.1, lab.node(1).logs());
-    let expected = if let Course::ComesHome(what) = course { vec![what] } else { Vec::new() };
-    assert_eq!(homecomings(lab), expected);
+    assert!(
+        moved == native,
+        "the native run gave {native:?}, but the migrated run exited with {}:\n{}\n{}",
+        moved.0,
+        moved.1,
+        lab.node(1).logs()
+    );
+    let expected = if let ExpectedOutcome::ComesHome(cause) = outcome { vec![cause] } else { Vec::new() };
+    assert_eq!(home_return_reasons(lab), expected);
 }
 
 /// Runs a case to completion, and calls `on_pause` with its PID and the next target at each pause point.
-fn play(lab: &Lab, name: &str, visit: impl Fn(u32, &str)) -> (i32, String) {
+fn run_case(lab: &Lab, name: &str, on_pause: impl Fn(u32, &str)) -> (i32, String) {
     let program = Program::new(PROGRAM).args(&[name]).env("LARGE", &"x".repeat(ENVIRONMENT_BYTES));
     let mut running = lab.node(1).exec(&program).unwrap();
     let mut stdin = running.stdin().unwrap();
     for (passed, to) in ["n2", "n3", "home"].into_iter().cycle().enumerate() {
-        let mut waits = false;
+        let mut is_paused = false;
         wait_for("the program to pause or exit", || {
-            waits = String::from_utf8_lossy(&running.output_so_far()).matches(STATION).count() > passed;
-            waits || running.has_ended().unwrap()
+            is_paused =
+                String::from_utf8_lossy(&running.output_so_far()).matches(PAUSE_MARKER).count() > passed;
+            is_paused || running.has_exited().unwrap()
         });
-        if !waits {
+        if !is_paused {
             break;
         }
-        visit(running.pid(), to);
+        on_pause(running.pid(), to);
         writeln!(stdin).unwrap();
     }
-    let finished = running.finish(PATIENCE).unwrap();
+    let finished = running.finish(WAIT_TIMEOUT).unwrap();
     (finished.code, finished.text())
 }
 
 const PROGRAM: &str = "/tmp/transparency";
-const STATION: &str = "station";
+const PAUSE_MARKER: &str = "station";
 
 /// Size of a filler variable, so that the arguments and the stack do not share a page.
 const ENVIRONMENT_BYTES: usize = 9000;

@@ -3,91 +3,93 @@
 use std::io::Write;
 
 use cluster_tests::lab::{Lab, Program, User, homing};
-use cluster_tests::support::{PATIENCE, homecomings, migrate, restart, try_to_migrate, wait_for};
+use cluster_tests::support::{
+    WAIT_TIMEOUT, home_return_reasons, migrate, restart_agents, try_to_migrate, wait_for,
+};
 
-use super::cases::Course;
-use super::{PROGRAM, compare, lab, play};
+use super::cases::ExpectedOutcome;
+use super::{PROGRAM, compare_with_native, lab, run_case};
 
-pub(crate) fn private_file() {
+pub(crate) fn a_mapped_file_that_root_cannot_read_keeps_a_program_home() {
     let lab = lab();
     let server =
         lab.node(1).exec(&Program::new(PROGRAM).args(&["serve_private_file"]).user(User::Root)).unwrap();
-    server.wait_for_output(PATIENCE, |output| output == b"mounted\n").unwrap();
+    server.wait_for_output(WAIT_TIMEOUT, |output| output == b"mounted\n").unwrap();
     let reason = "a mapped file that root may not read";
-    compare(&lab, "private_file_mapped_at_home", Course::Stays(reason));
-    compare(&lab, "private_file_mapped_away", Course::ComesHome(reason));
+    compare_with_native(&lab, "private_file_mapped_at_home", ExpectedOutcome::Refused(reason));
+    compare_with_native(&lab, "private_file_mapped_away", ExpectedOutcome::ComesHome(reason));
 }
 
 /// The file system emulates NFS with `root_squash`.
-pub(crate) fn squashed_root() {
+pub(crate) fn a_mapped_file_migrates_despite_root_squash() {
     let lab = lab();
     let server = lab
         .node(1)
         .exec(&Program::new(PROGRAM).args(&["serve_with_squashed_root"]).user(User::Root))
         .unwrap();
-    server.wait_for_output(PATIENCE, |output| output == b"mounted\n").unwrap();
-    compare(&lab, "private_file_that_is_read_everywhere", Course::Moves);
+    server.wait_for_output(WAIT_TIMEOUT, |output| output == b"mounted\n").unwrap();
+    compare_with_native(&lab, "private_file_that_is_read_everywhere", ExpectedOutcome::Moves);
 }
 
 /// While the program is away, both nscd cache headers make the C library use the daemon's socket, and `mmap` fails with
 /// `ENODEV`.
-pub(crate) fn name_caches() {
+pub(crate) fn nscd_caches_are_not_mapped_while_away() {
     let lab = lab();
     let daemon =
         lab.node(1).exec(&Program::new(PROGRAM).args(&["serve_name_caches"]).user(User::Root)).unwrap();
-    daemon.wait_for_output(PATIENCE, |output| output == b"serving\n").unwrap();
+    daemon.wait_for_output(WAIT_TIMEOUT, |output| output == b"serving\n").unwrap();
     let away = "station\nstatus 2, collecting 1, running 0, errno 19\n";
     let expected = format!("{away}{away}station\nstatus 1, collecting 0, running 1, errno 0");
-    assert_eq!(play(&lab, "look_into_name_caches", |pid, to| migrate(&lab, pid, to)), (0, expected));
+    assert_eq!(run_case(&lab, "look_into_name_caches", |pid, to| migrate(&lab, pid, to)), (0, expected));
 }
 
-pub(crate) fn large_file() {
+pub(crate) fn a_mapped_file_too_large_for_the_guest_brings_a_program_home() {
     let lab = lab();
-    restart(&lab, 2..=2, &["--guest-memory", "16M"], &[]);
-    compare(&lab, "scan_of_a_large_file", Course::Moves);
+    restart_agents(&lab, 2..=2, &["--guest-memory", "16M"], &[]);
+    compare_with_native(&lab, "scan_of_a_large_file", ExpectedOutcome::Moves);
     let reason = "mapped files that its guest has no memory for";
-    compare(&lab, "scan_of_a_large_file_with_little_room", Course::ComesHome(reason));
+    compare_with_native(&lab, "scan_of_a_large_file_with_little_room", ExpectedOutcome::ComesHome(reason));
 }
 
 pub(crate) fn large_file_with_private_pages(env: &[(&str, &str)]) {
     let lab = lab();
-    restart(&lab, 2..=2, &["--guest-memory", "16M"], env);
-    compare(&lab, "scan_of_a_large_file_with_private_pages", Course::Moves);
+    restart_agents(&lab, 2..=2, &["--guest-memory", "16M"], env);
+    compare_with_native(&lab, "scan_of_a_large_file_with_private_pages", ExpectedOutcome::Moves);
 }
 
 pub(crate) fn large_file_of_a_confined_program() {
     let lab = lab();
-    restart(&lab, 2..=2, &["--guest-memory", "16M"], &[]);
+    restart_agents(&lab, 2..=2, &["--guest-memory", "16M"], &[]);
     let run = ["run", "--confine", "compute", "--", PROGRAM, "scan_of_a_large_file"];
     let mut running = lab.node(1).exec(&Program::new(homing().unwrap()).args(&run)).unwrap();
-    running.wait_for_output(PATIENCE, |output| output == b"station\n").unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"station\n").unwrap();
     migrate(&lab, running.pid(), "n2");
     writeln!(running.stdin().unwrap()).unwrap();
-    let finished = running.finish(PATIENCE).unwrap();
+    let finished = running.finish(WAIT_TIMEOUT).unwrap();
     assert_eq!((finished.code, finished.text().as_str()), (0, "station"));
 }
 
 /// `vm.memfd_noexec` is set per PID namespace, and so per node. Kernels before 6.3 do not have it.
-pub(crate) fn memfd_noexec() {
+pub(crate) fn shared_memory_migrates_with_memfd_noexec() {
     let lab = lab();
     for node in lab.nodes() {
         node.run(&["sysctl", "--ignore", "vm.memfd_noexec=1"]).unwrap();
     }
-    compare(&lab, "memory_that_nobody_has_mapped", Course::Moves);
+    compare_with_native(&lab, "memory_that_nobody_has_mapped", ExpectedOutcome::Moves);
 }
 
 /// Without `PROCMAP_QUERY` the protection is read from the text of `/proc/PID/maps`.
-pub(crate) fn protection_on_old_kernel() {
+pub(crate) fn protected_arguments_work_on_an_old_kernel() {
     let lab = lab();
-    restart(&lab, 2..=2, &[], &[("HOMING_FAIL", "kernel:old")]);
-    compare(&lab, "protected_arguments", Course::Moves);
+    restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", "kernel:old")]);
+    compare_with_native(&lab, "protected_arguments", ExpectedOutcome::Moves);
 }
 
 /// The child is still killed by its signal, but writes no core dump.
-pub(crate) fn crash_without_return() {
+pub(crate) fn a_crash_terminates_the_program_even_if_it_cannot_come_home() {
     let lab = lab();
-    restart(&lab, 2..=2, &[], &[("HOMING_FAIL", "pages:damage 1")]);
-    let (code, output) = play(&lab, "core_of_a_fault", |pid, to| migrate(&lab, pid, to));
+    restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", "pages:damage 1")]);
+    let (code, output) = run_case(&lab, "core_of_a_fault", |pid, to| migrate(&lab, pid, to));
     assert!(code == 0 && output.contains("status = 11\n"), "{code}: {output}");
 }
 
@@ -95,11 +97,11 @@ pub(crate) fn crash_without_return() {
 pub(crate) fn core_before_first_call() {
     let lab = lab();
     let running = lab.node(1).exec(&Program::new(PROGRAM).args(&["spin_with_core_files"])).unwrap();
-    running.wait_for_output(PATIENCE, |output| !output.is_empty()).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| !output.is_empty()).unwrap();
     migrate(&lab, running.pid(), "n2");
     lab.node(1).run(&["kill", "-QUIT", &running.pid().to_string()]).unwrap();
-    assert_eq!(running.finish(PATIENCE).unwrap().code, 128 + 3);
-    assert_eq!(homecomings(&lab), ["a core dump after signal 3"]);
+    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().code, 128 + 3);
+    assert_eq!(home_return_reasons(&lab), ["a core dump after signal 3"]);
 }
 
 pub(crate) fn tracked_departure() {
@@ -109,13 +111,13 @@ pub(crate) fn tracked_departure() {
 /// The guest fails after the freeze.
 pub(crate) fn failed_departure() {
     let lab = lab();
-    restart(&lab, 2..=2, &[], &[("HOMING_FAIL", "guest.accept:kill")]);
+    restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", "guest.accept:kill")]);
     assert_timeouts_hold(&lab, false);
 }
 
 /// Orders a departure halfway through ten kinds of waits.
 fn assert_timeouts_hold(lab: &Lab, departs: bool) {
-    let (code, output) = play(lab, "timeouts_of_a_large_program", |pid, to| {
+    let (code, output) = run_case(lab, "timeouts_of_a_large_program", |pid, to| {
         assert_eq!(try_to_migrate(lab, pid, to).is_ok(), departs);
     });
     assert_eq!((code, output.matches("early 0, late 0").count()), (0, 10), "{output}");
@@ -123,40 +125,44 @@ fn assert_timeouts_hold(lab: &Lab, departs: bool) {
 }
 
 /// If each failed migration restarted the sleep, it would never finish.
-pub(crate) fn failed_returns() {
+pub(crate) fn a_sleep_is_not_restarted_by_failed_moves_home() {
     let lab = lab();
-    restart(&lab, 2..=2, &[], &[("HOMING_FAIL", "pages:damage 1")]);
+    restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", "pages:damage 1")]);
     let mut running = lab.node(1).exec(&Program::new(PROGRAM).args(&["long_sleep"])).unwrap();
-    running.wait_for_output(PATIENCE, |output| !output.is_empty()).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| !output.is_empty()).unwrap();
     migrate(&lab, running.pid(), "n2");
     writeln!(running.stdin().unwrap()).unwrap();
     let mut failures = 0;
     wait_for("the sleep to finish", || {
         failures += usize::from(
-            try_to_migrate(&lab, running.pid(), "home").is_err_and(|said| said.contains("corrupted")),
+            try_to_migrate(&lab, running.pid(), "home").is_err_and(|message| message.contains("corrupted")),
         );
-        running.has_ended().unwrap()
+        running.has_exited().unwrap()
     });
     assert!(failures > 0, "no move home failed");
-    assert_eq!(running.finish(PATIENCE).unwrap().code, 0);
+    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().code, 0);
 }
 
 /// When the migration fails, home has already captured the handler's signal mask for the next guest.
-pub(crate) fn failed_hop() {
-    play_with_failed_hop("handler_that_a_failed_move_meets");
+pub(crate) fn signals_are_delivered_after_a_failed_move_between_guests() {
+    run_with_failed_hop("handler_that_a_failed_move_meets");
 }
 
 /// The pre-copy of the failed migration has registered all anonymous memory with the userfaultfd.
-pub(crate) fn tracked_anonymous_memory() {
-    play_with_failed_hop("anonymous_memory_over_a_file");
+pub(crate) fn anonymous_memory_mapped_over_a_file_stays_zero() {
+    run_with_failed_hop("anonymous_memory_over_a_file");
 }
 
 /// Runs a case with two pause points, whose second migration fails after its memory was sent.
-fn play_with_failed_hop(name: &str) {
+fn run_with_failed_hop(name: &str) {
     let lab = lab();
-    restart(&lab, 3..=3, &[], &[("HOMING_FAIL", "guest.accept:kill")]);
-    let (code, output) = play(&lab, name, |pid, to| {
-        assert_eq!(try_to_migrate(&lab, pid, to).is_ok(), to == "n2", "unexpected result of the move to {to}");
+    restart_agents(&lab, 3..=3, &[], &[("HOMING_FAIL", "guest.accept:kill")]);
+    let (code, output) = run_case(&lab, name, |pid, to| {
+        assert_eq!(
+            try_to_migrate(&lab, pid, to).is_ok(),
+            to == "n2",
+            "unexpected result of the move to {to}"
+        );
     });
     assert_eq!((code, output.as_str()), (0, "station\nstation"));
 }

@@ -4,53 +4,58 @@ use std::ops::Range;
 
 use cluster_tests::lab::Lab;
 
-use crate::observe::{is_alive, job, note, report, until, until_some};
-use crate::shell::{BY_HAND, Shell, cluster};
+use crate::observe::{is_alive, job, note, report, wait_until, wait_until_some};
+use crate::shell::{NO_BALANCING, Shell, cluster};
 
-pub(crate) fn across_nodes() {
-    let lab = cluster(2, BY_HAND);
+pub(crate) fn cpu_time_and_memory_of_a_job_are_summed_across_nodes() {
+    let lab = cluster(2, NO_BALANCING);
     usage_is_summed(&lab);
-    the_limit_holds_across_nodes(&lab);
+    the_limit_is_enforced_across_nodes(&lab);
     copies_of_shared_pages_do_not_count(&lab);
-    processes_that_ended_away_count(&lab);
+    processes_that_exited_at_a_guest_are_counted(&lab);
     file_pages_and_forks_away_do_not_count(&lab);
 }
 
 /// Each of two workers uses a second of CPU time and 64 MiB, one at home and one at `n2`.
 fn usage_is_summed(lab: &Lab) {
     let shell = Shell::new(lab, "sums");
-    shell.write("worker", ONE_SECOND);
+    shell.write("worker", COMPUTE_ONE_SECOND);
     let id = shell.submit("--mem 100M -- sh -c 'perl worker here & perl worker there & wait'");
     shell.migrate(shell.pid("there"), "n2");
     shell.write("go", "");
-    until(lab, "both workers to finish computing", || shell.read("here.done") + &shell.read("there.done") == "..");
-    let row = until_some(lab, "the usage of both workers to be reported", || {
+    wait_until(lab, "both workers to finish computing", || {
+        shell.read("here.done") + &shell.read("there.done") == ".."
+    });
+    let row = wait_until_some(lab, "the usage of both workers to be reported", || {
         let row = job(lab, &id);
         let is_complete =
             row["cpu_time_ms"].as_u64()? >= 1900 && row["memory_used_bytes"].as_u64()? >= 128 * MIB;
         is_complete.then_some(row)
     });
     assert!(row["cpu_time_ms"].as_u64().unwrap() < 2900, "a worker's CPU time was counted twice: {row}");
-    assert!(row["memory_used_bytes"].as_u64().unwrap() < 192 * MIB, "a worker's memory was counted twice: {row}");
+    assert!(
+        row["memory_used_bytes"].as_u64().unwrap() < 192 * MIB,
+        "a worker's memory was counted twice: {row}"
+    );
     assert_eq!(row["processes"], 3, "{row}");
     let mut nodes: Vec<String> = serde_json::from_value(row["nodes"].clone()).unwrap();
     nodes.sort();
     assert_eq!(nodes, ["n1", "n2"]);
     assert!(row["memory_limit_bytes"].is_null(), "{row}");
 
-    until(lab, "a note about the exceeded reservation", || note(lab, &id).contains(" it reserved"));
+    wait_until(lab, "a note about the exceeded reservation", || note(lab, &id).contains(" it reserved"));
     shell.stop();
     assert_eq!(shell.wait(&id), 0, "exceeding a reservation should not kill the job");
 }
 
 /// The job exceeds its limit in total, although it stays below it at each node.
-fn the_limit_holds_across_nodes(lab: &Lab) {
+fn the_limit_is_enforced_across_nodes(lab: &Lab) {
     let shell = Shell::new(lab, "limit");
     shell.write("script", "idle there 64 &\nuntil [ -e go ]; do sleep 0.1; done\nidle here 64\n");
     let id = shell.submit("--mem-limit 100M -- sh script");
-    let there = shell.pid("there");
-    shell.migrate(there, "n2");
-    until(lab, "the usage of the first worker to be reported", || {
+    let remote_pid = shell.pid("there");
+    shell.migrate(remote_pid, "n2");
+    wait_until(lab, "the usage of the first worker to be reported", || {
         job(lab, &id)["memory_used_bytes"].as_u64() >= Some(64 * MIB)
     });
     let row = job(lab, &id);
@@ -60,7 +65,7 @@ fn the_limit_holds_across_nodes(lab: &Lab) {
     assert_eq!(shell.wait(&id), 137, "{}", report(lab));
     assert_eq!(job(lab, &id)["state"], "failed");
     assert!(note(lab, &id).starts_with("out of memory"), "{}", report(lab));
-    until(lab, "the worker at n2 to exit", || !is_alive(lab, there));
+    wait_until(lab, "the worker at n2 to exit", || !is_alive(lab, remote_pid));
     shell.wait_for_empty_guests();
 }
 
@@ -73,13 +78,13 @@ fn copies_of_shared_pages_do_not_count(lab: &Lab) {
         shell.migrate(shell.pid(child), "n2");
     }
     shell.write("go", "");
-    stays_within(lab, &id, 64 * MIB..120 * MIB);
+    assert_memory_within(lab, &id, 64 * MIB..120 * MIB);
     shell.stop();
     assert_eq!(shell.wait(&id), 0, "{}", report(lab));
 }
 
 /// Ten children of a shell at `n2` each use 0.1 s of CPU time, so most of them start and exit between two samples.
-fn processes_that_ended_away_count(lab: &Lab) {
+fn processes_that_exited_at_a_guest_are_counted(lab: &Lab) {
     let shell = Shell::new(lab, "ended");
     shell
         .write("short", "while ((times)[0] + (times)[1] < 0.1) { my $sum = 0; $sum += $_ for 1 .. 100_000 }");
@@ -91,7 +96,9 @@ fn processes_that_ended_away_count(lab: &Lab) {
     shell.migrate(shell.pid("there"), "n2");
     shell.write("go", "");
     shell.pid("done");
-    until(lab, "the children's CPU time to be reported", || job(lab, &id)["cpu_time_ms"].as_u64() >= Some(1000));
+    wait_until(lab, "the children's CPU time to be reported", || {
+        job(lab, &id)["cpu_time_ms"].as_u64() >= Some(1000)
+    });
     shell.stop();
     assert_eq!(shell.wait(&id), 0, "{}", report(lab));
 }
@@ -105,25 +112,25 @@ fn file_pages_and_forks_away_do_not_count(lab: &Lab) {
     shell.migrate(parent, "n2");
     shell.write("go", "");
     shell.pid("ready");
-    stays_within(lab, &id, 48 * MIB..100 * MIB);
+    assert_memory_within(lab, &id, 48 * MIB..100 * MIB);
     shell.migrate(parent, "home");
-    stays_within(lab, &id, 48 * MIB..100 * MIB);
+    assert_memory_within(lab, &id, 48 * MIB..100 * MIB);
     shell.stop();
     assert_eq!(shell.wait(&id), 0, "{}", report(lab));
 }
 
 /// Checks that a job survives several samples and that its memory settles in a range. The job must compute, so that every
 /// change of its CPU time is a new sample.
-fn stays_within(lab: &Lab, id: &str, bytes: Range<u64>) {
+fn assert_memory_within(lab: &Lab, id: &str, bytes: Range<u64>) {
     for _ in 0..SAMPLES {
         let before = job(lab, id)["cpu_time_ms"].as_u64();
-        until(lab, "the next usage sample", || {
+        wait_until(lab, "the next usage sample", || {
             let row = job(lab, id);
             assert_eq!(row["state"], "running", "{row}");
             row["cpu_time_ms"].as_u64() > before
         });
     }
-    until(lab, "a memory total that counts shared pages once", || {
+    wait_until(lab, "a memory total that counts shared pages once", || {
         job(lab, id)["memory_used_bytes"].as_u64().is_some_and(|used| bytes.contains(&used))
     });
 }
@@ -152,7 +159,7 @@ const MIB: u64 = 1 << 20;
 /// Samples to wait for. Two samples over the limit kill a job, and the first one after a migration may predate it.
 const SAMPLES: usize = 4;
 
-const ONE_SECOND: &str = r#"
+const COMPUTE_ONE_SECOND: &str = r#"
 sub put { open my $file, '>', "$ARGV[0].$_[0]" or die "$_[0]: $!"; print $file $_[1] }
 my $memory = 'x';
 $memory x= 64 << 20;

@@ -4,24 +4,24 @@ use std::ops::RangeInclusive;
 
 use cluster_tests::lab::Lab;
 
-use crate::observe::{job, note, report, until};
+use crate::observe::{job, note, report, wait_until};
 use crate::shell::{Shell, cluster};
 
 /// Uses two nodes with three cores each.
-pub(crate) fn is_bounded() {
+pub(crate) fn the_queue_admits_no_more_tasks_than_can_run() {
     let lab = cluster(2, &["--part", "--cpus", "3", "--speed", "1"]);
-    cores_bound_an_array(&lab, 1, 6..=6);
+    check_cores_limit_an_array(&lab, 1, 6..=6);
     // After one task per node, two cores are free, but at different nodes.
-    cores_bound_an_array(&lab, 2, 2..=3);
+    check_cores_limit_an_array(&lab, 2, 2..=3);
     tasks_that_cannot_leave_fill_their_home(&lab);
 }
 
 /// Each task counts the running tasks when it starts, so an excess between two polls is not missed.
-fn cores_bound_an_array(lab: &Lab, cpus: u32, expected: RangeInclusive<usize>) {
+fn check_cores_limit_an_array(lab: &Lab, cpus: u32, expected: RangeInclusive<usize>) {
     let shell = Shell::new(lab, &format!("array-of-{cpus}-cores"));
     shell.write("task", COUNTING_TASK);
     let id = shell.submit(&format!("--array 1-{TASKS} --cpus {cpus} -- sh task"));
-    until(lab, "the cluster to fill up", || {
+    wait_until(lab, "the cluster to fill up", || {
         let started = shell.read("counts").lines().count();
         started > *expected.end() || started >= *expected.start() && note(lab, &id).contains("core")
     });
@@ -29,7 +29,10 @@ fn cores_bound_an_array(lab: &Lab, cpus: u32, expected: RangeInclusive<usize>) {
     assert_eq!(shell.wait(&id), 0, "{}", report(lab));
     let counts: Vec<usize> = shell.read("counts").lines().map(|count| count.parse().unwrap()).collect();
     assert_eq!(counts.len(), TASKS);
-    assert!(expected.contains(counts.iter().max().unwrap()), "unexpected numbers of concurrent tasks: {counts:?}");
+    assert!(
+        expected.contains(counts.iter().max().unwrap()),
+        "unexpected numbers of concurrent tasks: {counts:?}"
+    );
     assert_eq!(shell.read("cpus"), format!("{cpus}\n").repeat(TASKS));
 }
 
@@ -37,10 +40,12 @@ fn cores_bound_an_array(lab: &Lab, cpus: u32, expected: RangeInclusive<usize>) {
 fn tasks_that_cannot_leave_fill_their_home(lab: &Lab) {
     let shell = Shell::new(lab, "held");
     let first = shell.submit("--cpus 3 -- mapped first");
-    until(lab, "the note that the first job cannot migrate", || note(lab, &first).contains("shared with a file"));
+    wait_until(lab, "the note that the first job cannot migrate", || {
+        note(lab, &first).contains("shared with a file")
+    });
 
     let second = shell.submit("-- mapped second");
-    until(lab, "the note that explains why the second job waits", || {
+    wait_until(lab, "the note that explains why the second job waits", || {
         assert_eq!(job(lab, &second)["state"], "waiting", "{}", report(lab));
         let note = note(lab, &second);
         note.contains("cannot leave") && note.contains("--home any")

@@ -1,20 +1,20 @@
 //! Which descendants of a run are managed, and how `ps` shows them.
 
 use cluster_tests::lab::{Lab, User, kill};
-use cluster_tests::support::PATIENCE;
+use cluster_tests::support::WAIT_TIMEOUT;
 
-use crate::observe::{is_alive, lineage, proc_file, process, text, until, until_some};
+use crate::observe::{homing_output, is_alive, lineage, proc_file, process, wait_until, wait_until_some};
 use crate::programs;
-use crate::shell::{BY_HAND, Shell, cluster, succeeded};
+use crate::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
-pub(crate) fn are_managed() {
-    let lab = cluster(2, BY_HAND);
+pub(crate) fn descendants_of_a_run_are_managed() {
+    let lab = cluster(2, NO_BALANCING);
     daemons_are_found(&lab);
-    the_mark_of_another_user_is_ignored(&lab);
-    alone_manages_one_process(&lab);
+    a_run_marker_copied_by_another_user_is_ignored(&lab);
+    the_alone_flag_manages_only_one_process(&lab);
     an_orphan_is_confined(&lab, "confined", "setsid");
     an_orphan_is_confined(&lab, "confined-nested", "homing run --");
-    ps_shows_tree_job_and_hold(&lab);
+    ps_shows_tree_job_and_migration_blocker(&lab);
 }
 
 /// One daemon starts while the agent runs, the other while no agent runs. The run's first process has exited by then.
@@ -30,7 +30,7 @@ fn daemons_are_found(lab: &Lab) {
     wait_until_managed(lab, first);
 
     kill(home.agent_pid().unwrap());
-    until(lab, "the agent to exit", || home.agent_pid().is_none());
+    wait_until(lab, "the agent to exit", || home.agent_pid().is_none());
     shell.write("go", "");
     let second = shell.pid("second");
     home.start_agent().unwrap();
@@ -41,25 +41,25 @@ fn daemons_are_found(lab: &Lab) {
         assert!(status.contains("\nTracerPid:\t0\n") && status.contains("\nSeccomp:\t0\n"), "{status}");
     }
     shell.stop();
-    until(lab, "the daemons to exit", || !is_alive(lab, first) && !is_alive(lab, second));
+    wait_until(lab, "the daemons to exit", || !is_alive(lab, first) && !is_alive(lab, second));
 }
 
-fn the_mark_of_another_user_is_ignored(lab: &Lab) {
+fn a_run_marker_copied_by_another_user_is_ignored(lab: &Lab) {
     let shell = Shell::new(lab, "mark");
     let run = shell.start("homing run -- idle owner");
-    let mark = mark_of(lab, shell.pid("owner"));
+    let mark = run_marker(lab, shell.pid("owner"));
     assert!(mark >= 1 << 62, "unexpected run marker {mark}");
     let other_user = "setpriv --reuid 64000 --regid 64000 --clear-groups";
     let copy = format!("{other_user} bash -c 'ulimit -S -x {mark} || exit; idle stranger & wait'");
     let copy = shell.start_as(User::Root, &copy);
     let stranger = shell.pid("stranger");
-    assert_eq!(mark_of(lab, stranger), mark);
+    assert_eq!(run_marker(lab, stranger), mark);
     assert_unmanaged(&shell, stranger);
     shell.finish(run);
     shell.finish(copy);
 }
 
-fn alone_manages_one_process(lab: &Lab) {
+fn the_alone_flag_manages_only_one_process(lab: &Lab) {
     let shell = Shell::new(lab, "alone");
     let run = shell.start("homing run --alone -- sh -c 'idle child & wait'");
     let child = shell.pid("child");
@@ -74,16 +74,16 @@ fn an_orphan_is_confined(lab: &Lab, name: &str, launcher: &str) {
     shell.write("orphan", OPENS_ON_SIGNAL);
     let mut run = shell.start(&format!("homing run --confine compute -- sh -c '{launcher} perl orphan &'"));
     let orphan = shell.pid("orphan");
-    until(lab, "the parent to exit", || run.has_ended().unwrap());
+    wait_until(lab, "the parent to exit", || run.has_exited().unwrap());
     wait_until_managed(lab, orphan);
     let why = shell.why(orphan);
     assert!(why["confined"].as_str().is_some_and(|profile| profile.contains("compute")), "{why}");
     shell.migrate(orphan, "n2");
     shell.run(&format!("kill -USR1 {orphan}"));
-    assert_eq!(succeeded(&run.finish(PATIENCE).unwrap()), format!("errno {}", libc::EACCES));
+    assert_eq!(succeeded(&run.finish(WAIT_TIMEOUT).unwrap()), format!("errno {}", libc::EACCES));
 }
 
-fn ps_shows_tree_job_and_hold(lab: &Lab) {
+fn ps_shows_tree_job_and_migration_blocker(lab: &Lab) {
     let shell = Shell::new(lab, "tree");
     shell.write("outer", "echo $$ >outer.pid\nmapped held &\nsh inner &\nwait\n");
     shell.write("inner", "echo $$ >inner.pid\nidle leaf &\nwait\n");
@@ -92,14 +92,17 @@ fn ps_shows_tree_job_and_hold(lab: &Lab) {
     let [outer, inner, leaf, held] = ["outer", "inner", "leaf", "held"].map(|name| shell.pid(name));
 
     for (pid, parent) in [(inner, outer), (leaf, inner), (held, outer)] {
-        let entry = until_some(lab, "the descendant's parent and job to be listed", || lineage(lab, pid));
+        let entry =
+            wait_until_some(lab, "the descendant's parent and job to be listed", || lineage(lab, pid));
         assert!(entry["parent"] == parent && entry["job"] == task.as_str(), "{entry}");
     }
-    let hold = until_some(lab, "the reason why the process cannot migrate", || lineage(lab, held)?["hold"].as_str().map(str::to_owned));
-    assert!(hold.contains("shared with a file"), "{hold}");
+    let blocker = wait_until_some(lab, "the reason why the process cannot migrate", || {
+        lineage(lab, held)?["hold"].as_str().map(str::to_owned)
+    });
+    assert!(blocker.contains("shared with a file"), "{blocker}");
     assert!(lineage(lab, leaf).unwrap()["hold"].is_null());
 
-    let table = text(lab, &["ps"]);
+    let table = homing_output(lab, &["ps"]);
     let has_cell = |row: &str, cell: &str| row.split_whitespace().any(|word| word == cell);
     let row = |pid: u32| {
         let start = format!("{pid} ");
@@ -109,7 +112,10 @@ fn ps_shows_tree_job_and_hold(lab: &Lab) {
     assert!([outer, inner, leaf, held].into_iter().all(|pid| has_cell(row(pid), &task)), "{table}");
     let commands = [(outer, "sh outer"), (inner, "sh inner"), (leaf, "/usr/bin/perl")];
     let [first, second, third] = commands.map(|(pid, command)| row(pid).find(command));
-    assert!(first.is_some() && first < second && second < third, "commands should be indented by depth:\n{table}");
+    assert!(
+        first.is_some() && first < second && second < third,
+        "commands should be indented by depth:\n{table}"
+    );
     assert!(row(held).contains("cannot migrate: ") && !row(leaf).contains("cannot migrate"), "{table}");
     shell.stop();
     assert_eq!(shell.wait(&job), 0);
@@ -117,7 +123,7 @@ fn ps_shows_tree_job_and_hold(lab: &Lab) {
 
 #[track_caller]
 fn wait_until_managed(lab: &Lab, pid: u32) {
-    until(lab, &format!("process {pid} to be listed by ps"), || process(lab, pid).is_some());
+    wait_until(lab, &format!("process {pid} to be listed by ps"), || process(lab, pid).is_some());
 }
 
 /// Asserts that a process is not managed. Once the agent has found a descendant that started later, it has also
@@ -132,7 +138,7 @@ fn assert_unmanaged(shell: &Shell<'_>, pid: u32) {
 }
 
 /// Returns a process's run marker, which is its soft `RLIMIT_LOCKS`.
-fn mark_of(lab: &Lab, pid: u32) -> u64 {
+fn run_marker(lab: &Lab, pid: u32) -> u64 {
     let limits = proc_file(lab, pid, "limits");
     let values = limits.lines().find_map(|line| line.strip_prefix("Max file locks")).unwrap();
     values.split_whitespace().next().unwrap().parse().unwrap()

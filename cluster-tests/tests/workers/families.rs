@@ -1,43 +1,45 @@
 //! Which workers the balancer separates, and which it must keep together or in place.
 
-use cluster_tests::lab::{Lab, Running};
+use cluster_tests::lab::{Lab, RunningProgram};
 
-use crate::observe::{all_nodes_compute, guest_of, home_ticks, process, report, text, ticks, until};
+use crate::observe::{
+    all_nodes_compute, guest_of, home_ticks, homing_output, process, report, ticks, wait_until,
+};
 use crate::shell::{ONE_CORE, Shell, cluster};
 
-pub(crate) fn pool_and_pin() {
+pub(crate) fn a_pool_migrates_together_and_a_pinned_run_stays() {
     let lab = cluster(3, ONE_CORE);
-    a_pool_is_judged_as_one(&lab);
-    pin_holds_the_whole_run(&lab);
+    a_pool_is_evaluated_as_a_whole(&lab);
+    pin_applies_to_the_whole_run(&lab);
 }
 
-pub(crate) fn born_away() {
+pub(crate) fn workers_spawned_at_a_guest_spread_unless_moved_manually() {
     let lab = cluster(3, ONE_CORE);
-    a_family_moved_by_hand_keeps_its_children(&lab);
+    a_manually_moved_family_keeps_its_children(&lab);
     workers_of_a_migrated_script_spread(&lab, "exec");
     workers_of_a_migrated_script_spread(&lab, "fork");
-    a_family_that_crowds_its_guest_splits(&lab);
+    a_family_that_overloads_its_guest_splits(&lab);
 }
 
 /// One worker would gain from having its own core. The pool as a whole gains nothing on another single core until home
 /// has other work.
-fn a_pool_is_judged_as_one(lab: &Lab) {
+fn a_pool_is_evaluated_as_a_whole(lab: &Lab) {
     let shell = Shell::new(lab, "pool");
     shell.write("pool.py", POOL);
     let run = shell.start("homing run -- python3 pool.py");
     let workers = ["1", "2", "3"].map(|name| shell.pid(name));
-    until(lab, "the balancer to have evaluated the pool", || {
-        let events = text(lab, &["events"]);
+    wait_until(lab, "the balancer to have evaluated the pool", || {
+        let events = homing_output(lab, &["events"]);
         assert!(!events.contains(": moved "), "{events}");
-        workers.iter().all(|&pid| home_ticks(lab, pid) >= JUDGED_TICKS)
+        workers.iter().all(|&pid| home_ticks(lab, pid) >= EVALUATED_TICKS)
     });
 
-    let crowd = Crowd::start(lab, "pool-crowd");
-    until(lab, "the whole pool to migrate to one guest", || {
+    let load = BackgroundLoad::start(lab, "pool-crowd");
+    wait_until(lab, "the whole pool to migrate to one guest", || {
         let guest = guest_of(lab, run.pid());
         guest.is_some() && workers.iter().all(|&pid| guest_of(lab, pid) == guest)
     });
-    crowd.finish();
+    load.finish();
     let output = shell.finish(run);
     assert_eq!(output.lines().count(), workers.len(), "{output}");
     assert_eq!(output, shell.run("python3 pool.py"));
@@ -45,29 +47,31 @@ fn a_pool_is_judged_as_one(lab: &Lab) {
 }
 
 /// A newer, unpinned run migrates, which shows that the pinned workers could have migrated too.
-fn pin_holds_the_whole_run(lab: &Lab) {
-    let crowd = Crowd::start(lab, "pinned");
+fn pin_applies_to_the_whole_run(lab: &Lab) {
+    let load = BackgroundLoad::start(lab, "pinned");
     let shell = Shell::new(lab, "unpinned");
     let run = shell.start("homing run -- sh -c 'compute 1 & wait'");
     let free = shell.pid("1");
-    until(lab, "the unpinned worker to migrate", || guest_of(lab, free).is_some());
+    wait_until(lab, "the unpinned worker to migrate", || guest_of(lab, free).is_some());
     shell.finish(run);
-    until(lab, "the balancer to have evaluated the pinned workers", || {
-        crowd.workers.iter().all(|&pid| home_ticks(lab, pid) >= JUDGED_TICKS || guest_of(lab, pid).is_some())
+    wait_until(lab, "the balancer to have evaluated the pinned workers", || {
+        load.workers
+            .iter()
+            .all(|&pid| home_ticks(lab, pid) >= EVALUATED_TICKS || guest_of(lab, pid).is_some())
     });
-    for pid in crowd.workers {
+    for pid in load.workers {
         assert!(process(lab, pid).is_some_and(|process| process["moves"] == 0), "{}", report(lab));
-        assert_eq!(crowd.shell.why(pid)["pinned"], true);
+        assert_eq!(load.shell.why(pid)["pinned"], true);
     }
 
-    crowd.shell.run(&format!("homing unpin {}", crowd.run.pid()));
-    until(lab, "a worker to migrate after unpinning", || {
-        crowd.workers.iter().any(|&pid| guest_of(lab, pid).is_some())
+    load.shell.run(&format!("homing unpin {}", load.run.pid()));
+    wait_until(lab, "a worker to migrate after unpinning", || {
+        load.workers.iter().any(|&pid| guest_of(lab, pid).is_some())
     });
-    crowd.finish();
+    load.finish();
 }
 
-fn a_family_moved_by_hand_keeps_its_children(lab: &Lab) {
+fn a_manually_moved_family_keeps_its_children(lab: &Lab) {
     let shell = Shell::new(lab, "by-hand");
     shell.write("launcher", LAUNCHER);
     let command = "perl launcher exec fork fork fork";
@@ -75,28 +79,33 @@ fn a_family_moved_by_hand_keeps_its_children(lab: &Lab) {
     shell.migrate(shell.pid("launcher"), "n2");
     shell.write("go", "");
     let workers = ["1", "2", "3", "4"].map(|name| shell.pid(name));
-    until(lab, "the balancer to have evaluated the workers at n2", || {
-        assert!(!text(lab, &["events"]).contains("by itself"), "{}", report(lab));
-        ticks(lab, 2).values().filter(|&&ticks| ticks >= JUDGED_TICKS).count() >= workers.len()
+    wait_until(lab, "the balancer to have evaluated the workers at n2", || {
+        assert!(!homing_output(lab, &["events"]).contains("by itself"), "{}", report(lab));
+        ticks(lab, 2).values().filter(|&&ticks| ticks >= EVALUATED_TICKS).count() >= workers.len()
     });
-    assert_eq!(ticks(lab, 2).len(), workers.len() + 1, "expected the launcher and its workers at n2\n{}", report(lab));
+    assert_eq!(
+        ticks(lab, 2).len(),
+        workers.len() + 1,
+        "expected the launcher and its workers at n2\n{}",
+        report(lab)
+    );
     assert_eq!(shell.finish(run), shell.run(command));
     shell.wait_for_empty_guests();
 }
 
 /// Checks that the workers of a migrated launcher spread. `how` is `exec` or `fork`.
 fn workers_of_a_migrated_script_spread(lab: &Lab, how: &str) {
-    let crowd = Crowd::start(lab, &format!("{how}-crowd"));
+    let load = BackgroundLoad::start(lab, &format!("{how}-crowd"));
     let shell = Shell::new(lab, how);
     shell.write("launcher", LAUNCHER);
     let command = format!("perl launcher {}", [how; 6].join(" "));
     let run = shell.start(&format!("homing run -- {command}"));
     let launcher = shell.pid("launcher");
-    until(lab, "the launcher to migrate", || guest_of(lab, launcher).is_some());
-    crowd.finish();
+    wait_until(lab, "the launcher to migrate", || guest_of(lab, launcher).is_some());
+    load.finish();
 
     shell.write("go", "");
-    until(lab, "workers to compute at all nodes", || all_nodes_compute(lab));
+    wait_until(lab, "workers to compute at all nodes", || all_nodes_compute(lab));
     let output = shell.finish(run);
     assert_eq!(output.lines().count(), 6, "{output}");
     assert_eq!(output, shell.run(&command));
@@ -104,45 +113,45 @@ fn workers_of_a_migrated_script_spread(lab: &Lab, how: &str) {
 }
 
 /// Two forked workers are not a pool, so both start at the launcher's guest, which has one core.
-fn a_family_that_crowds_its_guest_splits(lab: &Lab) {
-    let crowd = Crowd::start(lab, "pair-crowd");
+fn a_family_that_overloads_its_guest_splits(lab: &Lab) {
+    let load = BackgroundLoad::start(lab, "pair-crowd");
     let shell = Shell::new(lab, "pair");
     shell.write("launcher", LAUNCHER);
     let command = "perl launcher fork fork";
     let run = shell.start(&format!("homing run -- {command}"));
     let launcher = shell.pid("launcher");
-    until(lab, "the launcher to migrate", || guest_of(lab, launcher).is_some());
+    wait_until(lab, "the launcher to migrate", || guest_of(lab, launcher).is_some());
     // The background load keeps the balancer from bringing the launcher home before it has forked.
     shell.write("go", "");
     let workers = ["1", "2"].map(|name| shell.pid(name));
-    crowd.finish();
+    load.finish();
 
-    until(lab, "the workers to run at different nodes", || {
+    wait_until(lab, "the workers to run at different nodes", || {
         let [one, other] =
             workers.map(|pid| process(lab, pid).filter(|process| process["state"] != "moving"));
         one.zip(other).is_some_and(|(one, other)| one["at"] != other["at"])
     });
-    assert!(text(lab, &["events"]).contains("2 of its processes are busy at"), "{}", report(lab));
+    assert!(homing_output(lab, &["events"]).contains("2 of its processes are busy at"), "{}", report(lab));
     assert_eq!(shell.finish(run), shell.run(command));
     shell.wait_for_empty_guests();
 }
 
 /// A run that keeps `n1` busy. It is pinned before its workers start.
-struct Crowd<'a> {
+struct BackgroundLoad<'a> {
     shell: Shell<'a>,
-    run: Running,
+    run: RunningProgram,
     workers: [u32; 3],
 }
 
-impl<'a> Crowd<'a> {
-    fn start(lab: &'a Lab, name: &str) -> Crowd<'a> {
+impl<'a> BackgroundLoad<'a> {
+    fn start(lab: &'a Lab, name: &str) -> BackgroundLoad<'a> {
         let shell = Shell::new(lab, name);
-        shell.write("crowd", CROWD);
+        shell.write("crowd", BACKGROUND_LOAD_SCRIPT);
         let run = shell.start("homing run -- sh crowd");
         shell.run(&format!("homing pin {}", shell.pid("crowd")));
         shell.write("go", "");
         let workers = ["1", "2", "3"].map(|name| shell.pid(name));
-        Crowd { shell, run, workers }
+        BackgroundLoad { shell, run, workers }
     }
 
     fn finish(self) {
@@ -152,9 +161,9 @@ impl<'a> Crowd<'a> {
 
 /// CPU time in ticks after which the balancer has considered a process several times; it starts considering at half a
 /// second.
-const JUDGED_TICKS: u64 = 150;
+const EVALUATED_TICKS: u64 = 150;
 
-const CROWD: &str = "
+const BACKGROUND_LOAD_SCRIPT: &str = "
 echo $$ >crowd.pid
 until [ -e go ]; do sleep 0.1; done
 for n in 1 2 3; do compute $n & done

@@ -18,7 +18,7 @@ mod workloads;
 use std::process::ExitCode;
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::Ground;
+use cluster_tests::lab::Backend;
 use cluster_tests::support::is_full;
 
 /// The name of a test and its function.
@@ -26,26 +26,59 @@ type Test = (&'static str, fn());
 
 fn main() -> ExitCode {
     let short: [Test; 9] = [
-        ("descendants_of_a_run_are_managed", descendants::are_managed),
-        ("kill_move_and_cancel_reach_all_processes_of_a_job", termination::whole_tree),
-        ("cancel_and_time_limit_kill_a_whole_job_across_an_agent_restart", termination::cancel_and_time_limit),
-        ("no_process_of_an_attempt_survives_into_the_retry", termination::retry),
-        ("a_job_is_lost_when_one_of_its_workers_is_lost", termination::lost_worker),
-        ("cpu_time_and_memory_of_a_job_are_summed_across_nodes", accounting::across_nodes),
-        ("the_queue_admits_no_more_tasks_than_can_run", admission::is_bounded),
-        ("by_load::a_pool_migrates_together_and_a_pinned_run_stays", families::pool_and_pin),
-        ("by_load::workers_spawned_at_a_guest_spread_unless_moved_manually", families::born_away),
+        ("descendants_of_a_run_are_managed", descendants::descendants_of_a_run_are_managed),
+        (
+            "kill_move_and_cancel_reach_all_processes_of_a_job",
+            termination::kill_move_and_cancel_reach_all_processes_of_a_job,
+        ),
+        (
+            "cancel_and_time_limit_kill_a_whole_job_across_an_agent_restart",
+            termination::cancel_and_time_limit_kill_a_whole_job_across_an_agent_restart,
+        ),
+        (
+            "no_process_of_an_attempt_survives_into_the_retry",
+            termination::no_process_of_an_attempt_survives_into_the_retry,
+        ),
+        (
+            "a_job_is_lost_when_one_of_its_workers_is_lost",
+            termination::a_job_is_lost_when_one_of_its_workers_is_lost,
+        ),
+        (
+            "cpu_time_and_memory_of_a_job_are_summed_across_nodes",
+            accounting::cpu_time_and_memory_of_a_job_are_summed_across_nodes,
+        ),
+        (
+            "the_queue_admits_no_more_tasks_than_can_run",
+            admission::the_queue_admits_no_more_tasks_than_can_run,
+        ),
+        (
+            "by_load::a_pool_migrates_together_and_a_pinned_run_stays",
+            families::a_pool_migrates_together_and_a_pinned_run_stays,
+        ),
+        (
+            "by_load::workers_spawned_at_a_guest_spread_unless_moved_manually",
+            families::workers_spawned_at_a_guest_spread_unless_moved_manually,
+        ),
     ];
     let mut tests = short.into_iter().fold(Tests::new(), |tests, (name, run)| tests.on_namespaces(name, run));
-    tests = tests.on(Ground::Containers, "by_load::a_script_xargs_and_an_array_use_all_nodes", spread::light);
+    tests = tests.on(
+        Backend::Containers,
+        "by_load::a_script_xargs_and_an_array_use_all_nodes",
+        spread::a_script_xargs_and_an_array_use_all_nodes,
+    );
     if is_full() {
         for workload in workloads::HEAVY {
             let name = format!("by_load::{}_uses_all_nodes", workload.name);
-            let run = move |ground| spread::heavy(ground, &workload);
-            tests = tests.on_with(workload.needs, Ground::Containers, &name, run);
+            let run = move |backend| spread::check_heavy_workload(backend, &workload);
+            tests = tests.on_if_installed(workload.needs, Backend::Containers, &name, run);
         }
         let name = "by_load::make_of_small_files_stays_at_home";
-        tests = tests.on_with(workloads::SMALL_BUILD.needs, Ground::Containers, name, spread::small_build);
+        tests = tests.on_if_installed(
+            workloads::SMALL_BUILD.needs,
+            Backend::Containers,
+            name,
+            spread::make_of_small_files_stays_at_home,
+        );
     }
     tests.run()
 }

@@ -7,41 +7,42 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cluster_tests::lab::{Lab, User, usage};
-use cluster_tests::support::{PATIENCE, is_full};
+use cluster_tests::support::{WAIT_TIMEOUT, is_full};
 use serde_json::Value;
 
 /// Waits for a condition. A failure shows the processes, jobs and events of the cluster.
 #[track_caller]
-pub(crate) fn until(lab: &Lab, what: &str, mut condition: impl FnMut() -> bool) {
-    until_some(lab, what, || condition().then_some(()));
+pub(crate) fn wait_until(lab: &Lab, what: &str, mut condition: impl FnMut() -> bool) {
+    wait_until_some(lab, what, || condition().then_some(()));
 }
 
-/// Waits for a value, like [`until`].
+/// Waits for a value, like [`wait_until`].
 #[track_caller]
-pub(crate) fn until_some<T>(lab: &Lab, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let patience = patience();
-    let deadline = Instant::now() + patience;
+pub(crate) fn wait_until_some<T>(lab: &Lab, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let timeout = wait_timeout();
+    let deadline = Instant::now() + timeout;
     loop {
         if let Some(value) = poll() {
             return value;
         }
-        assert!(Instant::now() < deadline, "timed out after {patience:?} waiting for {what}\n{}", report(lab));
+        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting for {what}\n{}", report(lab));
         thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Returns the timeout for every wait. The heavy workloads need longer on a fraction of a core.
-pub(crate) fn patience() -> Duration {
-    if is_full() { 5 * PATIENCE } else { PATIENCE }
+pub(crate) fn wait_timeout() -> Duration {
+    if is_full() { 5 * WAIT_TIMEOUT } else { WAIT_TIMEOUT }
 }
 
 /// Describes the state of the cluster, for failure messages.
 pub(crate) fn report(lab: &Lab) -> String {
-    [text(lab, &["ps"]), text(lab, &["jobs", "--all"]), text(lab, &["events"])].join("\n")
+    [homing_output(lab, &["ps"]), homing_output(lab, &["jobs", "--all"]), homing_output(lab, &["events"])]
+        .join("\n")
 }
 
 /// Runs a `homing` command as root, outside any container's CPU quota, and returns its output.
-pub(crate) fn text(lab: &Lab, args: &[&str]) -> String {
+pub(crate) fn homing_output(lab: &Lab, args: &[&str]) -> String {
     String::from_utf8(lab.node(1).homing(args).unwrap().output).unwrap()
 }
 
@@ -101,8 +102,9 @@ pub(crate) fn ticks(lab: &Lab, number: usize) -> BTreeMap<u32, u64> {
         return bodies.filter_map(|pid| Some((pid, usage(pid).ok()?.own.user))).collect();
     }
     let entries = fs::read_dir(format!("/proc/{}/root/proc", node.init_pid())).unwrap().flatten();
-    let own = entries.filter(|entry| entry.metadata().is_ok_and(|data| data.uid() == User::Worker.id()));
-    let pids = own.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+    let user_entries =
+        entries.filter(|entry| entry.metadata().is_ok_and(|data| data.uid() == User::Worker.id()));
+    let pids = user_entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     pids.map(|pid| (pid, home_ticks(lab, pid))).collect()
 }
 
@@ -119,7 +121,7 @@ pub(crate) fn all_nodes_compute(lab: &Lab) -> bool {
 }
 
 fn list(lab: &Lab, args: &[&str], key: &str) -> Vec<Value> {
-    let listed: Value = serde_json::from_str(&text(lab, args)).unwrap();
+    let listed: Value = serde_json::from_str(&homing_output(lab, args)).unwrap();
     listed[key].as_array().unwrap().clone()
 }
 

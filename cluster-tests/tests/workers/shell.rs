@@ -1,22 +1,22 @@
 //! Runs commands as the user `worker` at `n1`, in a separate directory for each check.
 
-use cluster_tests::lab::{Finished, Ground, Lab, Program, Running, User};
-use cluster_tests::support::{PATIENCE, nobody_is_away, try_to_migrate};
+use cluster_tests::lab::{Backend, Lab, Program, ProgramOutput, RunningProgram, User};
+use cluster_tests::support::{WAIT_TIMEOUT, no_process_is_away, try_to_migrate};
 use serde_json::Value;
 
-use crate::observe::{until, until_some};
+use crate::observe::{wait_until, wait_until_some};
 use crate::programs;
 
 /// Starts a cluster on namespaces whose agents have these flags.
 pub(crate) fn cluster(nodes: u8, flags: &[&str]) -> Lab {
-    let lab = Lab::new(Ground::Namespaces, nodes).unwrap();
+    let lab = Lab::new(Backend::Namespaces, nodes).unwrap();
     lab.start_balancing(flags).unwrap();
     programs::install(lab.node(1));
     lab
 }
 
 /// Agent flags for a cluster without automatic load balancing.
-pub(crate) const BY_HAND: &[&str] = &["--no-balance"];
+pub(crate) const NO_BALANCING: &[&str] = &["--no-balance"];
 
 /// Agent flags for single-core nodes with automatic load balancing.
 pub(crate) const ONE_CORE: &[&str] = &["--part", "--cpus", "1", "--speed", "1"];
@@ -47,11 +47,11 @@ impl<'a> Shell<'a> {
     }
 
     /// Starts one command, which replaces the shell that parses it.
-    pub(crate) fn start(&self, line: &str) -> Running {
+    pub(crate) fn start(&self, line: &str) -> RunningProgram {
         self.start_as(User::Worker, line)
     }
 
-    pub(crate) fn start_as(&self, user: User, line: &str) -> Running {
+    pub(crate) fn start_as(&self, user: User, line: &str) -> RunningProgram {
         let script = format!("cd {} && exec {line}", self.directory);
         let path = format!("{}:/usr/sbin:/usr/bin", programs::DIRECTORY);
         let program = Program::new("sh").args(&["-c", &script]).env("PATH", &path).user(user);
@@ -61,20 +61,20 @@ impl<'a> Shell<'a> {
     /// Runs a command that must succeed, and returns its output.
     #[track_caller]
     pub(crate) fn run(&self, line: &str) -> String {
-        succeeded(&self.start(line).finish(PATIENCE).unwrap())
+        succeeded(&self.start(line).finish(WAIT_TIMEOUT).unwrap())
     }
 
     /// Waits until a process has written its PID to `NAME.pid`.
     #[track_caller]
     pub(crate) fn pid(&self, name: &str) -> u32 {
         let file = format!("{name}.pid");
-        until_some(self.lab, &file, || self.read(&file).strip_suffix('\n')?.parse().ok())
+        wait_until_some(self.lab, &file, || self.read(&file).strip_suffix('\n')?.parse().ok())
     }
 
     /// Migrates a process manually, retrying while another migration is in progress.
     #[track_caller]
     pub(crate) fn migrate(&self, pid: u32, to: &str) {
-        until(self.lab, "a manual migration", || match try_to_migrate(self.lab, pid, to) {
+        wait_until(self.lab, "a manual migration", || match try_to_migrate(self.lab, pid, to) {
             Ok(()) => true,
             Err(reason) if reason.contains("busy: moving") => false,
             Err(reason) => panic!("{reason}"),
@@ -90,8 +90,8 @@ impl<'a> Shell<'a> {
     /// Waits for a job and returns its status.
     #[track_caller]
     pub(crate) fn wait(&self, job: &str) -> i32 {
-        let finished = self.start(&format!("homing wait {job}")).finish(PATIENCE).unwrap();
-        print!("{}", String::from_utf8_lossy(&finished.errors));
+        let finished = self.start(&format!("homing wait {job}")).finish(WAIT_TIMEOUT).unwrap();
+        print!("{}", String::from_utf8_lossy(&finished.stderr));
         finished.code
     }
 
@@ -108,21 +108,21 @@ impl<'a> Shell<'a> {
 
     /// Stops a run that must succeed, and returns its output.
     #[track_caller]
-    pub(crate) fn finish(&self, running: Running) -> String {
+    pub(crate) fn finish(&self, running: RunningProgram) -> String {
         self.stop();
-        succeeded(&running.finish(PATIENCE).unwrap())
+        succeeded(&running.finish(WAIT_TIMEOUT).unwrap())
     }
 
     /// Waits until no guest has a body or a warden left.
     #[track_caller]
     pub(crate) fn wait_for_empty_guests(&self) {
-        until(self.lab, "the guests to be empty", || nobody_is_away(self.lab));
+        wait_until(self.lab, "the guests to be empty", || no_process_is_away(self.lab));
     }
 }
 
 /// Returns the output of a command that must have succeeded.
 #[track_caller]
-pub(crate) fn succeeded(finished: &Finished) -> String {
-    assert_eq!(finished.code, 0, "{}\n{}", finished.text(), String::from_utf8_lossy(&finished.errors));
+pub(crate) fn succeeded(finished: &ProgramOutput) -> String {
+    assert_eq!(finished.code, 0, "{}\n{}", finished.text(), String::from_utf8_lossy(&finished.stderr));
     finished.text()
 }

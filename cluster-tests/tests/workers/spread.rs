@@ -1,31 +1,31 @@
 //! Unmodified programs spread over a cluster of four containers and give the same output as natively.
 
-use cluster_tests::lab::{Ground, Lab, Limit, tighten};
+use cluster_tests::lab::{Backend, Lab, Limit, tighten};
 
-use crate::observe::{all_nodes_compute, patience, report, text, until};
+use crate::observe::{all_nodes_compute, homing_output, report, wait_timeout, wait_until};
 use crate::programs;
 use crate::shell::{Shell, succeeded};
 use crate::workloads::{SCRIPT, SMALL_BUILD, Workload, XARGS};
 
 /// Runs the workloads that need no extra packages. They share a lab, because containers are slow to start.
-pub(crate) fn light(ground: Ground) {
-    let lab = four_nodes(ground);
+pub(crate) fn a_script_xargs_and_an_array_use_all_nodes(backend: Backend) {
+    let lab = four_nodes(backend);
     uses_all_nodes(&lab, &SCRIPT);
     uses_all_nodes(&lab, &XARGS);
     array_uses_all_nodes(&lab);
 }
 
-pub(crate) fn heavy(ground: Ground, workload: &Workload) {
-    uses_all_nodes(&four_nodes(ground), workload);
+pub(crate) fn check_heavy_workload(backend: Backend, workload: &Workload) {
+    uses_all_nodes(&four_nodes(backend), workload);
 }
 
 /// A short compilation costs its home more when it migrates than when it stays.
-pub(crate) fn small_build(ground: Ground) {
-    let lab = four_nodes(ground);
+pub(crate) fn make_of_small_files_stays_at_home(backend: Backend) {
+    let lab = four_nodes(backend);
     let shell = prepare(&lab, &SMALL_BUILD);
     let running = shell.start(&format!("homing run -- {}", SMALL_BUILD.command));
-    let output = succeeded(&running.finish(patience()).unwrap());
-    let events = text(&lab, &["events"]);
+    let output = succeeded(&running.finish(wait_timeout()).unwrap());
+    let events = homing_output(&lab, &["events"]);
     assert!(!events.contains(": moved "), "{events}");
     assert_native(&shell, &SMALL_BUILD, &output);
 }
@@ -34,12 +34,12 @@ fn uses_all_nodes(lab: &Lab, workload: &Workload) {
     let shell = prepare(lab, workload);
     let mut running = shell.start(&format!("homing run -- {}", workload.command));
     let mut has_spread = false;
-    until(lab, "the workload to compute at all nodes", || {
+    wait_until(lab, "the workload to compute at all nodes", || {
         has_spread = all_nodes_compute(lab);
-        has_spread || running.has_ended().unwrap()
+        has_spread || running.has_exited().unwrap()
     });
     shell.stop();
-    let output = succeeded(&running.finish(patience()).unwrap());
+    let output = succeeded(&running.finish(wait_timeout()).unwrap());
     assert!(has_spread, "the workload exited before it used all nodes\n{}", report(lab));
     assert_native(&shell, workload, &output);
     shell.wait_for_empty_guests();
@@ -50,10 +50,11 @@ fn array_uses_all_nodes(lab: &Lab) {
     let shell = Shell::new(lab, "array");
     shell.write("task", "result=$(compute \"$HOMING_TASK\") || exit\necho \"task $HOMING_TASK: $result\"\n");
     let job = shell.submit(&format!("--array 1-{TASKS} -- bash task"));
-    until(lab, "the tasks to compute at all nodes", || all_nodes_compute(lab));
+    wait_until(lab, "the tasks to compute at all nodes", || all_nodes_compute(lab));
     shell.stop();
     assert_eq!(shell.wait(&job), 0, "{}", report(lab));
-    let logs: String = (1..=TASKS).map(|task| text(lab, &["logs", &format!("{job}_{task}")])).collect();
+    let logs: String =
+        (1..=TASKS).map(|task| homing_output(lab, &["logs", &format!("{job}_{task}")])).collect();
     let native = shell.run(&format!("sh -c 'for n in $(seq {TASKS}); do HOMING_TASK=$n bash task; done'"));
     assert_eq!(logs.trim(), native);
 }
@@ -68,14 +69,14 @@ fn prepare<'a>(lab: &'a Lab, workload: &Workload) -> Shell<'a> {
 
 #[track_caller]
 fn assert_native(shell: &Shell<'_>, workload: &Workload, output: &str) {
-    let native = succeeded(&shell.start(workload.command).finish(patience()).unwrap());
+    let native = succeeded(&shell.start(workload.command).finish(wait_timeout()).unwrap());
     assert_eq!(native.lines().count(), workload.lines, "{native}");
     assert_eq!(output, native);
 }
 
 /// Starts four nodes with CPU quotas, which each agent detects by itself.
-fn four_nodes(ground: Ground) -> Lab {
-    let lab = Lab::new(ground, 4).unwrap();
+fn four_nodes(backend: Backend) -> Lab {
+    let lab = Lab::new(backend, 4).unwrap();
     for node in lab.nodes() {
         tighten(node.init_pid(), Limit::Cpu(QUOTA_THOUSANDTHS)).unwrap();
     }

@@ -1,40 +1,44 @@
 //! A job is its whole process tree: signals, migrations and termination reach every descendant.
 
 use cluster_tests::lab::{Lab, kill};
-use cluster_tests::support::restart;
+use cluster_tests::support::restart_agents;
 
-use crate::observe::{guest_of, is_alive, is_listed, job, note, report, until};
-use crate::shell::{BY_HAND, Shell, cluster};
+use crate::observe::{guest_of, is_alive, is_listed, job, note, report, wait_until};
+use crate::shell::{NO_BALANCING, Shell, cluster};
 
-pub(crate) fn whole_tree() {
-    let lab = cluster(2, BY_HAND);
+pub(crate) fn kill_move_and_cancel_reach_all_processes_of_a_job() {
+    let lab = cluster(2, NO_BALANCING);
     kill_reaches_all(&lab, "TERM", Sigterm::Obeyed, 143);
     kill_reaches_all(&lab, "KILL", Sigterm::Ignored, 137);
-    move_takes_all(&lab);
-    leftovers_run_on_until_cancelled(&lab);
+    move_migrates_all(&lab);
+    leftovers_keep_running_until_cancelled(&lab);
 }
 
 /// The agents are restarted between SIGTERM and SIGKILL. Both jobs run concurrently, so that the test waits for the
 /// grace period only once.
-pub(crate) fn cancel_and_time_limit() {
-    let lab = cluster(2, BY_HAND);
+pub(crate) fn cancel_and_time_limit_kill_a_whole_job_across_an_agent_restart() {
+    let lab = cluster(2, NO_BALANCING);
     let limited = Tree::submit(&lab, "limited", "--time-limit 10s", "exec idle leader", Sigterm::Ignored);
     let cancelled = Tree::submit(&lab, "cancelled", "", "exec idle leader", Sigterm::Ignored);
     limited.wait_for_sigterm();
     cancelled.shell.run(&format!("homing cancel {}", cancelled.job));
     cancelled.wait_for_sigterm();
-    restart(&lab, 1..=2, &[], &[]);
+    restart_agents(&lab, 1..=2, &[], &[]);
 
     for (tree, status) in [(&limited, 124), (&cancelled, 143)] {
         assert_eq!(tree.shell.wait(&tree.job), status, "{}", report(&lab));
-        assert_eq!(tree.alive(), [0_u32; 0], "the status should be reported only after the last process has exited");
+        assert_eq!(
+            tree.alive(),
+            [0_u32; 0],
+            "the status should be reported only after the last process has exited"
+        );
     }
     limited.shell.wait_for_empty_guests();
 }
 
 /// As soon as it starts, the second attempt checks for surviving processes of the first.
-pub(crate) fn retry() {
-    let lab = cluster(2, BY_HAND);
+pub(crate) fn no_process_of_an_attempt_survives_into_the_retry() {
+    let lab = cluster(2, NO_BALANCING);
     let shell = Shell::new(&lab, "retry");
     shell.write("attempt", ATTEMPT);
     let tree = Tree::start(shell, "--retries 1 -- sh attempt", Sigterm::Ignored);
@@ -44,8 +48,8 @@ pub(crate) fn retry() {
     tree.shell.wait_for_empty_guests();
 }
 
-pub(crate) fn lost_worker() {
-    let lab = cluster(2, BY_HAND);
+pub(crate) fn a_job_is_lost_when_one_of_its_workers_is_lost() {
+    let lab = cluster(2, NO_BALANCING);
     let shell = Shell::new(&lab, "lost");
     // One script exits with status 0 as soon as its worker is gone; the other would keep running.
     for (worker, rest) in [("first", "exit 0"), ("second", "idle rest")] {
@@ -62,38 +66,40 @@ fn kill_reaches_all(lab: &Lab, signal: &str, sigterm: Sigterm, status: i32) {
     let tree = Tree::submit(lab, signal, "", "exec idle leader", sigterm);
     tree.shell.run(&format!("homing kill -s {signal} {}", tree.job));
     assert_eq!(tree.shell.wait(&tree.job), status);
-    tree.wait_for_end();
+    tree.wait_for_exit();
 }
 
-fn move_takes_all(lab: &Lab) {
+fn move_migrates_all(lab: &Lab) {
     let tree = Tree::submit(lab, "move", "", "exec idle leader", Sigterm::Obeyed);
     let count = tree.pids.len() + 1;
-    until(lab, "the job to list all its processes", || job(lab, &tree.job)["processes"] == count);
+    wait_until(lab, "the job to list all its processes", || job(lab, &tree.job)["processes"] == count);
     // A worker that is already at the target must be pinned there like the others.
     tree.shell.migrate(tree.pids[0], "n2");
     tree.shell.run(&format!("homing unpin {}", tree.pids[0]));
     tree.shell.run(&format!("homing move -j {} n2", tree.job));
     assert!(tree.pids.iter().all(|&pid| tree.shell.why(pid)["pinned"] == true), "{}", report(lab));
     assert_eq!(lab.node(2).bodies().unwrap().len(), count, "{}", report(lab));
-    until(lab, "the job to list n2 as its only node", || job(lab, &tree.job)["nodes"] == serde_json::json!(["n2"]));
+    wait_until(lab, "the job to list n2 as its only node", || {
+        job(lab, &tree.job)["nodes"] == serde_json::json!(["n2"])
+    });
     tree.shell.run(&format!("homing move -j {} home", tree.job));
-    until(lab, "all workers to come home", || tree.pids.iter().all(|&pid| guest_of(lab, pid).is_none()));
+    wait_until(lab, "all workers to come home", || tree.pids.iter().all(|&pid| guest_of(lab, pid).is_none()));
     assert_eq!(tree.alive(), tree.pids);
     tree.shell.stop();
     assert_eq!(tree.shell.wait(&tree.job), 0);
-    tree.wait_for_end();
+    tree.wait_for_exit();
 }
 
-fn leftovers_run_on_until_cancelled(lab: &Lab) {
+fn leftovers_keep_running_until_cancelled(lab: &Lab) {
     let tree = Tree::submit(lab, "leftovers", "", "exit 0", Sigterm::Obeyed);
     assert_eq!(tree.shell.wait(&tree.job), 0);
     let expected = format!("{} processes left running", tree.pids.len());
-    until(lab, &expected, || note(lab, &tree.job).contains(&expected));
+    wait_until(lab, &expected, || note(lab, &tree.job).contains(&expected));
     assert!(is_listed(lab, &tree.job), "{}", report(lab));
     assert_eq!(tree.alive(), tree.pids);
     tree.shell.run(&format!("homing cancel {}", tree.job));
-    tree.wait_for_end();
-    until(lab, "the job to be removed from the list", || !is_listed(lab, &tree.job));
+    tree.wait_for_exit();
+    wait_until(lab, "the job to be removed from the list", || !is_listed(lab, &tree.job));
 }
 
 /// Whether a tree also has processes that ignore SIGTERM.
@@ -141,12 +147,14 @@ impl<'a> Tree<'a> {
     #[track_caller]
     fn wait_for_sigterm(&self) {
         let pid = self.shell.pid("session");
-        until(self.shell.lab, "SIGTERM to reach the process in another session", || !is_alive(self.shell.lab, pid));
+        wait_until(self.shell.lab, "SIGTERM to reach the process in another session", || {
+            !is_alive(self.shell.lab, pid)
+        });
     }
 
     #[track_caller]
-    fn wait_for_end(&self) {
-        until(self.shell.lab, "all descendants to exit", || self.alive().is_empty());
+    fn wait_for_exit(&self) {
+        wait_until(self.shell.lab, "all descendants to exit", || self.alive().is_empty());
         self.shell.wait_for_empty_guests();
     }
 }

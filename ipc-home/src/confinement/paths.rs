@@ -10,10 +10,10 @@ use std::path::{Component, Path, PathBuf};
 use machine::user_files::{Credentials, Handle};
 
 /// Returns the absolute form of a path that a process gives relative to descriptor `from` or its working directory.
-pub(super) fn named(pid: u32, from: i32, path: &[u8]) -> Result<PathBuf, i32> {
+pub(super) fn absolute_path(pid: u32, from: i32, path: &[u8]) -> Result<PathBuf, i32> {
     let path = Path::new(OsStr::from_bytes(path));
     if path.is_absolute() {
-        return Ok(seen_by(pid, path));
+        return Ok(rewrite_self_paths(pid, path));
     }
     let from = match from {
         libc::AT_FDCWD => fs::read_link(format!("/proc/{pid}/cwd")),
@@ -25,9 +25,9 @@ pub(super) fn named(pid: u32, from: i32, path: &[u8]) -> Result<PathBuf, i32> {
 }
 
 /// Rewrites self-referential paths such as `/proc/self` and `/dev/fd` so that they refer to process `pid`.
-fn seen_by(pid: u32, path: &Path) -> PathBuf {
+fn rewrite_self_paths(pid: u32, path: &Path) -> PathBuf {
     let own = PathBuf::from(format!("/proc/{pid}"));
-    let places = [
+    let aliases = [
         ("/proc/self", own.clone()),
         ("/proc/thread-self", own.clone()),
         ("/dev/fd", own.join("fd")),
@@ -35,10 +35,10 @@ fn seen_by(pid: u32, path: &Path) -> PathBuf {
         ("/dev/stdout", own.join("fd/1")),
         ("/dev/stderr", own.join("fd/2")),
     ];
-    let place = places.iter().find_map(|(name, place)| Some((place, path.strip_prefix(name).ok()?)));
-    match place {
-        Some((place, rest)) if rest.as_os_str().is_empty() => place.clone(),
-        Some((place, rest)) => place.join(rest),
+    let target = aliases.iter().find_map(|(name, target)| Some((target, path.strip_prefix(name).ok()?)));
+    match target {
+        Some((target, rest)) if rest.as_os_str().is_empty() => target.clone(),
+        Some((target, rest)) => target.join(rest),
         None => path.to_owned(),
     }
 }
@@ -52,14 +52,14 @@ pub(super) struct Place {
 }
 
 /// Resolves an absolute path with the permissions of process `pid`. If `follows`, the result is no link itself.
-pub(super) fn place(pid: u32, named: &Path, follows: bool) -> Result<Place, i32> {
+pub(super) fn resolved(pid: u32, named: &Path, follows: bool) -> Result<Place, i32> {
     let resolved = Credentials::of_process(pid).and_then(|user| {
         let named = expand_own_link(pid, named, follows)?;
         resolve(&user, &named, follows).map_err(|error| {
             // Magic links in `/proc` are refused with the same error as a loop.
             let is_loop = |error: &io::Error| error.raw_os_error() == Some(libc::ELOOP);
             let is_refused =
-                is_loop(&error) && !user.apply(|| fs::metadata(&named)).is_err_and(|error| is_loop(&error));
+                is_loop(&error) && !user.run_as(|| fs::metadata(&named)).is_err_and(|error| is_loop(&error));
             if is_refused { io::ErrorKind::PermissionDenied.into() } else { error }
         })
     });
@@ -67,15 +67,18 @@ pub(super) fn place(pid: u32, named: &Path, follows: bool) -> Result<Place, i32>
 }
 
 fn resolve(user: &Credentials, named: &Path, follows: bool) -> io::Result<Place> {
-    let root = Handle::trusted(Path::new("/"))?;
-    let of = |file: Handle| Ok(Place { path: file.location()?, can_be_renamed: file.metadata().is_file() });
+    let root = Handle::open_trusted(Path::new("/"))?;
+    let mount_namespace =
+        |file: Handle| Ok(Place { path: file.location()?, can_be_renamed: file.metadata().is_file() });
     let Some((parent, name)) = named.parent().zip(named.file_name().map(Path::new)) else {
-        return of(root.resolve_as(user, named)?);
+        return mount_namespace(root.resolve_as(user, named)?);
     };
     let directory = root.resolve_as(user, parent)?;
-    let can_be_renamed = match user.apply(|| directory.beneath(name)) {
+    let can_be_renamed = match user.run_as(|| directory.open_beneath(name)) {
         // A dangling link fails here, so no file can be created through it.
-        Ok(entry) if follows && entry.metadata().is_symlink() => return of(directory.resolve_as(user, name)?),
+        Ok(entry) if follows && entry.metadata().is_symlink() => {
+            return mount_namespace(directory.resolve_as(user, name)?);
+        }
         Ok(entry) => entry.metadata().is_file(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => true,
         Err(error) => return Err(error),
@@ -89,7 +92,7 @@ fn expand_own_link(pid: u32, named: &Path, follows: bool) -> io::Result<PathBuf>
     let is_link = |path: &&Path| match path.strip_prefix(&own) {
         Ok(name) => {
             ["cwd", "root", "exe"].map(Path::new).contains(&name)
-                || name.parent() == Some(Path::new("fd")) && is_plain(name)
+                || name.parent() == Some(Path::new("fd")) && has_no_parent_components(name)
         }
         Err(_) => false,
     };
@@ -104,19 +107,20 @@ fn expand_own_link(pid: u32, named: &Path, follows: bool) -> io::Result<PathBuf>
 }
 
 /// Returns whether the path has no `..` components, so that only symbolic links can change where it leads.
-pub(super) fn is_plain(path: &Path) -> bool {
+pub(super) fn has_no_parent_components(path: &Path) -> bool {
     path.components().all(|part| part != Component::ParentDir)
 }
 
 /// Returns whether a process has the same mount namespace and root directory as this one.
-pub(super) fn are_shared_with(pid: u32) -> io::Result<bool> {
-    let of = |pid: &str| io::Result::Ok(fs::metadata(format!("/proc/{pid}/ns/mnt"))?.ino());
-    Ok(of(&pid.to_string())? == of("self")? && fs::read_link(format!("/proc/{pid}/root"))? == Path::new("/"))
+pub(super) fn has_same_root(pid: u32) -> io::Result<bool> {
+    let mount_namespace = |pid: &str| io::Result::Ok(fs::metadata(format!("/proc/{pid}/ns/mnt"))?.ino());
+    Ok(mount_namespace(&pid.to_string())? == mount_namespace("self")?
+        && fs::read_link(format!("/proc/{pid}/root"))? == Path::new("/"))
 }
 
 /// Returns a migration blocker for each `/proc/PID/mem` that the process has open. Through it, the process could modify
 /// homing's memory in the deputy.
-pub(super) fn memory_files(pid: u32) -> io::Result<Vec<String>> {
+pub(super) fn open_mem_file_blockers(pid: u32) -> io::Result<Vec<String>> {
     let mut reasons = Vec::new();
     for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
         // The descriptor was closed in the meantime.

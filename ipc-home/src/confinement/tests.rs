@@ -2,42 +2,52 @@ use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 
 use super::*;
-use crate::syscall::marshal::{Fixup, Place, Request, SLOT_BYTES, place};
+use crate::syscall::marshal::{Fixup, PointerSite, Request, SLOT_BYTES, place};
 use crate::syscall::table::NR_END;
 
 const SLOT: u64 = 0x5500_0000_0000;
 
-fn bounds(profile: Profile, directory: &Path) -> Bounds {
-    Bounds { profile, directory: directory.to_owned() }
+fn policy(profile: Profile, directory: &Path) -> ConfinementPolicy {
+    ConfinementPolicy { profile, directory: directory.to_owned() }
 }
 
 /// Checks a call with `path` in each of its path arguments, and returns the call as home would execute it.
-fn made(bounds: &Bounds, nr: u32, mut args: [u64; 6], path: &Path) -> Result<Placed, i32> {
+fn check_call(
+    allowed: &ConfinementPolicy,
+    nr: u32,
+    mut args: [u64; 6],
+    path: &Path,
+) -> Result<PlacedCall, i32> {
     let text = [path.as_os_str().as_encoded_bytes(), b"\0"].concat();
     let mut fixups = Vec::new();
-    for i in row(nr).into_iter().flat_map(paths_of) {
+    for i in row(nr).into_iter().flat_map(path_args) {
         args[i] = 0;
-        fixups.push(Fixup { place: Place::Arg(u8::try_from(i).unwrap()), target: 0 });
+        fixups.push(Fixup { place: PointerSite::Arg(u8::try_from(i).unwrap()), target: 0 });
     }
     let slot_bytes = u32::try_from(text.len()).unwrap();
     let request = Request { nr, args, fixups, slot_bytes, outputs: vec![], anchor: None };
     let mut placed = place(request, &text, SLOT, SLOT_BYTES).map_err(|_| libc::ENOSYS)?;
     let slot = SLOT..SLOT + u64::from(SLOT_BYTES);
-    Confinement::new(bounds.clone()).admit((std::process::id(), slot), nr, &mut placed, |id| id == FAMILY)?;
+    Confinement::new(allowed.clone())
+        .authorize((std::process::id(), slot), nr, &mut placed, |id| id == FAMILY_PID)?;
     Ok(placed)
 }
 
-const FAMILY: u32 = 4242;
+const FAMILY_PID: u32 = 4242;
 
 /// Checks every call that can be forwarded, with all arguments zero except paths, and returns the results by name.
-fn all(profile: Profile, directory: &Path, path: &Path) -> Vec<(&'static str, Result<Placed, i32>)> {
-    let bounds = bounds(profile, directory);
-    let made = (0..NR_END).map(|nr| (crate::syscall::name(nr), made(&bounds, nr, [0; 6], path)));
-    made.filter(|(_, made)| *made != Err(libc::ENOSYS)).collect()
+fn check_all_calls(
+    profile: Profile,
+    directory: &Path,
+    path: &Path,
+) -> Vec<(&'static str, Result<PlacedCall, i32>)> {
+    let bounds = policy(profile, directory);
+    let result = (0..NR_END).map(|nr| (crate::syscall::name(nr), check_call(&bounds, nr, [0; 6], path)));
+    result.filter(|(_, result)| *result != Err(libc::ENOSYS)).collect()
 }
 
 /// Name fragments of the calls that affect other processes or files regardless of their arguments.
-const OTHERS: [&str; 22] = [
+const ALWAYS_DENIED: [&str; 22] = [
     "socket",
     "connect",
     "bind",
@@ -63,32 +73,32 @@ const OTHERS: [&str; 22] = [
 ];
 
 #[test]
-fn whoever_computes_reaches_what_is_open_and_nothing_else() {
+fn compute_profile_allows_only_open_descriptors() {
     let directory = tempfile::tempdir().unwrap();
     let inside = directory.path().join("file");
     File::create(&inside).unwrap();
-    let all = all(Profile::Compute, directory.path(), &inside);
-    assert!(all.len() > 200);
-    for (name, made) in all {
+    let results = check_all_calls(Profile::Compute, directory.path(), &inside);
+    assert!(results.len() > 200);
+    for (name, result) in results {
         let has_path =
-            crate::syscall::table::calls().any(|row| row.name == name && paths_of(row).next().is_some());
+            crate::syscall::table::calls().any(|row| row.name == name && path_args(row).next().is_some());
         let reads_open_file = ["fgetxattr", "flistxattr", "socketpair"].contains(&name);
-        let reaches_others = !reads_open_file && OTHERS.iter().any(|part| name.contains(part));
+        let reaches_others = !reads_open_file && ALWAYS_DENIED.iter().any(|part| name.contains(part));
         if has_path || reaches_others {
-            assert!(matches!(made, Err(libc::EACCES | libc::EPERM)), "{name}: {made:?}");
+            assert!(matches!(result, Err(libc::EACCES | libc::EPERM)), "{name}: {result:?}");
         }
     }
     for name in ["read", "write", "ftruncate", "epoll_wait", "wait4", "exit_group", "getppid", "recvmsg"] {
         let nr = crate::syscall::table::calls().find(|row| row.name == name).unwrap().nr;
         assert!(
-            self::made(&bounds(Profile::Compute, directory.path()), nr, [0; 6], &inside).is_ok(),
+            self::check_call(&policy(Profile::Compute, directory.path()), nr, [0; 6], &inside).is_ok(),
             "{name}"
         );
     }
 }
 
 #[test]
-fn paths_are_followed_to_where_they_lead() {
+fn paths_are_checked_after_resolving_links() {
     let directory = tempfile::tempdir().unwrap();
     let (own, other) = (directory.path().join("own"), directory.path().join("other"));
     [&own, &other].into_iter().for_each(|directory| fs::create_dir(directory).unwrap());
@@ -97,27 +107,27 @@ fn paths_are_followed_to_where_they_lead() {
     symlink(&other, own.join("out")).unwrap();
     symlink(other.join("new"), own.join("dangling")).unwrap();
     symlink("file", own.join("link")).unwrap();
-    let bounds = bounds(Profile::Files, &fs::canonicalize(&own).unwrap());
-    for row in crate::syscall::table::calls().filter(|row| paths_of(row).next().is_some()) {
+    let bounds = policy(Profile::Files, &fs::canonicalize(&own).unwrap());
+    for row in crate::syscall::table::calls().filter(|row| path_args(row).next().is_some()) {
         for outside in [
             other.join("secret"),
             own.join("../other/secret"),
             own.join("out/secret"),
             "/proc/self/mem".into(),
         ] {
-            let made = made(&bounds, row.nr, [0; 6], &outside);
+            let result = check_call(&bounds, row.nr, [0; 6], &outside);
             assert!(
-                matches!(made, Err(libc::EACCES | libc::EPERM | libc::ENOSYS)),
-                "{} {outside:?}: {made:?}",
+                matches!(result, Err(libc::EACCES | libc::EPERM | libc::ENOSYS)),
+                "{} {outside:?}: {result:?}",
                 row.name
             );
         }
     }
     let open = |path: &Path, flags: i32| {
         let args = [0, flags.unsigned_abs().into(), 0, 0, 0, 0];
-        let placed = made(&bounds, 2, args, path)?;
+        let placed = check_call(&bounds, 2, args, path)?;
         let mut call = placed.clone();
-        let call = Contained::check(2, &mut call, SLOT..SLOT + u64::from(SLOT_BYTES)).unwrap();
+        let call = ContainedCall::check(2, &mut call, SLOT..SLOT + u64::from(SLOT_BYTES)).unwrap();
         Ok(PathBuf::from(String::from_utf8(call.text(0).unwrap().to_vec()).unwrap()))
     };
     assert_eq!(open(&own.join("link"), libc::O_RDWR), Ok(bounds.directory.join("file")));
@@ -128,7 +138,7 @@ fn paths_are_followed_to_where_they_lead() {
     assert!(open(Path::new("/etc/passwd"), libc::O_RDONLY).is_ok());
     assert_eq!(open(Path::new("/etc/passwd"), libc::O_RDWR), Err(libc::EACCES));
     assert!(open(Path::new("/dev/null"), libc::O_RDWR).is_ok());
-    let rename = |name: &str| made(&bounds, 82, [0; 6], &own.join(name)).is_ok();
+    let rename = |name: &str| check_call(&bounds, 82, [0; 6], &own.join(name)).is_ok();
     assert!(rename("file") && !rename("link") && !rename("out"));
 }
 
@@ -156,8 +166,8 @@ fn paths_are_resolved_with_the_permissions_of_the_process() {
     let mut cat = cat.spawn().unwrap();
     let pid = cat.id();
     let place = |path: &str| {
-        let named = paths::named(pid, libc::AT_FDCWD, path.as_bytes())?;
-        paths::place(pid, &named, true).map(|place| place.path)
+        let named = paths::absolute_path(pid, libc::AT_FDCWD, path.as_bytes())?;
+        paths::resolved(pid, &named, true).map(|place| place.path)
     };
     for path in ["file", "/dev/stdout", "/proc/self/cwd/file"] {
         assert_eq!(place(path), Ok(file.clone()), "{path}");
@@ -171,19 +181,19 @@ fn paths_are_resolved_with_the_permissions_of_the_process() {
 
 #[test]
 fn signals_stay_in_the_family() {
-    let bounds = bounds(Profile::Files, Path::new("/nowhere"));
+    let bounds = policy(Profile::Files, Path::new("/nowhere"));
     for nr in [62, 129, 200, 234, 297] {
-        let signal = |to: u64| made(&bounds, nr, [to, to, 0, 0, 0, 0], Path::new("")).is_ok();
-        assert!(signal(FAMILY.into()));
-        let others = [0, 1, u64::MAX, u64::MAX << 32, (-i64::from(FAMILY)).cast_unsigned()];
+        let signal = |to: u64| check_call(&bounds, nr, [to, to, 0, 0, 0, 0], Path::new("")).is_ok();
+        assert!(signal(FAMILY_PID.into()));
+        let others = [0, 1, u64::MAX, u64::MAX << 32, (-i64::from(FAMILY_PID)).cast_unsigned()];
         others.into_iter().for_each(|to| assert!(!signal(to), "{nr}: {to}"));
     }
 }
 
 #[test]
 fn some_commands_are_allowed() {
-    let bounds = bounds(Profile::Compute, Path::new("/nowhere"));
-    let allowed = |nr, args| made(&bounds, nr, args, Path::new("")).is_ok();
+    let bounds = policy(Profile::Compute, Path::new("/nowhere"));
+    let allowed = |nr, args| check_call(&bounds, nr, args, Path::new("")).is_ok();
     assert!(allowed(16, [0, 0x5413, 0, 0, 0, 0]) && !allowed(16, [0, 0x5412, 0, 0, 0, 0]));
     assert!(allowed(72, [0, 0, 0, 0, 0, 0]) && !allowed(72, [0, 8, 1, 0, 0, 0]));
     assert!(allowed(157, [15, 0, 0, 0, 0, 0]) && !allowed(157, [0x5961_6d61, 0, 0, 0, 0, 0]));
@@ -191,13 +201,13 @@ fn some_commands_are_allowed() {
 }
 
 #[test]
-fn what_is_refused_is_counted() {
-    let mut confinement = Confinement::new(bounds(Profile::Compute, Path::new("/nowhere")));
+fn denied_calls_are_counted() {
+    let mut confinement = Confinement::new(policy(Profile::Compute, Path::new("/nowhere")));
     let request =
         |nr| Request { nr, args: [0; 6], fixups: vec![], slot_bytes: 0, outputs: vec![], anchor: None };
     for nr in [41, 41, 0] {
         let mut placed = place(request(nr), &[], SLOT, SLOT_BYTES).unwrap();
-        let _ = confinement.admit((1, SLOT..SLOT + 4096), nr, &mut placed, |_| false);
+        let _ = confinement.authorize((1, SLOT..SLOT + 4096), nr, &mut placed, |_| false);
     }
     assert_eq!(confinement.refused().collect::<Vec<_>>(), [("socket", 2)]);
 }

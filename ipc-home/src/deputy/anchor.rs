@@ -4,38 +4,38 @@
 //! the family comes home, the shadow thread becomes the program's thread again and keeps that block, so its pointers
 //! must be valid in the program.
 
-use migration::process::foothold::Foothold;
 use migration::process::remote::Remote;
+use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Stopped, TraceError};
 use migration::sys::{Errno, procvm};
 use migration::travel::pages::PAGE;
 
 use super::Deputy;
 use super::state::Thread;
-use crate::syscall::marshal::{Anchor, Placed};
+use crate::syscall::marshal::{Anchor, PlacedCall};
 
 impl Deputy {
     /// Copies the call's anchored buffer to the program's address. If that is impossible, the buffer stays in the slot,
     /// and an interrupted call then restarts with its full timeout.
-    pub(super) fn anchor(
+    pub(super) fn place_anchor(
         &mut self,
         thread: &Thread,
         task: Stopped,
-        placed: &mut Placed,
+        placed: &mut PlacedCall,
     ) -> Result<(Stopped, Option<Anchor>), TraceError> {
         let Some(anchor) = placed.anchor else { return Ok((task, None)) };
-        let Some(range) = pages_of(anchor, self.foothold) else { return Ok((task, None)) };
+        let Some(range) = anchor_pages(anchor, self.reserved_region) else { return Ok((task, None)) };
         let Some(home) = self.processes.get(&thread.pid) else { return Ok((task, None)) };
-        let new: Vec<u64> = range.filter(|page| !home.anchored.contains(page)).collect();
-        if new.iter().any(|page| home.freeing.concerns(&(*page..*page + PAGE))) {
+        let new_pages: Vec<u64> = range.filter(|page| !home.anchored.contains(page)).collect();
+        if new_pages.iter().any(|page| home.freeing.overlaps(&(*page..*page + PAGE))) {
             return Ok((task, None));
         }
-        if home.anchored.len() + new.len() > PAGES_MAX {
+        if home.anchored.len() + new_pages.len() > PAGES_MAX {
             return Ok((task, None));
         }
-        let task = if new.is_empty() { task } else { self.map_pages(task, &new)? };
+        let task = if new_pages.is_empty() { task } else { self.map_pages(task, &new_pages)? };
         if let Some(home) = self.processes.get_mut(&thread.pid) {
-            home.anchored.extend(new);
+            home.anchored.extend(new_pages);
         }
         let (start, end) = (anchor.offset as usize, (anchor.offset + anchor.len) as usize);
         // An output buffer lies past the end of the input bytes, so it has no initial content.
@@ -50,14 +50,16 @@ impl Deputy {
     /// Maps the given pages in the deputy. Pages that are already mapped are used as they are.
     fn map_pages(&self, task: Stopped, pages: &[u64]) -> Result<Stopped, TraceError> {
         let mask = task.mask()?;
-        let mut remote = Remote::trapping(&self.waiter, task, self.foothold.code())?;
+        let mut remote = Remote::trapping(&self.waiter, task, self.reserved_region.code())?;
         let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
         let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
         for page in pages {
             match remote.call(libc::SYS_mmap, [*page, PAGE, protection, flags, u64::MAX, 0])? {
                 Ok(_) | Err(Errno(libc::EEXIST)) => {}
                 // The caller's write to the page will fail too, which it handles.
-                Err(errno) => tracing::debug!(page, %errno, "cannot map an anchor page at the program's address"),
+                Err(errno) => {
+                    tracing::debug!(page, %errno, "cannot map an anchor page at the program's address")
+                }
             }
         }
         let task = remote.release()?;
@@ -67,12 +69,13 @@ impl Deputy {
 }
 
 /// Returns the pages that hold the anchored buffer, or `None` if they are outside user space or in the reserved region.
-fn pages_of(anchor: Anchor, foothold: Foothold) -> Option<impl Iterator<Item = u64>> {
-    let own = foothold.range();
+fn anchor_pages(anchor: Anchor, reserved_region: ReservedRegion) -> Option<impl Iterator<Item = u64>> {
+    let reserved = reserved_region.range();
     let end = anchor.addr.checked_add(u64::from(anchor.len))?;
     let pages = (anchor.addr & !(PAGE - 1))..end.checked_next_multiple_of(PAGE)?;
-    let is_free =
-        pages.start > 0 && pages.end <= USER_END && (pages.end <= own.start || own.end <= pages.start);
+    let is_free = pages.start > 0
+        && pages.end <= USER_END
+        && (pages.end <= reserved.start || reserved.end <= pages.start);
     is_free.then(|| pages.step_by(PAGE_STEP))
 }
 

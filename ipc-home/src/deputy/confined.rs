@@ -1,16 +1,16 @@
 //! Applies confinement to the calls of a family before the deputy executes them.
 
-use migration::process::foothold::SLOT_BYTES;
+use migration::process::reserved_region::SLOT_BYTES;
 
 use super::Deputy;
 use super::state::Thread;
-use crate::confinement::{Bounds, Confinement};
-use crate::syscall::marshal::Placed;
+use crate::confinement::{Confinement, ConfinementPolicy};
+use crate::syscall::marshal::PlacedCall;
 
 impl Deputy {
     /// Confines the family from now on, for as long as it is away.
-    pub fn confine(&mut self, bounds: Bounds) {
-        self.confinement = Some(Confinement::new(bounds));
+    pub fn confine(&mut self, policy: ConfinementPolicy) {
+        self.confinement = Some(Confinement::new(policy));
     }
 
     /// Returns whether the family is confined.
@@ -25,34 +25,34 @@ impl Deputy {
     }
 
     /// Checks a call against the confinement policy before it is executed.
-    pub(super) fn admit(
+    pub(super) fn authorize(
         &mut self,
         thread: &Thread,
         tid: u32,
         nr: u32,
-        placed: &mut Placed,
+        placed: &mut PlacedCall,
     ) -> Result<(), i32> {
         let Some(confinement) = &mut self.confinement else { return Ok(()) };
         // An anchor would let the guest overwrite the deputy's memory. It is also useless, because a confined family
         // never comes home.
         placed.anchor = None;
-        let start = self.foothold.slot(thread.slot);
+        let start = self.reserved_region.slot(thread.slot);
         let is_family = |id| id == tid || self.processes.contains_key(&id) || self.threads.contains_key(&id);
-        confinement.admit((thread.pid, start..start + SLOT_BYTES), nr, placed, is_family)
+        confinement.authorize((thread.pid, start..start + SLOT_BYTES), nr, placed, is_family)
     }
 
     /// Returns whether this `mmap` is allowed. A confined family must not map over the reserved region with homing's
     /// code and buffers.
     pub(super) fn may_map(&mut self, [addr, length, _, flags, ..]: &[u64; 6]) -> bool {
         let Some(confinement) = &mut self.confinement else { return true };
-        let own = self.foothold.range();
+        let reserved = self.reserved_region.range();
         let end = addr.checked_add(*length).and_then(|end| end.checked_next_multiple_of(PAGE));
-        let is_beside = end.is_some_and(|end| end <= own.start || own.end <= *addr);
+        let is_outside_reserved = end.is_some_and(|end| end <= reserved.start || reserved.end <= *addr);
         // The only anonymous memory that a deputy maps is the counterpart of the family's shared memory.
-        let is_mirror = flags & (ANONYMOUS | SHARED) != ANONYMOUS;
-        let is_allowed = is_beside && is_mirror && flags & (FIXED | GROWS_DOWN) == FIXED;
+        let is_file_or_shared = flags & (ANONYMOUS | SHARED) != ANONYMOUS;
+        let is_allowed = is_outside_reserved && is_file_or_shared && flags & (FIXED | GROWS_DOWN) == FIXED;
         if !is_allowed {
-            confinement.count(MMAP);
+            confinement.count_denied(MMAP);
         }
         is_allowed
     }

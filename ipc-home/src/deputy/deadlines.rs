@@ -8,14 +8,15 @@ use migration::procfs;
 use migration::travel::image::ProcessImage;
 
 use super::Deputy;
-use super::state::Shadow;
+use super::state::ShadowState;
 use super::work::Call;
 
 impl Call {
     /// Records the deadline of an interrupted call that will be restarted.
-    pub(super) fn keep_deadline(&mut self, pid: u32) {
+    pub(super) fn record_deadline(&mut self, pid: u32) {
         if let (None, Some(placed)) = (self.deadline, &self.placed) {
-            self.deadline = Deadline::of(pid, (self.nr.into(), &placed.args), || Some(self.began.elapsed()));
+            self.deadline =
+                Deadline::for_call(pid, (self.nr.into(), &placed.args), || Some(self.started_at.elapsed()));
         }
     }
 
@@ -31,25 +32,25 @@ impl Deputy {
     /// Interrupts the calls whose deadline has passed. Returns when to check again.
     pub(super) fn expire_calls(&mut self, now: Instant) -> Option<Instant> {
         let due = self.threads.values_mut().filter_map(|thread| {
-            let Shadow::Calling(task, call) = &mut thread.state else { return None };
-            let left = call.deadline.filter(|_| !thread.settling && !thread.job_stopped)?.left();
+            let ShadowState::Calling(task, call) = &mut thread.state else { return None };
+            let remaining = call.deadline.filter(|_| !thread.aborting_call && !thread.job_stopped)?.left();
             // The awaited event may have occurred by now, so only interrupt a thread that is asleep in the call.
-            if !left.is_zero() || procfs::is_runnable(task.tid()) {
-                return Some(now + left.max(RECHECK));
+            if !remaining.is_zero() || procfs::is_runnable(task.tid()) {
+                return Some(now + remaining.max(RECHECK_INTERVAL));
             }
             call.has_expired = true;
-            thread.settling = task.interrupt().is_ok();
+            thread.aborting_call = task.interrupt().is_ok();
             None
         });
         due.min()
     }
 
     /// Stores the deadlines of interrupted calls in the image of a process that is coming home.
-    pub fn hand_over_deadlines(&self, image: &mut ProcessImage) {
-        for seen in &mut image.threads {
-            seen.deadline = self.threads.get(&seen.tid).and_then(|thread| thread.deadline);
+    pub fn copy_deadlines_to(&self, image: &mut ProcessImage) {
+        for thread_image in &mut image.threads {
+            thread_image.deadline = self.threads.get(&thread_image.tid).and_then(|thread| thread.deadline);
         }
     }
 }
 
-const RECHECK: Duration = Duration::from_millis(1);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(1);

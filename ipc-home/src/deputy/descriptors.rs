@@ -6,19 +6,20 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use migration::procfs;
 use rustix::fs::{getxattr, major, minor};
 
-use super::rights;
+use super::passed_fds;
+use crate::channels::protocol::Descriptor;
 use crate::protocol::FileClass;
 use crate::syscall::at_home::{Pieces, at_home};
-use crate::syscall::marshal::{PAYLOAD_BYTES, Placed, Request};
+use crate::syscall::marshal::{PAYLOAD_BYTES, PlacedCall, Request};
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
-use crate::ways::protocol::Descriptor;
 
 /// Classifies a descriptor of the deputy.
 pub(super) fn file_class(pid: u32, fd: u64) -> FileClass {
-    let Ok(seen) = fs::metadata(format!("/proc/{pid}/fd/{fd}")) else { return FileClass::Other };
-    let kind = seen.file_type();
-    let is_endless = kind.is_char_device() && ENDLESS.contains(&(major(seen.rdev()), minor(seen.rdev())));
+    let Ok(metadata) = fs::metadata(format!("/proc/{pid}/fd/{fd}")) else { return FileClass::Other };
+    let kind = metadata.file_type();
+    let is_endless =
+        kind.is_char_device() && ENDLESS_DEVICES.contains(&(major(metadata.rdev()), minor(metadata.rdev())));
     if is_endless || kind.is_file() || kind.is_block_device() {
         FileClass::Regular
     } else if kind.is_socket() {
@@ -30,9 +31,9 @@ pub(super) fn file_class(pid: u32, fd: u64) -> FileClass {
 
 /// Returns whether a call fills its slot and so may be one piece of an operation that must be atomic: an `O_APPEND`
 /// write, or a message on a Unix socket. Messages on other sockets are smaller than a slot.
-pub(super) fn may_cut_a_record(pid: u32, request: &Request) -> bool {
+pub(super) fn may_split_atomic_record(pid: u32, request: &Request) -> bool {
     let is_on_descriptor = || row(request.nr).is_some_and(|row| row.args.first() == Some(&Arg::Fd));
-    let has_messages = || {
+    let is_message_socket = || {
         let mut protocol = [0; 16];
         let length =
             getxattr(format!("/proc/{pid}/fd/{}", request.args[0]), "system.sockprotoname", &mut protocol);
@@ -43,15 +44,15 @@ pub(super) fn may_cut_a_record(pid: u32, request: &Request) -> bool {
         at_home(request.nr).is_some_and(|call| matches!(call.pieces, Pieces::Writes | Pieces::WritesAt(_)))
     };
     let appends = || writes() && flags(pid, request.args[0]).is_some_and(|flags| flags & libc::O_APPEND != 0);
-    request.slot_bytes >= PAYLOAD_BYTES && is_on_descriptor() && (appends() || has_messages())
+    request.slot_bytes >= PAYLOAD_BYTES && is_on_descriptor() && (appends() || is_message_socket())
 }
 
 /// Returns the new descriptor if the call opened a possibly existing file, such as a pipe via `/dev/stdout`.
-pub(super) fn opened(pid: u32, nr: u32, result: i64) -> Option<Descriptor> {
-    i32::try_from(result).ok().filter(|fd| opens(nr) && *fd >= 0).map(|fd| Descriptor { pid, fd })
+pub(super) fn opened_descriptor(pid: u32, nr: u32, result: i64) -> Option<Descriptor> {
+    i32::try_from(result).ok().filter(|fd| is_open_call(nr) && *fd >= 0).map(|fd| Descriptor { pid, fd })
 }
 
-pub(super) fn opens(nr: u32) -> bool {
+pub(super) fn is_open_call(nr: u32) -> bool {
     matches!(
         i64::from(nr),
         libc::SYS_open | libc::SYS_openat | libc::SYS_openat2 | libc::SYS_creat | libc::SYS_pidfd_getfd
@@ -60,17 +61,17 @@ pub(super) fn opens(nr: u32) -> bool {
 
 /// Returns the descriptors whose file content a call can read, change or pass to another process. The call's buffers
 /// are at address `slot`.
-pub(super) fn used_for_content(nr: u32, placed: &Placed, slot: u64) -> Vec<u64> {
-    if leaves_content_alone(nr, &placed.args) {
+pub(super) fn used_for_content(nr: u32, placed: &PlacedCall, slot: u64) -> Vec<u64> {
+    if ignores_file_content(nr, &placed.args) {
         return Vec::new();
     }
-    let named = row(nr).into_iter().flat_map(|row| row.args.iter().zip(placed.args));
-    let named = named.filter(|(arg, _)| **arg == Arg::Fd).map(|(_, value)| value);
-    rights::sent(nr, placed, slot).into_iter().map(u64::from).chain(named).collect()
+    let fd_args = row(nr).into_iter().flat_map(|row| row.args.iter().zip(placed.args));
+    let fd_args = fd_args.filter(|(arg, _)| **arg == Arg::Fd).map(|(_, value)| value);
+    passed_fds::in_call(nr, placed, slot).into_iter().map(u64::from).chain(fd_args).collect()
 }
 
 /// Returns whether a call on a descriptor neither reads nor changes the file's content.
-fn leaves_content_alone(nr: u32, args: &[u64; 6]) -> bool {
+fn ignores_file_content(nr: u32, args: &[u64; 6]) -> bool {
     match i64::from(nr) {
         libc::SYS_fcntl => args[1] != u64::from(libc::F_ADD_SEALS.unsigned_abs()),
         libc::SYS_close
@@ -98,9 +99,9 @@ pub(super) fn is_open_for_writing(pid: u32, fd: u64) -> bool {
 
 /// Returns the `O_*` flags of a descriptor.
 fn flags(pid: u32, fd: u64) -> Option<i32> {
-    let text = procfs::text(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
+    let text = procfs::read_text(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
     i32::from_str_radix(procfs::parse_status(&text, "flags")?, 8).ok()
 }
 
 /// Devices that fill any buffer without waiting: zero, full, random and urandom.
-const ENDLESS: [(u32, u32); 4] = [(1, 5), (1, 7), (1, 8), (1, 9)];
+const ENDLESS_DEVICES: [(u32, u32); 4] = [(1, 5), (1, 7), (1, 8), (1, 9)];

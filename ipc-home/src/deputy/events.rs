@@ -1,44 +1,50 @@
-//! Handles the ptrace events of shadow threads, following the state machine in [`turn`](super::turn).
+//! Handles the ptrace events of shadow threads, following the state machine in [`transitions`](super::transitions).
 
-use migration::process::landing::TRAP_BYTES;
+use migration::process::call_site::TRAP_BYTES;
 use migration::process::tracee::{Running, Stopped};
 use migration::sys::ptrace::{Registers, Resume};
 use migration::sys::wait::Event;
 
 use super::Deputy;
-use super::doze::dozing_on;
+use super::idle::resume_idle;
 use super::signals::Delivery;
-use super::state::{Effect, Shadow, Thread};
-use super::turn::{Next, Place, Seen, next};
+use super::state::{Effect, ShadowState, Thread};
+use super::transitions::{PriorState, StopReason, Transition, transition};
 use super::work::Call;
 
 impl Deputy {
     /// Handles a wait event of a task that the warden traces.
-    pub fn event(&mut self, tid: u32, event: Event) {
-        if event.is_end() {
-            self.ended(tid, event);
+    pub fn wait_event(&mut self, tid: u32, event: Event) {
+        if event.is_terminated() {
+            self.on_task_exit(tid, event);
             return;
         }
         let Some(mut thread) = self.threads.remove(&tid) else {
             if matches!(event, Event::Stop(_)) {
-                self.early.insert(tid);
+                self.early_stops.insert(tid);
             }
             return;
         };
-        let state = std::mem::replace(&mut thread.state, Shadow::Lost);
+        let state = std::mem::replace(&mut thread.state, ShadowState::Lost);
         thread.state = match state {
-            Shadow::Dozing(task) => self.stopped(&mut thread, task.stopped(), None, event),
-            Shadow::Calling(task, call) => self.stopped(&mut thread, task.stopped(), Some(call), event),
-            Shadow::Parked(task) => match next(Place::Parked, Seen::of(event)) {
-                Next::Renew => self.renewed(&thread, tid),
-                _ => Shadow::Parked(task),
-            },
-            Shadow::Ending(task) => match next(Place::Ending, Seen::of(event)) {
-                Next::Renew => self.renewed(&thread, tid),
-                _ => task.stopped().resume(Resume::Cont, 0).map_or(Shadow::Lost, Shadow::Ending),
-            },
-            Shadow::Lost => match next(Place::Lost, Seen::of(event)) {
-                Next::Renew => self.renewed(&thread, tid),
+            ShadowState::Idle(task) => self.on_stop(&mut thread, task.stopped(), None, event),
+            ShadowState::Calling(task, call) => self.on_stop(&mut thread, task.stopped(), Some(call), event),
+            ShadowState::Parked(task) => {
+                match transition(PriorState::Parked, StopReason::from_event(event)) {
+                    Transition::HandleExec => self.on_exec(&thread, tid),
+                    _ => ShadowState::Parked(task),
+                }
+            }
+            ShadowState::Exiting(task) => {
+                match transition(PriorState::Exiting, StopReason::from_event(event)) {
+                    Transition::HandleExec => self.on_exec(&thread, tid),
+                    _ => {
+                        task.stopped().resume(Resume::Cont, 0).map_or(ShadowState::Lost, ShadowState::Exiting)
+                    }
+                }
+            }
+            ShadowState::Lost => match transition(PriorState::Lost, StopReason::from_event(event)) {
+                Transition::HandleExec => self.on_exec(&thread, tid),
                 _ => {
                     // An earlier operation on this thread timed out. That work was never started and will be requested
                     // again.
@@ -48,131 +54,133 @@ impl Deputy {
             },
         };
         if self.has_unused(thread.pid)
-            && let Shadow::Parked(_) = thread.state
-            && let Shadow::Parked(task) = std::mem::replace(&mut thread.state, Shadow::Lost)
+            && let ShadowState::Parked(_) = thread.state
+            && let ShadowState::Parked(task) = std::mem::replace(&mut thread.state, ShadowState::Lost)
         {
             thread.state = self.free_between_calls(thread.pid, task);
         }
         self.threads.insert(tid, thread);
-        self.proceed(tid);
+        self.start_next_work(tid);
     }
 
     /// Wakes a thread that has work queued.
-    pub(super) fn rouse(&mut self, tid: u32) {
+    pub(super) fn wake(&mut self, tid: u32) {
         let Some(thread) = self.threads.get_mut(&tid) else { return };
-        if let Shadow::Dozing(task) = &thread.state {
-            if !thread.roused {
-                thread.roused = task.interrupt().is_ok();
+        if let ShadowState::Idle(task) = &thread.state {
+            if !thread.wake_requested {
+                thread.wake_requested = task.interrupt().is_ok();
             }
         } else {
-            self.proceed(tid);
+            self.start_next_work(tid);
         }
     }
 
     /// Starts the next queued work item of a parked thread.
-    pub(super) fn proceed(&mut self, tid: u32) {
+    pub(super) fn start_next_work(&mut self, tid: u32) {
         loop {
             let Some(thread) = self.threads.get_mut(&tid) else { return };
-            if !matches!(thread.state, Shadow::Parked(_)) {
+            if !matches!(thread.state, ShadowState::Parked(_)) {
                 return;
             }
             let Some(work) = thread.queue.pop_front() else { return };
             if self.recalled && work.is_call() {
                 continue;
             }
-            let Shadow::Parked(task) = std::mem::replace(&mut thread.state, Shadow::Lost) else { return };
+            let ShadowState::Parked(task) = std::mem::replace(&mut thread.state, ShadowState::Lost) else {
+                return;
+            };
             let Some(mut thread) = self.threads.remove(&tid) else { return };
-            thread.state = self.start(&mut thread, task, work).unwrap_or(Shadow::Lost);
+            thread.state = self.start_work(&mut thread, task, work).unwrap_or(ShadowState::Lost);
             self.threads.insert(tid, thread);
         }
     }
 
     /// Handles a stop of a thread that was idle or, if `call` is given, executing that call.
-    pub(super) fn stopped(
+    pub(super) fn on_stop(
         &mut self,
         thread: &mut Thread,
         task: Stopped,
         call: Option<Call>,
         event: Event,
-    ) -> Shadow {
+    ) -> ShadowState {
         // Do not interrupt a call that has just completed: its pending trap would hit the next call.
-        thread.settling = thread.settling && !self.has_trap_pending(&task, event);
-        let place = match &call {
-            None => Place::Dozing { has_work: !thread.queue.is_empty() },
-            Some(_) => Place::Calling { is_settling: thread.settling },
+        thread.aborting_call = thread.aborting_call && !self.has_trap_pending(&task, event);
+        let state = match &call {
+            None => PriorState::Idle { has_work: !thread.queue.is_empty() },
+            Some(_) => PriorState::Calling { is_aborting: thread.aborting_call },
         };
         // Read the registers only once. If the call has completed, they contain its result.
-        let end = match event {
+        let final_registers = match event {
             Event::Signal(libc::SIGTRAP) if call.is_some() => {
-                task.registers().ok().filter(|registers| self.is_behind(registers))
+                task.registers().ok().filter(|registers| self.is_at_call_end(registers))
             }
             _ => None,
         };
-        let (seen, signal) = match event {
-            _ if end.is_some() => (Seen::CallEnd, 0),
+        let (observed, signal) = match event {
+            _ if final_registers.is_some() => (StopReason::CallEnd, 0),
             Event::Signal(signal) => match self.on_signal(thread, &task, signal) {
-                Delivery::Forwarded => (Seen::Signal { is_caught: true }, 0),
-                Delivery::Kernel(signal) => (Seen::Signal { is_caught: false }, signal),
+                Delivery::Forwarded => (StopReason::Signal { is_caught: true }, 0),
+                Delivery::Kernel(signal) => (StopReason::Signal { is_caught: false }, signal),
             },
-            event => (Seen::of(event), 0),
+            event => (StopReason::from_event(event), 0),
         };
-        let next = next(place, seen);
-        if seen == Seen::Stop {
-            thread.continued(&mut self.effects, task.tid());
+        let next = transition(state, observed);
+        if observed == StopReason::Stop {
+            thread.on_continued(&mut self.effects, task.tid());
         }
         match (next, call) {
-            (Next::Renew, _) => self.renewed(thread, task.tid()),
-            (Next::Listen, call) => self.listen(thread, task, call),
-            (Next::EndCall, Some(call)) => match end {
-                Some(registers) => self.concluded(thread, task, call, &registers),
-                None => self.interrupted(thread, task, call),
+            (Transition::HandleExec, _) => self.on_exec(thread, task.tid()),
+            (Transition::Listen, call) => self.listen(thread, task, call),
+            (Transition::EndCall, Some(call)) => match final_registers {
+                Some(registers) => self.complete_call_with(thread, task, call, &registers),
+                None => self.complete_call(thread, task, call),
             },
-            (_, Some(call)) => self.call_goes_on(thread, task, call, (event, signal)),
+            (_, Some(call)) => self.resume_call(thread, task, call, (event, signal)),
             // Any stop consumes a pending PTRACE_INTERRUPT, so a thread that resumes with work queued is interrupted
             // again.
-            (Next::GoOn, None) => dozing_on(thread, task, signal),
-            (Next::Doze, None) => {
-                thread.roused = false;
-                self.dozing(thread, task)
+            (Transition::Resume, None) => resume_idle(thread, task, signal),
+            (Transition::GoIdle, None) => {
+                thread.wake_requested = false;
+                self.start_pause(thread, task)
             }
             (_, None) => thread.park(task),
         }
     }
 
-    fn call_goes_on(
+    fn resume_call(
         &mut self,
         thread: &mut Thread,
         task: Stopped,
         mut call: Call,
         (event, signal): (Event, i32),
-    ) -> Shadow {
-        call.keep_deadline(thread.pid);
+    ) -> ShadowState {
+        call.record_deadline(thread.pid);
         match event {
-            Event::Signal(number) => self.hide_from(&task, number, &call, thread.pid),
-            Event::Clone | Event::Fork | Event::Vfork => self.born(thread, &task, call.first),
+            Event::Signal(number) => self.hide_ignored_signal(&task, number, &call, thread.pid),
+            Event::Clone | Event::Fork | Event::Vfork => self.on_clone(thread, &task, call.first_arg),
             _ => {}
         }
         match task.resume(Resume::Cont, signal) {
             // The stop consumed the pending interrupt, so issue it again.
-            Ok(task) if thread.settling && task.interrupt().is_err() => Shadow::Lost,
-            Ok(task) => Shadow::Calling(task, call),
-            Err(_) => Shadow::Lost,
+            Ok(task) if thread.aborting_call && task.interrupt().is_err() => ShadowState::Lost,
+            Ok(task) => ShadowState::Calling(task, call),
+            Err(_) => ShadowState::Lost,
         }
     }
 
     /// Handles an exec. Whichever thread called it, the surviving thread has the leader's ID, and the leader's work is
     /// abandoned.
-    pub(super) fn renewed(&mut self, thread: &Thread, tid: u32) -> Shadow {
+    pub(super) fn on_exec(&mut self, thread: &Thread, tid: u32) -> ShadowState {
         let task = Running::attached(tid).stopped();
         self.effects.push_back(Effect::Exec { pid: thread.pid, task });
-        Shadow::Lost
+        ShadowState::Lost
     }
 
-    pub(super) fn is_behind_call(&self, task: &Stopped) -> bool {
-        task.registers().is_ok_and(|registers| self.is_behind(&registers))
+    pub(super) fn has_finished_call(&self, task: &Stopped) -> bool {
+        task.registers().is_ok_and(|registers| self.is_at_call_end(&registers))
     }
 
-    fn is_behind(&self, registers: &Registers) -> bool {
-        registers.rip == self.foothold.code() + TRAP_BYTES
+    fn is_at_call_end(&self, registers: &Registers) -> bool {
+        registers.rip == self.reserved_region.code() + TRAP_BYTES
     }
 }

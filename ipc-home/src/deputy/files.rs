@@ -6,11 +6,11 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use migration::pinned::Pinned;
+use migration::pinned::PinnedFile;
 use migration::procfs;
-use migration::travel::pages::Run;
+use migration::travel::pages::PageRun;
 
-use super::leases::{Leases, identity};
+use super::leases::{Leases, file_id};
 use super::name_caches::NameCache;
 
 const ATTEMPTS_MAX: u32 = 100;
@@ -20,7 +20,7 @@ const ATTEMPTS_MAX: u32 = 100;
 /// # Errors
 /// Fails if the deputy has no file mapped there or the file cannot be read. Returns `PermissionDenied` if this process
 /// does not trace `pid`, because a guest must not read the mappings of other processes at home.
-pub fn read(pid: u32, pages: Run, leases: &Leases) -> io::Result<Vec<u8>> {
+pub fn read(pid: u32, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
     let tracer = procfs::status_value(&pid.to_string(), "TracerPid")?;
     if !Path::new("/proc/self/task").join(tracer).exists() {
         return Err(io::ErrorKind::PermissionDenied.into());
@@ -32,7 +32,7 @@ pub fn read(pid: u32, pages: Run, leases: &Leases) -> io::Result<Vec<u8>> {
     attempts.find(is_final).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))
 }
 
-fn read_mapped(pid: u32, pages: Run, leases: &Leases) -> io::Result<Vec<u8>> {
+fn read_mapped(pid: u32, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
     let (start, end) = (pages.start, pages.end());
     let mut data = vec![0; pages.bytes()];
     for map in procfs::maps(pid)?.iter().filter(|map| map.inode != 0) {
@@ -40,21 +40,21 @@ fn read_mapped(pid: u32, pages: Run, leases: &Leases) -> io::Result<Vec<u8>> {
         if from >= to {
             continue;
         }
-        let inode = Pinned::mapping(pid, map.start..map.end)?;
-        let seen = inode.metadata()?;
+        let inode = PinnedFile::from_mapping(pid, map.start..map.end)?;
+        let metadata = inode.metadata()?;
         let (part, offset) =
             (&mut data[index(from - start)..index(to - start)], map.offset + (from - map.start));
-        match leases.file(identity(&seen)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
+        match leases.file(file_id(&metadata)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
             Ok(file) => read_until_end(&file, part, offset)?,
             // This happens on NFS with `root_squash`. A page fault instead reads with the credentials of the process
             // that opened the file.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                let in_file = index(seen.len().saturating_sub(offset)).min(part.len());
+                let in_file = index(metadata.len().saturating_sub(offset)).min(part.len());
                 File::open(format!("/proc/{pid}/mem"))?.read_exact_at(&mut part[..in_file], from)?;
             }
             Err(error) => return Err(error),
         }
-        if let Some(cache) = NameCache::at(&map.name).filter(|_| map.shared && offset == 0) {
+        if let Some(cache) = NameCache::from_path(&map.name).filter(|_| map.shared && offset == 0) {
             cache.disable(part);
         }
     }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_process_that_is_traced_is_read() {
+    fn only_a_traced_process_can_be_read() {
         let mut child = Command::new("/bin/sleep").arg("60").spawn().unwrap();
         let pid = child.id();
         // `spawn` returns as soon as the child has its own address space, which may be before the executable is mapped.
@@ -99,16 +99,16 @@ mod tests {
             }
             std::thread::yield_now();
         };
-        let first = Run { start: program.start, pages: 1 };
-        let of_a_stranger = read(pid, first, &Leases::default());
+        let first = PageRun { start: program.start, pages: 1 };
+        let untraced_result = read(pid, first, &Leases::default());
         let _traced = Running::seize(pid, 0).unwrap();
-        let of_the_family = read(pid, first, &Leases::default());
+        let traced_result = read(pid, first, &Leases::default());
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!(of_a_stranger.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+        assert_eq!(untraced_result.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
         // Only root may open /proc/PID/map_files.
         if std::fs::metadata("/proc/self").unwrap().uid() == 0 {
-            assert!(of_the_family.unwrap().starts_with(b"\x7fELF"));
+            assert!(traced_result.unwrap().starts_with(b"\x7fELF"));
         }
     }
 }

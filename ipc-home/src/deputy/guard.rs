@@ -14,35 +14,35 @@ use std::time::{Duration, Instant};
 use machine::proc::user_name;
 use machine::user_files::Credentials;
 use migration::procfs::user_of;
-use migration::sys::openings::{self, Opening};
+use migration::sys::fanotify::{self, OpenRequest};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::getegid;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 /// How long a process of another user is blocked while waiting for the family to come home.
-const OTHER_USERS_WAIT: Duration = Duration::from_secs(5);
+const OTHER_USERS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Decides which opens are blocked. It runs on the guard's thread and must not open a watched file.
-pub(super) trait Rule: Send + 'static {
+pub(super) trait OpenRule: Send + 'static {
     /// How long a process of the family's own user is blocked; `None` means no limit.
-    const OWN_WAIT: Option<Duration>;
+    const OWNER_TIMEOUT: Option<Duration>;
 
     /// Returns whether this open must be blocked.
-    fn holds(&mut self, opening: &Opening) -> bool;
+    fn should_block(&mut self, opening: &OpenRequest) -> bool;
 
     /// Notifies the warden that a process is now blocked.
     fn notify(&mut self);
 
     /// Called when a blocked open has reached its deadline, just before it is allowed.
-    fn give_up(&mut self, opening: &Opening);
+    fn on_timeout(&mut self, opening: &OpenRequest);
 }
 
 /// A fanotify group and its thread, which block opens of the watched files. Dropping it unblocks all processes.
 #[derive(Debug)]
-pub(super) struct Guard {
+pub(super) struct OpenGuard {
     state: Arc<State>,
     /// Closing this pipe stops the thread.
-    _end: PipeWriter,
+    _shutdown: PipeWriter,
 }
 
 #[derive(Debug)]
@@ -54,32 +54,34 @@ struct State {
 #[derive(Debug, Default)]
 struct Queue {
     /// The blocked opens, with their deadlines.
-    waiting: Vec<(Opening, Option<Instant>)>,
+    waiting: Vec<(OpenRequest, Option<Instant>)>,
     /// Set once a deadline has passed. Other users are then no longer blocked, because each of their opens would be
     /// delayed just as long.
     is_overdue: bool,
 }
 
-impl Guard {
+impl OpenGuard {
     /// Starts a guard for a family of this user, with no files watched yet.
     ///
     /// # Errors
     /// Fails if the fanotify group or thread cannot be created: EPERM if this process is not root in the initial user
     /// namespace.
-    pub(super) fn begin(user: u32, rule: impl Rule) -> io::Result<Guard> {
-        let (end, held) = pipe()?;
+    pub(super) fn start(user: u32, rule: impl OpenRule) -> io::Result<OpenGuard> {
+        let (shutdown, shutdown_writer) = pipe()?;
         let group = group_for(user).map_err(|error| match error.raw_os_error() {
             // The kernel has the same error for a full descriptor table.
-            Some(libc::EMFILE) if end.try_clone().is_ok() => io::Error::other(format!(
+            Some(libc::EMFILE) if shutdown.try_clone().is_ok() => io::Error::other(format!(
                 "{} has as many fanotify groups as fs.fanotify.max_user_groups allows",
                 user_name(user)
             )),
             _ => error,
         })?;
         let state = Arc::new(State { group, queue: Mutex::default() });
-        let served = Arc::clone(&state);
-        thread::Builder::new().name("openings".to_owned()).spawn(move || served.serve(&end, user, rule))?;
-        Ok(Guard { state, _end: held })
+        let thread_state = Arc::clone(&state);
+        thread::Builder::new()
+            .name("openings".to_owned())
+            .spawn(move || thread_state.serve(&shutdown, user, rule))?;
+        Ok(OpenGuard { state, _shutdown: shutdown_writer })
     }
 
     /// Applies the rule to every later `open` of this file.
@@ -87,80 +89,82 @@ impl Guard {
     /// # Errors
     /// Returns the errno of `fanotify_mark`.
     pub(super) fn watch(&self, file: &File) -> io::Result<()> {
-        Ok(openings::watch(self.state.group.as_fd(), file.as_fd())?)
+        Ok(fanotify::watch(self.state.group.as_fd(), file.as_fd())?)
     }
 
     /// Stops watching a file.
     pub(super) fn unwatch(&self, file: &File) {
         // It fails only for a file that is not watched.
-        let _ = openings::unwatch(self.state.group.as_fd(), file.as_fd());
+        let _ = fanotify::unwatch(self.state.group.as_fd(), file.as_fd());
     }
 
     /// Allows the blocked opens for which `may_continue` returns true.
-    pub(super) fn release(&self, may_go_on: impl Fn(&Opening) -> bool) {
+    pub(super) fn release(&self, may_continue: impl Fn(&OpenRequest) -> bool) {
         let mut queue = self.state.queue();
-        for (opening, _) in queue.waiting.extract_if(.., |(opening, _)| may_go_on(opening)) {
+        for (opening, _) in queue.waiting.extract_if(.., |(opening, _)| may_continue(opening)) {
             self.state.allow(&opening);
         }
     }
 
     /// Returns whether a process is blocked or has timed out, either of which requires the family to come home.
-    pub(super) fn is_wanted(&self) -> bool {
+    pub(super) fn has_waiters(&self) -> bool {
         let queue = self.state.queue();
         queue.is_overdue || !queue.waiting.is_empty()
     }
 }
 
 impl State {
-    fn serve(&self, end: &PipeReader, user: u32, mut rule: impl Rule) {
+    fn serve(&self, shutdown: &PipeReader, user: u32, mut rule: impl OpenRule) {
         loop {
-            let rest = self.expire(&mut rule).and_then(|rest| Timespec::try_from(rest).ok());
-            let mut polled = [PollFd::new(&self.group, PollFlags::IN), PollFd::new(end, PollFlags::IN)];
+            let timeout = self.expire(&mut rule).and_then(|timeout| Timespec::try_from(timeout).ok());
+            let mut polled = [PollFd::new(&self.group, PollFlags::IN), PollFd::new(shutdown, PollFlags::IN)];
             let failed =
-                poll(&mut polled, rest.as_ref()).is_err_and(|error| error != rustix::io::Errno::INTR);
+                poll(&mut polled, timeout.as_ref()).is_err_and(|error| error != rustix::io::Errno::INTR);
             if failed || !polled[1].revents().is_empty() {
                 return;
             }
             // Handle one event per iteration, so that a flood of events cannot delay a deadline.
-            if let Ok(Some(opening)) = openings::next(self.group.as_fd()) {
-                self.admit(opening, user, &mut rule);
+            if let Ok(Some(opening)) = fanotify::next_request(self.group.as_fd()) {
+                self.on_open(opening, user, &mut rule);
             }
         }
     }
 
-    fn admit<R: Rule>(&self, opening: Opening, user: u32, rule: &mut R) {
-        if opening.pid == std::process::id() || !rule.holds(&opening) {
+    fn on_open<R: OpenRule>(&self, opening: OpenRequest, user: u32, rule: &mut R) {
+        if opening.pid == std::process::id() || !rule.should_block(&opening) {
             return self.allow(&opening);
         }
         let is_own = user_of(opening.pid).is_ok_and(|opener| opener == user);
         let mut queue = self.queue();
-        let others_wait = if queue.is_overdue { Duration::ZERO } else { OTHER_USERS_WAIT };
-        let wait = if is_own { R::OWN_WAIT } else { Some(others_wait) };
+        let others_wait = if queue.is_overdue { Duration::ZERO } else { OTHER_USERS_TIMEOUT };
+        let wait = if is_own { R::OWNER_TIMEOUT } else { Some(others_wait) };
         queue.waiting.push((opening, wait.map(|wait| Instant::now() + wait)));
         drop(queue);
         rule.notify();
     }
 
     /// Allows the opens whose deadline has passed, and returns the time until the next deadline.
-    fn expire(&self, rule: &mut impl Rule) -> Option<Duration> {
+    fn expire(&self, rule: &mut impl OpenRule) -> Option<Duration> {
         let (mut queue, now) = (self.queue(), Instant::now());
         let overdue: Vec<_> =
             queue.waiting.extract_if(.., |(_, deadline)| deadline.is_some_and(|due| due <= now)).collect();
         if !overdue.is_empty() && !std::mem::replace(&mut queue.is_overdue, true) {
-            tracing::warn!("the family did not come home in time; other users' opens of its files are no longer blocked");
+            tracing::warn!(
+                "the family did not come home in time; other users' opens of its files are no longer blocked"
+            );
         }
         let next = queue.waiting.iter().filter_map(|(_, deadline)| *deadline).min();
         drop(queue);
         for (opening, _) in overdue {
-            rule.give_up(&opening);
+            rule.on_timeout(&opening);
             self.allow(&opening);
         }
         next.map(|due| due - now)
     }
 
-    fn allow(&self, opening: &Opening) {
+    fn allow(&self, opening: &OpenRequest) {
         // This fails only if the process has exited, and then it needs no response.
-        let _ = openings::allow(self.group.as_fd(), opening);
+        let _ = fanotify::allow(self.group.as_fd(), opening);
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
@@ -171,11 +175,11 @@ impl State {
 /// Makes a fanotify group that counts, with its marks, against the limits of `user` instead of root's. The kernel charges the
 /// effective user, and asks only for CAP_SYS_ADMIN.
 fn group_for(user: u32) -> io::Result<OwnedFd> {
-    Credentials { uid: user, gid: getegid().as_raw(), groups: Vec::new() }.apply(|| {
+    Credentials { uid: user, gid: getegid().as_raw(), groups: Vec::new() }.run_as(|| {
         let mut sets = capabilities(None)?;
         sets.effective |= sets.permitted & CapabilitySet::SYS_ADMIN;
         set_capabilities(None, sets)?;
-        Ok(openings::group()?)
+        Ok(fanotify::create_group()?)
     })
 }
 
@@ -186,12 +190,12 @@ mod tests {
 
     use super::*;
 
-    struct Everybody(mpsc::Sender<()>);
+    struct BlockAll(mpsc::Sender<()>);
 
-    impl Rule for Everybody {
-        const OWN_WAIT: Option<Duration> = None;
+    impl OpenRule for BlockAll {
+        const OWNER_TIMEOUT: Option<Duration> = None;
 
-        fn holds(&mut self, _: &Opening) -> bool {
+        fn should_block(&mut self, _: &OpenRequest) -> bool {
             true
         }
 
@@ -199,13 +203,13 @@ mod tests {
             self.0.send(()).unwrap();
         }
 
-        fn give_up(&mut self, _: &Opening) {}
+        fn on_timeout(&mut self, _: &OpenRequest) {}
     }
 
     #[test]
-    fn others_wait_and_this_process_does_not() {
+    fn other_processes_are_blocked_but_this_one_is_not() {
         let (notify, notified) = mpsc::channel();
-        let Ok(guard) = Guard::begin(0, Everybody(notify)) else {
+        let Ok(guard) = OpenGuard::start(0, BlockAll(notify)) else {
             return println!("skipped: this test needs root in the initial user namespace");
         };
         let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
@@ -214,7 +218,7 @@ mod tests {
         let mut other = Command::new("cat").arg(file.path()).stdout(Stdio::null()).spawn().unwrap();
         notified.recv().unwrap();
         guard.release(|opening| opening.pid != other.id());
-        assert!(guard.is_wanted() && other.try_wait().unwrap().is_none());
+        assert!(guard.has_waiters() && other.try_wait().unwrap().is_none());
         drop(guard);
         assert!(other.wait().unwrap().success());
     }
@@ -222,16 +226,16 @@ mod tests {
     #[test]
     fn a_user_without_a_free_group_affects_no_other_user() {
         let (greedy, other) = (4_200_001, 4_200_002);
-        let begin = |user| Guard::begin(user, Everybody(mpsc::channel().0));
-        if begin(0).is_err() {
+        let start = |user| OpenGuard::start(user, BlockAll(mpsc::channel().0));
+        if start(0).is_err() {
             return println!("this needs root of the machine");
         }
         let limit = std::fs::read_to_string("/proc/sys/fs/fanotify/max_user_groups").unwrap();
-        let _guards: Vec<Guard> =
-            (0..limit.trim().parse().unwrap()).map(|_: u32| begin(greedy).unwrap()).collect();
-        let refusal = begin(greedy).unwrap_err().to_string();
+        let _guards: Vec<OpenGuard> =
+            (0..limit.trim().parse().unwrap()).map(|_: u32| start(greedy).unwrap()).collect();
+        let refusal = start(greedy).unwrap_err().to_string();
         assert!(refusal.starts_with("4200001 has as many fanotify groups"), "{refusal}");
         let file = tempfile::tempfile().unwrap();
-        [other, 0].into_iter().for_each(|user| begin(user).unwrap().watch(&file).unwrap());
+        [other, 0].into_iter().for_each(|user| start(user).unwrap().watch(&file).unwrap());
     }
 }

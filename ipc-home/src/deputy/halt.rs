@@ -1,12 +1,12 @@
 //! Temporarily stops a shadow thread, so that the caller can inject calls that change the mappings of its process.
 
-use migration::process::landing::without_leak;
+use migration::process::call_site::restart_spurious_eintr;
 use migration::process::tracee::{Running, Stopped, TraceError, Waiter};
 use migration::sys::ptrace::{self, Resume};
 use migration::sys::wait::Event;
 
 use super::Deputy;
-use super::state::{Shadow, Thread};
+use super::state::{ShadowState, Thread};
 use super::work::{Call, Work};
 
 impl Deputy {
@@ -23,7 +23,7 @@ impl Deputy {
         // A thread may be busy with another event, such as a signal. That event is handled, and the next round tries
         // again.
         for _ in 0..ROUNDS_MAX {
-            for tid in self.willing(pid) {
+            for tid in self.stop_candidates(pid) {
                 let Some((thread, task, call)) = self.take_halted(tid)? else { continue };
                 return self.with_halted_thread(thread, task, call, work);
             }
@@ -46,12 +46,12 @@ impl Deputy {
     }
 
     /// Returns the threads of a process that are not exiting, those that are cheapest to stop first.
-    fn willing(&self, pid: u32) -> Vec<u32> {
-        let own = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
-        let mut willing: Vec<(u8, u32)> =
-            own.filter_map(|(tid, thread)| Some((reluctance(&thread.state)?, *tid))).collect();
-        willing.sort_unstable();
-        willing.into_iter().map(|(_, tid)| tid).collect()
+    fn stop_candidates(&self, pid: u32) -> Vec<u32> {
+        let process_threads = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
+        let mut candidates: Vec<(u8, u32)> =
+            process_threads.filter_map(|(tid, thread)| Some((stop_cost(&thread.state)?, *tid))).collect();
+        candidates.sort_unstable();
+        candidates.into_iter().map(|(_, tid)| tid).collect()
     }
 
     fn with_halted_thread<E: From<TraceError>>(
@@ -62,22 +62,23 @@ impl Deputy {
         work: impl FnOnce(Stopped) -> Result<Stopped, E>,
     ) -> Result<(), E> {
         let tid = task.tid();
-        let (task, done) = borrowed(&self.waiter, task, work);
-        if thread.job_stopped || (thread.settling && call.is_some()) {
+        let (task, done) = with_saved_state(&self.waiter, task, work);
+        if thread.job_stopped || (thread.aborting_call && call.is_some()) {
             // Injection ended the thread's previous stop, so make the kernel report it again. This fails only if the
             // thread is dead.
             let _ = ptrace::interrupt(tid);
         }
         thread.state = match (task, call) {
-            (None, _) => Shadow::Lost,
+            (None, _) => ShadowState::Lost,
             (Some(task), None) => thread.park(task),
             (Some(task), Some(mut call)) => {
-                call.keep_deadline(thread.pid);
-                task.resume(Resume::Cont, 0).map_or(Shadow::Lost, |task| Shadow::Calling(task, call))
+                call.record_deadline(thread.pid);
+                task.resume(Resume::Cont, 0)
+                    .map_or(ShadowState::Lost, |task| ShadowState::Calling(task, call))
             }
         };
         self.threads.insert(tid, thread);
-        self.proceed(tid);
+        self.start_next_work(tid);
         done
     }
 
@@ -87,69 +88,71 @@ impl Deputy {
     /// Fails if the thread does not stop in time. Retrying is pointless, and the warden is blocked while it waits.
     fn take_halted(&mut self, tid: u32) -> Result<Option<(Thread, Stopped, Option<Call>)>, TraceError> {
         let Some(mut thread) = self.threads.remove(&tid) else { return Ok(None) };
-        let state = std::mem::replace(&mut thread.state, Shadow::Lost);
-        let (state, late) = match self.halt(&mut thread, state) {
-            Halted::Here(task, call) => return Ok(Some((thread, task, call))),
-            Halted::Otherwise(state) => (state, None),
-            Halted::Late(state, error) => (state, Some(error)),
+        let state = std::mem::replace(&mut thread.state, ShadowState::Lost);
+        let (state, timeout_error) = match self.halt(&mut thread, state) {
+            HaltOutcome::Stopped(task, call) => return Ok(Some((thread, task, call))),
+            HaltOutcome::OtherEvent(state) => (state, None),
+            HaltOutcome::TimedOut(state, error) => (state, Some(error)),
         };
         thread.state = state;
         self.threads.insert(tid, thread);
-        self.proceed(tid);
-        late.map_or(Ok(None), Err)
+        self.start_next_work(tid);
+        timeout_error.map_or(Ok(None), Err)
     }
 
     /// Tries to stop a thread. If it stops for another reason, that event is handled normally and the resulting state
     /// is returned.
-    fn halt(&mut self, thread: &mut Thread, state: Shadow) -> Halted {
+    fn halt(&mut self, thread: &mut Thread, state: ShadowState) -> HaltOutcome {
         let (task, call) = match state {
-            Shadow::Parked(task) => return Halted::Here(task, None),
-            gone @ (Shadow::Ending(_) | Shadow::Lost) => return Halted::Otherwise(gone),
-            Shadow::Dozing(task) => (task, None),
-            Shadow::Calling(task, call) => (task, Some(call)),
+            ShadowState::Parked(task) => return HaltOutcome::Stopped(task, None),
+            exiting @ (ShadowState::Exiting(_) | ShadowState::Lost) => {
+                return HaltOutcome::OtherEvent(exiting);
+            }
+            ShadowState::Idle(task) => (task, None),
+            ShadowState::Calling(task, call) => (task, Some(call)),
         };
-        match self.stop_of(&task) {
+        match self.interrupt_and_wait(&task) {
             // This stop was requested in order to abort the thread's call.
             Ok(Event::Stop(libc::SIGTRAP))
-                if thread.settling
+                if thread.aborting_call
                     && let Some(call) = call =>
             {
-                Halted::Otherwise(self.interrupted(thread, task.stopped(), call))
+                HaltOutcome::OtherEvent(self.complete_call(thread, task.stopped(), call))
             }
             Ok(event @ Event::Stop(_)) => {
-                thread.roused = false;
+                thread.wake_requested = false;
                 let task = task.stopped();
-                self.job_control(thread, task.tid(), event);
-                Halted::Here(task, call)
+                self.update_job_control(thread, task.tid(), event);
+                HaltOutcome::Stopped(task, call)
             }
-            Ok(event) => Halted::Otherwise(self.stopped(thread, task.stopped(), call, event)),
+            Ok(event) => HaltOutcome::OtherEvent(self.on_stop(thread, task.stopped(), call, event)),
             Err(error) => {
                 tracing::debug!(tid = task.tid(), %error, "cannot stop a shadow thread");
-                let is_late = !matches!(error, TraceError::Died(_));
+                let timed_out = !matches!(error, TraceError::Died(_));
                 let state = still_running(error, task, call);
-                if is_late { Halted::Late(state, error) } else { Halted::Otherwise(state) }
+                if timed_out { HaltOutcome::TimedOut(state, error) } else { HaltOutcome::OtherEvent(state) }
             }
         }
     }
 
     /// Interrupts a thread and returns the event with which it stopped. If it dies, its exit is reported later. If it
     /// does not stop in time, it keeps running and its stop is handled later as a normal event.
-    pub(super) fn stop_of(&self, task: &Running) -> Result<Event, TraceError> {
+    pub(super) fn interrupt_and_wait(&self, task: &Running) -> Result<Event, TraceError> {
         task.interrupt()?;
-        let event = self.waiter.news(task)?;
+        let event = self.waiter.wait_event(task)?;
         let stopped = Running::attached(task.tid()).stopped();
         if self.has_trap_pending(&stopped, event) {
             let running = stopped.resume(Resume::Cont, 0)?;
-            return self.waiter.news(&running);
+            return self.waiter.wait_event(&running);
         }
         Ok(event)
     }
 
     /// Updates the job control state from a requested stop, which shows up as a group-stop while the process is stopped
     /// and as SIGTRAP after SIGCONT.
-    pub(super) fn job_control(&mut self, thread: &mut Thread, tid: u32, stop: Event) {
+    pub(super) fn update_job_control(&mut self, thread: &mut Thread, tid: u32, stop: Event) {
         match stop {
-            Event::Stop(libc::SIGTRAP) => thread.continued(&mut self.effects, tid),
+            Event::Stop(libc::SIGTRAP) => thread.on_continued(&mut self.effects, tid),
             Event::Stop(_) => self.stopped_by_job_control(thread, tid),
             _ => {}
         }
@@ -167,21 +170,21 @@ impl Deputy {
     }
 }
 
-enum Halted {
+enum HaltOutcome {
     /// The thread is stopped, in this call if any.
-    Here(Stopped, Option<Call>),
+    Stopped(Stopped, Option<Call>),
     /// Another event occurred instead, leaving the thread in this state.
-    Otherwise(Shadow),
+    OtherEvent(ShadowState),
     /// The thread did not stop in time.
-    Late(Shadow, TraceError),
+    TimedOut(ShadowState, TraceError),
 }
 
 /// Returns the state of a thread that could not be stopped.
-pub(super) fn still_running(error: TraceError, task: Running, call: Option<Call>) -> Shadow {
+pub(super) fn still_running(error: TraceError, task: Running, call: Option<Call>) -> ShadowState {
     match (error, call) {
-        (TraceError::Died(_), _) => Shadow::Lost,
-        (_, None) => Shadow::Dozing(task),
-        (_, Some(call)) => Shadow::Calling(task, call),
+        (TraceError::Died(_), _) => ShadowState::Lost,
+        (_, None) => ShadowState::Idle(task),
+        (_, Some(call)) => ShadowState::Calling(task, call),
     }
 }
 
@@ -189,24 +192,24 @@ impl Deputy {
     /// Returns whether a requested stop came between the `int3` after a call and its SIGTRAP. That trap must be
     /// consumed before anything else runs in the thread, or it would be mistaken for the end of the next call.
     pub(super) fn has_trap_pending(&self, task: &Stopped, event: Event) -> bool {
-        event == Event::Stop(libc::SIGTRAP) && self.is_behind_call(task)
+        event == Event::Stop(libc::SIGTRAP) && self.has_finished_call(task)
     }
 }
 
 /// Ranks threads for stopping, lowest first. A thread in a call is interrupted only if there is no other.
-fn reluctance(state: &Shadow) -> Option<u8> {
+fn stop_cost(state: &ShadowState) -> Option<u8> {
     match state {
-        Shadow::Parked(_) => Some(0),
-        Shadow::Dozing(_) => Some(1),
-        Shadow::Calling(..) => Some(2),
-        Shadow::Ending(_) | Shadow::Lost => None,
+        ShadowState::Parked(_) => Some(0),
+        ShadowState::Idle(_) => Some(1),
+        ShadowState::Calling(..) => Some(2),
+        ShadowState::Exiting(_) | ShadowState::Lost => None,
     }
 }
 
 /// Runs `work` on a thread and then restores its registers and signal mask, so that the kernel restarts the interrupted
 /// call. It also does so if `work` fails, unless the thread has died or did not return; its next stop is then handled
 /// as a normal event.
-pub(super) fn borrowed<E: From<TraceError>>(
+pub(super) fn with_saved_state<E: From<TraceError>>(
     waiter: &Waiter,
     task: Stopped,
     work: impl FnOnce(Stopped) -> Result<Stopped, E>,
@@ -219,11 +222,11 @@ pub(super) fn borrowed<E: From<TraceError>>(
     let (task, done) = match work(task) {
         Ok(task) => (task, Ok(())),
         // The thread may have called exec, and then the saved registers no longer apply.
-        Err(error) if waiter.has_kept(tid) => return (None, Err(error)),
+        Err(error) if waiter.has_saved_event(tid) => return (None, Err(error)),
         Err(error) => (Running::attached(tid).stopped(), Err(error)),
     };
-    let given_back = task.set_mask(mask).and_then(|()| task.set_registers(&without_leak(registers)));
-    match given_back {
+    let restored = task.set_mask(mask).and_then(|()| task.set_registers(&restart_spurious_eintr(registers)));
+    match restored {
         Ok(()) => (Some(task), done),
         Err(error) => (None, done.and(Err(error.into()))),
     }

@@ -14,16 +14,16 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::sync::Arc;
 
-use migration::pinned::Pinned;
+use migration::pinned::PinnedFile;
 use migration::procfs::{self, MapLine, user_of};
 use migration::sys::{Errno, lease, signal};
-use migration::travel::layout::is_published_only;
+use migration::travel::layout::is_jvm_perf_data;
 use migration::travel::shared;
 
 use super::descriptors::is_open_for_writing;
 use super::name_caches::NameCache;
-use leased::Leased;
-use polled::Polled;
+use leased::LeasedFiles;
+use polled::PolledFiles;
 
 /// Device and inode.
 pub(super) type FileId = (u64, u64);
@@ -32,8 +32,8 @@ pub(super) type FileId = (u64, u64);
 /// become true. Dropping this releases the leases.
 #[derive(Debug, Default)]
 pub struct Leases {
-    leased: Leased,
-    polled: Polled,
+    leased: LeasedFiles,
+    polled: PolledFiles,
     /// The family may be able to write a file that has no lease, or whose lease is being broken and will expire.
     is_incomplete: bool,
 }
@@ -43,9 +43,10 @@ impl Leases {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn find_written(pid: u32) -> io::Result<Option<String>> {
+    pub fn find_open_for_writing(pid: u32) -> io::Result<Option<String>> {
         let is_written = |map: &MapLine| {
-            let file = Pinned::mapping(pid, map.start..map.end).and_then(|inode| open_to_lease(&inode));
+            let file =
+                PinnedFile::from_mapping(pid, map.start..map.end).and_then(|inode| open_to_lease(&inode));
             file.is_ok_and(|file| file.is_some_and(has_writers))
         };
         Ok(shared_files(pid)?.find(is_written).map(|map| map.name))
@@ -55,21 +56,21 @@ impl Leases {
     ///
     /// # Errors
     /// The outer error means that the process has exited. The inner error names a file that is open for writing.
-    pub fn keep(&mut self, pid: u32) -> io::Result<Result<(), String>> {
-        let written =
-            shared_files(pid)?.find(|map| !self.take(pid, Pinned::mapping(pid, map.start..map.end)));
+    pub fn monitor_mappings(&mut self, pid: u32) -> io::Result<Result<(), String>> {
+        let written = shared_files(pid)?
+            .find(|map| !self.try_monitor(pid, PinnedFile::from_mapping(pid, map.start..map.end)));
         Ok(written.map_or(Ok(()), |map| Err(map.name)))
     }
 
     /// Starts monitoring the file that a process is about to map. Returns false if it could change undetected.
-    pub(super) fn keep_descriptor(&mut self, pid: u32, fd: u64) -> bool {
-        !is_open_for_writing(pid, fd) && self.take(pid, Pinned::descriptor(pid, fd))
+    pub(super) fn monitor_descriptor(&mut self, pid: u32, fd: u64) -> bool {
+        !is_open_for_writing(pid, fd) && self.try_monitor(pid, PinnedFile::from_descriptor(pid, fd))
     }
 
     /// Returns whether a writer is waiting for one of the files or has changed one, so that the family must come home.
     #[must_use]
-    pub fn is_wanted(&self) -> bool {
-        self.leased.is_wanted() || self.polled.has_changed()
+    pub fn needs_recall(&self) -> bool {
+        self.leased.has_waiters() || self.polled.has_changed()
     }
 
     /// Records that a lease is being broken. The writer may proceed while the family is still away.
@@ -83,9 +84,9 @@ impl Leases {
     }
 
     /// Returns whether this descriptor can write to one of the monitored files.
-    pub(super) fn is_written_through(&self, pid: u32, fd: u64) -> bool {
+    pub(super) fn is_writable_through(&self, pid: u32, fd: u64) -> bool {
         let file = fs::metadata(format!("/proc/{pid}/fd/{fd}"));
-        file.is_ok_and(|file| self.contains(identity(&file))) && is_open_for_writing(pid, fd)
+        file.is_ok_and(|file| self.contains(file_id(&file))) && is_open_for_writing(pid, fd)
     }
 
     /// Returns whether any file has a lease, which would block writers.
@@ -115,8 +116,8 @@ impl Leases {
 
     /// Starts monitoring a file on behalf of the user of this process. Returns false if it is open for writing, or if
     /// the warden has run out of descriptors or threads.
-    pub(super) fn take(&mut self, pid: u32, inode: io::Result<Pinned>) -> bool {
-        match inode.and_then(|inode| self.hold(pid, inode)) {
+    pub(super) fn try_monitor(&mut self, pid: u32, inode: io::Result<PinnedFile>) -> bool {
+        match inode.and_then(|inode| self.lease_or_poll(pid, inode)) {
             Ok(()) => true,
             // Any other error is harmless: the file is unmapped or closed by now, or root cannot read it and so no page
             // of it reaches a guest.
@@ -124,15 +125,16 @@ impl Leases {
         }
     }
 
-    fn hold(&mut self, pid: u32, inode: Pinned) -> io::Result<()> {
-        let seen = inode.metadata()?;
-        let has_content = seen.is_file() || seen.file_type().is_block_device();
-        if !has_content || self.contains(identity(&seen)) {
+    fn lease_or_poll(&mut self, pid: u32, inode: PinnedFile) -> io::Result<()> {
+        let metadata = inode.metadata()?;
+        let has_content = metadata.is_file() || metadata.file_type().is_block_device();
+        if !has_content || self.contains(file_id(&metadata)) {
             return Ok(());
         }
         let user = user_of(pid)?;
         let is_written = match open_to_lease(&inode)? {
-            Some(file) if may_lease(user, &seen) => match self.leased.add(user, identity(&seen), file) {
+            Some(file) if may_lease(user, &metadata) => match self.leased.add(user, file_id(&metadata), file)
+            {
                 Ok(()) => return Ok(()),
                 Err(errno) => errno == Errno(libc::EAGAIN),
             },
@@ -142,8 +144,9 @@ impl Leases {
             return Err(io::Error::from_raw_os_error(libc::EAGAIN));
         }
         // The group bits are also the upper limit (mask) of an ACL.
-        self.is_incomplete |= may_lease(user, &seen) || seen.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0;
-        self.polled.add(inode, &seen)
+        self.is_incomplete |=
+            may_lease(user, &metadata) || metadata.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0;
+        self.polled.add(inode, &metadata)
     }
 }
 
@@ -152,20 +155,20 @@ pub(super) fn may_lease(user: u32, file: &Metadata) -> bool {
     user == 0 || user == file.uid()
 }
 
-pub(super) fn identity(file: &Metadata) -> FileId {
+pub(super) fn file_id(file: &Metadata) -> FileId {
     (file.dev(), file.ino())
 }
 
 /// Returns the shared file mappings of a process that must stay coherent with their files.
 fn shared_files(pid: u32) -> io::Result<impl Iterator<Item = MapLine>> {
-    let is_exempt = |name: &str| is_published_only(name) || NameCache::at(name).is_some();
-    let is_file = move |map: &MapLine| map.inode != 0 && shared::at_home(pid, map).is_none();
+    let is_exempt = |name: &str| is_jvm_perf_data(name) || NameCache::from_path(name).is_some();
+    let is_file = move |map: &MapLine| map.inode != 0 && shared::id_of_mapping(pid, map).is_none();
     Ok(procfs::maps(pid)?.into_iter().filter(move |map| map.shared && is_file(map) && !is_exempt(&map.name)))
 }
 
 /// Opens a file for leasing. Returns `None` if a lease is impossible or would not reveal writers, as on a network file
 /// system.
-fn open_to_lease(inode: &Pinned) -> io::Result<Option<File>> {
+fn open_to_lease(inode: &PinnedFile) -> io::Result<Option<File>> {
     if !inode.metadata()?.is_file() || inode.is_on_file_server() {
         return Ok(None);
     }

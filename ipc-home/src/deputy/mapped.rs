@@ -4,26 +4,26 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 
-use migration::pinned::Pinned;
-use migration::travel::layout::is_published_only;
+use migration::pinned::PinnedFile;
+use migration::travel::layout::is_jvm_perf_data;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use migration::travel::shared;
 
 use super::name_caches::NameCache;
 use super::{Deputy, descriptors};
-use crate::protocol::SharedPart;
-use crate::syscall::marshal::Placed;
+use crate::protocol::SharedMapping;
+use crate::syscall::marshal::PlacedCall;
 
 /// The kind of object that a migrated process has mapped.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Mapped {
+pub(super) enum MappingKind {
     /// A file, whose pages are fetched from home.
     File,
     /// Shared memory of the family, which is kept on the guest.
-    Shared(SharedPart),
+    Shared(SharedMapping),
     /// Shared memory that processes outside the family also use, or that has too much content to send. The family must
     /// come home.
-    AtHome,
+    NeedsHome,
 }
 
 /// A shared mapping that a deputy has just made.
@@ -48,7 +48,7 @@ pub(super) enum Mapper {
 
 impl Deputy {
     /// Decides how to serve an `mmap`. This leases the file before the body can see any page of it.
-    pub(super) fn mapper(&mut self, pid: u32, &[_, length, _, flags, fd, _]: &[u64; 6]) -> Mapper {
+    pub(super) fn choose_mapper(&mut self, pid: u32, &[_, length, _, flags, fd, _]: &[u64; 6]) -> Mapper {
         // A zero length makes the call fail. Let the kernel choose the errno.
         if flags & ANONYMOUS != 0 || length == 0 {
             return Mapper::Deputy;
@@ -60,14 +60,14 @@ impl Deputy {
             let is_stale = !self.is_confined() && self.shared.has_files() && self.shared.is_open_as(pid, fd);
             return if is_stale { Mapper::Program } else { Mapper::Deputy };
         }
-        let name = Pinned::descriptor(pid, fd).and_then(|file| file.name()).unwrap_or_default();
-        if NameCache::at(&name).is_some() {
+        let name = PinnedFile::from_descriptor(pid, fd).and_then(|file| file.name()).unwrap_or_default();
+        if NameCache::from_path(&name).is_some() {
             return Mapper::Refused;
         }
         let is_memory = self.terms.supplements
-            && shared::is_descriptor(pid, fd)
-            && !self.leases.is_written_through(pid, fd);
-        if is_memory || is_published_only(&name) || self.leases.keep_descriptor(pid, fd) {
+            && shared::is_shared_memory_fd(pid, fd)
+            && !self.leases.is_writable_through(pid, fd);
+        if is_memory || is_jvm_perf_data(&name) || self.leases.monitor_descriptor(pid, fd) {
             return Mapper::Deputy;
         }
         // The protection does not matter: `write` and `mprotect` can change a file behind a read-only mapping.
@@ -83,12 +83,12 @@ impl Deputy {
 
     /// Returns whether a call would access shared memory whose content is on the guest, or change a file of which the
     /// guest has copies.
-    pub(super) fn conflicts_with_mappings(&self, pid: u32, nr: u32, placed: &Placed, slot: u64) -> bool {
+    pub(super) fn conflicts_with_mappings(&self, pid: u32, nr: u32, placed: &PlacedCall, slot: u64) -> bool {
         let checks_memory = self.shared.has_files();
         let checks_files = self.leases.is_incomplete() && self.can_come_home(pid);
         let conflicts = |fd| {
             checks_memory && self.shared.is_open_as(pid, fd)
-                || checks_files && self.leases.is_written_through(pid, fd)
+                || checks_files && self.leases.is_writable_through(pid, fd)
         };
         (checks_memory || checks_files)
             && descriptors::used_for_content(nr, placed, slot).into_iter().any(conflicts)
@@ -96,15 +96,15 @@ impl Deputy {
 
     /// Returns whether an `open` with `O_NONBLOCK` may have failed because of a warden's lease. When repeated at home,
     /// it blocks instead.
-    pub(super) fn has_met_lease(&self, pid: u32, nr: u32, result: i64) -> bool {
-        result == -i64::from(libc::EAGAIN) && descriptors::opens(nr) && self.can_come_home(pid)
+    pub(super) fn may_have_hit_lease(&self, pid: u32, nr: u32, result: i64) -> bool {
+        result == -i64::from(libc::EAGAIN) && descriptors::is_open_call(nr) && self.can_come_home(pid)
     }
 
     /// Classifies the mapping that the deputy has made at this address for its body.
-    pub(super) fn mapped(&mut self, pid: u32, address: i64) -> Mapped {
+    pub(super) fn classify_mapping(&mut self, pid: u32, address: i64) -> MappingKind {
         if !self.terms.supplements {
             // An older guest has no writable shared mappings, and fetches read-only ones like a file.
-            return Mapped::File;
+            return MappingKind::File;
         }
         let family: Vec<u32> = self.pids().collect();
         let mapping = Mapping {
@@ -113,18 +113,18 @@ impl Deputy {
             address: address.cast_unsigned(),
             is_confined: self.is_confined(),
         };
-        let mapped = self.shared.mapped(mapping, self.terms, &mut self.leases);
+        let mapped = self.shared.classify_mapping(mapping, self.terms, &mut self.leases);
         mapped.unwrap_or_else(|error| {
             tracing::warn!(pid, %error, "cannot use this shared memory on a guest; the family must come home");
-            Mapped::AtHome
+            MappingKind::NeedsHome
         })
     }
 }
 
 /// Returns the non-zero pages of a file by offset, or `None` if there are more than [`CONTENT_PAGES_MAX`].
-pub(super) fn content(file: &File, bytes: u64) -> io::Result<Option<BTreeMap<u64, Vec<u8>>>> {
+pub(super) fn nonzero_pages(file: &File, bytes: u64) -> io::Result<Option<BTreeMap<u64, Vec<u8>>>> {
     let mut content = BTreeMap::new();
-    for part in shared::written(file, 0..bytes)? {
+    for part in shared::data_ranges(file, 0..bytes)? {
         for at in (part.start..part.end).step_by(PAGE_BYTES) {
             let mut page = vec![0; PAGE_BYTES];
             shared::read(file, at, &mut page)?;
@@ -153,14 +153,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_little_content_travels_with_the_answer() {
+    fn only_small_content_is_sent_with_the_reply() {
         let file = tempfile::tempfile_in("/dev/shm").unwrap();
         file.set_len(1 << 20).unwrap();
         file.write_all_at(&[0; PAGE_BYTES], 0).unwrap();
         file.write_all_at(b"x", 8 * PAGE + 5).unwrap();
-        let found = content(&file, 1 << 20).unwrap().unwrap();
+        let found = nonzero_pages(&file, 1 << 20).unwrap().unwrap();
         assert_eq!((found.len(), found[&(8 * PAGE)][5]), (1, b'x'));
         file.write_all_at(&[1; (CONTENT_PAGES_MAX + 1) * PAGE_BYTES], 0).unwrap();
-        assert_eq!(content(&file, 1 << 20).unwrap(), None);
+        assert_eq!(nonzero_pages(&file, 1 << 20).unwrap(), None);
     }
 }

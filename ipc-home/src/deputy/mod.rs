@@ -11,38 +11,38 @@
 //! No method blocks. Each does what is possible now and queues its outputs for [`Deputy::next_effect`].
 
 mod anchor;
-mod births;
+mod clones;
 mod confined;
 mod deadlines;
 mod descriptors;
-mod doze;
-mod end;
 mod events;
 mod execute;
+mod exit;
 pub mod files;
 mod freeing;
 mod guard;
 mod halt;
+mod idle;
 mod leases;
 mod mapped;
 mod name_caches;
+mod passed_fds;
 mod proc_files;
 mod release;
 mod restart;
-mod rights;
 mod shared;
 mod signals;
 mod slots;
 mod split;
 mod state;
-mod turn;
+mod transitions;
 mod unmapped;
 mod work;
 
-pub use doze::DOZE_AFTER;
+pub use idle::IDLE_AFTER;
 pub use leases::Leases;
-pub use shared::{SharedMemory, Unprotected};
-pub use state::{Effect, Home, Shadow};
+pub use shared::{ProtectError, SharedMemory};
+pub use state::{DeputyProcess, Effect, ShadowState};
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::fs::OpenOptions;
@@ -52,14 +52,14 @@ use std::rc::Rc;
 use bytes::Bytes;
 use migration::leave::deputize::ShadowThread;
 use migration::leave::unused::UnusedMemory;
-use migration::process::foothold::Foothold;
+use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
 use migration::travel::image::ProcessImage;
 
 use crate::confinement::Confinement;
 use crate::guest::Terms;
 use crate::protocol::FromBody;
-use crate::replies::Asked;
+use crate::replies::CallStatus;
 use freeing::Freeing;
 use slots::Slots;
 use state::Thread;
@@ -68,16 +68,16 @@ use work::Work;
 /// All deputies of one family.
 #[derive(Debug)]
 pub struct Deputy {
-    foothold: Foothold,
+    reserved_region: ReservedRegion,
     waiter: Rc<Waiter>,
-    processes: BTreeMap<u32, Home>,
+    processes: BTreeMap<u32, DeputyProcess>,
     threads: HashMap<u32, Thread>,
     /// New tasks whose first stop was reported before their parent's clone event.
-    early: HashSet<u32>,
+    early_stops: HashSet<u32>,
     effects: VecDeque<Effect>,
     calls: u64,
     /// Number of executed calls that had side effects.
-    lasting_calls: u64,
+    side_effect_calls: u64,
     /// Present if the family is confined.
     confinement: Option<Confinement>,
     /// The family is coming home, so no more calls are executed.
@@ -85,7 +85,7 @@ pub struct Deputy {
     /// The protocol features of the current guest.
     terms: Terms,
     /// Signals that arrived since the recall, by thread.
-    held: HashMap<u32, Vec<Vec<u8>>>,
+    held_signals: HashMap<u32, Vec<Vec<u8>>>,
     shared: SharedMemory,
     leases: Leases,
     /// A fork that starts a pool of workers brings the family home.
@@ -95,23 +95,28 @@ pub struct Deputy {
 impl Deputy {
     /// Creates a deputy with no processes yet, for a family with this shared memory and these mapped files.
     #[must_use]
-    pub fn new(foothold: Foothold, waiter: Rc<Waiter>, shared: SharedMemory, leases: Leases) -> Deputy {
+    pub fn new(
+        reserved_region: ReservedRegion,
+        waiter: Rc<Waiter>,
+        shared: SharedMemory,
+        leases: Leases,
+    ) -> Deputy {
         Deputy {
             shared,
             leases,
-            foothold,
+            reserved_region,
             waiter,
             processes: BTreeMap::new(),
             threads: HashMap::new(),
-            early: HashSet::new(),
+            early_stops: HashSet::new(),
             effects: VecDeque::new(),
             calls: 0,
-            lasting_calls: 0,
+            side_effect_calls: 0,
             confinement: None,
             recalled: false,
             splits_at_forks: false,
             terms: Terms::default(),
-            held: HashMap::new(),
+            held_signals: HashMap::new(),
         }
     }
 
@@ -129,21 +134,21 @@ impl Deputy {
         let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
         self.processes.insert(
             pid,
-            Home {
+            DeputyProcess {
                 memory,
                 actions,
-                slots: Slots::given(slot_number(shadows.len())),
+                slots: Slots::with_used(slot_number(shadows.len())),
                 anchored: BTreeSet::new(),
-                freeing: Freeing::of(unused),
-                borrows_memory: false,
+                freeing: Freeing::new(unused),
+                is_vfork_child: false,
             },
         );
         for (slot, ShadowThread { tid, task }) in shadows.into_iter().enumerate() {
-            let seen = image.threads.iter().find(|thread| thread.tid == tid);
-            let mask = seen.map_or(0, |seen| seen.mask);
-            let mut thread = Thread::new(pid, slot_number(slot), mask, Shadow::Parked(task));
-            thread.keeps_block = true;
-            thread.deadline = seen.and_then(|seen| seen.deadline);
+            let thread_image = image.threads.iter().find(|thread| thread.tid == tid);
+            let mask = thread_image.map_or(0, |thread_image| thread_image.mask);
+            let mut thread = Thread::new(pid, slot_number(slot), mask, ShadowState::Parked(task));
+            thread.has_restart_block = true;
+            thread.deadline = thread_image.and_then(|thread_image| thread_image.deadline);
             self.threads.insert(tid, thread);
         }
         Ok(())
@@ -156,7 +161,7 @@ impl Deputy {
     }
 
     /// Returns the next queued message for the body or event for the warden.
-    pub fn take(&mut self) -> Option<Effect> {
+    pub fn next_effect(&mut self) -> Option<Effect> {
         self.effects.pop_front()
     }
 
@@ -167,10 +172,10 @@ impl Deputy {
     }
 
     /// Returns the number of executed calls that had side effects; see
-    /// [`is_lasting`](crate::syscall::at_home::is_lasting).
+    /// [`has_side_effects`](crate::syscall::at_home::has_side_effects).
     #[must_use]
-    pub fn lasting_calls(&self) -> u64 {
-        self.lasting_calls
+    pub fn side_effect_calls(&self) -> u64 {
+        self.side_effect_calls
     }
 
     /// Returns the family's shared memory.
@@ -186,7 +191,7 @@ impl Deputy {
     /// Returns whether the family has any shared memory.
     #[must_use]
     pub fn shares_memory(&self) -> bool {
-        self.shared.is_there()
+        self.shared.has_objects()
     }
 
     /// Returns the PIDs of the family in ascending order.
@@ -215,68 +220,72 @@ impl Deputy {
     /// Returns whether this process exists and is not exiting.
     #[must_use]
     pub fn is_alive(&self, pid: u32) -> bool {
-        let stays = |thread: &Thread| thread.pid == pid && !matches!(thread.state, Shadow::Ending(_));
-        self.processes.contains_key(&pid) && self.threads.values().any(stays)
+        let is_live = |thread: &Thread| thread.pid == pid && !matches!(thread.state, ShadowState::Exiting(_));
+        self.processes.contains_key(&pid) && self.threads.values().any(is_live)
     }
 
     /// Returns whether this task belongs to the family.
     #[must_use]
-    pub fn knows(&self, tid: u32) -> bool {
+    pub fn has_thread(&self, tid: u32) -> bool {
         self.threads.contains_key(&tid)
     }
 
     /// Sets the protocol features of the guest that sends the calls from now on.
-    pub fn serve(&mut self, terms: Terms) {
+    pub fn set_terms(&mut self, terms: Terms) {
         self.terms = terms;
     }
 
     /// Handles a message from a body thread.
-    pub fn message(&mut self, tid: u32, message: FromBody, tail: Bytes) {
+    pub fn body_message(&mut self, tid: u32, body_message: FromBody, tail: Bytes) {
         // Ignore late messages from a thread whose process has exited. Its guest is notified of that exit.
         let Some(thread) = self.threads.get_mut(&tid) else { return };
-        if let Some(seq) = message.call() {
-            let is_under_way = thread.is_at(seq);
-            match thread.replies.asked(seq, is_under_way) {
-                Asked::New => thread.give_up_call(),
-                Asked::UnderWay => return,
-                Asked::Answered((message, tail)) => {
-                    let (message, tail) = (message.clone(), tail.clone());
-                    return self.effects.push_back(Effect::Send { tid, message, tail });
+        if let Some(seq) = body_message.call_seq() {
+            let is_in_progress = thread.has_call(seq);
+            match thread.replies.on_call(seq, is_in_progress) {
+                CallStatus::New => thread.abandon_call(),
+                CallStatus::InProgress => return,
+                CallStatus::Answered((body_message, tail)) => {
+                    let (body_message, tail) = (body_message.clone(), tail.clone());
+                    return self.effects.push_back(Effect::Send { tid, message: body_message, tail });
                 }
-                Asked::Stale => return tracing::warn!(tid, seq, "ignoring a call with a stale sequence number"),
+                CallStatus::Stale => {
+                    return tracing::warn!(tid, seq, "ignoring a call with a stale sequence number");
+                }
             }
         }
-        match message {
+        match body_message {
             FromBody::Attach { .. } => return,
             FromBody::Mappings(pid) => {
                 thread.mappings = Some((pid, tail));
                 return;
             }
-            FromBody::Heard(number) => {
-                thread.unheard.retain(|(sent, _)| *sent > number);
+            FromBody::SignalAck(number) => {
+                thread.unacked_signals.retain(|(sent, _)| *sent > number);
                 return;
             }
-            FromBody::Call { seq, .. } if self.recalled => return self.turn_away(tid, seq),
-            FromBody::Call { seq, request, issue } => {
-                thread.add(Work::Call { seq, request, image: tail, issue });
+            FromBody::Call { seq, .. } if self.recalled => return self.reject_late_call(tid, seq),
+            FromBody::Call { seq, request, attempt } => {
+                thread.enqueue(Work::Call { seq, request, image: tail, issue: attempt });
             }
-            FromBody::Interrupt { seq } if !thread.is_at(seq) => return,
-            FromBody::Settle { seq } | FromBody::Interrupt { seq } => return self.settle(tid, seq),
-            FromBody::MapFile { seq, args } => thread.add(Work::MapFile { seq, args }),
-            FromBody::Unmap { seq, start, end } => thread.add(Work::Unmap { seq, range: start..end }),
-            FromBody::Birth { seq, flags, exit_signal } => {
-                thread.add(Work::Birth { seq, flags, exit_signal });
+            FromBody::Interrupt { seq } if !thread.has_call(seq) => return,
+            FromBody::FinishPending { seq } | FromBody::Interrupt { seq } => {
+                return self.abort_call(tid, seq);
+            }
+            FromBody::MapFile { seq, args } => thread.enqueue(Work::MapFile { seq, args }),
+            FromBody::Unmap { seq, start, end } => thread.enqueue(Work::Unmap { seq, range: start..end }),
+            FromBody::Spawn { seq, flags, exit_signal } => {
+                thread.enqueue(Work::Clone { seq, flags, exit_signal });
             }
             FromBody::Exec { seq, request } => {
-                thread.add(Work::Exec { seq, request, image: tail });
+                thread.enqueue(Work::Exec { seq, request, image: tail });
             }
-            FromBody::Mask(mask) => thread.add(Work::Mask(mask)),
-            FromBody::Action(signal, action) => thread.add(Work::Action(signal, action)),
-            FromBody::ThreadExit(status) => thread.add(Work::ThreadExit(status)),
-            FromBody::ProcessExit(status) => thread.add(Work::ProcessExit(status)),
-            FromBody::ProcessKilled(signal) => thread.add(Work::ProcessKilled(signal)),
+            FromBody::SignalMask(mask) => thread.enqueue(Work::Mask(mask)),
+            FromBody::SignalAction(signal, action) => thread.enqueue(Work::Action(signal, action)),
+            FromBody::ThreadExit(status) => thread.enqueue(Work::ThreadExit(status)),
+            FromBody::ProcessExit(status) => thread.enqueue(Work::ProcessExit(status)),
+            FromBody::ProcessKilled(signal) => thread.enqueue(Work::ProcessKilled(signal)),
         }
-        self.rouse(tid);
+        self.wake(tid);
     }
 }
 
@@ -284,6 +293,6 @@ fn slot_number(index: usize) -> u32 {
     u32::try_from(index).unwrap_or(u32::MAX)
 }
 
-fn low_half(message: u64) -> u32 {
+fn low_32_bits(message: u64) -> u32 {
     u32::try_from(message & 0xffff_ffff).unwrap_or(0)
 }

@@ -26,7 +26,7 @@ const DIRECTORIES: [(&str, NameCache); 6] = [
 impl NameCache {
     /// Returns the kind of cache at this path, if it is one. A user who gives another file such a path affects only
     /// their own program.
-    pub(super) fn at(path: &str) -> Option<NameCache> {
+    pub(super) fn from_path(path: &str) -> Option<NameCache> {
         let parent = Path::new(path).parent()?;
         DIRECTORIES.into_iter().find(|(directory, _)| parent == Path::new(directory)).map(|(_, kind)| kind)
     }

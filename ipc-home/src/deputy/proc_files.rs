@@ -12,9 +12,9 @@ use migration::sys::{pidfd, procvm};
 use rustix::fs::fcntl_get_seals;
 
 use super::Deputy;
-use super::state::{Shadow, Thread};
+use super::state::{ShadowState, Thread};
 use super::work::Call;
-use crate::proc_files::counters::Counters;
+use crate::proc_files::counters::CounterFile;
 use crate::proc_files::{self, mappings};
 use crate::protocol::FileClass;
 
@@ -22,42 +22,42 @@ impl Deputy {
     /// Detects from a call's outputs whether it read a `/proc` counter file of a family process, and returns which one.
     pub(super) fn counters_read(&self, reader: u32, call: &Call, outputs: &[u8]) -> Option<FileClass> {
         let reads = matches!(call.nr.into(), libc::SYS_read | libc::SYS_pread64);
-        let counters = Counters::like(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
-        let path = path_of(reader, call.first)?;
+        let counters = CounterFile::detect(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
+        let path = path_of(reader, call.first_arg)?;
         let (pid, name) = proc_files::parse(&path, reader)?;
-        let is_of_thread = counters == Counters::Stat && path.contains("/task/");
-        (name == counters.name() && !is_of_thread && self.processes.contains_key(&pid))
+        let is_thread_stat = counters == CounterFile::Stat && path.contains("/task/");
+        (name == counters.name() && !is_thread_stat && self.processes.contains_key(&pid))
             .then_some(FileClass::Counters(pid, counters))
     }
 
     /// Post-processes a completed call. If it opened the `/proc` maps file for which the guest sent the body's
     /// mappings, the descriptor is replaced by a memfd with the merged list. The program can then read it in any
     /// chunks, even after migrating.
-    pub(super) fn show_mappings(
+    pub(super) fn substitute_maps_file(
         &self,
         thread: &mut Thread,
         task: Stopped,
         nr: u32,
         result: i64,
     ) -> Result<Stopped, TraceError> {
-        let (Some((pid, told)), Ok(fd)) =
-            (thread.mappings.take().filter(|_| proc_files::opens(nr)), u64::try_from(result))
+        let (Some((pid, guest_list)), Ok(fd)) =
+            (thread.mappings.take().filter(|_| proc_files::is_open_call(nr)), u64::try_from(result))
         else {
             return Ok(task);
         };
-        let Some(text) = self.list(thread.pid, fd, (pid, &told)) else { return Ok(task) };
-        let name = self.foothold.scratch();
+        let Some(text) = self.merged_maps_text(thread.pid, fd, (pid, &guest_list)) else { return Ok(task) };
+        let name = self.reserved_region.scratch();
         procvm::write(task.tid(), name, format!("{COPY_NAME}{pid}\0").as_bytes())
             .map_err(|_| TraceError::Died(task.tid()))?;
-        let mut remote = Remote::trapping(&self.waiter, task, self.foothold.code())?;
+        let mut remote = Remote::trapping(&self.waiter, task, self.reserved_region.code())?;
         // If no descriptor is available, the program sees the deputy's mappings.
         if let Ok(copy) = remote.call(libc::SYS_memfd_create, [name, libc::MFD_CLOEXEC.into(), 0, 0, 0, 0])? {
-            if fill(thread.pid, copy, &text).is_some() {
+            if write_to_memfd(thread.pid, copy, &text).is_some() {
                 replace(&mut remote, fd, copy)?;
             }
             let _ = remote.call(libc::SYS_close, [copy, 0, 0, 0, 0, 0])?;
         }
-        remote.leave()
+        remote.restore()
     }
 
     /// Serves `PROCMAP_QUERY`, which needs the program's own address space, by bringing the family home. A descriptor
@@ -68,17 +68,17 @@ impl Deputy {
         mut task: Stopped,
         seq: u64,
         fd: u64,
-    ) -> Result<Shadow, TraceError> {
+    ) -> Result<ShadowState, TraceError> {
         let (tid, fd) = (task.tid(), fd & u64::from(u32::MAX));
         if !self.can_come_home(thread.pid) {
-            self.answer(thread, tid, seq, -i64::from(libc::ENOTTY), FileClass::Other, Bytes::new());
+            self.reply(thread, tid, seq, -i64::from(libc::ENOTTY), FileClass::Other, Bytes::new());
             return Ok(thread.park(task));
         }
-        if let Some(pid) = path_of(thread.pid, fd).as_deref().and_then(copied_from) {
-            let path = self.foothold.scratch();
+        if let Some(pid) = path_of(thread.pid, fd).as_deref().and_then(pid_of_maps_copy) {
+            let path = self.reserved_region.scratch();
             procvm::write(tid, path, format!("/proc/{pid}/maps\0").as_bytes())
                 .map_err(|_| TraceError::Died(tid))?;
-            let mut remote = Remote::trapping(&self.waiter, task, self.foothold.code())?;
+            let mut remote = Remote::trapping(&self.waiter, task, self.reserved_region.code())?;
             let flags = (libc::O_RDONLY | libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
             if let Ok(original) = remote.call(libc::SYS_open, [path, flags, 0, 0, 0, 0])? {
                 let position =
@@ -87,41 +87,43 @@ impl Deputy {
                 replace(&mut remote, fd, original)?;
                 let _ = remote.call(libc::SYS_close, [original, 0, 0, 0, 0, 0])?;
             }
-            task = remote.leave()?;
+            task = remote.restore()?;
         }
-        self.come_home(thread, tid, seq);
+        self.reply_come_home(thread, tid, seq);
         Ok(thread.park(task))
     }
 
-    fn list(&self, reader: u32, fd: u64, (pid, told): (u32, &[u8])) -> Option<String> {
+    fn merged_maps_text(&self, reader: u32, fd: u64, (pid, guest_list): (u32, &[u8])) -> Option<String> {
         let path = path_of(reader, fd)?;
-        let (of, name) = proc_files::parse(&path, reader)?;
-        if of != pid
+        let (file_pid, name) = proc_files::parse(&path, reader)?;
+        if file_pid != pid
             || !self.processes.contains_key(&pid)
             || !mappings::NAMES.contains(&name)
             || self.is_confined()
         {
             return None;
         }
-        let of_deputy = procfs::text(format!("/proc/{pid}/{name}")).ok()?;
-        Some(mappings::merged(&String::from_utf8_lossy(told), &of_deputy))
+        let deputy_list = procfs::read_text(format!("/proc/{pid}/{name}")).ok()?;
+        Some(mappings::merge(&String::from_utf8_lossy(guest_list), &deputy_list))
     }
 }
 
-/// Makes `fd` a duplicate of `by`, and keeps its close-on-exec flag.
-fn replace(remote: &mut Remote<'_>, fd: u64, by: u64) -> Result<(), TraceError> {
-    let closes = remote.call(libc::SYS_fcntl, [fd, libc::F_GETFD as u64, 0, 0, 0, 0])? != Ok(0);
-    remote.call(libc::SYS_dup3, [by, fd, if closes { libc::O_CLOEXEC as u64 } else { 0 }, 0, 0, 0]).map(drop)
+/// Makes `fd` a duplicate of `replacement`, and keeps its close-on-exec flag.
+fn replace(remote: &mut Remote<'_>, fd: u64, replacement: u64) -> Result<(), TraceError> {
+    let is_cloexec = remote.call(libc::SYS_fcntl, [fd, libc::F_GETFD as u64, 0, 0, 0, 0])? != Ok(0);
+    remote
+        .call(libc::SYS_dup3, [replacement, fd, if is_cloexec { libc::O_CLOEXEC as u64 } else { 0 }, 0, 0, 0])
+        .map(drop)
 }
 
 /// Returns the PID whose mappings are in the memfd with this path, if it is such a copy.
-fn copied_from(path: &str) -> Option<u32> {
+fn pid_of_maps_copy(path: &str) -> Option<u32> {
     path.strip_prefix("/memfd:")?.strip_prefix(COPY_NAME)?.strip_suffix(" (deleted)")?.parse().ok()
 }
 
 /// Writes `text` to the deputy's memfd. It uses the deputy's own open file, so the write has no extra privileges even
 /// if the descriptor was replaced.
-fn fill(pid: u32, fd: u64, text: &str) -> Option<()> {
+fn write_to_memfd(pid: u32, fd: u64, text: &str) -> Option<()> {
     let process = pidfd::open(pid).ok()?;
     let file = File::from(pidfd::get_fd(process.as_fd(), i32::try_from(fd).ok()?).ok()?);
     // Only memfds and other tmpfs files support seals.

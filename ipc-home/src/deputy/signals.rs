@@ -1,8 +1,8 @@
 //! Signals at home: default actions are left to home's kernel, caught ones go to the body.
 
-use crate::syscall::at_home::leaks_interruption;
+use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 use bytes::Bytes;
-use migration::back::signals::{have_room, real_time};
+use migration::back::signals::{has_queue_space, real_time_set};
 use migration::process::tracee::Stopped;
 use migration::procfs;
 use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume, SigInfo};
@@ -11,8 +11,8 @@ use migration::travel::image::{FamilyImage, ProcessImage, SignalAction};
 
 use super::Deputy;
 use super::descriptors::file_class;
-use super::restart::interrupted_before;
-use super::state::{Effect, Shadow, Thread};
+use super::restart::restart_code_for_signal;
+use super::state::{Effect, ShadowState, Thread};
 use super::work::Call;
 use crate::protocol::{FileClass, ToBody};
 
@@ -29,9 +29,9 @@ impl Deputy {
     /// Handles a signal-delivery-stop of a shadow thread.
     pub(super) fn on_signal(&mut self, thread: &mut Thread, task: &Stopped, signal: i32) -> Delivery {
         let action = self.processes.get(&thread.pid).and_then(|home| home.actions.get(&signal));
-        let caught = action.is_some_and(|action| action.handler > IGNORE);
+        let caught = action.is_some_and(|action| action.handler > SIG_IGN);
         // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
-        if signal == libc::SIGTRAP && action.is_some_and(|action| action.handler == IGNORE) {
+        if signal == libc::SIGTRAP && action.is_some_and(|action| action.handler == SIG_IGN) {
             return Delivery::Kernel(0);
         }
         // A core dump of the deputy would lack the program's memory. Forward the signal, so that the body comes home
@@ -41,7 +41,7 @@ impl Deputy {
             is_default
                 && !thread.is_dying
                 && self.can_come_home(thread.pid)
-                && leaves_core(thread.pid, signal)
+                && would_dump_core(thread.pid, signal)
         };
         if !caught && !dumps_core() {
             // A child may have inherited the placeholder for a handler that its parent has just removed.
@@ -56,18 +56,18 @@ impl Deputy {
     pub(super) fn forward_signal(&mut self, thread: &mut Thread, tid: u32, info: Vec<u8>) {
         thread.signals += 1;
         let number = thread.signals;
-        thread.unheard.push_back((number, info.clone()));
+        thread.unacked_signals.push_back((number, info.clone()));
         let message = ToBody::Signal { number, info };
         self.effects.push_back(Effect::Send { tid, message, tail: Bytes::new() });
     }
 
     /// Resends the job control state and all unacknowledged signals to a body thread that has connected or reconnected.
-    pub fn tell_again(&mut self, tid: u32) {
+    pub fn resend_signals(&mut self, tid: u32) {
         let Some(thread) = self.threads.get(&tid) else { return };
         if thread.job_stopped {
             self.effects.push_back(Effect::Send { tid, message: ToBody::Stop, tail: Bytes::new() });
         }
-        for (number, info) in &thread.unheard {
+        for (number, info) in &thread.unacked_signals {
             let message = ToBody::Signal { number: *number, info: info.clone() };
             self.effects.push_back(Effect::Send { tid, message, tail: Bytes::new() });
         }
@@ -78,15 +78,16 @@ impl Deputy {
     ///
     /// # Errors
     /// Returns the reason as a message for the user.
-    pub fn check_room_for_signals(&self, family: &FamilyImage) -> Result<(), String> {
-        let unheard = self.threads.values().flat_map(|thread| &thread.unheard).map(|(_, info)| info);
+    pub fn check_signal_queue_space(&self, family: &FamilyImage) -> Result<(), String> {
+        let unacknowledged =
+            self.threads.values().flat_map(|thread| &thread.unacked_signals).map(|(_, info)| info);
         let captured = family.processes.iter().flat_map(|process| {
             process.threads.iter().flat_map(|thread| &thread.pending).chain(&process.pending)
         });
-        let all = captured.chain(unheard).chain(self.held.values().flatten());
-        let count = all.filter(|info| real_time([*info]) != 0).count();
+        let all = captured.chain(unacknowledged).chain(self.held_signals.values().flatten());
+        let count = all.filter(|info| real_time_set([*info]) != 0).count();
         // The limit is per user. A process that has exited needs no space.
-        if count > 0 && self.pids().any(|pid| have_room(pid, count).is_ok_and(|has_room| !has_room)) {
+        if count > 0 && self.pids().any(|pid| has_queue_space(pid, count).is_ok_and(|has_space| !has_space)) {
             return Err(
                 "its queue of signals is nearly full (ulimit -i); try again when it has handled them"
                     .to_owned(),
@@ -96,7 +97,7 @@ impl Deputy {
     }
 
     /// Adds the unacknowledged signals, and those held since the recall, to the pending signals in the image.
-    pub fn hand_over_signals(&mut self, image: &mut ProcessImage) {
+    pub fn move_signals_to_image(&mut self, image: &mut ProcessImage) {
         // Drop the SIGSTOP and SIGCONT with which a guest warden mirrors home's job control. Their sender is 0, because
         // a body cannot see the warden.
         let is_mirrored = |info: SigInfo| {
@@ -105,28 +106,34 @@ impl Deputy {
                 (libc::SIGSTOP | libc::SIGCONT, libc::SI_USER, 0)
             )
         };
-        image.pending.retain(|info| SigInfo::of(info).is_some_and(|info| !is_mirrored(info)));
+        image.pending.retain(|info| SigInfo::from_bytes(info).is_some_and(|info| !is_mirrored(info)));
         self.keep_ignored_trap(image.pid, &mut image.actions);
-        let is_alone = image.threads.len() == 1;
+        let is_single_threaded = image.threads.len() == 1;
         for thread in &mut image.threads {
-            let unheard =
-                self.threads.get_mut(&thread.tid).into_iter().flat_map(|shadow| shadow.unheard.drain(..));
-            for info in unheard.map(|(_, info)| info).chain(self.held.remove(&thread.tid).unwrap_or_default())
+            let unacknowledged = self
+                .threads
+                .get_mut(&thread.tid)
+                .into_iter()
+                .flat_map(|shadow| shadow.unacked_signals.drain(..));
+            for info in unacknowledged
+                .map(|(_, info)| info)
+                .chain(self.held_signals.remove(&thread.tid).unwrap_or_default())
             {
                 // Use the same queue that a guest would have chosen.
-                let is_for_process = SigInfo::of(&info).is_some_and(|info| info.is_for_process());
-                if is_alone && is_for_process { &mut image.pending } else { &mut thread.pending }.push(info);
+                let is_for_process = SigInfo::from_bytes(&info).is_some_and(|info| info.is_for_process());
+                if is_single_threaded && is_for_process { &mut image.pending } else { &mut thread.pending }
+                    .push(info);
             }
         }
     }
 
     /// Adds an ignored SIGTRAP to the captured actions of a body: homing's own traps reset it to the default in a guest's kernel.
     pub(super) fn keep_ignored_trap(&self, pid: u32, actions: &mut Vec<(i32, SignalAction)>) {
-        let known = self.processes.get(&pid).and_then(|home| home.actions.get(&libc::SIGTRAP));
+        let trap_action = self.processes.get(&pid).and_then(|home| home.actions.get(&libc::SIGTRAP));
         let is_missing = actions.iter().all(|(signal, _)| *signal != libc::SIGTRAP);
         actions.extend(
-            known
-                .filter(|action| is_missing && action.handler == IGNORE)
+            trap_action
+                .filter(|action| is_missing && action.handler == SIG_IGN)
                 .map(|action| (libc::SIGTRAP, *action)),
         );
     }
@@ -135,32 +142,35 @@ impl Deputy {
     #[must_use]
     pub fn ignores_trap(&self, pid: u32) -> bool {
         let action = self.processes.get(&pid).and_then(|home| home.actions.get(&libc::SIGTRAP));
-        action.is_some_and(|action| action.handler == IGNORE)
+        action.is_some_and(|action| action.handler == SIG_IGN)
     }
 
     /// Hides an ignored signal from a call. Natively such a signal interrupts nothing, but it does interrupt a traced
     /// thread, so a call that returned EINTR is restarted.
-    pub(super) fn hide_from(&self, task: &Stopped, signal: i32, call: &Call, pid: u32) {
+    pub(super) fn hide_ignored_signal(&self, task: &Stopped, signal: i32, call: &Call, pid: u32) {
         let action = self.processes.get(&pid).and_then(|home| home.actions.get(&signal));
         let ignored =
-            is_in(IGNORED_BY_DEFAULT, signal) || action.is_some_and(|action| action.handler == IGNORE);
+            is_in(IGNORED_BY_DEFAULT, signal) || action.is_some_and(|action| action.handler == SIG_IGN);
         let Ok(registers) = task.registers() else { return };
-        let leaked = registers.rax.cast_signed() == INTERRUPTED && leaks_interruption(u64::from(call.nr));
-        if ignored && leaked && registers.rip != self.foothold.code() {
-            let again =
-                Registers { rax: RESTART_WITHOUT_HANDLER.cast_unsigned(), ..call.with_rest(registers) };
+        let got_eintr =
+            registers.rax.cast_signed() == INTERRUPTED && may_fail_with_eintr_on_stop(u64::from(call.nr));
+        if ignored && got_eintr && registers.rip != self.reserved_region.code() {
+            let restarted = Registers {
+                rax: RESTART_WITHOUT_HANDLER.cast_unsigned(),
+                ..call.with_remaining_timeout(registers)
+            };
             // If the thread has died, its exit is reported separately.
-            let _ = task.set_registers(&again);
+            let _ = task.set_registers(&restarted);
         }
     }
 
     /// Handles a job control stop with PTRACE_LISTEN. Parked threads must join it too, because a group-stop is
     /// complete, and reported to the parent, only when all threads have stopped.
-    pub(super) fn listen(&mut self, thread: &mut Thread, task: Stopped, call: Option<Call>) -> Shadow {
+    pub(super) fn listen(&mut self, thread: &mut Thread, task: Stopped, call: Option<Call>) -> ShadowState {
         self.stopped_by_job_control(thread, task.tid());
-        task.resume(Resume::Listen, 0).map_or(Shadow::Lost, |task| match call {
-            None => Shadow::Dozing(task),
-            Some(call) => Shadow::Calling(task, call),
+        task.resume(Resume::Listen, 0).map_or(ShadowState::Lost, |task| match call {
+            None => ShadowState::Idle(task),
+            Some(call) => ShadowState::Calling(task, call),
         })
     }
 
@@ -176,28 +186,28 @@ impl Deputy {
         let parked: Vec<u32> = self
             .threads
             .iter()
-            .filter(|(_, other)| other.pid == thread.pid && matches!(other.state, Shadow::Parked(_)))
+            .filter(|(_, other)| other.pid == thread.pid && matches!(other.state, ShadowState::Parked(_)))
             .map(|(tid, _)| *tid)
             .collect();
         for tid in parked {
-            self.doze(tid);
+            self.make_idle(tid);
         }
     }
 
     /// Aborts a call that was in progress during a migration, because a signal handler is about to run on the guest.
-    pub(super) fn settle(&mut self, tid: u32, seq: u64) {
+    pub(super) fn abort_call(&mut self, tid: u32, seq: u64) {
         let Some(mut thread) = self.threads.remove(&tid) else { return };
-        match (&thread.state, thread.replies.to(seq)) {
+        match (&thread.state, thread.replies.get(seq)) {
             (_, Some((message, tail))) => {
                 let (message, tail) = (message.clone(), tail.clone());
                 self.effects.push_back(Effect::Send { tid, message, tail });
             }
-            (Shadow::Calling(task, call), None) if call.seq == seq => {
-                thread.settling = task.interrupt().is_ok();
+            (ShadowState::Calling(task, call), None) if call.seq == seq => {
+                thread.aborting_call = task.interrupt().is_ok();
             }
             _ => {
                 thread.queue.retain(|work| work.call().is_none_or(|(queued, ..)| queued != seq));
-                self.answer(&mut thread, tid, seq, RESTART_ALWAYS, FileClass::Other, Bytes::new());
+                self.reply(&mut thread, tid, seq, RESTART_ALWAYS, FileClass::Other, Bytes::new());
             }
         }
         self.threads.insert(tid, thread);
@@ -205,42 +215,44 @@ impl Deputy {
 
     /// Completes a call with the result in the thread's registers. The call has returned, or was interrupted by a
     /// signal or a recall.
-    pub(super) fn interrupted(&mut self, thread: &mut Thread, task: Stopped, call: Call) -> Shadow {
-        let Ok(registers) = task.registers() else { return Shadow::Lost };
-        self.concluded(thread, task, call, &registers)
+    pub(super) fn complete_call(&mut self, thread: &mut Thread, task: Stopped, call: Call) -> ShadowState {
+        let Ok(registers) = task.registers() else { return ShadowState::Lost };
+        self.complete_call_with(thread, task, call, &registers)
     }
 
     /// Like `complete_call`, with the registers already read.
-    pub(super) fn concluded(
+    pub(super) fn complete_call_with(
         &mut self,
         thread: &mut Thread,
         task: Stopped,
         call: Call,
         registers: &Registers,
-    ) -> Shadow {
-        thread.settling = false;
+    ) -> ShadowState {
+        thread.aborting_call = false;
         // Stopped before its first instruction: nothing was executed, so the body must issue it again.
-        let untouched = registers.rip == self.foothold.code();
-        let result = if untouched {
-            interrupted_before(call.nr, call.issue, || file_class(thread.pid, call.first))
+        let not_started = registers.rip == self.reserved_region.code();
+        let result = if not_started {
+            restart_code_for_signal(call.nr, call.issue, || file_class(thread.pid, call.first_arg))
         } else {
             call.or_timeout(registers.rax.cast_signed())
         };
-        let Ok(task) = self.show_mappings(thread, task, call.nr, result) else { return Shadow::Lost };
-        self.finish(thread, task.tid(), call, result);
+        let Ok(task) = self.substitute_maps_file(thread, task, call.nr, result) else {
+            return ShadowState::Lost;
+        };
+        self.finish_call(thread, task.tid(), call, result);
         thread.park(task)
     }
 }
 
 /// Returns whether the default action of a signal would dump core for this process.
-fn leaves_core(pid: u32, signal: i32) -> bool {
+fn would_dump_core(pid: u32, signal: i32) -> bool {
     let soft_limit = || {
-        let limits = procfs::text(format!("/proc/{pid}/limits")).ok()?;
+        let limits = procfs::read_text(format!("/proc/{pid}/limits")).ok()?;
         let line = limits.lines().find_map(|line| line.strip_prefix("Max core file size"))?;
         line.split_whitespace().next().map(str::to_owned)
     };
     is_in(DUMPED_AT_HOME, signal) && soft_limit().is_some_and(|limit| limit != "0")
 }
 
-const IGNORE: u64 = 1;
+const SIG_IGN: u64 = 1;
 const INTERRUPTED: i64 = -(libc::EINTR as i64);

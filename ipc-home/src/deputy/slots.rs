@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use migration::process::foothold::SLOTS_MAX;
+use migration::process::reserved_region::SLOTS_MAX;
 
 /// The slot allocator of one process.
 #[derive(Debug)]
@@ -17,7 +17,7 @@ pub(super) struct Slots {
 
 impl Slots {
     /// Creates an allocator in which the first `count` slots are in use.
-    pub(super) fn given(count: u32) -> Slots {
+    pub(super) fn with_used(count: u32) -> Slots {
         Slots { next: count, free: BTreeSet::new() }
     }
 
@@ -27,7 +27,7 @@ impl Slots {
     }
 
     /// Allocates the lowest free slot, whose buffer is the most likely to be mapped already.
-    pub(super) fn take(&mut self) -> Option<u32> {
+    pub(super) fn allocate(&mut self) -> Option<u32> {
         self.free.pop_first().or_else(|| {
             let slot = self.next;
             (slot < SLOTS_MAX).then(|| {
@@ -38,7 +38,7 @@ impl Slots {
     }
 
     /// Frees the slot of a thread that has exited.
-    pub(super) fn give_back(&mut self, slot: u32) {
+    pub(super) fn release(&mut self, slot: u32) {
         self.free.insert(slot);
     }
 
@@ -53,37 +53,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_used_again_once_its_thread_has_ended() {
-        let mut slots = Slots::given(2);
-        assert_eq!(slots.take(), Some(2));
-        slots.give_back(1);
-        assert_eq!([slots.take(), slots.take()], [Some(1), Some(3)]);
+    fn a_slot_is_reused_after_its_thread_exits() {
+        let mut slots = Slots::with_used(2);
+        assert_eq!(slots.allocate(), Some(2));
+        slots.release(1);
+        assert_eq!([slots.allocate(), slots.allocate()], [Some(1), Some(3)]);
     }
 
     #[test]
-    fn threads_without_end_one_after_another_never_run_out() {
-        let mut slots = Slots::given(1);
+    fn sequential_threads_never_run_out_of_slots() {
+        let mut slots = Slots::with_used(1);
         for _ in 0..3 * SLOTS_MAX {
-            let slot = slots.take().unwrap();
+            let slot = slots.allocate().unwrap();
             assert_eq!(slot, 1);
-            slots.give_back(slot);
+            slots.release(slot);
         }
     }
 
     #[test]
-    fn the_child_of_a_fork_keeps_its_parents_number_and_no_other() {
-        let mut child = Slots::given(3).after_fork(1);
-        assert_eq!([child.take(), child.take(), child.take()], [Some(0), Some(2), Some(3)]);
+    fn a_forked_child_keeps_only_its_parents_slot() {
+        let mut child = Slots::with_used(3).after_fork(1);
+        assert_eq!([child.allocate(), child.allocate(), child.allocate()], [Some(0), Some(2), Some(3)]);
     }
 
     #[test]
-    fn there_are_no_more_than_fit_the_foothold() {
-        let mut slots = Slots::given(SLOTS_MAX - 1);
+    fn slots_are_limited_by_the_reserved_region() {
+        let mut slots = Slots::with_used(SLOTS_MAX - 1);
         assert!(!slots.are_all_in_use());
-        assert_eq!(slots.take(), Some(SLOTS_MAX - 1));
+        assert_eq!(slots.allocate(), Some(SLOTS_MAX - 1));
         assert!(slots.are_all_in_use());
-        assert_eq!(slots.take(), None);
-        slots.give_back(7);
+        assert_eq!(slots.allocate(), None);
+        slots.release(7);
         assert!(!slots.are_all_in_use());
     }
 }

@@ -26,7 +26,7 @@ impl Deputy {
 
     /// Returns whether the family must come home before this process calls `clone` with these flags.
     pub(super) fn forks_at_home(&self, pid: u32, flags: u64) -> bool {
-        let is_vforked = |child: &u32| self.processes.get(child).is_some_and(|home| home.borrows_memory);
+        let is_vforked = |child: &u32| self.processes.get(child).is_some_and(|home| home.is_vfork_child);
         let workers = || {
             let children = procfs::children(pid).into_iter().filter(|child| !is_vforked(child));
             children.filter(|child| procfs::is_forked_worker(*child)).take(WORKERS_MAX).count()
@@ -58,8 +58,8 @@ impl Exec {
 /// count.
 fn starts_pool(flags: u64, workers: impl FnOnce() -> usize) -> bool {
     // A thread is no child, a child of `vfork` is about to exec, and `CLONE_PARENT` makes a sibling.
-    let others = libc::CLONE_THREAD | libc::CLONE_VFORK | libc::CLONE_PARENT;
-    flags & u64::from(others.unsigned_abs()) == 0 && workers() >= WORKERS_MAX
+    let non_worker_flags = libc::CLONE_THREAD | libc::CLONE_VFORK | libc::CLONE_PARENT;
+    flags & u64::from(non_worker_flags.unsigned_abs()) == 0 && workers() >= WORKERS_MAX
 }
 
 /// Living children without `exec` that a process may have before its next fork brings the family home. Two allow for a pipeline

@@ -13,13 +13,13 @@ use migration::travel::image::SignalAction;
 use super::freeing::Freeing;
 use super::slots::Slots;
 use super::work::{Call, Work};
+use crate::channels::protocol::Descriptor;
 use crate::protocol::ToBody;
-use crate::replies::Replies;
-use crate::ways::protocol::Descriptor;
+use crate::replies::ReplyCache;
 
 /// Home's state for one process of the family.
 #[derive(Debug)]
-pub struct Home {
+pub struct DeputyProcess {
     /// `/proc/PID/mem`.
     pub memory: File,
     /// The program's signal actions by signal number. Missing signals have the default action.
@@ -31,34 +31,34 @@ pub struct Home {
     /// Memory that has migrated with the body and is still to be freed here.
     pub(super) freeing: Freeing,
     /// The body is a `vfork` child that has not called exec yet, so it cannot come home.
-    pub(super) borrows_memory: bool,
+    pub(super) is_vfork_child: bool,
 }
 
 /// The state of a shadow thread.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a box would cost every forwarded call an allocation")]
-pub enum Shadow {
+pub enum ShadowState {
     /// In a ptrace stop at homing's injected code, ready for work.
     Parked(Stopped),
     /// Sleeping in pause(2), where it can receive signals.
-    Dozing(Running),
+    Idle(Running),
     /// Executing a call.
     Calling(Running, Call),
     /// Executing exit(2). A stop that was requested earlier must not hold it up.
-    Ending(Running),
+    Exiting(Running),
     /// Dead, dying or unresponsive. Its next event is reported separately.
     Lost,
 }
 
-impl Shadow {
+impl ShadowState {
     /// Returns a name for logs. It omits the call's data, which must not be logged.
     pub(super) fn name(&self) -> &'static str {
         match self {
-            Shadow::Parked(_) => "parked",
-            Shadow::Dozing(_) => "idle",
-            Shadow::Calling(_, call) => crate::syscall::name(call.nr),
-            Shadow::Ending(_) => "exiting",
-            Shadow::Lost => "lost",
+            ShadowState::Parked(_) => "parked",
+            ShadowState::Idle(_) => "idle",
+            ShadowState::Calling(_, call) => crate::syscall::name(call.nr),
+            ShadowState::Exiting(_) => "exiting",
+            ShadowState::Lost => "lost",
         }
     }
 }
@@ -72,16 +72,16 @@ pub(super) struct Thread {
     pub(super) slot_mapped: bool,
     /// The body thread's signal mask.
     pub(super) mask: u64,
-    pub(super) state: Shadow,
+    pub(super) state: ShadowState,
     /// Cached registers that no call changes, such as the segment registers. Read before the first call.
-    base: Option<Registers>,
+    base_registers: Option<Registers>,
     pub(super) queue: VecDeque<Work>,
     /// PID and mapping list of a body, sent by the guest for the next call that completes.
     pub(super) mappings: Option<(u32, Bytes)>,
     /// The last reply, for a body thread that resends its call.
-    pub(super) replies: Replies<(ToBody, Bytes)>,
+    pub(super) replies: ReplyCache<(ToBody, Bytes)>,
     /// The thread has made no call since the freeze, so the restart block of the interrupted call is still valid.
-    pub(super) keeps_block: bool,
+    pub(super) has_restart_block: bool,
     /// The deadline of the call that the last freeze or recall has interrupted, until the next call.
     pub(super) deadline: Option<Deadline>,
     /// The body was killed by a signal, and the deputy is being killed by the same one.
@@ -89,11 +89,11 @@ pub(super) struct Thread {
     /// Number of signals forwarded so far, which is also the sequence number of the last one.
     pub(super) signals: u64,
     /// Forwarded signals that the body has not acknowledged yet.
-    pub(super) unheard: VecDeque<(u64, Vec<u8>)>,
+    pub(super) unacked_signals: VecDeque<(u64, Vec<u8>)>,
     /// The idle thread has been interrupted because it has work.
-    pub(super) roused: bool,
+    pub(super) wake_requested: bool,
     /// The thread has been interrupted in order to abort its call.
-    pub(super) settling: bool,
+    pub(super) aborting_call: bool,
     /// The thread is stopped by job control, and the body has been notified.
     pub(super) job_stopped: bool,
     pub(super) parked_at: Instant,
@@ -131,36 +131,36 @@ pub enum Effect {
         task: Stopped,
     },
     /// A thread of the family has exited at home. Messages for it are dropped.
-    Silent {
+    ThreadExited {
         /// The thread that has exited.
         tid: u32,
     },
     /// A process of the family has exited at home.
-    Gone {
+    ProcessExited {
         /// The process that has exited.
         pid: u32,
     },
 }
 
 impl Thread {
-    pub(super) fn new(pid: u32, slot: u32, mask: u64, state: Shadow) -> Thread {
+    pub(super) fn new(pid: u32, slot: u32, mask: u64, state: ShadowState) -> Thread {
         Thread {
             pid,
             slot,
             slot_mapped: true,
             mask,
             state,
-            base: None,
+            base_registers: None,
             queue: VecDeque::new(),
             mappings: None,
-            replies: Replies::default(),
-            keeps_block: false,
+            replies: ReplyCache::default(),
+            has_restart_block: false,
             deadline: None,
             is_dying: false,
             signals: 0,
-            unheard: VecDeque::new(),
-            roused: false,
-            settling: false,
+            unacked_signals: VecDeque::new(),
+            wake_requested: false,
+            aborting_call: false,
             job_stopped: false,
             parked_at: Instant::now(),
         }
@@ -168,37 +168,40 @@ impl Thread {
 
     /// Appends work to the queue. Updates are coalesced and the queue is bounded, because a program can change its
     /// signal actions faster than home applies them, and the guest is not trusted.
-    pub(super) fn add(&mut self, work: Work) {
-        let behind_calls = self.queue.iter().rposition(Work::is_call).map_or(0, |at| at + 1);
-        let replaced = (behind_calls..self.queue.len()).find(|at| self.queue[*at].is_replaced_by(&work));
+    pub(super) fn enqueue(&mut self, work: Work) {
+        let after_last_call = self.queue.iter().rposition(Work::is_call).map_or(0, |at| at + 1);
+        let replaced = (after_last_call..self.queue.len()).find(|at| self.queue[*at].is_replaced_by(&work));
         match replaced {
             Some(at) => self.queue[at] = work,
-            None if self.queue.len() < WORK_MAX => self.queue.push_back(work),
-            None => tracing::warn!(work = work.name(), "a shadow thread's work queue is full; dropping the work item"),
+            None if self.queue.len() < QUEUE_MAX => self.queue.push_back(work),
+            None => tracing::warn!(
+                work = work.name(),
+                "a shadow thread's work queue is full; dropping the work item"
+            ),
         }
     }
 
     /// Returns whether few enough signals are unacknowledged to forward more. Otherwise they stay pending in home's
     /// kernel, which merges identical ones.
-    pub(super) fn hears(&self) -> bool {
-        self.unheard.len() < UNHEARD_MAX
+    pub(super) fn can_forward_signals(&self) -> bool {
+        self.unacked_signals.len() < UNACKED_SIGNALS_MAX
     }
 
-    pub(super) fn park(&mut self, task: Stopped) -> Shadow {
+    pub(super) fn park(&mut self, task: Stopped) -> ShadowState {
         self.parked_at = Instant::now();
         // A requested stop may still arrive during the thread's next work, where it is ignored. Keeping the flag set
         // would prevent the thread from ever being interrupted again.
-        self.roused = false;
-        Shadow::Parked(task)
+        self.wake_requested = false;
+        ShadowState::Parked(task)
     }
 
     /// Returns the registers that calls do not change. They are cached to save one ptrace call per forwarded call.
-    pub(super) fn base(&mut self, task: &Stopped) -> Result<Registers, TraceError> {
-        if let Some(base) = self.base {
+    pub(super) fn base_registers(&mut self, task: &Stopped) -> Result<Registers, TraceError> {
+        if let Some(base) = self.base_registers {
             return Ok(base);
         }
         let base = task.registers()?;
-        self.base = Some(base);
+        self.base_registers = Some(base);
         Ok(base)
     }
 
@@ -215,20 +218,20 @@ impl Thread {
 
     /// Aborts the call in progress because a later call has arrived, which means that the guest's `Interrupt` was lost
     /// in a migration.
-    pub(super) fn give_up_call(&mut self) {
-        if let (Shadow::Calling(task, _), false) = (&self.state, self.settling) {
-            self.settling = task.interrupt().is_ok();
+    pub(super) fn abandon_call(&mut self) {
+        if let (ShadowState::Calling(task, _), false) = (&self.state, self.aborting_call) {
+            self.aborting_call = task.interrupt().is_ok();
         }
     }
 
     /// Returns whether the call with this sequence number is executing or queued.
-    pub(super) fn is_at(&self, seq: u64) -> bool {
-        matches!(&self.state, Shadow::Calling(_, call) if call.seq == seq)
+    pub(super) fn has_call(&self, seq: u64) -> bool {
+        matches!(&self.state, ShadowState::Calling(_, call) if call.seq == seq)
             || self.queue.iter().any(|work| work.call().is_some_and(|(queued, ..)| queued == seq))
     }
 
     /// Records that the process is no longer stopped by job control, and notifies the body.
-    pub(super) fn continued(&mut self, effects: &mut VecDeque<Effect>, tid: u32) {
+    pub(super) fn on_continued(&mut self, effects: &mut VecDeque<Effect>, tid: u32) {
         if std::mem::take(&mut self.job_stopped) {
             effects.push_back(Effect::Send { tid, message: ToBody::Continue, tail: Bytes::new() });
         }
@@ -237,32 +240,32 @@ impl Thread {
 
 /// Maximum length of a work queue. It has space for a call, all mask and action updates before and after it, and some
 /// exits.
-const WORK_MAX: usize = 256;
+const QUEUE_MAX: usize = 256;
 
 /// Maximum number of forwarded signals that the body has not acknowledged.
-const UNHEARD_MAX: usize = 1024;
+const UNACKED_SIGNALS_MAX: usize = 1024;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_guest_cannot_give_a_thread_any_amount_of_work() {
+    fn the_work_queue_is_bounded() {
         let action = |handler| SignalAction { handler, ..SignalAction::default() };
-        let mut thread = Thread::new(7, 0, 0, Shadow::Lost);
+        let mut thread = Thread::new(7, 0, 0, ShadowState::Lost);
         for round in 0..10_000 {
-            thread.add(Work::Mask(round));
-            thread.add(Work::Action(10, action(round)));
-            thread.add(Work::Action(12, action(round)));
+            thread.enqueue(Work::Mask(round));
+            thread.enqueue(Work::Action(10, action(round)));
+            thread.enqueue(Work::Action(12, action(round)));
         }
         assert_eq!(thread.queue.len(), 3);
         assert!(matches!(thread.queue[0], Work::Mask(9_999)));
         assert!(matches!(&thread.queue[2], Work::Action(12, last) if last.handler == 9_999));
-        thread.add(Work::MapFile { seq: 1, args: [0; 6] });
+        thread.enqueue(Work::MapFile { seq: 1, args: [0; 6] });
         // An update queued before a call is not replaced by one queued after it.
-        thread.add(Work::Mask(1));
+        thread.enqueue(Work::Mask(1));
         assert_eq!(thread.queue.len(), 5);
-        (0..10_000).for_each(|seq| thread.add(Work::MapFile { seq, args: [0; 6] }));
-        assert_eq!(thread.queue.len(), WORK_MAX);
+        (0..10_000).for_each(|seq| thread.enqueue(Work::MapFile { seq, args: [0; 6] }));
+        assert_eq!(thread.queue.len(), QUEUE_MAX);
     }
 }

@@ -6,14 +6,14 @@ use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
-use migration::pinned::Pinned;
+use migration::pinned::PinnedFile;
 use migration::process::tracee::{Stopped, TraceError};
 use migration::procfs;
 
 use super::Deputy;
-use super::execute::number;
-use super::leases::{FileId, identity};
-use super::state::{Shadow, Thread};
+use super::execute::syscall_number;
+use super::leases::{FileId, file_id};
+use super::state::{ShadowState, Thread};
 use super::work::Call;
 use crate::protocol::FileClass;
 
@@ -25,20 +25,29 @@ impl Deputy {
         task: Stopped,
         seq: u64,
         range: Range<u64>,
-    ) -> Result<Shadow, TraceError> {
-        let own = self.foothold.range();
+    ) -> Result<ShadowState, TraceError> {
+        let reserved = self.reserved_region.range();
         // The kernel rounds the length up, but that cannot create an overlap because the reserved region is
         // page-aligned.
-        if range.is_empty() || range.start < own.end && own.start < range.end {
-            self.answer(thread, task.tid(), seq, -i64::from(libc::EINVAL), FileClass::Other, Bytes::new());
+        if range.is_empty() || range.start < reserved.end && reserved.start < range.end {
+            self.reply(thread, task.tid(), seq, -i64::from(libc::EINVAL), FileClass::Other, Bytes::new());
             return Ok(thread.park(task));
         }
         if let Some(home) = self.processes.get_mut(&thread.pid) {
             home.anchored.retain(|page| !range.contains(page));
         }
-        let unshares_file = !self.leases.is_empty() && has_shared_mapping(thread.pid, &range);
-        let call = Call { unshares_file, ..Call::plain(seq, number(libc::SYS_munmap), range.start) };
-        self.run(thread, task, libc::SYS_munmap, [range.start, range.end - range.start, 0, 0, 0, 0], call)
+        let removes_shared_mapping = !self.leases.is_empty() && has_shared_mapping(thread.pid, &range);
+        let call = Call {
+            removes_shared_mapping,
+            ..Call::plain(seq, syscall_number(libc::SYS_munmap), range.start)
+        };
+        self.run_syscall(
+            thread,
+            task,
+            libc::SYS_munmap,
+            [range.start, range.end - range.start, 0, 0, 0, 0],
+            call,
+        )
     }
 
     /// Releases the leases of files that no process of the family has mapped any more. If that cannot be determined,
@@ -54,13 +63,15 @@ impl Deputy {
         let mut files = self.shared.files()?;
         for thread in self.threads.values() {
             match &thread.state {
-                Shadow::Calling(_, call) if call.shares_file => {
+                ShadowState::Calling(_, call) if call.creates_shared_mapping => {
                     // Anonymous memory has no descriptor.
-                    let file = Pinned::descriptor(thread.pid, call.first & u64::from(u32::MAX));
-                    files.extend(file.and_then(|file| file.metadata()).map(|file| identity(&file)));
+                    let file = PinnedFile::from_descriptor(thread.pid, call.first_arg & u64::from(u32::MAX));
+                    files.extend(file.and_then(|file| file.metadata()).map(|file| file_id(&file)));
                 }
                 // A child that is still being created may have inherited any mapping.
-                Shadow::Calling(_, call) if call.nr == number(libc::SYS_clone) && !is_thread(call.first) => {
+                ShadowState::Calling(_, call)
+                    if call.nr == syscall_number(libc::SYS_clone) && !is_thread(call.first_arg) =>
+                {
                     return Err(io::ErrorKind::WouldBlock.into());
                 }
                 _ => {}
@@ -68,7 +79,7 @@ impl Deputy {
         }
         for pid in self.pids() {
             for map in procfs::maps(pid)?.into_iter().filter(|map| map.shared) {
-                files.insert(identity(&Pinned::mapping(pid, map.start..map.end)?.metadata()?));
+                files.insert(file_id(&PinnedFile::from_mapping(pid, map.start..map.end)?.metadata()?));
             }
         }
         Ok(files)

@@ -8,9 +8,9 @@ use migration::process::deadline::Deadline;
 use migration::sys::ptrace::Registers;
 use migration::travel::image::SignalAction;
 
-use super::execute::number;
-use crate::protocol::Issue;
-use crate::syscall::marshal::{Anchor, Placed, Request};
+use super::execute::syscall_number;
+use crate::protocol::Attempt;
+use crate::syscall::marshal::{Anchor, PlacedCall, Request};
 use crate::syscall::rest;
 
 /// A system call in progress.
@@ -21,52 +21,53 @@ pub struct Call {
     /// System call number.
     pub nr: u32,
     /// First argument, usually a descriptor.
-    pub first: u64,
+    pub first_arg: u64,
     /// The call's buffers in the slot, if it has any.
-    pub placed: Option<Placed>,
+    pub placed: Option<PlacedCall>,
     /// The buffer that is placed at the program's own address, if any.
     pub anchor: Option<Anchor>,
     /// Whether the call is new, reissued or resumed.
-    pub issue: Issue,
+    pub issue: Attempt,
     /// When the call started.
-    pub began: Instant,
+    pub started_at: Instant,
     /// The original deadline, set once a restart has made the kernel's timeout later than the program's.
     pub deadline: Option<Deadline>,
     /// The call was interrupted because of that deadline.
     pub has_expired: bool,
     /// The call is an `mmap` with `MAP_SHARED`.
-    pub shares_file: bool,
+    pub creates_shared_mapping: bool,
     /// The call removes a shared mapping.
-    pub unshares_file: bool,
+    pub removes_shared_mapping: bool,
 }
 
 impl Call {
     /// Creates a call without buffers that starts now.
-    pub(super) fn plain(seq: u64, nr: u32, first: u64) -> Call {
-        let (issue, began) = (Issue::First, Instant::now());
+    pub(super) fn plain(seq: u64, nr: u32, first_arg: u64) -> Call {
+        let (issue, started_at) = (Attempt::First, Instant::now());
         Call {
             seq,
             nr,
-            first,
+            first_arg,
             placed: None,
             anchor: None,
             issue,
-            began,
+            started_at,
             deadline: None,
             has_expired: false,
-            shares_file: false,
-            unshares_file: false,
+            creates_shared_mapping: false,
+            removes_shared_mapping: false,
         }
     }
 
     /// Returns the registers for restarting the call with its remaining timeout.
-    pub(super) fn with_rest(&self, registers: Registers) -> Registers {
+    pub(super) fn with_remaining_timeout(&self, registers: Registers) -> Registers {
         let (nr, mut args) = (self.nr.into(), registers.arguments());
-        let (Some(timeout), Some(whole_ms)) = (rest::uncounted(nr), rest::limit_ms(nr, &args)) else {
+        let (Some(timeout), Some(total_ms)) = (rest::untracked_timeout_arg(nr), rest::timeout_ms(nr, &args))
+        else {
             return registers;
         };
-        let elapsed_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        args[timeout] = whole_ms.saturating_sub(elapsed_ms);
+        let elapsed_ms = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        args[timeout] = total_ms.saturating_sub(elapsed_ms);
         registers.with_arguments(args)
     }
 }
@@ -74,10 +75,10 @@ impl Call {
 /// A work item for a shadow thread.
 #[derive(Debug)]
 pub(super) enum Work {
-    Call { seq: u64, request: Request, image: Bytes, issue: Issue },
+    Call { seq: u64, request: Request, image: Bytes, issue: Attempt },
     MapFile { seq: u64, args: [u64; 6] },
     Unmap { seq: u64, range: Range<u64> },
-    Birth { seq: u64, flags: u64, exit_signal: u32 },
+    Clone { seq: u64, flags: u64, exit_signal: u32 },
     Exec { seq: u64, request: Request, image: Bytes },
     Mask(u64),
     Action(i32, SignalAction),
@@ -93,7 +94,7 @@ impl Work {
             Work::Call { request, .. } | Work::Exec { request, .. } => crate::syscall::name(request.nr),
             Work::MapFile { .. } => "mmap",
             Work::Unmap { .. } => "munmap",
-            Work::Birth { .. } => "clone",
+            Work::Clone { .. } => "clone",
             Work::Mask(_) => "signal mask update",
             Work::Action(..) => "signal action update",
             Work::ThreadExit(_) | Work::ProcessExit(_) | Work::ProcessKilled(_) => "exit",
@@ -101,13 +102,19 @@ impl Work {
     }
 
     /// For work that needs a reply, returns its sequence number, system call number, first argument and issue kind.
-    pub(super) fn call(&self) -> Option<(u64, u32, u64, Issue)> {
+    pub(super) fn call(&self) -> Option<(u64, u32, u64, Attempt)> {
         match self {
             Work::Call { seq, request, issue, .. } => Some((*seq, request.nr, request.args[0], *issue)),
-            Work::Exec { seq, request, .. } => Some((*seq, request.nr, request.args[0], Issue::First)),
-            Work::MapFile { seq, args } => Some((*seq, number(libc::SYS_mmap), args[0], Issue::First)),
-            Work::Unmap { seq, range } => Some((*seq, number(libc::SYS_munmap), range.start, Issue::First)),
-            Work::Birth { seq, flags, .. } => Some((*seq, number(libc::SYS_clone), *flags, Issue::First)),
+            Work::Exec { seq, request, .. } => Some((*seq, request.nr, request.args[0], Attempt::First)),
+            Work::MapFile { seq, args } => {
+                Some((*seq, syscall_number(libc::SYS_mmap), args[0], Attempt::First))
+            }
+            Work::Unmap { seq, range } => {
+                Some((*seq, syscall_number(libc::SYS_munmap), range.start, Attempt::First))
+            }
+            Work::Clone { seq, flags, .. } => {
+                Some((*seq, syscall_number(libc::SYS_clone), *flags, Attempt::First))
+            }
             _ => None,
         }
     }

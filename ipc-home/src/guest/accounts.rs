@@ -7,40 +7,40 @@ use migration::sys::clock;
 use migration::sys::ptrace::Resume;
 use migration::sys::wait::Event;
 use migration::travel::image::ProcessImage;
-use migration::travel::supplement::{Account, Peaks, Spent};
+use migration::travel::supplement::{CpuAccount, CpuUsage, PeakRss};
 
-use super::memory::View;
-use super::state::{BodyProcess, Standing};
-use super::{Guest, low_i32, running};
+use super::memory::MemoryView;
+use super::state::{BodyProcess, ThreadState};
+use super::{Guest, low_i32, state_after_resume};
 use crate::syscall::marshal::Memory;
 
 impl BodyProcess {
     /// Returns the CPU time that the process has used on all guests so far, including this one.
-    pub(super) fn spent_away(&self) -> Spent {
+    pub(super) fn cpu_time_away(&self) -> CpuUsage {
         // For another process the kernel gives the total exactly, but the user/system split only in ticks.
-        let all = clock::processor_ns(self.outer).map_or(0, |ns| ns.unsigned_abs() / 1000);
-        let system = procfs::stat_field(self.outer, STIME).unwrap_or(0) * MICROS_PER_TICK;
-        self.account.away + Spent { user: all.saturating_sub(system), system }
+        let total = clock::cpu_time_ns(self.outer_pid).map_or(0, |ns| ns.unsigned_abs() / 1000);
+        let system = procfs::stat_field(self.outer_pid, STIME).unwrap_or(0) * MICROS_PER_TICK;
+        self.account.away + CpuUsage { user: total.saturating_sub(system), system }
     }
 
     /// Returns the user and system time used on guests by the process and by its children, as monotonic tick counts in
     /// `struct tms` order.
     pub(super) fn ticks_away(&self) -> [u64; 4] {
-        let Account { away, children, .. } = self.account;
+        let CpuAccount { away, children, .. } = self.account;
         let mut ticks =
             [away.user, away.system, children.user, children.system].map(|micros| micros / MICROS_PER_TICK);
-        let here = procfs::stat_numbers(self.outer).unwrap_or_default();
-        ticks.iter_mut().zip(here.iter().skip(UTIME - 4).take(2)).for_each(|(sum, more)| *sum += more);
+        let local_stat = procfs::stat_numbers(self.outer_pid).unwrap_or_default();
+        ticks.iter_mut().zip(local_stat.iter().skip(UTIME - 4).take(2)).for_each(|(sum, more)| *sum += more);
         ticks
     }
 }
 
 impl Guest {
     /// Creates the account of an arriving process. After an exec it continues the account of the previous program.
-    pub(super) fn open_account(&mut self, image: &ProcessImage) -> Account {
+    pub(super) fn open_account(&mut self, image: &ProcessImage) -> CpuAccount {
         let mut account = image.supplement.account.clone();
-        if let Some(former) = self.closed.remove(&image.pid) {
-            account = Account { threads: vec![(image.pid, former.at_home + former.away)], ..former };
+        if let Some(former) = self.closed_accounts.remove(&image.pid) {
+            account = CpuAccount { threads: vec![(image.pid, former.at_home + former.away)], ..former };
         }
         account
     }
@@ -48,51 +48,57 @@ impl Guest {
     /// Saves the account of a body that is about to exit, for the parent's `wait` or for the next program after an
     /// exec.
     pub(super) fn close_account(&mut self, pid: u32) {
-        let Some(process) = self.processes.get(&pid).filter(|process| !process.ending) else { return };
-        self.cpu_time.read(process.outer);
-        if self.closed.len() >= CLOSED_MAX {
+        let Some(process) = self.processes.get(&pid).filter(|process| !process.is_exiting) else { return };
+        self.cpu_time.read(process.outer_pid);
+        if self.closed_accounts.len() >= CLOSED_ACCOUNTS_MAX {
             // The parents evidently never wait for these children.
-            self.closed.clear();
+            self.closed_accounts.clear();
         }
         let before = process.account.peaks;
-        let peaks = Peaks { own: before.own.max(procfs::peak_kib(process.outer)), ..before };
-        self.closed.insert(
+        let peaks = PeakRss { own: before.own.max(procfs::peak_kib(process.outer_pid)), ..before };
+        self.closed_accounts.insert(
             pid,
-            Account { away: process.spent_away(), threads: Vec::new(), peaks, ..process.account },
+            CpuAccount { away: process.cpu_time_away(), threads: Vec::new(), peaks, ..process.account },
         );
     }
 
     /// Adds the CPU time from earlier nodes to the values that were captured on this one.
-    pub(super) fn complete_account(&self, pid: u32, captured: &mut Account) {
+    pub(super) fn complete_account(&self, pid: u32, captured: &mut CpuAccount) {
         let Some(BodyProcess { account, .. }) = self.processes.get(&pid) else { return };
-        let threads = captured.threads.iter().filter_map(|(outer, spent)| {
-            let tid = *self.by_outer.get(outer)?;
-            Some((tid, self.threads.get(&tid)?.spent_before + *spent))
+        let threads = captured.threads.iter().filter_map(|(outer, cpu_time)| {
+            let tid = *self.tid_by_outer_tid.get(outer)?;
+            Some((tid, self.threads.get(&tid)?.earlier_cpu_time + *cpu_time))
         });
-        let peaks = Peaks { own: account.peaks.own.max(captured.peaks.own), ..account.peaks };
+        let peaks = PeakRss { own: account.peaks.own.max(captured.peaks.own), ..account.peaks };
         *captured =
-            Account { away: account.away + captured.away, threads: threads.collect(), peaks, ..*account };
+            CpuAccount { away: account.away + captured.away, threads: threads.collect(), peaks, ..*account };
     }
 
     /// Adds the CPU time used on guests to the result of a call that home has executed, if the call reports CPU time.
-    pub(super) fn account(&mut self, tid: u32, nr: u32, args: &[u64; 6], result: i64) -> Option<()> {
+    pub(super) fn adjust_forwarded_usage(
+        &mut self,
+        tid: u32,
+        nr: u32,
+        args: &[u64; 6],
+        result: i64,
+    ) -> Option<()> {
         let process = self.process_of(tid)?;
         match i64::from(nr) {
             libc::SYS_wait4 if result > 0 => {
-                let usage = self.claim(tid, u32::try_from(result).ok()?)?;
+                let usage = self.collect_child_usage(tid, u32::try_from(result).ok()?)?;
                 self.add_usage(tid, args[3], usage)
             }
             libc::SYS_waitid if result == 0 && low_i32(args[3]) & libc::WNOWAIT == 0 => {
                 let mut pid = [0; 4];
-                View::of(process).read(args[2].wrapping_add(PID_IN_SIGINFO), &mut pid).ok()?;
-                let usage = self.claim(tid, u32::from_le_bytes(pid))?;
+                MemoryView::new(process).read(args[2].wrapping_add(PID_IN_SIGINFO), &mut pid).ok()?;
+                let usage = self.collect_child_usage(tid, u32::from_le_bytes(pid))?;
                 self.add_usage(tid, args[4], usage)
             }
             libc::SYS_getrusage if result == 0 => {
                 self.add_usage(tid, args[1], (process.account.children, process.account.peaks.children))
             }
             libc::SYS_times if result >= 0 => {
-                let (view, mut raw) = (View::of(process), [0; 32]);
+                let (view, mut raw) = (MemoryView::new(process), [0; 32]);
                 view.read(args[0], &mut raw).ok()?;
                 for (word, more) in raw.as_chunks_mut().0.iter_mut().zip(process.ticks_away()) {
                     *word = u64::from_le_bytes(*word).wrapping_add(more).to_le_bytes();
@@ -105,29 +111,29 @@ impl Guest {
 
     /// Handles the completion of a local `getrusage` for the process or thread, by adding the time used on earlier
     /// nodes.
-    pub(super) fn counted(&mut self, tid: u32, task: Stopped, event: Event) -> Standing {
+    pub(super) fn on_getrusage_exit(&mut self, tid: u32, task: Stopped, event: Event) -> ThreadState {
         if event != Event::Syscall {
-            return self.stopped(tid, task, event);
+            return self.on_stop(tid, task, event);
         }
         let (Ok(registers), Some(thread), Some(process)) =
             (task.registers(), self.threads.get(&tid), self.process_of(tid))
         else {
-            return Standing::Lost;
+            return ThreadState::Lost;
         };
         if registers.rax == 0 {
             let before = match low_i32(registers.rdi) {
-                libc::RUSAGE_THREAD => thread.spent_before,
+                libc::RUSAGE_THREAD => thread.earlier_cpu_time,
                 _ => process.account.at_home + process.account.away,
             };
             self.add_usage(tid, registers.rsi, (before, process.account.peaks.own));
         }
         // A freeze does not wait for threads in this state, so this thread must stop by itself.
-        running(if self.freezing { task.resume_to_stop() } else { task.resume(Resume::Cont, 0) })
+        state_after_resume(if self.freezing { task.resume_to_stop() } else { task.resume(Resume::Cont, 0) })
     }
 
     /// Adds a reaped child's CPU time and peak memory (KiB) to its parent's account, and returns them.
-    fn claim(&mut self, tid: u32, child: u32) -> Option<(Spent, u64)> {
-        let Account { away, children, peaks, .. } = self.closed.remove(&child)?;
+    fn collect_child_usage(&mut self, tid: u32, child: u32) -> Option<(CpuUsage, u64)> {
+        let CpuAccount { away, children, peaks, .. } = self.closed_accounts.remove(&child)?;
         let account = &mut self.processes.get_mut(&self.threads.get(&tid)?.pid)?.account;
         let peak = peaks.own.max(peaks.children);
         account.children = account.children + away + children;
@@ -136,10 +142,10 @@ impl Guest {
     }
 
     /// Adds to the times of the `struct rusage` at this address, if there is one, and raises `ru_maxrss`, which follows them.
-    fn add_usage(&self, tid: u32, addr: u64, (spent, peak): (Spent, u64)) -> Option<()> {
-        let (view, mut raw) = (View::of(self.process_of(tid)?), [0; 40]);
+    fn add_usage(&self, tid: u32, addr: u64, (cpu_time, peak): (CpuUsage, u64)) -> Option<()> {
+        let (view, mut raw) = (MemoryView::new(self.process_of(tid)?), [0; 40]);
         view.read(addr, &mut raw).ok()?;
-        let mut usage = (Spent::from_usage(raw.first_chunk()?) + spent).to_usage();
+        let mut usage = (CpuUsage::from_usage(raw.first_chunk()?) + cpu_time).to_usage();
         usage.extend(u64::from_le_bytes(*raw.last_chunk()?).max(peak).to_le_bytes());
         view.write(addr, &usage).ok()
     }
@@ -156,4 +162,4 @@ const STIME: usize = 15;
 const PID_IN_SIGINFO: u64 = 16;
 
 /// Maximum number of saved accounts of children that have not been waited for.
-const CLOSED_MAX: usize = 4096;
+const CLOSED_ACCOUNTS_MAX: usize = 4096;

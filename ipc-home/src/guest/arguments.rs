@@ -1,6 +1,6 @@
 //! Reads and adjusts the system call arguments that the guest must interpret: timeouts and signal masks.
 
-use migration::travel::image::Rest;
+use migration::travel::image::RemainingTimeout;
 
 use crate::syscall::marshal::Memory;
 
@@ -8,14 +8,14 @@ use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
 
 /// Returns the arguments with the remaining timeout substituted, if the timeout is a millisecond argument.
-pub(super) fn with_rest(nr: u32, args: [u64; 6], rest: Rest) -> [u64; 6] {
-    let mut left = args;
-    if let Rest::Left(ns) = rest
+pub(super) fn with_remaining_timeout(nr: u32, args: [u64; 6], remaining: RemainingTimeout) -> [u64; 6] {
+    let mut adjusted = args;
+    if let RemainingTimeout::Left(ns) = remaining
         && let Some(timeout) = row(nr).and_then(|row| row.args.iter().position(|arg| *arg == Arg::Millis))
     {
-        left[timeout] = ns.div_ceil(NS_PER_MS);
+        adjusted[timeout] = ns.div_ceil(NS_PER_MS);
     }
-    left
+    adjusted
 }
 
 /// Returns the temporary signal mask that a call such as `ppoll` applies while it runs.

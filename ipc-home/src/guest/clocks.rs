@@ -5,29 +5,31 @@ use std::os::fd::AsFd;
 use migration::process::tracee::Running;
 use migration::procfs;
 use migration::sys::clock;
-use migration::sys::seccomp::{self, Answer, Notification};
+use migration::sys::seccomp::{self, Notification, NotificationReply};
 
-use super::memory::View;
-use super::state::{Standing, Waiting};
+use super::memory::MemoryView;
+use super::state::{PendingCall, ThreadState};
 use super::{Guest, low_i32};
 use crate::syscall::marshal::Memory;
 
 /// The process or thread whose CPU time a clock measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Owner {
+enum ClockOwner {
     Process(u32),
     Thread(u32),
 }
 
-impl Owner {
+impl ClockOwner {
     /// Decodes a clock ID used by thread `tid` of process `pid`. Returns `None` if it is not a CPU-time clock.
-    fn of(clock: i32, pid: u32, tid: u32) -> Option<Owner> {
-        let named = |own| Some((!(clock >> 3)).cast_unsigned()).filter(|id| *id != 0).unwrap_or(own);
+    fn from_clock_id(clock: i32, pid: u32, tid: u32) -> Option<ClockOwner> {
+        let id_or_self = |own| Some((!(clock >> 3)).cast_unsigned()).filter(|id| *id != 0).unwrap_or(own);
         match clock {
-            libc::CLOCK_PROCESS_CPUTIME_ID => Some(Owner::Process(pid)),
-            libc::CLOCK_THREAD_CPUTIME_ID => Some(Owner::Thread(tid)),
-            ..0 if clock & KIND == OF_PROCESS => Some(Owner::Process(named(pid))),
-            ..0 if clock & KIND == OF_THREAD => Some(Owner::Thread(named(tid))),
+            libc::CLOCK_PROCESS_CPUTIME_ID => Some(ClockOwner::Process(pid)),
+            libc::CLOCK_THREAD_CPUTIME_ID => Some(ClockOwner::Thread(tid)),
+            ..0 if clock & CLOCK_TYPE_MASK == PROCESS_CLOCK_TYPE => {
+                Some(ClockOwner::Process(id_or_self(pid)))
+            }
+            ..0 if clock & CLOCK_TYPE_MASK == THREAD_CLOCK_TYPE => Some(ClockOwner::Thread(id_or_self(tid))),
             _ => None,
         }
     }
@@ -35,16 +37,21 @@ impl Owner {
 
 impl Guest {
     /// Handles a `clock_gettime` that may refer to a CPU-time clock.
-    pub(super) fn read_clock(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
-        if matches!(self.owner(tid, call.args[0]), Some(Owner::Process(pid)) if !self.processes.contains_key(&pid))
+    pub(super) fn read_clock(&mut self, tid: u32, task: Running, call: PendingCall) -> ThreadState {
+        if matches!(self.owner(tid, call.args[0]), Some(ClockOwner::Process(pid)) if !self.processes.contains_key(&pid))
         {
-            return self.call_at_home(tid, task, call, ("reading the CPU clock of another process", libc::EINVAL));
+            return self.come_home_for_call(
+                tid,
+                task,
+                call,
+                ("reading the CPU clock of another process", libc::EINVAL),
+            );
         }
-        let Some(view) = self.process_of(tid).map(View::of) else { return Standing::Lost };
-        let answer = self.tell_time(tid, &call.args, &view);
-        match view.missing() {
+        let Some(view) = self.process_of(tid).map(MemoryView::new) else { return ThreadState::Lost };
+        let response = self.write_cpu_time(tid, &call.args, &view);
+        match view.missing_page() {
             Some(page) => self.wait_for_page(tid, task, call, page),
-            None => self.answer(tid, task, call.notification, answer),
+            None => self.reply(tid, task, call.notification, response),
         }
     }
 
@@ -53,61 +60,71 @@ impl Guest {
     pub(super) fn read_clock_in_vdso(&self, tid: u32, Notification { id, args, .. }: Notification) {
         let Some(process) = self.process_of(tid) else { return };
         // ENOENT means that the caller was killed. Its exit is reported separately.
-        let _ = seccomp::answer(process.listener.as_fd(), id, self.tell_time(tid, &args, &View::of(process)));
+        let _ = seccomp::reply(
+            process.listener.as_fd(),
+            id,
+            self.write_cpu_time(tid, &args, &MemoryView::new(process)),
+        );
     }
 
     /// Writes the corrected CPU time to the program's buffer. Other clocks, and all errors, are left to the local
     /// kernel.
-    fn tell_time(&self, tid: u32, [clock, addr, ..]: &[u64; 6], view: &View<'_>) -> Answer {
+    fn write_cpu_time(
+        &self,
+        tid: u32,
+        [clock, addr, ..]: &[u64; 6],
+        view: &MemoryView<'_>,
+    ) -> NotificationReply {
         let written = self.time_ns(tid, *clock).is_some_and(|ns| {
-            let time = [ns / NANOS, ns % NANOS].map(u64::to_le_bytes).concat();
-            view.room(*addr, time.len() as u64) == Ok(time.len() as u64) && view.write(*addr, &time).is_ok()
+            let time = [ns / NANOS_PER_SECOND, ns % NANOS_PER_SECOND].map(u64::to_le_bytes).concat();
+            view.writable_len(*addr, time.len() as u64) == Ok(time.len() as u64)
+                && view.write(*addr, &time).is_ok()
         });
-        if written { Answer::Return(0) } else { Answer::Continue }
+        if written { NotificationReply::Return(0) } else { NotificationReply::Continue }
     }
 
-    fn owner(&self, tid: u32, clock: u64) -> Option<Owner> {
-        Owner::of(low_i32(clock), self.threads.get(&tid)?.pid, tid)
+    fn owner(&self, tid: u32, clock: u64) -> Option<ClockOwner> {
+        ClockOwner::from_clock_id(low_i32(clock), self.threads.get(&tid)?.pid, tid)
     }
 
     fn time_ns(&self, tid: u32, clock: u64) -> Option<u64> {
-        let (before, here) = match self.owner(tid, clock)? {
-            Owner::Process(pid) => {
+        let (before, local_ns) = match self.owner(tid, clock)? {
+            ClockOwner::Process(pid) => {
                 let process = self.processes.get(&pid)?;
                 (
                     process.account.at_home + process.account.away,
-                    clock::processor_ns(process.outer).ok()?.unsigned_abs(),
+                    clock::cpu_time_ns(process.outer_pid).ok()?.unsigned_abs(),
                 )
             }
-            Owner::Thread(named) => {
+            ClockOwner::Thread(target_tid) => {
                 let pid = self.threads.get(&tid)?.pid;
-                let thread = self.threads.get(&named).filter(|thread| thread.pid == pid)?;
-                let counters = procfs::text(format!("/proc/{}/schedstat", thread.outer)).ok()?;
-                (thread.spent_before, counters.split(' ').next()?.parse().ok()?)
+                let thread = self.threads.get(&target_tid).filter(|thread| thread.pid == pid)?;
+                let counters = procfs::read_text(format!("/proc/{}/schedstat", thread.outer_tid)).ok()?;
+                (thread.earlier_cpu_time, counters.split(' ').next()?.parse().ok()?)
             }
         };
-        Some(before.user.saturating_add(before.system).saturating_mul(1000).saturating_add(here))
+        Some(before.user.saturating_add(before.system).saturating_mul(1000).saturating_add(local_ns))
     }
 }
 
 /// Mask of the type bits in a negative clock ID. The other bits are the inverted PID or TID
 /// (linux/posix-timers_types.h).
-const KIND: i32 = 7;
-const OF_PROCESS: i32 = 2;
-const OF_THREAD: i32 = 6;
+const CLOCK_TYPE_MASK: i32 = 7;
+const PROCESS_CLOCK_TYPE: i32 = 2;
+const THREAD_CLOCK_TYPE: i32 = 6;
 
 /// Nanoseconds per second.
-const NANOS: u64 = 1_000_000_000;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_names_its_owner() {
-        let of = |clock| Owner::of(clock, 10, 11);
-        assert_eq!([2, -6, !40 << 3 | 2].map(of), [10, 10, 40].map(Owner::Process).map(Some));
-        assert_eq!([3, -2, !40 << 3 | 6].map(of), [11, 11, 40].map(Owner::Thread).map(Some));
-        assert_eq!([libc::CLOCK_BOOTTIME, libc::CLOCK_MONOTONIC_COARSE, -1].map(of), [None; 3]);
+    fn clock_ids_are_decoded_to_their_owner() {
+        let owner_of = |clock| ClockOwner::from_clock_id(clock, 10, 11);
+        assert_eq!([2, -6, !40 << 3 | 2].map(owner_of), [10, 10, 40].map(ClockOwner::Process).map(Some));
+        assert_eq!([3, -2, !40 << 3 | 6].map(owner_of), [11, 11, 40].map(ClockOwner::Thread).map(Some));
+        assert_eq!([libc::CLOCK_BOOTTIME, libc::CLOCK_MONOTONIC_COARSE, -1].map(owner_of), [None; 3]);
     }
 }

@@ -3,18 +3,18 @@
 use migration::sys::ptrace::Registers;
 
 use super::low_u32;
-use super::state::Birth;
+use super::state::PendingClone;
 use crate::syscall::marshal::Memory;
 use crate::syscall::vocabulary::CloneFlags;
 
 /// Decodes any of the four calls into a common form, and also returns the child's exit signal.
-pub(super) fn request(
+pub(super) fn decode_clone(
     registers: &Registers,
     flags: CloneFlags,
     memory: &impl Memory,
-) -> Result<(Birth, u32), i32> {
+) -> Result<(PendingClone, u32), i32> {
     let r = registers;
-    let plain = Birth {
+    let defaults = PendingClone {
         flags: 0,
         stack: 0,
         stack_size: 0,
@@ -25,9 +25,9 @@ pub(super) fn request(
         pidfd: None,
         tid: 0,
     };
-    let (birth, exit_signal) = match flags {
+    let (pending_clone, exit_signal) = match flags {
         CloneFlags::Fixed(flags) => {
-            (Birth { flags: flags.unsigned_abs().into(), ..plain }, libc::SIGCHLD.unsigned_abs())
+            (PendingClone { flags: flags.unsigned_abs().into(), ..defaults }, libc::SIGCHLD.unsigned_abs())
         }
         CloneFlags::Argument => {
             // clone(2) takes the top of the stack, whereas clone3(2) takes its base and size.
@@ -36,20 +36,33 @@ pub(super) fn request(
             // clone(2) uses the same argument for the parent TID and the pidfd.
             let pidfd = (flags & CLONE_PIDFD != 0).then_some(r.rdx);
             let (child_tid, tls) = (r.r10, r.r8);
-            let birth = Birth { flags, stack, stack_size, parent_tid: r.rdx, child_tid, tls, pidfd, ..plain };
-            (birth, low_u32(r.rdi & EXIT_SIGNAL_BITS))
+            let pending_clone = PendingClone {
+                flags,
+                stack,
+                stack_size,
+                parent_tid: r.rdx,
+                child_tid,
+                tls,
+                pidfd,
+                ..defaults
+            };
+            (pending_clone, low_u32(r.rdi & EXIT_SIGNAL_BITS))
         }
-        CloneFlags::Structure => from_clone_args(r, memory, plain)?,
+        CloneFlags::Structure => from_clone_args(r, memory, defaults)?,
     };
-    let is_strange = is_thread(birth.flags) && birth.pidfd.is_some();
-    if birth.flags & (NAMESPACES | CLONE_INTO_CGROUP) != 0 || is_strange {
+    let is_thread_with_pidfd = is_thread(pending_clone.flags) && pending_clone.pidfd.is_some();
+    if pending_clone.flags & (NAMESPACES | CLONE_INTO_CGROUP) != 0 || is_thread_with_pidfd {
         return Err(libc::ENOSYS);
     }
-    let flags = birth.flags & !(CLONE_PIDFD | CLONE_DETACHED | CLONE_UNTRACED | CLONE_PTRACE);
-    Ok((Birth { flags, ..birth }, exit_signal))
+    let flags = pending_clone.flags & !(CLONE_PIDFD | CLONE_DETACHED | CLONE_UNTRACED | CLONE_PTRACE);
+    Ok((PendingClone { flags, ..pending_clone }, exit_signal))
 }
 
-fn from_clone_args(r: &Registers, memory: &impl Memory, plain: Birth) -> Result<(Birth, u32), i32> {
+fn from_clone_args(
+    r: &Registers,
+    memory: &impl Memory,
+    defaults: PendingClone,
+) -> Result<(PendingClone, u32), i32> {
     let mut raw = [0; 64];
     if r.rsi < raw.len() as u64 {
         return Err(libc::EINVAL);
@@ -63,8 +76,9 @@ fn from_clone_args(r: &Registers, memory: &impl Memory, plain: Birth) -> Result<
     }
     let [flags, pidfd, child_tid, parent_tid, exit_signal, stack, stack_size, tls] = words;
     let pidfd = (flags & CLONE_PIDFD != 0).then_some(pidfd);
-    let birth = Birth { flags, stack, stack_size, parent_tid, child_tid, tls, pidfd, ..plain };
-    Ok((birth, low_u32(exit_signal)))
+    let pending_clone =
+        PendingClone { flags, stack, stack_size, parent_tid, child_tid, tls, pidfd, ..defaults };
+    Ok((pending_clone, low_u32(exit_signal)))
 }
 
 pub(super) fn is_thread(flags: u64) -> bool {

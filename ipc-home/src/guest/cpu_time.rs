@@ -16,22 +16,22 @@ pub(super) struct CpuTime {
 
 impl CpuTime {
     /// Reads the CPU clock of a body. It must be read once more just before the body exits.
-    pub(super) fn read(&mut self, outer: u32) {
-        if let Ok(ns) = clock::processor_ns(outer) {
-            self.living.insert(outer, Duration::from_nanos(ns.unsigned_abs()));
+    pub(super) fn read(&mut self, outer_pid: u32) {
+        if let Ok(ns) = clock::cpu_time_ns(outer_pid) {
+            self.living.insert(outer_pid, Duration::from_nanos(ns.unsigned_abs()));
         }
     }
 
     /// Adds the last reading of an exited body to the total.
-    pub(super) fn close(&mut self, outer: u32) {
-        self.ended += self.living.remove(&outer).unwrap_or_default();
+    pub(super) fn close(&mut self, outer_pid: u32) {
+        self.ended += self.living.remove(&outer_pid).unwrap_or_default();
     }
 }
 
 impl Guest {
     /// Returns the CPU time of all bodies that the family has had here.
     pub fn cpu_time(&mut self) -> Duration {
-        self.processes.values().for_each(|process| self.cpu_time.read(process.outer));
+        self.processes.values().for_each(|process| self.cpu_time.read(process.outer_pid));
         self.cpu_time.ended + self.cpu_time.living.values().sum::<Duration>()
     }
 }

@@ -12,11 +12,11 @@ use migration::sys::ptrace::{Resume, SigInfo};
 use migration::sys::signal::{self, DUMPED_AT_HOME, bit, is_in};
 use migration::travel::image::ThreadImage;
 
-use super::answers::is_restart;
-use super::state::{Standing, Trapped};
-use super::{Guest, running, waits};
-use crate::protocol::{FromBody, Issue};
-use crate::syscall::marshal::{Filled, Fixup, Output, Place, Request, When};
+use super::replies::is_restart;
+use super::state::{ThreadState, TrapWait};
+use super::{Guest, state_after_resume, trapped_state};
+use crate::protocol::{Attempt, FromBody};
+use crate::syscall::marshal::{Fixup, Output, OutputCondition, OutputLength, PointerSite, Request};
 
 /// A fatal signal that has not been delivered yet.
 #[derive(Clone, Copy, Debug)]
@@ -39,83 +39,84 @@ impl Guest {
     }
 
     /// Handles the delivery of a signal that dumps core.
-    pub(super) fn crash(&mut self, tid: u32, task: Stopped, number: i32) -> Standing {
+    pub(super) fn on_fatal_signal(&mut self, tid: u32, task: Stopped, number: i32) -> ThreadState {
         let (Some(thread), Ok(info)) = (self.threads.get_mut(&tid), task.signal_info()) else {
-            return Standing::Lost;
+            return ThreadState::Lost;
         };
         // Clear this state, because it would prevent the family from being frozen.
-        (thread.own_mask, thread.deliver_under, thread.again) = (None, None, None);
+        (thread.saved_mask, thread.delivery_mask, thread.interrupted_call) = (None, None, None);
         let pid = thread.pid;
         if self.has_crashed(tid) {
-            return waits(task, Trapped::Homeward);
+            return trapped_state(task, TrapWait::ComingHome);
         }
         if !self.can_come_home(tid) {
-            return self.die(tid, task, number);
+            return self.deliver_fatal_signal(tid, task, number);
         }
         self.crashes.insert(pid, Crash { tid, info });
-        self.ask_for_core_limit(tid);
-        waits(task, Trapped::Crashing(number))
+        self.request_core_limit(tid);
+        trapped_state(task, TrapWait::CoreLimit(number))
     }
 
-    fn ask_for_core_limit(&mut self, tid: u32) {
+    fn request_core_limit(&mut self, tid: u32) {
         let mut request = Request::plain(libc::SYS_getrlimit, [libc::RLIMIT_CORE.into(), 0, 0, 0, 0, 0]);
         request.slot_bytes = RLIMIT_BYTES;
-        request.fixups.push(Fixup { place: Place::Arg(1), target: 0 });
+        request.fixups.push(Fixup { place: PointerSite::Arg(1), target: 0 });
         request.outputs.push(Output {
             offset: 0,
             capacity: RLIMIT_BYTES,
-            filled: Filled::Whole,
-            when: When::Success,
+            filled: OutputLength::Whole,
+            when: OutputCondition::Success,
         });
-        self.ask(tid, request, Bytes::new(), Issue::First);
+        self.send_call(tid, request, Bytes::new(), Attempt::First);
     }
 
     /// Handles home's reply to `getrlimit`, in which the soft limit follows the 4-byte output length.
-    pub(super) fn got_core_limit(
+    pub(super) fn on_core_limit(
         &mut self,
         tid: u32,
         task: Stopped,
         number: i32,
         (result, reply): (i64, &[u8]),
-    ) -> Standing {
+    ) -> ThreadState {
         if is_restart(result) {
-            self.ask_for_core_limit(tid);
-            return waits(task, Trapped::Crashing(number));
+            self.request_core_limit(tid);
+            return trapped_state(task, TrapWait::CoreLimit(number));
         }
         if result != 0 || reply.get(4..12).is_none_or(|limit| limit == [0; 8]) {
-            return self.die(tid, task, number);
+            return self.deliver_fatal_signal(tid, task, number);
         }
-        self.ask_for_home(format!("a core dump after signal {number}"));
-        waits(task, Trapped::Homeward)
+        self.request_come_home(format!("a core dump after signal {number}"));
+        trapped_state(task, TrapWait::ComingHome)
     }
 
-    fn die(&mut self, tid: u32, task: Stopped, number: i32) -> Standing {
+    fn deliver_fatal_signal(&mut self, tid: u32, task: Stopped, number: i32) -> ThreadState {
         if let Some(pid) = self.threads.get(&tid).map(|thread| thread.pid) {
             self.close_account(pid);
         }
-        running(task.resume(Resume::Cont, number))
+        state_after_resume(task.resume(Resume::Cont, number))
     }
 
     /// Puts the fatal signal first in its thread's pending signals and unblocks it, because a call's temporary mask may
     /// have let it through.
-    pub(super) fn add_crash(&self, pid: u32, seen: &mut ThreadImage) {
-        if let Some(Crash { info, .. }) = self.crashes.get(&pid).filter(|crash| crash.tid == seen.tid) {
-            seen.pending.insert(0, info.0.to_vec());
-            seen.mask &= !bit(info.signo());
+    pub(super) fn add_crash(&self, pid: u32, thread_image: &mut ThreadImage) {
+        if let Some(Crash { info, .. }) = self.crashes.get(&pid).filter(|crash| crash.tid == thread_image.tid)
+        {
+            thread_image.pending.insert(0, info.0.to_vec());
+            thread_image.mask &= !bit(info.signo());
         }
     }
 
     /// Kills the crashed processes without a core dump after the migration home was aborted, instead of waiting for
     /// another attempt.
-    pub(super) fn end_crashed(&mut self) {
+    pub(super) fn kill_crashed(&mut self) {
         for (pid, Crash { tid, info }) in self.crashes.clone() {
             self.close_account(pid);
-            let Some(process) = self.processes.get_mut(&pid).filter(|process| !process.ending) else {
+            let Some(process) = self.processes.get_mut(&pid).filter(|process| !process.is_exiting) else {
                 continue;
             };
-            process.ending = true;
+            process.is_exiting = true;
             // This fails only if the body is already dead.
-            let _ = signal::kill(process.outer, libc::SIGKILL);
+            let _ = signal::kill(process.outer_pid, libc::SIGKILL);
             self.send(tid, FromBody::ProcessKilled(info.signo()), Bytes::new());
         }
     }

@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use migration::travel::reports::Reports;
+use migration::travel::uffd_events::UffdEvents;
 
+use crate::channels::protocol::Descriptor;
 use crate::protocol::FromBody;
-use crate::ways::protocol::Descriptor;
 
 /// A message for home, or a request to the guest warden.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub enum Effect {
         /// The process.
         pid: u32,
         /// The event source.
-        reports: Arc<Reports>,
+        uffd_events: Arc<UffdEvents>,
     },
     /// Ask home for pages of a mapping.
     Fetch {
@@ -53,19 +53,19 @@ pub enum Effect {
         pages: u32,
     },
     /// Request a direct channel for this descriptor from home.
-    Wish(Descriptor),
+    RequestChannel(Descriptor),
     /// Ask home to take the family back.
     ComeHome {
         /// The call, or the use of a call, that requires the program to be at home.
-        what: String,
+        reason: String,
     },
     /// A thread has exited here. Close its stream after its last messages.
-    Silent {
+    ThreadExited {
         /// The thread that has exited.
         tid: u32,
     },
     /// A process has exited here.
-    Gone {
+    ProcessExited {
         /// The process that has exited.
         pid: u32,
     },

@@ -2,18 +2,18 @@
 //! So the warden remembers the action, and corrects what `sigaction` and a capture report.
 
 use migration::process::tracee::{Running, Stopped};
-use migration::sys::seccomp::Answer;
+use migration::sys::seccomp::NotificationReply;
 use migration::travel::image::{ProcessImage, SignalAction};
 
-use super::answers::let_it_sleep;
-use super::memory::View;
-use super::state::{Standing, Waiting};
+use super::memory::MemoryView;
+use super::replies::wait_until_asleep;
+use super::state::{PendingCall, ThreadState};
 use super::{Guest, low_i32};
 use crate::syscall::marshal::Memory;
 
 impl Guest {
     /// Mirrors an `rt_sigaction` at home, and lets the guest's kernel run it.
-    pub(super) fn change_action(&mut self, tid: u32, task: Running, call: &Waiting) -> Standing {
+    pub(super) fn change_action(&mut self, tid: u32, task: Running, call: &PendingCall) -> ThreadState {
         let [signal, _, former_at, size, ..] = call.args;
         let action = self.mirror_action(tid, &call.args);
         if low_i32(signal) == libc::SIGTRAP
@@ -24,16 +24,16 @@ impl Guest {
             if process.ignored_trap.is_some() && former_at != 0 {
                 // It stops behind the call, before it can read the former action.
                 if task.interrupt().is_err() {
-                    return Standing::Lost;
+                    return ThreadState::Lost;
                 }
-                let_it_sleep(task.tid());
+                wait_until_asleep(task.tid());
                 thread.former_trap_at = Some(former_at);
             }
             if let Some(action) = action {
                 process.ignored_trap = Some(action).filter(is_ignored);
             }
         }
-        self.answer(tid, task, call.notification, Answer::Continue)
+        self.reply(tid, task, call.notification, NotificationReply::Continue)
     }
 
     /// At any stop of a thread: corrects the former action that its `rt_sigaction` has just stored, if one is due.
@@ -45,7 +45,7 @@ impl Guest {
             && task.registers().is_ok_and(|registers| registers.rax == 0)
         {
             // Another thread may have unmapped it since.
-            let _ = View::of(process).write(at, &IGNORE.to_le_bytes());
+            let _ = MemoryView::new(process).write(at, &IGNORE.to_le_bytes());
         }
     }
 

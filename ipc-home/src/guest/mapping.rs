@@ -13,33 +13,33 @@ use migration::process::remote::Remote;
 use migration::process::tracee::{Running, Stopped};
 use migration::procfs;
 use migration::sys::ptrace::{Registers, Resume};
-use migration::sys::seccomp::Answer;
-use migration::sys::uffd::{self, Watch};
+use migration::sys::seccomp::NotificationReply;
+use migration::sys::uffd::{self, RegisterMode};
 use migration::sys::wait::Event;
 use migration::travel::image::{Advice, Backing, Vma};
 use migration::travel::layout;
 
-use super::calls::skip;
-use super::state::{Standing, Trapped, Waiting};
-use super::{Guest, running, waits};
-use crate::protocol::{FromBody, SharedPart};
+use super::calls::skip_call;
+use super::state::{PendingCall, ThreadState, TrapWait};
+use super::{Guest, state_after_resume, trapped_state};
+use crate::protocol::{FromBody, SharedMapping};
 
 impl Guest {
     /// Handles a thread stopped before an `mmap` of a file, or of anonymous memory that may replace a file mapping or
     /// prevent migration.
-    pub(super) fn map_file(&mut self, tid: u32, task: Stopped, registers: &Registers) -> Standing {
+    pub(super) fn map_file(&mut self, tid: u32, task: Stopped, registers: &Registers) -> ThreadState {
         let args = registers.arguments();
         let [addr, length, protection, flags, ..] = args;
-        if let Some(tie) = tie(protection, flags, self.terms.shares_memory) {
-            return self.trap_at_home(tid, task, registers, tie);
+        if let Some(requirement) = unsupported_mapping(protection, flags, self.terms.shares_memory) {
+            return self.come_home_for_trap(tid, task, registers, requirement);
         }
         if is_private_memory(flags) {
             if self.parts_at_home(tid, addr, length).is_empty() {
-                return running(task.resume(Resume::Cont, 0));
+                return state_after_resume(task.resume(Resume::Cont, 0));
             }
             return task
                 .resume(Resume::Syscall, 0)
-                .map_or(Standing::Lost, |task| Standing::Mapping(task, args));
+                .map_or(ThreadState::Lost, |task| ThreadState::Mapping(task, args));
         }
         if flags & FIXED != 0 && flags & FIXED_NOREPLACE != FIXED_NOREPLACE {
             // The existing mapping must survive if home refuses, so map at home first.
@@ -49,37 +49,45 @@ impl Guest {
         let anonymous =
             Registers { r10: flags & !TYPE | PRIVATE | ANONYMOUS, r8: u64::MAX, r9: 0, ..*registers };
         if task.set_registers(&anonymous).is_err() {
-            return Standing::Lost;
+            return ThreadState::Lost;
         }
-        task.resume(Resume::Syscall, 0).map_or(Standing::Lost, |task| Standing::Mapping(task, args))
+        task.resume(Resume::Syscall, 0).map_or(ThreadState::Lost, |task| ThreadState::Mapping(task, args))
     }
 
     /// Handles the completion of the local `mmap`, which has chosen an address or failed.
-    pub(super) fn mapped_here(&mut self, tid: u32, task: Stopped, args: [u64; 6], event: Event) -> Standing {
+    pub(super) fn on_local_mmap_exit(
+        &mut self,
+        tid: u32,
+        task: Stopped,
+        args: [u64; 6],
+        event: Event,
+    ) -> ThreadState {
         if event != Event::Syscall {
             return task
                 .resume(Resume::Syscall, 0)
-                .map_or(Standing::Lost, |task| Standing::Mapping(task, args));
+                .map_or(ThreadState::Lost, |task| ThreadState::Mapping(task, args));
         }
-        let Ok(registers) = task.registers() else { return Standing::Lost };
+        let Ok(registers) = task.registers() else { return ThreadState::Lost };
         let [_, length, _, flags, fd, offset] = args;
         // Restore the argument registers, so that the program does not see the changes.
         let restored = Registers { r10: flags, r8: fd, r9: offset, ..registers };
         if task.set_registers(&restored).is_err() {
-            return Standing::Lost;
+            return ThreadState::Lost;
         }
         match registers.rax.cast_signed() {
             // Do not ask an older home to check the descriptor, because it may recall the family for that.
-            ..0 if flags & ANONYMOUS != 0 || !self.terms.unmaps => running(task.resume(Resume::Cont, 0)),
+            ..0 if flags & ANONYMOUS != 0 || !self.terms.unmaps => {
+                state_after_resume(task.resume(Resume::Cont, 0))
+            }
             failure @ ..0 => {
                 // EBADF takes precedence over other errors, so have home check the descriptor. With a zero length it
                 // maps nothing.
                 self.send_map(tid, [0, 0, 0, PRIVATE | FIXED, fd, offset]);
-                waits(task, Trapped::Unmappable(failure))
+                trapped_state(task, TrapWait::FailedMap(failure))
             }
             _ if is_private_memory(flags) => {
                 let parts = self.parts_at_home(tid, registers.rax, length);
-                self.replaced(tid, task, parts)
+                self.on_parts_replaced(tid, task, parts)
             }
             _ => self.map_at_home(tid, task, registers.rax, length, args, true),
         }
@@ -93,13 +101,13 @@ impl Guest {
         length: u64,
         args: [u64; 6],
         at_exit: bool,
-    ) -> Standing {
+    ) -> ThreadState {
         let [_, _, protection, flags, fd, offset] = args;
         self.send_map(
             tid,
             [addr, length, protection, flags & !FIXED_NOREPLACE & !POPULATE | FIXED, fd, offset],
         );
-        waits(task, Trapped::Map { addr, length, at_exit })
+        trapped_state(task, TrapWait::Map { addr, length, at_exit })
     }
 
     fn send_map(&mut self, tid: u32, args: [u64; 6]) {
@@ -110,95 +118,105 @@ impl Guest {
     }
 
     /// Handles home's reply to a request to map a file.
-    pub(super) fn mapped_at_home(
+    pub(super) fn on_map_reply(
         &mut self,
         tid: u32,
         task: Stopped,
         (addr, length, at_exit): (u64, u64, bool),
-        (result, shared): (i64, Option<SharedPart>),
-    ) -> Standing {
+        (result, shared): (i64, Option<SharedMapping>),
+    ) -> ThreadState {
         let length = length.next_multiple_of(PAGE);
-        let Ok(registers) = task.registers() else { return Standing::Lost };
+        let Ok(registers) = task.registers() else { return ThreadState::Lost };
         let refused = (-4095..0).contains(&result);
         if let Some(part) = shared.filter(|_| !refused) {
-            return self.share(tid, task, (addr, length, at_exit), part);
+            return self.map_shared_memory(tid, task, (addr, length, at_exit), part);
         }
         if refused && !at_exit {
-            return skip(task, &registers, result);
+            return skip_call(task, &registers, result);
         }
         let waiter = Rc::clone(&self.waiter);
-        let Ok(mut remote) = Remote::trapping(&waiter, task, self.foothold.code()) else {
-            return Standing::Lost;
+        let Ok(mut remote) = Remote::trapping(&waiter, task, self.reserved_region.code()) else {
+            return ThreadState::Lost;
         };
         let done = if refused {
-            remote.must("unmapping the reserved addresses", libc::SYS_munmap, [addr, length, 0, 0, 0, 0])
+            remote.call_checked(
+                "unmapping the reserved addresses",
+                libc::SYS_munmap,
+                [addr, length, 0, 0, 0, 0],
+            )
         } else if at_exit {
             Ok(addr)
         } else {
             let flags = PRIVATE | ANONYMOUS | FIXED;
-            remote.must("mapping memory for a file", libc::SYS_mmap, [addr, length, registers.rdx, flags, u64::MAX, 0])
+            remote.call_checked(
+                "mapping memory for a file",
+                libc::SYS_mmap,
+                [addr, length, registers.rdx, flags, u64::MAX, 0],
+            )
         };
         let is_read_only = registers.r10 & SHARED != 0 && registers.rdx & WRITE == 0;
-        let watched = refused
+        let is_registered = refused
             || done.is_ok()
-                && self.watch(tid, addr, length)
+                && self.register_for_fetching(tid, addr, length)
                 && self.note_file_mapping(tid, &mut remote, addr..addr + length, is_read_only);
         // A migration may just have read this range of the body, which leaves zero pages that would hide the file's
         // content.
         let clean = match &done {
-            Ok(_) if !refused => {
-                remote.must("discarding the pages of a new file mapping", libc::SYS_madvise, [addr, length, DROP, 0, 0, 0])
-            }
+            Ok(_) if !refused => remote.call_checked(
+                "discarding the pages of a new file mapping",
+                libc::SYS_madvise,
+                [addr, length, MADV_DONTNEED, 0, 0, 0],
+            ),
             _ => done,
         };
-        let Ok(task) = clean.and_then(|_| remote.leave()) else { return Standing::Lost };
-        if !watched {
-            return skip(task, &registers, -i64::from(libc::ENOMEM));
+        let Ok(task) = clean.and_then(|_| remote.restore()) else { return ThreadState::Lost };
+        if !is_registered {
+            return skip_call(task, &registers, -i64::from(libc::ENOMEM));
         }
         if at_exit && !refused {
-            return running(task.resume(Resume::Cont, 0));
+            return state_after_resume(task.resume(Resume::Cont, 0));
         }
-        skip(task, &registers, result)
+        skip_call(task, &registers, result)
     }
 
     /// Maps the family's local copy of a shared memory object that home has just mapped.
-    fn share(
+    fn map_shared_memory(
         &mut self,
         tid: u32,
         task: Stopped,
         (start, length, at_exit): (u64, u64, bool),
-        SharedPart { memory, offset, writes, bytes, content }: SharedPart,
-    ) -> Standing {
+        SharedMapping { memory, offset, may_write, bytes, content }: SharedMapping,
+    ) -> ThreadState {
         let (Ok(registers), Some(process)) = (task.registers(), self.process_of(tid)) else {
-            return Standing::Lost;
+            return ThreadState::Lost;
         };
         let protection = u32::try_from(registers.rdx & 7).unwrap_or(0);
-        let backing = Backing::Shared { memory, offset, writes };
+        let backing = Backing::Shared { memory, offset, writes: may_write };
         let vma = Vma { start, end: start + length, protection, backing, advice: Advice::default() };
-        let (all, waiter) = (process.shared.clone(), Rc::clone(&self.waiter));
-        let is_known = self.terms.fills_once && all.place(memory).is_some();
-        let room = all.make_room(memory, bytes.next_multiple_of(PAGE)).and_then(|place| {
+        let (shared_memory, waiter) = (process.shared.clone(), Rc::clone(&self.waiter));
+        let is_known = self.terms.fills_once && shared_memory.range_of(memory).is_some();
+        let allocated = shared_memory.allocate(memory, bytes.next_multiple_of(PAGE)).and_then(|place| {
             let mut pages = content.iter().filter(|_| !is_known);
-            pages.try_for_each(|(at, page)| all.file().write_all_at(page, place.start + at))
+            pages.try_for_each(|(at, page)| shared_memory.file().write_all_at(page, place.start + at))
         });
-        if let Err(error) = room {
+        if let Err(error) = allocated {
             tracing::warn!(tid, %error, "cannot allocate shared memory on this guest");
-            let need = ("more shared memory than its guest allows", libc::ENOMEM);
-            return self.map_itself(tid, task, at_exit.then_some((start, length)), need);
+            let requirement = ("more shared memory than its guest allows", libc::ENOMEM);
+            return self.come_home_for_mmap(tid, task, at_exit.then_some((start, length)), requirement);
         }
-        let mapped = Remote::trapping(&waiter, task, self.foothold.code()).and_then(|mut remote| {
-            all.map(&mut remote, &vma)?;
-            remote.leave()
+        let mapped = Remote::trapping(&waiter, task, self.reserved_region.code()).and_then(|mut remote| {
+            shared_memory.map(&mut remote, &vma)?;
+            remote.restore()
         });
-        let Ok(task) = mapped else { return Standing::Lost };
+        let Ok(task) = mapped else { return ThreadState::Lost };
         if let Some(process) = self.threads.get(&tid).and_then(|thread| self.processes.get_mut(&thread.pid)) {
-            process.sharing.push(vma.start..vma.end);
+            process.shared_ranges.push(vma.start..vma.end);
             process.read_only.forget(vma.start..vma.end);
         }
         if at_exit {
-            running(task.resume(Resume::Cont, 0))
+            state_after_resume(task.resume(Resume::Cont, 0))
         } else {
-            skip(task, &registers, start.cast_signed())
+            skip_call(task, &registers, start.cast_signed())
         }
     }
 
@@ -207,10 +225,10 @@ impl Guest {
     pub fn mapped_memory(&self) -> Option<HashSet<u64>> {
         let mut mapped = HashSet::new();
         for process in self.processes.values() {
-            mapped.extend(process.shared.mapped_in(process.outer).ok()?);
+            mapped.extend(process.shared.mapped_in(process.outer_pid).ok()?);
         }
         // A child that is being created may have a mapping that its parent has since removed.
-        (!self.gives_birth()).then_some(mapped)
+        (!self.has_clone_in_progress()).then_some(mapped)
     }
 
     /// Returns whether part of this range is also mapped at home, as a file or as shared memory.
@@ -220,45 +238,45 @@ impl Guest {
         let touches = |ranges: &[Range<u64>]| {
             ranges.iter().any(|range| range.start < start.saturating_add(length) && start < range.end)
         };
-        if !touches(&process.from_home) && !touches(&process.sharing) {
+        if !touches(&process.from_home) && !touches(&process.shared_ranges) {
             return false;
         }
         // The cached ranges may be out of date, so read the current layout.
-        let side = process.side(self.foothold);
-        if let Ok((layout, _)) = layout::read(process.outer, &side) {
+        let side = process.side(self.reserved_region);
+        if let Ok((layout, _)) = layout::read(process.outer_pid, &side) {
             let home = layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
             process.from_home = home.map(|vma| vma.start..vma.end).collect();
             let shared = layout.vmas.iter().filter(|vma| matches!(vma.backing, Backing::Shared { .. }));
-            process.sharing = shared.map(|vma| vma.start..vma.end).collect();
+            process.shared_ranges = shared.map(|vma| vma.start..vma.end).collect();
         }
-        touches(&process.from_home) || touches(&process.sharing)
+        touches(&process.from_home) || touches(&process.shared_ranges)
     }
 
     /// Lets the guest's kernel run an `mremap` of anonymous memory.
-    pub(super) fn remap(&mut self, tid: u32, task: Running, call: &Waiting) -> Standing {
+    pub(super) fn remap(&mut self, tid: u32, task: Running, call: &PendingCall) -> ThreadState {
         let [start, length, new_length, ..] = call.args;
         let growth = start.saturating_add(length)..start.saturating_add(new_length);
         // Tracked memory that grows in place stays registered, so it would accept the pages of a file that was unmapped there.
         if let Some(process) = self.threads.get(&tid).and_then(|thread| self.processes.get_mut(&thread.pid))
             && process.fetches.overlap(&growth)
-            && is_unmapped(process.outer, &growth)
+            && is_unmapped(process.outer_pid, &growth)
         {
             process.fetches.invalidate(growth);
         }
-        self.answer(tid, task, call.notification, Answer::Continue)
+        self.reply(tid, task, call.notification, NotificationReply::Continue)
     }
 
     /// Registers a range with the userfaultfd, so that its missing pages are fetched from home.
-    fn watch(&mut self, tid: u32, addr: u64, length: u64) -> bool {
+    fn register_for_fetching(&mut self, tid: u32, addr: u64, length: u64) -> bool {
         let Some(pid) = self.threads.get(&tid).map(|thread| thread.pid) else { return false };
         let Some(process) = self.processes.get_mut(&pid) else { return false };
         process.from_home.push(addr..addr + length);
         process.fetches.invalidate(addr..addr + length);
-        let watched = uffd::register(process.reports.uffd(), addr, length, Watch::MissingAndWrites)
+        let is_registered = uffd::register(process.uffd_events.uffd(), addr, length, RegisterMode::MissingAndWrites)
             .inspect_err(|errno| tracing::error!(pid, addr, length, %errno, "cannot register a mapping with the userfaultfd"))
             .is_ok();
-        process.written.renew(addr..addr + length);
-        watched
+        process.write_history.mark_remapped(addr..addr + length);
+        is_registered
     }
 }
 
@@ -266,14 +284,14 @@ fn is_private_memory(flags: u64) -> bool {
     flags & (ANONYMOUS | SHARED) == ANONYMOUS
 }
 
-fn is_unmapped(outer: u32, range: &Range<u64>) -> bool {
-    let maps = procfs::maps(outer).unwrap_or_default();
+fn is_unmapped(outer_pid: u32, range: &Range<u64>) -> bool {
+    let maps = procfs::maps(outer_pid).unwrap_or_default();
     !maps.iter().any(|map| map.start < range.end && range.start < map.end)
 }
 
 /// Checks for a mapping that a body must not create on a guest. Returns its description for `homing why`, and the errno
 /// if the program may not come home.
-fn tie(protection: u64, flags: u64, may_share: bool) -> Option<(&'static str, i32)> {
+fn unsupported_mapping(protection: u64, flags: u64, may_share: bool) -> Option<(&'static str, i32)> {
     let (anonymous, shared) = (flags & ANONYMOUS != 0, flags & SHARED != 0);
     if anonymous && shared && may_share && flags & HUGE == 0 {
         None
@@ -289,7 +307,7 @@ fn tie(protection: u64, flags: u64, may_share: bool) -> Option<(&'static str, i3
     }
 }
 
-const DROP: u64 = libc::MADV_DONTNEED as u64;
+const MADV_DONTNEED: u64 = libc::MADV_DONTNEED as u64;
 const PAGE: u64 = 4096;
 const WRITE: u64 = libc::PROT_WRITE as u64;
 const SHARED: u64 = libc::MAP_SHARED as u64;

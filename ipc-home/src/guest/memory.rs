@@ -13,43 +13,43 @@ use migration::travel::pages::{PAGE, PAGE_BYTES};
 use super::Guest;
 use super::effect::Effect;
 use super::protection::{self, Access};
-use super::state::{BodyProcess, Kind, Standing, Trapped};
+use super::state::{BodyProcess, PendingKind, ThreadState, TrapWait};
 use crate::syscall::marshal::{Fault, Memory};
 
 /// An accessor for a body's memory that records the first page that must be fetched.
 #[derive(Debug)]
-pub(super) struct View<'a> {
-    outer: u32,
+pub(super) struct MemoryView<'a> {
+    outer_pid: u32,
     file: &'a File,
     maps: Option<&'a File>,
     pagemap: Option<&'a File>,
     uffd: BorrowedFd<'a>,
     from_home: &'a [Range<u64>],
-    missing: Cell<Option<u64>>,
+    missing_page: Cell<Option<u64>>,
 }
 
-impl<'a> View<'a> {
-    pub(super) fn of(process: &'a BodyProcess) -> View<'a> {
-        View {
-            outer: process.outer,
+impl<'a> MemoryView<'a> {
+    pub(super) fn new(process: &'a BodyProcess) -> MemoryView<'a> {
+        MemoryView {
+            outer_pid: process.outer_pid,
             file: &process.memory,
             maps: process.maps(),
             pagemap: process.pagemap(),
-            uffd: process.reports.uffd(),
+            uffd: process.uffd_events.uffd(),
             from_home: &process.from_home,
-            missing: Cell::new(None),
+            missing_page: Cell::new(None),
         }
     }
 
     /// Returns the page that an access found missing, if any.
-    pub(super) fn missing(&self) -> Option<u64> {
-        self.missing.get()
+    pub(super) fn missing_page(&self) -> Option<u64> {
+        self.missing_page.get()
     }
 
     /// Writes as the kernel would for the program, which fails for read-only file pages.
     pub(super) fn store(&self, addr: u64, data: &[u8]) -> Result<(), Fault> {
         let len = data.len() as u64;
-        if self.is_from_home(addr, addr.saturating_add(len)) && self.room(addr, len)? < len {
+        if self.is_from_home(addr, addr.saturating_add(len)) && self.writable_len(addr, len)? < len {
             return Err(Fault { addr });
         }
         if data.is_empty() { Ok(()) } else { self.write(addr, data) }
@@ -62,7 +62,7 @@ impl<'a> View<'a> {
     /// Returns the end of the longest prefix of `range` that the program's mappings permit this access to.
     fn allowed_end(&self, range: Range<u64>, access: Access) -> u64 {
         protection::query(self.maps, range.clone(), access)
-            .or_else(|| protection::scan(self.outer, range.clone(), access))
+            .or_else(|| protection::scan(self.outer_pid, range.clone(), access))
             .unwrap_or(range.end)
     }
 
@@ -90,22 +90,22 @@ impl<'a> View<'a> {
         None
     }
 
-    fn absent(&self, addr: u64, len: usize) -> Fault {
+    fn record_fault(&self, addr: u64, len: usize) -> Fault {
         if let Some(page) = self.first_absent(addr, addr.saturating_add(len as u64))
             && self.is_from_home(page, page + PAGE)
             && protection::first_guard(self.pagemap, page..page + PAGE).is_none()
         {
-            self.missing.set(Some(page));
+            self.missing_page.set(Some(page));
         }
         Fault { addr }
     }
 }
 
-impl Memory for View<'_> {
+impl Memory for MemoryView<'_> {
     fn read(&self, addr: u64, buf: &mut [u8]) -> Result<(), Fault> {
         let end = addr.checked_add(buf.len() as u64).ok_or(Fault { addr })?;
         // This fails for write-only memory, although the program's own call could read it, so fall through on an error.
-        if !self.is_from_home(addr, end) && procvm::read(self.outer, addr, buf).is_ok() {
+        if !self.is_from_home(addr, end) && procvm::read(self.outer_pid, addr, buf).is_ok() {
             return Ok(());
         }
         if self.allowed_end(addr..end, Access::Read) < end {
@@ -113,10 +113,10 @@ impl Memory for View<'_> {
         }
         // /proc/PID/mem fails with EIO on a missing page, whereas process_vm_readv would block until this warden
         // supplies it.
-        self.file.read_exact_at(buf, addr).map_err(|_| self.absent(addr, buf.len()))
+        self.file.read_exact_at(buf, addr).map_err(|_| self.record_fault(addr, buf.len()))
     }
 
-    fn room(&self, addr: u64, len: u64) -> Result<u64, Fault> {
+    fn writable_len(&self, addr: u64, len: u64) -> Result<u64, Fault> {
         let Some(end) = addr.checked_add(len) else { return Ok(0) };
         let end = self.writable_end(addr, end).min(end);
         let end = protection::first_guard(self.pagemap, addr..end).map_or(end, |guard| guard.max(addr));
@@ -124,20 +124,20 @@ impl Memory for View<'_> {
         if self.is_from_home(addr, end)
             && let Some(page) = self.first_absent(addr, end)
         {
-            let fault = self.absent(page, 1);
-            return if self.waits() { Err(fault) } else { Ok(page.saturating_sub(addr)) };
+            let fault = self.record_fault(page, 1);
+            return if self.is_waiting_for_page() { Err(fault) } else { Ok(page.saturating_sub(addr)) };
         }
         Ok(end - addr)
     }
 
-    fn waits(&self) -> bool {
-        self.missing.get().is_some()
+    fn is_waiting_for_page(&self) -> bool {
+        self.missing_page.get().is_some()
     }
 
     fn write(&self, addr: u64, data: &[u8]) -> Result<(), Fault> {
         let end = addr.checked_add(data.len() as u64).ok_or(Fault { addr })?;
         if !self.is_from_home(addr, end) {
-            return procvm::write(self.outer, addr, data).map_err(|_| Fault { addr });
+            return procvm::write(self.outer_pid, addr, data).map_err(|_| Fault { addr });
         }
         let allowed = self.allowed_end(addr..end, Access::Write);
         if allowed < end {
@@ -155,16 +155,16 @@ impl Memory for View<'_> {
                 page += PAGE;
             }
         }
-        self.file.write_all_at(data, addr).map_err(|_| self.absent(addr, data.len()))
+        self.file.write_all_at(data, addr).map_err(|_| self.record_fault(addr, data.len()))
     }
 }
 
 impl Guest {
     /// Handles the pending userfaultfd events of a process, in order.
-    pub fn serve(&mut self, pid: u32) {
+    pub fn handle_uffd_events(&mut self, pid: u32) {
         while let Some(process) = self.processes.get_mut(&pid) {
-            match process.reports.next() {
-                Ok(Some(uffd::Event::Missing(addr))) => self.faulted(pid, addr),
+            match process.uffd_events.next() {
+                Ok(Some(uffd::Event::Missing(addr))) => self.on_page_fault(pid, addr),
                 Ok(Some(uffd::Event::Fork(raw))) => process.forked_uffd = Some(uffd::adopt(raw)),
                 // These events reach this point only with asynchronous write tracking, which never generates them.
                 Ok(Some(uffd::Event::Protected(_))) => {}
@@ -178,18 +178,18 @@ impl Guest {
     }
 
     /// Requests a missing page from home for a body thread or one of its calls.
-    pub(super) fn missing(&mut self, pid: u32, addr: u64) {
+    pub(super) fn request_page(&mut self, pid: u32, addr: u64) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
         let page = addr & !(PAGE - 1);
         let Some(range) = process.from_home.iter().find(|range| range.contains(&page)) else {
             // Another thread has replaced the mapping since the fault.
-            let _ = uffd::wake(process.reports.uffd(), page, PAGE);
+            let _ = uffd::wake(process.uffd_events.uffd(), page, PAGE);
             return;
         };
         // Fetch the surrounding pages too. They are likely to be needed soon, and a round trip costs more than 15 extra
         // pages.
-        let start = (page & !(AROUND_BYTES - 1)).max(range.start);
-        let end = ((page & !(AROUND_BYTES - 1)) + AROUND_BYTES).min(range.end);
+        let start = (page & !(FAULT_AROUND_BYTES - 1)).max(range.start);
+        let end = ((page & !(FAULT_AROUND_BYTES - 1)) + FAULT_AROUND_BYTES).min(range.end);
         if !process.fetches.begin(start..end) {
             return;
         }
@@ -198,7 +198,7 @@ impl Guest {
     }
 
     /// Installs pages that home has sent, and retries the calls that were waiting for them.
-    pub fn fetched(&mut self, pid: u32, start: u64, data: &[u8]) {
+    pub fn on_pages_fetched(&mut self, pid: u32, start: u64, data: &[u8]) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
         let Some(end) = start.checked_add(data.len() as u64) else { return };
         let fetch = process.fetches.finish(start);
@@ -211,41 +211,41 @@ impl Guest {
             // Waiting threads are woken and fault again if necessary.
             let mut copied = Ok(());
             let supplied = !outdated
-                && process.written.supply(addr..addr + PAGE, || {
+                && process.write_history.install_page(addr..addr + PAGE, || {
                     if !lacks_page(&process.memory, addr) {
                         return false;
                     }
-                    copied = uffd::copy(process.reports.uffd(), addr, page, true);
+                    copied = uffd::copy(process.uffd_events.uffd(), addr, page, true);
                     copied.is_ok()
                 });
             if copied == Err(Errno(libc::EAGAIN)) {
                 // The process is forking and is blocked until we read the fork event.
-                self.serve(pid);
+                self.handle_uffd_events(pid);
                 continue;
             }
             if !supplied {
-                let _ = uffd::wake(process.reports.uffd(), addr, PAGE);
+                let _ = uffd::wake(process.uffd_events.uffd(), addr, PAGE);
             }
             pages.next();
         }
         if let Some(process) = self.processes.get(&pid).filter(|_| end < awaited_end) {
-            let _ = uffd::wake(process.reports.uffd(), end, awaited_end - end);
+            let _ = uffd::wake(process.uffd_events.uffd(), end, awaited_end - end);
         }
         self.count_fetched(pid, end - start);
-        self.retry(pid, start, awaited_end);
+        self.retry_calls_in_range(pid, start, awaited_end);
     }
 
     /// Retries the calls whose arguments are on one of these pages.
-    fn retry(&mut self, pid: u32, start: u64, end: u64) {
+    fn retry_calls_in_range(&mut self, pid: u32, start: u64, end: u64) {
         let waiting: Vec<u32> = self
             .threads
             .iter()
             .filter(|(_, thread)| thread.pid == pid)
-            .filter(|(_, thread)| match &thread.standing {
-                Standing::Waiting(_, call) => {
-                    matches!(call.kind, Kind::Gathering(page) if (start..end).contains(&page))
+            .filter(|(_, thread)| match &thread.state {
+                ThreadState::Waiting(_, call) => {
+                    matches!(call.kind, PendingKind::Gathering(page) if (start..end).contains(&page))
                 }
-                Standing::Trapped(_, Trapped::ExecStrings(page) | Trapped::Unsettled(_, page)) => {
+                ThreadState::Trapped(_, TrapWait::ExecStrings(page) | TrapWait::OutputPage(_, page)) => {
                     (start..end).contains(page)
                 }
                 _ => false,
@@ -253,7 +253,7 @@ impl Guest {
             .map(|(tid, _)| *tid)
             .collect();
         for tid in waiting {
-            self.again(tid);
+            self.retry_call(tid);
         }
     }
 }
@@ -267,4 +267,4 @@ fn lacks_page(memory: &File, page: u64) -> bool {
 }
 
 /// Size of the aligned block that is fetched on a fault. 16 pages take only about twice as long as one.
-const AROUND_BYTES: u64 = 16 * PAGE;
+const FAULT_AROUND_BYTES: u64 = 16 * PAGE;

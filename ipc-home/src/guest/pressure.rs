@@ -10,7 +10,7 @@ use migration::travel::clean;
 use migration::travel::pages::PAGE;
 
 use super::Guest;
-use super::state::Standing;
+use super::state::ThreadState;
 use super::thread::Thread;
 
 /// Compares the bytes that a family has fetched with its memory limit.
@@ -67,7 +67,7 @@ impl Guest {
         }
         // A family cannot be stopped while it has a direct way, and only between its mappings and forks.
         let is_late = self.pressure.dropping != Dropping::No && resident >= limit / 8 * 7;
-        if is_late || self.direct.is_busy() || self.has_asked_home {
+        if is_late || self.direct.is_busy() || self.has_requested_home {
             self.come_home_for_memory(pid);
         }
         self.pressure.dropping = Dropping::Due(pid);
@@ -84,7 +84,7 @@ impl Guest {
     /// All threads are stopped for it, since a page that is written between the scan and the drop would be lost.
     pub fn drop_clean_pages(&mut self) {
         if let Dropping::Due(pid) = self.pressure.dropping
-            && !(self.freezing || self.has_asked_home || self.is_busy())
+            && !(self.freezing || self.has_requested_home || self.is_busy())
         {
             self.pressure.dropping = Dropping::Stopping(pid, Instant::now() + STOP_TIMEOUT);
             if let Err(error) = self.freeze(false) {
@@ -121,53 +121,56 @@ impl Guest {
     fn drop_pages_of(&mut self, pid: u32) {
         let Some(process) = self.processes.get(&pid) else { return };
         let is_stopped =
-            |thread: &&mut Thread| thread.pid == pid && matches!(thread.standing, Standing::Still(_));
+            |thread: &&mut Thread| thread.pid == pid && matches!(thread.state, ThreadState::Frozen(_));
         let Some(thread) = self.threads.values_mut().find(is_stopped) else { return };
         // A process that is gone is reported.
-        let Ok(pages) = clean::find(process.outer, &process.side(self.foothold), &process.written) else {
+        let Ok(pages) =
+            clean::find(process.outer_pid, &process.side(self.reserved_region), &process.write_history)
+        else {
             return;
         };
-        if let Standing::Still(task) = std::mem::replace(&mut thread.standing, Standing::Lost) {
-            let task = clean::discard(&self.waiter, task, (&process.memory, self.foothold.code()), &pages);
-            thread.standing = task.map_or(Standing::Lost, Standing::Still);
+        if let ThreadState::Frozen(task) = std::mem::replace(&mut thread.state, ThreadState::Lost) {
+            let task =
+                clean::discard(&self.waiter, task, (&process.memory, self.reserved_region.code()), &pages);
+            thread.state = task.map_or(ThreadState::Lost, ThreadState::Frozen);
         }
     }
 
     fn come_home_for_memory(&mut self, pid: u32) {
         if self.can_come_home(pid) {
-            self.pressure.is_high = self.comes_home(pid, "mapped files that its guest has no memory for");
+            self.pressure.is_high = self.try_come_home(pid, "mapped files that its guest has no memory for");
         }
     }
 
     fn resident_bytes(&self) -> u64 {
-        let own_memory = self.processes.values().filter(|process| !process.borrows_memory);
-        own_memory.map(|process| resident_bytes(process.outer)).sum()
+        let own_memory = self.processes.values().filter(|process| !process.shares_parent_memory);
+        own_memory.map(|process| resident_bytes(process.outer_pid)).sum()
     }
 
     /// Handles a fault on a missing page, or defers it under memory pressure.
-    pub(super) fn faulted(&mut self, pid: u32, addr: u64) {
-        if self.holds_faults() { self.pressure.held.push((pid, addr)) } else { self.missing(pid, addr) }
+    pub(super) fn on_page_fault(&mut self, pid: u32, addr: u64) {
+        if self.defers_faults() { self.pressure.held.push((pid, addr)) } else { self.request_page(pid, addr) }
     }
 
     /// Serves the deferred faults if they would now block the migration home.
     pub fn serve_held_faults(&mut self) {
-        if !self.pressure.held.is_empty() && !self.holds_faults() {
+        if !self.pressure.held.is_empty() && !self.defers_faults() {
             std::mem::take(&mut self.pressure.held)
                 .into_iter()
-                .for_each(|(pid, addr)| self.missing(pid, addr));
+                .for_each(|(pid, addr)| self.request_page(pid, addr));
         }
     }
 
     /// Returns whether faults are deferred. They are not during a freeze or an unfinished operation, because a thread
     /// that faults inside the kernel can neither stop nor finish its call without its page.
-    fn holds_faults(&self) -> bool {
-        self.pressure.is_high && self.has_asked_home && !self.freezing && !self.is_busy()
+    fn defers_faults(&self) -> bool {
+        self.pressure.is_high && self.has_requested_home && !self.freezing && !self.is_busy()
     }
 }
 
 /// Returns the resident memory of a process, or zero if it has exited.
-fn resident_bytes(outer: u32) -> u64 {
-    procfs::stat_field(outer, RESIDENT_PAGES_FIELD).unwrap_or(0) * PAGE
+fn resident_bytes(outer_pid: u32) -> u64 {
+    procfs::stat_field(outer_pid, RESIDENT_PAGES_FIELD).unwrap_or(0) * PAGE
 }
 
 /// Index of the `rss` field in `/proc/PID/stat` (proc(5)).

@@ -14,25 +14,36 @@ impl Guest {
     /// Prepares a call that may open a `/proc` file about a body's memory, by sending home the content that the file
     /// must show. Returns a reason to come home if only the program itself can open the file.
     pub(super) fn prepare_proc_file(&mut self, tid: u32, nr: u32, image: &[u8]) -> Option<&'static str> {
-        if !proc_files::opens(nr) || !self.terms.supplements || !self.can_come_home(tid) {
+        if !proc_files::is_open_call(nr) || !self.terms.supplements || !self.can_come_home(tid) {
             return None;
         }
-        let (path, own) =
+        let (path, own_pid) =
             (CStr::from_bytes_until_nul(image).ok()?.to_str().ok()?, self.threads.get(&tid)?.pid);
         // A bare file name may be relative to an open /proc directory. Home checks what it really is.
-        let (pid, name) = proc_files::parse(path, own).unwrap_or((own, path));
+        let (pid, name) = proc_files::parse(path, own_pid).unwrap_or((own_pid, path));
         let process = self.processes.get(&pid)?;
         if !mappings::NAMES.contains(&name) {
-            return (path != name && BY_PAGE.contains(&name)).then_some("opening its pagemap, numa_maps or clear_refs in /proc");
+            return (path != name && PER_PAGE_FILES.contains(&name))
+                .then_some("opening its pagemap, numa_maps or clear_refs in /proc");
         }
-        let is_short = name == "maps";
-        let source =
-            procfs::text(format!("/proc/{}/{}", process.outer, if is_short { "smaps" } else { name }))
-                .ok()?;
-        let hidden: Vec<_> =
-            process.special.iter().map(|vma| vma.start..vma.end).chain([self.foothold.range()]).collect();
-        let text =
-            if name == "smaps_rollup" { source } else { mappings::of_body(&source, &hidden, !is_short) };
+        let is_plain_maps = name == "maps";
+        let source = procfs::read_text(format!(
+            "/proc/{}/{}",
+            process.outer_pid,
+            if is_plain_maps { "smaps" } else { name }
+        ))
+        .ok()?;
+        let hidden: Vec<_> = process
+            .special
+            .iter()
+            .map(|vma| vma.start..vma.end)
+            .chain([self.reserved_region.range()])
+            .collect();
+        let text = if name == "smaps_rollup" {
+            source
+        } else {
+            mappings::body_listing(&source, &hidden, !is_plain_maps)
+        };
         if text.len() > LIST_BYTES_MAX {
             return Some("reading a /proc list of its mappings that is too long to send");
         }
@@ -51,19 +62,19 @@ impl Guest {
     ) -> Option<(i64, Bytes)> {
         let FileClass::Counters(pid, counters) = file else { return None };
         let process = self.processes.get(&pid)?;
-        let of_deputy = str::from_utf8(outputs.get(size_of::<u32>()..)?).ok()?;
-        let of_body = procfs::text(format!("/proc/{}/{}", process.outer, counters.name())).ok()?;
-        let mut text = counters.merged(of_deputy, &of_body, process.ticks_away())?;
-        if i64::from(nr) == libc::SYS_pread64 && text.len() < of_deputy.len() {
+        let deputy_text = str::from_utf8(outputs.get(size_of::<u32>()..)?).ok()?;
+        let body_text = procfs::read_text(format!("/proc/{}/{}", process.outer_pid, counters.name())).ok()?;
+        let mut text = counters.merge(deputy_text, &body_text, process.ticks_away())?;
+        if i64::from(nr) == libc::SYS_pread64 && text.len() < deputy_text.len() {
             // Pad the text, so that a following `pread` starts at the end of home's file.
-            text.insert_str(text.rfind('\n')?, &" ".repeat(of_deputy.len() - text.len()));
+            text.insert_str(text.rfind('\n')?, &" ".repeat(deputy_text.len() - text.len()));
         }
         let length = u32::try_from(text.len()).ok().filter(|length| u64::from(*length) <= args[2])?;
         Some((length.into(), [&length.to_le_bytes(), text.as_bytes()].concat().into()))
     }
 }
 
-const BY_PAGE: [&str; 3] = ["pagemap", "numa_maps", "clear_refs"];
+const PER_PAGE_FILES: [&str; 3] = ["pagemap", "numa_maps", "clear_refs"];
 
 /// Maximum size of a mapping list that home stores for one thread: about 10,000 lines of `maps`.
 const LIST_BYTES_MAX: usize = 2 * SLOT_BYTES as usize;

@@ -46,7 +46,7 @@ pub(super) fn scan(pid: u32, range: Range<u64>, access: Access) -> Option<u64> {
     let lines = BufReader::new(File::open(format!("/proc/{pid}/maps")).ok()?).split(b'\n');
     let mut at = range.start;
     for line in lines {
-        let mapping = procfs::map_line(&String::from_utf8_lossy(&line.ok()?))?;
+        let mapping = procfs::parse_map_line(&String::from_utf8_lossy(&line.ok()?))?;
         if mapping.end <= at {
             continue;
         }

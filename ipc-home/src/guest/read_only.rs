@@ -14,8 +14,8 @@ use migration::travel::image::{Backing, ProcessImage};
 use migration::travel::pages::PAGE;
 use rangemap::RangeSet;
 
-use super::state::Standing;
-use super::{Guest, running};
+use super::state::ThreadState;
+use super::{Guest, state_after_resume};
 use crate::syscall::filter::{Instruction, filter_for, read_only_filter};
 
 /// The read-only mappings of one process.
@@ -63,7 +63,7 @@ impl Guest {
         range: Range<u64>,
         is_read_only: bool,
     ) -> bool {
-        let (is_forking, scratch) = (self.is_forking(tid), self.foothold.scratch());
+        let (is_forking, scratch) = (self.is_forking(tid), self.reserved_region.scratch());
         let Some(process) = self.threads.get(&tid).and_then(|thread| self.processes.get_mut(&thread.pid))
         else {
             return false;
@@ -94,8 +94,8 @@ impl Guest {
     }
 
     /// A thread stands before an `mprotect(PROT_WRITE)` near a read-only mapping.
-    pub(super) fn make_writable(&mut self, tid: u32, task: Stopped, registers: &Registers) -> Standing {
-        let Some(process) = self.process_of(tid) else { return Standing::Lost };
+    pub(super) fn make_writable(&mut self, tid: u32, task: Stopped, registers: &Registers) -> ThreadState {
+        let Some(process) = self.process_of(tid) else { return ThreadState::Lost };
         let (start, length) = (registers.rdi, registers.rsi);
         // The kernel refuses an invalid range before it looks at any mapping.
         let end = start.checked_add(length).filter(|_| start.is_multiple_of(PAGE)).unwrap_or(start);
@@ -105,14 +105,14 @@ impl Guest {
             .iter()
             .any(|part| !part.is_empty() && self.touches_home(tid, part.start, part.end - part.start))
         {
-            return self.trap_at_home(
+            return self.come_home_for_trap(
                 tid,
                 task,
                 registers,
                 ("mprotect of a shared file mapping", libc::EACCES),
             );
         }
-        running(task.resume(Resume::Cont, 0))
+        state_after_resume(task.resume(Resume::Cont, 0))
     }
 }
 

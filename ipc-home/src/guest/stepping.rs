@@ -4,12 +4,12 @@
 use std::time::{Duration, Instant};
 
 use migration::process::tracee::{Running, Stopped, TraceError};
-use migration::sys::ptrace::{self, FAULTS, Resume, SigInfo};
+use migration::sys::ptrace::{self, FAULT_SIGNALS, Resume, SigInfo};
 use migration::sys::signal;
 use migration::sys::wait::Event;
 
 use super::Guest;
-use super::state::Standing;
+use super::state::ThreadState;
 
 /// The state of a thread that is being stepped out of the vDSO.
 #[derive(Debug)]
@@ -20,24 +20,26 @@ pub(super) struct Stepping {
     signal: Option<SigInfo>,
     /// The thread's own signal mask, to be restored afterwards.
     mask: u64,
-    began: Instant,
+    started_at: Instant,
     steps: u32,
     /// Job control has stopped the thread.
     was_stopped: bool,
     /// A breakpoint is set at the address where the thread leaves the vDSO.
-    is_awaited: bool,
+    has_breakpoint: bool,
 }
 
 impl Guest {
     /// Returns whether a thread is inside the vDSO, which it must leave before it is frozen or enters a handler.
-    fn is_inside(&self, tid: u32, task: &Stopped) -> bool {
+    fn is_in_vdso(&self, tid: u32, task: &Stopped) -> bool {
         let process = self.process_of(tid);
-        process.is_some_and(|process| task.registers().is_ok_and(|registers| process.vdso.holds(&registers)))
+        process.is_some_and(|process| {
+            task.registers().is_ok_and(|registers| process.vdso.contains_thread(&registers))
+        })
     }
 
     /// Handles a stop of a running thread, first stepping it out of the vDSO if necessary.
-    pub(super) fn stopped_anywhere(&mut self, tid: u32, task: Stopped, event: Event) -> Standing {
-        let may_have_to = match event {
+    pub(super) fn on_stop_while_running(&mut self, tid: u32, task: Stopped, event: Event) -> ThreadState {
+        let may_need_stepping = match event {
             // Do not defer SIGSTOP, because a SIGCONT cancels it only while the kernel has it pending. A freeze still
             // steps the thread out.
             Event::Signal(libc::SIGSTOP) => self.freezing,
@@ -47,124 +49,153 @@ impl Guest {
             Event::Stop(_) => self.freezing,
             _ => false,
         };
-        if !may_have_to || !self.is_inside(tid, &task) {
-            return self.stopped(tid, task, event);
+        if !may_need_stepping || !self.is_in_vdso(tid, &task) {
+            return self.on_stop(tid, task, event);
         }
-        let begun = || -> Result<Stepping, TraceError> {
+        let start_stepping = || -> Result<Stepping, TraceError> {
             let signal = if let Event::Signal(_) = event { Some(task.signal_info()?) } else { None };
             let mask = task.mask()?;
-            task.set_mask(!FAULTS)?;
+            task.set_mask(!FAULT_SIGNALS)?;
             // For a job control stop, the kernel is made to report it again afterwards.
             let (event, was_stopped) = match event {
                 Event::Stop(number) => (Event::Stop(libc::SIGTRAP), number != libc::SIGTRAP),
                 other => (other, false),
             };
-            let began = Instant::now();
-            Ok(Stepping { event, signal, mask, began, steps: 0, was_stopped, is_awaited: false })
+            let started_at = Instant::now();
+            Ok(Stepping { event, signal, mask, started_at, steps: 0, was_stopped, has_breakpoint: false })
         };
-        begun().map_or(Standing::Lost, |stepping| self.step(tid, task, stepping, 0))
+        start_stepping().map_or(ThreadState::Lost, |stepping| self.step(tid, task, stepping, 0))
     }
 
     /// Handles an event of a thread that is being stepped.
-    pub(super) fn stepped(&mut self, tid: u32, task: Stopped, event: Event, on: Stepping) -> Standing {
-        match self.look(tid, &task, event, on) {
-            Next::Step(on, signal) => self.step(tid, task, on, signal),
-            Next::Out(on, later) => self.out(tid, task, on, later),
+    pub(super) fn on_step_event(
+        &mut self,
+        tid: u32,
+        task: Stopped,
+        event: Event,
+        stepping: Stepping,
+    ) -> ThreadState {
+        match self.next_step_action(tid, &task, event, stepping) {
+            StepAction::Step(stepping, signal) => self.step(tid, task, stepping, signal),
+            StepAction::Finish(stepping, deferred_signal) => {
+                self.finish_stepping(tid, task, stepping, deferred_signal)
+            }
         }
     }
 
     /// Steps synchronously for as long as each step is quick. A step that waits for a page completes later, as an
     /// event.
-    fn step(&mut self, tid: u32, mut task: Stopped, mut on: Stepping, mut signal: i32) -> Standing {
+    fn step(&mut self, tid: u32, mut task: Stopped, mut stepping: Stepping, mut signal: i32) -> ThreadState {
         loop {
-            let Ok(running) = self.go_on(tid, task, &mut on, signal) else { return Standing::Lost };
-            let event = match self.waiter.at_once(&running, STEP_TIME) {
+            let Ok(running) = self.resume_stepping(tid, task, &mut stepping, signal) else {
+                return ThreadState::Lost;
+            };
+            let event = match self.waiter.spin_for_event(&running, STEP_WAIT) {
                 Ok(Some(event)) => event,
-                Ok(None) => return Standing::Stepping(running, Box::new(on)),
-                Err(_) => return Standing::Lost,
+                Ok(None) => return ThreadState::Stepping(running, Box::new(stepping)),
+                Err(_) => return ThreadState::Lost,
             };
             task = running.stopped();
-            (on, signal) = match self.look(tid, &task, event, on) {
-                Next::Step(on, signal) => (on, signal),
-                Next::Out(on, later) => return self.out(tid, task, on, later),
+            (stepping, signal) = match self.next_step_action(tid, &task, event, stepping) {
+                StepAction::Step(stepping, signal) => (stepping, signal),
+                StepAction::Finish(stepping, deferred_signal) => {
+                    return self.finish_stepping(tid, task, stepping, deferred_signal);
+                }
             };
         }
     }
 
     /// Runs the thread to a breakpoint at the vDSO exit if that address is certain, or else for one step. The kernel
     /// may update its clocks between steps, which makes the vDSO retry, on a slow machine indefinitely.
-    fn go_on(&self, tid: u32, task: Stopped, on: &mut Stepping, signal: i32) -> Result<Running, TraceError> {
+    fn resume_stepping(
+        &self,
+        tid: u32,
+        task: Stopped,
+        stepping: &mut Stepping,
+        signal: i32,
+    ) -> Result<Running, TraceError> {
         let registers = task.registers()?;
-        let way_out = self.process_of(tid).and_then(|process| process.vdso.way_out(&registers));
-        if way_out.is_some() || on.is_awaited {
+        let exit_address = self.process_of(tid).and_then(|process| process.vdso.return_address(&registers));
+        if exit_address.is_some() || stepping.has_breakpoint {
             // If breakpoints are unavailable, single-step all the way.
-            on.is_awaited = task.set_breakpoint(way_out).is_ok() && way_out.is_some();
+            stepping.has_breakpoint = task.set_breakpoint(exit_address).is_ok() && exit_address.is_some();
         }
-        task.resume(if on.is_awaited { Resume::Cont } else { Resume::Step }, signal)
+        task.resume(if stepping.has_breakpoint { Resume::Cont } else { Resume::Step }, signal)
     }
 
-    fn look(&self, tid: u32, task: &Stopped, event: Event, mut on: Stepping) -> Next {
+    fn next_step_action(&self, tid: u32, task: &Stopped, event: Event, mut stepping: Stepping) -> StepAction {
         match event {
             Event::Signal(libc::SIGTRAP) if task.signal_info().is_ok_and(|info| info.is_step()) => {}
-            Event::Signal(libc::SIGSTOP) => return Next::Step(on, libc::SIGSTOP),
+            Event::Signal(libc::SIGSTOP) => return StepAction::Step(stepping, libc::SIGSTOP),
             // A fault or the program's own SIGTRAP is handled first.
             Event::Signal(_) => {
-                let later = on.signal.take();
-                return Next::Out(Stepping { event, ..on }, later);
+                let deferred_signal = stepping.signal.take();
+                return StepAction::Finish(Stepping { event, ..stepping }, deferred_signal);
             }
             // The step may already be done, with its trap queued. The trap is then reported next, and nothing more is
             // executed.
             Event::Stop(number) => {
-                on.was_stopped |= number != libc::SIGTRAP;
-                return Next::Step(on, 0);
+                stepping.was_stopped |= number != libc::SIGTRAP;
+                return StepAction::Step(stepping, 0);
             }
-            _ => return Next::Step(on, 0),
+            _ => return StepAction::Step(stepping, 0),
         }
-        on.steps += 1;
-        let may_stay = self.process_of(tid).is_none_or(|process| process.vdso.is_the_same_everywhere());
-        let is_over = may_stay && on.steps >= STEPS_MIN && on.began.elapsed() >= LIMIT;
-        if is_over || !self.is_inside(tid, task) { Next::Out(on, None) } else { Next::Step(on, 0) }
+        stepping.steps += 1;
+        let may_stay = self.process_of(tid).is_none_or(|process| process.vdso.is_unbridged());
+        let has_timed_out =
+            may_stay && stepping.steps >= STEPS_MIN && stepping.started_at.elapsed() >= STEPPING_TIMEOUT;
+        if has_timed_out || !self.is_in_vdso(tid, task) {
+            StepAction::Finish(stepping, None)
+        } else {
+            StepAction::Step(stepping, 0)
+        }
     }
 
     /// Ends stepping and handles the original stop. A deferred signal is queued again.
-    fn out(&mut self, tid: u32, task: Stopped, on: Stepping, later: Option<SigInfo>) -> Standing {
-        if on.is_awaited && task.set_breakpoint(None).is_err() {
-            return Standing::Lost;
+    fn finish_stepping(
+        &mut self,
+        tid: u32,
+        task: Stopped,
+        stepping: Stepping,
+        deferred_signal: Option<SigInfo>,
+    ) -> ThreadState {
+        if stepping.has_breakpoint && task.set_breakpoint(None).is_err() {
+            return ThreadState::Lost;
         }
-        let own = on.signal.as_ref().map_or(Ok(()), |info| task.set_signal_info(info));
-        if own.and_then(|()| task.set_mask(on.mask)).is_err() {
-            return Standing::Lost;
+        let restored = stepping.signal.as_ref().map_or(Ok(()), |info| task.set_signal_info(info));
+        if restored.and_then(|()| task.set_mask(stepping.mask)).is_err() {
+            return ThreadState::Lost;
         }
-        let outer = task.tid();
-        if let Some(info) = later {
-            let process = self.process_of(tid).map_or(outer, |process| process.outer);
+        let outer_tid = task.tid();
+        if let Some(info) = deferred_signal {
+            let process = self.process_of(tid).map_or(outer_tid, |process| process.outer_pid);
             // This fails only if the thread is dead.
             let _ = if info.code() == libc::SI_QUEUE {
-                signal::queue(process, Some(outer), info.signo(), info.value())
+                signal::queue(process, Some(outer_tid), info.signo(), info.value())
             } else {
-                signal::tkill(outer, info.signo())
+                signal::tkill(outer_tid, info.signo())
             };
         }
-        if on.was_stopped && !self.freezing {
+        if stepping.was_stopped && !self.freezing {
             // Make the kernel report again whether the thread is stopped by job control.
-            let _ = ptrace::interrupt(outer);
+            let _ = ptrace::interrupt(outer_tid);
         }
-        self.stopped(tid, task, on.event)
+        self.on_stop(tid, task, stepping.event)
     }
 }
 
 /// The next action for a thread that is being stepped.
-enum Next {
+enum StepAction {
     /// Step again, delivering this signal (0 for none).
     Step(Stepping, i32),
     /// Stop stepping, because the thread has left the vDSO or cannot. Any signal given is delivered later.
-    Out(Stepping, Option<SigInfo>),
+    Finish(Stepping, Option<SigInfo>),
 }
 
 /// Stepping is abandoned after both this many steps and [`STEPPING_TIMEOUT`], because the vDSO's `getrandom` runs in
 /// proportion to its request. Reading a clock takes fewer than 100 steps.
 const STEPS_MIN: u32 = 500;
-const LIMIT: Duration = Duration::from_millis(50);
+const STEPPING_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// How long to wait synchronously for one step. A step takes only microseconds if a CPU is free.
-const STEP_TIME: Duration = Duration::from_micros(200);
+const STEP_WAIT: Duration = Duration::from_micros(200);

@@ -2,43 +2,43 @@
 
 use bytes::Bytes;
 use migration::sys::ptrace::SigInfo;
-use migration::travel::supplement::Spent;
+use migration::travel::supplement::CpuUsage;
 
-use super::direct::Sight;
-use super::state::{Again, Birth, InFlight, Standing};
+use super::direct::PollCache;
+use super::state::{InFlight, InterruptedCall, PendingClone, ThreadState};
 use crate::protocol::FileClass;
 
 /// A thread of a body.
 #[derive(Debug)]
 pub(super) struct Thread {
     pub(super) pid: u32,
-    pub(super) outer: u32,
+    pub(super) outer_tid: u32,
     /// Sequence number of the thread's last call.
     pub(super) seq: u64,
-    pub(super) standing: Standing,
-    pub(super) birth: Option<Birth>,
+    pub(super) state: ThreadState,
+    pub(super) pending_clone: Option<PendingClone>,
     /// Address and length of a `munmap` that home has already mirrored and that the thread is about to restart.
     pub(super) unmapped_at_home: Option<(u64, u64)>,
-    pub(super) sight: Sight,
+    pub(super) poll_cache: PollCache,
     /// CPU time that the thread used on earlier nodes.
-    pub(super) spent_before: Spent,
+    pub(super) earlier_cpu_time: CpuUsage,
     /// The `vfork` child that uses this thread's memory. No signal or stop reaches the thread until the child calls
     /// exec or exits.
-    pub(super) lends_memory_to: Option<u32>,
+    pub(super) vfork_child: Option<u32>,
     /// The temporary signal mask of the call in progress.
     pub(super) mask_in_call: Option<u64>,
     /// The temporary mask to apply for delivering a signal that arrived while it was in effect.
-    pub(super) deliver_under: Option<u64>,
+    pub(super) delivery_mask: Option<u64>,
     /// The program's own mask, saved while the call's temporary mask is applied for a signal.
-    pub(super) own_mask: Option<u64>,
+    pub(super) saved_mask: Option<u64>,
     /// A signal has woken the thread in the call that it is blocked in.
     pub(super) was_woken: bool,
     /// A signal was queued while the thread appeared to be running. It may already have been in its next call.
     pub(super) was_signalled: bool,
     /// The mask last sent to home. Until one is sent, home has the mask from the previous node.
-    pub(super) told_mask: Option<u64>,
+    pub(super) sent_mask: Option<u64>,
     /// Additional signals that are blocked at home because too many of them are pending here.
-    pub(super) kept_at_home: u64,
+    pub(super) blocked_at_home: u64,
     /// Approximate number of real-time signals pending for the thread.
     pub(super) backlog: usize,
     /// A signal interrupted the thread's call at home, and the thread has not handled that yet.
@@ -46,9 +46,9 @@ pub(super) struct Thread {
     /// The forwarded call during which the thread was frozen.
     pub(super) in_flight: Option<InFlight>,
     /// The reply to that call, if it arrived before the thread had stopped.
-    pub(super) early_answer: Option<(i64, FileClass, Bytes)>,
+    pub(super) early_reply: Option<(i64, FileClass, Bytes)>,
     /// The call that the thread will restart after a migration.
-    pub(super) again: Option<Again>,
+    pub(super) interrupted_call: Option<InterruptedCall>,
     /// Sequence number of the last signal received from home.
     pub(super) signals: u64,
     /// The signal that was about to be delivered when the thread was frozen.
@@ -60,29 +60,29 @@ pub(super) struct Thread {
 }
 
 impl Thread {
-    pub(super) fn new(pid: u32, outer: u32, seq: u64, standing: Standing) -> Thread {
+    pub(super) fn new(pid: u32, outer_tid: u32, seq: u64, state: ThreadState) -> Thread {
         Thread {
             pid,
-            outer,
+            outer_tid,
             seq,
-            standing,
-            birth: None,
+            state,
+            pending_clone: None,
             unmapped_at_home: None,
-            sight: Sight::default(),
-            spent_before: Spent::default(),
-            lends_memory_to: None,
+            poll_cache: PollCache::default(),
+            earlier_cpu_time: CpuUsage::default(),
+            vfork_child: None,
             mask_in_call: None,
-            deliver_under: None,
-            own_mask: None,
+            delivery_mask: None,
+            saved_mask: None,
             was_woken: false,
             was_signalled: false,
-            told_mask: None,
-            kept_at_home: 0,
+            sent_mask: None,
+            blocked_at_home: 0,
             backlog: 0,
             interrupted_at_home: false,
             in_flight: None,
-            early_answer: None,
-            again: None,
+            early_reply: None,
+            interrupted_call: None,
             signals: 0,
             held_signal: None,
             former_trap_at: None,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// A `/proc/PID` file with usage counters; see proc_pid_stat(5) and the related pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Counters {
+pub enum CounterFile {
     /// `/proc/PID/stat`.
     Stat,
     /// `/proc/PID/statm`.
@@ -14,49 +14,49 @@ pub enum Counters {
     Status,
 }
 
-impl Counters {
+impl CounterFile {
     /// Guesses the file from the start of its content. This saves checking the descriptor's path on unrelated reads.
-    pub(crate) fn like(text: &[u8]) -> Option<Counters> {
+    pub(crate) fn detect(text: &[u8]) -> Option<CounterFile> {
         let digits = text.iter().take(20).take_while(|byte| byte.is_ascii_digit()).count();
         match text[digits..] {
-            _ if text.starts_with(b"Name:\t") => Some(Counters::Status),
+            _ if text.starts_with(b"Name:\t") => Some(CounterFile::Status),
             _ if digits == 0 || !text.ends_with(b"\n") => None,
-            [b' ', b'(', ..] => Some(Counters::Stat),
-            [b' ', b'0'..=b'9', ..] => Some(Counters::Statm),
+            [b' ', b'(', ..] => Some(CounterFile::Stat),
+            [b' ', b'0'..=b'9', ..] => Some(CounterFile::Statm),
             _ => None,
         }
     }
 
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Counters::Stat => "stat",
-            Counters::Statm => "statm",
-            Counters::Status => "status",
+            CounterFile::Stat => "stat",
+            CounterFile::Statm => "statm",
+            CounterFile::Status => "status",
         }
     }
 
     /// Returns the deputy's file content with the memory counters replaced by the body's, and `ticks` added to the four
     /// CPU times.
-    pub(crate) fn merged(self, of_deputy: &str, of_body: &str, ticks: [u64; 4]) -> Option<String> {
+    pub(crate) fn merge(self, deputy_text: &str, body_text: &str, ticks: [u64; 4]) -> Option<String> {
         match self {
-            Counters::Statm => {
-                (of_deputy.split(' ').count() == of_body.split(' ').count()).then(|| of_body.to_owned())
+            CounterFile::Statm => {
+                (deputy_text.split(' ').count() == body_text.split(' ').count()).then(|| body_text.to_owned())
             }
-            Counters::Status => Some(
-                of_deputy
+            CounterFile::Status => Some(
+                deputy_text
                     .split_inclusive('\n')
-                    .map(|line| status_line(line, of_body).unwrap_or(line))
+                    .map(|line| status_line(line, body_text).unwrap_or(line))
                     .collect(),
             ),
-            Counters::Stat => {
-                let (head, fields) = of_deputy.rsplit_once(") ")?;
+            CounterFile::Stat => {
+                let (head, fields) = deputy_text.rsplit_once(") ")?;
                 let mut fields: Vec<String> = fields.split(' ').map(str::to_owned).collect();
-                let own: Vec<&str> = of_body.rsplit_once(") ")?.1.split(' ').collect();
-                for (field, more) in fields.iter_mut().skip(UTIME).zip(ticks) {
-                    *field = field.parse::<u64>().ok()?.saturating_add(more).to_string();
+                let body_fields: Vec<&str> = body_text.rsplit_once(") ")?.1.split(' ').collect();
+                for (field, extra_ticks) in fields.iter_mut().skip(UTIME).zip(ticks) {
+                    *field = field.parse::<u64>().ok()?.saturating_add(extra_ticks).to_string();
                 }
                 for at in [VSIZE, RSS] {
-                    (*own.get(at)?).clone_into(fields.get_mut(at)?);
+                    (*body_fields.get(at)?).clone_into(fields.get_mut(at)?);
                 }
                 Some(format!("{head}) {}", fields.join(" ")))
             }
@@ -65,10 +65,10 @@ impl Counters {
 }
 
 /// Returns the body's version of `line` if `line` is a complete memory line of `status`.
-fn status_line<'a>(line: &str, of_body: &'a str) -> Option<&'a str> {
+fn status_line<'a>(line: &str, body_text: &'a str) -> Option<&'a str> {
     let key = line.split_inclusive(':').next()?;
-    let is_of_memory = line.ends_with('\n') && (key.starts_with("Vm") || key.starts_with("Rss"));
-    of_body.split_inclusive('\n').find(|own| is_of_memory && own.starts_with(key))
+    let is_memory_line = line.ends_with('\n') && (key.starts_with("Vm") || key.starts_with("Rss"));
+    body_text.split_inclusive('\n').find(|body_line| is_memory_line && body_line.starts_with(key))
 }
 
 /// Indexes of `stat` fields, counted from the first field after the command name.
@@ -81,26 +81,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_known_by_its_beginning() {
-        for file in [Counters::Stat, Counters::Statm, Counters::Status] {
+    fn file_is_detected_from_its_content() {
+        for file in [CounterFile::Stat, CounterFile::Statm, CounterFile::Status] {
             assert_eq!(
-                Counters::like(&std::fs::read(format!("/proc/self/{}", file.name())).unwrap()),
+                CounterFile::detect(&std::fs::read(format!("/proc/self/{}", file.name())).unwrap()),
                 Some(file)
             );
         }
-        assert_eq!([&b""[..], b"17\n", b"text\n"].map(Counters::like), [None; 3]);
+        assert_eq!([&b""[..], b"17\n", b"text\n"].map(CounterFile::detect), [None; 3]);
     }
 
     #[test]
-    fn memory_is_the_bodys_and_all_else_the_deputys() {
-        let status = Counters::Status.merged(
+    fn merge_takes_memory_from_body_and_the_rest_from_deputy() {
+        let status = CounterFile::Status.merge(
             "Pid:\t7\nVmRSS:\t1 kB\nVmData:\t1",
             "Pid:\t9\nVmRSS:\t5 kB\nVmData:\t5 kB\n",
             [0; 4],
         );
         assert_eq!(status.unwrap(), "Pid:\t7\nVmRSS:\t5 kB\nVmData:\t1");
         let line = |pid, field: &str| format!("{pid} (a) b) {}\n", [field; 23].join(" "));
-        let stat = Counters::Stat.merged(&line(7, "1"), &line(9, "8"), [1, 2, 3, 4]);
+        let stat = CounterFile::Stat.merge(&line(7, "1"), &line(9, "8"), [1, 2, 3, 4]);
         assert_eq!(stat.unwrap(), "7 (a) b) 1 1 1 1 1 1 1 1 1 1 1 2 3 4 5 1 1 1 1 1 8 8 1\n");
     }
 }

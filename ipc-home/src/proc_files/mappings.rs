@@ -12,7 +12,7 @@ pub(crate) const NAMES: [&str; 3] = ["maps", "smaps", "smaps_rollup"];
 
 /// Builds the list that a guest sends home from the body's `smaps`. It omits mappings that are not the program's, and
 /// marks those that also exist at home.
-pub(crate) fn of_body(smaps: &str, hidden: &[Range<u64>], with_details: bool) -> String {
+pub(crate) fn body_listing(smaps: &str, hidden: &[Range<u64>], with_details: bool) -> String {
     let mut text = String::new();
     for (mut map, details) in entries(smaps) {
         if map.is_special() || hidden.iter().any(|range| range.contains(&map.start)) {
@@ -20,7 +20,7 @@ pub(crate) fn of_body(smaps: &str, hidden: &[Range<u64>], with_details: bool) ->
         }
         let flags = details.iter().find_map(|line| line.strip_prefix("VmFlags:")).unwrap_or_default();
         if map.name == MAPPED_NAME || flags.split(' ').any(|flag| flag == "um") {
-            AT_HOME.clone_into(&mut map.name);
+            HOME_PLACEHOLDER.clone_into(&mut map.name);
         }
         print(&mut text, &map, if with_details { &details } else { &[] });
     }
@@ -28,18 +28,18 @@ pub(crate) fn of_body(smaps: &str, hidden: &[Range<u64>], with_details: bool) ->
 }
 
 /// Merges the guest's list with the deputy's version of the same file into the text that the program reads.
-pub(crate) fn merged(of_body: &str, of_deputy: &str) -> String {
-    let at_home = entries(of_deputy);
+pub(crate) fn merge(body_text: &str, deputy_text: &str) -> String {
+    let at_home = entries(deputy_text);
     let mut all: Vec<_> = at_home.iter().filter(|(map, _)| map.is_special()).cloned().collect();
-    for (map, details) in entries(of_body) {
-        if map.name != AT_HOME {
+    for (map, details) in entries(body_text) {
+        if map.name != HOME_PLACEHOLDER {
             all.push((map, details));
             continue;
         }
         // Adjacent file mappings are a single mapping at the guest, so the first one gets the counters for all of them.
-        let mut counted = Some(details);
+        let mut unassigned_details = Some(details);
         let later = at_home[at_home.partition_point(|(file, _)| file.end <= map.start)..].iter();
-        for (file, own_details) in later.take_while(|(file, _)| file.start < map.end) {
+        for (file, deputy_details) in later.take_while(|(file, _)| file.start < map.end) {
             let (start, end) = (file.start.max(map.start), file.end.min(map.end));
             let part = MapLine {
                 start,
@@ -48,7 +48,7 @@ pub(crate) fn merged(of_body: &str, of_deputy: &str) -> String {
                 offset: file.offset + (start - file.start),
                 ..file.clone()
             };
-            all.push((part, counted.take().unwrap_or_else(|| own_details.clone())));
+            all.push((part, unassigned_details.take().unwrap_or_else(|| deputy_details.clone())));
         }
     }
     all.sort_by_key(|(map, _)| map.start);
@@ -61,7 +61,7 @@ pub(crate) fn merged(of_body: &str, of_deputy: &str) -> String {
 fn entries(text: &str) -> Vec<(MapLine, Vec<&str>)> {
     let mut entries: Vec<(MapLine, Vec<&str>)> = Vec::new();
     for line in text.lines() {
-        match (procfs::map_line(line), entries.last_mut()) {
+        match (procfs::parse_map_line(line), entries.last_mut()) {
             (Some(map), _) if map.end <= map.start => {}
             // The kernel merged this mapping with the previous one while the file was being read.
             (Some(map), Some((last, _))) if map.start < last.end => last.end = last.end.max(map.end),
@@ -86,24 +86,24 @@ fn print(text: &mut String, map: &MapLine, details: &[&str]) {
 }
 
 /// Placeholder for a mapping name that only home knows.
-const AT_HOME: &str = "[home]";
+const HOME_PLACEHOLDER: &str = "[home]";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_list_is_printed_as_it_was_read() {
-        let own = procfs::text("/proc/self/maps").unwrap();
-        assert_eq!(merged(&of_body(&own, &[], false), &own), own);
+    fn maps_file_round_trips_unchanged() {
+        let maps = procfs::read_text("/proc/self/maps").unwrap();
+        assert_eq!(merge(&body_listing(&maps, &[], false), &maps), maps);
     }
 
     #[test]
-    fn home_names_the_files_that_the_body_still_has() {
+    fn merge_adds_file_names_to_mappings_that_still_exist() {
         let body = "2000-4000 r-xp 0 00:00 0\nVmFlags: rd um\n8000-9000 rw-p 0 00:00 0\nVmFlags: rd\n";
         let deputy =
             "1000-3000 r--p 0 fe:00 5 /a\n3000-4000 r--p 0 fe:00 6 /b\n8000-9000 r--p 0 fe:00 7 /gone\n";
-        let text = merged(&of_body(body, &[], false), deputy);
+        let text = merge(&body_listing(body, &[], false), deputy);
         let seen: Vec<_> = entries(&text)
             .into_iter()
             .map(|(map, _)| (map.start, map.offset, map.protection, map.name))

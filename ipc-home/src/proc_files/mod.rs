@@ -6,15 +6,15 @@ pub mod counters;
 pub(crate) mod mappings;
 
 /// Returns whether system call `nr` opens a file by path.
-pub(crate) fn opens(nr: u32) -> bool {
+pub(crate) fn is_open_call(nr: u32) -> bool {
     matches!(nr.into(), libc::SYS_open | libc::SYS_openat | libc::SYS_openat2)
 }
 
 /// Splits `/proc/PID/NAME` or `/proc/PID/task/TID/NAME` into PID and file name. `self` resolves to `own_pid`.
-pub(crate) fn parse(path: &str, own: u32) -> Option<(u32, &str)> {
+pub(crate) fn parse(path: &str, own_pid: u32) -> Option<(u32, &str)> {
     let parts: Vec<&str> = path.strip_prefix("/proc/")?.split('/').filter(|part| !part.is_empty()).collect();
     match parts[..] {
-        ["self" | "thread-self", name] | ["self", "task", _, name] => Some((own, name)),
+        ["self" | "thread-self", name] | ["self", "task", _, name] => Some((own_pid, name)),
         [pid, name] | [pid, "task", _, name] => Some((pid.parse().ok()?, name)),
         _ => None,
     }
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_path_to_a_file_of_a_process_is_known() {
+    fn all_forms_of_per_process_paths_are_parsed() {
         for path in ["/proc/self/maps", "/proc/thread-self/maps", "/proc/7//maps", "/proc/self/task/8/maps"] {
             assert_eq!(parse(path, 7), Some((7, "maps")), "{path}");
         }

@@ -2,29 +2,33 @@
 
 use super::table::row;
 use super::vocabulary::{Arg, Class, Special};
-use super::{beyond, commands};
+use super::{commands, home_only};
 
 /// Returns where the call runs, given these arguments.
 ///
-/// `ioctl`, `fcntl`, `prctl`, `semctl` and `msgctl` resolve to the class of their command. `Sleep` and `Usage` resolve
+/// `ioctl`, `fcntl`, `prctl`, `semctl` and `msgctl` resolve to the class of their command. `Sleep` and `Rusage` resolve
 /// to `Home` or `Local`. Numbers that are not in the table are refused with `ENOSYS`.
 ///
 /// Other special classes are returned unchanged, because they need their own handler.
 #[must_use]
 pub fn classify(nr: u32, args: &[u64; 6]) -> Class {
     let Some(row) = row(nr) else { return Class::Refuse(libc::ENOSYS) };
-    if let Some(commands) = commands::of(row) {
+    if let Some(commands) = commands::for_row(row) {
         return commands.look_up(args).0;
     }
-    if let Some(errno) = beyond::errno(nr, args) {
+    if let Some(errno) = home_only::errno(nr, args) {
         return Class::ComesHome(errno);
     }
     match row.class {
-        Class::Special(Special::Sleep | Special::Usage) => where_if(gate(row.class).test(args)),
-        Class::Special(Special::Clock) if gate(row.class).test(args) == Trap::Allow => Class::Local,
-        Class::Special(Special::Policy) if is_local_policy(args) => Class::Local,
-        Class::Special(Special::Policy) => Class::ComesHome(libc::ENOSYS),
-        Class::Special(Special::Arch) if gate(row.class).test(args) == Trap::Allow => Class::Local,
+        Class::Special(Special::Sleep | Special::Rusage) => {
+            class_for_trap(filter_rule(row.class).evaluate(args))
+        }
+        Class::Special(Special::Clock) if filter_rule(row.class).evaluate(args) == Trap::Allow => {
+            Class::Local
+        }
+        Class::Special(Special::MemPolicy) if is_local_policy(args) => Class::Local,
+        Class::Special(Special::MemPolicy) => Class::ComesHome(libc::ENOSYS),
+        Class::Special(Special::Arch) if filter_rule(row.class).evaluate(args) == Trap::Allow => Class::Local,
         // A thread with a shadow stack could never leave its guest. Coming home instead would recall every program that
         // starts away, where glibc asks for one by default; after this error it runs without.
         Class::Special(Special::Arch) => Class::Refuse(libc::EINVAL),
@@ -36,7 +40,7 @@ pub fn classify(nr: u32, args: &[u64; 6]) -> Class {
 ///
 /// Other special classes reach the deputy only through their handlers.
 #[must_use]
-pub fn travels(class: Class) -> bool {
+pub fn is_forwardable(class: Class) -> bool {
     match class {
         Class::Home => true,
         Class::Local | Class::ComesHome(_) | Class::Refuse(_) => false,
@@ -59,10 +63,10 @@ fn is_local_policy(&[_, _, mode, nodes, _, flags]: &[u64; 6]) -> bool {
 /// Returns whether the seccomp filter lets this call run without involving the warden.
 #[must_use]
 pub fn is_unfiltered(nr: u32, args: &[u64; 6]) -> bool {
-    row(nr).is_some_and(|row| gate(row.class).test(args) == Trap::Allow)
+    row(nr).is_some_and(|row| filter_rule(row.class).evaluate(args) == Trap::Allow)
 }
 
-fn where_if(trap: Trap) -> Class {
+fn class_for_trap(trap: Trap) -> Class {
     if trap == Trap::Notify { Class::Home } else { Class::Local }
 }
 
@@ -74,7 +78,7 @@ pub fn arguments(nr: u32, args: &[u64; 6]) -> Option<[Arg; 6]> {
     let row = row(nr)?;
     let mut out = [Arg::Val; 6];
     out[..row.args.len()].copy_from_slice(row.args);
-    if let Some(commands) = commands::of(row) {
+    if let Some(commands) = commands::for_row(row) {
         out[commands.operand] = commands.look_up(args).1;
     }
     Some(out)
@@ -93,7 +97,7 @@ pub enum Trap {
 
 /// The rule by which the seccomp filter chooses a trap for a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gate {
+pub enum FilterRule {
     /// The trap depends only on the call number.
     Number(Trap),
     /// The trap depends on whether the masked low 32 bits of an argument equal a value.
@@ -111,13 +115,13 @@ pub enum Gate {
     },
 }
 
-impl Gate {
+impl FilterRule {
     /// Returns the trap for a call with these arguments.
     #[must_use]
-    pub fn test(self, args: &[u64; 6]) -> Trap {
+    pub fn evaluate(self, args: &[u64; 6]) -> Trap {
         match self {
-            Gate::Number(trap) => trap,
-            Gate::Bits { arg, mask, value, equal, other } => {
+            FilterRule::Number(trap) => trap,
+            FilterRule::Bits { arg, mask, value, equal, other } => {
                 if args[arg] & u64::from(mask) == u64::from(value) { equal } else { other }
             }
         }
@@ -128,39 +132,51 @@ impl Gate {
 ///
 /// Calls that bring the program home also use `Notify`, because the thread has to wait for the migration.
 #[must_use]
-pub fn gate(class: Class) -> Gate {
+pub fn filter_rule(class: Class) -> FilterRule {
     let special = match class {
-        Class::Local => return Gate::Number(Trap::Allow),
-        Class::Home | Class::ComesHome(_) | Class::Refuse(_) => return Gate::Number(Trap::Notify),
+        Class::Local => return FilterRule::Number(Trap::Allow),
+        Class::Home | Class::ComesHome(_) | Class::Refuse(_) => return FilterRule::Number(Trap::Notify),
         Class::Special(special) => special,
     };
     match special {
         // Shared memory and huge pages would tie the body to its guest. A fixed address may replace a file.
         Special::Mmap => {
             let mask = MAP_ANONYMOUS | MAP_SHARED | MAP_HUGETLB | MAP_FIXED;
-            Gate::Bits { arg: 3, mask, value: MAP_ANONYMOUS, equal: Trap::Allow, other: Trap::Trace }
+            FilterRule::Bits { arg: 3, mask, value: MAP_ANONYMOUS, equal: Trap::Allow, other: Trap::Trace }
         }
         Special::Sleep => {
             let (mask, value) = (TIMER_ABSTIME, TIMER_ABSTIME);
-            Gate::Bits { arg: 1, mask, value, equal: Trap::Allow, other: Trap::Notify }
+            FilterRule::Bits { arg: 1, mask, value, equal: Trap::Allow, other: Trap::Notify }
         }
-        Special::Usage => {
-            Gate::Bits { arg: 0, mask: u32::MAX, value: CHILDREN, equal: Trap::Notify, other: Trap::Trace }
-        }
-        Special::Arch => {
-            Gate::Bits { arg: 0, mask: !0xff, value: ARCH_SHSTK, equal: Trap::Notify, other: Trap::Allow }
-        }
-        Special::Munmap => Gate::Number(Trap::Trace),
-        Special::Clock => {
-            Gate::Bits { arg: 0, mask: PROCESSOR_CLOCK, value: 0, equal: Trap::Allow, other: Trap::Notify }
-        }
+        Special::Rusage => FilterRule::Bits {
+            arg: 0,
+            mask: u32::MAX,
+            value: RUSAGE_CHILDREN,
+            equal: Trap::Notify,
+            other: Trap::Trace,
+        },
+        Special::Arch => FilterRule::Bits {
+            arg: 0,
+            mask: !0xff,
+            value: ARCH_SHSTK,
+            equal: Trap::Notify,
+            other: Trap::Allow,
+        },
+        Special::Munmap => FilterRule::Number(Trap::Trace),
+        Special::Clock => FilterRule::Bits {
+            arg: 0,
+            mask: CPU_CLOCK_BIT,
+            value: 0,
+            equal: Trap::Allow,
+            other: Trap::Notify,
+        },
         Special::Clone(_) | Special::Exec | Special::Exit | Special::ExitGroup | Special::SigReturn => {
-            Gate::Number(Trap::Trace)
+            FilterRule::Number(Trap::Trace)
         }
         Special::Mremap
-        | Special::Exchange
-        | Special::Policy
-        | Special::Lock
+        | Special::ProcessVm
+        | Special::MemPolicy
+        | Special::MemLock
         | Special::SigAction
         | Special::SigMask
         | Special::SigSuspend
@@ -169,7 +185,7 @@ pub fn gate(class: Class) -> Gate {
         | Special::Fcntl
         | Special::SemControl
         | Special::MsgControl
-        | Special::Mirror => Gate::Number(Trap::Notify),
+        | Special::Mirror => FilterRule::Number(Trap::Notify),
     }
 }
 
@@ -179,8 +195,8 @@ const MAP_ANONYMOUS: u32 = 0x20;
 const MAP_HUGETLB: u32 = 0x4_0000;
 const TIMER_ABSTIME: u32 = 1;
 /// This bit is set in the ID of every CPU-time clock. Other clocks with this bit are read through the vDSO.
-const PROCESSOR_CLOCK: u32 = 2;
+const CPU_CLOCK_BIT: u32 = 2;
 /// `ARCH_SHSTK_ENABLE` and the other requests about shadow stacks, without their low byte.
 const ARCH_SHSTK: u32 = 0x5000;
 /// `RUSAGE_CHILDREN`, -1.
-const CHILDREN: u32 = u32::MAX;
+const RUSAGE_CHILDREN: u32 = u32::MAX;

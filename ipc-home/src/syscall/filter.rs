@@ -13,7 +13,7 @@ use std::ops::Range;
 
 use migration::sys::seccomp::ALL_THREADS_FLAGS;
 
-use super::classify::{Gate, Trap, gate};
+use super::classify::{FilterRule, Trap, filter_rule};
 use super::table::{NR_END, row};
 use super::vocabulary::Class;
 
@@ -21,7 +21,10 @@ mod bpf;
 mod read_only;
 
 pub use bpf::Instruction;
-use bpf::{LEAVE, by_range, keep, land, load, return_value, skip_if_below, skip_if_equal, skip_unless_equal};
+use bpf::{
+    EXIT_TREE, and_mask, load, range_search, resolve_exits, return_value, skip_if_below, skip_if_equal,
+    skip_unless_equal,
+};
 pub use read_only::read_only_filter;
 
 /// Builds the seccomp filter for a body.
@@ -35,23 +38,19 @@ pub fn filter() -> Vec<Instruction> {
 /// The filter for a body that must not make these ranges writable.
 #[must_use]
 pub fn filter_for(read_only: &[Range<u64>]) -> Vec<Instruction> {
-    let mut code = guard().to_vec();
+    let mut code = arch_check().to_vec();
     code.extend(read_only::rule(read_only));
-    let first =
-        by_range(
-            &runs(allowed_by_number),
-            |allowed| {
-                if allowed { vec![return_value(RET_ALLOW)] } else { vec![LEAVE] }
-            },
-        );
-    code.extend(land(first));
-    code.extend(by_range(&runs(further), |(gate, nr)| act(gate, nr)));
+    let first = range_search(&runs(allowed_by_number), |allowed| {
+        if allowed { vec![return_value(RET_ALLOW)] } else { vec![EXIT_TREE] }
+    });
+    code.extend(resolve_exits(first));
+    code.extend(range_search(&runs(second_stage_rule), |(rule, nr)| compile_rule(rule, nr)));
     code
 }
 
 /// Returns the prologue that kills the process on a foreign architecture or an x32 call number. It leaves the call
 /// number in the accumulator.
-fn guard() -> [Instruction; 8] {
+fn arch_check() -> [Instruction; 8] {
     [
         load(OFFSET_ARCH),
         skip_if_equal(AUDIT_ARCH_X86_64, 1),
@@ -64,13 +63,13 @@ fn guard() -> [Instruction; 8] {
     ]
 }
 
-fn act(gate: Gate, nr: u32) -> Vec<Instruction> {
-    match gate {
-        Gate::Number(trap) => vec![action(trap, nr)],
-        Gate::Bits { arg, mask, value, equal, other } => {
+fn compile_rule(rule: FilterRule, nr: u32) -> Vec<Instruction> {
+    match rule {
+        FilterRule::Number(trap) => vec![action(trap, nr)],
+        FilterRule::Bits { arg, mask, value, equal, other } => {
             vec![
-                load(low_half(arg)),
-                keep(mask),
+                load(arg_low_half_offset(arg)),
+                and_mask(mask),
                 skip_unless_equal(value, 1),
                 action(equal, nr),
                 action(other, nr),
@@ -88,28 +87,28 @@ fn action(trap: Trap, nr: u32) -> Instruction {
 }
 
 /// Groups consecutive call numbers with the same value into runs. The last run extends to the highest possible number.
-fn runs<T: PartialEq>(meaning: impl Fn(u32) -> T) -> Vec<(u32, T)> {
+fn runs<T: PartialEq>(value: impl Fn(u32) -> T) -> Vec<(u32, T)> {
     let mut runs: Vec<(u32, T)> = Vec::new();
     for nr in 0..=NR_END {
-        let meaning = meaning(nr);
-        if runs.last().is_none_or(|(_, last)| *last != meaning) {
-            runs.push((nr, meaning));
+        let value = value(nr);
+        if runs.last().is_none_or(|(_, last)| *last != value) {
+            runs.push((nr, value));
         }
     }
     runs
 }
 
-fn gate_of(nr: u32) -> Gate {
+fn rule_for(nr: u32) -> FilterRule {
     if i64::from(nr) == libc::SYS_seccomp {
         // The warden adds filters by injected calls, during which it cannot answer a notification.
         let value = ALL_THREADS_FLAGS;
-        return Gate::Bits { arg: 1, mask: u32::MAX, value, equal: Trap::Trace, other: Trap::Notify };
+        return FilterRule::Bits { arg: 1, mask: u32::MAX, value, equal: Trap::Trace, other: Trap::Notify };
     }
-    gate(row(nr).map_or(Class::Refuse(libc::ENOSYS), |row| row.class))
+    filter_rule(row(nr).map_or(Class::Refuse(libc::ENOSYS), |row| row.class))
 }
 
 fn allowed_by_number(nr: u32) -> bool {
-    gate_of(nr) == Gate::Number(Trap::Allow)
+    rule_for(nr) == FilterRule::Number(Trap::Allow)
 }
 
 /// Returns the leaf value for the second search: the rule and, if the rule can trace, the call number to pass to the
@@ -117,14 +116,14 @@ fn allowed_by_number(nr: u32) -> bool {
 ///
 /// Numbers that the first search allows never reach the second. They are treated as `Notify` here to keep the runs
 /// long.
-fn further(nr: u32) -> (Gate, u32) {
-    match gate_of(nr) {
-        Gate::Number(Trap::Allow | Trap::Notify) => (Gate::Number(Trap::Notify), 0),
+fn second_stage_rule(nr: u32) -> (FilterRule, u32) {
+    match rule_for(nr) {
+        FilterRule::Number(Trap::Allow | Trap::Notify) => (FilterRule::Number(Trap::Notify), 0),
         gate => (gate, nr),
     }
 }
 
-fn low_half(arg: usize) -> u32 {
+fn arg_low_half_offset(arg: usize) -> u32 {
     OFFSET_ARGS + 8 * u32::try_from(arg).expect("a system call has at most six arguments")
 }
 

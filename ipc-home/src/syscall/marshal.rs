@@ -2,7 +2,7 @@
 //!
 //! [`gather`] reads everything that a call needs up front, so no buffer costs a second round trip. It lays the bytes
 //! out as they will appear in the *slot*, the shadow thread's part of the deputy's arena, and lists the pointers to
-//! adjust. [`place`] validates the request and fills the slot. After the call has run, [`Placed::collect`] extracts
+//! adjust. [`place`] validates the request and fills the slot. After the call has run, [`PlacedCall::collect`] extracts
 //! what the kernel wrote, and [`Scatter::apply`] copies it into the program's buffers.
 //!
 //! ```text
@@ -31,13 +31,13 @@ mod unusable;
 mod value;
 pub(crate) mod vector;
 
-pub use contained::Contained;
+pub use contained::ContainedCall;
 pub use gather::{GatherError, Inexact, Plan, gather, gather_piece};
-pub use home::{Placed, Refusal, place};
+pub use home::{PlacedCall, Refusal, place};
 pub use memory::{Fault, Memory};
-pub use request::{Anchor, Filled, Fixup, Output, Place, Request, When};
+pub use request::{Anchor, Fixup, Output, OutputCondition, OutputLength, PointerSite, Request};
 pub use scatter::{BadReply, Scatter};
-pub use split::{FileKind, Next, Split, SplitKind};
+pub use split::{FileKind, NextStep, Split, SplitKind};
 
 /// Maximum payload of one call or one piece of a split call, such as the buffer of a `read` or all buffers of a
 /// `recvmmsg`.

@@ -5,23 +5,23 @@
 
 use crate::arrive::mappings::advise;
 use crate::process::batch::Batch;
-use crate::process::foothold::Foothold;
+use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::{Advice, Backing, Layout, Vma};
 
 /// Sets or clears each kind of advice, with one call for each run of consecutive mappings that have the same value.
-pub(crate) fn renew(batch: &mut Batch, layout: &Layout, foothold: Foothold) {
+pub(crate) fn restore(batch: &mut Batch, layout: &Layout, reserved_region: ReservedRegion) {
     // A call may span unmapped addresses, but must not cover the kernel's or homing's own mappings.
     let foreign: Vec<u64> =
-        layout.special.iter().map(|vma| vma.start).chain([foothold.range().start]).collect();
+        layout.special.iter().map(|vma| vma.start).chain([reserved_region.range().start]).collect();
     let are_neighbours = |one: &Vma, next: &Vma| !foreign.iter().any(|at| (one.end..next.start).contains(at));
-    for kind in KINDS {
+    for kind in ADVICE_KINDS {
         for run in layout
             .vmas
             .chunk_by(|one, next| kind(&one.advice) == kind(&next.advice) && are_neighbours(one, next))
         {
             let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
             let advice = kind(&first.advice).unsigned_abs().into();
-            batch.attempt(libc::SYS_madvise, [first.start, last.end - first.start, advice, 0, 0, 0]);
+            batch.push_optional(libc::SYS_madvise, [first.start, last.end - first.start, advice, 0, 0, 0]);
         }
     }
     // Huge page advice cannot be cleared, so it is only set.
@@ -32,7 +32,7 @@ pub(crate) fn renew(batch: &mut Batch, layout: &Layout, foothold: Foothold) {
 }
 
 /// For each kind of advice, a function that returns the `madvise` argument that restores it.
-const KINDS: [fn(&Advice) -> i32; 5] = [
+const ADVICE_KINDS: [fn(&Advice) -> i32; 5] = [
     |advice| if advice.dont_fork { libc::MADV_DONTFORK } else { libc::MADV_DOFORK },
     |advice| if advice.wipe_on_fork { libc::MADV_WIPEONFORK } else { libc::MADV_KEEPONFORK },
     |advice| if advice.dont_dump { libc::MADV_DONTDUMP } else { libc::MADV_DODUMP },

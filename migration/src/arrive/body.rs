@@ -6,17 +6,17 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
 use crate::arrive::init::FamilyInit;
+use crate::arrive::restorer::Restorer;
 use crate::arrive::sharing::SharedMemory;
-use crate::arrive::vessel::{BuildError, Vessel, fetch};
-use crate::arrive::work::Work;
+use crate::arrive::stub::{BuildError, Stub, take_fd};
 use crate::cpu;
 use crate::process::remote::Remote;
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::procfs;
 use crate::sys::{Errno, seccomp};
 use crate::travel::image::{ProcessImage, ThreadImage};
-use crate::travel::reports::Reports;
-use crate::vdso::{Datum, Vdso};
+use crate::travel::uffd_events::UffdEvents;
+use crate::vdso::{Vdso, VvarField};
 
 /// One instruction of a seccomp filter (`struct sock_filter`). The caller supplies the filter; this crate does not
 /// interpret it.
@@ -45,7 +45,7 @@ pub struct BodyThread {
 #[derive(Debug)]
 pub struct Body {
     /// Handles to the process.
-    pub vessel: Settled,
+    pub process: RestoredProcess,
     /// The seccomp listener on which its trapped system calls are received and answered.
     pub listener: OwnedFd,
     /// All threads, with the thread group leader first.
@@ -54,17 +54,17 @@ pub struct Body {
 
 /// The process-wide handles that remain of a stub process once its threads are restored.
 #[derive(Debug)]
-pub struct Settled {
+pub struct RestoredProcess {
     /// The PID at home.
     pub pid: u32,
     /// The PID in the warden's namespace.
-    pub outer: u32,
+    pub outer_pid: u32,
     /// A pidfd, which refers to the process without the risk of PID reuse.
     pub pidfd: OwnedFd,
     /// The open `/proc/PID/mem` of the process.
     pub memory: fs::File,
     /// Source of userfaultfd events: missing pages, forks and writes.
-    pub reports: Reports,
+    pub reports: UffdEvents,
     /// Location of this kernel's vDSO code in the process.
     pub vdso: Vdso,
     /// The shared memory of the process's family.
@@ -78,27 +78,28 @@ impl Body {
     /// # Errors
     /// Fails if any restore step fails.
     pub fn complete(
-        vessel: Vessel,
+        stub: Stub,
         image: &ProcessImage,
         filter: &[FilterInstruction],
         init: &FamilyInit,
         waiter: &Waiter,
     ) -> Result<Body, BuildError> {
-        let Vessel { pid, outer, pidfd, memory, uffd, foothold, leader, vdso, shared, layout: _ } = vessel;
-        let remote = Remote::unfiltered(waiter, leader, (&memory, foothold.code()))?;
-        let mut work = Work { remote, memory, foothold };
-        work.process(image, 0)?;
-        let listener = work.install(filter, &pidfd)?;
+        let Stub { pid, outer_pid, pidfd, memory, uffd, reserved_region, leader, vdso, shared, layout: _ } =
+            stub;
+        let remote = Remote::unfiltered(waiter, leader, (&memory, reserved_region.code()))?;
+        let mut work = Restorer { remote, memory, reserved_region };
+        work.restore_process(image, 0)?;
+        let listener = work.install_filter(filter, &pidfd)?;
         init.keep(listener.as_fd()).map_err(BuildError::Descriptor)?;
         // This is only a scheduler hint, which older kernels do not support.
         let _ = seccomp::wake_on_this_cpu(listener.as_fd());
         for thread in image.threads.iter().skip(1) {
             work.new_thread(thread.tid)?;
         }
-        let Work { remote, memory, .. } = work;
+        let Restorer { remote, memory, .. } = work;
         let mut memory = memory;
         let mut leader = Some(remote.release()?);
-        let outer_tids = if image.threads.len() > 1 { outer_tids(outer)? } else { HashMap::new() };
+        let outer_tids = if image.threads.len() > 1 { outer_tids(outer_pid)? } else { HashMap::new() };
         let mut threads = Vec::new();
         for thread in &image.threads {
             let task = if thread.tid == pid {
@@ -107,61 +108,75 @@ impl Body {
                 let outer_tid = outer_tids.get(&thread.tid).ok_or(TraceError::Died(thread.tid))?;
                 waiter.next(Running::attached(*outer_tid))?.0
             };
-            let remote = Remote::unfiltered(waiter, task, (&memory, foothold.code()))?;
-            let mut work = Work { remote, memory, foothold };
-            work.thread(pid, thread)?;
-            if !vdso.is_the_same_everywhere() {
-                let mut places = cpu::interrupted(&work.memory, thread.registers.rsp);
-                places.push(thread.registers.rip);
-                vdso.spare(&work.memory, &places)?;
-                for (at, datum) in vdso.data_of(&places) {
-                    work.tell(*at, *datum)?;
+            let remote = Remote::unfiltered(waiter, task, (&memory, reserved_region.code()))?;
+            let mut work = Restorer { remote, memory, reserved_region };
+            work.thread_state(pid, thread)?;
+            if !vdso.is_unbridged() {
+                let mut code_addresses = cpu::resume_addresses(&work.memory, thread.registers.rsp);
+                code_addresses.push(thread.registers.rip);
+                vdso.restore_interrupted_entries(&work.memory, &code_addresses)?;
+                for (at, datum) in vdso.fields_needed_by(&code_addresses) {
+                    work.write_clock_value(*at, *datum)?;
                 }
             }
             let task;
-            (task, memory) = settle(work, thread)?;
+            (task, memory) = finish_thread(work, thread)?;
             threads.push(BodyThread { tid: thread.tid, task });
         }
-        let reports = Reports::of(uffd)?;
-        Ok(Body { vessel: Settled { pid, outer, pidfd, memory, reports, vdso, shared }, listener, threads })
+        let reports = UffdEvents::new(uffd)?;
+        Ok(Body {
+            process: RestoredProcess { pid, outer_pid, pidfd, memory, reports, vdso, shared },
+            listener,
+            threads,
+        })
     }
 }
 
 /// Restores a thread's registers and signal mask. This must be the last step for the thread.
-pub(crate) fn settle(work: Work<'_>, thread: &ThreadImage) -> Result<(Stopped, fs::File), BuildError> {
-    let Work { remote, memory, .. } = work;
+pub(crate) fn finish_thread(
+    work: Restorer<'_>,
+    thread: &ThreadImage,
+) -> Result<(Stopped, fs::File), BuildError> {
+    let Restorer { remote, memory, .. } = work;
     let task = remote.release()?;
-    cpu::give_registers(&task, thread, &memory)?;
+    cpu::restore_xstate(&task, thread, &memory)?;
     task.set_mask(thread.mask)?;
     task.set_registers(&thread.registers)?;
     Ok((task, memory))
 }
 
-impl Work<'_> {
+impl Restorer<'_> {
     /// Reads a clock with an injected call and stores the result where home's vDSO code expects it.
-    fn tell(&mut self, at: u64, datum: Datum) -> Result<(), BuildError> {
-        let Some((call, clock)) = datum.question() else { return Ok(()) };
-        let scratch = self.foothold.scratch();
+    fn write_clock_value(&mut self, at: u64, datum: VvarField) -> Result<(), BuildError> {
+        let Some((call, clock)) = datum.query() else { return Ok(()) };
+        let scratch = self.reserved_region.scratch();
         let args = [u64::from(clock.unsigned_abs()), scratch, 0, 0, 0, 0];
-        self.remote.must("reading the clock", call, args)?;
-        let mut answer = [0; 16];
-        self.memory.read_exact_at(&mut answer, scratch)?;
-        Ok(self.memory.write_all_at(&answer, at)?)
+        self.remote.call_checked("reading the clock", call, args)?;
+        let mut timespec = [0; 16];
+        self.memory.read_exact_at(&mut timespec, scratch)?;
+        Ok(self.memory.write_all_at(&timespec, at)?)
     }
 
     /// Installs the seccomp filter and returns its listener. The process does not keep the listener's descriptor.
-    fn install(&mut self, filter: &[FilterInstruction], pidfd: &OwnedFd) -> Result<OwnedFd, BuildError> {
-        let scratch = self.foothold.scratch();
+    fn install_filter(
+        &mut self,
+        filter: &[FilterInstruction],
+        pidfd: &OwnedFd,
+    ) -> Result<OwnedFd, BuildError> {
+        let scratch = self.reserved_region.scratch();
         let code: Vec<u8> = filter.iter().flat_map(|step| step.to_bytes()).collect();
-        self.put(0, &[filter.len() as u64, scratch + FILTER_AT].map(u64::to_le_bytes).concat())?;
-        self.put(FILTER_AT, &code)?;
+        self.write_scratch(
+            0,
+            &[filter.len() as u64, scratch + FILTER_OFFSET].map(u64::to_le_bytes).concat(),
+        )?;
+        self.write_scratch(FILTER_OFFSET, &code)?;
         let args = [seccomp::SET_MODE_FILTER, seccomp::LISTENER_FLAGS, scratch, 0, 0, 0];
-        let number = self.remote.must("installing the seccomp filter", libc::SYS_seccomp, args)?;
-        fetch(&mut self.remote, pidfd, number)
+        let remote_fd = self.remote.call_checked("installing the seccomp filter", libc::SYS_seccomp, args)?;
+        take_fd(&mut self.remote, pidfd, remote_fd)
     }
 
     fn new_thread(&mut self, tid: u32) -> Result<(), BuildError> {
-        let scratch = self.foothold.scratch();
+        let scratch = self.reserved_region.scratch();
         let flags = libc::CLONE_VM
             | libc::CLONE_FS
             | libc::CLONE_FILES
@@ -172,11 +187,11 @@ impl Work<'_> {
         args[0] = flags as u64;
         args[8] = scratch + CLONE_ARGS_BYTES;
         args[9] = 1;
-        self.put(0, &args.map(u64::to_le_bytes).concat())?;
-        self.put(CLONE_ARGS_BYTES, &tid.to_le_bytes())?;
+        self.write_scratch(0, &args.map(u64::to_le_bytes).concat())?;
+        self.write_scratch(CLONE_ARGS_BYTES, &tid.to_le_bytes())?;
         let args = [scratch, CLONE_ARGS_BYTES, 0, 0, 0, 0];
         // A thread that has just exited may still hold its ID for a moment.
-        for _ in 0..TAKEN_RETRIES {
+        for _ in 0..TID_IN_USE_RETRIES {
             match self.remote.call(libc::SYS_clone3, args)? {
                 Ok(_) => return Ok(()),
                 Err(Errno(libc::EEXIST)) => std::thread::yield_now(),
@@ -196,16 +211,16 @@ impl FilterInstruction {
 }
 
 /// Maps the thread IDs of a process in the family's namespace to those in the warden's.
-fn outer_tids(outer: u32) -> Result<HashMap<u32, u32>, BuildError> {
+fn outer_tids(outer_pid: u32) -> Result<HashMap<u32, u32>, BuildError> {
     let mut tids = HashMap::new();
-    for outer_tid in procfs::threads(outer)? {
-        let line = procfs::status_value(&format!("{outer}/task/{outer_tid}"), "NSpid")?;
+    for outer_tid in procfs::threads(outer_pid)? {
+        let line = procfs::status_value(&format!("{outer_pid}/task/{outer_tid}"), "NSpid")?;
         let tid = line.split_whitespace().last().and_then(|word| word.parse::<u32>().ok());
         tids.extend(tid.map(|tid| (tid, outer_tid)));
     }
     Ok(tids)
 }
 
-const FILTER_AT: u64 = 64;
+const FILTER_OFFSET: u64 = 64;
 const CLONE_ARGS_BYTES: u64 = 88;
-const TAKEN_RETRIES: u32 = 10_000;
+const TID_IN_USE_RETRIES: u32 = 10_000;

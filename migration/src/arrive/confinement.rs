@@ -8,13 +8,13 @@ use std::fs::File;
 use std::os::fd::RawFd;
 use std::os::unix::fs::FileExt;
 
-use crate::arrive::vessel::BuildError;
-use crate::process::foothold::Foothold;
+use crate::arrive::stub::BuildError;
 use crate::process::remote::Remote;
+use crate::process::reserved_region::ReservedRegion;
 use crate::sys::Errno;
 
 /// The descriptor number under which a stub process inherits the family's user namespace.
-pub(crate) const FAMILY_NAMESPACE: RawFd = 0;
+pub(crate) const FAMILY_USERNS_FD: RawFd = 0;
 
 /// Drops all privileges that a body must not have.
 ///
@@ -22,22 +22,22 @@ pub(crate) const FAMILY_NAMESPACE: RawFd = 0;
 /// Fails if the kernel refuses a step or the process dies.
 pub(crate) fn confine(
     remote: &mut Remote<'_>,
-    (memory, foothold): (&File, Foothold),
+    (memory, reserved_region): (&File, ReservedRegion),
     user: u32,
 ) -> Result<(), BuildError> {
-    let (family, id) = (u64::from(FAMILY_NAMESPACE.unsigned_abs()), u64::from(user));
+    let (userns_fd, id) = (u64::from(FAMILY_USERNS_FD.unsigned_abs()), u64::from(user));
     let mut must = |what, nr, args: [u64; 3]| {
         let [a, b, c] = args;
-        remote.must(what, nr, [a, b, c, 0, 0, 0])
+        remote.call_checked(what, nr, [a, b, c, 0, 0, 0])
     };
-    let enter = [family, libc::CLONE_NEWUSER.unsigned_abs().into(), 0];
+    let enter = [userns_fd, libc::CLONE_NEWUSER.unsigned_abs().into(), 0];
     must("entering the family's user namespace", libc::SYS_setns, enter)?;
-    must("closing the user namespace descriptor", libc::SYS_close, [family, 0, 0])?;
+    must("closing the user namespace descriptor", libc::SYS_close, [userns_fd, 0, 0])?;
     must("dropping supplementary groups", libc::SYS_setgroups, [0; 3])?;
     must("switching to the family's group ID", libc::SYS_setresgid, [id; 3])?;
     must("switching to the family's user ID", libc::SYS_setresuid, [id; 3])?;
     must("locking the securebits", libc::SYS_prctl, [libc::PR_SET_SECUREBITS as u64, SECURE_BITS, 0])?;
-    for capability in (0..=CAPABILITY_MAX).filter(|capability| *capability != CHECKPOINT_RESTORE) {
+    for capability in (0..=CAPABILITY_MAX).filter(|capability| *capability != CAP_CHECKPOINT_RESTORE) {
         let args = [libc::PR_CAPBSET_DROP as u64, u64::from(capability), 0, 0, 0, 0];
         match remote.call(libc::SYS_prctl, args)? {
             Ok(_) => {}
@@ -48,21 +48,21 @@ pub(crate) fn confine(
     }
     // `struct __user_cap_header_struct`, followed by two data structs (effective, permitted, inheritable).
     let low_high = |mask: u64| [mask & 0xffff_ffff, mask >> 32];
-    let [low, high] = low_high(1 << CHECKPOINT_RESTORE);
+    let [low, high] = low_high(1 << CAP_CHECKPOINT_RESTORE);
     let words = [CAPABILITY_VERSION, 0, low, low, 0, high, high, 0];
     let bytes: Vec<u8> =
         words.iter().flat_map(|word| u32::try_from(*word).unwrap_or(0).to_le_bytes()).collect();
-    memory.write_all_at(&bytes, foothold.scratch())?;
-    let args = [foothold.scratch(), foothold.scratch() + HEADER_BYTES, 0, 0, 0, 0];
-    remote.must("dropping capabilities", libc::SYS_capset, args)?;
+    memory.write_all_at(&bytes, reserved_region.scratch())?;
+    let args = [reserved_region.scratch(), reserved_region.scratch() + HEADER_BYTES, 0, 0, 0, 0];
+    remote.call_checked("dropping capabilities", libc::SYS_capset, args)?;
     // This must follow the change of user, which resets the dumpable flag.
     let args = [libc::PR_SET_DUMPABLE as u64, 0, 0, 0, 0, 0];
-    remote.must("clearing the dumpable flag", libc::SYS_prctl, args)?;
+    remote.call_checked("clearing the dumpable flag", libc::SYS_prctl, args)?;
     Ok(())
 }
 
 /// `CAP_CHECKPOINT_RESTORE` from `linux/capability.h`.
-const CHECKPOINT_RESTORE: u32 = 40;
+const CAP_CHECKPOINT_RESTORE: u32 = 40;
 /// Upper bound for capability numbers, above those of any current kernel.
 const CAPABILITY_MAX: u32 = 63;
 /// `_LINUX_CAPABILITY_VERSION_3`.

@@ -13,13 +13,13 @@
 //! kernel-mode faults. A spawner therefore starts stub processes in the node's user namespace, and they leave it in
 //! [`crate::arrive::vessel`] before they contain anything of the program.
 
-mod founding;
-mod word;
+mod setup;
+mod status;
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-use crate::arrive::groups::Groups;
+use crate::arrive::cgroups::FamilyCgroups;
 use crate::arrive::sharing::SharedMemory;
 use crate::sys::namespaces::{self, NamespaceError};
 use crate::sys::{Errno, fds, signal, spawn};
@@ -49,7 +49,7 @@ pub enum InitError {
     Namespaces(#[from] NamespaceError),
     /// The error text or exit status of a helper process.
     #[error("{0}")]
-    Founding(String),
+    Helper(String),
 }
 
 impl InitError {
@@ -79,30 +79,30 @@ impl FamilyInit {
     /// Fails if a namespace or a process cannot be created.
     pub fn start(
         offsets: ClockOffsets,
-        groups: &Groups,
+        groups: &FamilyCgroups,
         shared_bytes_max: u64,
     ) -> Result<FamilyInit, InitError> {
         let map = std::fs::read_to_string("/proc/self/uid_map");
-        let shared =
-            SharedMemory::up_to(shared_bytes_max).map_err(InitError::step("creating the family's shared memory"))?;
+        let shared = SharedMemory::with_limit(shared_bytes_max)
+            .map_err(InitError::step("creating the family's shared memory"))?;
         let user = family_user(&map.map_err(InitError::step("reading /proc/self/uid_map"))?);
         let pair = || fds::socket_pair().map_err(InitError::step("creating a socket pair"));
-        let ((spawner, theirs), (init, of_init)) = (pair()?, pair()?);
-        let founder = namespaces::fork_child(|| {
-            let way_out = groups.enter();
-            let founded = founding::found_family(
+        let ((spawner, spawner_end), (init, init_end)) = (pair()?, pair()?);
+        let spawner_pid = namespaces::fork_child(|| {
+            let cgroup_exit = groups.enter();
+            let setup_result = setup::set_up_family(
                 offsets,
                 (user, groups.nice()),
-                (theirs.as_fd(), of_init.as_fd()),
+                (spawner_end.as_fd(), init_end.as_fd()),
                 &shared,
-                way_out.descriptors(),
+                cgroup_exit.descriptors(),
             );
-            let status = word::say_why(theirs.as_fd(), founded);
-            way_out.leave();
+            let status = status::report_result(spawner_end.as_fd(), setup_result);
+            cgroup_exit.leave();
             status
         })?;
-        drop((theirs, of_init));
-        word::hear(spawner.as_fd(), founder, "creating the family's namespaces")?;
+        drop((spawner_end, init_end));
+        status::wait_for_done(spawner.as_fd(), spawner_pid, "creating the family's namespaces")?;
         Ok(FamilyInit { spawner, init, user, shared })
     }
 
@@ -125,7 +125,7 @@ impl FamilyInit {
     /// # Errors
     /// Fails if the descriptor cannot be sent.
     pub fn keep(&self, fd: BorrowedFd<'_>) -> Result<(), Errno> {
-        fds::send(self.init.as_fd(), &[KEEP], Some(fd))
+        fds::send(self.init.as_fd(), &[KEEP_FD_COMMAND], Some(fd))
     }
 
     /// Returns the family's shared memory.
@@ -149,27 +149,27 @@ fn family_user(map: &str) -> u32 {
         let (first, _, count) = (numbers.next()?, numbers.next()?, numbers.next()?);
         Some((first, first + count))
     });
-    let own = u64::from(std::process::id());
+    let warden_pid = u64::from(std::process::id());
     let user = match last.max_by_key(|(_, end)| *end) {
         Some((first, end)) if end < first.max(LOCAL_USERS_END) + PIDS_MAX => {
-            end.saturating_sub(1 + own % SMALL_RANGE).max(first + 1)
+            end.saturating_sub(1 + warden_pid % SMALL_RANGE_UIDS).max(first + 1)
         }
-        Some((first, end)) => FAMILY_USERS.clamp(first, end - PIDS_MAX) + own,
-        None => FAMILY_USERS + own,
+        Some((first, end)) => FAMILY_UID_BASE.clamp(first, end - PIDS_MAX) + warden_pid,
+        None => FAMILY_UID_BASE + warden_pid,
     };
     u32::try_from(user).unwrap_or(u32::MAX - 1)
 }
 
 /// Main loop of the init process. Its exit status is ignored.
-fn serve(socket: BorrowedFd<'_>) -> i32 {
+fn run_init(socket: BorrowedFd<'_>) -> i32 {
     if spawn::close_others(&[socket.as_raw_fd()]).is_err() {
         return 1;
     }
-    let mut kept = Vec::new();
+    let mut held_fds = Vec::new();
     let mut command = [0; 1];
     loop {
         match fds::receive(socket, &mut command) {
-            Ok((1, Some(fd))) => kept.push(fd),
+            Ok((1, Some(fd))) => held_fds.push(fd),
             Err(Errno(libc::EINTR)) => {}
             _ => break,
         }
@@ -179,7 +179,7 @@ fn serve(socket: BorrowedFd<'_>) -> i32 {
 }
 
 /// Main loop of the spawner, which starts the family's stub processes as its children. Their exit statuses are ignored.
-fn serve_spawns(socket: BorrowedFd<'_>, stub: BorrowedFd<'_>) {
+fn run_spawner(socket: BorrowedFd<'_>, stub: BorrowedFd<'_>) {
     let mut pid = [0; 4];
     loop {
         match fds::receive(socket, &mut pid) {
@@ -200,14 +200,14 @@ fn serve_spawns(socket: BorrowedFd<'_>, stub: BorrowedFd<'_>) {
 
 /// First user ID for families. It lies above SSSD's mapped IDs (up to 2,000,200,000), subordinate IDs and systemd's
 /// container ranges, and all family IDs stay below systemd's foreign range and 2^31.
-const FAMILY_USERS: u64 = 0x7800_0000;
+const FAMILY_UID_BASE: u64 = 0x7800_0000;
 /// Distributions give local accounts IDs below this value.
 const LOCAL_USERS_END: u64 = 1 << 20;
 /// The kernel's own limit (`PID_MAX_LIMIT`).
 const PIDS_MAX: u64 = 1 << 22;
 /// Number of IDs at the end of a small ID range from which family users are chosen.
-const SMALL_RANGE: u64 = 4096;
-const KEEP: u8 = 1;
+const SMALL_RANGE_UIDS: u64 = 4096;
+const KEEP_FD_COMMAND: u8 = 1;
 
 #[cfg(test)]
 mod tests {
@@ -215,9 +215,9 @@ mod tests {
 
     #[test]
     fn a_family_has_a_user_of_its_own() {
-        let own = std::process::id();
-        assert_eq!(family_user("         0          0 4294967295\n"), 2_013_265_920 + own);
-        assert_eq!(family_user("0 1000000 1000000000\n"), 1_000_000_000 - (1 << 22) + own);
+        let warden_pid = std::process::id();
+        assert_eq!(family_user("         0          0 4294967295\n"), 2_013_265_920 + warden_pid);
+        assert_eq!(family_user("0 1000000 1000000000\n"), 1_000_000_000 - (1 << 22) + warden_pid);
         let small = family_user("0 100000 65536\n");
         assert!((61_000..65_536).contains(&small), "{small}");
         assert_eq!(family_user("0 1000 1\n"), 1);

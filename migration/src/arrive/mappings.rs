@@ -7,7 +7,7 @@ use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
 use crate::sys::pagemap;
 use crate::travel::image::{Advice, Backing, Layout, Vma};
-use crate::travel::pages::Run;
+use crate::travel::pages::PageRun;
 
 /// Maps one VMA as private anonymous memory, whatever it is at home.
 pub(crate) fn map(batch: &mut Batch, vma: &Vma) {
@@ -20,13 +20,13 @@ pub(crate) fn map(batch: &mut Batch, vma: &Vma) {
     }
     let protection = u64::from(vma.protection);
     let args = [vma.start, vma.len(), protection, flags as u64, u64::MAX, 0];
-    batch.must("mapping memory", libc::SYS_mmap, args);
+    batch.push_required("mapping memory", libc::SYS_mmap, args);
     advise(batch, vma);
 }
 
 /// Returns a writable staging mapping at another address for the content of `vma`. The kernel refuses writable mappings
 /// larger than the machine's memory, so sparse memory and large address reservations get `MAP_NORESERVE`.
-pub(crate) fn stand_in(vma: &Vma, Range { start, end }: Range<u64>) -> Vma {
+pub(crate) fn staging_mapping(vma: &Vma, Range { start, end }: Range<u64>) -> Vma {
     let is_reservation =
         vma.protection & libc::PROT_WRITE.unsigned_abs() == 0 && vma.len() >= RESERVATION_BYTES_MIN;
     let advice = Advice { no_reserve: vma.advice.no_reserve || is_reservation, ..Advice::default() };
@@ -36,7 +36,11 @@ pub(crate) fn stand_in(vma: &Vma, Range { start, end }: Range<u64>) -> Vma {
 
 /// Restores the protection and advice of a staging mapping that has been moved to its final address.
 pub(crate) fn restore(batch: &mut Batch, vma: &Vma) {
-    batch.must("setting memory protection", libc::SYS_mprotect, [vma.start, vma.len(), vma.protection.into(), 0, 0, 0]);
+    batch.push_required(
+        "setting memory protection",
+        libc::SYS_mprotect,
+        [vma.start, vma.len(), vma.protection.into(), 0, 0, 0],
+    );
     advise(batch, vma);
 }
 
@@ -53,7 +57,7 @@ pub(crate) fn advise(batch: &mut Batch, vma: &Vma) {
     ];
     for (_, advice) in wanted.into_iter().filter(|(set, _)| *set) {
         // Advice does not affect content, so a kernel that lacks it only loses speed.
-        batch.attempt(libc::SYS_madvise, [vma.start, vma.len(), advice as u64, 0, 0, 0]);
+        batch.push_optional(libc::SYS_madvise, [vma.start, vma.len(), advice as u64, 0, 0, 0]);
     }
 }
 
@@ -61,37 +65,37 @@ pub(crate) fn advise(batch: &mut Batch, vma: &Vma) {
 /// be dropped. It faults no pages in, because some may have to be fetched from home.
 pub(crate) fn lock(batch: &mut Batch, layout: &Layout) {
     for vma in layout.vmas.iter().filter(|vma| vma.advice.locked) {
-        batch.attempt(libc::SYS_mlock2, [vma.start, vma.len(), libc::MLOCK_ONFAULT.into(), 0, 0, 0]);
+        batch.push_optional(libc::SYS_mlock2, [vma.start, vma.len(), libc::MLOCK_ONFAULT.into(), 0, 0, 0]);
     }
 }
 
 /// Discards pages, as if they had never been written. This also works in a deputy whose new mappings are locked by
 /// `mlockall`.
-pub(crate) fn drop_pages(batch: &mut Batch, gone: &[Run]) {
-    for run in gone {
+pub(crate) fn drop_pages(batch: &mut Batch, runs: &[PageRun]) {
+    for run in runs {
         let args = [run.start, run.bytes() as u64, libc::MADV_DONTNEED_LOCKED as u64, 0, 0, 0];
-        batch.must("discarding pages", libc::SYS_madvise, args);
+        batch.push_required("discarding pages", libc::SYS_madvise, args);
     }
 }
 
 /// Reinstalls guard pages, but only if this kernel's pagemap can report them; otherwise the program could not migrate
 /// again. The program also runs without them.
-pub(crate) fn guard(remote: &mut Remote<'_>, layout: &Layout) -> Result<(), TraceError> {
-    if pagemap::guard() == 0 {
+pub(crate) fn install_guards(remote: &mut Remote<'_>, layout: &Layout) -> Result<(), TraceError> {
+    if pagemap::guard_category() == 0 {
         return Ok(());
     }
     let mut batch = Batch::default();
     for run in &layout.guards {
         let args = [run.start, run.bytes() as u64, GUARD_INSTALL, 0, 0, 0];
-        batch.attempt(libc::SYS_madvise, args);
+        batch.push_optional(libc::SYS_madvise, args);
     }
     batch.run(remote)
 }
 
 /// Removes the guard pages of a mapping that a deputy has kept, since the body may have removed them. `MADV_DONTNEED` does not.
-pub(crate) fn unguard(batch: &mut Batch, range: Range<u64>) {
-    if pagemap::guard() != 0 {
-        batch.attempt(libc::SYS_madvise, [range.start, range.end - range.start, GUARD_REMOVE, 0, 0, 0]);
+pub(crate) fn remove_guards(batch: &mut Batch, range: Range<u64>) {
+    if pagemap::guard_category() != 0 {
+        batch.push_optional(libc::SYS_madvise, [range.start, range.end - range.start, GUARD_REMOVE, 0, 0, 0]);
     }
 }
 

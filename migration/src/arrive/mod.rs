@@ -3,13 +3,13 @@
 
 mod advice;
 pub mod body;
+pub mod cgroups;
 pub(crate) mod confinement;
-pub mod groups;
 pub(crate) mod huge_pages;
 pub mod init;
 pub(crate) mod mappings;
-pub(crate) mod mend;
+pub(crate) mod merge;
 pub(crate) mod relayout;
+pub mod restorer;
 pub mod sharing;
-pub mod vessel;
-pub mod work;
+pub mod stub;

@@ -5,7 +5,7 @@ use crate::travel::image::{Backing, Vma};
 
 /// A mapping that currently exists in the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct ExistingMapping {
     /// Start address.
     pub start: u64,
     /// End address (exclusive).
@@ -13,41 +13,41 @@ pub(crate) struct Held {
     /// Protection as `PROT_*` bits.
     pub protection: u32,
     /// What backs the mapping. It can be kept only if the target has the same kind.
-    pub kind: Kind,
+    pub kind: MappingKind,
 }
 
 /// The kind of memory that backs a mapping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum MappingKind {
     /// Private anonymous memory.
-    Own,
+    Private,
     /// A file mapping at home, or the userfaultfd-backed mapping that replaces it at a guest.
     FromHome,
     /// Shared memory: the object's number, and the address that its offset 0 would have.
     Shared { memory: u64, base: u64, writes: bool },
 }
 
-impl From<&Vma> for Kind {
-    fn from(vma: &Vma) -> Kind {
+impl From<&Vma> for MappingKind {
+    fn from(vma: &Vma) -> MappingKind {
         match vma.backing {
-            Backing::Zero | Backing::Stack => Kind::Own,
-            Backing::Home => Kind::FromHome,
+            Backing::Zero | Backing::Stack => MappingKind::Private,
+            Backing::Home => MappingKind::FromHome,
             Backing::Shared { memory, offset, writes } => {
-                Kind::Shared { memory, base: vma.start.wrapping_sub(offset), writes }
+                MappingKind::Shared { memory, base: vma.start.wrapping_sub(offset), writes }
             }
         }
     }
 }
 
-impl From<&Vma> for Held {
-    fn from(vma: &Vma) -> Held {
-        Held { start: vma.start, end: vma.end, protection: vma.protection, kind: vma.into() }
+impl From<&Vma> for ExistingMapping {
+    fn from(vma: &Vma) -> ExistingMapping {
+        ExistingMapping { start: vma.start, end: vma.end, protection: vma.protection, kind: vma.into() }
     }
 }
 
 /// One change to the address space.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum LayoutStep {
     /// Unmap the range.
     Unmap(u64, u64),
     /// Change the protection of the range.
@@ -56,19 +56,19 @@ pub(crate) enum Step {
     Map(Vma),
 }
 
-impl Step {
+impl LayoutStep {
     /// Adds the step's call to `batch`. A new mapping is returned instead, because home and guest create mappings
     /// differently.
-    pub(crate) fn change(self, batch: &mut Batch) -> Option<Vma> {
+    pub(crate) fn apply(self, batch: &mut Batch) -> Option<Vma> {
         match self {
-            Step::Unmap(start, end) => {
-                batch.must("unmapping memory", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0]);
+            LayoutStep::Unmap(start, end) => {
+                batch.push_required("unmapping memory", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0]);
             }
-            Step::Protect(start, end, protection) => {
+            LayoutStep::Protect(start, end, protection) => {
                 let args = [start, end - start, u64::from(protection), 0, 0, 0];
-                batch.must("setting memory protection", libc::SYS_mprotect, args);
+                batch.push_required("setting memory protection", libc::SYS_mprotect, args);
             }
-            Step::Map(vma) => return Some(vma),
+            LayoutStep::Map(vma) => return Some(vma),
         }
         None
     }
@@ -76,42 +76,45 @@ impl Step {
 
 /// Returns the steps that turn `existing` into `wanted`, in an executable order. Memory of the same kind at the same
 /// addresses is kept. Both lists must be sorted.
-pub(crate) fn plan(held: &[Held], wanted: &[Vma]) -> Vec<Step> {
+pub(crate) fn plan(existing: &[ExistingMapping], wanted: &[Vma]) -> Vec<LayoutStep> {
     let mut steps = Vec::new();
-    for there in held {
-        let mut at = there.start;
-        let later = wanted[wanted.partition_point(|vma| vma.end <= there.start)..].iter();
-        for vma in later.take_while(|vma| vma.start < there.end).filter(|vma| Kind::from(*vma) == there.kind)
+    for mapping in existing {
+        let mut cursor = mapping.start;
+        let later = wanted[wanted.partition_point(|vma| vma.end <= mapping.start)..].iter();
+        for vma in later
+            .take_while(|vma| vma.start < mapping.end)
+            .filter(|vma| MappingKind::from(*vma) == mapping.kind)
         {
-            let (start, end) = (vma.start.max(at), vma.end.min(there.end));
+            let (start, end) = (vma.start.max(cursor), vma.end.min(mapping.end));
             if start >= end {
                 continue;
             }
-            if at < start {
-                steps.push(Step::Unmap(at, start));
+            if cursor < start {
+                steps.push(LayoutStep::Unmap(cursor, start));
             }
-            if vma.protection != there.protection {
-                steps.push(Step::Protect(start, end, vma.protection));
+            if vma.protection != mapping.protection {
+                steps.push(LayoutStep::Protect(start, end, vma.protection));
             }
-            at = end;
+            cursor = end;
         }
-        if at < there.end {
-            steps.push(Step::Unmap(at, there.end));
+        if cursor < mapping.end {
+            steps.push(LayoutStep::Unmap(cursor, mapping.end));
         }
     }
     for vma in wanted {
-        let mut at = vma.start;
-        let later = held[held.partition_point(|there| there.end <= vma.start)..].iter();
-        for there in
-            later.take_while(|there| there.start < vma.end).filter(|there| there.kind == Kind::from(vma))
+        let mut cursor = vma.start;
+        let later = existing[existing.partition_point(|mapping| mapping.end <= vma.start)..].iter();
+        for mapping in later
+            .take_while(|mapping| mapping.start < vma.end)
+            .filter(|mapping| mapping.kind == MappingKind::from(vma))
         {
-            if at < there.start {
-                steps.push(Step::Map(vma.part(at, there.start)));
+            if cursor < mapping.start {
+                steps.push(LayoutStep::Map(vma.part(cursor, mapping.start)));
             }
-            at = at.max(there.end);
+            cursor = cursor.max(mapping.end);
         }
-        if at < vma.end {
-            steps.push(Step::Map(vma.part(at, vma.end)));
+        if cursor < vma.end {
+            steps.push(LayoutStep::Map(vma.part(cursor, vma.end)));
         }
     }
     steps
@@ -121,8 +124,13 @@ pub(crate) fn plan(held: &[Held], wanted: &[Vma]) -> Vec<Step> {
 mod tests {
     use super::*;
 
-    fn held(start: u64, end: u64, protection: u32, from_home: bool) -> Held {
-        Held { start, end, protection, kind: if from_home { Kind::FromHome } else { Kind::Own } }
+    fn existing(start: u64, end: u64, protection: u32, from_home: bool) -> ExistingMapping {
+        ExistingMapping {
+            start,
+            end,
+            protection,
+            kind: if from_home { MappingKind::FromHome } else { MappingKind::Private },
+        }
     }
 
     fn vma(start: u64, end: u64, protection: u32, backing: Backing) -> Vma {
@@ -131,28 +139,35 @@ mod tests {
 
     #[test]
     fn file_mappings_survive_where_the_body_still_has_them() {
-        let steps = plan(&[held(0x1000, 0x5000, 1, true)], &[vma(0x2000, 0x4000, 1, Backing::Home)]);
-        assert_eq!(steps, [Step::Unmap(0x1000, 0x2000), Step::Unmap(0x4000, 0x5000)]);
+        let steps = plan(&[existing(0x1000, 0x5000, 1, true)], &[vma(0x2000, 0x4000, 1, Backing::Home)]);
+        assert_eq!(steps, [LayoutStep::Unmap(0x1000, 0x2000), LayoutStep::Unmap(0x4000, 0x5000)]);
     }
 
     #[test]
     fn changed_protection_follows_and_other_memory_is_replaced() {
         let heap = vma(0x7000, 0xa000, 3, Backing::Zero);
         let steps = plan(
-            &[held(0x1000, 0x2000, 1, true), held(0x7000, 0x8000, 1, true)],
+            &[existing(0x1000, 0x2000, 1, true), existing(0x7000, 0x8000, 1, true)],
             &[vma(0x1000, 0x2000, 5, Backing::Home), heap.clone()],
         );
-        assert_eq!(steps, [Step::Protect(0x1000, 0x2000, 5), Step::Unmap(0x7000, 0x8000), Step::Map(heap)]);
+        assert_eq!(
+            steps,
+            [
+                LayoutStep::Protect(0x1000, 0x2000, 5),
+                LayoutStep::Unmap(0x7000, 0x8000),
+                LayoutStep::Map(heap)
+            ]
+        );
     }
 
     #[test]
     fn memory_that_grew_on_both_sides_keeps_its_middle() {
-        let steps = plan(&[held(0x4000, 0x6000, 3, false)], &[vma(0x2000, 0x9000, 3, Backing::Stack)]);
+        let steps = plan(&[existing(0x4000, 0x6000, 3, false)], &[vma(0x2000, 0x9000, 3, Backing::Stack)]);
         assert_eq!(
             steps,
             [
-                Step::Map(vma(0x2000, 0x4000, 3, Backing::Stack)),
-                Step::Map(vma(0x6000, 0x9000, 3, Backing::Stack))
+                LayoutStep::Map(vma(0x2000, 0x4000, 3, Backing::Stack)),
+                LayoutStep::Map(vma(0x6000, 0x9000, 3, Backing::Stack))
             ]
         );
     }
@@ -160,16 +175,19 @@ mod tests {
     #[test]
     fn one_mapping_may_become_several_and_several_one() {
         let split = [vma(0x1000, 0x2000, 3, Backing::Zero), vma(0x2000, 0x3000, 0, Backing::Zero)];
-        assert_eq!(plan(&[held(0x1000, 0x3000, 3, false)], &split), [Step::Protect(0x2000, 0x3000, 0)]);
+        assert_eq!(
+            plan(&[existing(0x1000, 0x3000, 3, false)], &split),
+            [LayoutStep::Protect(0x2000, 0x3000, 0)]
+        );
         let joined = [vma(0x1000, 0x3000, 3, Backing::Zero)];
-        let parts = split.each_ref().map(Held::from);
-        assert_eq!(plan(&parts, &joined), [Step::Protect(0x2000, 0x3000, 3)]);
+        let parts = split.each_ref().map(ExistingMapping::from);
+        assert_eq!(plan(&parts, &joined), [LayoutStep::Protect(0x2000, 0x3000, 3)]);
     }
 
     /// For any two layouts, applying the plan to the first yields the second, and no step touches memory that another
     /// step has already finalised.
     #[test]
-    fn every_plan_leads_to_what_is_wanted() {
+    fn every_plan_produces_the_target_layout() {
         let mut state = 7u64;
         let mut random = |below: u64| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -177,42 +195,43 @@ mod tests {
         };
         for _ in 0..2000 {
             let mut layout = || {
-                let mut at = 0;
+                let mut cursor = 0;
                 let mut vmas = Vec::new();
-                while at < 40 {
-                    let start = at + random(4);
+                while cursor < 40 {
+                    let start = cursor + random(4);
                     let end = start + 1 + random(8);
                     let shared = Backing::Shared { memory: random(2), offset: start + 100, writes: true };
                     let backing =
                         [Backing::Home, Backing::Zero, shared][usize::try_from(random(3)).unwrap_or(0)];
                     vmas.push(vma(start, end, u32::try_from(random(3)).unwrap_or(0), backing));
-                    at = end;
+                    cursor = end;
                 }
                 vmas
             };
             let (before, wanted) = (layout(), layout());
-            let mut pages: Vec<Option<(u32, Kind)>> = vec![None; 64];
-            let mut set = |start: u64, end: u64, value: Option<(u32, Kind)>, expected: Option<bool>| {
-                for page in start..end {
-                    let page = &mut pages[usize::try_from(page).unwrap_or(0)];
-                    assert_eq!(page.is_some(), expected.unwrap_or(page.is_some()));
-                    *page = value;
-                }
-            };
+            let mut pages: Vec<Option<(u32, MappingKind)>> = vec![None; 64];
+            let mut set =
+                |start: u64, end: u64, value: Option<(u32, MappingKind)>, expected: Option<bool>| {
+                    for page in start..end {
+                        let page = &mut pages[usize::try_from(page).unwrap_or(0)];
+                        assert_eq!(page.is_some(), expected.unwrap_or(page.is_some()));
+                        *page = value;
+                    }
+                };
             for vma in &before {
-                set(vma.start, vma.end, Some((vma.protection, Kind::from(vma))), Some(false));
+                set(vma.start, vma.end, Some((vma.protection, MappingKind::from(vma))), Some(false));
             }
-            let held: Vec<Held> = before.iter().map(Held::from).collect();
-            for step in plan(&held, &wanted) {
+            let existing: Vec<ExistingMapping> = before.iter().map(ExistingMapping::from).collect();
+            for step in plan(&existing, &wanted) {
                 match step {
-                    Step::Unmap(start, end) => set(start, end, None, Some(true)),
-                    Step::Protect(start, end, protection) => {
-                        let held = before.iter().find(|vma| vma.start <= start && end <= vma.end);
-                        let kind = held.map_or(Kind::Own, Kind::from);
+                    LayoutStep::Unmap(start, end) => set(start, end, None, Some(true)),
+                    LayoutStep::Protect(start, end, protection) => {
+                        let existing = before.iter().find(|vma| vma.start <= start && end <= vma.end);
+                        let kind = existing.map_or(MappingKind::Private, MappingKind::from);
                         set(start, end, Some((protection, kind)), Some(true));
                     }
-                    Step::Map(vma) => {
-                        let value = Some((vma.protection, Kind::from(&vma)));
+                    LayoutStep::Map(vma) => {
+                        let value = Some((vma.protection, MappingKind::from(&vma)));
                         set(vma.start, vma.end, value, Some(false));
                     }
                 }
@@ -220,7 +239,8 @@ mod tests {
             let mut expected = vec![None; 64];
             for vma in &wanted {
                 for page in vma.start..vma.end {
-                    expected[usize::try_from(page).unwrap_or(0)] = Some((vma.protection, Kind::from(vma)));
+                    expected[usize::try_from(page).unwrap_or(0)] =
+                        Some((vma.protection, MappingKind::from(vma)));
                 }
             }
             assert_eq!(pages, expected);

@@ -31,14 +31,14 @@ struct Inner {
     /// The same file opened read-only, for read-only mappings.
     read_only: File,
     /// The objects, indexed by slot. Released slots are reused.
-    memories: Mutex<Vec<Option<Memory>>>,
+    objects: Mutex<Vec<Option<SharedObject>>>,
     /// Limit on the total size of all objects. It is needed because pages that arrive from another node are not charged
     /// to the family's cgroup.
     bytes_max: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Memory {
+struct SharedObject {
     number: u64,
     bytes: u64,
 }
@@ -48,17 +48,17 @@ impl SharedMemory {
     ///
     /// # Errors
     /// Fails if the memfd cannot be created.
-    pub fn up_to(bytes_max: u64) -> io::Result<SharedMemory> {
+    pub fn with_limit(bytes_max: u64) -> io::Result<SharedMemory> {
         let flags = MemfdFlags::CLOEXEC;
         // `NOEXEC_SEAL` is required where `vm.memfd_noexec` is 2, but unknown before Linux 6.3.
-        let made = memfd_create(NAME, flags | MemfdFlags::NOEXEC_SEAL).or_else(|error| match error {
+        let memfd = memfd_create(NAME, flags | MemfdFlags::NOEXEC_SEAL).or_else(|error| match error {
             Errno::INVAL => memfd_create(NAME, flags),
             error => Err(error),
         });
-        let file = File::from(made?);
-        file.set_len(PART_BYTES * PARTS_MAX)?;
+        let file = File::from(memfd?);
+        file.set_len(SLOT_BYTES * SLOTS_MAX)?;
         let read_only = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        Ok(SharedMemory(Arc::new(Inner { file, read_only, memories: Mutex::default(), bytes_max })))
+        Ok(SharedMemory(Arc::new(Inner { file, read_only, objects: Mutex::default(), bytes_max })))
     }
 
     /// Returns the descriptors that every process of the family inherits as [`WRITABLE_FD`] and [`READABLE_FD`].
@@ -76,32 +76,32 @@ impl SharedMemory {
     ///
     /// # Errors
     /// Fails if the family's shared memory limit would be exceeded.
-    pub fn make_room(&self, number: u64, bytes: u64) -> io::Result<Range<u64>> {
-        let mut memories = self.lock();
+    pub fn allocate(&self, number: u64, bytes: u64) -> io::Result<Range<u64>> {
+        let mut objects = self.lock();
         let others =
-            memories.iter().flatten().filter(|memory| memory.number != number).map(|memory| memory.bytes);
-        let is_too_much = others.fold(bytes, u64::saturating_add) > self.0.bytes_max.min(PART_BYTES);
-        let at = part_of(&memories, number)
-            .or_else(|| memories.iter().position(Option::is_none))
-            .unwrap_or(memories.len());
-        if is_too_much || at as u64 >= PARTS_MAX {
+            objects.iter().flatten().filter(|memory| memory.number != number).map(|memory| memory.bytes);
+        let exceeds_limit = others.fold(bytes, u64::saturating_add) > self.0.bytes_max.min(SLOT_BYTES);
+        let slot = slot_of(&objects, number)
+            .or_else(|| objects.iter().position(Option::is_none))
+            .unwrap_or(objects.len());
+        if exceeds_limit || slot as u64 >= SLOTS_MAX {
             return Err(io::Error::other("its shared memory exceeds this node's limit for one family"));
         }
-        match memories.get_mut(at) {
-            Some(part) => *part = Some(Memory { number, bytes }),
-            None => memories.push(Some(Memory { number, bytes })),
+        match objects.get_mut(slot) {
+            Some(part) => *part = Some(SharedObject { number, bytes }),
+            None => objects.push(Some(SharedObject { number, bytes })),
         }
-        let start = at as u64 * PART_BYTES;
+        let start = slot as u64 * SLOT_BYTES;
         Ok(start..start + bytes)
     }
 
     /// Returns the byte range of an object in the file, if it is allocated.
     #[must_use]
-    pub fn place(&self, number: u64) -> Option<Range<u64>> {
-        let memories = self.lock();
-        let at = part_of(&memories, number)?;
-        let start = at as u64 * PART_BYTES;
-        Some(start..start + memories[at]?.bytes)
+    pub fn range_of(&self, number: u64) -> Option<Range<u64>> {
+        let objects = self.lock();
+        let slot = slot_of(&objects, number)?;
+        let start = slot as u64 * SLOT_BYTES;
+        Some(start..start + objects[slot]?.bytes)
     }
 
     /// Returns the numbers of all allocated objects, mapped or not.
@@ -113,26 +113,26 @@ impl SharedMemory {
     /// Frees an object that no process will use again. Returns false if it is not allocated or cannot be freed.
     #[must_use]
     pub fn release(&self, number: u64) -> bool {
-        let mut memories = self.lock();
-        let Some(at) = part_of(&memories, number) else { return false };
-        let start = at as u64 * PART_BYTES;
-        shared::free(self.file(), start..start + PART_BYTES).is_ok() && memories[at].take().is_some()
+        let mut objects = self.lock();
+        let Some(slot) = slot_of(&objects, number) else { return false };
+        let start = slot as u64 * SLOT_BYTES;
+        shared::punch_hole(self.file(), start..start + SLOT_BYTES).is_ok() && objects[slot].take().is_some()
     }
 
     /// Returns the numbers of the objects that a process has mapped.
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn mapped_in(&self, outer: u32) -> io::Result<Vec<u64>> {
-        let maps = procfs::maps(outer)?.into_iter().filter(|map| map.name == MAPPED_NAME);
-        Ok(maps.filter_map(|map| Some(self.at(map.offset)?.0)).collect())
+    pub fn mapped_in(&self, outer_pid: u32) -> io::Result<Vec<u64>> {
+        let maps = procfs::maps(outer_pid)?.into_iter().filter(|map| map.name == MAPPED_NAME);
+        Ok(maps.filter_map(|map| Some(self.object_at(map.offset)?.0)).collect())
     }
 
     /// Translates a file offset into an object number and an offset within that object.
     #[must_use]
-    pub fn at(&self, offset: u64) -> Option<(u64, u64)> {
-        let part = usize::try_from(offset / PART_BYTES).ok()?;
-        Some((self.lock().get(part)?.as_ref()?.number, offset % PART_BYTES))
+    pub fn object_at(&self, offset: u64) -> Option<(u64, u64)> {
+        let part = usize::try_from(offset / SLOT_BYTES).ok()?;
+        Some((self.lock().get(part)?.as_ref()?.number, offset % SLOT_BYTES))
     }
 
     /// Maps part of an object into a process, replacing any existing mapping.
@@ -149,24 +149,24 @@ impl SharedMemory {
     pub(crate) fn add_mapping(&self, batch: &mut Batch, vma: &Vma, replaces: bool) {
         let Backing::Shared { memory, offset, writes } = vma.backing else { return };
         // An unknown object gets an invalid offset, so that the kernel refuses the mapping.
-        let start = self.place(memory).map_or(u64::MAX, |place| place.start);
-        let how = if replaces { libc::MAP_FIXED } else { libc::MAP_FIXED_NOREPLACE };
+        let start = self.range_of(memory).map_or(u64::MAX, |range| range.start);
+        let fixed_flag = if replaces { libc::MAP_FIXED } else { libc::MAP_FIXED_NOREPLACE };
         let reserve = if vma.advice.no_reserve { libc::MAP_NORESERVE } else { 0 };
-        let flags = (libc::MAP_SHARED | how | reserve) as u64;
-        let descriptor = if writes { WRITABLE } else { READABLE };
+        let flags = (libc::MAP_SHARED | fixed_flag | reserve) as u64;
+        let descriptor = if writes { WRITABLE_FD } else { READABLE_FD };
         let file = u64::from(descriptor.unsigned_abs());
         let args = [vma.start, vma.len(), vma.protection.into(), flags, file, start.saturating_add(offset)];
-        batch.must("mapping shared memory", libc::SYS_mmap, args);
+        batch.push_required("mapping shared memory", libc::SYS_mmap, args);
         advise(batch, vma);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Option<Memory>>> {
-        self.0.memories.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Vec<Option<SharedObject>>> {
+        self.0.objects.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn part_of(memories: &[Option<Memory>], number: u64) -> Option<usize> {
-    memories.iter().position(|part| part.is_some_and(|memory| memory.number == number))
+fn slot_of(objects: &[Option<SharedObject>], number: u64) -> Option<usize> {
+    objects.iter().position(|part| part.is_some_and(|memory| memory.number == number))
 }
 
 /// Compares by identity, since each family has exactly one instance.
@@ -179,32 +179,32 @@ impl PartialEq for SharedMemory {
 impl Eq for SharedMemory {}
 
 /// The descriptor numbers under which a family's processes inherit the shared memory file.
-pub(crate) const WRITABLE: RawFd = 1;
-pub(crate) const READABLE: RawFd = 2;
+pub(crate) const WRITABLE_FD: RawFd = 1;
+pub(crate) const READABLE_FD: RawFd = 2;
 
 /// The name of the shared memory file in `/proc/PID/maps`.
 pub const MAPPED_NAME: &str = "/memfd:homing-shared (deleted)";
 const NAME: &str = "homing-shared";
 
 /// Size of one slot: 1 TiB, so that an access past the end of an object stays within its slot.
-const PART_BYTES: u64 = 1 << 40;
+const SLOT_BYTES: u64 = 1 << 40;
 /// Maximum number of slots, limited by the maximum file size.
-const PARTS_MAX: u64 = 1 << 22;
+const SLOTS_MAX: u64 = 1 << 22;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn each_has_a_place_and_all_together_no_more_than_they_may() {
-        let shared = SharedMemory::up_to(64 << 10).unwrap();
-        assert_eq!(shared.make_room(7, 32 << 10).unwrap(), 0..32 << 10);
-        assert_eq!(shared.make_room(9, 32 << 10).unwrap().start, PART_BYTES);
-        assert!(shared.make_room(8, 4096).is_err());
-        assert_eq!(shared.make_room(9, 16 << 10).unwrap(), PART_BYTES..PART_BYTES + (16 << 10));
-        assert_eq!(shared.make_room(8, 4096).unwrap().start, 2 * PART_BYTES);
-        assert_eq!(shared.at(PART_BYTES + 8192), Some((9, 8192)));
-        assert_eq!((shared.at(3 * PART_BYTES), shared.place(5)), (None, None));
-        assert_eq!(shared.place(7), Some(0..32 << 10));
+    fn each_object_gets_a_slot_and_the_total_is_limited() {
+        let shared = SharedMemory::with_limit(64 << 10).unwrap();
+        assert_eq!(shared.allocate(7, 32 << 10).unwrap(), 0..32 << 10);
+        assert_eq!(shared.allocate(9, 32 << 10).unwrap().start, SLOT_BYTES);
+        assert!(shared.allocate(8, 4096).is_err());
+        assert_eq!(shared.allocate(9, 16 << 10).unwrap(), SLOT_BYTES..SLOT_BYTES + (16 << 10));
+        assert_eq!(shared.allocate(8, 4096).unwrap().start, 2 * SLOT_BYTES);
+        assert_eq!(shared.object_at(SLOT_BYTES + 8192), Some((9, 8192)));
+        assert_eq!((shared.object_at(3 * SLOT_BYTES), shared.range_of(5)), (None, None));
+        assert_eq!(shared.range_of(7), Some(0..32 << 10));
     }
 }

@@ -7,25 +7,25 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use crate::arrive::body::settle;
-use crate::arrive::mappings::{drop_pages, guard, unguard};
-use crate::arrive::relayout::{Held, Kind, plan};
-use crate::arrive::vessel::BuildError;
-use crate::arrive::work::Work;
-use crate::arrive::{huge_pages, mend};
+use crate::arrive::body::finish_thread;
+use crate::arrive::mappings::{drop_pages, install_guards, remove_guards};
+use crate::arrive::relayout::{ExistingMapping, MappingKind, plan};
+use crate::arrive::restorer::Restorer;
+use crate::arrive::stub::BuildError;
+use crate::arrive::{huge_pages, merge};
 use crate::back::signals;
 use crate::back::staging::Staging;
 use crate::leave::deputize::ShadowThread;
 use crate::process::batch::Batch;
-use crate::process::foothold::Foothold;
-use crate::process::landing::SYSCALL;
+use crate::process::call_site::SYSCALL;
 use crate::process::remote::Remote;
+use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::procfs::{self, MapLine};
 use crate::sys::procvm;
 use crate::sys::ptrace::OPTIONS;
 use crate::travel::image::{Backing, Layout, ProcessImage, Vma};
-use crate::travel::pages::{PAGE_BYTES, Run};
+use crate::travel::pages::{PAGE_BYTES, PageRun};
 use crate::vdso::Vdso;
 
 /// Changes the deputy's mappings to the body's layout and moves staged memory to its final addresses. The remaining
@@ -33,20 +33,20 @@ use crate::vdso::Vdso;
 ///
 /// # Errors
 /// Fails if the deputy dies, or if the layout has a file mapping that the deputy does not have.
-pub fn lay_out(
+pub fn apply_layout(
     pid: u32,
     leader: Stopped,
-    (layout, gone): (&Layout, &[Run]),
-    foothold: Foothold,
+    (layout, discarded): (&Layout, &[PageRun]),
+    reserved_region: ReservedRegion,
     staging: &mut Staging,
     waiter: &Waiter,
 ) -> Result<Stopped, BuildError> {
     staging.check(layout)?;
-    let mut remote = Remote::trapping(waiter, leader, foothold.code())?;
+    let mut remote = Remote::trapping(waiter, leader, reserved_region.code())?;
     let (mut batch, mut new) = (Batch::default(), Vec::new());
-    let held = files_only(pid, &mut batch, foothold, staging)?;
-    for step in plan(&held, &as_at_home(layout)) {
-        let Some(vma) = step.change(&mut batch) else { continue };
+    let existing = keep_only_file_mappings(pid, &mut batch, reserved_region, staging)?;
+    for step in plan(&existing, &home_view(layout)) {
+        let Some(vma) = step.apply(&mut batch) else { continue };
         if vma.backing == Backing::Home {
             let range = format!("{:x}-{:x}", vma.start, vma.end);
             return Err(io::Error::other(format!("home has no file mapped at {range}")).into());
@@ -54,19 +54,19 @@ pub fn lay_out(
         new.push(vma);
     }
     batch.run(&mut remote)?;
-    staging.place(&mut remote, layout, &new)?;
+    staging.move_into_place(&mut remote, layout, &new)?;
     staging.clear(&mut remote)?;
-    huge_pages::prevent(&mut remote, layout, gone)?;
+    huge_pages::prevent(&mut remote, layout, discarded)?;
     let mut drops = Batch::default();
-    drop_pages(&mut drops, gone);
+    drop_pages(&mut drops, discarded);
     drops.run(&mut remote)?;
-    mend::whole(&mut remote, pid, layout)?;
-    guard(&mut remote, layout)?;
+    merge::merge_split_mappings(&mut remote, pid, layout)?;
+    install_guards(&mut remote, layout)?;
     Ok(remote.release()?)
 }
 
 /// Converts the layout to its form at home, where shared memory counts as a file mapping that the deputy has kept.
-fn as_at_home(layout: &Layout) -> Vec<Vma> {
+fn home_view(layout: &Layout) -> Vec<Vma> {
     let is_shared = |vma: &Vma| matches!(vma.backing, Backing::Shared { .. });
     let at_home =
         |vma: &Vma| Vma { backing: if is_shared(vma) { Backing::Home } else { vma.backing }, ..vma.clone() };
@@ -74,30 +74,30 @@ fn as_at_home(layout: &Layout) -> Vec<Vma> {
 }
 
 /// Unmaps all anonymous memory that is not staged and discards private copies of file pages. Returns the file mappings.
-fn files_only(
+fn keep_only_file_mappings(
     pid: u32,
     batch: &mut Batch,
-    foothold: Foothold,
+    reserved_region: ReservedRegion,
     staging: &Staging,
-) -> Result<Vec<Held>, BuildError> {
-    let mut held = Vec::new();
+) -> Result<Vec<ExistingMapping>, BuildError> {
+    let mut existing = Vec::new();
     for map in procfs::maps(pid)? {
         let MapLine { start, end, protection, inode, .. } = map;
-        if map.is_special() || foothold.range().contains(&start) || staging.holds(start) {
+        if map.is_special() || reserved_region.range().contains(&start) || staging.contains(start) {
             continue;
         }
         if inode == 0 {
-            batch.must("unmapping memory", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0]);
+            batch.push_required("unmapping memory", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0]);
             continue;
         }
         // Discard the private copies that forwarded calls made by writing to program memory at home. A locked mapping
         // keeps them.
         let args = [start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0];
-        batch.attempt(libc::SYS_madvise, args);
-        unguard(batch, start..end);
-        held.push(Held { start, end, protection, kind: Kind::FromHome });
+        batch.push_optional(libc::SYS_madvise, args);
+        remove_guards(batch, start..end);
+        existing.push(ExistingMapping { start, end, protection, kind: MappingKind::FromHome });
     }
-    Ok(held)
+    Ok(existing)
 }
 
 /// Restores the state of every thread and detaches from all of them. `shadows` and the image must list the same
@@ -105,42 +105,42 @@ fn files_only(
 ///
 /// # Errors
 /// Fails if a thread dies in the meantime.
-pub fn let_go(
+pub fn restore_and_detach(
     mut image: ProcessImage,
     shadows: Vec<ShadowThread>,
-    foothold: Foothold,
+    reserved_region: ReservedRegion,
     waiter: &Waiter,
 ) -> Result<(), BuildError> {
     let pid = image.pid;
     let open =
         || -> io::Result<File> { OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem")) };
-    signals::put_ahead(&mut image)?;
+    signals::move_to_leader_queue(&mut image)?;
     let indices: HashMap<u32, usize> = image.threads.iter().map(|thread| thread.tid).zip(0..).collect();
-    let mut settled = Vec::new();
+    let mut restored = Vec::new();
     for ShadowThread { tid, task } in shadows {
-        let remote = Remote::trapping(waiter, task, foothold.code())?;
-        let mut work = Work { remote, memory: open()?, foothold };
+        let remote = Remote::trapping(waiter, task, reserved_region.code())?;
+        let mut restorer = Restorer { remote, memory: open()?, reserved_region };
         if tid == pid {
-            work.process(&image, signals::kept_actions(&image)?)?;
+            restorer.restore_process(&image, signals::kept_actions(&image)?)?;
         }
         let thread = &mut image.threads[*indices.get(&tid).ok_or(TraceError::Died(tid))?];
-        signals::take_later(&mut work, thread)?;
-        work.thread(pid, thread)?;
-        let (task, _) = settle(work, thread)?;
-        settled.push(task);
+        signals::dequeue_newer(&mut restorer, thread)?;
+        restorer.thread_state(pid, thread)?;
+        let (task, _) = finish_thread(restorer, thread)?;
+        restored.push(task);
     }
-    leave_no_trace(&image, &mut settled, foothold, waiter)?;
+    unmap_reserved_region(&image, &mut restored, reserved_region, waiter)?;
     // Clear `PTRACE_O_EXITKILL` on all threads first: a thread killed by another one cannot be detached, and must not
     // get a SIGKILL when this process exits.
-    settled.iter().try_for_each(|task| task.set_options(OPTIONS))?;
+    restored.iter().try_for_each(|task| task.set_options(OPTIONS))?;
     // A fatal signal kills the other threads only once its target thread has dequeued it. Until then they must not run,
     // or one could exit with 0.
     let crashing = signals::crashing_thread(&image);
-    settled.sort_by_key(|task| Some(task.tid()) != crashing);
-    let killed_by = Instant::now() + CRASH_WAIT_MAX;
-    for task in settled {
+    restored.sort_by_key(|task| Some(task.tid()) != crashing);
+    let crash_deadline = Instant::now() + CRASH_WAIT_MAX;
+    for task in restored {
         if crashing.is_some_and(|tid| tid != task.tid()) {
-            while task.registers().is_ok() && Instant::now() < killed_by {
+            while task.registers().is_ok() && Instant::now() < crash_deadline {
                 std::thread::sleep(CRASH_POLL);
             }
         }
@@ -154,40 +154,40 @@ pub fn let_go(
 }
 
 /// Unmaps the reserved region with a `syscall` instruction outside it, because the code page cannot unmap itself.
-fn leave_no_trace(
+fn unmap_reserved_region(
     image: &ProcessImage,
-    settled: &mut [Stopped],
-    foothold: Foothold,
+    restored: &mut [Stopped],
+    reserved_region: ReservedRegion,
     waiter: &Waiter,
 ) -> Result<(), BuildError> {
-    let Some(leader) = settled.first_mut() else { return Ok(()) };
-    let (pid, range) = (image.pid, foothold.range());
+    let Some(leader) = restored.first_mut() else { return Ok(()) };
+    let (pid, range) = (image.pid, reserved_region.range());
     let missing = || io::Error::other("cannot find a syscall instruction in the program");
-    let at = match Vdso::of(pid)?.syscall() {
+    let at = match Vdso::read(pid)?.syscall_address() {
         Some(at) => at,
         None => syscall_in_text(pid, &range)?.ok_or_else(missing)?,
     };
-    with(leader, |task| {
+    with_owned_task(leader, |task| {
         // The registers may request a system call restart; `Remote::restore` puts them back exactly.
         let mut remote = Remote::stepping(waiter, task, at)?;
         // Every earlier injected call ends in a trap, which resets an ignored SIGTRAP to its default action.
         if let Some((_, action)) = image.actions.iter().find(|(signal, _)| *signal == libc::SIGTRAP) {
-            procvm::write(pid, foothold.scratch(), &action.to_bytes()).map_err(io::Error::from)?;
-            let args = [libc::SIGTRAP as u64, foothold.scratch(), 0, 8, 0, 0];
-            remote.must("setting the action of SIGTRAP", libc::SYS_rt_sigaction, args)?;
+            procvm::write(pid, reserved_region.scratch(), &action.to_bytes()).map_err(io::Error::from)?;
+            let args = [libc::SIGTRAP as u64, reserved_region.scratch(), 0, 8, 0, 0];
+            remote.call_checked("setting the action of SIGTRAP", libc::SYS_rt_sigaction, args)?;
         }
         let args = [range.start, range.end - range.start, 0, 0, 0, 0];
-        remote.must("unmapping the reserved region", libc::SYS_munmap, args)?;
-        Ok(remote.leave()?)
+        remote.call_checked("unmapping the reserved region", libc::SYS_munmap, args)?;
+        Ok(remote.restore()?)
     })
 }
 
 /// Finds a `syscall` instruction in the program's own code, for kernels without a vDSO.
-fn syscall_in_text(pid: u32, own: &Range<u64>) -> io::Result<Option<u64>> {
+fn syscall_in_text(pid: u32, reserved: &Range<u64>) -> io::Result<Option<u64>> {
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let is_text = |map: &MapLine| {
         let executable = map.protection & libc::PROT_EXEC.unsigned_abs() != 0;
-        executable && !map.is_special() && !own.contains(&map.start)
+        executable && !map.is_special() && !reserved.contains(&map.start)
     };
     for map in procfs::maps(pid)?.into_iter().filter(is_text) {
         let mut page = [0; PAGE_BYTES];
@@ -202,13 +202,13 @@ fn syscall_in_text(pid: u32, own: &Range<u64>) -> io::Result<Option<u64>> {
 }
 
 /// Passes a stopped thread by value to `action` and stores the thread that it returns.
-fn with(
+fn with_owned_task(
     task: &mut Stopped,
-    work: impl FnOnce(Stopped) -> Result<Stopped, BuildError>,
+    action: impl FnOnce(Stopped) -> Result<Stopped, BuildError>,
 ) -> Result<(), BuildError> {
     let tid = task.tid();
-    let lent = std::mem::replace(task, crate::process::tracee::Running::attached(tid).stopped());
-    *task = work(lent)?;
+    let owned = std::mem::replace(task, crate::process::tracee::Running::attached(tid).stopped());
+    *task = action(owned)?;
     Ok(())
 }
 
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_has_a_call_of_its_own() {
+    fn a_syscall_instruction_is_found_in_program_text() {
         let at = syscall_in_text(std::process::id(), &(0..0)).unwrap().unwrap();
         let mut found = [0; 2];
         File::open("/proc/self/mem").unwrap().read_exact_at(&mut found, at).unwrap();

@@ -4,9 +4,9 @@
 
 use std::io;
 
-use crate::arrive::vessel::BuildError;
-use crate::arrive::work::Work;
-use crate::process::landing::HealingArea;
+use crate::arrive::restorer::Restorer;
+use crate::arrive::stub::BuildError;
+use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Remote;
 use crate::process::tracee::{Stopped, Waiter};
 use crate::procfs;
@@ -27,13 +27,17 @@ pub fn ignore_trap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildError
     // No code of the program has run, so nothing below its stack pointer is in use.
     let (pid, at) = (task.tid(), task.registers()?.rsp - 64);
     let action = SignalAction { handler: libc::SIG_IGN as u64, ..SignalAction::default() };
-    let (Ok(area), Ok(())) = (HealingArea::find(pid), procvm::write(pid, at, &action.to_bytes())) else {
+    let (Ok(area), Ok(())) = (RecoveryArea::find(pid), procvm::write(pid, at, &action.to_bytes())) else {
         tracing::warn!(pid, "the new program does not inherit an ignored SIGTRAP");
         return Ok(task);
     };
-    let mut remote = Remote::healing(waiter, task, &area)?;
-    remote.must("ignoring SIGTRAP", libc::SYS_rt_sigaction, [libc::SIGTRAP as u64, at, 0, 8, 0, 0])?;
-    Ok(remote.leave()?)
+    let mut remote = Remote::recoverable(waiter, task, &area)?;
+    remote.call_checked(
+        "ignoring SIGTRAP",
+        libc::SYS_rt_sigaction,
+        [libc::SIGTRAP as u64, at, 0, 8, 0, 0],
+    )?;
+    Ok(remote.restore()?)
 }
 
 /// Returns whether `count` more real-time signals can be queued for a process, with headroom for signals sent in the
@@ -41,41 +45,46 @@ pub fn ignore_trap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildError
 ///
 /// # Errors
 /// Fails if the process has exited.
-pub fn have_room(pid: u32, count: usize) -> io::Result<bool> {
+pub fn has_queue_space(pid: u32, count: usize) -> io::Result<bool> {
     let queue = procfs::status_value(&pid.to_string(), "SigQ")?;
     let numbers = queue.split_once('/').and_then(|(used, limit)| used.parse().ok().zip(limit.parse().ok()));
     let (used, limit): (usize, usize) = numbers.ok_or(io::ErrorKind::InvalidData)?;
-    Ok(used + count <= limit - limit / SPARE_PART)
+    Ok(used + count <= limit - limit / HEADROOM_DIVISOR)
 }
 
 /// Moves process-wide real-time signals to the leader thread's queue if they could be overtaken at home, either by a
 /// signal that is already pending or by their sender's next one.
-pub(super) fn put_ahead(image: &mut ProcessImage) -> io::Result<()> {
-    if real_time(&image.pending) == 0 {
+pub(super) fn move_to_leader_queue(image: &mut ProcessImage) -> io::Result<()> {
+    if real_time_set(&image.pending) == 0 {
         return Ok(());
     }
     let pid = image.pid;
-    let is_foreign = |raw: &&Vec<u8>| SigInfo::of(raw).is_some_and(|info| info.sender() != pid.cast_signed());
-    let contested = procfs::signals(pid)?.waiting() | real_time(image.pending.iter().filter(is_foreign));
+    let is_foreign =
+        |raw: &&Vec<u8>| SigInfo::from_bytes(raw).is_some_and(|info| info.sender() != pid.cast_signed());
+    let contested = procfs::signals(pid)?.pending() | real_time_set(image.pending.iter().filter(is_foreign));
     if let Some(first) = image.threads.iter_mut().find(|thread| thread.tid == pid) {
-        first.pending.extend(image.pending.extract_if(.., |raw| real_time([&*raw]) & contested != 0));
+        first.pending.extend(image.pending.extract_if(.., |raw| real_time_set([&*raw]) & contested != 0));
     }
     Ok(())
 }
 
 /// Dequeues a thread's real-time signals at home and appends them to those that it brings, so that they are requeued in
 /// order.
-pub(super) fn take_later(work: &mut Work<'_>, thread: &mut ThreadImage) -> Result<(), BuildError> {
-    let brought = real_time(&thread.pending);
+pub(super) fn dequeue_newer(restorer: &mut Restorer<'_>, thread: &mut ThreadImage) -> Result<(), BuildError> {
+    let brought = real_time_set(&thread.pending);
     if brought == 0 {
         return Ok(());
     }
     let waiting = ptrace::pending_signals(thread.tid, Queue::Thread, usize::MAX).map_err(io::Error::from)?;
     for info in waiting.into_iter().filter(|info| brought & bit(info.signo()) != 0) {
         // The arguments of `rt_sigtimedwait`: the signal set and a zero timeout.
-        work.put(0, &[bit(info.signo()), 0, 0].map(u64::to_le_bytes).concat())?;
-        let set = work.foothold.scratch();
-        work.remote.must("dequeueing a pending signal", libc::SYS_rt_sigtimedwait, [set, 0, set + 8, 8, 0, 0])?;
+        restorer.write_scratch(0, &[bit(info.signo()), 0, 0].map(u64::to_le_bytes).concat())?;
+        let set = restorer.reserved_region.scratch();
+        restorer.remote.call_checked(
+            "dequeueing a pending signal",
+            libc::SYS_rt_sigtimedwait,
+            [set, 0, set + 8, 8, 0, 0],
+        )?;
         thread.pending.push(info.0.to_vec());
     }
     Ok(())
@@ -91,7 +100,7 @@ pub(super) fn kept_actions(image: &ProcessImage) -> io::Result<u64> {
         if action.handler == libc::SIG_IGN as u64 {
             // An ignored signal is pending only while blocked. Otherwise set the action again, since the program can
             // read back its flags.
-            kept |= bit(*number) & deputy.ignored & deputy.waiting();
+            kept |= bit(*number) & deputy.ignored & deputy.pending();
         }
     }
     Ok(kept)
@@ -100,19 +109,22 @@ pub(super) fn kept_actions(image: &ProcessImage) -> io::Result<u64> {
 /// Returns the thread whose first signal will kill the process with a core dump, if there is one.
 pub(super) fn crashing_thread(image: &ProcessImage) -> Option<u32> {
     let is_default =
-        |number: i32| image.actions.iter().all(|(known, action)| *known != number || action.handler == 0);
+        |number: i32| image.actions.iter().all(|(signal, action)| *signal != number || action.handler == 0);
     let crashes = |thread: &&ThreadImage| {
-        let first = thread.pending.first().and_then(|raw| SigInfo::of(raw)).map(|info| info.signo());
+        let first = thread.pending.first().and_then(|raw| SigInfo::from_bytes(raw)).map(|info| info.signo());
         first.is_some_and(|number| is_in(DUMPED_AT_HOME & !thread.mask, number) && is_default(number))
     };
     image.threads.iter().find(crashes).map(|thread| thread.tid)
 }
 
 /// Returns the set of real-time signal numbers among these signals.
-pub fn real_time<'a>(signals: impl IntoIterator<Item = &'a Vec<u8>>) -> u64 {
-    signals.into_iter().filter_map(|raw| SigInfo::of(raw)).fold(0, |set, info| set | bit(info.signo()))
+pub fn real_time_set<'a>(signals: impl IntoIterator<Item = &'a Vec<u8>>) -> u64 {
+    signals
+        .into_iter()
+        .filter_map(|raw| SigInfo::from_bytes(raw))
+        .fold(0, |set, info| set | bit(info.signo()))
         & REAL_TIME
 }
 
 /// One part in this many of `RLIMIT_SIGPENDING` is kept free as headroom.
-const SPARE_PART: usize = 8;
+const HEADROOM_DIVISOR: usize = 8;

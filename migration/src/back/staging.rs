@@ -16,13 +16,13 @@ use rangemap::{RangeMap, RangeSet};
 
 use crate::addresses::{STAGED_END, STAGED_LOW, stage_distances};
 use crate::arrive::huge_pages;
-use crate::arrive::mappings::{map, restore, stand_in};
-use crate::arrive::vessel::BuildError;
+use crate::arrive::mappings::{map, restore, staging_mapping};
+use crate::arrive::stub::BuildError;
 use crate::process::batch::Batch;
-use crate::process::remote::{Remote, moving};
+use crate::process::remote::{Remote, mremap_args};
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Backing, Layout, Vma};
-use crate::travel::pages::Run;
+use crate::travel::pages::PageRun;
 
 /// The staged memory of one deputy, indexed by final address.
 #[derive(Debug, Default)]
@@ -35,25 +35,25 @@ pub struct Staging {
 
 /// Memory whose final range is `[start, end)` and that is currently mapped at `staged_at`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct StagedRange {
     /// Final start address.
     pub start: u64,
     /// Final end address (exclusive).
     pub end: u64,
     /// Current start address in the staging area.
-    pub at: u64,
+    pub staged_at: u64,
 }
 
 impl Staging {
     /// Returns all staged ranges with their current addresses.
     #[must_use]
-    pub fn pieces(&self) -> Vec<Piece> {
-        let piece = |(part, distance): (&Range<u64>, &i64)| Piece {
+    pub fn ranges(&self) -> Vec<StagedRange> {
+        let to_range = |(part, distance): (&Range<u64>, &i64)| StagedRange {
             start: part.start,
             end: part.end,
-            at: part.start.wrapping_add_signed(*distance),
+            staged_at: part.start.wrapping_add_signed(*distance),
         };
-        self.staged.iter().map(piece).collect()
+        self.staged.iter().map(to_range).collect()
     }
 
     /// Creates staging mappings for the layout's anonymous memory that has none yet. The pages of `holes` stay
@@ -65,18 +65,20 @@ impl Staging {
         &mut self,
         remote: &mut Remote<'_>,
         layout: &Layout,
-        holes: &[Run],
+        holes: &[PageRun],
     ) -> Result<(), BuildError> {
         self.check(layout)?;
         self.stage(remote, layout, layout.vmas.iter().filter(|vma| vma.backing == Backing::Zero))?;
-        let staged = |hole: &Run| Some(hole.start.wrapping_add_signed(*self.staged.get(&hole.start)?));
+        let staged = |hole: &PageRun| Some(hole.start.wrapping_add_signed(*self.staged.get(&hole.start)?));
         Ok(huge_pages::prevent_at(remote, &holes.iter().filter_map(staged).collect::<Vec<_>>())?)
     }
 
     /// Fails if the program has mapped something at addresses that were chosen for the stage before. The next attempt avoids them.
     pub(crate) fn check(&self, layout: &Layout) -> io::Result<()> {
         if layout.vmas.iter().any(|vma| self.occupied.overlaps(&(vma.start..vma.end))) {
-            return Err(io::Error::other("the program has just mapped memory at addresses that homing chose for staging"));
+            return Err(io::Error::other(
+                "the program has just mapped memory at addresses that homing chose for staging",
+            ));
         }
         // Staged pages cannot become part of a stack, and would be lost. Release 162d9ef sends them for one that is growing.
         let is_staged = |vma: &Vma| self.staged.overlaps(&(vma.start..vma.end));
@@ -96,19 +98,19 @@ impl Staging {
         for vma in vmas {
             let gaps: Vec<_> = self.staged.gaps(&(vma.start..vma.end)).collect();
             for part in gaps {
-                let Some(place) = self.reserve(&part, layout) else { continue };
+                let Some(staging_range) = self.reserve(&part, layout) else { continue };
                 // This is exactly one call per part, since a staging mapping has no advice.
-                map(&mut batch, &stand_in(vma, place.clone()));
-                parts.push((part, place));
+                map(&mut batch, &staging_mapping(vma, staging_range.clone()));
+                parts.push((part, staging_range));
             }
         }
         // If mapping a part failed, the memory there belongs to the program. Forget the part, so that `clear` does not
         // unmap it.
         let mut parts = parts.into_iter();
         batch.run_with(remote, |is_mapped| {
-            if let Some((part, place)) = parts.next().filter(|_| !is_mapped) {
+            if let Some((part, staging_range)) = parts.next().filter(|_| !is_mapped) {
                 self.staged.remove(part);
-                self.occupied.remove(place);
+                self.occupied.remove(staging_range);
             }
         })
     }
@@ -117,18 +119,19 @@ impl Staging {
     fn reserve(&mut self, part: &Range<u64>, layout: &Layout) -> Option<Range<u64>> {
         let neighbours =
             [part.start.wrapping_sub(1), part.end].map(|address| self.staged.get(&address).copied());
-        let (distance, place) =
+        let (distance, staging_range) =
             neighbours.into_iter().flatten().chain(stage_distances()).find_map(|distance| {
-                let place =
+                let staging_range =
                     part.start.checked_add_signed(distance)?..part.end.checked_add_signed(distance)?;
-                let is_on_stage = STAGED_LOW <= place.start && place.end <= STAGED_END;
-                let is_free =
-                    is_on_stage && !self.occupied.overlaps(&place) && !is_near_mapping(&place, layout);
-                is_free.then_some((distance, place))
+                let is_in_staging_area = STAGED_LOW <= staging_range.start && staging_range.end <= STAGED_END;
+                let is_free = is_in_staging_area
+                    && !self.occupied.overlaps(&staging_range)
+                    && !is_near_mapping(&staging_range, layout);
+                is_free.then_some((distance, staging_range))
             })?;
         self.staged.insert(part.clone(), distance);
-        self.occupied.insert(place.clone());
-        Some(place)
+        self.occupied.insert(staging_range.clone());
+        Some(staging_range)
     }
 
     /// Creates these mappings at their final addresses. If any part of a mapping is staged, the rest is staged too and
@@ -136,7 +139,7 @@ impl Staging {
     ///
     /// # Errors
     /// Fails if the deputy dies.
-    pub(crate) fn place(
+    pub(crate) fn move_into_place(
         &mut self,
         remote: &mut Remote<'_>,
         layout: &Layout,
@@ -154,37 +157,37 @@ impl Staging {
             // A mapping that consists of several parts is merged afterwards.
             for (part, distance) in self.staged.overlapping(&range) {
                 let part = vma.part(part.start.max(vma.start), part.end.min(vma.end));
-                let at = part.start.wrapping_add_signed(*distance);
-                moves.attempt(libc::SYS_mremap, moving(at, part.len(), part.start));
-                moved.push((at, part));
+                let staged_at = part.start.wrapping_add_signed(*distance);
+                moves.push_optional(libc::SYS_mremap, mremap_args(staged_at, part.len(), part.start));
+                moved.push((staged_at, part));
             }
-            self.staged.gaps(&range).for_each(|gap| map(&mut rest, &stand_in(vma, gap)));
+            self.staged.gaps(&range).for_each(|gap| map(&mut rest, &staging_mapping(vma, gap)));
             restore(&mut rest, vma);
         }
         let mut results = Vec::new();
         moves.run_with(remote, |has_moved| results.push(has_moved))?;
-        for ((at, part), has_moved) in moved.into_iter().zip(results) {
+        for ((staged_at, part), has_moved) in moved.into_iter().zip(results) {
             // `mremap` fails if the kernel did not merge parts that were staged at different times.
             if !has_moved {
-                self.move_by_parts(remote, at, &part)?;
+                self.move_by_parts(remote, staged_at, &part)?;
             }
             self.staged.remove(part.start..part.end);
-            self.occupied.remove(at..at + part.len());
+            self.occupied.remove(staged_at..staged_at + part.len());
         }
         rest.run(remote)
     }
 
     /// Moves a range by halving it until `mremap` succeeds, in the worst case page by page.
-    fn move_by_parts(&self, remote: &mut Remote<'_>, at: u64, vma: &Vma) -> Result<(), TraceError> {
+    fn move_by_parts(&self, remote: &mut Remote<'_>, staged_at: u64, vma: &Vma) -> Result<(), TraceError> {
         let mut parts = vec![(0, vma.len())];
         while let Some((offset, size)) = parts.pop() {
-            let args = moving(at + offset, size, vma.start + offset);
+            let args = mremap_args(staged_at + offset, size, vma.start + offset);
             if remote.call(libc::SYS_mremap, args)?.is_ok() {
                 continue;
             }
             let half = size / 2 / PAGE * PAGE;
             if half == 0 {
-                remote.must("moving staged memory", libc::SYS_mremap, args)?;
+                remote.call_checked("moving staged memory", libc::SYS_mremap, args)?;
                 continue;
             }
             parts.push((offset, half));
@@ -198,8 +201,12 @@ impl Staging {
     /// # Errors
     /// Fails if the deputy dies.
     pub fn clear(&mut self, remote: &mut Remote<'_>) -> Result<(), TraceError> {
-        for Piece { start, end, at } in self.pieces() {
-            remote.must("unmapping the staging area", libc::SYS_munmap, [at, end - start, 0, 0, 0, 0])?;
+        for StagedRange { start, end, staged_at } in self.ranges() {
+            remote.call_checked(
+                "unmapping the staging area",
+                libc::SYS_munmap,
+                [staged_at, end - start, 0, 0, 0, 0],
+            )?;
         }
         *self = Staging::default();
         Ok(())
@@ -207,14 +214,14 @@ impl Staging {
 
     /// Returns whether this address lies in a staging mapping.
     #[must_use]
-    pub fn holds(&self, address: u64) -> bool {
+    pub fn contains(&self, address: u64) -> bool {
         self.occupied.contains(&address)
     }
 }
 
 /// Returns whether a range overlaps a mapping, or lies where the program's next mappings are likely to be.
-fn is_near_mapping(place: &Range<u64>, layout: &Layout) -> bool {
-    let (start, end) = (place.start - MARGIN, place.end + MARGIN);
+fn is_near_mapping(staging_range: &Range<u64>, layout: &Layout) -> bool {
+    let (start, end) = (staging_range.start - MARGIN, staging_range.end + MARGIN);
     let next = layout.vmas.get(layout.vmas.partition_point(|vma| vma.end <= start));
     next.is_some_and(|vma| vma.start < end)
         || layout.special.iter().any(|vma| start < vma.end && vma.start < end)
@@ -255,22 +262,24 @@ mod tests {
         // Every tebibyte has a mapping, so the first choice is always occupied.
         let layout = layout(&(0..128).map(|number| number << 40).collect::<Vec<_>>());
         let mut staging = Staging::default();
-        let reserve = |vma: &Vma| staging.reserve(&(vma.start..vma.end), &layout).expect("no staging address was found");
+        let reserve = |vma: &Vma| {
+            staging.reserve(&(vma.start..vma.end), &layout).expect("no staging address was found")
+        };
         let mut places: Vec<_> = layout.vmas.iter().map(reserve).collect();
         places.sort_by_key(|place| place.start);
         assert!(places.is_sorted_by(|below, above| below.end <= above.start));
-        assert!(places.iter().all(|place| staging.holds(place.start) && staging.holds(place.end - 1)));
+        assert!(places.iter().all(|place| staging.contains(place.start) && staging.contains(place.end - 1)));
         staging.check(&layout).unwrap();
     }
 
     #[test]
-    fn neighbours_stay_neighbours_and_a_later_mapping_on_the_stage_is_noticed() {
+    fn adjacent_ranges_stay_adjacent_and_a_later_collision_is_detected() {
         for start in [0x40_0000, 0x14f0_0000_0000, 0x2aaa_aaaa_b000, 0x5555_5555_4000, 0x7f00_0000_0000] {
             let (mut staging, own) = (Staging::default(), layout(&[start]));
-            let at = staging.reserve(&(start..start + PAGE), &own).unwrap().start;
+            let staged_at = staging.reserve(&(start..start + PAGE), &own).unwrap().start;
             staging.reserve(&(start + PAGE..start + 3 * PAGE), &own).unwrap();
-            assert_eq!(staging.pieces(), [Piece { start, end: start + 3 * PAGE, at }]);
-            assert!(staging.check(&layout(&[at + PAGE])).is_err());
+            assert_eq!(staging.ranges(), [StagedRange { start, end: start + 3 * PAGE, staged_at }]);
+            assert!(staging.check(&layout(&[staged_at + PAGE])).is_err());
         }
     }
 }

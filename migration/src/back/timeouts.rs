@@ -8,9 +8,9 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use crate::leave::waits::Call;
+use crate::leave::waits::BlockedCall;
+use crate::process::call_site::restart_spurious_eintr;
 use crate::process::deadline::{Deadline, is_interruption};
-use crate::process::landing::without_leak;
 use crate::process::tracee::{Running, TraceError, Waiter};
 use crate::procfs;
 use crate::sys::Errno;
@@ -44,26 +44,26 @@ pub(crate) fn tag_call(
     registers: &mut Registers,
 ) -> Option<TimedWait> {
     // With another code the call has not begun, or the kernel keeps its deadline.
-    let starts_again = [RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER].contains(&registers.rax.cast_signed());
-    if !starts_again || registers.orig_rax != deadline.nr {
+    let will_restart = [RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER].contains(&registers.rax.cast_signed());
+    if !will_restart || registers.orig_rax != deadline.nr {
         return None;
     }
     registers.orig_rax = deadline.tag();
     let waited = Duration::from_millis(deadline.timeout_ms).saturating_sub(deadline.left());
-    (waited >= NOTICEABLE).then_some(TimedWait { pid, tid, deadline })
+    (waited >= WAITED_MIN).then_some(TimedWait { pid, tid, deadline })
 }
 
 /// Blocks until every call has returned, interrupting those that reach their deadline.
 ///
 /// # Errors
 /// Fails if this process cannot wait for tracees.
-pub fn end_in_time(waits: &[TimedWait]) -> Result<(), Errno> {
-    let (waiter, began) = (Waiter::new()?, Instant::now());
-    let mut open: Vec<_> = waits.iter().map(|wait| (*wait, None)).collect();
+pub fn enforce_deadlines(waits: &[TimedWait]) -> Result<(), Errno> {
+    let (waiter, started_at) = (Waiter::new()?, Instant::now());
+    let mut pending: Vec<_> = waits.iter().map(|wait| (*wait, None)).collect();
     loop {
-        open.retain_mut(|(wait, sleeps)| wait.poll(sleeps, &waiter));
-        let Some(next) = open.iter().map(|(wait, _)| wait.deadline.left()).min() else { return Ok(()) };
-        thread::sleep(next.min(began.elapsed()).clamp(POLL_MIN, POLL_MAX));
+        pending.retain_mut(|(wait, sleeps)| wait.poll(sleeps, &waiter));
+        let Some(next) = pending.iter().map(|(wait, _)| wait.deadline.left()).min() else { return Ok(()) };
+        thread::sleep(next.min(started_at.elapsed()).clamp(POLL_MIN, POLL_MAX));
     }
 }
 
@@ -72,27 +72,28 @@ impl TimedWait {
     /// the call. A thread that has run since then is left alone, because attaching would disturb its next call.
     fn poll(&self, sleeps: &mut Option<u64>, waiter: &Waiter) -> bool {
         let TimedWait { pid, tid, deadline } = *self;
-        let Some(count) = procfs::sleeps(pid, tid) else { return false };
+        let Some(count) = procfs::sleep_count(pid, tid) else { return false };
         let Ok(state) = procfs::state(&format!("{pid}/task/{tid}")) else { return false };
         if sleeps.is_none() && matches!(state, 'R' | 'D') {
             // The thread is still entering the call, or is running user code. After one more full timeout the call has
             // certainly returned.
             return !Deadline { at_ms: deadline.at_ms + deadline.timeout_ms, ..deadline }.left().is_zero();
         }
-        let is_in_call = state == 'S' && Call::of(pid, tid).is_some_and(|call| call.nr == deadline.nr);
+        let is_in_call =
+            state == 'S' && BlockedCall::read(pid, tid).is_some_and(|call| call.nr == deadline.nr);
         if !is_in_call || *sleeps.get_or_insert(count) != count {
             return false;
         }
         if !deadline.left().is_zero() {
             return true;
         }
-        if let Err(error) = self.end(waiter) {
+        if let Err(error) = self.expire(waiter) {
             tracing::debug!(tid, %error, "cannot expire a restarted call at its deadline; it will time out late");
         }
         false
     }
 
-    fn end(&self, waiter: &Waiter) -> Result<(), TraceError> {
+    fn expire(&self, waiter: &Waiter) -> Result<(), TraceError> {
         let task = Running::seize(self.tid, 0)?;
         task.interrupt()?;
         let (task, event) = waiter.next(task)?;
@@ -101,7 +102,7 @@ impl TimedWait {
             let rax = self.deadline.result.cast_unsigned();
             task.set_registers(&Registers { rax, orig_rax: NO_CALL, ..registers })?;
         } else {
-            task.set_registers(&without_leak(registers))?;
+            task.set_registers(&restart_spurious_eintr(registers))?;
         }
         task.detach(if let Event::Signal(number) = event { number } else { 0 })
     }
@@ -133,7 +134,7 @@ impl FromStr for TimedWait {
 
 /// Calls that have waited less than this are not tagged and time out late by that much. This avoids starting a helper
 /// whenever an event loop comes home.
-const NOTICEABLE: Duration = Duration::from_millis(250);
+const WAITED_MIN: Duration = Duration::from_millis(250);
 
 const POLL_MIN: Duration = Duration::from_millis(2);
 const POLL_MAX: Duration = Duration::from_secs(1);

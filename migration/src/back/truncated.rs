@@ -8,36 +8,36 @@ use std::io;
 
 use rangemap::RangeSet;
 
-use crate::pinned::Pinned;
+use crate::pinned::PinnedFile;
 use crate::procfs;
-use crate::travel::pages::{self, PAGE, PAGE_BYTES, Run};
+use crate::travel::pages::{self, PAGE, PAGE_BYTES, PageRun};
 
 /// Writes a batch of pages into a deputy, except for those that lie beyond the end of their file.
 ///
 /// # Errors
 /// See [`pages::write`].
-pub fn write_remaining(pid: u32, memory: &File, runs: &[Run], data: &[u8]) -> io::Result<()> {
+pub fn write_remaining(pid: u32, memory: &File, runs: &[PageRun], data: &[u8]) -> io::Result<()> {
     let error = match pages::write(memory, None, runs, data) {
         Err(error) if error.raw_os_error() == Some(libc::EFAULT) => error,
         outcome => return outcome,
     };
-    let removed = beyond_files(pid, runs).unwrap_or_default();
-    if removed.is_empty() || data.len() != runs.iter().map(Run::bytes).sum::<usize>() {
+    let removed = ranges_beyond_eof(pid, runs).unwrap_or_default();
+    if removed.is_empty() || data.len() != runs.iter().map(PageRun::bytes).sum::<usize>() {
         return Err(error);
     }
     let starts = runs.iter().flat_map(|run| (run.start..run.end()).step_by(PAGE_BYTES));
     let mut remaining = starts.zip(data.chunks(PAGE_BYTES)).filter(|(start, _)| !removed.contains(start));
-    remaining.try_for_each(|(start, page)| pages::write(memory, None, &[Run { start, pages: 1 }], page))
+    remaining.try_for_each(|(start, page)| pages::write(memory, None, &[PageRun { start, pages: 1 }], page))
 }
 
 /// Returns the addresses that lie beyond the end of their file, in the private mappings that these runs touch.
-fn beyond_files(pid: u32, runs: &[Run]) -> io::Result<RangeSet<u64>> {
+fn ranges_beyond_eof(pid: u32, runs: &[PageRun]) -> io::Result<RangeSet<u64>> {
     let mut beyond = RangeSet::new();
     for map in procfs::maps(pid)?.into_iter().filter(|map| map.inode != 0 && !map.shared) {
         if !runs.iter().any(|run| run.start < map.end && map.start < run.end()) {
             continue;
         }
-        let file = Pinned::mapping(pid, map.start..map.end)?.metadata()?;
+        let file = PinnedFile::from_mapping(pid, map.start..map.end)?.metadata()?;
         let end = map.start.saturating_add(file.len().next_multiple_of(PAGE).saturating_sub(map.offset));
         if file.is_file() && end < map.end {
             beyond.insert(end..map.end);

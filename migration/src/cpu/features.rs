@@ -6,12 +6,12 @@
 use std::arch::x86_64::{__cpuid, __cpuid_count};
 use std::fs;
 
-use super::registers::{APX, AVX, AVX_512, MATRICES};
+use super::registers::{AMX, APX, AVX, AVX_512};
 
 /// The feature bits in one output register of one `cpuid` leaf.
-struct Word {
+struct CpuidRegister {
     leaf: u32,
-    part: u32,
+    subleaf: u32,
     register: Register,
     features: &'static [(u32, &'static str, u64)],
 }
@@ -26,10 +26,10 @@ enum Register {
 
 /// All features, each with its bit, its name in `/proc/cpuinfo` (or in the kernel source, if it is not listed there),
 /// and the state components that it uses.
-const WORDS: [Word; 11] = [
-    Word {
+const FEATURE_TABLE: [CpuidRegister; 11] = [
+    CpuidRegister {
         leaf: 1,
-        part: 0,
+        subleaf: 0,
         register: Register::Edx,
         features: &[
             (0, "fpu", 0),
@@ -43,9 +43,9 @@ const WORDS: [Word; 11] = [
             (26, "sse2", 0),
         ],
     },
-    Word {
+    CpuidRegister {
         leaf: 1,
-        part: 0,
+        subleaf: 0,
         register: Register::Ecx,
         features: &[
             (0, "pni", 0),
@@ -65,9 +65,9 @@ const WORDS: [Word; 11] = [
             (30, "rdrand", 0),
         ],
     },
-    Word {
+    CpuidRegister {
         leaf: 7,
-        part: 0,
+        subleaf: 0,
         register: Register::Ebx,
         features: &[
             (0, FSGSBASE, 0),
@@ -90,9 +90,9 @@ const WORDS: [Word; 11] = [
             (31, "avx512vl", AVX_512),
         ],
     },
-    Word {
+    CpuidRegister {
         leaf: 7,
-        part: 0,
+        subleaf: 0,
         register: Register::Ecx,
         features: &[
             (1, "avx512vbmi", AVX_512),
@@ -111,9 +111,9 @@ const WORDS: [Word; 11] = [
             (28, "movdir64b", 0),
         ],
     },
-    Word {
+    CpuidRegister {
         leaf: 7,
-        part: 0,
+        subleaf: 0,
         register: Register::Edx,
         features: &[
             (2, "avx512_4vnniw", AVX_512),
@@ -121,15 +121,15 @@ const WORDS: [Word; 11] = [
             (8, "avx512_vp2intersect", AVX_512),
             (14, "serialize", 0),
             (16, "tsxldtrk", 0),
-            (22, "amx_bf16", MATRICES),
+            (22, "amx_bf16", AMX),
             (23, "avx512_fp16", AVX_512),
-            (24, "amx_tile", MATRICES),
-            (25, "amx_int8", MATRICES),
+            (24, "amx_tile", AMX),
+            (25, "amx_int8", AMX),
         ],
     },
-    Word {
+    CpuidRegister {
         leaf: 7,
-        part: 1,
+        subleaf: 1,
         register: Register::Eax,
         features: &[
             (0, "sha512", AVX),
@@ -139,33 +139,33 @@ const WORDS: [Word; 11] = [
             (4, "avx_vnni", AVX),
             (5, "avx512_bf16", AVX_512),
             (7, "cmpccxadd", 0),
-            (21, "amx_fp16", MATRICES),
+            (21, "amx_fp16", AMX),
             (23, "avx_ifma", AVX),
             (31, "movrs", 0),
         ],
     },
-    Word {
+    CpuidRegister {
         leaf: 7,
-        part: 1,
+        subleaf: 1,
         register: Register::Edx,
         features: &[
             (4, "avx_vnni_int8", AVX),
             (5, "avx_ne_convert", AVX),
-            (8, "amx_complex", MATRICES),
+            (8, "amx_complex", AMX),
             (10, "avx_vnni_int16", AVX),
             (19, "avx10", AVX_512),
             (21, "apx", APX),
         ],
     },
-    Word {
+    CpuidRegister {
         leaf: 0xd,
-        part: 1,
+        subleaf: 1,
         register: Register::Eax,
         features: &[(0, "xsaveopt", 0), (1, "xsavec", 0), (2, "xgetbv1", 0)],
     },
-    Word {
+    CpuidRegister {
         leaf: 0x8000_0001,
-        part: 0,
+        subleaf: 0,
         register: Register::Ecx,
         features: &[
             (0, "lahf_lm", 0),
@@ -178,15 +178,15 @@ const WORDS: [Word; 11] = [
             (29, "mwaitx", 0),
         ],
     },
-    Word {
+    CpuidRegister {
         leaf: 0x8000_0001,
-        part: 0,
+        subleaf: 0,
         register: Register::Edx,
         features: &[(27, "rdtscp", 0), (30, "3dnowext", 0), (31, "3dnow", 0)],
     },
-    Word {
+    CpuidRegister {
         leaf: 0x8000_0008,
-        part: 0,
+        subleaf: 0,
         register: Register::Ebx,
         features: &[(0, "clzero", 0), (4, "rdpru", 0)],
     },
@@ -198,16 +198,16 @@ const FSGSBASE: &str = "fsgsbase";
 /// Returns the sorted names of the features that programs can use here, given the state components that the kernel has
 /// enabled.
 pub(super) fn offered(enabled: u64) -> Vec<String> {
-    let listed = listed();
-    let is_there = |name: &str| name != FSGSBASE || listed.iter().any(|flag| flag == name);
-    let mut names: Vec<String> = WORDS
+    let listed = cpuinfo_flags();
+    let is_usable = |name: &str| name != FSGSBASE || listed.iter().any(|flag| flag == name);
+    let mut names: Vec<String> = FEATURE_TABLE
         .iter()
-        .flat_map(|word| {
-            let bits = word.read();
+        .flat_map(|entry| {
+            let bits = entry.read();
             let has = move |bit: u32, state: u64| bits >> bit & 1 == 1 && state & !enabled == 0;
-            word.features.iter().filter(move |(bit, _, state)| has(*bit, *state))
+            entry.features.iter().filter(move |(bit, _, state)| has(*bit, *state))
         })
-        .filter(|(_, name, _)| is_there(name))
+        .filter(|(_, name, _)| is_usable(name))
         .map(|(_, name, _)| (*name).to_owned())
         .collect();
     names.sort_unstable();
@@ -215,16 +215,18 @@ pub(super) fn offered(enabled: u64) -> Vec<String> {
 }
 
 /// Returns whether a `/proc/cpuinfo` flag is a feature that user programs can use.
-pub(super) fn is_for_programs(name: &str) -> bool {
-    WORDS.iter().flat_map(|word| word.features).any(|(_, known, _)| *known == name)
+pub(super) fn is_user_feature(name: &str) -> bool {
+    FEATURE_TABLE.iter().flat_map(|entry| entry.features).any(|(_, known, _)| *known == name)
 }
 
 /// Formats a short summary of features: well-known ones first, omitting extensions of a feature that is already named.
-pub(super) fn in_short(flags: &[String]) -> String {
+pub(super) fn summarize(flags: &[String]) -> String {
     let has = |wanted: &str| flags.iter().any(|flag| flag == wanted);
-    let is_part = |flag: &str| FAMILIES.iter().any(|(first, part)| flag.starts_with(part) && has(first));
-    let known = KNOWN.into_iter().filter(|flag| has(flag));
-    let others = flags.iter().map(String::as_str).filter(|flag| !KNOWN.contains(flag) && !is_part(flag));
+    let is_extension =
+        |flag: &str| EXTENSION_PREFIXES.iter().any(|(first, part)| flag.starts_with(part) && has(first));
+    let known = WELL_KNOWN.into_iter().filter(|flag| has(flag));
+    let others =
+        flags.iter().map(String::as_str).filter(|flag| !WELL_KNOWN.contains(flag) && !is_extension(flag));
     let all: Vec<&str> = known.chain(others).collect();
     let shown = all[..all.len().min(SHOWN_MAX)].join(", ");
     match all.len().saturating_sub(SHOWN_MAX) {
@@ -234,93 +236,96 @@ pub(super) fn in_short(flags: &[String]) -> String {
 }
 
 /// Returns the `flags` of `/proc/cpuinfo`.
-pub(super) fn listed() -> Vec<String> {
+pub(super) fn cpuinfo_flags() -> Vec<String> {
     let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("flags")).unwrap_or_default();
     line.trim_start_matches(['\t', ' ', ':']).split_whitespace().map(Into::into).collect()
 }
 
-impl Word {
+impl CpuidRegister {
     fn read(&self) -> u32 {
         // Check the maximum leaf first: for higher leaves, Intel CPUs return the data of the highest one.
-        let last = __cpuid(self.leaf & EXTENDED).eax;
-        if last < self.leaf || self.leaf == STRUCTURED && __cpuid_count(STRUCTURED, 0).eax < self.part {
+        let max_leaf = __cpuid(self.leaf & EXTENDED_LEAF_BASE).eax;
+        if max_leaf < self.leaf
+            || self.leaf == STRUCTURED_LEAF && __cpuid_count(STRUCTURED_LEAF, 0).eax < self.subleaf
+        {
             return 0;
         }
-        let answer = __cpuid_count(self.leaf, self.part);
+        let result = __cpuid_count(self.leaf, self.subleaf);
         match self.register {
-            Register::Eax => answer.eax,
-            Register::Ebx => answer.ebx,
-            Register::Ecx => answer.ecx,
-            Register::Edx => answer.edx,
+            Register::Eax => result.eax,
+            Register::Ebx => result.ebx,
+            Register::Ecx => result.ecx,
+            Register::Edx => result.edx,
         }
     }
 }
 
 /// The best-known features, newest first.
-const KNOWN: [&str; 5] = ["amx_tile", "avx512f", "avx2", "avx", "fma"];
+const WELL_KNOWN: [&str; 5] = ["amx_tile", "avx512f", "avx2", "avx", "fma"];
 
 /// Pairs of a base feature and the prefix of its extensions, which a summary omits if it names the base.
-const FAMILIES: [(&str, &str); 2] = [("amx_tile", "amx_"), ("avx512f", "avx512")];
+const EXTENSION_PREFIXES: [(&str, &str); 2] = [("amx_tile", "amx_"), ("avx512f", "avx512")];
 
 const SHOWN_MAX: usize = 4;
 
 /// Number of the first extended `cpuid` leaf.
-const EXTENDED: u32 = 0x8000_0000;
+const EXTENDED_LEAF_BASE: u32 = 0x8000_0000;
 /// The structured feature leaf, which reports its own number of subleaves.
-const STRUCTURED: u32 = 7;
+const STRUCTURED_LEAF: u32 = 7;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cpu::CpuNeeds;
+    use crate::cpu::CpuFeatures;
 
     #[test]
-    fn the_table_agrees_with_the_kernel() {
-        let (listed, offered) = (listed(), CpuNeeds::of_this_machine().flags);
-        let known: Vec<&String> = listed.iter().filter(|flag| is_for_programs(flag)).collect();
+    fn detected_features_match_cpuinfo() {
+        let (listed, offered) = (cpuinfo_flags(), CpuFeatures::detect().flags);
+        let known: Vec<&String> = listed.iter().filter(|flag| is_user_feature(flag)).collect();
         assert!(known.len() > 10, "{listed:?}");
         for flag in known {
             assert!(offered.contains(flag), "{flag} is in /proc/cpuinfo but was not detected: {offered:?}");
         }
-        for kernels in ["pti", "svm", "vmx", "hypervisor", "cr8_legacy", "cpuid_fault", "pcid", "smap", "nx"]
+        for kernel_only in
+            ["pti", "svm", "vmx", "hypervisor", "cr8_legacy", "cpuid_fault", "pcid", "smap", "nx"]
         {
-            assert!(!is_for_programs(kernels), "{kernels}");
+            assert!(!is_user_feature(kernel_only), "{kernel_only}");
         }
     }
 
     /// Nodes of older versions compare the flags of `/proc/cpuinfo`.
     #[test]
-    fn older_nodes_are_asked_for_nothing_new() {
-        let mut all = CpuNeeds::of_this_machine();
+    fn older_nodes_get_only_flags_listed_in_cpuinfo() {
+        let mut all = CpuFeatures::detect();
         all.flags.push("of_a_later_processor".into());
-        let (told, listed) = (all.as_listed().flags, listed());
-        assert!(!told.is_empty() && told.iter().all(|flag| listed.contains(flag)), "{told:?}");
+        let (sent, listed) = (all.only_listed_in_cpuinfo().flags, cpuinfo_flags());
+        assert!(!sent.is_empty() && sent.iter().all(|flag| listed.contains(flag)), "{sent:?}");
     }
 
     #[test]
-    fn what_the_kernel_has_not_switched_on_is_not_offered() {
+    fn features_disabled_by_the_kernel_are_not_offered() {
         let without = offered(0b11);
         assert!(without.iter().all(|name| !name.starts_with("avx") && name != "fma"), "{without:?}");
     }
 
     #[test]
-    fn features_that_people_know_come_first() {
-        let of = |flags: &str| in_short(&flags.split(' ').map(Into::into).collect::<Vec<_>>());
-        assert_eq!(of("sse2 sse4_2"), "sse2, sse4_2");
-        assert_eq!(of("adx avx2 avx512bw avx512f avx512vl"), "avx512f, avx2, adx");
-        assert_eq!(of("avx512_vp2intersect"), "avx512_vp2intersect");
-        assert_eq!(of("aes avx bmi1 bmi2 fma movbe"), "avx, fma, aes, bmi1 and 2 more features");
+    fn well_known_features_come_first() {
+        let summary = |flags: &str| summarize(&flags.split(' ').map(Into::into).collect::<Vec<_>>());
+        assert_eq!(summary("sse2 sse4_2"), "sse2, sse4_2");
+        assert_eq!(summary("adx avx2 avx512bw avx512f avx512vl"), "avx512f, avx2, adx");
+        assert_eq!(summary("avx512_vp2intersect"), "avx512_vp2intersect");
+        assert_eq!(summary("aes avx bmi1 bmi2 fma movbe"), "avx, fma, aes, bmi1 and 2 more features");
     }
 
     #[test]
-    fn each_feature_stands_in_the_table_once() {
+    fn each_feature_is_in_the_table_once() {
         let mut names: Vec<&str> =
-            WORDS.iter().flat_map(|word| word.features).map(|(_, name, _)| *name).collect();
+            FEATURE_TABLE.iter().flat_map(|entry| entry.features).map(|(_, name, _)| *name).collect();
         let all = names.len();
         names.sort_unstable();
         names.dedup();
         assert_eq!(names.len(), all);
-        assert!(WORDS.iter().all(|word| word.features.is_sorted_by_key(|(bit, _, _)| *bit)));
+        assert!(FEATURE_TABLE.iter().all(|entry| entry.features.is_sorted_by_key(|(bit, _, _)| *bit)));
     }
 }

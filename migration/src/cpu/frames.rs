@@ -9,19 +9,19 @@ use std::io;
 use std::iter;
 use std::os::unix::fs::FileExt;
 
-use crate::numbers::word;
+use crate::numbers::read_u64;
 
-use super::registers::{self, AVX, SSE, fitted};
+use super::registers::{self, AVX, SSE, convert_area};
 
 /// Converts the signal frames on the stack at `rsp` to this CPU's format. `local_area` is any XSAVE area of this CPU.
 ///
 /// # Errors
 /// Fails if the memory cannot be written.
-pub(crate) fn fit(memory: &File, mut rsp: u64, own: &[u8]) -> io::Result<()> {
+pub(crate) fn convert_signal_frames(memory: &File, mut rsp: u64, local_area: &[u8]) -> io::Result<()> {
     for _ in 0..NESTED_MAX {
-        let Some(frame) = Frame::find(memory, rsp) else { break };
-        if let Some(fitted) = frame.fitted(own) {
-            memory.write_all_at(&fitted, frame.at)?;
+        let Some(frame) = SignalFrame::find(memory, rsp) else { break };
+        if let Some(converted) = frame.converted(local_area) {
+            memory.write_all_at(&converted, frame.address)?;
         }
         // The interrupted code may itself be a handler, possibly on another stack.
         rsp = frame.interrupted_rsp;
@@ -30,32 +30,34 @@ pub(crate) fn fit(memory: &File, mut rsp: u64, own: &[u8]) -> io::Result<()> {
 }
 
 /// Returns the addresses at which code interrupted by signals will resume, innermost first.
-pub(crate) fn interrupted(memory: &File, rsp: u64) -> Vec<u64> {
-    let frames =
-        iter::successors(Frame::find(memory, rsp), |frame| Frame::find(memory, frame.interrupted_rsp));
+pub(crate) fn resume_addresses(memory: &File, rsp: u64) -> Vec<u64> {
+    let frames = iter::successors(SignalFrame::find(memory, rsp), |frame| {
+        SignalFrame::find(memory, frame.interrupted_rsp)
+    });
     frames.take(NESTED_MAX).map(|frame| frame.interrupted_rip).collect()
 }
 
 /// A signal frame on a stack, with its XSAVE area.
-struct Frame {
-    at: u64,
+struct SignalFrame {
+    address: u64,
     /// The XSAVE area in the form that `ptrace` returns.
     area: Vec<u8>,
     interrupted_rsp: u64,
     interrupted_rip: u64,
 }
 
-impl Frame {
+impl SignalFrame {
     /// Finds the first signal frame at or above `rsp`.
-    fn find(memory: &File, rsp: u64) -> Option<Frame> {
+    fn find(memory: &File, rsp: u64) -> Option<SignalFrame> {
         let (start, mut stack) = (rsp.next_multiple_of(8), vec![0; STACK_BYTES_MAX]);
         let mut read = 0;
         // Read page by page until the stack ends.
         while read < stack.len() {
-            let at = start + read as u64;
-            let rest = usize::try_from(at.next_multiple_of(PAGE).max(at + 8) - at).unwrap_or(0);
+            let address = start + read as u64;
+            let rest =
+                usize::try_from(address.next_multiple_of(PAGE).max(address + 8) - address).unwrap_or(0);
             let part = read..stack.len().min(read + rest);
-            if memory.read_exact_at(&mut stack[part.clone()], at).is_err() {
+            if memory.read_exact_at(&mut stack[part.clone()], address).is_err() {
                 break;
             }
             read = part.end;
@@ -63,27 +65,27 @@ impl Frame {
         stack.truncate(read);
         let first = usize::try_from(start.next_multiple_of(ALIGNMENT) - start).unwrap_or(0);
         (first..stack.len()).step_by(ALIGNMENT_BYTES).find_map(|place| {
-            let (at, area) = (start + place as u64, area(&stack[place..])?);
+            let (address, area) = (start + place as u64, parse_area(&stack[place..])?);
             // The `sigcontext` of the interrupted code lies below the area and points to it.
             let before = (1..=CONTEXT_WORDS_MAX).filter_map(|words| place.checked_sub(8 * words));
-            let pointer = before.into_iter().find(|place| word(&stack, *place) == Some(at))?;
-            let interrupted_rsp = word(&stack, pointer.checked_sub(RSP_BEFORE_POINTER)?)?;
+            let pointer = before.into_iter().find(|place| read_u64(&stack, *place) == Some(address))?;
+            let interrupted_rsp = read_u64(&stack, pointer.checked_sub(RSP_BEFORE_POINTER)?)?;
             // `rip` follows `rsp` in the `sigcontext`.
-            let interrupted_rip = word(&stack, pointer.checked_sub(RSP_BEFORE_POINTER)? + 8)?;
-            Some(Frame { at, area, interrupted_rsp, interrupted_rip })
+            let interrupted_rip = read_u64(&stack, pointer.checked_sub(RSP_BEFORE_POINTER)? + 8)?;
+            Some(SignalFrame { address, area, interrupted_rsp, interrupted_rip })
         })
     }
 
     /// Returns the area converted for this CPU, or `None` if no suitable format fits in the frame.
-    fn fitted(&self, own: &[u8]) -> Option<Vec<u8>> {
+    fn converted(&self, local_area: &[u8]) -> Option<Vec<u8>> {
         // Up to AVX all CPUs use the same layout, and kernels accept areas smaller than their own.
-        let common = registers::enabled(own) & (SSE | AVX);
-        let small = registers::area(if common & AVX == 0 { 0 } else { AVX_BYTES }, common, 0);
-        let formats = [&small, own].into_iter().filter(|format| format.len() <= self.area.len());
-        let mut frame = formats.filter_map(|format| fitted(&self.area, format).ok()).next()?;
+        let common = registers::enabled(local_area) & (SSE | AVX);
+        let small = registers::new_area(if common & AVX == 0 { 0 } else { AVX_BYTES }, common, 0);
+        let formats = [&small, local_area].into_iter().filter(|format| format.len() <= self.area.len());
+        let mut frame = formats.filter_map(|format| convert_area(&self.area, format).ok()).next()?;
         let (bytes, enabled) = (u32::try_from(frame.len()).ok()?, registers::enabled(&frame));
-        let told = [word_of(MAGIC_1, bytes + 4), enabled, bytes.into()];
-        for (place, word) in (TOLD_AT..).step_by(8).zip(told) {
+        let sw_bytes = [join_halves(MAGIC_1, bytes + 4), enabled, bytes.into()];
+        for (place, word) in (SW_BYTES_OFFSET..).step_by(8).zip(sw_bytes) {
             frame[place..place + 8].copy_from_slice(&word.to_le_bytes());
         }
         frame.extend_from_slice(&MAGIC_2.to_le_bytes());
@@ -93,21 +95,24 @@ impl Frame {
 
 /// Parses the XSAVE area at the start of `stack`, if the kernel's two magic numbers enclose one (`struct
 /// _fpx_sw_bytes`).
-fn area(stack: &[u8]) -> Option<Vec<u8>> {
-    let (first, enabled, bytes) =
-        (word(stack, TOLD_AT)?, word(stack, TOLD_AT + 8)?, word(stack, TOLD_AT + 16)?);
+fn parse_area(stack: &[u8]) -> Option<Vec<u8>> {
+    let (first, enabled, bytes) = (
+        read_u64(stack, SW_BYTES_OFFSET)?,
+        read_u64(stack, SW_BYTES_OFFSET + 8)?,
+        read_u64(stack, SW_BYTES_OFFSET + 16)?,
+    );
     let bytes = usize::try_from(bytes & u64::from(u32::MAX)).ok()?;
     let mark = stack.get(bytes..)?.first_chunk().map(|mark| u32::from_le_bytes(*mark));
-    if first & u64::from(u32::MAX) != MAGIC_1.into() || mark != Some(MAGIC_2) || bytes <= IN_USE_AT {
+    if first & u64::from(u32::MAX) != MAGIC_1.into() || mark != Some(MAGIC_2) || bytes <= IN_USE_OFFSET {
         return None;
     }
     let mut area = stack[..bytes].to_vec();
-    registers::tell(&mut area, enabled, word(stack, IN_USE_AT)?);
+    registers::set_masks(&mut area, enabled, read_u64(stack, IN_USE_OFFSET)?);
     Some(area)
 }
 
 /// Combines two 32-bit halves into a 64-bit word.
-fn word_of(low: u32, high: u32) -> u64 {
+fn join_halves(low: u32, high: u32) -> u64 {
     u64::from(high) << 32 | u64::from(low)
 }
 
@@ -115,8 +120,8 @@ fn word_of(low: u32, high: u32) -> u64 {
 const MAGIC_1: u32 = 0x4650_5853;
 /// `FP_XSTATE_MAGIC2`, which follows the area.
 const MAGIC_2: u32 = 0x4650_5845;
-const TOLD_AT: usize = 464;
-const IN_USE_AT: usize = 512;
+const SW_BYTES_OFFSET: usize = 464;
+const IN_USE_OFFSET: usize = 512;
 const AVX_BYTES: usize = 832;
 
 /// Alignment of an XSAVE area.
@@ -145,8 +150,8 @@ mod tests {
         for (at, interrupted_rsp) in places.into_iter().zip([0x5008_u64, 0x8000]) {
             memory.write_all_at(area, at).unwrap();
             let bytes = u32::try_from(area.len()).unwrap();
-            let told = [word_of(MAGIC_1, bytes + 4), registers::enabled(area), bytes.into()];
-            memory.write_all_at(&told.map(u64::to_le_bytes).concat(), at + 464).unwrap();
+            let sw_bytes = [join_halves(MAGIC_1, bytes + 4), registers::enabled(area), bytes.into()];
+            memory.write_all_at(&sw_bytes.map(u64::to_le_bytes).concat(), at + 464).unwrap();
             memory.write_all_at(&MAGIC_2.to_le_bytes(), at + area.len() as u64).unwrap();
             let pointer = at - 0xd8;
             memory.write_all_at(&at.to_le_bytes(), pointer).unwrap();
@@ -156,26 +161,26 @@ mod tests {
         (memory, places)
     }
 
-    fn with(mut area: Vec<u8>, at: usize, value: &[u8]) -> Vec<u8> {
+    fn patched(mut area: Vec<u8>, at: usize, value: &[u8]) -> Vec<u8> {
         area[at..at + value.len()].copy_from_slice(value);
         area
     }
 
     #[test]
-    fn interrupted_code_keeps_its_registers_on_every_processor() {
-        let sent = with(
-            with(registers::area(2696, 0x2e7, 0x206), 576, b"avx"),
+    fn interrupted_code_keeps_its_registers_on_every_cpu() {
+        let sent = patched(
+            patched(registers::new_area(2696, 0x2e7, 0x206), 576, b"avx"),
             2688,
             &0x5555_5554_u32.to_le_bytes(),
         );
-        for own in [registers::area(2440, 0x207, 0), registers::area(832, 7, 0)] {
+        for local_area in [registers::new_area(2440, 0x207, 0), registers::new_area(832, 7, 0)] {
             let (memory, places) = stack(&sent);
-            assert_eq!(interrupted(&memory, 0x2003), places.map(|at| at + 1));
-            fit(&memory, 0x2003, &own).unwrap();
+            assert_eq!(resume_addresses(&memory, 0x2003), places.map(|at| at + 1));
+            convert_signal_frames(&memory, 0x2003, &local_area).unwrap();
             for at in places {
                 let mut found = vec![0; 4096];
                 memory.read_exact_at(&mut found, at).unwrap();
-                let area = area(&found).unwrap();
+                let area = parse_area(&found).unwrap();
                 assert_eq!((area.len(), registers::enabled(&area), registers::in_use(&area)), (832, 7, 6));
                 assert_eq!(&area[576..579], b"avx");
             }
@@ -183,18 +188,18 @@ mod tests {
     }
 
     #[test]
-    fn larger_registers_go_to_where_they_are_looked_for_or_stay() {
-        let sent = with(registers::area(2696, 0x2e7, 0x40), 1152, b"upper");
-        for (own, bytes, at) in [
-            (registers::area(2440, 0x2e7, 0), 2440, 896),
+    fn avx512_state_is_relocated_or_left_unchanged() {
+        let sent = patched(registers::new_area(2696, 0x2e7, 0x40), 1152, b"upper");
+        for (local_area, bytes, at) in [
+            (registers::new_area(2440, 0x2e7, 0), 2440, 896),
             // This CPU lacks the registers, so the area is left unchanged.
-            (registers::area(832, 7, 0), 2696, 1152),
+            (registers::new_area(832, 7, 0), 2696, 1152),
         ] {
             let (memory, [place, _]) = stack(&sent);
-            fit(&memory, 0x2440 - 0x200, &own).unwrap();
+            convert_signal_frames(&memory, 0x2440 - 0x200, &local_area).unwrap();
             let mut found = vec![0; 4096];
             memory.read_exact_at(&mut found, place).unwrap();
-            let area = area(&found).unwrap();
+            let area = parse_area(&found).unwrap();
             assert_eq!((area.len(), &area[at..at + 5]), (bytes, &b"upper"[..]));
         }
     }

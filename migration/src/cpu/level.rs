@@ -3,8 +3,8 @@
 use std::fs;
 use std::io;
 
-use super::CpuNeeds;
-use super::registers::{self, AVX, KEYS, SSE};
+use super::CpuFeatures;
+use super::registers::{self, AVX, PKRU, SSE};
 use crate::procfs;
 
 /// An x86-64 microarchitecture level, as compilers and distributions define them. A program can be started so that it
@@ -45,31 +45,36 @@ impl Level {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn of(pid: u32) -> io::Result<Option<Level>> {
-        let told = Level::told(&fs::read(format!("/proc/{pid}/environ"))?);
-        let obeys = || procfs::maps(pid).map(|maps| maps.iter().any(|map| map.name.ends_with(LIBRARY)));
-        Ok(if told.is_some() && obeys()? { told } else { None })
+    pub fn for_process(pid: u32) -> io::Result<Option<Level>> {
+        let requested = Level::from_environment(&fs::read(format!("/proc/{pid}/environ"))?);
+        let uses_glibc =
+            || procfs::maps(pid).map(|maps| maps.iter().any(|map| map.name.ends_with(GLIBC_PATH_SUFFIX)));
+        Ok(if requested.is_some() && uses_glibc()? { requested } else { None })
     }
 
     /// Restricts a set of CPU features to those that a program of this level uses.
     #[must_use]
-    pub fn part_of(self, cpu: CpuNeeds) -> CpuNeeds {
-        let CpuNeeds { mut flags, xsave_bytes, xfeatures } = cpu;
-        flags.retain(|flag| self.has(flag));
-        let own_bytes = if self == Level::V2 { SSE_BYTES } else { AVX_BYTES };
-        CpuNeeds { flags, xsave_bytes: xsave_bytes.min(own_bytes), xfeatures: xfeatures & self.components() }
+    pub fn restrict(self, cpu: CpuFeatures) -> CpuFeatures {
+        let CpuFeatures { mut flags, xsave_bytes, xfeatures } = cpu;
+        flags.retain(|flag| self.includes(flag));
+        let level_bytes = if self == Level::V2 { SSE_BYTES } else { AVX_BYTES };
+        CpuFeatures {
+            flags,
+            xsave_bytes: xsave_bytes.min(level_bytes),
+            xfeatures: xfeatures & self.components(),
+        }
     }
 
     /// Returns whether a thread currently uses registers above this level. `area` is its XSAVE area.
     #[must_use]
     pub fn is_exceeded(self, area: &[u8]) -> bool {
         // Ignore protection keys, which are always in use on CPUs that have them.
-        registers::in_use(area) & !(self.components() | KEYS) != 0
+        registers::in_use(area) & !(self.components() | PKRU) != 0
     }
 
     /// Returns whether this level includes a feature, named as in `/proc/cpuinfo`.
     #[must_use]
-    pub fn has(self, flag: &str) -> bool {
+    pub fn includes(self, flag: &str) -> bool {
         V2_FLAGS.contains(&flag) || self == Level::V3 && V3_FLAGS.contains(&flag)
     }
 
@@ -78,7 +83,7 @@ impl Level {
         if self == Level::V2 { SSE } else { SSE | AVX }
     }
 
-    fn told(environment: &[u8]) -> Option<Level> {
+    fn from_environment(environment: &[u8]) -> Option<Level> {
         let mut variables = environment.split(|byte| *byte == 0);
         let first =
             variables.find_map(|variable| variable.strip_prefix(TUNABLES.as_bytes())?.strip_prefix(b"="))?;
@@ -87,8 +92,8 @@ impl Level {
         let others = variables.take_while(|variable| variable.starts_with(b"glibc."));
         let words = std::iter::once(first).chain(others).flat_map(|part| part.split(|byte| *byte == b':'));
         // The last setting takes effect.
-        let told = words.filter(|word| word.starts_with(HWCAPS)).last()?;
-        Level::ALL.into_iter().find(|level| level.tunables().as_bytes() == told)
+        let setting = words.filter(|word| word.starts_with(HWCAPS)).last()?;
+        Level::ALL.into_iter().find(|level| level.tunables().as_bytes() == setting)
     }
 }
 
@@ -98,7 +103,7 @@ pub const TUNABLES: &str = "GLIBC_TUNABLES";
 const HWCAPS: &[u8] = b"glibc.cpu.hwcaps=";
 
 /// The library that a program dynamically linked with glibc has mapped.
-const LIBRARY: &str = "/libc.so.6";
+const GLIBC_PATH_SUFFIX: &str = "/libc.so.6";
 
 /// XSAVE stays enabled: without it, lazy binding would lose the vector arguments of a program that uses AVX anyway.
 const V2_TUNABLES: &str = "glibc.cpu.hwcaps=-AVX,-AVX2,-FMA,-FMA4,-BMI1,-BMI2,-LZCNT,-MOVBE,-RTM,-XSAVEC,-AVX512F,\
@@ -128,42 +133,45 @@ mod tests {
         for level in Level::ALL {
             let tunables = format!("glibc.malloc.check=1:{}", level.tunables());
             let mut child = Command::new("sleep").arg("60").env(TUNABLES, tunables).spawn().unwrap();
-            let mut found = Level::of(child.id());
+            let mut found = Level::for_process(child.id());
             // Wait until the child has executed the program and mapped its C library.
             while matches!(found, Ok(None)) && matches!(child.try_wait(), Ok(None)) {
-                found = Level::of(child.id());
+                found = Level::for_process(child.id());
             }
             child.kill().unwrap();
             child.wait().unwrap();
             assert_eq!(found.unwrap(), Some(level));
         }
-        assert_eq!(Level::of(std::process::id()).unwrap(), None);
+        assert_eq!(Level::for_process(std::process::id()).unwrap(), None);
         let overruled = format!("{TUNABLES}={}:glibc.cpu.hwcaps=-AVX\0", Level::V2.tunables());
-        assert_eq!(Level::told(overruled.as_bytes()), None);
+        assert_eq!(Level::from_environment(overruled.as_bytes()), None);
     }
 
     #[test]
-    fn a_level_needs_its_own_part_of_a_processor() {
+    fn a_level_restricts_the_required_cpu_features() {
         let flags = ["aes", "avx", "avx2", "avx512f", "pku", "sse2", "xsave", "xsavec"];
-        let cpu = CpuNeeds { flags: flags.map(Into::into).to_vec(), xsave_bytes: 2696, xfeatures: 0x2e7 };
-        let part = Level::V2.part_of(cpu.clone());
+        let cpu = CpuFeatures { flags: flags.map(Into::into).to_vec(), xsave_bytes: 2696, xfeatures: 0x2e7 };
+        let part = Level::V2.restrict(cpu.clone());
         assert_eq!((part.flags.join(" ").as_str(), part.xsave_bytes, part.xfeatures), ("sse2 xsave", 576, 3));
-        let part = Level::V3.part_of(cpu);
+        let part = Level::V3.restrict(cpu);
         let flags = part.flags.join(" ");
         assert_eq!((flags.as_str(), part.xsave_bytes, part.xfeatures), ("avx avx2 sse2 xsave", 832, 7));
     }
 
     #[test]
-    fn registers_beyond_the_level_are_seen() {
+    fn registers_above_the_level_are_detected() {
         let area = |bytes, enabled, in_use, changed: usize| {
-            let mut area = registers::area(bytes, enabled, in_use);
+            let mut area = registers::new_area(bytes, enabled, in_use);
             area[changed] = 1;
             area
         };
         assert!(
             !Level::V2.is_exceeded(&area(832, 7, 3, 200)) && Level::V2.is_exceeded(&area(832, 7, 7, 600))
         );
-        assert!(!Level::V2.is_exceeded(&area(832, 7, 7, 200)), "an emulated CPU marks all components as in use");
+        assert!(
+            !Level::V2.is_exceeded(&area(832, 7, 7, 200)),
+            "an emulated CPU marks all components as in use"
+        );
         assert!(!Level::V3.is_exceeded(&area(2688, 0xe7, 0xe7, 600)));
         assert!(Level::V3.is_exceeded(&area(2688, 0xe7, 0x47, 1200)));
     }

@@ -15,33 +15,34 @@ use crate::procfs::{self, MapLine};
 ///
 /// # Errors
 /// Fails if the program's memory cannot be read or written.
-pub fn make_room(pid: u32) -> io::Result<()> {
+pub fn enlarge_save_area(pid: u32) -> io::Result<()> {
     let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
-    let Some(place) = place(&memory, &procfs::maps(pid)?)? else { return Ok(()) };
-    let room = room(&memory, place)?;
-    if (1..ROOM_BYTES).contains(&room) {
-        memory.write_all_at(&ROOM_BYTES.to_le_bytes(), place)?;
+    let Some(size_address) = find_size_variable(&memory, &procfs::maps(pid)?)? else { return Ok(()) };
+    let size = read_size(&memory, size_address)?;
+    if (1..SAVE_AREA_BYTES).contains(&size) {
+        memory.write_all_at(&SAVE_AREA_BYTES.to_le_bytes(), size_address)?;
     }
     Ok(())
 }
 
-fn room(memory: &File, place: u64) -> io::Result<u64> {
+fn read_size(memory: &File, size_address: u64) -> io::Result<u64> {
     let mut word = [0; 8];
-    memory.read_exact_at(&mut word, place)?;
+    memory.read_exact_at(&mut word, size_address)?;
     Ok(u64::from_le_bytes(word))
 }
 
 /// Finds the address of the variable that holds the save area's size, by decoding the linker's code that reads it.
-fn place(memory: &File, maps: &[MapLine]) -> io::Result<Option<u64>> {
+fn find_size_variable(memory: &File, maps: &[MapLine]) -> io::Result<Option<u64>> {
     let is_code = |map: &&MapLine| map.protection & libc::PROT_EXEC.unsigned_abs() != 0;
-    let name = |map: &MapLine| map.name.rsplit('/').next().is_some_and(|name| name.starts_with(LINKER));
+    let name =
+        |map: &MapLine| map.name.rsplit('/').next().is_some_and(|name| name.starts_with(LINKER_PREFIX));
     for map in maps.iter().filter(is_code).filter(|map| name(map)) {
         let mut code = vec![0; usize::try_from(map.end - map.start).unwrap_or(0).min(CODE_BYTES_MAX)];
         memory.read_exact_at(&mut code, map.start)?;
-        let found = code.windows(TAKES_ROOM.len()).position(|window| window == TAKES_ROOM);
-        let Some(behind) = found.map(|at| at + TAKES_ROOM.len()) else { continue };
-        let Some(distance) = code.get(behind..).and_then(|rest| rest.first_chunk()) else { continue };
-        let next = map.start + behind as u64 + distance.len() as u64;
+        let found = code.windows(RESOLVER_PROLOGUE.len()).position(|window| window == RESOLVER_PROLOGUE);
+        let Some(operand_offset) = found.map(|at| at + RESOLVER_PROLOGUE.len()) else { continue };
+        let Some(distance) = code.get(operand_offset..).and_then(|rest| rest.first_chunk()) else { continue };
+        let next = map.start + operand_offset as u64 + distance.len() as u64;
         return Ok(next.checked_add_signed(i32::from_le_bytes(*distance).into()));
     }
     Ok(None)
@@ -49,17 +50,17 @@ fn place(memory: &File, maps: &[MapLine]) -> io::Result<Option<u64>> {
 
 /// The start of the XSAVE variant of `_dl_runtime_resolve`, up to the address: `push %rbx; mov %rsp,%rbx; and
 /// $-64,%rsp; sub ADDRESS(%rip),%rsp`.
-const TAKES_ROOM: [u8; 11] = [0x53, 0x48, 0x89, 0xe3, 0x48, 0x83, 0xe4, 0xc0, 0x48, 0x2b, 0x25];
+const RESOLVER_PROLOGUE: [u8; 11] = [0x53, 0x48, 0x89, 0xe3, 0x48, 0x83, 0xe4, 0xc0, 0x48, 0x2b, 0x25];
 
 /// File name prefix of the dynamic linker, as in `ld-linux-x86-64.so.2` or `ld-2.31.so`.
-const LINKER: &str = "ld-";
+const LINKER_PREFIX: &str = "ld-";
 
 /// Maximum amount of linker code to search, about ten times its real size.
 const CODE_BYTES_MAX: usize = 2 << 20;
 
 /// Save area size that fits any CPU: the linker's own prefix (64), an area up to AVX-512 in Intel's layout, which is
 /// the longest (2688), and the APX registers (128).
-const ROOM_BYTES: u64 = 2880;
+const SAVE_AREA_BYTES: u64 = 2880;
 
 #[cfg(test)]
 mod tests {
@@ -68,22 +69,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_linker_gets_room_for_every_processor() {
+    fn the_linker_save_area_is_enlarged() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         // Wait until the child has executed the program and the linker has queried the CPU.
-        let place = loop {
-            let found = procfs::maps(child.id()).and_then(|maps| place(&memory_of(child.id()), &maps));
+        let size_address = loop {
+            let found =
+                procfs::maps(child.id()).and_then(|maps| find_size_variable(&memory_of(child.id()), &maps));
             match found {
-                Ok(Some(place)) if room(&memory_of(child.id()), place).is_ok_and(|room| room > 0) => {
-                    break place;
+                Ok(Some(size_address))
+                    if read_size(&memory_of(child.id()), size_address).is_ok_and(|size| size > 0) =>
+                {
+                    break size_address;
                 }
                 _ => assert_eq!(child.try_wait().unwrap(), None),
             }
         };
-        let before = room(&memory_of(child.id()), place).unwrap();
-        assert!((640..ROOM_BYTES).contains(&before) && before.is_multiple_of(64), "{before}");
-        make_room(child.id()).unwrap();
-        assert_eq!(room(&memory_of(child.id()), place).unwrap(), ROOM_BYTES);
+        let before = read_size(&memory_of(child.id()), size_address).unwrap();
+        assert!((640..SAVE_AREA_BYTES).contains(&before) && before.is_multiple_of(64), "{before}");
+        enlarge_save_area(child.id()).unwrap();
+        assert_eq!(read_size(&memory_of(child.id()), size_address).unwrap(), SAVE_AREA_BYTES);
         drop(child.stdin.take());
         assert!(child.wait().unwrap().success());
     }

@@ -6,33 +6,33 @@
 //! (Documentation/arch/x86/xstate.rst).
 
 use crate::process::batch::Batch;
-use crate::sys::processor;
+use crate::sys::xcr0;
 
 /// Returns the `arch_prctl` arguments that write the permitted components to `address`, or `None` if this machine has
 /// no AMX.
-pub(crate) fn question(at: u64) -> Option<[u64; 6]> {
-    are_among(processor::enabled_components()).then_some([GET_PERMISSION, at, 0, 0, 0, 0])
+pub(crate) fn permission_query(address: u64) -> Option<[u64; 6]> {
+    includes_tiles(xcr0::enabled_components()).then_some([GET_PERMISSION, address, 0, 0, 0, 0])
 }
 
 /// Returns whether a set of XSAVE components includes the tile registers.
-pub(crate) fn are_among(components: u64) -> bool {
-    components & 1 << COMPONENT != 0
+pub(crate) fn includes_tiles(components: u64) -> bool {
+    components & 1 << TILE_DATA_COMPONENT != 0
 }
 
 /// Requests the permission if this machine has AMX. A thread with data in the tile registers is refused on a CPU
 /// without them anyway.
 pub(crate) fn request(batch: &mut Batch) {
-    if are_among(processor::enabled_components()) {
-        batch.must(
+    if includes_tiles(xcr0::enabled_components()) {
+        batch.push_required(
             "requesting permission to use the AMX registers",
             libc::SYS_arch_prctl,
-            [REQUEST_PERMISSION, COMPONENT, 0, 0, 0, 0],
+            [REQUEST_PERMISSION, TILE_DATA_COMPONENT, 0, 0, 0, 0],
         );
     }
 }
 
 /// `XFEATURE_XTILEDATA`.
-const COMPONENT: u64 = 18;
+const TILE_DATA_COMPONENT: u64 = 18;
 
 /// `ARCH_GET_XCOMP_PERM` and `ARCH_REQ_XCOMP_PERM`.
 const GET_PERMISSION: u64 = 0x1022;

@@ -5,17 +5,17 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use crate::cpu::tiles;
-use crate::leave::freeze::{Frozen, FrozenThread};
+use crate::leave::freeze::{FrozenProcess, FrozenThread};
 use crate::leave::timers;
-use crate::leave::waits::settle_call;
-use crate::process::landing::HealingArea;
+use crate::leave::waits::make_restart_portable;
+use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Remote;
 use crate::process::scratch;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::procfs;
 use crate::sys::ptrace::{self, Queue, Registers, RseqArea, SigInfo};
 use crate::travel::image::{Layout, MmFields, ProcessImage, SignalAction, ThreadImage};
-use crate::travel::supplement::Spent;
+use crate::travel::supplement::CpuUsage;
 
 /// An error from capturing a process.
 #[derive(Debug, thiserror::Error)]
@@ -28,17 +28,17 @@ pub enum CaptureError {
     Trace(#[from] TraceError),
     /// The process has a CPU-time interval timer, which only home could keep accurate.
     #[error("it has a timer that counts its CPU time (setitimer)")]
-    Timer,
+    CpuTimer,
     /// More signals are pending than an image can hold.
     #[error("it has more than {PENDING_SIGNALS_MAX} pending signals; try again when it has handled them")]
-    Signals,
+    TooManySignals,
 }
 
 /// How system calls are injected into the process that is captured.
 #[derive(Clone, Copy, Debug)]
-pub enum Access<'a> {
+pub enum Injection<'a> {
     /// For a program at home before its move, which must keep running if the warden dies during a call.
-    Healing(&'a HealingArea),
+    Recoverable(&'a RecoveryArea),
     /// For a body, which has homing's `syscall; int3` code and a scratch page.
     Trap {
         /// Address of the code.
@@ -53,15 +53,16 @@ pub enum Access<'a> {
 /// # Errors
 /// Fails if the process dies or `/proc` has unexpected content.
 pub fn capture(
-    frozen: &mut Frozen,
+    frozen: &mut FrozenProcess,
     layout: Layout,
-    access: Access<'_>,
+    injection: Injection<'_>,
     waiter: &Waiter,
 ) -> Result<ProcessImage, CaptureError> {
     let pid = frozen.pid;
     let proc = |error| CaptureError::Proc(pid, error);
     let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem")).map_err(proc)?;
-    let special = procfs::signals(pid).map(|signals| signals.caught | signals.ignored).map_err(proc)?;
+    let signals_with_action =
+        procfs::signals(pid).map(|signals| signals.caught | signals.ignored).map_err(proc)?;
     let mut image = ProcessImage {
         pid,
         command: procfs::command(pid).map_err(proc)?,
@@ -69,18 +70,23 @@ pub fn capture(
         mm: mm_fields(pid).map_err(proc)?,
         ..ProcessImage::default()
     };
-    let mut injected =
-        Injected { has_timer: false, scratch: 0, memory: &memory, actions: special, image: &mut image };
+    let mut reader = StateReader {
+        has_timer: false,
+        scratch: 0,
+        memory: &memory,
+        non_default_signals: signals_with_action,
+        image: &mut image,
+    };
     // At home, pending signals stay queued for the threads that become the deputy. A body's are read first, so that all
     // threads are still in `frozen` if there are too many.
-    let mut pending = match access {
-        Access::Healing(_) => Vec::new(),
-        Access::Trap { .. } => {
-            injected.image.pending = queued(pid, Queue::Process)?;
+    let mut pending = match injection {
+        Injection::Recoverable(_) => Vec::new(),
+        Injection::Trap { .. } => {
+            reader.image.pending = read_pending_signals(pid, Queue::Process)?;
             frozen
                 .threads
                 .iter()
-                .map(|thread| queued(thread.task.tid(), Queue::Thread))
+                .map(|thread| read_pending_signals(thread.task.tid(), Queue::Thread))
                 .collect::<Result<_, _>>()?
         }
     };
@@ -88,112 +94,118 @@ pub fn capture(
     let last = threads.len().saturating_sub(1);
     for (index, thread) in threads.into_iter().enumerate() {
         let FrozenThread { task, signal } = thread;
-        let at_home = matches!(access, Access::Healing(_));
-        let mut seen = thread_image(&task, signal.as_ref(), &memory)?;
-        seen.pending.extend(pending.get_mut(index).map(std::mem::take).unwrap_or_default());
-        seen.rest = settle_call(&mut seen.registers, task.tid(), at_home.then_some(&frozen.waits));
-        seen.deadline = frozen.waits.deadline(task.tid());
-        let mut remote = match access {
-            Access::Healing(area) => Remote::healing(waiter, task, area)?,
-            Access::Trap { code, scratch } => {
-                injected.scratch = scratch;
+        let at_home = matches!(injection, Injection::Recoverable(_));
+        let mut captured = thread_image(&task, signal.as_ref(), &memory)?;
+        captured.pending.extend(pending.get_mut(index).map(std::mem::take).unwrap_or_default());
+        captured.remaining_timeout =
+            make_restart_portable(&mut captured.registers, task.tid(), at_home.then_some(&frozen.waits));
+        captured.deadline = frozen.waits.deadline(task.tid());
+        let mut remote = match injection {
+            Injection::Recoverable(area) => Remote::recoverable(waiter, task, area)?,
+            Injection::Trap { code, scratch } => {
+                reader.scratch = scratch;
                 Remote::unfiltered(waiter, task, (&memory, code))?
             }
         };
         if index == 0 {
-            injected.enter(&mut remote)?;
-            let spent = injected.spent(&mut remote, libc::RUSAGE_SELF)?;
-            let account = &mut injected.image.supplement.account;
-            *(if at_home { &mut account.at_home } else { &mut account.away }) = spent;
+            reader.read_process_state(&mut remote)?;
+            let cpu_time = reader.read_cpu_time(&mut remote, libc::RUSAGE_SELF)?;
+            let account = &mut reader.image.supplement.account;
+            *(if at_home { &mut account.at_home } else { &mut account.away }) = cpu_time;
             account.peaks.own = procfs::peak_kib(pid);
         }
-        injected.thread(&mut remote, &mut seen)?;
-        let spent = injected.spent(&mut remote, libc::RUSAGE_THREAD)?;
-        injected.image.supplement.account.threads.push((seen.tid, spent));
-        if index == last && matches!(access, Access::Healing(_)) {
-            scratch::unmap(&mut remote, injected.scratch)?;
+        reader.read_thread_state(&mut remote, &mut captured)?;
+        let cpu_time = reader.read_cpu_time(&mut remote, libc::RUSAGE_THREAD)?;
+        reader.image.supplement.account.threads.push((captured.tid, cpu_time));
+        if index == last && matches!(injection, Injection::Recoverable(_)) {
+            scratch::unmap(&mut remote, reader.scratch)?;
         }
-        frozen.threads.push(FrozenThread { task: remote.leave()?, signal });
-        injected.image.threads.push(seen);
+        frozen.threads.push(FrozenThread { task: remote.restore()?, signal });
+        reader.image.threads.push(captured);
     }
-    if injected.has_timer {
-        return Err(CaptureError::Timer);
+    if reader.has_timer {
+        return Err(CaptureError::CpuTimer);
     }
-    if matches!(access, Access::Healing(_)) {
-        let uncaught = |thread: &FrozenThread| thread.signal.is_some_and(|info| !image.catches(info.signo()));
-        let theirs: Vec<bool> = frozen.threads.iter().map(uncaught).collect();
-        for (seen, _) in image.threads.iter_mut().zip(theirs).filter(|(_, is_home_s)| *is_home_s) {
+    if matches!(injection, Injection::Recoverable(_)) {
+        let uncaught =
+            |thread: &FrozenThread| thread.signal.is_some_and(|info| !image.has_handler(info.signo()));
+        let is_uncaught: Vec<bool> = frozen.threads.iter().map(uncaught).collect();
+        for (captured, _) in image.threads.iter_mut().zip(is_uncaught).filter(|(_, stays_home)| *stays_home) {
             // A signal without a handler is left to home's kernel, which applies it to the deputy. It does not travel
             // with the image.
-            seen.pending.clear();
+            captured.pending.clear();
         }
     }
     Ok(image)
 }
 
 /// Reads the state that only the process itself can query, using injected calls.
-struct Injected<'a> {
+struct StateReader<'a> {
     /// Whether a CPU-time interval timer is running.
     has_timer: bool,
     scratch: u64,
     memory: &'a File,
-    actions: u64,
+    non_default_signals: u64,
     image: &'a mut ProcessImage,
 }
 
-impl Injected<'_> {
-    fn enter(&mut self, remote: &mut Remote<'_>) -> Result<(), CaptureError> {
+impl StateReader<'_> {
+    fn read_process_state(&mut self, remote: &mut Remote<'_>) -> Result<(), CaptureError> {
         if self.scratch == 0 {
             self.scratch = scratch::map(remote, self.memory)?;
         }
-        self.has_timer = timers::any_runs(remote, self.memory, self.scratch)?;
-        if let Some(args) = tiles::question(self.scratch) {
-            remote.must("reading the permitted XSAVE components", libc::SYS_arch_prctl, args)?;
+        self.has_timer = timers::is_any_running(remote, self.memory, self.scratch)?;
+        if let Some(args) = tiles::permission_query(self.scratch) {
+            remote.call_checked("reading the permitted XSAVE components", libc::SYS_arch_prctl, args)?;
             let mut word = [0; 8];
-            self.read(&mut word)?;
-            self.image.supplement.may_use_tiles = tiles::are_among(u64::from_le_bytes(word));
+            self.read_scratch(&mut word)?;
+            self.image.supplement.may_use_tiles = tiles::includes_tiles(u64::from_le_bytes(word));
         }
-        self.image.mm.brk = remote.must("reading the program break", libc::SYS_brk, [0; 6])?;
+        self.image.mm.brk = remote.call_checked("reading the program break", libc::SYS_brk, [0; 6])?;
         // Before Linux 6.3 the registrations cannot be read. Assume all of them, which is harmless.
         self.image.membarrier = remote
             .call(libc::SYS_membarrier, [MEMBARRIER_GET_REGISTRATIONS, 0, 0, 0, 0, 0])?
             .map_or(u32::MAX, |bits| u32::try_from(bits).unwrap_or(0));
-        for signal in (1..=SIGNALS).filter(|signal| self.actions & 1 << (signal - 1) != 0) {
+        for signal in (1..=SIGNAL_COUNT).filter(|signal| self.non_default_signals & 1 << (signal - 1) != 0) {
             let args = [signal, 0, self.scratch, 8, 0, 0];
-            remote.must("reading a signal action", libc::SYS_rt_sigaction, args)?;
+            remote.call_checked("reading a signal action", libc::SYS_rt_sigaction, args)?;
             let mut raw = [0; 32];
-            self.read(&mut raw)?;
+            self.read_scratch(&mut raw)?;
             let number = i32::try_from(signal).unwrap_or(0);
             self.image.actions.push((number, SignalAction::from_bytes(&raw)));
         }
         Ok(())
     }
 
-    fn thread(&self, remote: &mut Remote<'_>, seen: &mut ThreadImage) -> Result<(), CaptureError> {
+    fn read_thread_state(
+        &self,
+        remote: &mut Remote<'_>,
+        captured: &mut ThreadImage,
+    ) -> Result<(), CaptureError> {
         let args = [libc::PR_GET_TID_ADDRESS as u64, self.scratch, 0, 0, 0, 0];
-        remote.must("reading the thread id address", libc::SYS_prctl, args)?;
+        remote.call_checked("reading the thread id address", libc::SYS_prctl, args)?;
         let mut word = [0; 8];
-        self.read(&mut word)?;
-        seen.tid_address = u64::from_le_bytes(word);
+        self.read_scratch(&mut word)?;
+        captured.tid_address = u64::from_le_bytes(word);
         let args = [0, self.scratch, 0, 0, 0, 0];
-        remote.must("reading the alternate signal stack", libc::SYS_sigaltstack, args)?;
+        remote.call_checked("reading the alternate signal stack", libc::SYS_sigaltstack, args)?;
         let mut raw = [0; 24];
-        self.read(&mut raw)?;
+        self.read_scratch(&mut raw)?;
         let [pointer, flags, size] = words(&raw);
         // SS_ONSTACK (1) only reports which stack the thread is on; it is not part of the setting.
-        seen.alternate_stack = (pointer, (flags & !1 & 0xffff_ffff) as i32, size);
+        captured.alternate_stack = (pointer, (flags & !1 & 0xffff_ffff) as i32, size);
         Ok(())
     }
 
-    fn spent(&self, remote: &mut Remote<'_>, who: i32) -> Result<Spent, CaptureError> {
+    fn read_cpu_time(&self, remote: &mut Remote<'_>, who: i32) -> Result<CpuUsage, CaptureError> {
         let args = [who.unsigned_abs().into(), self.scratch, 0, 0, 0, 0];
-        remote.must("reading the CPU time", libc::SYS_getrusage, args)?;
+        remote.call_checked("reading the CPU time", libc::SYS_getrusage, args)?;
         let mut raw = [0; 32];
-        self.read(&mut raw)?;
-        Ok(Spent::from_usage(&raw))
+        self.read_scratch(&mut raw)?;
+        Ok(CpuUsage::from_usage(&raw))
     }
 
-    fn read(&self, buffer: &mut [u8]) -> Result<(), CaptureError> {
+    fn read_scratch(&self, buffer: &mut [u8]) -> Result<(), CaptureError> {
         let proc = |error| CaptureError::Proc(self.image.pid, error);
         self.memory.read_exact_at(buffer, self.scratch).map_err(proc)
     }
@@ -207,7 +219,7 @@ fn thread_image(
     let tid = task.tid();
     let mut registers = task.registers()?;
     let rseq = ptrace::rseq_area(tid).unwrap_or_default();
-    leave_critical_section(&mut registers, rseq, memory);
+    abort_rseq_section(&mut registers, rseq, memory);
     let pending = signal.filter(|info| !info.is_fault()).map(|info| info.0.to_vec()).into_iter().collect();
     Ok(ThreadImage {
         tid,
@@ -222,7 +234,7 @@ fn thread_image(
 }
 
 /// Aborts an interrupted restartable sequence, as the kernel does on preemption.
-pub(crate) fn leave_critical_section(registers: &mut Registers, rseq: RseqArea, memory: &File) {
+pub(crate) fn abort_rseq_section(registers: &mut Registers, rseq: RseqArea, memory: &File) {
     if rseq.pointer == 0 {
         return;
     }
@@ -241,13 +253,13 @@ pub(crate) fn leave_critical_section(registers: &mut Registers, rseq: RseqArea, 
     }
 }
 
-fn queued(tid: u32, queue: Queue) -> Result<Vec<Vec<u8>>, CaptureError> {
-    let found = ptrace::pending_signals(tid, queue, PENDING_SIGNALS_MAX + 1)
+fn read_pending_signals(tid: u32, queue: Queue) -> Result<Vec<Vec<u8>>, CaptureError> {
+    let signals = ptrace::pending_signals(tid, queue, PENDING_SIGNALS_MAX + 1)
         .map_err(|errno| TraceError::Kernel { what: "reading pending signals", tid, errno })?;
-    if found.len() > PENDING_SIGNALS_MAX {
-        return Err(CaptureError::Signals);
+    if signals.len() > PENDING_SIGNALS_MAX {
+        return Err(CaptureError::TooManySignals);
     }
-    Ok(found.into_iter().map(|info| info.0.to_vec()).collect())
+    Ok(signals.into_iter().map(|info| info.0.to_vec()).collect())
 }
 
 fn mm_fields(pid: u32) -> io::Result<MmFields> {
@@ -280,7 +292,7 @@ fn words(raw: &[u8; 24]) -> [u64; 3] {
 /// Maximum pending signals per queue; they fill half of a message.
 const PENDING_SIGNALS_MAX: usize = 4096;
 
-const SIGNALS: u64 = 64;
+const SIGNAL_COUNT: u64 = 64;
 const MEMBARRIER_GET_REGISTRATIONS: u64 = 512;
 
 #[cfg(test)]
@@ -300,12 +312,12 @@ mod tests {
         let _stopped = waiter.next(task).unwrap();
         let queue_more = |count| {
             (0..count).for_each(|_| signal::kill(child.id(), libc::SIGRTMIN()).unwrap());
-            queued(child.id(), Queue::Process).map(|signals| signals.len())
+            read_pending_signals(child.id(), Queue::Process).map(|signals| signals.len())
         };
         let (at_the_limit, beyond) = (queue_more(4096), queue_more(1));
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(at_the_limit.unwrap(), 4096);
-        assert!(matches!(beyond, Err(CaptureError::Signals)), "{beyond:?}");
+        assert!(matches!(beyond, Err(CaptureError::TooManySignals)), "{beyond:?}");
     }
 }

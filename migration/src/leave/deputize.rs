@@ -7,14 +7,14 @@ use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 
-use crate::arrive::vessel::{BuildError, occupy};
-use crate::arrive::work::Work;
-use crate::leave::freeze::Frozen;
+use crate::arrive::restorer::Restorer;
+use crate::arrive::stub::{BuildError, map_reserved_region};
+use crate::leave::freeze::FrozenProcess;
 use crate::leave::unused::UnusedMemory;
 use crate::process::batch::Batch;
-use crate::process::foothold::{Foothold, SLOT_BYTES};
-use crate::process::landing::HealingArea;
+use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Remote;
+use crate::process::reserved_region::{ReservedRegion, SLOT_BYTES};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::sys::ptrace::{EXIT_KILL, OPTIONS};
 use crate::sys::signal;
@@ -35,44 +35,44 @@ pub struct ShadowThread {
 /// # Errors
 /// Fails if a thread dies in the meantime. The body then has no deputy and must be killed.
 pub fn deputize(
-    frozen: Frozen,
+    frozen: FrozenProcess,
     image: &ProcessImage,
-    area: &HealingArea,
-    foothold: Foothold,
+    area: &RecoveryArea,
+    reserved_region: ReservedRegion,
     waiter: &Waiter,
 ) -> Result<(Vec<ShadowThread>, UnusedMemory), BuildError> {
     let pid = frozen.pid;
     let open =
         || -> io::Result<File> { OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem")) };
-    let images: HashMap<u32, _> = image.threads.iter().map(|seen| (seen.tid, seen)).collect();
+    let images: HashMap<u32, _> = image.threads.iter().map(|captured| (captured.tid, captured)).collect();
     let mut shadows = Vec::new();
     let mut uncaught = Vec::new();
     for (index, thread) in frozen.threads.into_iter().enumerate() {
         let task = thread.task;
-        let signal = thread.signal.map(|info| info.signo()).filter(|signal| !image.catches(*signal));
+        let signal = thread.signal.map(|info| info.signo()).filter(|signal| !image.has_handler(*signal));
         uncaught.extend(signal.map(|signal| (task.tid(), signal)));
         task.set_options(OPTIONS | EXIT_KILL)?;
         let task = if index == 0 {
-            let mut remote = Remote::healing(waiter, task, area)?;
-            occupy(&mut remote, &open()?, foothold)?;
+            let mut remote = Remote::recoverable(waiter, task, area)?;
+            map_reserved_region(&mut remote, &open()?, reserved_region)?;
             remote.release()?
         } else {
             task
         };
         let tid = task.tid();
-        let remote = Remote::trapping(waiter, task, foothold.code())?;
-        let mut work = Work { remote, memory: open()?, foothold };
-        let seen = images.get(&tid).ok_or(TraceError::Died(tid))?;
-        work.unregister(seen.rseq, seen.robust.0 != 0)?;
-        map_slot(&mut work.remote, foothold, u32::try_from(index).unwrap_or(u32::MAX))?;
+        let remote = Remote::trapping(waiter, task, reserved_region.code())?;
+        let mut restorer = Restorer { remote, memory: open()?, reserved_region };
+        let captured = images.get(&tid).ok_or(TraceError::Died(tid))?;
+        restorer.unregister(captured.rseq, captured.robust.0 != 0)?;
+        map_slot(&mut restorer.remote, reserved_region, u32::try_from(index).unwrap_or(u32::MAX))?;
         if index == 0 {
-            work.forget_handlers(image)?;
+            restorer.reset_handlers(image)?;
         }
-        let task = work.remote.release()?;
-        task.set_mask(seen.mask)?;
+        let task = restorer.remote.release()?;
+        task.set_mask(captured.mask)?;
         shadows.push(ShadowThread { tid, task });
     }
-    let unused = give_back(&mut shadows, image, area, foothold, waiter)?;
+    let unused = release_memory(&mut shadows, image, area, reserved_region, waiter)?;
     for (tid, signal) in uncaught {
         // Resend the signal that was about to be delivered. This fails only if the thread has exited.
         let _ = signal::tgkill(pid, tid, signal);
@@ -84,10 +84,14 @@ pub fn deputize(
 ///
 /// # Errors
 /// Fails if the thread dies.
-pub fn map_slot(remote: &mut Remote<'_>, foothold: Foothold, index: u32) -> Result<(), TraceError> {
+pub fn map_slot(
+    remote: &mut Remote<'_>,
+    reserved_region: ReservedRegion,
+    index: u32,
+) -> Result<(), TraceError> {
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE | libc::MAP_NORESERVE;
     let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
-    let args = [foothold.slot(index), SLOT_BYTES, protection, flags as u64, u64::MAX, 0];
+    let args = [reserved_region.slot(index), SLOT_BYTES, protection, flags as u64, u64::MAX, 0];
     match remote.call(libc::SYS_mmap, args)? {
         // A slot left by an earlier thread with this index can be reused.
         Ok(_) | Err(crate::sys::Errno(libc::EEXIST)) => Ok(()),
@@ -97,34 +101,34 @@ pub fn map_slot(remote: &mut Remote<'_>, foothold: Foothold, index: u32) -> Resu
 
 /// Releases private memory and the private copies of file pages. File mappings stay, and so do the pages with the
 /// command line, for `ps`.
-fn give_back(
+fn release_memory(
     shadows: &mut [ShadowThread],
     image: &ProcessImage,
-    area: &HealingArea,
-    foothold: Foothold,
+    area: &RecoveryArea,
+    reserved_region: ReservedRegion,
     waiter: &Waiter,
 ) -> Result<UnusedMemory, BuildError> {
-    let mut unused = UnusedMemory::beside(&image.layout, foothold);
+    let mut unused = UnusedMemory::for_layout(&image.layout, reserved_region);
     let Some(leader) = shadows.first_mut() else { return Ok(unused) };
     // The ptrace handle must be moved by value; the leader's handle is put back below.
     let task =
         std::mem::replace(&mut leader.task, crate::process::tracee::Running::attached(leader.tid).stopped());
     let mask = task.mask()?;
-    let mut remote = Remote::trapping(waiter, task, foothold.code())?;
+    let mut remote = Remote::trapping(waiter, task, reserved_region.code())?;
     let mut batch = Batch::default();
-    for (start, end, keep) in drops(&image.layout, image.mm.arg_start) {
+    for (start, end, keep) in ranges_to_release(&image.layout, image.mm.arg_start) {
         if keep {
             let args = [start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0];
             // A locked mapping refuses the advice and keeps its copies, which only costs memory.
-            batch.attempt(libc::SYS_madvise, args);
+            batch.push_optional(libc::SYS_madvise, args);
         } else {
-            unused.take(&mut remote, &mut batch, start..end)?;
+            unused.move_aside(&mut remote, &mut batch, start..end)?;
         }
     }
     for page in area.pages() {
         // Errors are ignored: in a file mapping the page was discarded above, and an earlier one may no longer be
         // mapped.
-        batch.attempt(libc::SYS_madvise, [page, PAGE, libc::MADV_DONTNEED as u64, 0, 0, 0]);
+        batch.push_optional(libc::SYS_madvise, [page, PAGE, libc::MADV_DONTNEED as u64, 0, 0, 0]);
     }
     batch.run(&mut remote)?;
     let task = remote.release()?;
@@ -134,21 +138,21 @@ fn give_back(
 }
 
 /// Returns the ranges to release, as start, end, and whether the mapping itself is kept.
-fn drops(layout: &Layout, arg_start: u64) -> Vec<(u64, u64, bool)> {
+fn ranges_to_release(layout: &Layout, arg_start: u64) -> Vec<(u64, u64, bool)> {
     let arguments = arg_start & !(PAGE - 1);
-    let mut drops = Vec::new();
+    let mut ranges = Vec::new();
     for vma in &layout.vmas {
         if matches!(vma.backing, Backing::Home | Backing::Shared { .. }) {
-            drops.push((vma.start, vma.end, true));
+            ranges.push((vma.start, vma.end, true));
         } else if arg_start != 0 && (vma.start..vma.end).contains(&arguments) {
             if vma.start < arguments {
-                drops.push((vma.start, arguments, false));
+                ranges.push((vma.start, arguments, false));
             }
         } else {
-            drops.push((vma.start, vma.end, false));
+            ranges.push((vma.start, vma.end, false));
         }
     }
-    drops
+    ranges
 }
 
 /// Returns the signal action to install in the deputy in place of the program's. Home's kernel needs to know only which
@@ -157,34 +161,38 @@ fn drops(layout: &Layout, arg_start: u64) -> Vec<(u64, u64, bool)> {
 #[must_use]
 pub fn deputy_action(number: i32, action: SignalAction) -> SignalAction {
     let handler = match action.handler {
-        handler @ (0 | IGNORE) => handler,
-        _ if signal::is_in(signal::IGNORED_BY_DEFAULT, number) => NEVER_RUN,
+        handler @ (0 | IGNORE_HANDLER) => handler,
+        _ if signal::is_in(signal::IGNORED_BY_DEFAULT, number) => DUMMY_HANDLER,
         _ => 0,
     };
     SignalAction { handler, flags: action.flags & CHILD_FLAGS, ..SignalAction::default() }
 }
 
-impl Work<'_> {
+impl Restorer<'_> {
     /// Unregisters the addresses that the kernel writes to, because their memory is about to be unmapped. With rseq
     /// still registered, the thread would get SIGSEGV at its next return to user mode.
     fn unregister(&mut self, rseq: crate::travel::image::RseqArea, robust: bool) -> Result<(), BuildError> {
         if rseq.pointer != 0 {
             let args = [rseq.pointer, u64::from(rseq.size), RSEQ_UNREGISTER, u64::from(rseq.signature), 0, 0];
-            self.remote.must("unregistering rseq", libc::SYS_rseq, args)?;
+            self.remote.call_checked("unregistering rseq", libc::SYS_rseq, args)?;
         }
         if robust {
-            self.remote.must("clearing the robust list", libc::SYS_set_robust_list, [0, 24, 0, 0, 0, 0])?;
+            self.remote.call_checked(
+                "clearing the robust list",
+                libc::SYS_set_robust_list,
+                [0, 24, 0, 0, 0, 0],
+            )?;
         }
-        self.remote.must("clearing the thread id address", libc::SYS_set_tid_address, [0; 6])?;
+        self.remote.call_checked("clearing the thread id address", libc::SYS_set_tid_address, [0; 6])?;
         self.disable_alternate_stack()
     }
 
     fn disable_alternate_stack(&mut self) -> Result<(), BuildError> {
-        self.remote.without_stack();
-        let scratch = self.foothold.scratch();
+        self.remote.clear_stack_pointer();
+        let scratch = self.reserved_region.scratch();
         let words = [0u64, libc::SS_DISABLE as u64, 0];
-        self.put(0, &words.map(u64::to_le_bytes).concat())?;
-        self.remote.must(
+        self.write_scratch(0, &words.map(u64::to_le_bytes).concat())?;
+        self.remote.call_checked(
             "disabling the alternate signal stack",
             libc::SYS_sigaltstack,
             [scratch, 0, 0, 0, 0, 0],
@@ -193,9 +201,9 @@ impl Work<'_> {
     }
 
     /// Replaces the program's signal handlers, which cannot run once its memory is gone.
-    fn forget_handlers(&mut self, image: &ProcessImage) -> Result<(), BuildError> {
+    fn reset_handlers(&mut self, image: &ProcessImage) -> Result<(), BuildError> {
         for (signal, action) in &image.actions {
-            if action.handler > IGNORE {
+            if action.handler > IGNORE_HANDLER {
                 self.set_action(*signal, deputy_action(*signal, *action))?;
             }
         }
@@ -207,15 +215,15 @@ impl Work<'_> {
     /// # Errors
     /// Fails if the process dies.
     pub fn set_action(&mut self, signal: i32, action: SignalAction) -> Result<(), BuildError> {
-        self.put(0, &action.to_bytes())?;
-        let args = [u64::from(signal.unsigned_abs()), self.foothold.scratch(), 0, 8, 0, 0];
-        self.remote.must("setting a signal action", libc::SYS_rt_sigaction, args)?;
+        self.write_scratch(0, &action.to_bytes())?;
+        let args = [u64::from(signal.unsigned_abs()), self.reserved_region.scratch(), 0, 8, 0, 0];
+        self.remote.call_checked("setting a signal action", libc::SYS_rt_sigaction, args)?;
         Ok(())
     }
 }
 
 const PAGE: u64 = 4096;
 const RSEQ_UNREGISTER: u64 = 1;
-const IGNORE: u64 = 1;
-const NEVER_RUN: u64 = 2;
+const IGNORE_HANDLER: u64 = 1;
+const DUMMY_HANDLER: u64 = 2;
 const CHILD_FLAGS: u64 = (libc::SA_NOCLDSTOP | libc::SA_NOCLDWAIT) as u64;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::back::timeouts::{TimedWait, tag_call};
 use crate::leave::waits::{Waits, tag_poll};
-use crate::process::landing::without_leak;
+use crate::process::call_site::restart_spurious_eintr;
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::procfs;
 use crate::sys::ptrace::{OPTIONS, Resume, SigInfo};
@@ -24,7 +24,7 @@ pub enum FreezeError {
     JobStopped(u32, i32),
     /// Threads appear faster than they can be stopped.
     #[error("process {0} creates threads faster than they can be stopped")]
-    Restless(u32),
+    ThreadChurn(u32),
     /// A thread could not be attached or stopped.
     #[error(
         "a thread of process {0} cannot be stopped; it is traced by a debugger, waits for a vfork child or sleeps in the kernel"
@@ -43,7 +43,7 @@ pub struct FrozenThread {
 
 /// A process whose threads are all stopped.
 #[derive(Debug)]
-pub struct Frozen {
+pub struct FrozenProcess {
     /// PID of the process.
     pub pid: u32,
     /// All threads: the leader first, then by thread ID.
@@ -52,14 +52,14 @@ pub struct Frozen {
     pub waits: Waits,
 }
 
-impl Frozen {
+impl FrozenProcess {
     /// Attaches to and stops every thread.
     ///
     /// # Errors
     /// Fails if a thread cannot be stopped; all others are then resumed.
-    pub fn new(pid: u32, waiter: &Waiter) -> Result<Frozen, FreezeError> {
-        let waits = Waits::of(pid);
-        let mut frozen = Frozen { pid, threads: Vec::new(), waits };
+    pub fn new(pid: u32, waiter: &Waiter) -> Result<FrozenProcess, FreezeError> {
+        let waits = Waits::read(pid);
+        let mut frozen = FrozenProcess { pid, threads: Vec::new(), waits };
         for _ in 0..ROUNDS_MAX {
             match frozen.stop_new_threads(waiter) {
                 // The kernel may omit threads from the list if another thread exits while it is read.
@@ -80,7 +80,7 @@ impl Frozen {
         }
         frozen.confirm_waits();
         frozen.thaw();
-        Err(FreezeError::Restless(pid))
+        Err(FreezeError::ThreadChurn(pid))
     }
 
     /// Detaches from every thread, delivering the signal that was pending delivery. Fault signals are not resent,
@@ -89,7 +89,7 @@ impl Frozen {
         drop(self.thaw_with_waits());
     }
 
-    /// As [`Frozen::thaw`]. The kernel starts some timeouts again: returns the calls that end noticeably late unless the caller has
+    /// As [`FrozenProcess::thaw`]. The kernel starts some timeouts again: returns the calls that end noticeably late unless the caller has
     /// them [ended in time](crate::back::timeouts). Either way the next freeze finds their original deadlines.
     #[must_use]
     pub fn thaw_with_waits(self) -> Vec<TimedWait> {
@@ -127,29 +127,29 @@ impl Frozen {
                 Ok(task) => seized.push(task),
                 Err(TraceError::Died(_)) => {}
                 // EPERM: the kernel does not attach to a thread that is exiting.
-                Err(_) if tid != pid && has_ended(pid, tid) => {}
+                Err(_) if tid != pid && has_exited(pid, tid) => {}
                 Err(error) => {
-                    self.take(seized, waiter);
+                    self.wait_for_stops(seized, waiter);
                     return Err(FreezeError::Thread(pid, error));
                 }
             }
         }
         let count = seized.len();
-        self.take(seized, waiter).map_or(Ok(count), Err)
+        self.wait_for_stops(seized, waiter).map_or(Ok(count), Err)
     }
 
     /// Waits for each seized thread to stop. It continues after a failure, so that thawing reaches all of them.
-    fn take(&mut self, seized: Vec<Running>, waiter: &Waiter) -> Option<FreezeError> {
+    fn wait_for_stops(&mut self, seized: Vec<Running>, waiter: &Waiter) -> Option<FreezeError> {
         let mut failure = None;
-        let vdso = if seized.is_empty() { None } else { Vdso::of(self.pid).ok() };
+        let vdso = if seized.is_empty() { None } else { Vdso::read(self.pid).ok() };
         let caught = procfs::signals(self.pid).unwrap_or_default().caught;
         for task in seized {
             let stopped = waiter.next(task).and_then(|(task, event)| match event {
-                Event::Stop(libc::SIGTRAP) => up_to_signal(task, caught, waiter),
+                Event::Stop(libc::SIGTRAP) => run_to_pending_signal(task, caught, waiter),
                 _ => Ok((task, event)),
             });
             let stopped = stopped.and_then(|(task, event)| match &vdso {
-                Some(vdso) if event == Event::Stop(libc::SIGTRAP) => outside(task, vdso, waiter),
+                Some(vdso) if event == Event::Stop(libc::SIGTRAP) => run_out_of_vdso(task, vdso, waiter),
                 _ => Ok((task, event)),
             });
             let stopped = stopped.and_then(|(task, event)| task.set_options(OPTIONS).map(|()| (task, event)));
@@ -176,14 +176,18 @@ impl Frozen {
 
 /// Runs a thread up to the delivery of a pending signal that its program handles. That handler must run before anything
 /// else the program does, even after a call that has just finished; the deputy would report the signal too late.
-fn up_to_signal(mut task: Stopped, caught: u64, waiter: &Waiter) -> Result<(Stopped, Event), TraceError> {
+fn run_to_pending_signal(
+    mut task: Stopped,
+    caught: u64,
+    waiter: &Waiter,
+) -> Result<(Stopped, Event), TraceError> {
     for _ in 0..STOPS_MAX {
         let awaited = caught & !task.mask()?;
         if awaited == 0 || !task.has_pending(awaited)? {
             break;
         }
         let running = task.resume(Resume::Cont, 0)?;
-        if let Some(event) = waiter.at_once(&running, DELIVERED_WITHIN)? {
+        if let Some(event) = waiter.spin_for_event(&running, DELIVERY_TIMEOUT)? {
             return Ok((running.stopped(), event));
         }
         // Another thread has taken the signal, or the CPU is busy.
@@ -200,9 +204,9 @@ fn up_to_signal(mut task: Stopped, caught: u64, waiter: &Waiter) -> Result<(Stop
 /// Resumes a thread briefly and repeatedly until it stops outside the vDSO. No ptrace options are set yet, since it may
 /// fork in that time. A thread that does little but read clocks is finally taken where it is, which is safe except at
 /// two instructions; see [`crate::vdso`].
-fn outside(mut task: Stopped, vdso: &Vdso, waiter: &Waiter) -> Result<(Stopped, Event), TraceError> {
+fn run_out_of_vdso(mut task: Stopped, vdso: &Vdso, waiter: &Waiter) -> Result<(Stopped, Event), TraceError> {
     for _ in 0..STOPS_MAX {
-        if !vdso.holds(&task.registers()?) {
+        if !vdso.contains_thread(&task.registers()?) {
             break;
         }
         let running = task.resume(Resume::Cont, 0)?;
@@ -217,15 +221,15 @@ fn outside(mut task: Stopped, vdso: &Vdso, waiter: &Waiter) -> Result<(Stopped, 
 }
 
 /// Returns whether the process has more than `stopped_count` threads, not counting those that have exited.
-fn has_more_threads(pid: u32, known: usize) -> bool {
+fn has_more_threads(pid: u32, stopped_count: usize) -> bool {
     let count = procfs::stat_field(pid, THREADS_FIELD).unwrap_or(0);
-    let more = usize::try_from(count).unwrap_or(usize::MAX).saturating_sub(known);
-    let ended = || procfs::threads(pid).unwrap_or_default().into_iter().filter(|tid| has_ended(pid, *tid));
+    let more = usize::try_from(count).unwrap_or(usize::MAX).saturating_sub(stopped_count);
+    let ended = || procfs::threads(pid).unwrap_or_default().into_iter().filter(|tid| has_exited(pid, *tid));
     more > 0 && more > ended().count()
 }
 
 /// Returns whether a thread is a zombie or no longer exists.
-fn has_ended(pid: u32, tid: u32) -> bool {
+fn has_exited(pid: u32, tid: u32) -> bool {
     procfs::state(&format!("{pid}/task/{tid}")).map_or(true, |state| matches!(state, 'Z' | 'X'))
 }
 
@@ -233,7 +237,7 @@ fn has_ended(pid: u32, tid: u32) -> bool {
 fn seize(pid: u32, tid: u32) -> Result<Running, TraceError> {
     for _ in 0..SEIZE_RETRIES {
         match Running::seize(tid, 0) {
-            Err(_) if !has_ended(pid, tid) => std::thread::sleep(SEIZE_PAUSE),
+            Err(_) if !has_exited(pid, tid) => std::thread::sleep(SEIZE_PAUSE),
             result => return result,
         }
     }
@@ -243,13 +247,13 @@ fn seize(pid: u32, tid: u32) -> Result<Running, TraceError> {
 /// A call that ended early only because of the freeze goes on, tagged with its deadline if it has one.
 fn hide_interruption(pid: u32, task: &Stopped, waits: &Waits) -> Result<Option<TimedWait>, TraceError> {
     let (tid, registers) = (task.tid(), task.registers()?);
-    let mut settled = without_leak(registers);
+    let mut restartable = restart_spurious_eintr(registers);
     let wait = waits.deadline(tid).and_then(|deadline| {
-        tag_poll(deadline, &mut settled);
-        tag_call(pid, tid, deadline, &mut settled)
+        tag_poll(deadline, &mut restartable);
+        tag_call(pid, tid, deadline, &mut restartable)
     });
-    if settled != registers {
-        task.set_registers(&settled)?;
+    if restartable != registers {
+        task.set_registers(&restartable)?;
     }
     Ok(wait)
 }
@@ -267,7 +271,7 @@ const THREADS_FIELD: usize = 20;
 const STOPS_MAX: usize = 20;
 
 /// How long to wait for a signal-delivery stop. A thread that has a CPU gets there within microseconds.
-const DELIVERED_WITHIN: Duration = Duration::from_millis(5);
+const DELIVERY_TIMEOUT: Duration = Duration::from_millis(5);
 
 #[cfg(test)]
 mod tests {
@@ -277,7 +281,7 @@ mod tests {
     use crate::sys::signal;
 
     /// Starts a shell that waits for input, and stops it as a tracee.
-    fn stopped(script: &str, waiter: &Waiter) -> (std::process::Child, Stopped) {
+    fn stopped_shell(script: &str, waiter: &Waiter) -> (std::process::Child, Stopped) {
         let mut child = Command::new("/bin/sh");
         let child = child.args(["-c", script]).stdin(Stdio::piped()).spawn().unwrap();
         let waits = || std::fs::read_to_string(format!("/proc/{}/syscall", child.id())).unwrap();
@@ -292,15 +296,15 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_that_waits_comes_before_whatever_the_program_does_next() {
+    fn a_pending_signal_is_delivered_before_the_program_continues() {
         let waiter = Waiter::new().unwrap();
-        let (mut child, task) = stopped("trap : USR1; read line", &waiter);
+        let (mut child, task) = stopped_shell("trap : USR1; read line", &waiter);
         let caught = procfs::signals(child.id()).unwrap().caught;
-        let (task, event) = up_to_signal(task, caught, &waiter).unwrap();
+        let (task, event) = run_to_pending_signal(task, caught, &waiter).unwrap();
         assert_eq!(event, Event::Stop(libc::SIGTRAP), "no signal is pending yet");
         signal::kill(child.id(), libc::SIGUSR1).unwrap();
         signal::kill(child.id(), libc::SIGWINCH).unwrap();
-        let (_task, event) = up_to_signal(task, caught, &waiter).unwrap();
+        let (_task, event) = run_to_pending_signal(task, caught, &waiter).unwrap();
         assert_eq!(event, Event::Signal(libc::SIGUSR1));
         child.kill().unwrap();
         child.wait().unwrap();

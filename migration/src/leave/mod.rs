@@ -5,11 +5,11 @@ pub mod capture;
 pub mod deputize;
 pub mod freeze;
 
+mod clone_vm;
 pub mod obstacles;
 pub(crate) mod segments;
 pub mod sharers;
 pub mod timers;
-mod twins;
 pub mod unused;
 pub mod waits;
 pub mod watch;

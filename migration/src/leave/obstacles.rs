@@ -8,16 +8,16 @@ use std::path::PathBuf;
 
 use syscalls::vocabulary::{Class, CloneFlags, Special};
 
-use super::twins;
-use super::waits::Call;
-use crate::process::foothold::SLOTS_MAX;
+use super::clone_vm;
+use super::waits::BlockedCall;
+use crate::process::reserved_region::SLOTS_MAX;
 use crate::procfs;
 
 /// Returns all obstacles to migrating a process, as messages that say what to do about them.
 ///
 /// # Errors
 /// Fails if `/proc/PID` cannot be read because the process has exited.
-pub fn of(pid: u32) -> io::Result<Vec<String>> {
+pub fn find(pid: u32) -> io::Result<Vec<String>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
     let tracer = procfs::status_value(&task, "TracerPid")?;
@@ -28,16 +28,16 @@ pub fn of(pid: u32) -> io::Result<Vec<String>> {
     if procfs::state(&task)? == 'T' {
         reasons.push(format!("it is stopped; continue it first: kill -CONT {pid}"));
     }
-    reasons.extend(own(pid)?);
+    reasons.extend(self_imposed_obstacles(pid)?);
     for tid in procfs::threads(pid)? {
         if waits_for_vfork(pid, tid) {
             reasons.push(format!("its thread {tid} {IN_VFORK}"));
         }
     }
     if reasons.is_empty()
-        && let Some(twin) = twins::any(pid)?
+        && let Some(sibling) = clone_vm::find_sibling(pid)?
     {
-        reasons.push(same_memory(twin));
+        reasons.push(clone_vm_reason(sibling));
     }
     Ok(reasons)
 }
@@ -46,36 +46,42 @@ pub fn of(pid: u32) -> io::Result<Vec<String>> {
 ///
 /// # Errors
 /// See [`find`].
-pub fn of_frozen(pid: u32) -> io::Result<Vec<String>> {
-    Ok(own(pid)?.into_iter().chain(twins::among_children(pid).map(same_memory)).collect())
+pub fn find_frozen(pid: u32) -> io::Result<Vec<String>> {
+    Ok(self_imposed_obstacles(pid)?
+        .into_iter()
+        .chain(clone_vm::find_child_sibling(pid).map(clone_vm_reason))
+        .collect())
 }
 
-fn same_memory(twin: u32) -> String {
-    format!("process {twin} shares its address space (clone with CLONE_VM)")
+fn clone_vm_reason(sibling: u32) -> String {
+    format!("process {sibling} shares its address space (clone with CLONE_VM)")
 }
 
 /// Returns the obstacles that a program can create by itself at any time.
-fn own(pid: u32) -> io::Result<Vec<String>> {
+fn self_imposed_obstacles(pid: u32) -> io::Result<Vec<String>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
     let threads = procfs::threads(pid)?;
     // Skip threads that have exited.
     let statuses =
-        threads.iter().filter_map(|tid| procfs::text(format!("/proc/{pid}/task/{tid}/status")).ok());
-    let of_threads: BTreeSet<&str> = statuses.flat_map(|status| of_thread(&status)).collect();
-    reasons.extend(of_threads.into_iter().map(str::to_owned));
+        threads.iter().filter_map(|tid| procfs::read_text(format!("/proc/{pid}/task/{tid}/status")).ok());
+    let thread_reasons: BTreeSet<&str> = statuses.flat_map(|status| thread_obstacles(&status)).collect();
+    reasons.extend(thread_reasons.into_iter().map(str::to_owned));
     if is_32_bit(pid) {
         reasons.push("it is a 32-bit program; only 64-bit ones can be moved".to_owned());
     }
     if procfs::status_value(&task, "NSpid")?.split_whitespace().count() > 1 {
         reasons.push("it runs in a container with its own PID namespace; start it outside".to_owned());
-    } else if has_strange_children(pid) {
-        reasons.push("its next child will be the first process of a container (a new PID namespace); start it outside".to_owned());
+    } else if has_new_pid_namespace_for_children(pid) {
+        reasons.push(
+            "its next child will be the first process of a container (a new PID namespace); start it outside"
+                .to_owned(),
+        );
     }
-    if has_timer_of_processor_time(pid) {
+    if has_cpu_time_timer(pid) {
         reasons.push("it has a timer that counts its CPU time (timer_create)".to_owned());
     }
-    if processor_time_is_limited(pid)? {
+    if has_cpu_time_limit(pid)? {
         reasons.push("its CPU time is limited (ulimit -t); start it without the limit".to_owned());
     }
     if procfs::state(&format!("{task}/task/{task}"))? == 'Z' {
@@ -85,21 +91,24 @@ fn own(pid: u32) -> io::Result<Vec<String>> {
     if count > SLOTS_MAX as usize {
         reasons.push(format!("it has {count} threads; no more than {SLOTS_MAX} can be moved"));
     }
-    let opened = opened(pid);
+    let opened = open_files(pid);
     if let Some(what) = asynchronous_io(pid, &opened) {
-        reasons.push(format!("it uses {what}, whose requests are kernel state that cannot be moved; start it without"));
+        reasons.push(format!(
+            "it uses {what}, whose requests are kernel state that cannot be moved; start it without"
+        ));
     }
     if opened.iter().any(|path| path.as_os_str() == format!("/proc/{pid}/mem").as_str()) {
         reasons.push(
             "it has its own memory open as a file (/proc/self/mem), and writes to that would not \
-             reach the moved process".to_owned(),
+             reach the moved process"
+                .to_owned(),
         );
     }
     Ok(reasons)
 }
 
 /// Returns the obstacles that each thread has by itself, from its `status` file.
-fn of_thread(status: &str) -> Vec<&'static str> {
+fn thread_obstacles(status: &str) -> Vec<&'static str> {
     let value = |key| procfs::parse_status(status, key).unwrap_or_default();
     let mut reasons = Vec::new();
     if !matches!(value("Seccomp"), "" | "0") {
@@ -113,19 +122,19 @@ fn of_thread(status: &str) -> Vec<&'static str> {
 
 /// Returns whether a process has a userfaultfd open.
 pub(crate) fn has_userfaultfd(pid: u32) -> bool {
-    opened(pid).iter().any(|path| path.as_os_str() == "anon_inode:[userfaultfd]")
+    open_files(pid).iter().any(|path| path.as_os_str() == "anon_inode:[userfaultfd]")
 }
 
 /// Returns whether the process's children will be in a different PID namespace.
-fn has_strange_children(pid: u32) -> bool {
+fn has_new_pid_namespace_for_children(pid: u32) -> bool {
     let namespace = |name| fs::read_link(format!("/proc/{pid}/ns/{name}")).ok();
     // The link cannot be read until that namespace has its first process. An exiting process has no namespaces at all.
     namespace("pid_for_children") != namespace("pid") && namespace("mnt").is_some()
 }
 
-fn has_timer_of_processor_time(pid: u32) -> bool {
+fn has_cpu_time_timer(pid: u32) -> bool {
     // If the kernel lacks this file, such timers cannot be detected.
-    let timers = procfs::text(format!("/proc/{pid}/timers")).unwrap_or_default();
+    let timers = procfs::read_text(format!("/proc/{pid}/timers")).unwrap_or_default();
     let mut clocks =
         timers.lines().filter_map(|line| line.strip_prefix("ClockID: ")?.trim().parse::<i32>().ok());
     clocks.any(|clock| {
@@ -134,22 +143,22 @@ fn has_timer_of_processor_time(pid: u32) -> bool {
 }
 
 /// Returns whether `RLIMIT_CPU` is set. It cannot be enforced, because each node counts only the time spent there.
-fn processor_time_is_limited(pid: u32) -> io::Result<bool> {
-    let limits = procfs::text(format!("/proc/{pid}/limits"))?;
+fn has_cpu_time_limit(pid: u32) -> io::Result<bool> {
+    let limits = procfs::read_text(format!("/proc/{pid}/limits"))?;
     let line = limits.lines().find_map(|line| line.strip_prefix("Max cpu time"));
     Ok(line.and_then(|line| line.split_whitespace().next()).is_some_and(|soft| soft != "unlimited"))
 }
 
 /// Returns the link targets of the process's open descriptors.
-fn opened(pid: u32) -> Vec<PathBuf> {
+fn open_files(pid: u32) -> Vec<PathBuf> {
     let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     links.filter_map(|entry| fs::read_link(entry.path()).ok()).collect()
 }
 
 /// Returns whether an obstacle is transient; these usually last about a millisecond.
 #[must_use]
-pub fn is_passing(hold: &str) -> bool {
-    hold.ends_with(IN_VFORK)
+pub fn is_transient(obstacle: &str) -> bool {
+    obstacle.ends_with(IN_VFORK)
 }
 
 const IN_VFORK: &str = "waits until a child of vfork(2) has started its program; try again then";
@@ -157,13 +166,13 @@ const IN_VFORK: &str = "waits until a child of vfork(2) has started its program;
 /// Returns whether the ELF header of the process's executable declares it 32-bit.
 pub(crate) fn is_32_bit(pid: u32) -> bool {
     let mut class = [0];
-    let read =
-        File::open(format!("/proc/{pid}/exe")).and_then(|file| file.read_exact_at(&mut class, CLASS_AT));
-    read.is_ok() && class == [CLASS_32]
+    let read = File::open(format!("/proc/{pid}/exe"))
+        .and_then(|file| file.read_exact_at(&mut class, ELF_CLASS_OFFSET));
+    read.is_ok() && class == [ELF_CLASS_32]
 }
 
 fn waits_for_vfork(pid: u32, tid: u32) -> bool {
-    let Some(call) = Call::of(pid, tid) else { return false };
+    let Some(call) = BlockedCall::read(pid, tid) else { return false };
     let row = u32::try_from(call.nr).ok().and_then(syscalls::row);
     let Some(Class::Special(Special::Clone(flags))) = row.map(|row| row.class) else { return false };
     let flags = match flags {
@@ -192,8 +201,8 @@ fn asynchronous_io(pid: u32, opened: &[PathBuf]) -> Option<&'static str> {
 }
 
 /// Offset of `EI_CLASS` in an ELF header, and its value for 32-bit files.
-const CLASS_AT: u64 = 4;
-const CLASS_32: u8 = 1;
+const ELF_CLASS_OFFSET: u64 = 4;
+const ELF_CLASS_32: u8 = 1;
 
 #[cfg(test)]
 mod tests {
@@ -203,14 +212,14 @@ mod tests {
     use super::*;
 
     /// Waits until an obstacle contains `wanted`, which may take a moment, and then kills the child.
-    fn held(child: &mut Child, wanted: &str) {
+    fn expect_obstacle(child: &mut Child, wanted: &str) {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
-            let found = of(child.id()).expect("cannot inspect the child process");
-            if found.iter().any(|reason| reason.contains(wanted)) {
+            let reasons = find(child.id()).expect("cannot inspect the child process");
+            if reasons.iter().any(|reason| reason.contains(wanted)) {
                 break;
             }
-            assert!(Instant::now() < deadline, "{wanted} is not in {found:?}");
+            assert!(Instant::now() < deadline, "{wanted} is not in {reasons:?}");
             std::thread::yield_now();
         }
         child.kill().expect("cannot kill the child");
@@ -222,43 +231,44 @@ mod tests {
     }
 
     #[test]
-    fn an_ordinary_process_is_not_held() {
+    fn an_ordinary_process_has_no_obstacles() {
         let mut sleeper = Command::new("sleep").arg("60").spawn().expect("sleep");
-        let found = of(sleeper.id()).expect("cannot inspect the child process");
+        let reasons = find(sleeper.id()).expect("cannot inspect the child process");
         sleeper.kill().expect("cannot kill the child");
         sleeper.wait().expect("cannot reap the child");
-        assert_eq!(found, Vec::<String>::new());
+        assert_eq!(reasons, Vec::<String>::new());
     }
 
     #[test]
-    fn a_shadow_stack_holds_a_thread_only_if_it_is_enabled() {
+    fn a_shadow_stack_is_an_obstacle_only_if_enabled() {
         let status = |enabled| {
             format!(
                 "Seccomp:\t0\nx86_Thread_features:\t{enabled}\nx86_Thread_features_locked:\tshstk wrss \n"
             )
         };
-        assert_eq!(of_thread(&status("")), [""; 0]);
-        assert!(of_thread(&status("shstk "))[0].contains("shadow stack"));
+        assert_eq!(thread_obstacles(&status("")), [""; 0]);
+        assert!(thread_obstacles(&status("shstk "))[0].contains("shadow stack"));
     }
 
     #[test]
-    fn a_stopped_process_is_held() {
-        held(&mut perl("kill 'STOP', $$; sleep 60"), "kill -CONT");
+    fn a_stopped_process_cannot_move() {
+        expect_obstacle(&mut perl("kill 'STOP', $$; sleep 60"), "kill -CONT");
     }
 
     #[test]
-    fn a_filtered_process_is_held() {
+    fn a_process_under_seccomp_cannot_move() {
         // prctl(PR_SET_SECCOMP, SECCOMP_MODE_STRICT), which still allows `read`.
-        held(&mut perl("syscall(157, 22, 1, 0, 0, 0); sysread(STDIN, $_, 1) while 1"), "seccomp");
+        expect_obstacle(&mut perl("syscall(157, 22, 1, 0, 0, 0); sysread(STDIN, $_, 1) while 1"), "seccomp");
     }
 
     #[test]
-    fn a_ring_is_found() {
+    fn an_io_uring_is_detected() {
         let script = "my $p = \"\\0\" x 120; syscall(425, 4, $p) >= 0 or exec 'sleep', '0'; sleep 60";
         let mut child = perl(script);
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
-            if of(child.id()).is_ok_and(|found| found.iter().any(|reason| reason.contains("io_uring"))) {
+            if find(child.id()).is_ok_and(|reasons| reasons.iter().any(|reason| reason.contains("io_uring")))
+            {
                 break;
             }
             if child.try_wait().expect("cannot poll the child's status").is_some() {
@@ -273,13 +283,13 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_of_a_vfork_child_is_held() {
+    fn a_parent_waiting_in_vfork_cannot_move() {
         // vfork(2) in perl would corrupt the parent's stack; clone(CLONE_VFORK) without CLONE_VM does not. The child
         // exits with its parent (PR_SET_PDEATHSIG), even if the parent has already died.
         let mut parent = perl(
             "my $parent = $$; my $child = syscall(56, 0x4000 | 17, 0, 0, 0, 0);
              if ($child == 0) { syscall(157, 1, 9, 0, 0, 0); exit if getppid() != $parent } sleep 60",
         );
-        held(&mut parent, "vfork");
+        expect_obstacle(&mut parent, "vfork");
     }
 }

@@ -10,24 +10,24 @@ use std::os::unix::fs::FileExt;
 use crate::procfs::{self, MapLine};
 
 /// Returns whether the segment behind this mapping may migrate with the process.
-pub(crate) fn may_leave(pid: u32, map: &MapLine, memory: &File) -> bool {
-    let table = procfs::text("/proc/sysvipc/shm").unwrap_or_default();
+pub(crate) fn may_migrate(pid: u32, map: &MapLine, memory: &File) -> bool {
+    let table = procfs::read_text("/proc/sysvipc/shm").unwrap_or_default();
     let Some((mode, bytes)) = map.segment().and_then(|id| find(&table, id)) else { return false };
-    are_ours(pid) && (mode & REMOVED != 0 || is_interlock(bytes, map.start, memory))
+    is_in_our_ipc_namespace(pid) && (mode & REMOVED != 0 || is_postgres_interlock(bytes, map.start, memory))
 }
 
 /// Returns whether a process is in this process's IPC namespace, since segment IDs are valid only within one.
-pub(crate) fn are_ours(pid: u32) -> bool {
+pub(crate) fn is_in_our_ipc_namespace(pid: u32) -> bool {
     fs::read_link(format!("/proc/{pid}/ns/ipc")).ok() == fs::read_link("/proc/self/ns/ipc").ok()
 }
 
 /// Detects PostgreSQL's interlock segment. It holds only a header that is written once, and exists so that a second
 /// server can count the attachments. Both stay correct at home: deputies remain attached, and a single page is never
 /// freed.
-fn is_interlock(bytes: u64, at: u64, memory: &File) -> bool {
+fn is_postgres_interlock(bytes: u64, address: u64, memory: &File) -> bool {
     let mut magic = [0; 4];
     bytes <= INTERLOCK_BYTES_MAX
-        && memory.read_exact_at(&mut magic, at).is_ok()
+        && memory.read_exact_at(&mut magic, address).is_ok()
         && u32::from_le_bytes(magic) == INTERLOCK_MAGIC
 }
 

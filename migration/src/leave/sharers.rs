@@ -17,13 +17,13 @@ use crate::travel::shared;
 pub struct Sharers {
     /// PIDs of the group, starting with the process whose move was requested.
     pub pids: Vec<u32>,
-    sharing: Sharing,
+    mappings: SharedMappings,
     /// Shared memory objects that other processes could obtain, because they have a name or are open somewhere.
     files: BTreeSet<u64>,
     /// Processes outside the group that have one of the objects open.
-    strangers: Vec<u32>,
+    outsiders: Vec<u32>,
     /// All processes on this node at the time of the last search.
-    seen: BTreeSet<u32>,
+    searched_pids: BTreeSet<u32>,
 }
 
 impl Sharers {
@@ -31,16 +31,16 @@ impl Sharers {
     ///
     /// # Errors
     /// Fails if the process has exited and its mappings cannot be read.
-    pub fn of(pid: u32) -> io::Result<Sharers> {
+    pub fn for_process(pid: u32) -> io::Result<Sharers> {
         let mut sharers = Sharers { pids: vec![pid], ..Sharers::default() };
-        sharers.search(Sharing::of(pid)?)?;
+        sharers.search(SharedMappings::for_process(pid)?)?;
         Ok(sharers)
     }
 
     /// Returns whether the group has any shared memory, even if only one process maps it.
     #[must_use]
     pub fn shares_memory(&self) -> bool {
-        !self.sharing.shared.is_empty()
+        !self.mappings.shared.is_empty()
     }
 
     /// Adds the processes that have joined the group since the last search, and returns whether there were any. Call it
@@ -48,92 +48,98 @@ impl Sharers {
     ///
     /// # Errors
     /// Fails if the processes cannot be listed.
-    pub fn have_grown(&mut self) -> io::Result<bool> {
+    pub fn add_new_members(&mut self) -> io::Result<bool> {
         // The members have run since the last search, and may have created shared memory and children.
-        let mut present = Sharing::default();
-        self.pids.iter().filter_map(|pid| Sharing::of(*pid).ok()).for_each(|sharing| present.join(sharing));
-        self.search(present)
+        let mut current = SharedMappings::default();
+        self.pids
+            .iter()
+            .filter_map(|pid| SharedMappings::for_process(*pid).ok())
+            .for_each(|mappings| current.merge(mappings));
+        self.search(current)
     }
 
     /// Adds all processes that map any of the group's memory, and returns whether there were any.
-    fn search(&mut self, present: Sharing) -> io::Result<bool> {
+    fn search(&mut self, current: SharedMappings) -> io::Result<bool> {
         // Memory that cannot be opened spreads only by fork, so a process that lacked it at the last search still lacks
         // it.
-        let may_have_spread = !self.files.is_empty() || !present.is_within(&self.sharing);
-        let (former, known) = (std::mem::take(&mut self.seen), self.pids.len());
-        self.sharing = present;
+        let may_have_spread = !self.files.is_empty() || !current.is_subset_of(&self.mappings);
+        let (previously_searched, member_count) = (std::mem::take(&mut self.searched_pids), self.pids.len());
+        self.mappings = current;
         if self.shares_memory() {
-            self.seen = pids()?;
+            self.searched_pids = all_pids()?;
         }
-        let is_new = |pid: &u32| (may_have_spread || !former.contains(pid)) && !self.pids.contains(pid);
-        self.take_in(self.seen.iter().copied().filter(is_new).collect());
-        let has_grown = self.pids.len() > known;
+        let is_new =
+            |pid: &u32| (may_have_spread || !previously_searched.contains(pid)) && !self.pids.contains(pid);
+        self.add_sharers(self.searched_pids.iter().copied().filter(is_new).collect());
+        let has_grown = self.pids.len() > member_count;
         if may_have_spread || has_grown {
             self.find_files();
         }
         Ok(has_grown)
     }
 
-    fn take_in(&mut self, others: Vec<u32>) {
+    fn add_sharers(&mut self, others: Vec<u32>) {
         // Skip processes that exit in the meantime.
-        let mut others: BTreeMap<u32, Sharing> =
-            others.into_iter().filter_map(|other| Some((other, Sharing::of(other).ok()?))).collect();
+        let mut others: BTreeMap<u32, SharedMappings> = others
+            .into_iter()
+            .filter_map(|other| Some((other, SharedMappings::for_process(other).ok()?)))
+            .collect();
         while let Some(next) =
-            others.iter().find_map(|(pid, other)| other.meets(&self.sharing).then_some(*pid))
+            others.iter().find_map(|(pid, other)| other.shares_with(&self.mappings).then_some(*pid))
         {
-            self.sharing.join(others.remove(&next).unwrap_or_default());
+            self.mappings.merge(others.remove(&next).unwrap_or_default());
             self.pids.push(next);
         }
     }
 
     /// Determines which of the shared objects other processes can open or have open.
     fn find_files(&mut self) {
-        let Sharing { shared, is_file, .. } = &self.sharing;
-        if is_file.is_empty() {
-            (self.files, self.strangers) = Default::default();
+        let SharedMappings { shared, openable, .. } = &self.mappings;
+        if openable.is_empty() {
+            (self.files, self.outsiders) = Default::default();
             return;
         }
         let has_name = |memory: &u64| {
             let file = shared.get(memory).and_then(|memory| fs::metadata(memory).ok());
             file.is_some_and(|file| file.nlink() > 0)
         };
-        self.files = is_file.iter().copied().filter(has_name).collect();
+        self.files = openable.iter().copied().filter(has_name).collect();
         // Skip this process: the warden opens the objects for the migration.
-        let others = self.seen.iter().filter(|pid| **pid != std::process::id());
-        let open: Vec<u32> = others.copied().filter(|pid| has_open(*pid, is_file)).collect();
+        let others = self.searched_pids.iter().filter(|pid| **pid != std::process::id());
+        let open: Vec<u32> = others.copied().filter(|pid| has_open(*pid, openable)).collect();
         if !open.is_empty() {
-            self.files.extend(is_file);
+            self.files.extend(openable);
         }
-        self.strangers =
-            open.into_iter().filter(|pid| !self.pids.contains(pid) && !is_ending(*pid)).collect();
+        self.outsiders =
+            open.into_iter().filter(|pid| !self.pids.contains(pid) && !is_exiting(*pid)).collect();
     }
 
     /// Returns the reasons, if any, why the shared memory itself cannot migrate.
     #[must_use]
     pub fn obstacles(&self) -> Vec<String> {
-        let Sharing { shared, copied, .. } = &self.sharing;
-        let mut found = Vec::new();
-        if copied.iter().any(|memory| shared.contains_key(memory)) {
-            found.push("one process has a private mapping of memory that others share".to_owned());
+        let SharedMappings { shared, private, .. } = &self.mappings;
+        let mut reasons = Vec::new();
+        if private.iter().any(|memory| shared.contains_key(memory)) {
+            reasons.push("one process has a private mapping of memory that others share".to_owned());
         }
         for memory in self.files.iter().filter_map(|memory| shared.get(memory)) {
             // An object that has disappeared by now is noticed when the processes are frozen.
             let seals = File::open(memory).ok().and_then(|file| fcntl_get_seals(file).ok());
             if seals.is_some_and(|seals| seals.intersects(SealFlags::WRITE | SealFlags::FUTURE_WRITE)) {
-                found.push("its shared memory is sealed (F_SEAL_WRITE)".to_owned());
+                reasons.push("its shared memory is sealed (F_SEAL_WRITE)".to_owned());
             }
         }
-        found.extend(self.strangers.iter().map(|stranger| {
-            let name = procfs::command(*stranger).unwrap_or_default();
-            format!("process {stranger} ({name}) has its shared memory open as a file")
+        reasons.extend(self.outsiders.iter().map(|outsider| {
+            let name = procfs::command(*outsider).unwrap_or_default();
+            format!("process {outsider} ({name}) has its shared memory open as a file")
         }));
-        found
+        reasons
     }
 
     /// Returns the number of bytes allocated to the shared memory.
     #[must_use]
     pub fn shared_bytes(&self) -> u64 {
-        let sizes = self.sharing.shared.values().filter_map(|memory| fs::metadata(memory).ok());
+        let sizes = self.mappings.shared.values().filter_map(|memory| fs::metadata(memory).ok());
         sizes.map(|file| file.blocks() * BLOCK_BYTES).sum()
     }
 }
@@ -143,12 +149,12 @@ impl Sharers {
 /// # Errors
 /// If its mappings cannot be read.
 pub fn memory_ids(pid: u32) -> io::Result<Vec<u64>> {
-    Ok(Sharing::of(pid)?.shared.into_keys().collect())
+    Ok(SharedMappings::for_process(pid)?.shared.into_keys().collect())
 }
 
 /// Returns whether a process has exited, or is exiting and has already released its memory.
 #[must_use]
-pub fn is_ending(pid: u32) -> bool {
+pub fn is_exiting(pid: u32) -> bool {
     // A process whose main thread has exited shows no memory either, so check its thread count too.
     procfs::status_value(&pid.to_string(), "VmSize").is_err()
         && procfs::threads(pid).map_or(true, |threads| threads.len() <= 1)
@@ -156,83 +162,87 @@ pub fn is_ending(pid: u32) -> bool {
 
 /// Returns whether any process other than `members` has this shared object mapped or open.
 #[must_use]
-pub fn has_strangers(memory: u64, known: &[u32]) -> bool {
-    let others = pids().unwrap_or_default().into_iter();
-    let mut others = others.filter(|pid| !known.contains(pid) && *pid != std::process::id());
-    let has_mapped =
-        |pid| Sharing::of(pid).is_ok_and(|it| it.shared.contains_key(&memory) || it.copied.contains(&memory));
+pub fn is_used_by_others(memory: u64, members: &[u32]) -> bool {
+    let others = all_pids().unwrap_or_default().into_iter();
+    let mut others = others.filter(|pid| !members.contains(pid) && *pid != std::process::id());
+    let has_mapped = |pid| {
+        SharedMappings::for_process(pid)
+            .is_ok_and(|it| it.shared.contains_key(&memory) || it.private.contains(&memory))
+    };
     others.any(|pid| has_mapped(pid) || has_open(pid, &BTreeSet::from([memory])))
 }
 
 /// The shareable memory objects that one or more processes have mapped.
 #[derive(Debug, Default)]
-struct Sharing {
+struct SharedMappings {
     /// Objects mapped shared, by ID, each with a path through which it can be opened.
     shared: BTreeMap<u64, PathBuf>,
     /// Those of the shared objects that a process can have open as a file.
-    is_file: BTreeSet<u64>,
+    openable: BTreeSet<u64>,
     /// Objects mapped privately, so that other processes do not see the writes.
-    copied: BTreeSet<u64>,
+    private: BTreeSet<u64>,
 }
 
-impl Sharing {
-    fn of(pid: u32) -> io::Result<Sharing> {
-        let mut sharing = Sharing::default();
-        for map in
-            procfs::maps(pid)?.into_iter().filter(|map| map.segment().is_none() || segments::are_ours(pid))
+impl SharedMappings {
+    fn for_process(pid: u32) -> io::Result<SharedMappings> {
+        let mut mappings = SharedMappings::default();
+        for map in procfs::maps(pid)?
+            .into_iter()
+            .filter(|map| map.segment().is_none() || segments::is_in_our_ipc_namespace(pid))
         {
-            if let Some(memory) = shared::at_home(pid, &map) {
-                let place = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);
-                sharing.shared.insert(memory, place.into());
+            if let Some(memory) = shared::id_of_mapping(pid, &map) {
+                let path = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);
+                mappings.shared.insert(memory, path.into());
                 if shared::has_file(&map) {
-                    sharing.is_file.insert(memory);
+                    mappings.openable.insert(memory);
                 }
-            } else if let Some(memory) = shared::at_home(pid, &MapLine { shared: true, ..map }) {
-                sharing.copied.insert(memory);
+            } else if let Some(memory) = shared::id_of_mapping(pid, &MapLine { shared: true, ..map }) {
+                mappings.private.insert(memory);
             }
         }
-        Ok(sharing)
+        Ok(mappings)
     }
 
     /// Returns whether one side maps an object that the other side maps shared.
-    fn meets(&self, other: &Sharing) -> bool {
-        let sees = |one: &Sharing, other: &Sharing| {
-            let mut all = one.shared.keys().chain(&one.copied);
+    fn shares_with(&self, other: &SharedMappings) -> bool {
+        let sees = |one: &SharedMappings, other: &SharedMappings| {
+            let mut all = one.shared.keys().chain(&one.private);
             all.any(|memory| other.shared.contains_key(memory))
         };
         sees(self, other) || sees(other, self)
     }
 
-    fn is_within(&self, other: &Sharing) -> bool {
+    fn is_subset_of(&self, other: &SharedMappings) -> bool {
         self.shared.keys().all(|memory| other.shared.contains_key(memory))
-            && self.copied.is_subset(&other.copied)
+            && self.private.is_subset(&other.private)
     }
 
-    fn join(&mut self, mut other: Sharing) {
+    fn merge(&mut self, mut other: SharedMappings) {
         self.shared.append(&mut other.shared);
-        self.is_file.append(&mut other.is_file);
-        self.copied.append(&mut other.copied);
+        self.openable.append(&mut other.openable);
+        self.private.append(&mut other.private);
     }
 }
 
 /// Returns whether a process has one of these shared objects open as a file.
 #[must_use]
 pub fn has_open(pid: u32, memories: &BTreeSet<u64>) -> bool {
-    open_in(pid).any(|number| memories.contains(&number))
+    open_memory_ids(pid).any(|number| memories.contains(&number))
 }
 
 /// Returns the IDs of the shared memory objects that a process has open as files.
-pub fn open_in(pid: u32) -> impl Iterator<Item = u64> {
+pub fn open_memory_ids(pid: u32) -> impl Iterator<Item = u64> {
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    let is_memory =
-        |link: &PathBuf| fs::read_link(link).is_ok_and(|target| shared::is_name(&target.to_string_lossy()));
+    let is_memory = |link: &PathBuf| {
+        fs::read_link(link).is_ok_and(|target| shared::is_shared_memory_path(&target.to_string_lossy()))
+    };
     entries
         .map(|entry| entry.path())
         .filter(is_memory)
-        .filter_map(|link| shared::of_file(&fs::metadata(link).ok()?))
+        .filter_map(|link| shared::id_of_file(&fs::metadata(link).ok()?))
 }
 
-pub(super) fn pids() -> io::Result<BTreeSet<u32>> {
+pub(super) fn all_pids() -> io::Result<BTreeSet<u32>> {
     let names = fs::read_dir("/proc")?.flatten().map(|entry| entry.file_name());
     Ok(names.filter_map(|name| name.to_str()?.parse().ok()).collect())
 }

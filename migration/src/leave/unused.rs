@@ -9,77 +9,78 @@ use std::time::{Duration, Instant};
 
 use crate::addresses::STAGED_LOW;
 use crate::process::batch::Batch;
-use crate::process::foothold::Foothold;
-use crate::process::remote::{Remote, moving};
+use crate::process::remote::{Remote, mremap_args};
+use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::TraceError;
 use crate::sys::Errno;
 use crate::travel::image::Layout;
-use crate::travel::layout::free_range_beside;
+use crate::travel::layout::free_range_excluding;
 
 /// The memory of one deputy that still has to be freed.
 #[derive(Debug)]
 pub struct UnusedMemory {
-    rest: Vec<Range<u64>>,
+    pending: Vec<Range<u64>>,
     /// The remaining free address range to which memory can be moved.
-    room: Range<u64>,
+    free_space: Range<u64>,
     /// Bytes to free per call. It adapts: small for populated memory, large for a mere reservation.
-    part: u64,
+    chunk_bytes: u64,
 }
 
 impl Default for UnusedMemory {
     fn default() -> UnusedMemory {
-        UnusedMemory { rest: Vec::new(), room: 0..0, part: PART_MIN }
+        UnusedMemory { pending: Vec::new(), free_space: 0..0, chunk_bytes: CHUNK_BYTES_MIN }
     }
 }
 
 impl UnusedMemory {
     /// Chooses an address range next to the reserved region that can hold all private memory of the layout. The range
     /// is empty if the address space is full.
-    pub(crate) fn beside(layout: &Layout, foothold: Foothold) -> UnusedMemory {
+    pub(crate) fn for_layout(layout: &Layout, reserved_region: ReservedRegion) -> UnusedMemory {
         let bytes = layout.vmas.iter().map(|vma| vma.end - vma.start).sum();
-        let start = free_range_beside(layout, &foothold.range(), bytes);
-        let room =
-            start.map(|start| start..start.saturating_add(bytes)).filter(|room| room.end <= STAGED_LOW);
-        UnusedMemory { room: room.unwrap_or(0..0), ..UnusedMemory::default() }
+        let start = free_range_excluding(layout, &reserved_region.range(), bytes);
+        let free_space = start
+            .map(|start| start..start.saturating_add(bytes))
+            .filter(|free_space| free_space.end <= STAGED_LOW);
+        UnusedMemory { free_space: free_space.unwrap_or(0..0), ..UnusedMemory::default() }
     }
 
     /// Moves a range aside to be freed later. A small range is unmapped with the batch instead, and one that cannot be
     /// moved is unmapped immediately.
-    pub(crate) fn take(
+    pub(crate) fn move_aside(
         &mut self,
         remote: &mut Remote<'_>,
         batch: &mut Batch,
         from: Range<u64>,
     ) -> Result<(), TraceError> {
         let size = from.end - from.start;
-        if size < MOVED_BYTES_MIN || self.room.end - self.room.start < size {
-            batch.attempt(libc::SYS_munmap, [from.start, size, 0, 0, 0, 0]);
+        if size < MOVED_BYTES_MIN || self.free_space.end - self.free_space.start < size {
+            batch.push_optional(libc::SYS_munmap, [from.start, size, 0, 0, 0, 0]);
             return Ok(());
         }
-        let place = self.room.start..self.room.start + size;
-        let moved = remote.call(libc::SYS_mremap, moving(from.start, size, place.start))?;
+        let moved_range = self.free_space.start..self.free_space.start + size;
+        let moved = remote.call(libc::SYS_mremap, mremap_args(from.start, size, moved_range.start))?;
         if moved.is_err() {
             return unmap(remote, &from);
         }
-        let args = [place.start, size, libc::MADV_DONTFORK as u64, 0, 0, 0];
+        let args = [moved_range.start, size, libc::MADV_DONTFORK as u64, 0, 0, 0];
         if remote.call(libc::SYS_madvise, args)?.is_err() {
-            return unmap(remote, &place);
+            return unmap(remote, &moved_range);
         }
-        self.room.start = place.end;
-        self.rest.push(place);
+        self.free_space.start = moved_range.end;
+        self.pending.push(moved_range);
         Ok(())
     }
 
     /// Returns whether all memory has been freed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.rest.is_empty()
+        self.pending.is_empty()
     }
 
     /// Returns whether any memory that is not yet freed overlaps this range.
     #[must_use]
-    pub fn overlap(&self, range: &Range<u64>) -> bool {
-        self.rest.iter().any(|place| place.start < range.end && range.start < place.end)
+    pub fn overlaps(&self, range: &Range<u64>) -> bool {
+        self.pending.iter().any(|moved_range| moved_range.start < range.end && range.start < moved_range.end)
     }
 
     /// Frees memory until `budget` is used up or none is left. At least one chunk is always freed.
@@ -87,17 +88,18 @@ impl UnusedMemory {
     /// # Errors
     /// Fails if the deputy dies.
     pub fn free(&mut self, remote: &mut Remote<'_>, budget: Duration) -> Result<(), TraceError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let Some(place) = self.rest.last_mut() else { return Ok(()) };
-            let (part, started) = (cut(place, self.part), Instant::now());
-            if place.is_empty() {
-                self.rest.pop();
+            let Some(moved_range) = self.pending.last_mut() else { return Ok(()) };
+            let (chunk, chunk_started_at) = (split_off_end(moved_range, self.chunk_bytes), Instant::now());
+            if moved_range.is_empty() {
+                self.pending.pop();
             }
-            unmap(remote, &part)?;
-            let is_quick = started.elapsed() < PART_TIME;
-            self.part = if is_quick { self.part * 2 } else { self.part / 2 }.clamp(PART_MIN, PART_MAX);
-            if began.elapsed() >= budget {
+            unmap(remote, &chunk)?;
+            let is_quick = chunk_started_at.elapsed() < CHUNK_TIME_TARGET;
+            self.chunk_bytes = if is_quick { self.chunk_bytes * 2 } else { self.chunk_bytes / 2 }
+                .clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
+            if started_at.elapsed() >= budget {
                 return Ok(());
             }
         }
@@ -105,11 +107,11 @@ impl UnusedMemory {
 }
 
 /// Splits at most `bytes` bytes off the end of a range.
-fn cut(place: &mut Range<u64>, bytes: u64) -> Range<u64> {
-    let start = place.start.max(place.end.saturating_sub(bytes));
-    let part = start..place.end;
-    place.end = start;
-    part
+fn split_off_end(moved_range: &mut Range<u64>, bytes: u64) -> Range<u64> {
+    let start = moved_range.start.max(moved_range.end.saturating_sub(bytes));
+    let chunk = start..moved_range.end;
+    moved_range.end = start;
+    chunk
 }
 
 /// Unmaps a range. A failure only leaks the memory until the process comes home or exits.
@@ -125,13 +127,13 @@ fn unmap(remote: &mut Remote<'_>, range: &Range<u64>) -> Result<(), TraceError> 
 const MOVED_BYTES_MIN: u64 = 6 << 20;
 
 /// Minimum chunk size, which takes 0.1 ms to free if it is populated.
-const PART_MIN: u64 = 1 << 20;
+const CHUNK_BYTES_MIN: u64 = 1 << 20;
 
 /// Maximum chunk size, meant for reservations. It takes 6 ms to free if it is populated after all.
-const PART_MAX: u64 = 64 << 20;
+const CHUNK_BYTES_MAX: u64 = 64 << 20;
 
 /// The chunk size doubles if freeing a chunk took less than this, and halves otherwise.
-const PART_TIME: Duration = Duration::from_micros(100);
+const CHUNK_TIME_TARGET: Duration = Duration::from_micros(100);
 
 #[cfg(test)]
 mod tests {
@@ -150,33 +152,37 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_everything_beside_the_foothold() {
+    fn all_memory_fits_beside_the_reserved_region() {
         let layout = layout(&[0x40_0000..0x4040_0000, 0x7f00_0000_0000..0x7f20_0000_0000]);
-        let foothold = Foothold::find(&layout).expect("no space for the reserved region");
-        let unused = UnusedMemory::beside(&layout, foothold);
-        assert_eq!(unused.room.end - unused.room.start, 0x4000_0000 + 0x20_0000_0000);
-        assert!(unused.room.start >= foothold.range().end || unused.room.end <= foothold.range().start);
+        let reserved_region = ReservedRegion::find(&layout).expect("no space for the reserved region");
+        let unused = UnusedMemory::for_layout(&layout, reserved_region);
+        assert_eq!(unused.free_space.end - unused.free_space.start, 0x4000_0000 + 0x20_0000_0000);
+        assert!(
+            unused.free_space.start >= reserved_region.range().end
+                || unused.free_space.end <= reserved_region.range().start
+        );
     }
 
     #[test]
-    fn what_would_reach_into_the_stage_has_no_room() {
+    fn a_range_that_would_reach_the_staging_area_is_not_used() {
         let layout = layout(&[0x40_0000..0x50_0000, 0x10_0000_0000..0x300_0000_0000]);
-        let foothold = Foothold::find(&layout).expect("no space for the reserved region");
-        assert!(UnusedMemory::beside(&layout, foothold).room.is_empty());
+        let reserved_region = ReservedRegion::find(&layout).expect("no space for the reserved region");
+        assert!(UnusedMemory::for_layout(&layout, reserved_region).free_space.is_empty());
     }
 
     #[test]
-    fn a_place_is_cut_from_its_end() {
-        let mut place = 0x1000..0x5000;
-        assert_eq!(cut(&mut place, 0x3000), 0x2000..0x5000);
-        assert_eq!(cut(&mut place, 0x3000), 0x1000..0x2000);
-        assert!(place.is_empty());
+    fn chunks_are_split_off_the_end() {
+        let mut moved_range = 0x1000..0x5000;
+        assert_eq!(split_off_end(&mut moved_range, 0x3000), 0x2000..0x5000);
+        assert_eq!(split_off_end(&mut moved_range, 0x3000), 0x1000..0x2000);
+        assert!(moved_range.is_empty());
     }
 
     #[test]
-    fn what_is_buried_is_in_nobodys_way() {
-        let unused = UnusedMemory { rest: vec![0x1000..0x2000, 0x8000..0x9000], ..UnusedMemory::default() };
-        assert!(unused.overlap(&(0x1fff..0x3000)) && unused.overlap(&(0..0xffff)));
-        assert!(!unused.overlap(&(0x2000..0x8000)));
+    fn overlap_with_pending_memory_is_detected() {
+        let unused =
+            UnusedMemory { pending: vec![0x1000..0x2000, 0x8000..0x9000], ..UnusedMemory::default() };
+        assert!(unused.overlaps(&(0x1fff..0x3000)) && unused.overlaps(&(0..0xffff)));
+        assert!(!unused.overlaps(&(0x2000..0x8000)));
     }
 }

@@ -7,14 +7,14 @@ use std::collections::HashMap;
 use std::fs;
 use std::time::Duration;
 
-use syscalls::at_home::leaks_interruption;
-use syscalls::rest::{self, RESTART, continued};
+use syscalls::at_home::may_fail_with_eintr_on_stop;
+use syscalls::rest::{self, RESTART, identify_restarted_call};
 
 use crate::process::deadline::{self, Deadline};
 use crate::process::tracee::{Stopped, TraceError};
 use crate::procfs;
 use crate::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
-use crate::travel::image::Rest;
+use crate::travel::image::RemainingTimeout;
 
 /// The blocking calls of a process's threads, by thread ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub struct Waits(HashMap<u32, Wait>);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Wait {
     /// The number of the original call, if the thread is in `restart_syscall`.
-    continues: Option<u64>,
+    original_nr: Option<u64>,
     /// The thread's instruction pointer during the call.
     rip: u64,
     /// Upper bound for the time at which the call times out.
@@ -36,10 +36,10 @@ struct Wait {
 impl Waits {
     /// Inspects every thread of a running process.
     #[must_use]
-    pub fn of(pid: u32) -> Waits {
+    pub fn read(pid: u32) -> Waits {
         let mut waits = HashMap::new();
         for tid in procfs::threads(pid).unwrap_or_default() {
-            if let Some(wait) = look(pid, tid) {
+            if let Some(wait) = inspect_thread(pid, tid) {
                 waits.insert(tid, wait);
             }
         }
@@ -48,8 +48,8 @@ impl Waits {
 
     /// Returns the number of the original call that a thread at `rip` is continuing with `restart_syscall`.
     #[must_use]
-    pub fn continued(&self, tid: u32, rip: u64) -> Option<u64> {
-        self.0.get(&tid).filter(|wait| wait.rip == rip)?.continues
+    pub fn original_nr(&self, tid: u32, rip: u64) -> Option<u64> {
+        self.0.get(&tid).filter(|wait| wait.rip == rip)?.original_nr
     }
 
     /// Returns the deadline of the call in which a frozen thread was interrupted.
@@ -72,7 +72,7 @@ impl Waits {
         }
         if let Some(wait) = self.0.get_mut(&tid) {
             // The thread has not run if the ptrace stop is its only sleep since the measurement.
-            let has_not_run = || procfs::sleeps(pid, tid) == wait.sleeps.map(|sleeps| sleeps + 1);
+            let has_not_run = || procfs::sleep_count(pid, tid) == wait.sleeps.map(|sleeps| sleeps + 1);
             wait.deadline =
                 wait.deadline.filter(|it| is_waiting && it.nr == registers.orig_rax && has_not_run());
         }
@@ -105,86 +105,96 @@ fn without_tag(registers: Registers, nr: u64) -> Registers {
 /// (-516) are per-task kernel state and do not migrate. Returns what is left of the call's timeout.
 ///
 /// `waits` is given for a program at home, whose thread becomes a shadow thread and keeps its restart block.
-pub(super) fn settle_call(registers: &mut Registers, tid: u32, waits: Option<&Waits>) -> Rest {
+pub(super) fn make_restart_portable(
+    registers: &mut Registers,
+    tid: u32,
+    waits: Option<&Waits>,
+) -> RemainingTimeout {
     if registers.orig_rax == NO_CALL {
-        return Rest::Whole;
+        return RemainingTimeout::Whole;
     }
-    let continued = |number| {
+    let original_of = |number| {
         if number == RESTART {
-            waits.and_then(|waits| waits.continued(tid, registers.rip))
+            waits.and_then(|waits| waits.original_nr(tid, registers.rip))
         } else {
             Some(number)
         }
     };
-    match (registers.rax.cast_signed(), continued(registers.orig_rax)) {
+    match (registers.rax.cast_signed(), original_of(registers.orig_rax)) {
         // The remaining time cannot be determined, so let the call return early.
-        (RESTART_BLOCK, Some(nr)) if rest::may_end(nr, &registers.arguments()) => {
+        (RESTART_BLOCK, Some(nr)) if rest::may_return_early(nr, &registers.arguments()) => {
             registers.rax = 0;
             registers.orig_rax = NO_CALL;
-            Rest::Whole
+            RemainingTimeout::Whole
         }
         // Such calls never run at a guest: the restart block is in the thread at home, where the call is continued.
-        (RESTART_BLOCK, Some(nr)) if rest::is_at_home(nr) && waits.is_none() => Rest::Whole,
+        (RESTART_BLOCK, Some(nr)) if rest::has_restart_block_at_home(nr) && waits.is_none() => {
+            RemainingTimeout::Whole
+        }
         (RESTART_BLOCK, Some(nr)) => {
             // As with a restart block, a handler that runs first ends the call with EINTR.
             registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
             registers.orig_rax = nr;
-            if rest::is_at_home(nr) { Rest::AtHome } else { Rest::Whole }
+            if rest::has_restart_block_at_home(nr) {
+                RemainingTimeout::AtHome
+            } else {
+                RemainingTimeout::Whole
+            }
         }
         // The original call is unknown, so the program can only be given EINTR.
         (RESTART_BLOCK, None) => {
             registers.rax = EINTR.cast_unsigned();
             registers.orig_rax = NO_CALL;
-            Rest::Whole
+            RemainingTimeout::Whole
         }
-        (EINTR, _) if leaks_interruption(registers.orig_rax) => {
+        (EINTR, _) if may_fail_with_eintr_on_stop(registers.orig_rax) => {
             // Restart the call, unless a signal handler runs first; then it still fails with EINTR.
             registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
-            counted(registers, tid, waits)
+            measured_remainder(registers, tid, waits)
         }
-        _ => Rest::Whole,
+        _ => RemainingTimeout::Whole,
     }
 }
 
 /// Returns the remaining timeout of a call whose progress is known only from the measured waiting time.
-fn counted(registers: &Registers, tid: u32, waits: Option<&Waits>) -> Rest {
+fn measured_remainder(registers: &Registers, tid: u32, waits: Option<&Waits>) -> RemainingTimeout {
     match waits.and_then(|waits| waits.deadline(tid)) {
-        Some(deadline) if rest::uncounted(registers.orig_rax).is_some() => {
-            Rest::Left(u64::try_from(deadline.left().as_nanos()).unwrap_or(u64::MAX))
+        Some(deadline) if rest::untracked_timeout_arg(registers.orig_rax).is_some() => {
+            RemainingTimeout::Left(u64::try_from(deadline.left().as_nanos()).unwrap_or(u64::MAX))
         }
-        _ => Rest::Whole,
+        _ => RemainingTimeout::Whole,
     }
 }
 
-fn look(pid: u32, tid: u32) -> Option<Wait> {
-    let call = Call::of(pid, tid)?;
+fn inspect_thread(pid: u32, tid: u32) -> Option<Wait> {
+    let call = BlockedCall::read(pid, tid)?;
     if call.nr == RESTART {
-        let place = fs::read_to_string(format!("/proc/{pid}/task/{tid}/wchan")).unwrap_or_default();
-        return Some(Wait { continues: call.continued(&place), rip: call.rip, ..Wait::default() });
+        let wchan = fs::read_to_string(format!("/proc/{pid}/task/{tid}/wchan")).unwrap_or_default();
+        return Some(Wait { original_nr: call.original_nr(&wchan), rip: call.rip, ..Wait::default() });
     }
     let mut sleeps = None;
-    let deadline = Deadline::of(pid, (call.nr, &call.args), || {
-        sleeps = procfs::sleeps(pid, tid);
+    let deadline = Deadline::for_call(pid, (call.nr, &call.args), || {
+        sleeps = procfs::sleep_count(pid, tid);
         waited_ns(pid, tid).map(Duration::from_nanos)
     })?;
-    Some(Wait { continues: None, rip: call.rip, deadline: Some(deadline), sleeps })
+    Some(Wait { original_nr: None, rip: call.rip, deadline: Some(deadline), sleeps })
 }
 
 /// A system call in which a thread is blocked.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Call {
+pub(crate) struct BlockedCall {
     pub(crate) nr: u64,
     pub(super) args: [u64; 6],
     rip: u64,
 }
 
-impl Call {
-    pub(crate) fn of(pid: u32, tid: u32) -> Option<Call> {
+impl BlockedCall {
+    pub(crate) fn read(pid: u32, tid: u32) -> Option<BlockedCall> {
         // For a thread that is not blocked, the file contains "running".
-        Call::parse(&fs::read_to_string(format!("/proc/{pid}/task/{tid}/syscall")).ok()?)
+        BlockedCall::parse(&fs::read_to_string(format!("/proc/{pid}/task/{tid}/syscall")).ok()?)
     }
 
-    fn parse(line: &str) -> Option<Call> {
+    fn parse(line: &str) -> Option<BlockedCall> {
         let mut words = line.split_whitespace();
         let nr = words.next()?.parse().ok()?;
         let mut numbers = words.map(|word| u64::from_str_radix(word.trim_start_matches("0x"), 16));
@@ -193,12 +203,12 @@ impl Call {
             *arg = numbers.next()?.ok()?;
         }
         let rip = numbers.nth(1)?.ok()?;
-        Some(Call { nr, args, rip })
+        Some(BlockedCall { nr, args, rip })
     }
 
     /// Infers the original call of a `restart_syscall` from the kernel function in which the thread sleeps.
-    fn continued(&self, place: &str) -> Option<u64> {
-        continued(place, self.args[0])
+    fn original_nr(&self, wchan: &str) -> Option<u64> {
+        identify_restarted_call(wchan, self.args[0])
     }
 }
 
@@ -206,22 +216,22 @@ impl Call {
 /// because the clock stops while a hypervisor has taken the CPU.
 fn waited_ns(pid: u32, tid: u32) -> Option<u64> {
     let since = exec_start_ns(&format!("/proc/{pid}/task/{tid}"))?;
-    let stat = procfs::text(format!("/proc/{pid}/task/{tid}/stat")).ok()?;
-    let processor = stat.rsplit_once(')')?.1.split_whitespace().nth(PROCESSOR_FIELD - 3)?.parse().ok()?;
-    let now = crate::sys::clock::on_processor(processor, || exec_start_ns("/proc/thread-self")).ok()??;
+    let stat = procfs::read_text(format!("/proc/{pid}/task/{tid}/stat")).ok()?;
+    let cpu = stat.rsplit_once(')')?.1.split_whitespace().nth(CPU_FIELD - 3)?.parse().ok()?;
+    let now = crate::sys::clock::on_cpu(cpu, || exec_start_ns("/proc/thread-self")).ok()??;
     now.checked_sub(since)
 }
 
 /// Returns when a task last ran, in nanoseconds of its CPU's scheduler clock.
 fn exec_start_ns(task: &str) -> Option<u64> {
-    let text = procfs::text(format!("{task}/sched")).ok()?;
+    let text = procfs::read_text(format!("{task}/sched")).ok()?;
     let line = text.lines().find(|line| line.starts_with("se.exec_start"))?;
     let (millis, rest) = line.split_once(':')?.1.trim().split_once('.')?;
     Some(millis.parse::<u64>().ok()? * 1_000_000 + rest.parse::<u64>().ok()?)
 }
 
 /// Number of the `processor` field in `/proc/PID/stat`; see proc(5).
-const PROCESSOR_FIELD: usize = 39;
+const CPU_FIELD: usize = 39;
 
 const EINTR: i64 = -4;
 const POLL: u64 = libc::SYS_poll.cast_unsigned();
@@ -231,22 +241,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_continued_call_is_told_by_where_it_sleeps() {
-        let call = |args| Call { nr: 219, args, rip: 1 };
+    fn a_restarted_call_is_identified_by_its_wchan() {
+        let call = |args| BlockedCall { nr: 219, args, rip: 1 };
         let pointer = 0x7ffc_0000_0000;
-        assert_eq!(call([pointer, 1, 30, 0, 0, 0]).continued("poll_schedule_timeout.constprop.0"), Some(7));
-        assert_eq!(call([pointer, 0x89, 0, 0, 0, 0]).continued("futex_do_wait"), Some(202));
-        assert_eq!(call([0, 0, pointer, pointer, 0, 0]).continued("do_syscall_64"), Some(230));
-        assert_eq!(call([pointer, 0, 0, 0, 0, 0]).continued("hrtimer_nanosleep"), Some(35));
-        assert_eq!(call([pointer, 0, 0, 0, 0, 0]).continued("0"), None);
+        assert_eq!(call([pointer, 1, 30, 0, 0, 0]).original_nr("poll_schedule_timeout.constprop.0"), Some(7));
+        assert_eq!(call([pointer, 0x89, 0, 0, 0, 0]).original_nr("futex_do_wait"), Some(202));
+        assert_eq!(call([0, 0, pointer, pointer, 0, 0]).original_nr("do_syscall_64"), Some(230));
+        assert_eq!(call([pointer, 0, 0, 0, 0, 0]).original_nr("hrtimer_nanosleep"), Some(35));
+        assert_eq!(call([pointer, 0, 0, 0, 0, 0]).original_nr("0"), None);
     }
 
     #[test]
-    fn a_sleeping_threads_line_is_taken_apart() {
+    fn the_proc_syscall_line_is_parsed() {
         let line = "232 0x3 0x5652b7f4a040 0x3ff 0x7530 0x0 0x0 0x7fff7634e2f8 0x7f249e526ef3\n";
-        let call = Call::parse(line).expect("cannot parse the line");
+        let call = BlockedCall::parse(line).expect("cannot parse the line");
         assert_eq!((call.nr, call.args[3], call.rip), (232, 0x7530, 0x7f24_9e52_6ef3));
-        assert_eq!(Call::parse("running\n"), None);
+        assert_eq!(BlockedCall::parse("running\n"), None);
     }
 
     #[test]

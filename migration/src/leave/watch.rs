@@ -4,13 +4,13 @@ use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 
-use crate::leave::freeze::{Frozen, FrozenThread};
-use crate::process::landing::HealingArea;
+use crate::leave::freeze::{FrozenProcess, FrozenThread};
+use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Remote;
 use crate::process::scratch;
 use crate::process::tracee::{TraceError, Waiter};
 use crate::sys::{Errno, fds, kernel, pidfd, uffd};
-use crate::travel::reports::Reports;
+use crate::travel::uffd_events::UffdEvents;
 
 /// Opens a userfaultfd in a briefly frozen program. It tracks writes until it is closed, and leaves no trace in the
 /// program. Returns `None` if the kernel or the program's own seccomp filter refuses; all memory is then sent while the
@@ -18,37 +18,42 @@ use crate::travel::reports::Reports;
 ///
 /// # Errors
 /// Fails if the program dies.
-pub fn writes(
-    frozen: &mut Frozen,
-    area: &HealingArea,
+pub fn start_write_tracking(
+    frozen: &mut FrozenProcess,
+    area: &RecoveryArea,
     waiter: &Waiter,
-) -> Result<Option<Reports>, TraceError> {
+) -> Result<Option<UffdEvents>, TraceError> {
     if frozen.threads.is_empty() {
         return Err(TraceError::Died(frozen.pid));
     }
     let FrozenThread { task, signal } = frozen.threads.remove(0);
-    let mut remote = Remote::healing(waiter, task, area)?;
+    let mut remote = Remote::recoverable(waiter, task, area)?;
     let opened = if kernel::tracks_writes() {
         // A user-mode-only userfaultfd needs no privileges, and still tracks writes by the kernel.
         let flags = libc::O_CLOEXEC | libc::O_NONBLOCK | uffd::USER_MODE_ONLY;
-        open(&mut remote, frozen.pid, libc::SYS_userfaultfd, [flags as u64, 0, 0, 0, 0, 0])?
+        inject_open(&mut remote, frozen.pid, libc::SYS_userfaultfd, [flags as u64, 0, 0, 0, 0, 0])?
     } else {
         open_by_device(&mut remote, frozen.pid)?
     };
-    frozen.threads.insert(0, FrozenThread { task: remote.leave()?, signal });
+    frozen.threads.insert(0, FrozenThread { task: remote.restore()?, signal });
     let enabled = opened.filter(|fd| uffd::enable(fd.as_fd(), uffd::Purpose::Tracking).is_ok());
-    Ok(enabled.and_then(|fd| Reports::of(fd).ok()))
+    Ok(enabled.and_then(|fd| UffdEvents::new(fd).ok()))
 }
 
 /// Injects a call that returns a descriptor, and moves that descriptor from the program into this process.
-fn open(remote: &mut Remote<'_>, pid: u32, nr: i64, args: [u64; 6]) -> Result<Option<OwnedFd>, TraceError> {
+fn inject_open(
+    remote: &mut Remote<'_>,
+    pid: u32,
+    nr: i64,
+    args: [u64; 6],
+) -> Result<Option<OwnedFd>, TraceError> {
     let Ok(number) = remote.call(nr, args)? else { return Ok(None) };
-    let fetched = take(pid, number);
-    remote.must("closing a descriptor", libc::SYS_close, [number, 0, 0, 0, 0, 0])?;
+    let fetched = duplicate_fd(pid, number);
+    remote.call_checked("closing a descriptor", libc::SYS_close, [number, 0, 0, 0, 0, 0])?;
     Ok(fetched.ok())
 }
 
-fn take(pid: u32, number: u64) -> Result<OwnedFd, Errno> {
+fn duplicate_fd(pid: u32, number: u64) -> Result<OwnedFd, Errno> {
     pidfd::get_fd(pidfd::open(pid)?.as_fd(), RawFd::try_from(number).unwrap_or(-1))
 }
 
@@ -60,71 +65,75 @@ fn open_by_device(remote: &mut Remote<'_>, pid: u32) -> Result<Option<OwnedFd>, 
     let Ok(memory) = File::options().read(true).write(true).open(format!("/proc/{pid}/mem")) else {
         return Ok(None);
     };
-    let at = scratch::map(remote, &memory)?;
-    let lent = lend(remote, pid, (&memory, at), &device)?;
-    let opened = match lent {
+    let scratch_address = scratch::map(remote, &memory)?;
+    let device_fd = pass_descriptor(remote, pid, (&memory, scratch_address), &device)?;
+    let opened = match device_fd {
         Some(number) => {
             let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
-            let opened = open(remote, pid, libc::SYS_ioctl, [number, NEW, flags, 0, 0, 0])?;
-            remote.must("closing a descriptor", libc::SYS_close, [number, 0, 0, 0, 0, 0])?;
+            let opened =
+                inject_open(remote, pid, libc::SYS_ioctl, [number, USERFAULTFD_IOC_NEW, flags, 0, 0, 0])?;
+            remote.call_checked("closing a descriptor", libc::SYS_close, [number, 0, 0, 0, 0, 0])?;
             opened
         }
         None => None,
     };
-    scratch::unmap(remote, at)?;
+    scratch::unmap(remote, scratch_address)?;
     Ok(opened)
 }
 
 /// Passes a descriptor to the program over a socket pair created in it. Returns the descriptor's number in the program.
-fn lend(
+fn pass_descriptor(
     remote: &mut Remote<'_>,
     pid: u32,
-    (memory, at): (&File, u64),
-    lent: &File,
+    (memory, scratch_address): (&File, u64),
+    file: &File,
 ) -> Result<Option<u64>, TraceError> {
     let kind = (libc::SOCK_DGRAM | libc::SOCK_CLOEXEC) as u64;
-    let pair = remote.call(libc::SYS_socketpair, [libc::AF_UNIX as u64, kind, 0, at, 0, 0])?;
+    let pair = remote.call(libc::SYS_socketpair, [libc::AF_UNIX as u64, kind, 0, scratch_address, 0, 0])?;
     let mut numbers = [0; 8];
-    if pair.is_err() || memory.read_exact_at(&mut numbers, at).is_err() {
+    if pair.is_err() || memory.read_exact_at(&mut numbers, scratch_address).is_err() {
         return Ok(None);
     }
-    let [ours, theirs] = [&numbers[..4], &numbers[4..]]
+    let [sending_fd, receiving_fd] = [&numbers[..4], &numbers[4..]]
         .map(|number| u64::from(u32::from_le_bytes(number.try_into().unwrap_or_default())));
-    let sent = take(pid, ours).and_then(|socket| fds::send(socket.as_fd(), &[0], Some(lent.as_fd())));
+    let sent =
+        duplicate_fd(pid, sending_fd).and_then(|socket| fds::send(socket.as_fd(), &[0], Some(file.as_fd())));
     // A `struct msghdr` for one data byte and one passed descriptor.
-    let message = [0, 0, at + IOVEC, 1, at + CONTROL, CONTROL_BYTES, 0];
-    let vector = [at + DATA, 1];
+    let message =
+        [0, 0, scratch_address + IOVEC_OFFSET, 1, scratch_address + CONTROL_OFFSET, CONTROL_BYTES, 0];
+    let vector = [scratch_address + DATA_OFFSET, 1];
     let words = |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
     let written = memory
-        .write_all_at(&words(&message), at)
-        .and_then(|()| memory.write_all_at(&words(&vector), at + IOVEC));
+        .write_all_at(&words(&message), scratch_address)
+        .and_then(|()| memory.write_all_at(&words(&vector), scratch_address + IOVEC_OFFSET));
     let mut number = None;
     if sent.is_ok() && written.is_ok() {
         let flags = (libc::MSG_CMSG_CLOEXEC | libc::MSG_DONTWAIT) as u64;
-        let got = remote.call(libc::SYS_recvmsg, [theirs, at, flags, 0, 0, 0])?;
+        let got = remote.call(libc::SYS_recvmsg, [receiving_fd, scratch_address, flags, 0, 0, 0])?;
         let (mut length, mut raw) = ([0; 8], [0; 4]);
-        let read = memory
-            .read_exact_at(&mut length, at + CONTROL_LENGTH)
-            .and_then(|()| memory.read_exact_at(&mut raw, at + CONTROL + CONTROL_HEADER));
+        let read =
+            memory.read_exact_at(&mut length, scratch_address + CONTROL_LENGTH_OFFSET).and_then(|()| {
+                memory.read_exact_at(&mut raw, scratch_address + CONTROL_OFFSET + CONTROL_HEADER_BYTES)
+            });
         // A program at its descriptor limit receives only the data byte.
-        let is_there = got.is_ok() && read.is_ok() && u64::from_le_bytes(length) > CONTROL_HEADER;
-        number = is_there.then(|| u64::from(u32::from_le_bytes(raw)));
+        let has_descriptor = got.is_ok() && read.is_ok() && u64::from_le_bytes(length) > CONTROL_HEADER_BYTES;
+        number = has_descriptor.then(|| u64::from(u32::from_le_bytes(raw)));
     }
-    for socket in [ours, theirs] {
-        remote.must("closing a socket", libc::SYS_close, [socket, 0, 0, 0, 0, 0])?;
+    for socket in [sending_fd, receiving_fd] {
+        remote.call_checked("closing a socket", libc::SYS_close, [socket, 0, 0, 0, 0, 0])?;
     }
     Ok(number)
 }
 
 const DEVICE: &str = "/dev/userfaultfd";
 /// `USERFAULTFD_IOC_NEW`.
-const NEW: u64 = 0xaa00;
+const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
 
 // Offsets in the scratch page: `msg_controllen` within the 56-byte `struct msghdr`, and the buffers that follow it.
-const CONTROL_LENGTH: u64 = 40;
-const IOVEC: u64 = 64;
-const DATA: u64 = 80;
-const CONTROL: u64 = 96;
+const CONTROL_LENGTH_OFFSET: u64 = 40;
+const IOVEC_OFFSET: u64 = 64;
+const DATA_OFFSET: u64 = 80;
+const CONTROL_OFFSET: u64 = 96;
 /// `CMSG_SPACE` for one descriptor, and the size of the `cmsghdr` that precedes it.
 const CONTROL_BYTES: u64 = 24;
-const CONTROL_HEADER: u64 = 16;
+const CONTROL_HEADER_BYTES: u64 = 16;

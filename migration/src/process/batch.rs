@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use crate::process::remote::{Remote, outcome};
+use crate::process::remote::{Remote, syscall_result};
 use crate::process::tracee::TraceError;
 use crate::sys::Errno;
 
@@ -24,12 +24,12 @@ struct Call {
 
 impl Batch {
     /// Adds a call that must succeed. Later calls are executed even if it fails.
-    pub(crate) fn must(&mut self, what: &'static str, nr: i64, args: [u64; 6]) {
+    pub(crate) fn push_required(&mut self, what: &'static str, nr: i64, args: [u64; 6]) {
         self.0.push(Call { what: Some(what), nr, args });
     }
 
     /// Adds a call that may fail.
-    pub(crate) fn attempt(&mut self, nr: i64, args: [u64; 6]) {
+    pub(crate) fn push_optional(&mut self, nr: i64, args: [u64; 6]) {
         self.0.push(Call { what: None, nr, args });
     }
 
@@ -43,16 +43,16 @@ impl Batch {
     pub(crate) fn run_with(
         self,
         remote: &mut Remote<'_>,
-        mut tell: impl FnMut(bool),
+        mut on_result: impl FnMut(bool),
     ) -> Result<(), TraceError> {
         let (tid, mut failure) = (remote.tid(), None);
         for calls in self.0.chunks(CALLS_MAX) {
-            let made = match calls.len() {
+            let results = match calls.len() {
                 ..CALLS_MIN => calls.iter().map(|call| remote.call(call.nr, call.args)).collect(),
-                _ => in_a_loop(remote, calls),
+                _ => run_in_loop(remote, calls),
             };
-            for (call, result) in calls.iter().zip(made?) {
-                tell(result.is_ok());
+            for (call, result) in calls.iter().zip(results?) {
+                on_result(result.is_ok());
                 failure = failure.or(call.what.zip(result.err()));
             }
         }
@@ -60,7 +60,7 @@ impl Batch {
     }
 }
 
-fn in_a_loop(remote: &mut Remote<'_>, calls: &[Call]) -> Result<Vec<Result<u64, Errno>>, TraceError> {
+fn run_in_loop(remote: &mut Remote<'_>, calls: &[Call]) -> Result<Vec<Result<u64, Errno>>, TraceError> {
     let tid = remote.tid();
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::WriteZero | io::ErrorKind::UnexpectedEof => {
@@ -71,18 +71,19 @@ fn in_a_loop(remote: &mut Remote<'_>, calls: &[Call]) -> Result<Vec<Result<u64, 
     let memory = File::options().read(true).write(true).open(format!("/proc/{tid}/mem")).map_err(failed)?;
     let words = calls.iter().flat_map(|call| [call.nr.cast_unsigned()].into_iter().chain(call.args));
     let mut records: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
-    let (code, first) = (remote.landing_at() + LOOP_AT, remote.landing_at() + RECORDS_AT);
-    memory.write_all_at(&LOOP, code).map_err(failed)?;
-    memory.write_all_at(&records, first).map_err(failed)?;
-    remote.execute(code, first..first + records.len() as u64)?;
-    memory.read_exact_at(&mut records, first).map_err(failed)?;
+    let (code, records_address) =
+        (remote.call_site_address() + LOOP_OFFSET, remote.call_site_address() + RECORDS_OFFSET);
+    memory.write_all_at(&LOOP_CODE, code).map_err(failed)?;
+    memory.write_all_at(&records, records_address).map_err(failed)?;
+    remote.execute(code, records_address..records_address + records.len() as u64)?;
+    memory.read_exact_at(&mut records, records_address).map_err(failed)?;
     let results = records.as_chunks::<8>().0.iter().step_by(RECORD_WORDS);
-    Ok(results.map(|word| outcome(i64::from_le_bytes(*word))).collect())
+    Ok(results.map(|word| syscall_result(i64::from_le_bytes(*word))).collect())
 }
 
 /// Machine code that executes the call records from `rbx` to `rbp` and replaces each call number with the result.
 #[rustfmt::skip]
-const LOOP: [u8; 43] = [
+const LOOP_CODE: [u8; 43] = [
     0x48, 0x8b, 0x03,       // mov rax, [rbx]
     0x48, 0x8b, 0x7b, 8,    // mov rdi, [rbx + 8]
     0x48, 0x8b, 0x73, 16,   // mov rsi, [rbx + 16]
@@ -100,8 +101,8 @@ const LOOP: [u8; 43] = [
 
 /// Offsets from the start of the reserved region. The loop is in the code page. The records follow the first scratch
 /// page, which stays free for data that the arguments point to.
-const LOOP_AT: u64 = 16;
-const RECORDS_AT: u64 = 0x2000;
+const LOOP_OFFSET: u64 = 16;
+const RECORDS_OFFSET: u64 = 0x2000;
 
 /// Words per record: the call number and six arguments.
 const RECORD_WORDS: usize = 7;

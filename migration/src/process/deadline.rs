@@ -34,7 +34,7 @@ impl Deadline {
     /// Computes the deadline of a call of process `pid`, if it has a timeout. `waited` returns a lower bound of the
     /// time waited so far.
     #[must_use]
-    pub fn of(
+    pub fn for_call(
         pid: u32,
         (nr, args): (u64, &[u64; 6]),
         waited: impl FnOnce() -> Option<Duration>,
@@ -64,16 +64,17 @@ impl Deadline {
     #[must_use]
     pub fn from_tag(pid: u32, registers: &Registers) -> Option<Deadline> {
         let nr = untagged(registers)?;
-        let whole = Deadline::of(pid, (nr, &registers.arguments()), || Some(Duration::ZERO))?;
-        let waited_ms = whole.at_ms.wrapping_sub(registers.orig_rax >> 32) & LOW;
-        Some(Deadline { at_ms: whole.at_ms.checked_sub(waited_ms)?, ..whole })
+        let full_timeout = Deadline::for_call(pid, (nr, &registers.arguments()), || Some(Duration::ZERO))?;
+        let waited_ms = full_timeout.at_ms.wrapping_sub(registers.orig_rax >> 32) & LOW_32_BITS;
+        Some(Deadline { at_ms: full_timeout.at_ms.checked_sub(waited_ms)?, ..full_timeout })
     }
 }
 
 /// Returns the plain number of a stopped thread's call, if that number is a [`Deadline::tag`].
 #[must_use]
 pub fn untagged(registers: &Registers) -> Option<u64> {
-    (registers.orig_rax != NO_CALL && registers.orig_rax > LOW).then_some(registers.orig_rax & LOW)
+    (registers.orig_rax != NO_CALL && registers.orig_rax > LOW_32_BITS)
+        .then_some(registers.orig_rax & LOW_32_BITS)
 }
 
 /// Returns whether a raw result means that the call was interrupted before it had any effect.
@@ -91,12 +92,12 @@ fn timeout(pid: u32, nr: u64, args: &[u64; 6]) -> Option<(Duration, i64)> {
             let [seconds, nanos] = raw.map(u64::from_le_bytes);
             Some((Duration::from_secs(seconds).checked_add(Duration::from_nanos(nanos))?, result))
         }
-        Timeout::Input(fd) => of_descriptor(pid, fd, sockopt::Timeout::Recv),
-        Timeout::Output(fd) => of_descriptor(pid, fd, sockopt::Timeout::Send),
+        Timeout::Input(fd) => descriptor_timeout(pid, fd, sockopt::Timeout::Recv),
+        Timeout::Output(fd) => descriptor_timeout(pid, fd, sockopt::Timeout::Send),
     }
 }
 
-fn of_descriptor(pid: u32, fd: u64, direction: sockopt::Timeout) -> Option<(Duration, i64)> {
+fn descriptor_timeout(pid: u32, fd: u64, direction: sockopt::Timeout) -> Option<(Duration, i64)> {
     let link = fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?;
     let name = link.to_str()?;
     let duplicate =
@@ -120,7 +121,7 @@ fn now_ms() -> u64 {
     clock::monotonic_ns().map_or(0, |ns| ns.unsigned_abs() / 1_000_000)
 }
 
-const LOW: u64 = 0xffff_ffff;
+const LOW_32_BITS: u64 = 0xffff_ffff;
 
 /// Longest supported timeout: 24 days, half of what a tag can represent.
-const TIMEOUT_MS_MAX: u64 = LOW / 2;
+const TIMEOUT_MS_MAX: u64 = LOW_32_BITS / 2;

@@ -19,17 +19,17 @@ impl Limits {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn of(pid: u32) -> io::Result<Limits> {
-        let Limits(mut limits) = Limits::listed(pid)?;
+    pub fn read(pid: u32) -> io::Result<Limits> {
+        let Limits(mut limits) = Limits::read_from_proc(pid)?;
         let capabilities = procfs::status_value(&pid.to_string(), "CapEff")?;
-        if u64::from_str_radix(&capabilities, 16).is_ok_and(|bits| bits & LOCKS_ANY != 0) {
-            limits[LOCKED] = (None, None);
+        if u64::from_str_radix(&capabilities, 16).is_ok_and(|bits| bits & CAP_IPC_LOCK_BIT != 0) {
+            limits[MEMLOCK_INDEX] = (None, None);
         }
         Ok(Limits(limits))
     }
 
-    fn listed(pid: u32) -> io::Result<Limits> {
-        let text = procfs::text(format!("/proc/{pid}/limits"))?;
+    fn read_from_proc(pid: u32) -> io::Result<Limits> {
+        let text = procfs::read_text(format!("/proc/{pid}/limits"))?;
         let limit = |(_, name): (Resource, &str)| {
             let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
             let mut words = line.split_whitespace().map(|word| word.parse().ok());
@@ -50,10 +50,10 @@ impl Limits {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn impose(&self, pid: u32) -> io::Result<()> {
-        let present = Limits::listed(pid)?;
+    pub fn apply(&self, pid: u32) -> io::Result<()> {
+        let existing = Limits::read_from_proc(pid)?;
         let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-        for (((resource, _), (wanted, _)), (_, hard)) in RESOURCES.into_iter().zip(self.0).zip(present.0) {
+        for (((resource, _), (wanted, _)), (_, hard)) in RESOURCES.into_iter().zip(self.0).zip(existing.0) {
             let set = |current, maximum| prlimit(pid, resource, Rlimit { current, maximum });
             let is_within = hard.is_none_or(|hard| wanted.is_some_and(|wanted| wanted <= hard));
             if is_within {
@@ -70,10 +70,11 @@ impl Limits {
     /// # Errors
     /// Fails if the process has exited.
     pub fn may_lock(&self, pid: u32, more: u64) -> io::Result<bool> {
-        let here = Limits::listed(pid)?.0[LOCKED].0;
+        let local_limit = Limits::read_from_proc(pid)?.0[MEMLOCK_INDEX].0;
         let locked = procfs::status_value(&pid.to_string(), "VmLck")?;
         let locked = locked.split(' ').next().and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) << 10;
-        Ok(here == self.0[LOCKED].0 || here.is_none_or(|here| locked.saturating_add(more) <= here))
+        Ok(local_limit == self.0[MEMLOCK_INDEX].0
+            || local_limit.is_none_or(|local_limit| locked.saturating_add(more) <= local_limit))
     }
 }
 
@@ -84,9 +85,9 @@ const RESOURCES: [(Resource, &str); 4] = [
     (Resource::Stack, "Max stack size"),
     (Resource::Memlock, "Max locked memory"),
 ];
-const LOCKED: usize = 3;
+const MEMLOCK_INDEX: usize = 3;
 /// `CAP_IPC_LOCK`.
-const LOCKS_ANY: u64 = 1 << 14;
+const CAP_IPC_LOCK_BIT: u64 = 1 << 14;
 
 #[cfg(test)]
 mod tests {
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_read_and_imposed() {
+    fn limits_are_read_and_applied() {
         let start = |script| {
             Command::new("sh")
                 .args(["-c", script])
@@ -108,15 +109,15 @@ mod tests {
         let mut other = start("read word");
         let wanted = |limits: &Limits| limits.0[0].0 == Some(1_024_000_000) && limits.0[2].0 == Some(1 << 20);
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-        let mut limits = Limits::of(limited.id()).expect("cannot read the child's limits");
+        let mut limits = Limits::read(limited.id()).expect("cannot read the child's limits");
         while !wanted(&limits) {
             assert!(std::time::Instant::now() < deadline, "{limits:?}");
-            limits = Limits::of(limited.id()).expect("cannot read the child's limits");
+            limits = Limits::read(limited.id()).expect("cannot read the child's limits");
         }
         limits.set(libc::RLIMIT_DATA.into(), (Some(1 << 30), None));
         limits.set(libc::RLIMIT_NOFILE.into(), (Some(1), None));
-        limits.impose(other.id()).expect("cannot set the child's limits");
-        let imposed = Limits::of(other.id()).expect("cannot read the child's limits");
+        limits.apply(other.id()).expect("cannot set the child's limits");
+        let imposed = Limits::read(other.id()).expect("cannot read the child's limits");
         let soft = |limits: Limits| limits.0.map(|(soft, _)| soft);
         assert_eq!(soft(imposed)[..3], soft(limits)[..3]);
         assert!(limits.may_lock(other.id(), 4096).expect("cannot read the child's limits"));

@@ -2,10 +2,10 @@
 //! maps into it.
 
 pub(crate) mod batch;
+pub mod call_site;
 pub mod deadline;
-pub mod foothold;
-pub mod landing;
 pub mod limits;
 pub mod remote;
+pub mod reserved_region;
 pub(crate) mod scratch;
 pub mod tracee;

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use crate::process::landing::{HealingArea, Landing, TRAP_BYTES, TRAP_CODE};
+use crate::process::call_site::{CallSite, RecoveryArea, TRAP_BYTES, TRAP_CODE};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::sys::Errno;
 use crate::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers, Resume, SUSPEND_FILTER};
@@ -22,15 +22,15 @@ use crate::sys::wait::Event;
 pub struct Remote<'w> {
     waiter: &'w Waiter,
     task: Option<Stopped>,
-    landing: Landing,
+    call_site: CallSite,
     /// Address of the recovery code that restores the thread if the tracer dies, if there is any.
-    heal_at: Option<u64>,
+    recovery_address: Option<u64>,
     /// Whether the thread's seccomp filter is suspended until it is released.
     unfiltered: bool,
     registers: Registers,
     mask: u64,
     /// Signals that were intercepted during injection and must be resent; bit n-1 stands for signal n.
-    owed: Cell<u64>,
+    deferred_signals: Cell<u64>,
 }
 
 impl<'w> Remote<'w> {
@@ -38,17 +38,30 @@ impl<'w> Remote<'w> {
     ///
     /// # Errors
     /// Fails if the thread dies.
-    pub fn healing(waiter: &'w Waiter, task: Stopped, area: &HealingArea) -> Result<Remote<'w>, TraceError> {
+    pub fn recoverable(
+        waiter: &'w Waiter,
+        task: Stopped,
+        area: &RecoveryArea,
+    ) -> Result<Remote<'w>, TraceError> {
         let tid = task.tid();
         let registers = task.registers()?;
         let mask = task.mask()?;
         area.arm(&registers, mask).map_err(|_| TraceError::Died(tid))?;
         // From here on the thread restores itself if it is resumed, so it is safe to block all signals.
-        task.set_registers(&Registers { rip: area.heal_at(), orig_rax: NO_CALL, ..registers })?;
+        task.set_registers(&Registers { rip: area.recovery_address(), orig_rax: NO_CALL, ..registers })?;
         task.set_mask(ALL_SIGNALS)?;
-        let heal_at = Some(area.heal_at());
-        let (task, landing, owed) = (Some(task), area.landing(), Cell::new(0));
-        Ok(Remote { waiter, task, landing, heal_at, unfiltered: false, registers, mask, owed })
+        let recovery_address = Some(area.recovery_address());
+        let (task, call_site, deferred_signals) = (Some(task), area.call_site(), Cell::new(0));
+        Ok(Remote {
+            waiter,
+            task,
+            call_site,
+            recovery_address,
+            unfiltered: false,
+            registers,
+            mask,
+            deferred_signals,
+        })
     }
 
     /// Takes over a thread of a process that dies with its tracer: a deputy, or a body that is being built.
@@ -56,7 +69,7 @@ impl<'w> Remote<'w> {
     /// # Errors
     /// Fails if the thread dies.
     pub fn trapping(waiter: &'w Waiter, task: Stopped, syscall_at: u64) -> Result<Remote<'w>, TraceError> {
-        Remote::landing(waiter, task, Landing::Trap(syscall_at))
+        Remote::call_site(waiter, task, CallSite::Trap(syscall_at))
     }
 
     /// Takes over a thread of a body and suspends the seccomp filter for that thread (`PTRACE_O_SUSPEND_SECCOMP`) until
@@ -87,24 +100,33 @@ impl<'w> Remote<'w> {
     /// # Errors
     /// Fails if the thread dies.
     pub fn stepping(waiter: &'w Waiter, task: Stopped, syscall_at: u64) -> Result<Remote<'w>, TraceError> {
-        Remote::landing(waiter, task, Landing::Stepped(syscall_at))
+        Remote::call_site(waiter, task, CallSite::Stepped(syscall_at))
     }
 
-    fn landing(waiter: &'w Waiter, task: Stopped, landing: Landing) -> Result<Remote<'w>, TraceError> {
+    fn call_site(waiter: &'w Waiter, task: Stopped, call_site: CallSite) -> Result<Remote<'w>, TraceError> {
         let registers = task.registers()?;
         let mask = task.mask()?;
         // If SIGTRAP is blocked when a trap occurs, the kernel resets the program's handler for it.
-        let closed =
-            if let Landing::Trap(_) = landing { ALL_SIGNALS & !bit(libc::SIGTRAP) } else { ALL_SIGNALS };
-        task.set_mask(closed)?;
-        let (task, owed) = (Some(task), Cell::new(0));
-        Ok(Remote { waiter, task, landing, heal_at: None, unfiltered: false, registers, mask, owed })
+        let blocked =
+            if let CallSite::Trap(_) = call_site { ALL_SIGNALS & !bit(libc::SIGTRAP) } else { ALL_SIGNALS };
+        task.set_mask(blocked)?;
+        let (task, deferred_signals) = (Some(task), Cell::new(0));
+        Ok(Remote {
+            waiter,
+            task,
+            call_site,
+            recovery_address: None,
+            unfiltered: false,
+            registers,
+            mask,
+            deferred_signals,
+        })
     }
 
     /// Clears the stack pointer of a thread that will not run its own code again. The kernel refuses to disable the
     /// alternate signal stack while the pointer is inside it (EPERM, sigaltstack(2)), as it is for a thread stopped in
     /// a handler.
-    pub(crate) fn without_stack(&mut self) {
+    pub(crate) fn clear_stack_pointer(&mut self) {
         self.registers.rsp = 0;
     }
 
@@ -132,25 +154,25 @@ impl<'w> Remote<'w> {
     pub fn call(&mut self, nr: i64, args: [u64; 6]) -> Result<Result<u64, Errno>, TraceError> {
         let Some(task) = self.task.take() else { return Err(TraceError::Died(0)) };
         let [rdi, rsi, rdx, r10, r8, r9] = args;
-        let rip = self.landing_at();
+        let rip = self.call_site_address();
         let rax = nr.cast_unsigned();
         let entered = Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..self.registers };
         task.set_registers(&entered)?;
-        let task = match self.landing {
-            Landing::Stepped(_) => {
-                let task = self.until(task, Resume::Syscall, Event::Syscall)?;
-                self.until(task, Resume::Syscall, Event::Syscall)?
+        let task = match self.call_site {
+            CallSite::Stepped(_) => {
+                let task = self.resume_until(task, Resume::Syscall, Event::Syscall)?;
+                self.resume_until(task, Resume::Syscall, Event::Syscall)?
             }
-            Landing::Trap(_) => self.until(task, Resume::Cont, Event::Signal(libc::SIGTRAP))?,
+            CallSite::Trap(_) => self.resume_until(task, Resume::Cont, Event::Signal(libc::SIGTRAP))?,
         };
         let result = task.registers()?.rax.cast_signed();
         self.task = Some(task);
-        Ok(outcome(result))
+        Ok(syscall_result(result))
     }
 
     /// Returns the address of the `syscall` instruction used for injected calls.
-    pub(crate) fn landing_at(&self) -> u64 {
-        let (Landing::Stepped(at) | Landing::Trap(at)) = self.landing;
+    pub(crate) fn call_site_address(&self) -> u64 {
+        let (CallSite::Stepped(at) | CallSite::Trap(at)) = self.call_site;
         at
     }
 
@@ -164,7 +186,7 @@ impl<'w> Remote<'w> {
             orig_rax: NO_CALL,
             ..self.registers
         })?;
-        self.task = Some(self.until(task, Resume::Cont, Event::Signal(libc::SIGTRAP))?);
+        self.task = Some(self.resume_until(task, Resume::Cont, Event::Signal(libc::SIGTRAP))?);
         Ok(())
     }
 
@@ -172,7 +194,7 @@ impl<'w> Remote<'w> {
     ///
     /// # Errors
     /// Fails if the thread dies or the call returns an error.
-    pub fn must(&mut self, what: &'static str, nr: i64, args: [u64; 6]) -> Result<u64, TraceError> {
+    pub fn call_checked(&mut self, what: &'static str, nr: i64, args: [u64; 6]) -> Result<u64, TraceError> {
         let tid = self.tid();
         self.call(nr, args)?.map_err(|errno| TraceError::Kernel { what, tid, errno })
     }
@@ -181,15 +203,15 @@ impl<'w> Remote<'w> {
     ///
     /// # Errors
     /// Fails if the thread has died.
-    pub fn leave(mut self) -> Result<Stopped, TraceError> {
+    pub fn restore(mut self) -> Result<Stopped, TraceError> {
         let Some(task) = self.task.take() else { return Err(TraceError::Died(0)) };
-        if let Some(rip) = self.heal_at {
+        if let Some(rip) = self.recovery_address {
             task.set_registers(&Registers { rip, orig_rax: NO_CALL, ..self.registers })?;
         }
-        self.filter_again(&task)?;
+        self.reenable_filter(&task)?;
         task.set_mask(self.mask)?;
         task.set_registers(&self.registers)?;
-        self.send_again(&task);
+        self.resend_deferred_signals(&task);
         Ok(task)
     }
 
@@ -199,32 +221,32 @@ impl<'w> Remote<'w> {
     /// Fails if the thread was lost during an earlier call.
     pub fn release(mut self) -> Result<Stopped, TraceError> {
         let task = self.task.take().ok_or(TraceError::Died(0))?;
-        self.filter_again(&task)?;
-        self.send_again(&task);
+        self.reenable_filter(&task)?;
+        self.resend_deferred_signals(&task);
         Ok(task)
     }
 
-    fn filter_again(&self, task: &Stopped) -> Result<(), TraceError> {
+    fn reenable_filter(&self, task: &Stopped) -> Result<(), TraceError> {
         if self.unfiltered { task.set_options(OPTIONS | EXIT_KILL) } else { Ok(()) }
     }
 
-    fn send_again(&self, task: &Stopped) {
-        let owed = self.owed.take();
+    fn resend_deferred_signals(&self, task: &Stopped) {
+        let deferred_signals = self.deferred_signals.take();
         for number in [libc::SIGSTOP, libc::SIGTRAP] {
-            if owed & bit(number) != 0 {
+            if deferred_signals & bit(number) != 0 {
                 // This fails only if the thread has exited.
                 let _ = signal::tkill(task.tid(), number);
             }
         }
     }
 
-    fn until(&self, task: Stopped, how: Resume, wanted: Event) -> Result<Stopped, TraceError> {
+    fn resume_until(&self, task: Stopped, how: Resume, wanted: Event) -> Result<Stopped, TraceError> {
         let mut task = task.resume(how, 0)?;
         for _ in 0..STOPS_MAX {
             let (stopped, event) = self.waiter.next(task)?;
             // The trap may be left over from an earlier call, if it was still pending when the thread was stopped.
-            let is_ours = match self.landing {
-                Landing::Trap(start) if event == wanted => stopped.registers()?.rip == start + TRAP_BYTES,
+            let is_ours = match self.call_site {
+                CallSite::Trap(start) if event == wanted => stopped.registers()?.rip == start + TRAP_BYTES,
                 _ => true,
             };
             if event == wanted && is_ours {
@@ -232,13 +254,15 @@ impl<'w> Remote<'w> {
             }
             if event == Event::Exec {
                 // Another thread has called execve, and the new program has taken over this thread ID.
-                return Err(self.waiter.keep(stopped.tid(), event));
+                return Err(self.waiter.save_event(stopped.tid(), event));
             }
             match event {
-                Event::Signal(libc::SIGSTOP) => self.owed.set(self.owed.get() | bit(libc::SIGSTOP)),
+                Event::Signal(libc::SIGSTOP) => {
+                    self.deferred_signals.set(self.deferred_signals.get() | bit(libc::SIGSTOP))
+                }
                 // A SIGTRAP from the kernel comes from `int3`; one sent by a process is meant for the program.
                 Event::Signal(libc::SIGTRAP) if stopped.signal_info()?.code() <= 0 => {
-                    self.owed.set(self.owed.get() | bit(libc::SIGTRAP));
+                    self.deferred_signals.set(self.deferred_signals.get() | bit(libc::SIGTRAP));
                 }
                 _ => {}
             }
@@ -251,7 +275,7 @@ impl<'w> Remote<'w> {
 }
 
 /// Converts a raw system call result into a value or an errno.
-pub(crate) fn outcome(result: i64) -> Result<u64, Errno> {
+pub(crate) fn syscall_result(result: i64) -> Result<u64, Errno> {
     match result {
         -4095..=-1 => Err(Errno(i32::try_from(-result).unwrap_or(libc::EIO))),
         value => Ok(value.cast_unsigned()),
@@ -265,7 +289,7 @@ const STOPS_MAX: u32 = 10_000;
 pub const ALL_SIGNALS: u64 = u64::MAX;
 
 /// Returns the `mremap` arguments that move a whole mapping to `to`, replacing whatever is there.
-pub(crate) fn moving(from: u64, size: u64, to: u64) -> [u64; 6] {
+pub(crate) fn mremap_args(from: u64, size: u64, to: u64) -> [u64; 6] {
     let flags = (libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED) as u64;
     [from, size, size, flags, to, 0]
 }

@@ -28,13 +28,13 @@ pub(crate) fn map(remote: &mut Remote<'_>, memory: &File) -> Result<u64, TraceEr
         Err(Errno(libc::EEXIST)) if is_ours(memory) => mark(memory, ADDRESS, remote),
         Err(_) => {
             let args = [0, PAGE, protection, anonymous as u64, u64::MAX, 0];
-            remote.must("mapping scratch memory", libc::SYS_mmap, args)
+            remote.call_checked("mapping scratch memory", libc::SYS_mmap, args)
         }
     }
 }
 
 fn mark(memory: &File, addr: u64, remote: &Remote<'_>) -> Result<u64, TraceError> {
-    memory.write_all_at(&MARK, addr + MARK_AT).map_err(|_| TraceError::Died(remote.tid()))?;
+    memory.write_all_at(&MARK, addr + MARK_OFFSET).map_err(|_| TraceError::Died(remote.tid()))?;
     Ok(addr)
 }
 
@@ -43,7 +43,7 @@ fn mark(memory: &File, addr: u64, remote: &Remote<'_>) -> Result<u64, TraceError
 /// # Errors
 /// Fails if the thread dies.
 pub(crate) fn unmap(remote: &mut Remote<'_>, addr: u64) -> Result<(), TraceError> {
-    remote.must("unmapping scratch memory", libc::SYS_munmap, [addr, PAGE, 0, 0, 0, 0]).map(drop)
+    remote.call_checked("unmapping scratch memory", libc::SYS_munmap, [addr, PAGE, 0, 0, 0, 0]).map(drop)
 }
 
 /// Returns whether this mapping is a scratch page that a killed warden left behind.
@@ -59,5 +59,5 @@ fn is_ours(memory: &File) -> bool {
 
 const PAGE: u64 = PAGE_BYTES as u64;
 /// Offset of the marker, past everything that injected calls write.
-const MARK_AT: u64 = PAGE - MARK.len() as u64;
+const MARK_OFFSET: u64 = PAGE - MARK.len() as u64;
 const MARK: [u8; 16] = *b"homing's scratch";

@@ -27,7 +27,7 @@ pub enum TraceError {
     Died(u32),
     /// The task did not stop in time.
     #[error("task {0} did not stop within {1:?}")]
-    Late(u32, Duration),
+    TimedOut(u32, Duration),
     /// The kernel refused the operation.
     #[error("{what} on task {tid} failed")]
     Kernel {
@@ -43,7 +43,7 @@ pub enum TraceError {
 
 impl TraceError {
     fn new(what: &'static str, tid: u32, errno: Errno) -> TraceError {
-        if errno.is_death() { TraceError::Died(tid) } else { TraceError::Kernel { what, tid, errno } }
+        if errno.is_task_gone() { TraceError::Died(tid) } else { TraceError::Kernel { what, tid, errno } }
     }
 }
 
@@ -175,8 +175,8 @@ impl Stopped {
         for queue in [Queue::Thread, Queue::Process] {
             // Both queues are almost always empty, and ptrace shows that faster than `/proc`.
             if !ptrace::pending_signals(self.0, queue, 1).map_err(failed)?.is_empty() {
-                let seen = procfs::signals(self.0).map_err(|_| TraceError::Died(self.0))?;
-                return Ok(seen.waiting() & signals != 0);
+                let status = procfs::signals(self.0).map_err(|_| TraceError::Died(self.0))?;
+                return Ok(status.pending() & signals != 0);
             }
         }
         Ok(false)
@@ -204,7 +204,8 @@ impl Stopped {
     /// # Errors
     /// Fails if the task has died.
     pub fn event_message(&self) -> Result<u64, TraceError> {
-        ptrace::event_message(self.0).map_err(|errno| TraceError::new("reading the ptrace event message", self.0, errno))
+        ptrace::event_message(self.0)
+            .map_err(|errno| TraceError::new("reading the ptrace event message", self.0, errno))
     }
 
     /// Sets the task's ptrace options.
@@ -253,7 +254,7 @@ impl Stopped {
 #[derive(Debug)]
 pub struct Waiter {
     sigchld: OwnedFd,
-    kept: RefCell<VecDeque<(u32, Event)>>,
+    saved: RefCell<VecDeque<(u32, Event)>>,
     /// Whether a wait for a single task may have consumed SIGCHLD notifications for other tasks.
     missed: Cell<bool>,
 }
@@ -264,7 +265,7 @@ impl Waiter {
     /// # Errors
     /// Fails if the signalfd cannot be created.
     pub fn new() -> Result<Waiter, Errno> {
-        Ok(Waiter { sigchld: signal::sigchld_fd()?, kept: RefCell::default(), missed: Cell::new(false) })
+        Ok(Waiter { sigchld: signal::sigchld_fd()?, saved: RefCell::default(), missed: Cell::new(false) })
     }
 
     /// Returns a descriptor that is readable when a tracee or child has an event. Also check [`Waiter::has_missed`].
@@ -283,9 +284,9 @@ impl Waiter {
     ///
     /// # Errors
     /// Fails if the wait call fails.
-    pub fn any(&self) -> Result<Option<(u32, Event)>, Errno> {
-        let kept = self.kept.borrow_mut().pop_front();
-        let found = kept.map_or_else(wait::any, |kept| Ok(Some(kept)));
+    pub fn poll_any(&self) -> Result<Option<(u32, Event)>, Errno> {
+        let saved = self.saved.borrow_mut().pop_front();
+        let found = saved.map_or_else(wait::poll_any, |saved| Ok(Some(saved)));
         if matches!(found, Ok(None)) {
             self.missed.set(false);
         }
@@ -297,7 +298,7 @@ impl Waiter {
     /// # Errors
     /// Fails if the task dies or the timeout expires.
     pub fn next(&self, task: Running) -> Result<(Stopped, Event), TraceError> {
-        let event = self.news(&task)?;
+        let event = self.wait_event(&task)?;
         Ok((task.stopped(), event))
     }
 
@@ -305,19 +306,19 @@ impl Waiter {
     ///
     /// # Errors
     /// Fails if the task dies or the timeout expires.
-    pub fn news(&self, task: &Running) -> Result<Event, TraceError> {
+    pub fn wait_event(&self, task: &Running) -> Result<Event, TraceError> {
         let tid = task.tid();
         self.missed.set(true);
-        let event = wait::one_until(tid, self.sigchld.as_fd(), Instant::now() + STEP_LIMIT);
+        let event = wait::wait_task_until(tid, self.sigchld.as_fd(), Instant::now() + STEP_TIMEOUT);
         let event = event.map_err(|errno| {
             if errno == Errno(libc::ETIMEDOUT) {
-                TraceError::Late(tid, STEP_LIMIT)
+                TraceError::TimedOut(tid, STEP_TIMEOUT)
             } else {
                 TraceError::new("waiting", tid, errno)
             }
         })?;
-        if event.is_end() {
-            return Err(self.keep(tid, event));
+        if event.is_terminated() {
+            return Err(self.save_event(tid, event));
         }
         Ok(event)
     }
@@ -326,13 +327,13 @@ impl Waiter {
     ///
     /// # Errors
     /// Fails if the task dies.
-    pub fn at_once(&self, task: &Running, limit: Duration) -> Result<Option<Event>, TraceError> {
-        let (tid, began) = (task.tid(), Instant::now());
+    pub fn spin_for_event(&self, task: &Running, limit: Duration) -> Result<Option<Event>, TraceError> {
+        let (tid, started_at) = (task.tid(), Instant::now());
         loop {
-            match wait::one(tid) {
-                Ok(Some(event)) if event.is_end() => return Err(self.keep(tid, event)),
+            match wait::poll_task(tid) {
+                Ok(Some(event)) if event.is_terminated() => return Err(self.save_event(tid, event)),
                 Ok(Some(event)) => return Ok(Some(event)),
-                Ok(None) if began.elapsed() > limit => return Ok(None),
+                Ok(None) if started_at.elapsed() > limit => return Ok(None),
                 Ok(None) => std::thread::yield_now(),
                 Err(Errno(libc::ECHILD)) => return Err(TraceError::Died(tid)),
                 Err(errno) => return Err(TraceError::new("waiting", tid, errno)),
@@ -342,13 +343,13 @@ impl Waiter {
 
     /// Returns whether an exit or exec event of this task is saved.
     #[must_use]
-    pub fn has_kept(&self, tid: u32) -> bool {
-        self.kept.borrow().iter().any(|(kept, _)| *kept == tid)
+    pub fn has_saved_event(&self, tid: u32) -> bool {
+        self.saved.borrow().iter().any(|(saved, _)| *saved == tid)
     }
 
     /// Saves an event that ends a task for [`Waiter::poll_any`], and returns the matching error.
-    pub(crate) fn keep(&self, tid: u32, event: Event) -> TraceError {
-        self.kept.borrow_mut().push_back((tid, event));
+    pub(crate) fn save_event(&self, tid: u32, event: Event) -> TraceError {
+        self.saved.borrow_mut().push_back((tid, event));
         TraceError::Died(tid)
     }
 }
@@ -357,4 +358,4 @@ impl Waiter {
 const NO_XSAVE: Errno = Errno(libc::ENODEV);
 
 /// Timeout for one ptrace step. A busy machine needs milliseconds, but a task in uninterruptible sleep may never stop.
-pub const STEP_LIMIT: Duration = Duration::from_secs(2);
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,12 +1,12 @@
 //! The children of a process.
 
-use super::{stat_field, text, threads};
+use super::{read_text, stat_field, threads};
 
 /// Returns the children of all threads of a process, or an empty list if it has exited.
 #[must_use]
 pub fn children(pid: u32) -> Vec<u32> {
-    let of_thread = |tid| text(format!("/proc/{pid}/task/{tid}/children")).ok();
-    let lists: Vec<String> = threads(pid).into_iter().flatten().filter_map(of_thread).collect();
+    let children_of_thread = |tid| read_text(format!("/proc/{pid}/task/{tid}/children")).ok();
+    let lists: Vec<String> = threads(pid).into_iter().flatten().filter_map(children_of_thread).collect();
     lists.iter().flat_map(|list| list.split_whitespace()).filter_map(|child| child.parse().ok()).collect()
 }
 

@@ -2,15 +2,15 @@
 
 use std::io;
 
-use super::{bad, parse_status, text};
+use super::{malformed, parse_status, read_text};
 
 /// The signals of a thread at one moment, as sets with bit n-1 for signal n.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Signals {
+pub struct SignalSets {
     /// Signals pending for this thread.
-    pub for_thread: u64,
+    pub thread_pending: u64,
     /// Signals pending for the whole process.
-    pub for_process: u64,
+    pub process_pending: u64,
     /// The thread's signal mask.
     pub blocked: u64,
     /// Signals for which the process has a handler.
@@ -19,17 +19,17 @@ pub struct Signals {
     pub ignored: u64,
 }
 
-impl Signals {
+impl SignalSets {
     /// Returns the signals that are pending for the thread or for its process.
     #[must_use]
-    pub fn waiting(&self) -> u64 {
-        self.for_thread | self.for_process
+    pub fn pending(&self) -> u64 {
+        self.thread_pending | self.process_pending
     }
 
     /// Returns whether an unblocked signal is pending.
     #[must_use]
-    pub fn is_due(&self) -> bool {
-        self.waiting() & !self.blocked != 0
+    pub fn has_deliverable(&self) -> bool {
+        self.pending() & !self.blocked != 0
     }
 }
 
@@ -37,13 +37,14 @@ impl Signals {
 ///
 /// # Errors
 /// Fails if the thread has exited.
-pub fn signals(tid: u32) -> io::Result<Signals> {
-    let status = text(format!("/proc/{tid}/status"))?;
-    let set =
-        |key| parse_status(&status, key).and_then(|set| u64::from_str_radix(set, 16).ok()).ok_or_else(bad);
-    Ok(Signals {
-        for_thread: set("SigPnd")?,
-        for_process: set("ShdPnd")?,
+pub fn signals(tid: u32) -> io::Result<SignalSets> {
+    let status = read_text(format!("/proc/{tid}/status"))?;
+    let set = |key| {
+        parse_status(&status, key).and_then(|set| u64::from_str_radix(set, 16).ok()).ok_or_else(malformed)
+    };
+    Ok(SignalSets {
+        thread_pending: set("SigPnd")?,
+        process_pending: set("ShdPnd")?,
         blocked: set("SigBlk")?,
         caught: set("SigCgt")?,
         ignored: set("SigIgn")?,

@@ -24,7 +24,7 @@ pub fn boottime_ns() -> Result<i64, Errno> {
 ///
 /// # Errors
 /// EINVAL if the process has exited.
-pub fn processor_ns(pid: u32) -> Result<i64, Errno> {
+pub fn cpu_time_ns(pid: u32) -> Result<i64, Errno> {
     read(!pid.cast_signed() << 3 | 2)
 }
 
@@ -36,20 +36,20 @@ fn read(clock: libc::clockid_t) -> Result<i64, Errno> {
 }
 
 /// A `timespec` as seconds and nanoseconds.
-pub type Answer = [u64; 2];
+pub type RawTimespec = [u64; 2];
 
 /// Calls `clock_gettime` or `clock_getres`, selected by system call number, for a clock.
 ///
 /// # Errors
 /// The errno of the call, or EINVAL for any other call number.
-pub fn ask(call: i64, clock: libc::clockid_t) -> Result<Answer, Errno> {
-    let mut answer = [0; 2];
+pub fn query(call: i64, clock: libc::clockid_t) -> Result<RawTimespec, Errno> {
+    let mut timespec = [0; 2];
     if ![libc::SYS_clock_gettime, libc::SYS_clock_getres].contains(&call) {
         return Err(Errno(libc::EINVAL));
     }
     // SAFETY: both calls write one timespec, two words, to the local.
-    check(unsafe { libc::syscall(call, clock, answer.as_mut_ptr()) })?;
-    Ok(answer)
+    check(unsafe { libc::syscall(call, clock, timespec.as_mut_ptr()) })?;
+    Ok(timespec)
 }
 
 /// Runs `read` on the given CPU right after being scheduled there, so that the caller's scheduler statistics are
@@ -57,24 +57,24 @@ pub fn ask(call: i64, clock: libc::clockid_t) -> Result<Answer, Errno> {
 ///
 /// # Errors
 /// The errno of sched_setaffinity(2) if the caller may not use that CPU.
-pub fn on_processor<T>(processor: usize, read: impl FnOnce() -> T) -> Result<T, Errno> {
-    if processor >= libc::CPU_SETSIZE as usize {
+pub fn on_cpu<T>(cpu: usize, read: impl FnOnce() -> T) -> Result<T, Errno> {
+    if cpu >= libc::CPU_SETSIZE as usize {
         return Err(Errno(libc::EINVAL));
     }
     let bytes = mem::size_of::<libc::cpu_set_t>();
     // SAFETY: an all-zero set is a valid value.
-    let mut before: libc::cpu_set_t = unsafe { mem::zeroed() };
-    let mut only = before;
+    let mut saved_affinity: libc::cpu_set_t = unsafe { mem::zeroed() };
+    let mut single_cpu = saved_affinity;
     // SAFETY: the kernel writes at most `bytes` to the local.
-    check(i64::from(unsafe { libc::sched_getaffinity(0, bytes, &raw mut before) }))?;
+    check(i64::from(unsafe { libc::sched_getaffinity(0, bytes, &raw mut saved_affinity) }))?;
     // SAFETY: the CPU number was checked against the size of the set.
-    unsafe { libc::CPU_SET(processor, &mut only) };
+    unsafe { libc::CPU_SET(cpu, &mut single_cpu) };
     // SAFETY: the kernel reads `bytes` of the local.
-    check(i64::from(unsafe { libc::sched_setaffinity(0, bytes, &raw const only) }))?;
+    check(i64::from(unsafe { libc::sched_setaffinity(0, bytes, &raw const single_cpu) }))?;
     // SAFETY: no memory is passed.
     unsafe { libc::sched_yield() };
     let value = read();
     // SAFETY: the kernel reads `bytes` of the local.
-    check(i64::from(unsafe { libc::sched_setaffinity(0, bytes, &raw const before) }))?;
+    check(i64::from(unsafe { libc::sched_setaffinity(0, bytes, &raw const saved_affinity) }))?;
     Ok(value)
 }

@@ -28,7 +28,7 @@ pub const NICE: u32 = libc::RLIMIT_NICE;
 ///
 /// # Errors
 /// The errno of setrlimit(2); EPERM for a value above the hard limit.
-pub fn limit((resource, value): Limit) -> Result<(), Errno> {
+pub fn set_limit((resource, value): Limit) -> Result<(), Errno> {
     let both = libc::rlimit { rlim_cur: value, rlim_max: value };
     // SAFETY: the kernel reads the live local.
     check(i64::from(unsafe { libc::setrlimit(resource, &raw const both) })).map(drop)
@@ -38,7 +38,7 @@ pub fn limit((resource, value): Limit) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of getrlimit(2) or setrlimit(2).
-pub fn limit_softly((resource, value): Limit) -> Result<(), Errno> {
+pub fn set_soft_limit((resource, value): Limit) -> Result<(), Errno> {
     let mut both = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the kernel writes the live local.
     check(i64::from(unsafe { libc::getrlimit(resource, &raw mut both) }))?;
@@ -51,16 +51,16 @@ pub fn limit_softly((resource, value): Limit) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of prctl(2).
-pub fn no_new_privileges() -> Result<(), Errno> {
-    control(libc::PR_SET_NO_NEW_PRIVS, 1)
+pub fn set_no_new_privs() -> Result<(), Errno> {
+    prctl_set(libc::PR_SET_NO_NEW_PRIVS, 1)
 }
 
 /// Disables core dumps, and access to this process's memory by anyone but root (prctl(2), PR_SET_DUMPABLE).
 ///
 /// # Errors
 /// The errno of prctl(2).
-pub fn not_dumpable() -> Result<(), Errno> {
-    control(libc::PR_SET_DUMPABLE, 0)
+pub fn set_not_dumpable() -> Result<(), Errno> {
+    prctl_set(libc::PR_SET_DUMPABLE, 0)
 }
 
 /// Switches to this user and these groups. Capabilities change as described in capabilities(7).
@@ -79,7 +79,7 @@ pub fn become_user(uid: u32, gid: u32, groups: &[u32]) -> Result<(), Errno> {
     check(i64::from(unsafe { libc::setresuid(uid, uid, uid) })).map(drop)
 }
 
-fn control(option: libc::c_int, value: libc::c_ulong) -> Result<(), Errno> {
+fn prctl_set(option: libc::c_int, value: libc::c_ulong) -> Result<(), Errno> {
     // SAFETY: both options take an integer and no pointer; the others must be zero.
     check(i64::from(unsafe { libc::prctl(option, value, 0, 0, 0) })).map(drop)
 }
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_stays_root_by_the_id_that_means_no_change() {
+    fn the_id_minus_one_is_refused() {
         assert_eq!(become_user(u32::MAX, 0, &[]), Err(Errno(libc::EINVAL)));
         assert_eq!(become_user(0, u32::MAX, &[]), Err(Errno(libc::EINVAL)));
     }

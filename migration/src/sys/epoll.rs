@@ -22,7 +22,7 @@ pub fn control_as(
     let (mut epoll, file) = (epoll.as_raw_fd(), file.as_raw_fd());
     let operation = if entry.is_some() { libc::EPOLL_CTL_ADD } else { libc::EPOLL_CTL_DEL };
     let (events, data) = entry.unwrap_or_default();
-    let apart = move || {
+    let in_private_table = move || {
         // SAFETY: no memory is passed, and this thread owns no descriptor and shares none from here on.
         check(unsafe { libc::unshare(libc::CLONE_FILES) }.into())?;
         let mut event = libc::epoll_event { events, u64: data };
@@ -39,5 +39,5 @@ pub fn control_as(
             done.map(drop)
         }
     };
-    thread::Builder::new().spawn(apart)?.join().unwrap_or(Err(Errno(libc::EIO)))
+    thread::Builder::new().spawn(in_private_table)?.join().unwrap_or(Err(Errno(libc::EIO)))
 }

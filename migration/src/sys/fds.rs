@@ -24,7 +24,7 @@ pub fn socket_pair() -> Result<(OwnedFd, OwnedFd), Errno> {
 /// # Errors
 /// The errno of sendmsg(2).
 pub fn send(socket: BorrowedFd<'_>, data: &[u8], fd: Option<BorrowedFd<'_>>) -> Result<(), Errno> {
-    let mut control = Control([0; CONTROL_BYTES]);
+    let mut control = ControlBuffer([0; CONTROL_BYTES]);
     let slice = IoSlice::new(data);
     let mut message = header((&raw const slice).cast_mut().cast());
     if let Some(fd) = fd {
@@ -49,28 +49,28 @@ pub fn send(socket: BorrowedFd<'_>, data: &[u8], fd: Option<BorrowedFd<'_>>) -> 
 /// # Errors
 /// The errno of recvmsg(2).
 pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> Result<(usize, Option<OwnedFd>), Errno> {
-    let mut control = Control([0; CONTROL_BYTES]);
+    let mut control = ControlBuffer([0; CONTROL_BYTES]);
     let mut slice = IoSliceMut::new(buffer);
     let mut message = header((&raw mut slice).cast());
     message.msg_control = control.0.as_mut_ptr().cast();
     message.msg_controllen = CONTROL_BYTES;
     // SAFETY: `message` points to live locals of the sizes that it states.
-    let got =
+    let length =
         check(unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut message, libc::MSG_CMSG_CLOEXEC) } as i64)?;
-    let got = usize::try_from(got).unwrap_or(0);
+    let length = usize::try_from(length).unwrap_or(0);
     // SAFETY: the kernel has filled `message` and its control buffer.
     let cmsg = unsafe { libc::CMSG_FIRSTHDR(&raw const message) };
     if cmsg.is_null() {
-        return Ok((got, None));
+        return Ok((length, None));
     }
     // SAFETY: a non-null first header lies inside the control buffer; the only kind sent here is one descriptor.
     let fd = unsafe { libc::CMSG_DATA(cmsg).cast::<RawFd>().read_unaligned() };
     // SAFETY: the kernel has just installed this descriptor for us.
-    Ok((got, Some(unsafe { OwnedFd::from_raw_fd(fd) })))
+    Ok((length, Some(unsafe { OwnedFd::from_raw_fd(fd) })))
 }
 
 #[repr(align(8))]
-struct Control([u8; CONTROL_BYTES]);
+struct ControlBuffer([u8; CONTROL_BYTES]);
 
 fn header(iov: *mut libc::iovec) -> libc::msghdr {
     // SAFETY: msghdr is plain data; all zero means no name, no control.

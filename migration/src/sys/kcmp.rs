@@ -11,12 +11,12 @@ pub fn have_same_memory(one: u32, other: u32) -> bool {
 /// Returns whether two descriptors, each given as (PID, fd), may refer to the same open file. Returns true if the
 /// kernel cannot compare them.
 #[must_use]
-pub fn may_be_same_file((one, its): (u32, i32), (other, others): (u32, i32)) -> bool {
+pub fn may_be_same_file((one, fd): (u32, i32), (other, other_fd): (u32, i32)) -> bool {
     const KCMP_FILE: i32 = 0;
-    let (its, others) = (i64::from(its), i64::from(others));
+    let (fd, other_fd) = (i64::from(fd), i64::from(other_fd));
     // SAFETY: no memory is passed.
     let order = unsafe {
-        libc::syscall(libc::SYS_kcmp, one.cast_signed(), other.cast_signed(), KCMP_FILE, its, others)
+        libc::syscall(libc::SYS_kcmp, one.cast_signed(), other.cast_signed(), KCMP_FILE, fd, other_fd)
     };
     !matches!(super::check(order), Ok(1..) | Err(super::Errno(libc::ESRCH | libc::EBADF)))
 }

@@ -10,17 +10,18 @@ use super::uffd;
 /// older kernel reports the first write to each protected page as a fault, and the program blocks until it is resolved.
 #[must_use]
 pub fn tracks_writes() -> bool {
-    static KNOWN: OnceLock<bool> = OnceLock::new();
-    !PLAYS_OLD.load(Ordering::Relaxed) && *KNOWN.get_or_init(find_out)
+    static IS_SUPPORTED: OnceLock<bool> = OnceLock::new();
+    !SIMULATES_OLD_KERNEL.load(Ordering::Relaxed) && *IS_SUPPORTED.get_or_init(probe_async_tracking)
 }
 
 /// Makes this process behave as on an older kernel from now on, so that tests can cover the fallback on a newer one.
-pub fn play_old() {
-    PLAYS_OLD.store(true, Ordering::Relaxed);
+pub fn simulate_old_kernel() {
+    SIMULATES_OLD_KERNEL.store(true, Ordering::Relaxed);
 }
 
-fn find_out() -> bool {
-    uffd::open(uffd::USER_MODE_ONLY).is_ok_and(|fd| uffd::request(fd.as_fd(), uffd::ASYNCHRONOUS).is_ok())
+fn probe_async_tracking() -> bool {
+    uffd::open(uffd::USER_MODE_ONLY)
+        .is_ok_and(|fd| uffd::request_features(fd.as_fd(), uffd::FEATURE_WP_ASYNC).is_ok())
 }
 
-static PLAYS_OLD: AtomicBool = AtomicBool::new(false);
+static SIMULATES_OLD_KERNEL: AtomicBool = AtomicBool::new(false);

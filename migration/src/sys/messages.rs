@@ -11,7 +11,7 @@ use super::untrusted::Untrusted;
 
 /// The result of one `recvmsg` call.
 #[derive(Debug)]
-pub struct Received {
+pub struct ReceivedMessage {
     /// Number of bytes written to the buffer.
     pub bytes: usize,
     /// The passed descriptors, close-on-exec.
@@ -22,11 +22,14 @@ pub struct Received {
     pub address: Vec<u8>,
 }
 
-impl Received {
+impl ReceivedMessage {
     /// [Charges](Untrusted::charge) the descriptors to a user.
     #[must_use]
-    pub fn charge(self, uid: u32) -> Received {
-        Received { descriptors: self.descriptors.into_iter().map(|one| one.charge(uid)).collect(), ..self }
+    pub fn charge(self, uid: u32) -> ReceivedMessage {
+        ReceivedMessage {
+            descriptors: self.descriptors.into_iter().map(|one| one.charge(uid)).collect(),
+            ..self
+        }
     }
 }
 
@@ -34,8 +37,8 @@ impl Received {
 ///
 /// # Errors
 /// The errno of recvmsg(2); `EMSGSIZE` if the message was truncated, `EMFILE` if its descriptors were.
-pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peeks: bool) -> io::Result<Received> {
-    let (mut received, flags) = receive_any(socket, buffer, peeks, CONTROL_BYTES)?;
+pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peek: bool) -> io::Result<ReceivedMessage> {
+    let (mut received, flags) = receive_any(socket, buffer, peek, CONTROL_BYTES)?;
     if let Some(sender) = received.sender {
         received = received.charge(sender.uid);
     }
@@ -68,9 +71,9 @@ pub fn peek_sender(socket: BorrowedFd<'_>) -> io::Result<Option<u32>> {
 fn receive_any(
     socket: BorrowedFd<'_>,
     buffer: &mut [u8],
-    peeks: bool,
+    peek: bool,
     control_bytes: usize,
-) -> io::Result<(Received, libc::c_int)> {
+) -> io::Result<(ReceivedMessage, libc::c_int)> {
     let mut control = [0u64; CONTROL_BYTES / 8];
     let mut address = [0u8; ADDRESS_BYTES as usize];
     let mut slice = IoSliceMut::new(buffer);
@@ -80,12 +83,13 @@ fn receive_any(
     (message.msg_control, message.msg_controllen) =
         (control.as_mut_ptr().cast(), control_bytes.min(CONTROL_BYTES));
     (message.msg_name, message.msg_namelen) = (address.as_mut_ptr().cast(), ADDRESS_BYTES);
-    let flags = libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC | if peeks { libc::MSG_PEEK } else { 0 };
+    let flags = libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC | if peek { libc::MSG_PEEK } else { 0 };
     // SAFETY: every pointer in the header is to a local of the length beside it.
     let count = unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut message, flags) };
     let bytes = usize::try_from(count).map_err(|_| io::Error::last_os_error())?;
     let path = address.get(size_of::<libc::sa_family_t>()..message.msg_namelen as usize).unwrap_or_default();
-    let mut received = Received { bytes, descriptors: Vec::new(), sender: None, address: path.to_vec() };
+    let mut received =
+        ReceivedMessage { bytes, descriptors: Vec::new(), sender: None, address: path.to_vec() };
     // SAFETY: the kernel has written whole control messages, each as long as its header says, and nobody else owns the
     // descriptors in them.
     unsafe {
@@ -118,7 +122,7 @@ fn receive_any(
 ///
 /// # Errors
 /// The errno of setsockopt(2).
-pub fn peek_from(socket: BorrowedFd<'_>, offset: i32) -> io::Result<()> {
+pub fn set_peek_offset(socket: BorrowedFd<'_>, offset: i32) -> io::Result<()> {
     // SAFETY: the kernel reads the four bytes of the local.
     check(i64::from(unsafe {
         libc::setsockopt(

@@ -8,17 +8,16 @@ pub mod accounts;
 pub mod clock;
 pub mod confine;
 pub mod epoll;
+pub mod fanotify;
 pub mod fds;
 pub mod kcmp;
 pub mod kernel;
 pub mod lease;
 pub mod messages;
 pub mod namespaces;
-pub mod openings;
 pub mod pagemap;
 pub mod peer;
 pub mod pidfd;
-pub mod processor;
 pub mod procmap;
 pub mod procvm;
 pub mod ptrace;
@@ -30,6 +29,7 @@ pub mod spawn;
 pub mod uffd;
 pub mod untrusted;
 pub mod wait;
+pub mod xcr0;
 
 use std::fmt;
 use std::io;
@@ -47,7 +47,7 @@ impl Errno {
 
     /// Returns true if the error means that the task no longer exists (ESRCH).
     #[must_use]
-    pub fn is_death(self) -> bool {
+    pub fn is_task_gone(self) -> bool {
         self.0 == libc::ESRCH
     }
 }

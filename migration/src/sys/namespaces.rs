@@ -83,7 +83,7 @@ pub fn reap() -> Result<Option<(ChildPid, ExitStatus)>, NamespaceError> {
 /// # Errors
 /// [`NamespaceError::Control`].
 pub fn die_with_parent() -> Result<(), NamespaceError> {
-    control(libc::PR_SET_PDEATHSIG, libc::SIGKILL)
+    prctl_set(libc::PR_SET_PDEATHSIG, libc::SIGKILL)
 }
 
 /// Makes this process the subreaper that adopts its orphaned descendants.
@@ -91,7 +91,7 @@ pub fn die_with_parent() -> Result<(), NamespaceError> {
 /// # Errors
 /// [`NamespaceError::Control`].
 pub fn become_subreaper() -> Result<(), NamespaceError> {
-    control(libc::PR_SET_CHILD_SUBREAPER, 1)
+    prctl_set(libc::PR_SET_CHILD_SUBREAPER, 1)
 }
 
 /// Sets the host name of this UTS namespace.
@@ -152,7 +152,7 @@ pub fn make_read_only(at: &Path) -> Result<(), NamespaceError> {
 ///
 /// # Errors
 /// [`NamespaceError::Mount`].
-pub fn make_inert(at: &Path) -> Result<(), NamespaceError> {
+pub fn remount_restricted(at: &Path) -> Result<(), NamespaceError> {
     let flags = libc::MS_RDONLY | libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
     raw_mount(Path::new("none"), at, None, libc::MS_REMOUNT | libc::MS_BIND | flags, "")
 }
@@ -180,9 +180,9 @@ pub fn umount(at: &Path) -> Result<(), NamespaceError> {
 ///
 /// # Errors
 /// [`NamespaceError::PivotRoot`], with EINVAL when `root` is not a mount point or mounts are still shared.
-pub fn pivot_root(root: &Path, former: &Path) -> Result<(), NamespaceError> {
+pub fn pivot_root(root: &Path, put_old: &Path) -> Result<(), NamespaceError> {
     let failed = |source| NamespaceError::PivotRoot { root: root.to_owned(), source };
-    let (new, old) = (c_path(root).map_err(failed)?, c_path(former).map_err(failed)?);
+    let (new, old) = (c_path(root).map_err(failed)?, c_path(put_old).map_err(failed)?);
     // SAFETY: both paths are NUL-terminated and live during the call.
     let result = unsafe { libc::syscall(libc::SYS_pivot_root, new.as_ptr(), old.as_ptr()) };
     if result == -1 {
@@ -287,7 +287,7 @@ fn wait(pid: libc::pid_t, options: libc::c_int) -> Result<(libc::pid_t, ExitStat
     }
 }
 
-fn control(option: libc::c_int, value: libc::c_int) -> Result<(), NamespaceError> {
+fn prctl_set(option: libc::c_int, value: libc::c_int) -> Result<(), NamespaceError> {
     // SAFETY: both options used here take an integer, no pointer.
     let result = unsafe { libc::prctl(option, value, 0, 0, 0) };
     check(result).map(drop).map_err(|source| NamespaceError::Control { option, source })
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_that_fails_names_what_and_where() {
+    fn a_mount_error_names_source_and_target() {
         let error = mount("no-such-kind", Path::new("/nowhere/at/all"), "").unwrap_err();
         assert_eq!(error.to_string(), "cannot mount no-such-kind at /nowhere/at/all");
     }

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_other_end_has_the_groups_of_its_process() {
+    fn the_peer_groups_match_those_of_the_process() {
         let (socket, _other) = UnixStream::pair().unwrap();
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap();

@@ -15,8 +15,8 @@ use super::{Errno, check};
 pub fn find(maps: &File, addr: u64) -> Result<Option<(Range<u64>, u32)>, Errno> {
     let mut query = Query { size: size_of::<Query>() as u64, addr, ..Query::default() };
     // SAFETY: the structure's `size` field is correct, and it points to no name buffers.
-    let asked = unsafe { libc::ioctl(maps.as_raw_fd(), PROCMAP_QUERY, &raw mut query) };
-    match check(asked.into()) {
+    let result = unsafe { libc::ioctl(maps.as_raw_fd(), PROCMAP_QUERY, &raw mut query) };
+    match check(result.into()) {
         Ok(_) => Ok(Some((query.start..query.end, (query.vma_flags & PROTECTION) as u32))),
         Err(Errno(libc::ENOENT)) => Ok(None),
         Err(errno) => Err(errno),
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_can_be_written_is_told_from_what_cannot() {
+    fn writable_and_read_only_mappings_are_distinguished() {
         let maps = File::open("/proc/self/maps").unwrap();
         let (local, constant) = (1_u8, &b"constant"[0]);
         let at = |byte: &u8| find(&maps, std::ptr::from_ref(byte) as u64);

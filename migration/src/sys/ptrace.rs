@@ -79,20 +79,20 @@ pub struct SigInfo(pub [u8; 128]);
 impl SigInfo {
     /// Parses the wire form. Returns `None` unless it has the right length and a valid signal number.
     #[must_use]
-    pub fn of(raw: &[u8]) -> Option<SigInfo> {
+    pub fn from_bytes(raw: &[u8]) -> Option<SigInfo> {
         raw.try_into().ok().map(SigInfo).filter(|info| (1..=64).contains(&info.signo()))
     }
 
     /// Returns the signal number.
     #[must_use]
     pub fn signo(&self) -> i32 {
-        self.word(0)
+        self.i32_at(0)
     }
 
     /// Returns `si_code`, which is positive if the kernel sent the signal for a fault, timer or child.
     #[must_use]
     pub fn code(&self) -> i32 {
-        self.word(8)
+        self.i32_at(8)
     }
 
     /// Returns whether the signal was sent to the whole process, judging by its code. The kernel delivers
@@ -105,7 +105,7 @@ impl SigInfo {
     /// Returns whether a faulting instruction raised the signal, so that re-executing it raises the signal again.
     #[must_use]
     pub fn is_fault(&self) -> bool {
-        self.code() > 0 && bit(self.signo()) & FAULTS != 0
+        self.code() > 0 && bit(self.signo()) & FAULT_SIGNALS != 0
     }
 
     /// Returns the faulting address (`si_addr`).
@@ -126,16 +126,16 @@ impl SigInfo {
     /// namespace.
     #[must_use]
     pub fn sender(&self) -> i32 {
-        self.word(16)
+        self.i32_at(16)
     }
 
     /// Returns the payload of a queued signal (`si_value` as an integer, at offset 24 on x86_64).
     #[must_use]
     pub fn value(&self) -> i32 {
-        self.word(24)
+        self.i32_at(24)
     }
 
-    fn word(&self, at: usize) -> i32 {
+    fn i32_at(&self, at: usize) -> i32 {
         i32::from_ne_bytes([self.0[at], self.0[at + 1], self.0[at + 2], self.0[at + 3]])
     }
 }
@@ -454,5 +454,5 @@ const TRAP_HWBKPT: i32 = 4;
 
 /// Signals that faulting instructions raise. If one is blocked when it is raised, the kernel resets the program's
 /// handler for it.
-pub const FAULTS: u64 =
+pub const FAULT_SIGNALS: u64 =
     bit(libc::SIGSEGV) | bit(libc::SIGBUS) | bit(libc::SIGILL) | bit(libc::SIGFPE) | bit(libc::SIGTRAP);

@@ -21,7 +21,7 @@ pub struct Notification {
 
 /// The reply to a trapped system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum NotificationReply {
     /// The call returns this value. Values from -4095 to -1 are errors, and -512 to -516 make the kernel restart the
     /// call.
     Return(i64),
@@ -66,12 +66,14 @@ pub fn receive(listener: BorrowedFd<'_>) -> Result<Option<Notification>, Errno> 
 ///
 /// # Errors
 /// The errno of the ioctl.
-pub fn answer(listener: BorrowedFd<'_>, id: u64, answer: Answer) -> Result<(), Errno> {
+pub fn reply(listener: BorrowedFd<'_>, id: u64, reply: NotificationReply) -> Result<(), Errno> {
     let mut raw = libc::seccomp_notif_resp { id, val: 0, error: 0, flags: 0 };
-    match answer {
-        Answer::Return(value @ -4095..=-1) => raw.error = i32::try_from(value).unwrap_or(-libc::EIO),
-        Answer::Return(value) => raw.val = value,
-        Answer::Continue => raw.flags = CONTINUE,
+    match reply {
+        NotificationReply::Return(value @ -4095..=-1) => {
+            raw.error = i32::try_from(value).unwrap_or(-libc::EIO)
+        }
+        NotificationReply::Return(value) => raw.val = value,
+        NotificationReply::Continue => raw.flags = CONTINUE,
     }
     // SAFETY: the kernel reads one seccomp_notif_resp, whose size is part of the request, from the local.
     check(i64::from(unsafe { libc::ioctl(listener.as_raw_fd(), NOTIF_SEND, &raw mut raw) })).map(drop)

@@ -136,8 +136,8 @@ pub fn queue(pid: u32, tid: Option<u32>, signal: i32, value: i32) -> Result<(), 
 /// The errno of signal(2).
 pub fn ignore_children() -> Result<(), Errno> {
     // SAFETY: SIG_IGN is a valid disposition for SIGCHLD.
-    let former = unsafe { libc::signal(libc::SIGCHLD, libc::SIG_IGN) };
-    if former == libc::SIG_ERR { Err(Errno::last()) } else { Ok(()) }
+    let previous = unsafe { libc::signal(libc::SIGCHLD, libc::SIG_IGN) };
+    if previous == libc::SIG_ERR { Err(Errno::last()) } else { Ok(()) }
 }
 
 /// Kills every other process in the PID namespace and waits until all are gone; the caller must be its PID 1. The
@@ -145,12 +145,12 @@ pub fn ignore_children() -> Result<(), Errno> {
 pub fn kill_all_others() {
     // SAFETY: no memory is passed; -1 means every process of this namespace except the caller.
     while unsafe { libc::kill(-1, libc::SIGKILL) } == 0 {
-        std::thread::sleep(DEATH_PAUSE);
+        std::thread::sleep(KILL_POLL_INTERVAL);
     }
 }
 
 /// Interval between checks whether the killed processes are gone.
-const DEATH_PAUSE: std::time::Duration = std::time::Duration::from_millis(1);
+const KILL_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(1);
 
 /// Size of a `signalfd_siginfo`.
 const RECORD_BYTES: usize = 128;

@@ -43,22 +43,23 @@ pub fn stub_executable() -> Result<OwnedFd, Errno> {
 
 /// Creates the stub executable on a new, detached tmpfs, which disappears when the descriptor is closed.
 fn stub_in_file_system() -> Result<OwnedFd, Errno> {
-    let close = FILE_SYSTEM_CLOEXEC;
+    let cloexec = FILE_SYSTEM_CLOEXEC;
     // SAFETY: the name is a C string.
-    let context = opened(unsafe { libc::syscall(libc::SYS_fsopen, c"tmpfs".as_ptr(), close) })?;
-    let (nothing, number) = (std::ptr::null::<libc::c_char>(), context.as_raw_fd());
+    let context =
+        owned_fd_from_result(unsafe { libc::syscall(libc::SYS_fsopen, c"tmpfs".as_ptr(), cloexec) })?;
+    let (null, context_fd) = (std::ptr::null::<libc::c_char>(), context.as_raw_fd());
     // SAFETY: this command takes neither a key nor a value.
-    check(unsafe { libc::syscall(libc::SYS_fsconfig, number, FSCONFIG_CREATE, nothing, nothing, 0) })?;
+    check(unsafe { libc::syscall(libc::SYS_fsconfig, context_fd, FSCONFIG_CREATE, null, null, 0) })?;
     // SAFETY: no memory is passed.
-    let root = opened(unsafe { libc::syscall(libc::SYS_fsmount, number, close, 0) })?;
-    let made = openat(&root, c"body", OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RWXU)?;
-    File::from(made).write_all(&stub_image())?;
+    let root = owned_fd_from_result(unsafe { libc::syscall(libc::SYS_fsmount, context_fd, cloexec, 0) })?;
+    let writable = openat(&root, c"body", OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RWXU)?;
+    File::from(writable).write_all(&stub_image())?;
     // Reopen it read-only: a file that is open for writing cannot be executed (ETXTBSY).
     Ok(openat(&root, c"body", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
 /// Converts the result of a system call that returns a new descriptor into an `OwnedFd`.
-fn opened(result: libc::c_long) -> Result<OwnedFd, Errno> {
+fn owned_fd_from_result(result: libc::c_long) -> Result<OwnedFd, Errno> {
     let fd = RawFd::try_from(check(result)?).map_err(|_| Errno(libc::EBADF))?;
     // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
@@ -68,22 +69,22 @@ fn opened(result: libc::c_long) -> Result<OwnedFd, Errno> {
 ///
 /// # Errors
 /// Returns the errno of `dup2`.
-pub fn bequeath(fd: RawFd, number: RawFd) -> Result<(), Errno> {
+pub fn dup_inheritable(fd: RawFd, number: RawFd) -> Result<(), Errno> {
     // SAFETY: no memory is passed, and the caller has closed any descriptor with that number.
     check(i64::from(unsafe { libc::dup2(fd, number) })).map(drop)
 }
 
 /// Makes the kernel kill the command's process when the calling thread exits for any reason (PR_SET_PDEATHSIG).
-pub fn end_with_this_thread(command: &mut Command) {
+pub fn kill_on_thread_exit(command: &mut Command) {
     let parent = std::process::id().cast_signed();
-    let tied = move || {
+    let set_death_signal = move || {
         // SAFETY: no memory is passed.
         check(i64::from(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) }))?;
         // SAFETY: no memory is passed. The check catches a parent that exited before the `prctl`.
         if unsafe { libc::getppid() } == parent { Ok(()) } else { Err(Errno(libc::ESRCH).into()) }
     };
     // SAFETY: the forked child makes only these two calls, and both are async-signal-safe.
-    unsafe { command.pre_exec(tied) };
+    unsafe { command.pre_exec(set_death_signal) };
 }
 
 /// Spawns the stub with PID `pid` (in the caller's PID namespace) and returns its pidfd once it has called exec.
@@ -130,15 +131,15 @@ pub fn stub_with_pid(executable: BorrowedFd<'_>, pid: u32) -> Result<OwnedFd, Er
 
 fn exec_stub(executable: BorrowedFd<'_>) -> ! {
     let empty: &CStr = c"";
-    let none = [std::ptr::null::<libc::c_char>()];
+    let empty_list = [std::ptr::null::<libc::c_char>()];
     // SAFETY: all pointers are to live NUL-terminated data; on success this image is gone.
     unsafe {
         libc::syscall(
             libc::SYS_execveat,
             executable.as_raw_fd(),
             empty.as_ptr(),
-            none.as_ptr(),
-            none.as_ptr(),
+            empty_list.as_ptr(),
+            empty_list.as_ptr(),
             libc::AT_EMPTY_PATH,
         )
     };
@@ -177,7 +178,7 @@ fn stub_image() -> Vec<u8> {
     image.extend_from_slice(&2u16.to_le_bytes()); // ET_EXEC
     image.extend_from_slice(&62u16.to_le_bytes()); // EM_X86_64
     image.extend_from_slice(&1u32.to_le_bytes());
-    image.extend_from_slice(&(STUB_PAGE + HEADERS).to_le_bytes()); // entry
+    image.extend_from_slice(&(STUB_PAGE + HEADER_BYTES).to_le_bytes()); // entry
     image.extend_from_slice(&64u64.to_le_bytes()); // program headers follow
     image.extend_from_slice(&0u64.to_le_bytes());
     image.extend_from_slice(&0u32.to_le_bytes());
@@ -186,7 +187,7 @@ fn stub_image() -> Vec<u8> {
     }
     image.extend_from_slice(&1u32.to_le_bytes()); // PT_LOAD
     image.extend_from_slice(&5u32.to_le_bytes()); // r-x
-    let size = HEADERS + code.len() as u64;
+    let size = HEADER_BYTES + code.len() as u64;
     for word in [0, STUB_PAGE, STUB_PAGE, size, size, STUB_BYTES] {
         image.extend_from_slice(&word.to_le_bytes());
     }
@@ -194,7 +195,7 @@ fn stub_image() -> Vec<u8> {
     image
 }
 
-const HEADERS: u64 = 64 + 56;
+const HEADER_BYTES: u64 = 64 + 56;
 
 /// `FSOPEN_CLOEXEC` and `FSMOUNT_CLOEXEC`.
 const FILE_SYSTEM_CLOEXEC: libc::c_uint = 1;

@@ -16,7 +16,7 @@ pub enum Purpose {
 
 /// The faults for which a range is registered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Watch {
+pub enum RegisterMode {
     /// Write tracking.
     Writes,
     /// Missing-page faults and write tracking.
@@ -51,7 +51,7 @@ pub(crate) fn open(flags: i32) -> Result<OwnedFd, Errno> {
 /// # Panics
 /// Panics if `mmap` fails.
 #[cfg(test)]
-pub fn untouched(bytes: usize) -> &'static mut [u8] {
+pub fn map_unpopulated(bytes: usize) -> &'static mut [u8] {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
     // SAFETY: a new mapping at an address of the kernel's choice touches no other memory.
     let start = unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, flags, -1, 0) };
@@ -65,12 +65,12 @@ pub fn untouched(bytes: usize) -> &'static mut [u8] {
 /// # Errors
 /// Returns the errno of the ioctl: EINVAL if the kernel lacks a feature.
 pub fn enable(fd: BorrowedFd<'_>, purpose: Purpose) -> Result<(), Errno> {
-    let forks = if purpose == Purpose::Serving { FORKS } else { 0 };
-    let tracking = if kernel::tracks_writes() { ASYNCHRONOUS } else { 0 };
-    request(fd, WRITES | forks | tracking)
+    let forks = if purpose == Purpose::Serving { FEATURE_FORK } else { 0 };
+    let tracking = if kernel::tracks_writes() { FEATURE_WP_ASYNC } else { 0 };
+    request_features(fd, FEATURE_WP | forks | tracking)
 }
 
-pub(super) fn request(fd: BorrowedFd<'_>, features: u64) -> Result<(), Errno> {
+pub(super) fn request_features(fd: BorrowedFd<'_>, features: u64) -> Result<(), Errno> {
     let mut api = [API_VERSION, features, 0];
     ioctl(fd, UFFDIO_API, api.as_mut_ptr().cast())
 }
@@ -79,10 +79,10 @@ pub(super) fn request(fd: BorrowedFd<'_>, features: u64) -> Result<(), Errno> {
 ///
 /// # Errors
 /// Returns the errno of the ioctl: EINVAL for special mappings (`[vdso]`, `[vvar]`, `[vsyscall]`).
-pub fn register(fd: BorrowedFd<'_>, start: u64, len: u64, watch: Watch) -> Result<(), Errno> {
+pub fn register(fd: BorrowedFd<'_>, start: u64, len: u64, watch: RegisterMode) -> Result<(), Errno> {
     let mode = match watch {
-        Watch::Writes => MODE_WP,
-        Watch::MissingAndWrites => MODE_WP | MODE_MISSING,
+        RegisterMode::Writes => MODE_WP,
+        RegisterMode::MissingAndWrites => MODE_WP | MODE_MISSING,
     };
     let mut arg = [start, len, mode, 0];
     ioctl(fd, UFFDIO_REGISTER, arg.as_mut_ptr().cast())
@@ -152,15 +152,15 @@ pub fn next_event(fd: BorrowedFd<'_>) -> Result<Option<Event>, Errno> {
     let mut message = [0u64; 4];
     let size = mem::size_of_val(&message);
     // SAFETY: the kernel writes one 32-byte message to the local.
-    let got = unsafe { libc::read(fd.as_raw_fd(), message.as_mut_ptr().cast(), size) };
-    match check(got as i64) {
+    let bytes_read = unsafe { libc::read(fd.as_raw_fd(), message.as_mut_ptr().cast(), size) };
+    match check(bytes_read as i64) {
         Err(Errno(libc::EAGAIN)) => return Ok(None),
         Err(error) => return Err(error),
         Ok(_) => {}
     }
     let [kind, ..] = message[0].to_ne_bytes();
     Ok(Some(match kind {
-        EVENT_PAGEFAULT if message[1] & FAULT_OF_PROTECTION != 0 => Event::Protected(message[2]),
+        EVENT_PAGEFAULT if message[1] & PAGEFAULT_FLAG_WP != 0 => Event::Protected(message[2]),
         EVENT_PAGEFAULT => Event::Missing(message[2]),
         EVENT_FORK => Event::Fork(RawFd::try_from(message[1] & 0xffff_ffff).unwrap_or(-1)),
         other => Event::Other(other),
@@ -192,11 +192,11 @@ fn ioctl(fd: BorrowedFd<'_>, op: u64, arg: *mut libc::c_void) -> Result<(), Errn
 pub const USER_MODE_ONLY: i32 = 1;
 
 /// `UFFD_FEATURE_PAGEFAULT_FLAG_WP`.
-const WRITES: u64 = 1;
+const FEATURE_WP: u64 = 1;
 /// `UFFD_FEATURE_EVENT_FORK`.
-const FORKS: u64 = 1 << 1;
+const FEATURE_FORK: u64 = 1 << 1;
 /// `UFFD_FEATURE_WP_UNPOPULATED | UFFD_FEATURE_WP_ASYNC`.
-pub(super) const ASYNCHRONOUS: u64 = 1 << 13 | 1 << 15;
+pub(super) const FEATURE_WP_ASYNC: u64 = 1 << 13 | 1 << 15;
 
 const API_VERSION: u64 = 0xaa;
 const UFFDIO_API: u64 = 0xc018_aa3f;
@@ -210,5 +210,5 @@ const MODE_WP: u64 = 2;
 const COPY_MODE_WP: u64 = 2;
 const EVENT_PAGEFAULT: u8 = 0x12;
 /// `UFFD_PAGEFAULT_FLAG_WP`.
-const FAULT_OF_PROTECTION: u64 = 1 << 1;
+const PAGEFAULT_FLAG_WP: u64 = 1 << 1;
 const EVENT_FORK: u8 = 0x13;

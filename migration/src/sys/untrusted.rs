@@ -24,7 +24,7 @@ use super::{Errno, check, pidfd};
 pub struct Untrusted {
     /// `None` only during `into_inner` and `drop`.
     descriptor: Option<OwnedFd>,
-    closes_in_place: bool,
+    closes_synchronously: bool,
     user: Option<u32>,
 }
 
@@ -32,13 +32,13 @@ impl Untrusted {
     /// Wraps a descriptor that a user has sent, or a socket to which a user can send descriptors.
     #[must_use]
     pub fn new(descriptor: OwnedFd) -> Untrusted {
-        Untrusted { descriptor: Some(descriptor), closes_in_place: false, user: None }
+        Untrusted { descriptor: Some(descriptor), closes_synchronously: false, user: None }
     }
 
     /// Wraps a descriptor that is closed like any other, for code that handles both kinds.
     #[must_use]
-    pub fn harmless(descriptor: OwnedFd) -> Untrusted {
-        Untrusted { descriptor: Some(descriptor), closes_in_place: true, user: None }
+    pub fn trusted(descriptor: OwnedFd) -> Untrusted {
+        Untrusted { descriptor: Some(descriptor), closes_synchronously: true, user: None }
     }
 
     /// Names the user who can make the close block.
@@ -59,7 +59,9 @@ impl Deref for Untrusted {
     type Target = OwnedFd;
 
     fn deref(&self) -> &OwnedFd {
-        self.descriptor.as_ref().unwrap_or_else(|| unreachable!("the descriptor is taken only when the wrapper is consumed"))
+        self.descriptor
+            .as_ref()
+            .unwrap_or_else(|| unreachable!("the descriptor is taken only when the wrapper is consumed"))
     }
 }
 
@@ -77,7 +79,7 @@ impl AsRawFd for Untrusted {
 
 impl Drop for Untrusted {
     fn drop(&mut self) {
-        match self.descriptor.take().filter(|_| !self.closes_in_place) {
+        match self.descriptor.take().filter(|_| !self.closes_synchronously) {
             Some(socket) if socket_type(&socket).is_ok() => close_socket(socket, self.user),
             Some(file) => close_file(file, self.user),
             None => {}
@@ -135,7 +137,7 @@ fn close_file(file: OwnedFd, user: Option<u32>) {
     let own = all.entry(user).or_default();
     own.waiting.push(file);
     if own.threads < FILE_THREADS_MAX
-        && in_background(move || std::iter::from_fn(next).for_each(drop)).is_ok()
+        && spawn_closer_thread(move || std::iter::from_fn(next).for_each(drop)).is_ok()
     {
         own.set_threads(own.threads + 1);
     }
@@ -152,22 +154,22 @@ fn close_socket(socket: OwnedFd, user: Option<u32>) {
         batch.push(socket);
         batch.len() == 1
     };
-    if is_first && in_background(move || close_by_exit(take())).is_err() {
+    if is_first && spawn_closer_thread(move || close_via_thread_exit(take())).is_err() {
         drop(take());
     }
 }
 
 /// Closes the sockets while another thread holds copies of them, and then lets that thread exit.
-fn close_by_exit(sockets: Vec<OwnedFd>) {
+fn close_via_thread_exit(sockets: Vec<OwnedFd>) {
     let numbers: Vec<RawFd> = sockets.iter().map(AsRawFd::as_raw_fd).collect();
     let ((copying, copied), (closing, closed)) = (mpsc::channel::<()>(), mpsc::channel::<()>());
     // If any of this fails, the sockets are closed by this thread, which may then linger.
-    let _ = in_background(move || {
+    let _ = spawn_closer_thread(move || {
         let _ = hold_until_exit(&numbers);
         drop(copying);
         let _ = closed.recv();
     });
-    let _ = copied.recv_timeout(COPYING_MAX);
+    let _ = copied.recv_timeout(COPY_TIMEOUT);
     drop(sockets);
     drop(closing);
 }
@@ -184,13 +186,13 @@ fn hold_until_exit(numbers: &[RawFd]) -> Result<(), Errno> {
     })
 }
 
-fn in_background(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+fn spawn_closer_thread(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     thread::Builder::new().name("close".into()).stack_size(STACK_BYTES).spawn(work).map(drop)
 }
 
 /// Timeout for the helper thread to copy the sockets. Unsharing the table closes copies of other descriptors, which may
 /// block.
-const COPYING_MAX: Duration = Duration::from_secs(1);
+const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// For each user. These are root's threads, so no limit of the user who blocks them applies.
 const FILE_THREADS_MAX: usize = 1024;
@@ -217,31 +219,31 @@ mod tests {
         lingering.set_nonblocking(true).unwrap();
         while lingering.write(&[0; 1 << 16]).is_ok() {}
         rustix::net::sockopt::set_socket_linger(&lingering, Some(Duration::from_secs(3600))).unwrap();
-        let (ours, theirs) = UnixStream::pair().unwrap();
-        fds::send(theirs.as_fd(), b"x", Some(lingering.as_fd())).unwrap();
-        theirs.set_read_timeout(Some(PATIENCE)).unwrap();
-        (ours.into(), theirs, listener)
+        let (local, peer) = UnixStream::pair().unwrap();
+        fds::send(peer.as_fd(), b"x", Some(lingering.as_fd())).unwrap();
+        peer.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        (local.into(), peer, listener)
     }
 
     #[test]
     fn a_socket_that_lingers_blocks_no_thread() {
-        let (ours, mut theirs, _listener) = with_lingering_socket();
+        let (local, mut peer, _listener) = with_lingering_socket();
         let (done, is_done) = mpsc::channel();
         thread::spawn(move || {
-            close_by_exit(vec![ours]);
+            close_via_thread_exit(vec![local]);
             done.send(()).unwrap();
         });
-        is_done.recv_timeout(PATIENCE).unwrap();
-        assert_eq!(theirs.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+        is_done.recv_timeout(TEST_TIMEOUT).unwrap();
+        assert_eq!(peer.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
     }
 
     #[test]
     fn sockets_and_files_are_closed() {
         let (reader, writer) = std::io::pipe().unwrap();
-        let (ours, theirs) = UnixStream::pair().unwrap();
-        drop([writer.into(), ours.into()].map(Untrusted::new));
-        assert_eq!(reader.chain(theirs).read(&mut [0]).unwrap(), 0);
+        let (local, peer) = UnixStream::pair().unwrap();
+        drop([writer.into(), local.into()].map(Untrusted::new));
+        assert_eq!(reader.chain(peer).read(&mut [0]).unwrap(), 0);
     }
 
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 }

@@ -36,7 +36,7 @@ pub enum Event {
 impl Event {
     /// Returns whether the task has exited or was killed.
     #[must_use]
-    pub fn is_end(self) -> bool {
+    pub fn is_terminated(self) -> bool {
         matches!(self, Event::Exited(_) | Event::Killed(_))
     }
 
@@ -69,7 +69,7 @@ impl Event {
 ///
 /// # Errors
 /// Returns the errno of `waitpid`, except that ECHILD (no children) yields `None`.
-pub fn any() -> Result<Option<(u32, Event)>, Errno> {
+pub fn poll_any() -> Result<Option<(u32, Event)>, Errno> {
     match wait(-1) {
         Err(Errno(libc::ECHILD)) => Ok(None),
         other => other,
@@ -80,7 +80,7 @@ pub fn any() -> Result<Option<(u32, Event)>, Errno> {
 ///
 /// # Errors
 /// Returns the errno of `waitpid`: ECHILD if the task no longer exists or is not our child or tracee.
-pub fn one(tid: u32) -> Result<Option<Event>, Errno> {
+pub fn poll_task(tid: u32) -> Result<Option<Event>, Errno> {
     Ok(wait(tid.cast_signed())?.map(|(_, event)| event))
 }
 
@@ -91,19 +91,19 @@ pub fn one(tid: u32) -> Result<Option<Event>, Errno> {
 ///
 /// # Errors
 /// Returns ETIMEDOUT at the deadline, ESRCH if the task no longer exists, or the errno of the call that failed.
-pub fn one_until(tid: u32, sigchld: BorrowedFd<'_>, deadline: Instant) -> Result<Event, Errno> {
+pub fn wait_task_until(tid: u32, sigchld: BorrowedFd<'_>, deadline: Instant) -> Result<Event, Errno> {
     loop {
-        match one(tid) {
+        match poll_task(tid) {
             Ok(Some(event)) => return Ok(event),
             Ok(None) => {}
             Err(Errno(libc::ECHILD)) => return Err(Errno(libc::ESRCH)),
             Err(error) => return Err(error),
         }
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Err(Errno(libc::ETIMEDOUT));
         }
-        poll_readable(sigchld, left)?;
+        poll_readable(sigchld, remaining)?;
         super::signal::drain(sigchld);
     }
 }
@@ -121,8 +121,8 @@ fn poll_readable(fd: BorrowedFd<'_>, limit: Duration) -> Result<(), Errno> {
 fn wait(pid: i32) -> Result<Option<(u32, Event)>, Errno> {
     let mut status = 0;
     // SAFETY: the kernel writes the status to the local.
-    let found =
+    let waited_pid =
         check(i64::from(unsafe { libc::waitpid(pid, &raw mut status, libc::WNOHANG | libc::__WALL) }))?;
-    let tid = u32::try_from(found).map_err(|_| Errno(libc::EIO))?;
+    let tid = u32::try_from(waited_pid).map_err(|_| Errno(libc::EIO))?;
     Ok((tid != 0).then(|| (tid, Event::decode(status))))
 }

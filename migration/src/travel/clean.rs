@@ -6,20 +6,20 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 
-use crate::leave::capture::leave_critical_section;
+use crate::leave::capture::abort_rseq_section;
 use crate::process::batch::Batch;
 use crate::process::remote::Remote;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::sys::ptrace;
 use crate::travel::image::Backing;
 use crate::travel::layout::{self, Side};
-use crate::travel::tracking::SharedWritten;
+use crate::travel::tracking::SharedWriteHistory;
 
 /// Returns the clean pages in the file mappings of a body whose threads are all stopped. Locked pages are left out.
 ///
 /// # Errors
 /// When the process is gone.
-pub fn find(outer: u32, side: &Side, written: &SharedWritten) -> io::Result<Vec<Range<u64>>> {
+pub fn find(outer: u32, side: &Side, written: &SharedWriteHistory) -> io::Result<Vec<Range<u64>>> {
     let pagemap = File::open(format!("/proc/{outer}/pagemap"))?;
     let (layout, _) = layout::read(outer, side)?;
     let mut clean = Vec::new();
@@ -41,13 +41,13 @@ pub fn discard(
 ) -> Result<Stopped, TraceError> {
     // Once the thread has run homing's code, the kernel no longer knows that a restartable sequence was interrupted.
     let mut registers = task.registers()?;
-    leave_critical_section(&mut registers, ptrace::rseq_area(task.tid()).unwrap_or_default(), memory);
+    abort_rseq_section(&mut registers, ptrace::rseq_area(task.tid()).unwrap_or_default(), memory);
     task.set_registers(&registers)?;
     let mut batch = Batch::default();
     for Range { start, end } in clean {
-        batch.attempt(libc::SYS_madvise, [*start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0]);
+        batch.push_optional(libc::SYS_madvise, [*start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0]);
     }
     let mut remote = Remote::trapping(waiter, task, code)?;
     batch.run(&mut remote)?;
-    remote.leave()
+    remote.restore()
 }

@@ -8,15 +8,15 @@ use serde::Serialize;
 use transport::wire::{self, WireError};
 use twox_hash::XxHash3_64;
 
-use crate::travel::pages::Run;
+use crate::travel::pages::PageRun;
 
 /// Returns the digest of a batch, covering the PID, the addresses and the content of its pages.
 #[must_use]
-pub fn batch(pid: u32, runs: &[Run], data: &[u8]) -> u64 {
-    let place = runs.iter().fold(u64::from(pid), |place, run| {
-        place.rotate_left(11).wrapping_mul(ODD) ^ run.start ^ u64::from(run.pages)
+pub fn batch(pid: u32, runs: &[PageRun], data: &[u8]) -> u64 {
+    let seed = runs.iter().fold(u64::from(pid), |seed, run| {
+        seed.rotate_left(11).wrapping_mul(HASH_MULTIPLIER) ^ run.start ^ u64::from(run.pages)
     });
-    XxHash3_64::oneshot_with_seed(place, data)
+    XxHash3_64::oneshot_with_seed(seed, data)
 }
 
 /// Returns the digest of one page's content, independent of its address. It is never zero.
@@ -32,17 +32,18 @@ pub struct Transfer(u64);
 
 impl Transfer {
     /// Adds the digest of a batch of pages.
-    pub fn batch(&mut self, digest: u64) {
+    pub fn add_batch(&mut self, digest: u64) {
         // Adding the constant makes a digest of zero change the state too.
-        self.0 = (self.0.rotate_left(11) ^ digest).wrapping_add(ODD).wrapping_mul(ODD);
+        self.0 =
+            (self.0.rotate_left(11) ^ digest).wrapping_add(HASH_MULTIPLIER).wrapping_mul(HASH_MULTIPLIER);
     }
 
     /// Adds the mappings that a process needs before more of its pages can be installed.
     ///
     /// # Errors
     /// Fails if the mappings cannot be encoded.
-    pub fn mappings<T: Serialize>(&mut self, pid: u32, mappings: &T) -> Result<(), WireError> {
-        self.batch(encoded(pid.into(), mappings)?);
+    pub fn mapping_update<T: Serialize>(&mut self, pid: u32, mapping_update: &T) -> Result<(), WireError> {
+        self.add_batch(hash_encoded(pid.into(), mapping_update)?);
         Ok(())
     }
 
@@ -51,19 +52,19 @@ impl Transfer {
     ///
     /// # Errors
     /// Fails if the image cannot be encoded.
-    pub fn with<T: Serialize>(self, image: &T) -> Result<u64, WireError> {
-        encoded(self.0, image)
+    pub fn finish_with<T: Serialize>(self, image: &T) -> Result<u64, WireError> {
+        hash_encoded(self.0, image)
     }
 }
 
-fn encoded<T: Serialize>(seed: u64, message: &T) -> Result<u64, WireError> {
+fn hash_encoded<T: Serialize>(seed: u64, message: &T) -> Result<u64, WireError> {
     let mut bytes = Vec::new();
     wire::encode_long(message, &mut bytes)?;
     Ok(XxHash3_64::oneshot_with_seed(seed, &bytes))
 }
 
 /// Multiplier that spreads the bits of an address (2^64 divided by the golden ratio).
-const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
+const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[cfg(test)]
 mod tests {
@@ -71,39 +72,39 @@ mod tests {
     use crate::travel::pages::PAGE_BYTES;
 
     #[test]
-    fn every_flipped_bit_is_found() {
-        let runs = [Run { start: 0x1000, pages: 1 }, Run { start: 0x8000, pages: 1 }];
+    fn every_flipped_bit_changes_the_digest() {
+        let runs = [PageRun { start: 0x1000, pages: 1 }, PageRun { start: 0x8000, pages: 1 }];
         let mut data: Vec<u8> = (0..=250).cycle().take(2 * PAGE_BYTES).collect();
-        let whole = batch(7, &runs, &data);
-        assert_eq!(batch(7, &runs, &data), whole);
+        let expected = batch(7, &runs, &data);
+        assert_eq!(batch(7, &runs, &data), expected);
         for bit in 0..data.len() * 8 {
             data[bit / 8] ^= 1 << (bit % 8);
-            assert_ne!(batch(7, &runs, &data), whole, "flipping bit {bit} did not change the digest");
+            assert_ne!(batch(7, &runs, &data), expected, "flipping bit {bit} did not change the digest");
             data[bit / 8] ^= 1 << (bit % 8);
         }
     }
 
     #[test]
-    fn a_transfer_is_another_one_without_a_part_of_it_or_in_another_order() {
+    fn missing_extra_or_reordered_batches_change_the_transfer_digest() {
         let sum = |parts: &[u64]| {
             let mut sum = Transfer::default();
-            parts.iter().for_each(|part| sum.batch(*part));
+            parts.iter().for_each(|part| sum.add_batch(*part));
             sum
         };
-        let whole = sum(&[1, 2, 3]);
-        assert_eq!(sum(&[1, 2, 3]), whole);
+        let expected = sum(&[1, 2, 3]);
+        assert_eq!(sum(&[1, 2, 3]), expected);
         for other in [&[1, 2][..], &[2, 3], &[1, 3], &[1, 3, 2], &[1, 2, 3, 3], &[0, 1, 2, 3]] {
-            assert_ne!(sum(other), whole, "{other:?}");
+            assert_ne!(sum(other), expected, "{other:?}");
         }
-        assert_eq!(whole.with(&7_u32).unwrap(), whole.with(&7_u32).unwrap());
-        assert_ne!(whole.with(&7_u32).unwrap(), whole.with(&8_u32).unwrap());
-        assert_ne!(whole.with(&7_u32).unwrap(), sum(&[1, 2]).with(&7_u32).unwrap());
+        assert_eq!(expected.finish_with(&7_u32).unwrap(), expected.finish_with(&7_u32).unwrap());
+        assert_ne!(expected.finish_with(&7_u32).unwrap(), expected.finish_with(&8_u32).unwrap());
+        assert_ne!(expected.finish_with(&7_u32).unwrap(), sum(&[1, 2]).finish_with(&7_u32).unwrap());
     }
 
     #[test]
-    fn the_same_content_elsewhere_is_another_batch() {
+    fn batch_digest_depends_on_pid_and_addresses() {
         let data = vec![0; 2 * PAGE_BYTES];
-        let run = |start, pages| Run { start, pages };
+        let run = |start, pages| PageRun { start, pages };
         let all = [
             batch(7, &[run(0x1000, 2)], &data),
             batch(8, &[run(0x1000, 2)], &data),

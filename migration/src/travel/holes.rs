@@ -3,10 +3,10 @@
 use rangemap::RangeSet;
 
 use crate::travel::image::Vma;
-use crate::travel::pages::Run;
+use crate::travel::pages::PageRun;
 
 /// Appends one empty page for each 2 MiB block that `content` fills only partly and that has no pages in `sent`.
-pub(super) fn find(holes: &mut Vec<Run>, vma: &Vma, content: &RangeSet<u64>, sent: &RangeSet<u64>) {
+pub(super) fn find(holes: &mut Vec<PageRun>, vma: &Vma, content: &RangeSet<u64>, sent: &RangeSet<u64>) {
     let block_of = |address: u64| address & !(BLOCK_BYTES - 1);
     // Only the first and the last block of a range can be partly filled.
     for start in content.iter().flat_map(|part| [block_of(part.start), block_of(part.end - 1)]) {
@@ -15,7 +15,7 @@ pub(super) fn find(holes: &mut Vec<Run>, vma: &Vma, content: &RangeSet<u64>, sen
             continue;
         }
         let inside = block.start.max(vma.start)..block.end.min(vma.end);
-        holes.extend(content.gaps(&inside).next().map(|gap| Run { start: gap.start, pages: 1 }));
+        holes.extend(content.gaps(&inside).next().map(|gap| PageRun { start: gap.start, pages: 1 }));
     }
 }
 
@@ -28,7 +28,7 @@ mod tests {
     use crate::travel::pages::PAGE;
 
     #[test]
-    fn only_new_blocks_that_are_filled_in_part_have_a_hole() {
+    fn only_new_partly_filled_blocks_get_a_hole() {
         let at = |block: u64, page: u64| block * BLOCK_BYTES + page * PAGE;
         let (backing, advice) = (Backing::Zero, Default::default());
         let vma = Vma { start: at(1, 0), end: at(9, 0), protection: 3, backing, advice };
@@ -40,6 +40,6 @@ mod tests {
             &content.into_iter().collect(),
             &std::iter::once(at(7, 0)..at(7, 1)).collect(),
         );
-        assert_eq!(holes, [at(3, 1), at(5, 0)].map(|start| Run { start, pages: 1 }));
+        assert_eq!(holes, [at(3, 1), at(5, 0)].map(|start| PageRun { start, pages: 1 }));
     }
 }

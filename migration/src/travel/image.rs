@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::process::deadline::Deadline;
 pub use crate::sys::ptrace::{Registers, RseqArea};
-use crate::travel::pages::{PAGE, Run};
+use crate::travel::pages::{PAGE, PageRun};
 use crate::travel::supplement::Supplement;
 
 /// The state of a family that is sent after the freeze.
@@ -48,7 +48,7 @@ pub struct ProcessImage {
 impl ProcessImage {
     /// Returns whether the program has a handler for this signal.
     #[must_use]
-    pub fn catches(&self, signal: i32) -> bool {
+    pub fn has_handler(&self, signal: i32) -> bool {
         self.actions.iter().any(|(number, action)| *number == signal && action.handler > IGNORE)
     }
 }
@@ -62,43 +62,45 @@ pub struct Layout {
     /// The kernel's special mappings, with the addresses at which they must be placed.
     pub special: Vec<SpecialVma>,
     /// Guard pages that the program has installed (`MADV_GUARD_INSTALL`). Filled in only when the process is frozen.
-    pub guards: Vec<Run>,
+    pub guards: Vec<PageRun>,
 }
 
 /// A layout received from a peer, before validation.
 #[derive(Deserialize)]
-struct Told {
+struct UncheckedLayout {
     vmas: Vec<Vma>,
     special: Vec<SpecialVma>,
-    guards: Vec<Run>,
+    guards: Vec<PageRun>,
 }
 
-impl TryFrom<Told> for Layout {
-    type Error = NoMemory;
+impl TryFrom<UncheckedLayout> for Layout {
+    type Error = InvalidMemoryRange;
 
-    fn try_from(Told { vmas, special, guards }: Told) -> Result<Layout, NoMemory> {
+    fn try_from(
+        UncheckedLayout { vmas, special, guards }: UncheckedLayout,
+    ) -> Result<Layout, InvalidMemoryRange> {
         vmas.iter().try_for_each(|vma| check_range(vma.start, vma.end))?;
         special.iter().try_for_each(|vma| check_range(vma.start, vma.end))?;
-        let apart = vmas.is_sorted_by(|before, after| before.end <= after.start);
-        let is_inside = |run: &Run| {
+        let are_disjoint = vmas.is_sorted_by(|before, after| before.end <= after.start);
+        let is_inside = |run: &PageRun| {
             let vma = vmas.get(vmas.partition_point(|vma| vma.end <= run.start));
             vma.is_some_and(|vma| vma.start <= run.start && run.end() <= vma.end)
         };
-        let is_possible = apart && guards.iter().all(is_inside);
-        is_possible.then_some(Layout { vmas, special, guards }).ok_or(NoMemory)
+        let is_valid = are_disjoint && guards.iter().all(is_inside);
+        is_valid.then_some(Layout { vmas, special, guards }).ok_or(InvalidMemoryRange)
     }
 }
 
 /// Error for a memory range or layout from a peer that no process could have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid memory range or layout")]
-pub struct NoMemory;
+pub struct InvalidMemoryRange;
 
 /// Checks that a range consists of one or more whole pages in user space. Arithmetic on a range that passes cannot
 /// overflow.
-pub(crate) fn check_range(start: u64, end: u64) -> Result<(), NoMemory> {
-    let whole = start.is_multiple_of(PAGE) && end.is_multiple_of(PAGE);
-    if whole && start < end && end <= ADDRESS_END { Ok(()) } else { Err(NoMemory) }
+pub(crate) fn check_range(start: u64, end: u64) -> Result<(), InvalidMemoryRange> {
+    let is_aligned = start.is_multiple_of(PAGE) && end.is_multiple_of(PAGE);
+    if is_aligned && start < end && end <= ADDRESS_END { Ok(()) } else { Err(InvalidMemoryRange) }
 }
 
 /// One mapping.
@@ -286,9 +288,9 @@ pub struct ThreadImage {
     /// Sequence number of the thread's last completed forwarded call; 0 before the first migration.
     pub calls: u64,
     /// Remaining timeout of the interrupted call.
-    pub rest: Rest,
+    pub remaining_timeout: RemainingTimeout,
     /// Bytes already transferred by the interrupted call, if it is split into several pieces.
-    pub moved: u64,
+    pub bytes_transferred: u64,
     /// Number of signals that home has forwarded to this thread.
     pub signals: u64,
     /// Deadline of the interrupted call. It is known only at home and is not serialized.
@@ -298,7 +300,7 @@ pub struct ThreadImage {
 
 /// The remaining timeout of a system call that must be restarted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rest {
+pub enum RemainingTimeout {
     /// The original timeout applies: none of it has elapsed, it is absolute, or the call has none.
     #[default]
     Whole,
@@ -320,7 +322,7 @@ mod tests {
 
     use super::*;
 
-    fn told(ranges: &[(u64, u64)]) -> bool {
+    fn decodes(ranges: &[(u64, u64)]) -> bool {
         let vma = |&(start, end): &(u64, u64)| Vma {
             start,
             end,
@@ -336,15 +338,15 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_cannot_tell_of_mappings_that_cannot_be() {
-        assert!(told(&[]) && told(&[(0x1000, 0x3000), (0x3000, 0x4000)]));
+    fn invalid_mappings_from_a_peer_are_rejected() {
+        assert!(decodes(&[]) && decodes(&[(0x1000, 0x3000), (0x3000, 0x4000)]));
         let end = ADDRESS_END;
         for bad in
             [(0x2000, 0x1000), (0x1000, 0x1000), (0x1000, 0x1800), (0x1800, 0x3000), (0x1000, end + PAGE)]
         {
-            assert!(!told(&[bad]), "{bad:x?}");
+            assert!(!decodes(&[bad]), "{bad:x?}");
         }
-        assert!(!told(&[(0x3000, 0x4000), (0x1000, 0x2000)]));
-        assert!(!told(&[(0x1000, 0x3000), (0x2000, 0x4000)]));
+        assert!(!decodes(&[(0x3000, 0x4000), (0x1000, 0x2000)]));
+        assert!(!decodes(&[(0x1000, 0x3000), (0x2000, 0x4000)]));
     }
 }

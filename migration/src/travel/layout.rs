@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 
-use crate::addresses::{FOOTHOLD_STEP, FOOTHOLDS};
+use crate::addresses::{RESERVED_REGION_STEP, RESERVED_REGIONS};
 use crate::arrive::sharing::{self, SharedMemory};
 use crate::leave::{obstacles, segments};
 use crate::process::scratch;
@@ -14,21 +14,24 @@ use crate::travel::shared;
 
 /// A mapping that prevents the process from migrating, with a reason for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tie {
+pub struct MappingObstacle {
     /// The mapping, as `/proc/PID/maps` names it.
     pub mapping: String,
     /// The reason why the mapping cannot migrate.
     pub reason: &'static str,
 }
 
-impl Tie {
-    fn of(map: &MapLine, reason: &'static str) -> Tie {
+impl MappingObstacle {
+    fn new(map: &MapLine, reason: &'static str) -> MappingObstacle {
         let range = format!("{:x}-{:x}", map.start, map.end);
-        Tie { mapping: if map.name.is_empty() { range } else { format!("{range} {}", map.name) }, reason }
+        MappingObstacle {
+            mapping: if map.name.is_empty() { range } else { format!("{range} {}", map.name) },
+            reason,
+        }
     }
 }
 
-impl std::fmt::Display for Tie {
+impl std::fmt::Display for MappingObstacle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}: {}", self.mapping, self.reason)
     }
@@ -45,7 +48,7 @@ pub enum Side {
     /// A body on a guest. The mappings that homing has added are omitted.
     Guest {
         /// The reserved region.
-        own: Range<u64>,
+        reserved: Range<u64>,
         /// The kernel's special mappings at home, which replace whatever is mapped at those addresses here.
         special: Vec<SpecialVma>,
         /// Memory that the body shares with other processes of its family.
@@ -57,70 +60,79 @@ pub enum Side {
 ///
 /// # Errors
 /// Fails if `/proc/PID` cannot be read.
-pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<Tie>)> {
+pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<MappingObstacle>)> {
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let mut layout = Layout::default();
-    let mut ties = Vec::new();
+    let mut blockers = Vec::new();
     for (map, flags) in procfs::maps_with_flags(pid)? {
-        let homings_own = match side {
+        let belongs_to_homing = match side {
             Side::Home | Side::HomeTracked => scratch::is_left_behind(&map, &memory),
-            Side::Guest { own, special, .. } => {
-                own.contains(&map.start)
+            Side::Guest { reserved, special, .. } => {
+                reserved.contains(&map.start)
                     || special.iter().any(|vma| (vma.start..vma.end).contains(&map.start))
             }
         };
-        if homings_own || map.name == "[vsyscall]" {
+        if belongs_to_homing || map.name == "[vsyscall]" {
             continue;
         }
         if map.is_special() {
             layout.special.push(SpecialVma { name: map.name, start: map.start, end: map.end });
             continue;
         }
-        if map.segment().is_some() && !segments::may_leave(pid, &map, &memory) {
-            ties.push(Tie::of(
+        if map.segment().is_some() && !segments::may_migrate(pid, &map, &memory) {
+            blockers.push(MappingObstacle::new(
                 &map,
                 "System V shared memory (shmget) that other processes can attach; it can move once it \
                  is removed (IPC_RMID)",
             ));
         }
-        let vma = classify(pid, &map, &flags, side, &mut ties);
+        let vma = classify(pid, &map, &flags, side, &mut blockers);
         layout.vmas.push(vma);
     }
-    if ties.iter().any(|tie| tie.reason == WATCHED) && !obstacles::has_userfaultfd(pid) {
-        ties.retain(|tie| tie.reason != WATCHED);
-        ties.push(Tie { mapping: "its memory".to_owned(), reason: WATCHED_FROM_OUTSIDE });
+    if blockers.iter().any(|blocker| blocker.reason == OWN_USERFAULTFD_REASON)
+        && !obstacles::has_userfaultfd(pid)
+    {
+        blockers.retain(|blocker| blocker.reason != OWN_USERFAULTFD_REASON);
+        blockers
+            .push(MappingObstacle { mapping: "its memory".to_owned(), reason: FOREIGN_USERFAULTFD_REASON });
     }
     if let Side::Guest { special, .. } = side {
         layout.special.clone_from(special);
     } else if layout.vmas.len() > MAPPINGS_MAX {
-        ties.push(Tie {
+        blockers.push(MappingObstacle {
             mapping: format!("{} mappings", layout.vmas.len()),
             reason: "at most 30,000 mappings can be moved",
         });
     }
-    Ok((layout, ties))
+    Ok((layout, blockers))
 }
 
-fn classify(pid: u32, map: &MapLine, flags: &[String], side: &Side, ties: &mut Vec<Tie>) -> Vma {
+fn classify(
+    pid: u32,
+    map: &MapLine,
+    flags: &[String],
+    side: &Side,
+    blockers: &mut Vec<MappingObstacle>,
+) -> Vma {
     let has = |flag: &str| flags.iter().any(|found| found == flag);
-    let mut tie = |reason| ties.push(Tie::of(map, reason));
+    let mut add_blocker = |reason| blockers.push(MappingObstacle::new(map, reason));
     let memory = match side {
-        Side::Home | Side::HomeTracked => shared::at_home(pid, map).map(|memory| (memory, map.offset)),
-        Side::Guest { shared, .. } if map.name == sharing::MAPPED_NAME => shared.at(map.offset),
+        Side::Home | Side::HomeTracked => shared::id_of_mapping(pid, map).map(|memory| (memory, map.offset)),
+        Side::Guest { shared, .. } if map.name == sharing::MAPPED_NAME => shared.object_at(map.offset),
         Side::Guest { .. } => None,
     };
     if has("ht") {
-        tie("huge pages from a hugetlb pool");
-    } else if has("sh") && memory.is_none() && !is_published_only(&map.name) {
-        tie("writable memory shared with a file");
+        add_blocker("huge pages from a hugetlb pool");
+    } else if has("sh") && memory.is_none() && !is_jvm_perf_data(&map.name) {
+        add_blocker("writable memory shared with a file");
     } else if has("io") || has("pf") {
-        tie("device memory");
+        add_blocker("device memory");
     } else if has("ss") {
-        tie("a shadow stack");
+        add_blocker("a shadow stack");
     } else if has("sl") {
-        tie("sealed with mseal, so it could not be restored at home");
+        add_blocker("sealed with mseal, so it could not be restored at home");
     } else if (has("um") || has("uw") && *side == Side::Home) && !matches!(side, Side::Guest { .. }) {
-        tie(WATCHED);
+        add_blocker(OWN_USERFAULTFD_REASON);
     }
     let from_home = match side {
         Side::Home | Side::HomeTracked => map.inode != 0,
@@ -157,7 +169,7 @@ fn classify(pid: u32, map: &MapLine, flags: &[String], side: &Side, ties: &mut V
 /// observers (`jps`, `jstat`). It migrates like any file mapping; observers see the counters from when the process was
 /// last at home.
 #[must_use]
-pub fn is_published_only(name: &str) -> bool {
+pub fn is_jvm_perf_data(name: &str) -> bool {
     let mut parts = name.trim_end_matches(" (deleted)").rsplit('/');
     parts.next().is_some_and(|pid| pid.parse::<u32>().is_ok())
         && parts.next().is_some_and(|directory| directory.starts_with("hsperfdata_"))
@@ -179,13 +191,13 @@ pub fn read_only_ranges(pid: u32) -> Vec<Range<u64>> {
 /// same address.
 #[must_use]
 pub fn free_range(layout: &Layout, bytes: u64) -> Option<u64> {
-    free_range_beside(layout, &(0..0), bytes)
+    free_range_excluding(layout, &(0..0), bytes)
 }
 
 /// Like [`free_range`], but also avoids `taken`, a range that is not part of the layout.
 #[must_use]
-pub(crate) fn free_range_beside(layout: &Layout, taken: &Range<u64>, bytes: u64) -> Option<u64> {
-    (0..CANDIDATES).map(|n| FOOTHOLDS + n * FOOTHOLD_STEP).find(|start| {
+pub(crate) fn free_range_excluding(layout: &Layout, taken: &Range<u64>, bytes: u64) -> Option<u64> {
+    (0..CANDIDATE_ADDRESSES).map(|n| RESERVED_REGIONS + n * RESERVED_REGION_STEP).find(|start| {
         let end = start + bytes;
         let is_free = |from: u64, to: u64| to <= *start || end <= from;
         is_free(taken.start, taken.end)
@@ -194,20 +206,20 @@ pub(crate) fn free_range_beside(layout: &Layout, taken: &Range<u64>, bytes: u64)
     })
 }
 
-const WATCHED: &str = "watched by the program's own userfaultfd";
-const WATCHED_FROM_OUTSIDE: &str =
+const OWN_USERFAULTFD_REASON: &str = "watched by the program's own userfaultfd";
+const FOREIGN_USERFAULTFD_REASON: &str =
     "watched by another process's userfaultfd, as during another move; try again after that";
 
 /// Maximum number of mappings that fit into one message together with the rest of a process image.
 const MAPPINGS_MAX: usize = 30_000;
 
-const CANDIDATES: u64 = 256;
+const CANDIDATE_ADDRESSES: u64 = 256;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ties_of(name: &str) -> Vec<Tie> {
+    fn blockers_for(name: &str) -> Vec<MappingObstacle> {
         let map = MapLine {
             start: 0x1000,
             end: 0x2000,
@@ -219,17 +231,17 @@ mod tests {
             name: name.to_owned(),
         };
         let flags = ["sh".to_owned()];
-        let mut ties = Vec::new();
-        let vma = classify(0, &map, &flags, &Side::Home, &mut ties);
+        let mut blockers = Vec::new();
+        let vma = classify(0, &map, &flags, &Side::Home, &mut blockers);
         assert!(matches!(vma.backing, Backing::Home | Backing::Shared { .. }));
-        ties
+        blockers
     }
 
     #[test]
-    fn a_file_that_is_written_through_memory_holds_a_process_and_a_java_machines_counters_do_not() {
-        assert_eq!(ties_of("/dev/zero (deleted)"), []);
-        assert_eq!(ties_of("/tmp/data").len(), 1);
-        assert_eq!(ties_of("/tmp/hsperfdata_root/data").len(), 1);
-        assert_eq!(ties_of("/tmp/hsperfdata_root/13935"), []);
+    fn writable_shared_file_mappings_block_migration_except_jvm_counters() {
+        assert_eq!(blockers_for("/dev/zero (deleted)"), []);
+        assert_eq!(blockers_for("/tmp/data").len(), 1);
+        assert_eq!(blockers_for("/tmp/hsperfdata_root/data").len(), 1);
+        assert_eq!(blockers_for("/tmp/hsperfdata_root/13935"), []);
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::sys::pagemap::{self, Query};
 use crate::sys::{Errno, procvm, uffd};
-use crate::travel::image::{self, Backing, Layout, NoMemory};
+use crate::travel::image::{self, Backing, InvalidMemoryRange, Layout};
 
 /// Page size, for address arithmetic.
 pub const PAGE: u64 = 4096;
@@ -20,7 +20,7 @@ pub const PAGE_BYTES: usize = 4096;
 /// A range of consecutive pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "UncheckedPageRun")]
-pub struct Run {
+pub struct PageRun {
     /// First byte.
     pub start: u64,
     /// The number of pages.
@@ -29,21 +29,21 @@ pub struct Run {
 
 /// A page range received from a peer, before validation.
 #[derive(Deserialize)]
-struct Told {
+struct UncheckedPageRun {
     start: u64,
     pages: u32,
 }
 
-impl TryFrom<Told> for Run {
-    type Error = NoMemory;
+impl TryFrom<UncheckedPageRun> for PageRun {
+    type Error = InvalidMemoryRange;
 
-    fn try_from(Told { start, pages }: Told) -> Result<Run, NoMemory> {
-        let end = start.checked_add(u64::from(pages) * PAGE).ok_or(NoMemory)?;
-        image::check_range(start, end).map(|()| Run { start, pages })
+    fn try_from(UncheckedPageRun { start, pages }: UncheckedPageRun) -> Result<PageRun, InvalidMemoryRange> {
+        let end = start.checked_add(u64::from(pages) * PAGE).ok_or(InvalidMemoryRange)?;
+        image::check_range(start, end).map(|()| PageRun { start, pages })
     }
 }
 
-impl Run {
+impl PageRun {
     /// Size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -59,7 +59,7 @@ impl Run {
 
 /// How to recognize the pages of a file mapping that differ from the file at home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Changed {
+pub enum DirtyCriterion {
     /// At home: the page is a private (copy-on-write) copy.
     Copied,
     /// On a guest: the page has been written since it was fetched.
@@ -71,33 +71,37 @@ pub enum Changed {
 ///
 /// # Errors
 /// Fails if the pagemap cannot be read.
-pub fn content(pagemap: &File, layout: &Layout, changed: Changed) -> Result<Vec<Run>, Errno> {
+pub fn private_pages(
+    pagemap: &File,
+    layout: &Layout,
+    criterion: DirtyCriterion,
+) -> Result<Vec<PageRun>, Errno> {
     let in_memory = pagemap::PRESENT | pagemap::SWAPPED;
     let private =
         Query { inverted: pagemap::ZERO, mask: pagemap::ZERO, any_of: in_memory, ..Query::default() };
-    let of_file = match changed {
-        Changed::Copied => {
+    let file_query = match criterion {
+        DirtyCriterion::Copied => {
             Query { inverted: pagemap::FILE, mask: pagemap::FILE, any_of: in_memory, ..Query::default() }
         }
-        Changed::Written => Query { mask: pagemap::WRITTEN, any_of: in_memory, ..Query::default() },
+        DirtyCriterion::Written => Query { mask: pagemap::WRITTEN, any_of: in_memory, ..Query::default() },
     };
     let mut runs = Vec::new();
     // Shared memory is transferred separately.
     for vma in layout.vmas.iter().filter(|vma| !matches!(vma.backing, Backing::Shared { .. })) {
-        let query = if vma.backing == Backing::Home { of_file } else { private };
+        let query = if vma.backing == Backing::Home { file_query } else { private };
         // A run never spans two mappings, because different mappings are written in different ways.
-        let mut inside = Vec::new();
+        let mut vma_runs = Vec::new();
         for region in pagemap::scan(pagemap, vma.start, vma.end, pagemap::without_guards(query))? {
-            push(&mut inside, region.start, region.end);
+            push(&mut vma_runs, region.start, region.end);
         }
-        runs.append(&mut inside);
+        runs.append(&mut vma_runs);
     }
     Ok(runs)
 }
 
 /// Removes one page from the runs. Used for the page that holds homing's injected code.
 #[must_use]
-pub fn without(runs: Vec<Run>, page: u64) -> Vec<Run> {
+pub fn exclude_page(runs: Vec<PageRun>, page: u64) -> Vec<PageRun> {
     let mut rest = Vec::with_capacity(runs.len() + 1);
     for run in runs {
         let parts = [
@@ -107,7 +111,7 @@ pub fn without(runs: Vec<Run>, page: u64) -> Vec<Run> {
         for (start, end) in parts.into_iter().filter(|(start, end)| start < end) {
             // Runs of different mappings stay apart, so they are not joined here.
             let pages = u32::try_from((end - start) / PAGE).unwrap_or(u32::MAX);
-            rest.push(Run { start, pages });
+            rest.push(PageRun { start, pages });
         }
     }
     rest
@@ -115,19 +119,19 @@ pub fn without(runs: Vec<Run>, page: u64) -> Vec<Run> {
 
 /// Splits runs into batches of at most `pages_max` pages. The batches are produced lazily, because a run may have
 /// millions of pages.
-pub fn batches(runs: &[Run], pages_max: u32) -> impl Iterator<Item = Vec<Run>> {
+pub fn batches(runs: &[PageRun], pages_max: u32) -> impl Iterator<Item = Vec<PageRun>> {
     let mut rest = runs.iter().copied().filter(|run| run.pages > 0);
     let mut next = rest.next();
     std::iter::from_fn(move || {
         let mut group = Vec::new();
-        let mut room = pages_max;
-        while let Some(run) = next.filter(|_| room > 0) {
-            let pages = run.pages.min(room);
-            group.push(Run { start: run.start, pages });
-            room -= pages;
+        let mut capacity = pages_max;
+        while let Some(run) = next.filter(|_| capacity > 0) {
+            let pages = run.pages.min(capacity);
+            group.push(PageRun { start: run.start, pages });
+            capacity -= pages;
             let left = run.pages - pages;
-            let behind = Run { start: run.start + u64::from(pages) * PAGE, pages: left };
-            next = if left > 0 { Some(behind) } else { rest.next() };
+            let tail = PageRun { start: run.start + u64::from(pages) * PAGE, pages: left };
+            next = if left > 0 { Some(tail) } else { rest.next() };
         }
         (!group.is_empty()).then_some(group)
     })
@@ -137,7 +141,7 @@ pub fn batches(runs: &[Run], pages_max: u32) -> impl Iterator<Item = Vec<Run>> {
 ///
 /// # Errors
 /// Fails if the process has exited or a page is no longer mapped.
-pub fn read(pid: u32, memory: &File, runs: &[Run]) -> io::Result<Vec<u8>> {
+pub fn read(pid: u32, memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>> {
     // process_vm_readv is faster but respects page protection, so fall back to /proc/PID/mem for unreadable pages.
     gather(runs, |start, part| procvm::read(pid, start, part).or_else(|_| memory.read_exact_at(part, start)))
 }
@@ -146,12 +150,12 @@ pub fn read(pid: u32, memory: &File, runs: &[Run]) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// Fails in the same cases as [`read`].
-pub fn read_forced(memory: &File, runs: &[Run]) -> io::Result<Vec<u8>> {
+pub fn read_forced(memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>> {
     gather(runs, |start, part| memory.read_exact_at(part, start))
 }
 
-fn gather(runs: &[Run], read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> io::Result<Vec<u8>> {
-    let mut data = vec![0; runs.iter().map(Run::bytes).sum()];
+fn gather(runs: &[PageRun], read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> io::Result<Vec<u8>> {
+    let mut data = vec![0; runs.iter().map(PageRun::bytes).sum()];
     let mut at = 0;
     for run in runs {
         read(run.start, &mut data[at..at + run.bytes()])?;
@@ -165,21 +169,21 @@ fn gather(runs: &[Run], read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> io::
 /// # Errors
 /// Fails if the process has exited or the memory is not mapped, and with `InvalidData` if the length of `data` does not
 /// match the runs.
-pub fn write(memory: &File, missing: Option<&OwnedFd>, runs: &[Run], data: &[u8]) -> io::Result<()> {
+pub fn write(memory: &File, missing: Option<&OwnedFd>, runs: &[PageRun], data: &[u8]) -> io::Result<()> {
     let mut rest = data;
     for run in runs {
-        let (part, behind) = rest.split_at_checked(run.bytes()).ok_or(io::ErrorKind::InvalidData)?;
-        rest = behind;
+        let (part, tail) = rest.split_at_checked(run.bytes()).ok_or(io::ErrorKind::InvalidData)?;
+        rest = tail;
         if memory.write_all_at(part, run.start).is_err() {
             // A missing page in a userfaultfd range cannot be written directly. It must be installed with UFFDIO_COPY.
             let Some(uffd) = missing else { return Err(io::Error::from_raw_os_error(libc::EFAULT)) };
-            supply(memory, uffd, run.start, part)?;
+            install_missing(memory, uffd, run.start, part)?;
         }
     }
     if rest.is_empty() { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
-fn supply(memory: &File, uffd: &OwnedFd, start: u64, data: &[u8]) -> io::Result<()> {
+fn install_missing(memory: &File, uffd: &OwnedFd, start: u64, data: &[u8]) -> io::Result<()> {
     let mut at = start;
     for page in data.chunks(PAGE_BYTES) {
         match uffd::copy(uffd.as_fd(), at, page, false) {
@@ -193,7 +197,7 @@ fn supply(memory: &File, uffd: &OwnedFd, start: u64, data: &[u8]) -> io::Result<
 }
 
 /// Appends a range, merging it with the last run if they are adjacent.
-pub fn push(runs: &mut Vec<Run>, start: u64, end: u64) {
+pub fn push(runs: &mut Vec<PageRun>, start: u64, end: u64) {
     let mut start = start;
     while start < end {
         let pages = u32::try_from((end - start) / PAGE).unwrap_or(u32::MAX);
@@ -201,7 +205,7 @@ pub fn push(runs: &mut Vec<Run>, start: u64, end: u64) {
             Some(last) if last.end() == start && last.pages.checked_add(pages).is_some() => {
                 last.pages += pages;
             }
-            _ => runs.push(Run { start, pages }),
+            _ => runs.push(PageRun { start, pages }),
         }
         start += u64::from(pages) * PAGE;
     }
@@ -214,23 +218,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_cannot_tell_of_pages_that_cannot_be() {
-        let told = |start, pages| {
+    fn invalid_page_ranges_from_a_peer_are_rejected() {
+        let decodes = |start, pages| {
             let mut bytes = Vec::new();
-            wire::encode(&Run { start, pages }, &mut bytes).expect("the page range should encode");
-            wire::decode::<Run>(&bytes).is_ok()
+            wire::encode(&PageRun { start, pages }, &mut bytes).expect("the page range should encode");
+            wire::decode::<PageRun>(&bytes).is_ok()
         };
-        assert!(told(0x1000, 1) && told((1 << 56) - PAGE, 1));
+        assert!(decodes(0x1000, 1) && decodes((1 << 56) - PAGE, 1));
         assert!(
-            !told(0x1000, 0) && !told(0x1001, 1) && !told(1 << 56, 1) && !told(u64::MAX - 0xfff, u32::MAX)
+            !decodes(0x1000, 0)
+                && !decodes(0x1001, 1)
+                && !decodes(1 << 56, 1)
+                && !decodes(u64::MAX - 0xfff, u32::MAX)
         );
     }
 
     #[test]
-    fn one_page_is_left_out_wherever_it_lies() {
-        let runs = vec![Run { start: 0x1000, pages: 4 }];
-        let rest =
-            |page| without(runs.clone(), page).iter().map(|run| (run.start, run.pages)).collect::<Vec<_>>();
+    fn a_page_is_excluded_at_any_position() {
+        let runs = vec![PageRun { start: 0x1000, pages: 4 }];
+        let rest = |page| {
+            exclude_page(runs.clone(), page).iter().map(|run| (run.start, run.pages)).collect::<Vec<_>>()
+        };
         assert_eq!(rest(0x1000), [(0x2000, 3)]);
         assert_eq!(rest(0x2000), [(0x1000, 1), (0x3000, 2)]);
         assert_eq!(rest(0x4000), [(0x1000, 3)]);
@@ -240,8 +248,11 @@ mod tests {
 
     #[test]
     fn batches_hold_every_page_once_and_no_more_than_allowed() {
-        let runs =
-            [Run { start: 0, pages: 5 }, Run { start: 0x10000, pages: 1 }, Run { start: 0x20000, pages: 9 }];
+        let runs = [
+            PageRun { start: 0, pages: 5 },
+            PageRun { start: 0x10000, pages: 1 },
+            PageRun { start: 0x20000, pages: 9 },
+        ];
         let groups: Vec<_> = batches(&runs, 4).collect();
         assert!(groups.iter().all(|group| group.iter().map(|run| run.pages).sum::<u32>() <= 4));
         let mut rejoined = Vec::new();

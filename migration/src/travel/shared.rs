@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, major, minor, seek};
 use rustix::io::Errno;
 
-use crate::pinned::Pinned;
+use crate::pinned::PinnedFile;
 use crate::procfs::{self, MapLine};
 
 /// Returns the ID of the shared memory object behind a mapping of a process at home.
@@ -20,47 +20,49 @@ use crate::procfs::{self, MapLine};
 /// The name only selects among the files of tmpfs: a user with a mount namespace can give any file any name. A mapping that has
 /// disappeared since it was listed is judged by its name, which is safe because [`open`] checks again.
 #[must_use]
-pub fn at_home(pid: u32, map: &MapLine) -> Option<u64> {
-    let is_in_memory = || Pinned::mapping(pid, map.start..map.end).map_or(true, |file| file.is_in_memory());
-    by_name(map).filter(|_| is_in_memory())
+pub fn id_of_mapping(pid: u32, map: &MapLine) -> Option<u64> {
+    let is_in_memory =
+        || PinnedFile::from_mapping(pid, map.start..map.end).map_or(true, |file| file.is_in_memory());
+    id_by_name(map).filter(|_| is_in_memory())
 }
 
 /// Returns whether a descriptor of a process at home refers to shared memory.
 #[must_use]
-pub fn is_descriptor(pid: u32, fd: u64) -> bool {
-    let file = Pinned::descriptor(pid, fd);
-    file.is_ok_and(|file| file.name().is_ok_and(|name| is_name(&name)) && file.is_in_memory())
+pub fn is_shared_memory_fd(pid: u32, fd: u64) -> bool {
+    let file = PinnedFile::from_descriptor(pid, fd);
+    file.is_ok_and(|file| file.name().is_ok_and(|name| is_shared_memory_path(&name)) && file.is_in_memory())
 }
 
-fn by_name(map: &MapLine) -> Option<u64> {
-    let is_memory = map.shared && (map.name == ANONYMOUS || map.segment().is_some() || is_name(&map.name));
+fn id_by_name(map: &MapLine) -> Option<u64> {
+    let is_memory =
+        map.shared && (map.name == ANONYMOUS || map.segment().is_some() || is_shared_memory_path(&map.name));
     let (major, minor) = map.device.split_once(':').filter(|_| is_memory)?;
     let [major, minor] = [major, minor].map(|number| u32::from_str_radix(number, 16).ok());
-    number(major?, minor?, map.inode)
+    make_id(major?, minor?, map.inode)
 }
 
 /// Returns the shared memory ID of an open file, or `None` if it cannot be shared memory.
 #[must_use]
-pub fn of_file(file: &Metadata) -> Option<u64> {
-    number(major(file.dev()), minor(file.dev()), file.ino())
+pub fn id_of_file(file: &Metadata) -> Option<u64> {
+    make_id(major(file.dev()), minor(file.dev()), file.ino())
 }
 
 /// Combines device and inode into an ID. Each tmpfs numbers its inodes from one and has an anonymous device (major 0).
-fn number(major: u32, minor: u32, inode: u64) -> Option<u64> {
-    let is_possible = major == 0 && minor < 1 << 16 && inode < 1 << INODE_BITS;
-    is_possible.then_some(u64::from(minor) << INODE_BITS | inode)
+fn make_id(major: u32, minor: u32, inode: u64) -> Option<u64> {
+    let is_valid = major == 0 && minor < 1 << 16 && inode < 1 << INODE_BITS;
+    is_valid.then_some(u64::from(minor) << INODE_BITS | inode)
 }
 
 /// Returns whether a program can also have this mapping's memory open as a file (POSIX shared memory or a memfd).
 #[must_use]
 pub fn has_file(map: &MapLine) -> bool {
-    is_name(&map.name)
+    is_shared_memory_path(&map.name)
 }
 
 /// Returns whether `name` is the path of a POSIX shared memory object or a memfd.
 #[must_use]
-pub fn is_name(name: &str) -> bool {
-    name.starts_with(POSIX) || name.starts_with(MEMFD) && name.ends_with(NO_NAME)
+pub fn is_shared_memory_path(name: &str) -> bool {
+    name.starts_with(POSIX_PREFIX) || name.starts_with(MEMFD_PREFIX) && name.ends_with(DELETED_SUFFIX)
 }
 
 /// Opens the shared memory object with ID `memory` through a mapping of it. The caller is root, so it must set `writes`
@@ -69,10 +71,10 @@ pub fn is_name(name: &str) -> bool {
 /// # Errors
 /// Fails if a system call fails, or if the process has unmapped the object or mapped something else there.
 pub fn open(pid: u32, mapping: Range<u64>, memory: u64, writes: bool) -> io::Result<File> {
-    let file = Pinned::mapping(pid, mapping)?;
-    let seen = file.metadata()?;
-    let inode = procfs::listed_inode(seen.ino(), &file.name()?);
-    if !file.is_in_memory() || number(major(seen.dev()), minor(seen.dev()), inode) != Some(memory) {
+    let file = PinnedFile::from_mapping(pid, mapping)?;
+    let metadata = file.metadata()?;
+    let inode = procfs::listed_inode(metadata.ino(), &file.name()?);
+    if !file.is_in_memory() || make_id(major(metadata.dev()), minor(metadata.dev()), inode) != Some(memory) {
         return Err(io::Error::other("a shared memory mapping was replaced by another mapping"));
     }
     file.open(writes)
@@ -82,10 +84,10 @@ pub fn open(pid: u32, mapping: Range<u64>, memory: u64, writes: bool) -> io::Res
 ///
 /// # Errors
 /// Returns the errno of `lseek`.
-pub fn written(file: &File, part: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+pub fn data_ranges(file: &File, part: Range<u64>) -> io::Result<Vec<Range<u64>>> {
     let mut found = Vec::new();
     let mut at = part.start;
-    while let Some(start) = next_written(file, at)?.filter(|start| *start < part.end) {
+    while let Some(start) = next_data_offset(file, at)?.filter(|start| *start < part.end) {
         at = seek(file, SeekFrom::Hole(start))?.min(part.end);
         found.push(start..at);
     }
@@ -96,7 +98,7 @@ pub fn written(file: &File, part: Range<u64>) -> io::Result<Vec<Range<u64>>> {
 ///
 /// # Errors
 /// Returns the errno of `lseek`.
-pub fn next_written(file: &File, from: u64) -> io::Result<Option<u64>> {
+pub fn next_data_offset(file: &File, from: u64) -> io::Result<Option<u64>> {
     match seek(file, SeekFrom::Data(from)) {
         Ok(start) => Ok(Some(start)),
         Err(Errno::NXIO) => Ok(None),
@@ -108,7 +110,7 @@ pub fn next_written(file: &File, from: u64) -> io::Result<Option<u64>> {
 ///
 /// # Errors
 /// Returns the errno of `fallocate`.
-pub fn free(file: &File, part: Range<u64>) -> io::Result<()> {
+pub fn punch_hole(file: &File, part: Range<u64>) -> io::Result<()> {
     if part.is_empty() {
         return Ok(());
     }
@@ -138,10 +140,10 @@ pub fn read(file: &File, start: u64, data: &mut [u8]) -> io::Result<()> {
 
 /// Name of an anonymous shared mapping in `/proc/PID/maps`.
 const ANONYMOUS: &str = "/dev/zero (deleted)";
-const MEMFD: &str = "/memfd:";
+const MEMFD_PREFIX: &str = "/memfd:";
 /// Path prefix of objects created by `shm_open` and `sem_open`.
-const POSIX: &str = "/dev/shm/";
-const NO_NAME: &str = " (deleted)";
+const POSIX_PREFIX: &str = "/dev/shm/";
+const DELETED_SUFFIX: &str = " (deleted)";
 const INODE_BITS: u32 = 48;
 
 #[cfg(test)]
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_told_from_files() {
+    fn shared_memory_is_distinguished_from_regular_files() {
         for (name, memory) in [
             ("/dev/zero (deleted)", Some(1 << 48 | 7)),
             ("/memfd:pool (deleted)", Some(1 << 48 | 7)),
@@ -173,18 +175,22 @@ mod tests {
             ("/var/lib/data.mdb", None),
             ("", None),
         ] {
-            assert_eq!(by_name(&map(name, true)), memory, "{name}");
+            assert_eq!(id_by_name(&map(name, true)), memory, "{name}");
         }
-        assert_eq!(by_name(&map("/memfd:pool (deleted)", false)), None, "a private mapping is not shared memory");
-        let of_disk = MapLine { device: "08:01".into(), ..map("/dev/shm/pool", true) };
-        assert_eq!(by_name(&of_disk), None);
+        assert_eq!(
+            id_by_name(&map("/memfd:pool (deleted)", false)),
+            None,
+            "a private mapping is not shared memory"
+        );
+        let on_disk = MapLine { device: "08:01".into(), ..map("/dev/shm/pool", true) };
+        assert_eq!(id_by_name(&on_disk), None);
     }
 
     #[test]
-    fn what_was_written_is_found_and_given_back() {
+    fn written_ranges_are_found_and_can_be_freed() {
         let file = tempfile::tempfile_in("/dev/shm").unwrap();
         file.set_len(16 * 4096).unwrap();
-        let written = |part| written(&file, part).unwrap();
+        let written = |part| data_ranges(&file, part).unwrap();
         assert_eq!(written(0..1 << 40), []);
         file.write_all_at(b"x", 4 * 4096 + 1).unwrap();
         file.write_all_at(b"y", 15 * 4096).unwrap();
@@ -195,7 +201,7 @@ mod tests {
         assert_eq!(found, *b"\0x");
         read(&file, 16 * 4096 - 1, &mut found).unwrap();
         assert_eq!(found, [0; 2]);
-        free(&file, 0..5 * 4096).unwrap();
+        punch_hole(&file, 0..5 * 4096).unwrap();
         let left = written(0..1 << 40);
         assert_eq!((left.len(), left[0].start), (1, 15 * 4096));
         assert_eq!(file.metadata().unwrap().len(), 16 * 4096);

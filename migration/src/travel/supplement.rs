@@ -4,7 +4,7 @@
 use std::ops::{Add, Range};
 
 use serde::{Deserialize, Serialize};
-use transport::Facts;
+use transport::Capabilities;
 
 use crate::process::limits::Limits;
 use crate::travel::image::{FamilyImage, Hints, Layout, ProcessImage};
@@ -13,7 +13,7 @@ use crate::travel::image::{FamilyImage, Hints, Layout, ProcessImage};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Supplement {
     /// CPU time that the process has used.
-    pub account: Account,
+    pub account: CpuAccount,
     /// Resource limits on the process's memory. Only home sends them.
     pub limits: Option<Limits>,
     /// Whether the process may use the AMX tile registers, a permission that it must request with arch_prctl(2).
@@ -24,23 +24,23 @@ pub struct Supplement {
 
 /// CPU time used on earlier nodes, which the destination's kernel does not know about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Account {
+pub struct CpuAccount {
     /// CPU time used before the process left home.
-    pub at_home: Spent,
+    pub at_home: CpuUsage,
     /// CPU time used on guests since the process left home.
-    pub away: Spent,
+    pub away: CpuUsage,
     /// CPU time used on guests by children that the process has waited for.
-    pub children: Spent,
+    pub children: CpuUsage,
     /// CPU time used on all nodes, by thread ID.
-    pub threads: Vec<(u32, Spent)>,
+    pub threads: Vec<(u32, CpuUsage)>,
     /// Peak memory usage, which is sent as a separate attribute.
     #[serde(skip)]
-    pub peaks: Peaks,
+    pub peaks: PeakRss,
 }
 
 /// The largest resident set sizes in KiB, as in `ru_maxrss`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Peaks {
+pub struct PeakRss {
     /// Peak of the process on earlier nodes.
     pub own: u64,
     /// The peak of the children that it has waited for at guests.
@@ -49,63 +49,74 @@ pub struct Peaks {
 
 /// CPU time in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Spent {
+pub struct CpuUsage {
     /// Time in user mode.
     pub user: u64,
     /// Time in kernel mode.
     pub system: u64,
 }
 
-impl Spent {
+impl CpuUsage {
     /// Decodes `ru_utime` and `ru_stime` from the start of a `struct rusage`.
     #[must_use]
-    pub fn from_usage(raw: &[u8; 32]) -> Spent {
+    pub fn from_usage(raw: &[u8; 32]) -> CpuUsage {
         let word = |at: usize| u64::from_le_bytes(raw.as_chunks().0[at]);
-        let micros = |at| word(at).saturating_mul(MICROS).saturating_add(word(at + 1));
-        Spent { user: micros(0), system: micros(2) }
+        let micros = |at| word(at).saturating_mul(MICROS_PER_SECOND).saturating_add(word(at + 1));
+        CpuUsage { user: micros(0), system: micros(2) }
     }
 
     /// Encodes the times as `ru_utime` and `ru_stime`.
     #[must_use]
     pub fn to_usage(self) -> Vec<u8> {
-        let Spent { user, system } = self;
-        [user / MICROS, user % MICROS, system / MICROS, system % MICROS].map(u64::to_le_bytes).concat()
+        let CpuUsage { user, system } = self;
+        [
+            user / MICROS_PER_SECOND,
+            user % MICROS_PER_SECOND,
+            system / MICROS_PER_SECOND,
+            system % MICROS_PER_SECOND,
+        ]
+        .map(u64::to_le_bytes)
+        .concat()
     }
 }
 
 /// The addition saturates, because peers and programs can supply arbitrary values.
-impl Add for Spent {
-    type Output = Spent;
+impl Add for CpuUsage {
+    type Output = CpuUsage;
 
-    fn add(self, other: Spent) -> Spent {
-        Spent { user: self.user.saturating_add(other.user), system: self.system.saturating_add(other.system) }
+    fn add(self, other: CpuUsage) -> CpuUsage {
+        CpuUsage {
+            user: self.user.saturating_add(other.user),
+            system: self.system.saturating_add(other.system),
+        }
     }
 }
 
 impl FamilyImage {
     /// Encodes the supplement of each process, in the order of the processes.
     #[must_use]
-    pub fn supplements(&self) -> Vec<Facts> {
-        let tell = |process: &ProcessImage| {
+    pub fn supplements(&self) -> Vec<Capabilities> {
+        let encode = |process: &ProcessImage| {
             let Supplement { account, limits, may_use_tiles, read_only } = &process.supplement;
-            let facts = Facts::default().with(PEAKS, &account.peaks).with(HINTS, &hints(&process.layout));
-            let facts = facts.with(READ_ONLY, read_only);
-            facts.with(ACCOUNT, account).with(LIMITS, limits).with(TILES, may_use_tiles)
+            let attributes =
+                Capabilities::default().with(PEAKS, &account.peaks).with(HINTS, &hints(&process.layout));
+            let attributes = attributes.with(READ_ONLY, read_only);
+            attributes.with(ACCOUNT, account).with(LIMITS, limits).with(TILES, may_use_tiles)
         };
-        self.processes.iter().map(tell).collect()
+        self.processes.iter().map(encode).collect()
     }
 
     /// Applies the supplements that were received before the image. Missing attributes get their defaults.
-    pub fn supplement(&mut self, told: &[Facts]) {
-        for (process, facts) in self.processes.iter_mut().zip(told) {
+    pub fn apply_supplements(&mut self, received: &[Capabilities]) {
+        for (process, attributes) in self.processes.iter_mut().zip(received) {
             process.supplement = Supplement {
-                account: facts.get(ACCOUNT).unwrap_or_default(),
-                limits: facts.get(LIMITS).unwrap_or_default(),
-                may_use_tiles: facts.get(TILES).unwrap_or_default(),
-                read_only: facts.get(READ_ONLY).unwrap_or_default(),
+                account: attributes.get(ACCOUNT).unwrap_or_default(),
+                limits: attributes.get(LIMITS).unwrap_or_default(),
+                may_use_tiles: attributes.get(TILES).unwrap_or_default(),
+                read_only: attributes.get(READ_ONLY).unwrap_or_default(),
             };
-            process.supplement.account.peaks = facts.get(PEAKS).unwrap_or_default();
-            for (index, hints) in facts.get::<Vec<(u32, Hints)>>(HINTS).unwrap_or_default() {
+            process.supplement.account.peaks = attributes.get(PEAKS).unwrap_or_default();
+            for (index, hints) in attributes.get::<Vec<(u32, Hints)>>(HINTS).unwrap_or_default() {
                 if let Some(vma) = process.layout.vmas.get_mut(index as usize) {
                     vma.advice.hints = hints;
                 }
@@ -128,7 +139,7 @@ const READ_ONLY: &str = "read-only";
 const TILES: &str = "tiles";
 
 /// Microseconds per second.
-const MICROS: u64 = 1_000_000;
+const MICROS_PER_SECOND: u64 = 1_000_000;
 
 #[cfg(test)]
 mod tests {
@@ -137,11 +148,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_travels_beside_the_image_and_not_in_it() {
-        let account = Account { away: Spent { user: 7, system: 3 }, ..Account::default() };
+    fn the_supplement_is_sent_separately_from_the_image() {
+        let account = CpuAccount { away: CpuUsage { user: 7, system: 3 }, ..CpuAccount::default() };
         let supplement = Supplement {
             account,
-            limits: Limits::of(std::process::id()).ok(),
+            limits: Limits::read(std::process::id()).ok(),
             may_use_tiles: true,
             read_only: vec![0x1000..0x3000, 0x5000..0x6000],
         };
@@ -150,7 +161,7 @@ mod tests {
         wire::encode(&sent, &mut bytes).unwrap();
         let mut received: FamilyImage = wire::decode(&bytes).unwrap();
         assert_eq!(received.processes, [ProcessImage::default()]);
-        received.supplement(&sent.supplements());
+        received.apply_supplements(&sent.supplements());
         assert_eq!(received, sent);
     }
 }

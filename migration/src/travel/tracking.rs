@@ -2,7 +2,7 @@
 //!
 //! A scan write-protects the pages that it finds in the same pass (`PAGEMAP_SCAN` with a userfaultfd in asynchronous
 //! mode), so a write between the scan and the reading of a page is found by the next scan. Older kernels need two
-//! steps, see [`crate::travel::reports`]. Protecting a mapping that is not registered yet (new, moved, or remapped at
+//! steps, see [`crate::travel::uffd_events`]. Protecting a mapping that is not registered yet (new, moved, or remapped at
 //! the same addresses) fails with EPERM. The mapping is then registered and all of it counts as dirty, so no page is
 //! assumed to be clean without a scan.
 
@@ -13,18 +13,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rangemap::RangeSet;
 
-use crate::arrive::relayout::{Held, Step, plan};
+use crate::arrive::relayout::{ExistingMapping, LayoutStep, plan};
 use crate::sys::kernel;
 use crate::sys::pagemap::{self, Query, Region};
-use crate::sys::uffd::{self, Watch};
+use crate::sys::uffd::{self, RegisterMode};
 use crate::sys::{
     Errno, pagemap::FILE, pagemap::PRESENT, pagemap::SWAPPED, pagemap::WRITTEN, pagemap::ZERO,
-    pagemap::guard, pagemap::without_guards,
+    pagemap::guard_category, pagemap::without_guards,
 };
 use crate::travel::holes;
 use crate::travel::image::{Backing, Layout, Vma};
-use crate::travel::pages::{Changed, PAGE, Run, push};
-use crate::travel::reports::Reports;
+use crate::travel::pages::{DirtyCriterion, PAGE, PageRun, push};
+use crate::travel::uffd_events::UffdEvents;
 
 /// Whether the process is running, which determines what a round may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,21 +33,21 @@ pub enum Phase {
     /// pagemap of a file mapping is ambiguous while the program maps, drops and fetches pages.
     Running,
     /// The process is frozen, so the scan is complete and final.
-    Still,
+    Frozen,
 }
 
 /// The result of a scan: the pages that the receiver must add, update or drop.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     /// Pages to be sent.
-    pub send: Vec<Run>,
+    pub send: Vec<PageRun>,
     /// Pages that were sent earlier and have since been discarded by the process.
-    pub gone: Vec<Run>,
+    pub discarded: Vec<PageRun>,
     /// One empty page of each 2 MiB block that now gets its first pages but is not filled. The block must not become a
     /// huge page.
-    pub holes: Vec<Run>,
+    pub holes: Vec<PageRun>,
     /// Guard pages that the program has installed. Filled in only when the process is frozen.
-    pub guards: Vec<Run>,
+    pub guards: Vec<PageRun>,
 }
 
 impl Changes {
@@ -61,100 +61,100 @@ impl Changes {
 /// Remembers which pages of a body's file mappings were ever written. Scans clear the kernel's written bits, but such
 /// pages still differ from the file at home.
 #[derive(Debug, Default)]
-pub struct Written {
+pub struct WriteHistory {
     /// Pages that a scan has found to be written since they were fetched.
     pages: RangeSet<u64>,
     /// Ranges that were remapped since the last scan.
-    renewed: RangeSet<u64>,
+    remapped: RangeSet<u64>,
 }
 
 /// A write history shared between the code that maps files for a body and the code that scans its pages.
 #[derive(Clone, Debug, Default)]
-pub struct SharedWritten(Arc<Mutex<Written>>);
+pub struct SharedWriteHistory(Arc<Mutex<WriteHistory>>);
 
-impl SharedWritten {
+impl SharedWriteHistory {
     /// Records that `range` now holds a different mapping.
-    pub fn renew(&self, range: Range<u64>) {
+    pub fn mark_remapped(&self, range: Range<u64>) {
         if range.is_empty() {
             return;
         }
         let mut written = self.lock();
         written.pages.remove(range.clone());
-        written.renewed.insert(range);
+        written.remapped.insert(range);
     }
 
     /// Installs a missing page from home by calling `copy`, which returns whether the page was missing. If it was,
     /// earlier writes to it were discarded and are forgotten. The lock keeps a scan from running in between and
     /// mistaking a write after the copy for one before it. It also keeps memory from being registered for tracking, so
     /// `copy` can check what is mapped and rely on the result.
-    pub fn supply(&self, page: Range<u64>, copy: impl FnOnce() -> bool) -> bool {
+    pub fn install_page(&self, page: Range<u64>, copy: impl FnOnce() -> bool) -> bool {
         let mut written = self.lock();
-        let supplied = copy();
-        if supplied {
+        let installed = copy();
+        if installed {
             written.pages.remove(page.clone());
-            written.renewed.insert(page);
+            written.remapped.insert(page);
         }
-        supplied
+        installed
     }
 
     /// Returns the pages in a file mapping of a body that are present and were never written since they were fetched.
     pub(crate) fn clean(&self, pagemap: &File, range: Range<u64>) -> Result<Vec<Range<u64>>, Errno> {
         // A scan that protects written pages records them under this lock.
         let written = self.lock();
-        let protected = with_inverted(WRITTEN, Query { mask: PRESENT, ..Query::default() });
+        let protected = excluding_category(WRITTEN, Query { mask: PRESENT, ..Query::default() });
         let regions = pagemap::scan(pagemap, range.start, range.end, protected)?;
-        Ok(regions.iter().flat_map(|region| without(&written.pages, &(region.start..region.end))).collect())
+        Ok(regions.iter().flat_map(|region| gaps_in(&written.pages, &(region.start..region.end))).collect())
     }
 
     /// Returns a copy of the history for a forked child.
     #[must_use]
-    pub fn forked(&self) -> SharedWritten {
+    pub fn forked(&self) -> SharedWriteHistory {
         let pages = self.lock().pages.clone();
-        SharedWritten(Arc::new(Mutex::new(Written { pages, renewed: RangeSet::new() })))
+        SharedWriteHistory(Arc::new(Mutex::new(WriteHistory { pages, remapped: RangeSet::new() })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Written> {
+    fn lock(&self) -> MutexGuard<'_, WriteHistory> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Tracks the dirty pages of one process during one transfer.
 #[derive(Debug)]
-pub struct Tracking {
+pub struct DirtyTracker {
     pagemap: File,
-    changed: Changed,
+    criterion: DirtyCriterion,
     /// The userfaultfd that tracks writes. Without it no page is known to be clean, so nothing is sent before the
     /// freeze.
-    reports: Option<Arc<Reports>>,
-    left_out: Vec<u64>,
-    written: SharedWritten,
+    uffd_events: Option<Arc<UffdEvents>>,
+    excluded_pages: Vec<u64>,
+    written: SharedWriteHistory,
     /// The layout that the receiver currently has.
     layout: Layout,
     /// Pages of which the receiver has some version.
-    there: RangeSet<u64>,
+    at_receiver: RangeSet<u64>,
     /// Pages that were up to date at the receiver at the last scan and are not known to have been written since.
-    current: RangeSet<u64>,
+    up_to_date: RangeSet<u64>,
 }
 
-impl Tracking {
+impl DirtyTracker {
     /// Creates a tracker for a new transfer. `excluded_pages` are never sent; they hold homing's injected code.
     #[must_use]
     pub fn new(
         pagemap: File,
-        changed: Changed,
-        reports: Option<Arc<Reports>>,
-        written: SharedWritten,
-        left_out: Vec<u64>,
-    ) -> Tracking {
-        Tracking {
+        criterion: DirtyCriterion,
+        uffd_events: Option<Arc<UffdEvents>>,
+        written: SharedWriteHistory,
+        excluded_pages: Vec<u64>,
+    ) -> DirtyTracker {
+        DirtyTracker {
             pagemap,
-            changed,
-            reports,
-            left_out,
+            criterion,
+            uffd_events,
+            excluded_pages,
             written,
             layout: Layout::default(),
-            there: RangeSet::new(),
-            current: RangeSet::new(),
+            at_receiver: RangeSet::new(),
+            up_to_date: RangeSet::new(),
         }
     }
 
@@ -162,80 +162,83 @@ impl Tracking {
     ///
     /// # Errors
     /// Returns the errno of the pagemap scan if the process has exited.
-    pub fn look(&mut self, layout: &Layout, phase: Phase) -> Result<Changes, Errno> {
-        for range in std::mem::take(&mut self.written.lock().renewed) {
-            self.current.remove(range);
+    pub fn scan(&mut self, layout: &Layout, phase: Phase) -> Result<Changes, Errno> {
+        for range in std::mem::take(&mut self.written.lock().remapped) {
+            self.up_to_date.remove(range);
         }
-        self.follow(layout);
+        self.update_layout(layout);
         if phase == Phase::Running {
-            self.watch_all(layout);
+            self.register_all(layout);
         }
         let mut changes = Changes::default();
-        if phase == Phase::Still {
+        if phase == Phase::Frozen {
             changes.guards = self.guards_in_files(layout)?;
         }
         for vma in layout.vmas.iter().filter(|vma| !is_shared(vma)) {
             if phase == Phase::Running && vma.backing != Backing::Zero {
                 continue;
             }
-            let is_tracked = self.note_writes(vma);
+            let is_tracked = self.collect_writes(vma);
             if !is_tracked {
-                self.current.remove(vma.start..vma.end);
-                if phase != Phase::Still {
+                self.up_to_date.remove(vma.start..vma.end);
+                if phase != Phase::Frozen {
                     continue;
                 }
             }
             let (mut content, guards) = self.content(vma)?;
-            runs(&mut changes.send, content.iter().flat_map(|part| without(&self.current, part)));
+            append_runs(&mut changes.send, content.iter().flat_map(|part| gaps_in(&self.up_to_date, part)));
             if vma.backing != Backing::Home {
-                holes::find(&mut changes.holes, vma, &content, &self.there);
+                holes::find(&mut changes.holes, vma, &content, &self.at_receiver);
             }
-            if phase == Phase::Still {
+            if phase == Phase::Frozen {
                 // Guard pages lose their content anyway, so they need not be listed as discarded.
                 content.extend(guards.iter().cloned());
-                runs(&mut changes.guards, guards);
-                let sent = self.there.overlapping(vma.start..vma.end);
+                append_runs(&mut changes.guards, guards);
+                let sent = self.at_receiver.overlapping(vma.start..vma.end);
                 let sent = sent.map(|part| part.start.max(vma.start)..part.end.min(vma.end));
-                runs(&mut changes.gone, sent.flat_map(|part| without(&content, &part)).collect::<Vec<_>>());
+                append_runs(
+                    &mut changes.discarded,
+                    sent.flat_map(|part| gaps_in(&content, &part)).collect::<Vec<_>>(),
+                );
             }
         }
         Ok(changes)
     }
 
     /// Records that these pages were read after the last scan and sent to the receiver.
-    pub fn sent(&mut self, runs: &[Run]) {
+    pub fn mark_sent(&mut self, runs: &[PageRun]) {
         for run in runs {
-            self.there.insert(run.start..run.end());
-            self.current.insert(run.start..run.end());
+            self.at_receiver.insert(run.start..run.end());
+            self.up_to_date.insert(run.start..run.end());
         }
     }
 
     /// Records that these pages were corrupted in transit. Unless they are resent, the next scan reports them.
-    pub fn damaged(&mut self, runs: &[Run]) {
+    pub fn mark_corrupted(&mut self, runs: &[PageRun]) {
         for run in runs {
-            self.current.remove(run.start..run.end());
+            self.up_to_date.remove(run.start..run.end());
         }
     }
 
     /// Adopts a new layout and marks as stale every range that the receiver will unmap for it. That can include
     /// mappings that were never unmapped here, because reading the mappings of a running process is not atomic.
-    fn follow(&mut self, layout: &Layout) {
-        let held: Vec<Held> = self.layout.vmas.iter().map(Held::from).collect();
-        for step in plan(&held, &layout.vmas) {
-            if let Step::Unmap(start, end) = step {
-                self.current.remove(start..end);
+    fn update_layout(&mut self, layout: &Layout) {
+        let existing: Vec<ExistingMapping> = self.layout.vmas.iter().map(ExistingMapping::from).collect();
+        for step in plan(&existing, &layout.vmas) {
+            if let LayoutStep::Unmap(start, end) = step {
+                self.up_to_date.remove(start..end);
             }
         }
         self.layout.clone_from(layout);
     }
 
     /// Registers all mappings with the userfaultfd if any is unregistered, and marks the unregistered ones as stale.
-    fn watch_all(&mut self, layout: &Layout) {
-        let Some(uffd) = self.reports.as_deref().map(Reports::uffd) else { return };
+    fn register_all(&mut self, layout: &Layout) {
+        let Some(uffd) = self.uffd_events.as_deref().map(UffdEvents::uffd) else { return };
         let mut is_complete = true;
         for vma in layout.vmas.iter().filter(|vma| !is_shared(vma)) {
-            if !is_watched(&self.pagemap, uffd, vma.start) {
-                self.current.remove(vma.start..vma.end);
+            if !is_registered(&self.pagemap, uffd, vma.start) {
+                self.up_to_date.remove(vma.start..vma.end);
                 is_complete = false;
             }
         }
@@ -248,37 +251,37 @@ impl Tracking {
         // stop reporting their missing pages, which would then read as zeros. At home, such a kernel forbids writes to
         // a protected page from another process, and homing's injected code is in a private copy of a file page.
         let mut start = 0;
-        let mut apart: Vec<_> = layout.special.iter().map(|special| (special.start, special.end)).collect();
-        apart.extend(layout.vmas.iter().filter(|vma| is_shared(vma)).map(|vma| (vma.start, vma.end)));
-        if self.changed == Changed::Written || !kernel::tracks_writes() {
+        let mut skipped: Vec<_> = layout.special.iter().map(|special| (special.start, special.end)).collect();
+        skipped.extend(layout.vmas.iter().filter(|vma| is_shared(vma)).map(|vma| (vma.start, vma.end)));
+        if self.criterion == DirtyCriterion::Written || !kernel::tracks_writes() {
             let files = layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
-            apart.extend(files.map(|vma| (vma.start, vma.end)));
+            skipped.extend(files.map(|vma| (vma.start, vma.end)));
         }
-        apart.push((ADDRESSES_END, ADDRESSES_END));
-        apart.sort_unstable();
+        skipped.push((USER_SPACE_END, USER_SPACE_END));
+        skipped.sort_unstable();
         // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_page`.
-        let _no_supply = self.written.lock();
-        for (end, next) in apart {
+        let _install_guard = self.written.lock();
+        for (end, next) in skipped {
             let first = layout.vmas.partition_point(|vma| vma.start < start);
-            let behind = layout.vmas.partition_point(|vma| vma.start < end);
-            watch(uffd, start..end, layout.vmas.get(first..behind).unwrap_or_default());
+            let past_last = layout.vmas.partition_point(|vma| vma.start < end);
+            register_range(uffd, start..end, layout.vmas.get(first..past_last).unwrap_or_default());
             start = next;
         }
     }
 
     /// Marks written pages as stale and write-protects them again. Returns false if the mapping is not registered.
-    fn note_writes(&mut self, vma: &Vma) -> bool {
-        let Some(uffd) = self.reports.as_deref().map(Reports::uffd) else { return false };
-        let protect = Query { protect: Some(uffd), ..self.written_in(vma) };
+    fn collect_writes(&mut self, vma: &Vma) -> bool {
+        let Some(uffd) = self.uffd_events.as_deref().map(UffdEvents::uffd) else { return false };
+        let protect = Query { protect: Some(uffd), ..self.written_pages_query(vma) };
         // Hold the lock: a child forked between the scan and the history update would inherit neither record of the
         // write.
-        let mut remembered = self.written.lock();
+        let mut history = self.written.lock();
         let Ok(written) = pagemap::scan(&self.pagemap, vma.start, vma.end, protect) else { return false };
         for Region { start, end, .. } in written {
-            self.current.remove(start..end);
+            self.up_to_date.remove(start..end);
             // Record the write whatever the backing was, because a file may be mapped there by now.
-            if self.changed == Changed::Written {
-                remembered.pages.insert(start..end);
+            if self.criterion == DirtyCriterion::Written {
+                history.pages.insert(start..end);
             }
         }
         true
@@ -290,32 +293,32 @@ impl Tracking {
         let in_memory = without_guards(Query { any_of: PRESENT | SWAPPED, ..Query::default() });
         let mut content = RangeSet::new();
         let mut guards = Vec::new();
-        match (vma.backing, self.changed) {
-            (Backing::Home, Changed::Written) => {
-                let seen = scan(Query { mask: in_memory.mask | WRITTEN, ..in_memory })?;
-                content.extend(seen.iter().map(|region| region.start..region.end));
-                let remembered = self.written.lock();
+        match (vma.backing, self.criterion) {
+            (Backing::Home, DirtyCriterion::Written) => {
+                let dirty = scan(Query { mask: in_memory.mask | WRITTEN, ..in_memory })?;
+                content.extend(dirty.iter().map(|region| region.start..region.end));
+                let history = self.written.lock();
                 for region in scan(in_memory)? {
-                    for part in remembered.pages.overlapping(region.start..region.end) {
+                    for part in history.pages.overlapping(region.start..region.end) {
                         content.insert(part.start.max(region.start)..part.end.min(region.end));
                     }
                 }
             }
-            (Backing::Home, Changed::Copied) => {
-                let copied = with_inverted(FILE, in_memory);
+            (Backing::Home, DirtyCriterion::Copied) => {
+                let copied = excluding_category(FILE, in_memory);
                 for region in scan(Query { returned: SWAPPED, ..copied })? {
                     content.insert(region.start..region.end);
                     // A page reported as swapped may be the write-protection marker of a private copy that was dropped.
                     // Reading it then yields the file's content again, so it must be resent.
                     if region.categories & SWAPPED != 0 {
-                        self.current.remove(region.start..region.end);
+                        self.up_to_date.remove(region.start..region.end);
                     }
                 }
             }
             (Backing::Shared { .. }, _) => {}
             (Backing::Zero | Backing::Stack, _) => {
-                let all = Query { any_of: PRESENT | SWAPPED, returned: guard(), ..Query::default() };
-                for region in scan(with_inverted(ZERO, all))? {
+                let all = Query { any_of: PRESENT | SWAPPED, returned: guard_category(), ..Query::default() };
+                for region in scan(excluding_category(ZERO, all))? {
                     match region.categories {
                         0 => content.insert(region.start..region.end),
                         _ => guards.push(region.start..region.end),
@@ -323,7 +326,7 @@ impl Tracking {
                 }
             }
         }
-        for page in &self.left_out {
+        for page in &self.excluded_pages {
             content.remove(*page..page + PAGE);
         }
         Ok((content, guards))
@@ -331,28 +334,28 @@ impl Tracking {
 
     /// Returns the guard pages in file and shared memory mappings. Those in anonymous memory are found by the content
     /// scan.
-    fn guards_in_files(&self, layout: &Layout) -> Result<Vec<Run>, Errno> {
+    fn guards_in_files(&self, layout: &Layout) -> Result<Vec<PageRun>, Errno> {
         let mut guards = Vec::new();
-        if guard() == 0 {
+        if guard_category() == 0 {
             return Ok(guards);
         }
         for vma in layout.vmas.iter().filter(|vma| vma.backing == Backing::Home || is_shared(vma)) {
-            let query = Query { any_of: guard(), ..Query::default() };
+            let query = Query { any_of: guard_category(), ..Query::default() };
             let regions = pagemap::scan(&self.pagemap, vma.start, vma.end, query)?;
-            runs(&mut guards, regions.iter().map(|region| region.start..region.end));
+            append_runs(&mut guards, regions.iter().map(|region| region.start..region.end));
         }
         Ok(guards)
     }
 
-    fn written_in(&self, vma: &Vma) -> Query<'static> {
-        let foreign = match (vma.backing, self.changed) {
-            (Backing::Home, Changed::Copied) => FILE,
-            (Backing::Home, Changed::Written) => 0,
+    fn written_pages_query(&self, vma: &Vma) -> Query<'static> {
+        let excluded = match (vma.backing, self.criterion) {
+            (Backing::Home, DirtyCriterion::Copied) => FILE,
+            (Backing::Home, DirtyCriterion::Written) => 0,
             (Backing::Zero | Backing::Stack | Backing::Shared { .. }, _) => ZERO,
         };
         without_guards(Query {
-            inverted: foreign,
-            mask: WRITTEN | foreign,
+            inverted: excluded,
+            mask: WRITTEN | excluded,
             any_of: PRESENT | SWAPPED,
             ..Query::default()
         })
@@ -365,12 +368,12 @@ fn is_shared(vma: &Vma) -> bool {
 }
 
 /// Returns `query` restricted to pages that are not in `category`.
-fn with_inverted(category: u64, query: Query<'_>) -> Query<'_> {
+fn excluding_category(category: u64, query: Query<'_>) -> Query<'_> {
     Query { inverted: query.inverted | category, mask: query.mask | category, ..query }
 }
 
 /// Returns whether the mapping at `start` is registered with the userfaultfd. The check does not protect any page.
-fn is_watched(pagemap: &File, uffd: BorrowedFd<'_>, start: u64) -> bool {
+fn is_registered(pagemap: &File, uffd: BorrowedFd<'_>, start: u64) -> bool {
     if !kernel::tracks_writes() {
         return uffd::protect(uffd, start, PAGE, false).is_ok();
     }
@@ -383,32 +386,32 @@ fn is_watched(pagemap: &File, uffd: BorrowedFd<'_>, start: u64) -> bool {
 /// Registers a range that contains `vmas` for write tracking. The kernel rejects the whole range if one mapping can
 /// never be written, such as a shared mapping of a read-only file. The range is then bisected to register as much as
 /// possible. The scan detects mappings that remain unregistered.
-fn watch(uffd: BorrowedFd<'_>, range: Range<u64>, vmas: &[Vma]) {
+fn register_range(uffd: BorrowedFd<'_>, range: Range<u64>, vmas: &[Vma]) {
     let Range { start, end } = range;
-    if start >= end || uffd::register(uffd, start, end - start, Watch::Writes).is_ok() {
+    if start >= end || uffd::register(uffd, start, end - start, RegisterMode::Writes).is_ok() {
         return;
     }
     let (left, right) = vmas.split_at(vmas.len() / 2);
     if let (Some(_), Some(first)) = (left.first(), right.first()) {
-        watch(uffd, start..first.start, left);
-        watch(uffd, first.start..end, right);
+        register_range(uffd, start..first.start, left);
+        register_range(uffd, first.start..end, right);
     }
 }
 
 /// End of user space on x86_64 with four-level page tables, minus the last page.
-const ADDRESSES_END: u64 = 0x7fff_ffff_f000;
+const USER_SPACE_END: u64 = 0x7fff_ffff_f000;
 
 /// Returns the parts of `range` that are not in `set`.
-fn without(set: &RangeSet<u64>, range: &Range<u64>) -> Vec<Range<u64>> {
+fn gaps_in(set: &RangeSet<u64>, range: &Range<u64>) -> Vec<Range<u64>> {
     set.gaps(range).collect()
 }
 
 /// Appends ranges of one mapping as runs; those of different mappings are never joined, since they are written in
 /// different ways.
-fn runs(to: &mut Vec<Run>, ranges: impl IntoIterator<Item = Range<u64>>) {
-    let mut inside = Vec::new();
+fn append_runs(to: &mut Vec<PageRun>, ranges: impl IntoIterator<Item = Range<u64>>) {
+    let mut vma_runs = Vec::new();
     for range in ranges {
-        push(&mut inside, range.start, range.end);
+        push(&mut vma_runs, range.start, range.end);
     }
-    to.append(&mut inside);
+    to.append(&mut vma_runs);
 }

@@ -22,7 +22,7 @@ use super::image::Image;
 pub(super) struct Bridge {
     pub(super) code: Vec<u8>,
     /// Offset in the gate to which this kernel's functions return.
-    pub(super) way_out: Option<usize>,
+    pub(super) return_offset: Option<usize>,
     /// The byte ranges of the patched function entry points.
     pub(super) entries: Vec<Range<usize>>,
 }
@@ -40,37 +40,37 @@ impl Bridge {
             code[gate..].copy_from_slice(&GATE);
         }
         let mut entries = Vec::new();
-        for (name, place) in home.functions() {
+        for (name, code_range) in home.functions() {
             let target = functions.get(name).filter(|_| name != GETRANDOM).zip(gate);
             let entry = match target {
-                Some((target, gate)) => lead_on(own_at + target.start as u64, place.start, gate),
-                None => call(name),
+                Some((target, gate)) => encode_jump(own_at + target.start as u64, code_range.start, gate),
+                None => encode_syscall(name),
             };
             // On all known kernels the functions are longer than the patch.
-            let entry_place = place.start..place.start + entry.len();
-            if entry_place.end <= place.end {
-                code[entry_place.clone()].copy_from_slice(&entry);
-                entries.push(entry_place);
+            let entry_range = code_range.start..code_range.start + entry.len();
+            if entry_range.end <= code_range.end {
+                code[entry_range.clone()].copy_from_slice(&entry);
+                entries.push(entry_range);
             }
         }
-        Bridge { code, way_out: gate.map(|gate| gate + BEHIND_CALL), entries }
+        Bridge { code, return_offset: gate.map(|gate| gate + GATE_RETURN_OFFSET), entries }
     }
 }
 
 /// Calls the address in `r11` with a correctly aligned stack: `sub rsp, 8; call r11; add rsp, 8; ret`.
 const GATE: [u8; 12] = [0x48, 0x83, 0xec, 8, 0x41, 0xff, 0xd3, 0x48, 0x83, 0xc4, 8, 0xc3];
-const BEHIND_CALL: usize = 7;
+const GATE_RETURN_OFFSET: usize = 7;
 
 /// Encodes `mov r11, to; jmp gate` for placement at offset `from`. The ABI neither passes arguments in `r11` nor
 /// preserves it.
-fn lead_on(to: u64, from: usize, gate: usize) -> Vec<u8> {
+fn encode_jump(to: u64, from: usize, gate: usize) -> Vec<u8> {
     const BYTES: usize = 15;
     let distance = u32::try_from(gate.wrapping_sub(from + BYTES)).unwrap_or_default().to_le_bytes();
     [&[0x49, 0xbb][..], &to.to_le_bytes(), &[0xe9], &distance].concat()
 }
 
 /// Encodes a function that makes the system call `name`, or returns -ENOSYS if the name is unknown.
-fn call(name: &str) -> Vec<u8> {
+fn encode_syscall(name: &str) -> Vec<u8> {
     let number = match name {
         "clock_gettime" => libc::SYS_clock_gettime,
         "clock_getres" => libc::SYS_clock_getres,
@@ -84,14 +84,15 @@ fn call(name: &str) -> Vec<u8> {
         }
     };
     let number = u32::try_from(number).unwrap_or(u32::MAX).to_le_bytes();
-    let check: &[u8] = if name == GETRANDOM { &REFUSE_QUERY } else { &[] };
+    let check: &[u8] = if name == GETRANDOM { &REJECT_STATE_QUERY } else { &[] };
     [&[0xb8][..], &number, &[0x0f, 0x05], check, &[0xc3]].concat() // mov eax, number; syscall; ...; ret
 }
 
 /// `cmp r8, -1; jne +7; mov rax, -EINVAL`. A fifth argument of ~0 asks the vDSO's `getrandom` how to allocate its
 /// state. The system call would return 0 and fill in nothing, whereas an error makes the C library stop using the vDSO
 /// for it.
-const REFUSE_QUERY: [u8; 13] = [0x49, 0x83, 0xf8, 0xff, 0x75, 7, 0x48, 0xc7, 0xc0, 0xea, 0xff, 0xff, 0xff];
+const REJECT_STATE_QUERY: [u8; 13] =
+    [0x49, 0x83, 0xf8, 0xff, 0x75, 7, 0x48, 0xc7, 0xc0, 0xea, 0xff, 0xff, 0xff];
 
 /// This function is never forwarded, because it keeps kernel-specific state in the program's memory.
 const GETRANDOM: &str = "getrandom";
@@ -101,8 +102,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_function_leads_on_or_calls_the_kernel() {
-        let own = Image::own();
+    fn each_function_is_forwarded_or_makes_the_system_call() {
+        let own = Image::local();
         let bridge = Bridge::new(own, own, 0x7000_0000_0000);
         let functions = own.functions();
         let clock = functions["clock_gettime"].clone();
@@ -111,15 +112,18 @@ mod tests {
         let distance = u32::from_le_bytes(*bridge.code[clock.start + 11..].first_chunk().unwrap());
         let gate = clock.start + 15 + distance as usize;
         assert_eq!(&bridge.code[gate..gate + GATE.len()], GATE);
-        assert_eq!(bridge.way_out, Some(gate + BEHIND_CALL));
+        assert_eq!(bridge.return_offset, Some(gate + GATE_RETURN_OFFSET));
         assert_eq!((bridge.code.len(), bridge.entries.len()), (own.bytes().len(), functions.len()));
-        let alone = Bridge::new(own, &Image::default(), 0).code;
-        assert!(alone[functions["time"].clone()].starts_with(&[0xb8, 201, 0, 0, 0, 0x0f, 0x05, 0xc3]));
+        let without_local_vdso = Bridge::new(own, &Image::default(), 0).code;
+        assert!(
+            without_local_vdso[functions["time"].clone()]
+                .starts_with(&[0xb8, 201, 0, 0, 0, 0x0f, 0x05, 0xc3])
+        );
     }
 
     #[test]
     fn getrandom_gives_bytes_and_refuses_the_query_for_its_state() {
-        let bytes: Vec<String> = call(GETRANDOM).iter().map(u8::to_string).collect();
+        let bytes: Vec<String> = encode_syscall(GETRANDOM).iter().map(u8::to_string).collect();
         let source = format!(
             r#"asm("entry: .byte {}");
             long entry(void *, long, long, void *, long);

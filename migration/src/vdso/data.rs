@@ -10,79 +10,85 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use crate::procfs;
-use crate::sys::clock::{self, Answer};
+use crate::sys::clock::{self, RawTimespec};
 use crate::sys::procvm;
 use crate::travel::pages::PAGE_BYTES;
 
 /// The position of a value in `[vvar]` that a system call also returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Datum {
+pub struct VvarField {
     /// Index in [`CLOCK_QUERIES`].
-    question: u8,
+    query: u8,
     /// Byte offset in `[vvar]`.
-    at: u16,
+    offset: u16,
 }
 
 /// The system call and clock for each kind of value. The index is sent to peers, so only append to this list.
-const QUESTIONS: [(i64, libc::clockid_t); 3] = [
+const CLOCK_QUERIES: [(i64, libc::clockid_t); 3] = [
     (libc::SYS_clock_gettime, libc::CLOCK_REALTIME_COARSE),
     (libc::SYS_clock_gettime, libc::CLOCK_MONOTONIC_COARSE),
     (libc::SYS_clock_getres, libc::CLOCK_MONOTONIC),
 ];
 
-impl Datum {
+impl VvarField {
     /// Returns the system call and clock that yield this value, or `None` if only a later version knows the kind.
-    pub(crate) fn question(self) -> Option<(i64, libc::clockid_t)> {
-        QUESTIONS.get(usize::from(self.question)).copied()
+    pub(crate) fn query(self) -> Option<(i64, libc::clockid_t)> {
+        CLOCK_QUERIES.get(usize::from(self.query)).copied()
     }
 
     /// Returns the offset, or `None` if the value does not fit in the first page of `[vvar]`.
-    pub(super) fn place(self) -> Option<u64> {
-        let fits = usize::from(self.at) + size_of::<Answer>() <= PAGE_BYTES;
-        fits.then_some(u64::from(self.at))
+    pub(super) fn checked_offset(self) -> Option<u64> {
+        let fits = usize::from(self.offset) + size_of::<RawTimespec>() <= PAGE_BYTES;
+        fits.then_some(u64::from(self.offset))
     }
 }
 
 /// Returns the fields of this machine's kernel. The list is empty if it has no such data or hides it from a time
 /// namespace.
-pub(super) fn own() -> Vec<Datum> {
-    read_own().unwrap_or_else(|error| {
+pub(super) fn local_fields() -> Vec<VvarField> {
+    read_local_fields().unwrap_or_else(|error| {
         tracing::debug!("cannot read the vDSO data page: {error}");
         Vec::new()
     })
 }
 
-fn read_own() -> io::Result<Vec<Datum>> {
+fn read_local_fields() -> io::Result<Vec<VvarField>> {
     let Some(map) = procfs::maps(std::process::id())?.into_iter().find(|map| map.name == NAME) else {
         return Ok(Vec::new());
     };
-    let ask =
-        || QUESTIONS.iter().map(|(call, clock)| clock::ask(*call, *clock)).collect::<Result<Vec<_>, _>>();
+    let read_clocks = || {
+        CLOCK_QUERIES.iter().map(|(call, clock)| clock::query(*call, *clock)).collect::<Result<Vec<_>, _>>()
+    };
     let mut page = [0; PAGE_BYTES];
     loop {
-        let before = ask()?;
+        let before = read_clocks()?;
         procvm::read_own(map.start, &mut page)?;
         // Equal readings mean that no kernel tick came in between, so the page matches them.
-        if ask()? == before {
+        if read_clocks()? == before {
             return Ok(find(&page, &before));
         }
     }
 }
 
 /// Finds the positions of these clock readings in `page`.
-fn find(page: &[u8], answers: &[Answer]) -> Vec<Datum> {
+fn find(page: &[u8], readings: &[RawTimespec]) -> Vec<VvarField> {
     let words: Vec<u64> =
         page.chunks_exact(8).filter_map(|word| Some(u64::from_le_bytes(word.try_into().ok()?))).collect();
     let mut found = Vec::new();
-    for (question, answer) in (0..).zip(answers) {
+    for (query, reading) in (0..).zip(readings) {
         // `time` reads only the seconds, which may be followed by unrelated data.
-        let length =
-            if QUESTIONS[usize::from(question)].1 == libc::CLOCK_REALTIME_COARSE { 1 } else { answer.len() };
-        let places =
-            words.windows(answer.len()).enumerate().filter(|(_, pair)| pair[..length] == answer[..length]);
-        found.extend(places.filter_map(|(at, _)| Some(Datum { question, at: u16::try_from(at * 8).ok()? })));
+        let length = if CLOCK_QUERIES[usize::from(query)].1 == libc::CLOCK_REALTIME_COARSE {
+            1
+        } else {
+            reading.len()
+        };
+        let matches =
+            words.windows(reading.len()).enumerate().filter(|(_, pair)| pair[..length] == reading[..length]);
+        found.extend(
+            matches.filter_map(|(at, _)| Some(VvarField { query, offset: u16::try_from(at * 8).ok()? })),
+        );
     }
-    found.truncate(DATA_MAX);
+    found.truncate(FIELDS_MAX);
     found
 }
 
@@ -90,25 +96,25 @@ fn find(page: &[u8], answers: &[Answer]) -> Vec<Datum> {
 pub(super) const NAME: &str = "[vvar]";
 
 /// Maximum number of fields, several times what any kernel has.
-pub(super) const DATA_MAX: usize = 32;
+pub(super) const FIELDS_MAX: usize = 32;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn this_kernel_keeps_what_it_answers() {
-        let found = own();
-        for question in 0..3 {
-            assert!(found.iter().any(|datum| datum.question == question), "{question}: {found:?}");
+    fn all_clock_values_are_found_in_the_local_vvar() {
+        let found = local_fields();
+        for query in 0..3 {
+            assert!(found.iter().any(|field| field.query == query), "{query}: {found:?}");
         }
         assert!(found.len() < 10, "{found:?}");
-        assert!(found.iter().all(|datum| datum.place().is_some() && datum.question().is_some()));
+        assert!(found.iter().all(|field| field.checked_offset().is_some() && field.query().is_some()));
     }
 
     #[test]
-    fn what_another_machine_tells_may_be_anything() {
-        let beyond = Datum { question: 3, at: 4081 };
-        assert_eq!((beyond.question(), beyond.place()), (None, None));
+    fn invalid_fields_from_a_peer_are_rejected() {
+        let out_of_range = VvarField { query: 3, offset: 4081 };
+        assert_eq!((out_of_range.query(), out_of_range.checked_offset()), (None, None));
     }
 }

@@ -11,29 +11,29 @@ use std::sync::LazyLock;
 use serde::{Deserialize, Serialize};
 
 use super::NAME;
-use super::data::{self, DATA_MAX, Datum};
-use crate::numbers::word;
+use super::data::{self, FIELDS_MAX, VvarField};
+use crate::numbers::read_u64;
 use crate::procfs;
 
 /// The bytes of a vDSO (empty if the kernel has none), and the positions of some of its data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     code: Vec<u8>,
-    data: Vec<Datum>,
+    data: Vec<VvarField>,
 }
 
 impl Image {
     /// Returns this machine's vDSO, which is the same in all of its processes.
     #[must_use]
-    pub fn own() -> &'static Image {
-        static OWN: LazyLock<Image> = LazyLock::new(|| read_own().unwrap_or_default());
+    pub fn local() -> &'static Image {
+        static OWN: LazyLock<Image> = LazyLock::new(|| read_local_vdso().unwrap_or_default());
         &OWN
     }
 
     /// Creates an image from data sent by a peer. Returns `None` if it is too large for a vDSO.
     #[must_use]
-    pub fn told(code: Vec<u8>, data: Vec<Datum>) -> Option<Image> {
-        (code.len() <= BYTES_MAX && data.len() <= DATA_MAX).then_some(Image { code, data })
+    pub fn from_peer(code: Vec<u8>, data: Vec<VvarField>) -> Option<Image> {
+        (code.len() <= BYTES_MAX && data.len() <= FIELDS_MAX).then_some(Image { code, data })
     }
 
     /// Returns the bytes of the vDSO.
@@ -44,7 +44,7 @@ impl Image {
 
     /// Returns the `[vvar]` fields that the vDSO reads with no fallback to the kernel.
     #[must_use]
-    pub fn data(&self) -> &[Datum] {
+    pub fn data(&self) -> &[VvarField] {
         &self.data
     }
 
@@ -61,9 +61,9 @@ impl Image {
     fn build_id(&self) -> Option<&[u8]> {
         let mut notes = self.code.get(self.segment(PT_NOTE)?)?;
         while notes.len() >= NOTE_HEADER {
-            let name_end = NOTE_HEADER + size(notes, 0)?.next_multiple_of(4);
-            let content = notes.get(name_end..name_end.checked_add(size(notes, 4)?)?)?;
-            if size(notes, 8)? == NT_GNU_BUILD_ID && notes.get(NOTE_HEADER..name_end)? == b"GNU\0" {
+            let name_end = NOTE_HEADER + read_u32(notes, 0)?.next_multiple_of(4);
+            let content = notes.get(name_end..name_end.checked_add(read_u32(notes, 4)?)?)?;
+            if read_u32(notes, 8)? == NT_GNU_BUILD_ID && notes.get(NOTE_HEADER..name_end)? == b"GNU\0" {
                 return Some(content);
             }
             notes = notes.get(name_end + content.len().next_multiple_of(4)..)?;
@@ -80,19 +80,19 @@ impl Image {
     fn read_functions(&self) -> Option<BTreeMap<&str, Range<usize>>> {
         let table = self.code.get(self.segment(PT_DYNAMIC)?)?;
         let dynamic = |tag: u64| {
-            let entry = table.chunks_exact(16).find(|entry| word(entry, 0) == Some(tag))?;
-            usize::try_from(word(entry, 8)?).ok()
+            let entry = table.chunks_exact(16).find(|entry| read_u64(entry, 0) == Some(tag))?;
+            usize::try_from(read_u64(entry, 8)?).ok()
         };
         let (symbols, names) = (dynamic(DT_SYMTAB)?, dynamic(DT_STRTAB)?);
         let mut functions = BTreeMap::new();
         // The symbol count is not stored, but linkers put the string table directly after the symbol table.
         for symbol in self.code.get(symbols..names)?.chunks_exact(SYMBOL_BYTES) {
-            let (start, length) = (usize::try_from(word(symbol, 8)?).ok()?, word(symbol, 16)?);
+            let (start, length) = (usize::try_from(read_u64(symbol, 8)?).ok()?, read_u64(symbol, 16)?);
             let end = start.checked_add(usize::try_from(length).ok()?)?;
             if symbol[4] & 0xf != STT_FUNC || end > self.code.len() || length == 0 {
                 continue;
             }
-            let name = self.code.get(names.checked_add(size(symbol, 0)?)?..)?;
+            let name = self.code.get(names.checked_add(read_u32(symbol, 0)?)?..)?;
             let name = name.split(|byte| *byte == 0).next()?;
             let name = std::str::from_utf8(name).ok()?;
             functions.insert(name.strip_prefix("__vdso_").unwrap_or(name), start..end);
@@ -101,27 +101,27 @@ impl Image {
     }
 
     fn segment(&self, kind: usize) -> Option<Range<usize>> {
-        let first = usize::try_from(word(&self.code, 32)?).ok()?;
+        let first = usize::try_from(read_u64(&self.code, 32)?).ok()?;
         let count = usize::from(u16::from_le_bytes(*self.code.get(56..)?.first_chunk()?));
         let headers = self.code.get(first..)?.chunks_exact(PROGRAM_HEADER_BYTES).take(count);
-        let header = headers.into_iter().find(|header| size(header, 0) == Some(kind))?;
-        let (start, length) = (usize::try_from(word(header, 8)?).ok()?, word(header, 32)?);
+        let header = headers.into_iter().find(|header| read_u32(header, 0) == Some(kind))?;
+        let (start, length) = (usize::try_from(read_u64(header, 8)?).ok()?, read_u64(header, 32)?);
         Some(start..start.checked_add(usize::try_from(length).ok()?)?)
     }
 }
 
-fn read_own() -> io::Result<Image> {
+fn read_local_vdso() -> io::Result<Image> {
     let pid = std::process::id();
     let Some(map) = procfs::maps(pid)?.into_iter().find(|map| map.name == NAME) else {
         return Ok(Image::default());
     };
     let mut code = vec![0; usize::try_from(map.end - map.start).unwrap_or(0)];
     File::open("/proc/self/mem")?.read_exact_at(&mut code, map.start)?;
-    Ok(Image { code, data: data::own() })
+    Ok(Image { code, data: data::local_fields() })
 }
 
 /// Reads a little-endian 32-bit number at offset `at`.
-fn size(bytes: &[u8], at: usize) -> Option<usize> {
+fn read_u32(bytes: &[u8], at: usize) -> Option<usize> {
     usize::try_from(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?)).ok()
 }
 
@@ -144,8 +144,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_s_functions_and_build_are_found() {
-        let own = Image::own();
+    fn functions_and_build_id_are_parsed() {
+        let own = Image::local();
         let functions = own.functions();
         for name in ["clock_gettime", "gettimeofday", "time", "getcpu"] {
             assert!(functions.contains_key(name), "{name}: {functions:?}");
@@ -155,18 +155,18 @@ mod tests {
     }
 
     #[test]
-    fn what_another_machine_tells_may_be_anything() {
-        let own = Image::own().bytes();
+    fn malformed_images_from_a_peer_do_not_panic() {
+        let own = Image::local().bytes();
         for length in 0..own.len() {
-            let part = Image::told(own[..length].to_vec(), Vec::new()).unwrap();
+            let part = Image::from_peer(own[..length].to_vec(), Vec::new()).unwrap();
             let _ = (part.functions().len(), part.build_id());
         }
         for at in 0..0x800 {
             let mut changed = own.to_vec();
             changed[at] ^= 0xff;
-            let changed = Image::told(changed, Vec::new()).unwrap();
+            let changed = Image::from_peer(changed, Vec::new()).unwrap();
             let _ = (changed.functions().len(), changed.build_id());
         }
-        assert_eq!(Image::told(vec![0; BYTES_MAX + 1], Vec::new()), None);
+        assert_eq!(Image::from_peer(vec![0; BYTES_MAX + 1], Vec::new()), None);
     }
 }

@@ -26,29 +26,29 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use crate::process::landing::SYSCALL;
+use crate::process::call_site::SYSCALL;
 use crate::sys::ptrace::Registers;
 use crate::travel::image::SpecialVma;
 use crate::travel::pages::PAGE_BYTES;
 use bridge::Bridge;
 
-pub use data::Datum;
+pub use data::VvarField;
 pub use image::Image;
-pub(crate) use place::{Site, place};
+pub(crate) use place::{TargetProcess, place};
 
 /// The locations of vDSO code in a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vdso {
     /// The address range at which the program expects the vDSO.
-    known: Range<u64>,
+    program_range: Range<u64>,
     /// The address range of this kernel's vDSO, if it differs from home's.
-    leads_to: Option<Range<u64>>,
+    bridge_target: Option<Range<u64>>,
     /// The address in the bridge to which this kernel's vDSO returns.
-    way_out: Option<u64>,
+    return_address: Option<u64>,
     /// Home's original bytes of each patched function entry point, by address.
     replaced: Vec<(u64, Vec<u8>)>,
     /// The `[vvar]` fields that home's code reads, by address.
-    data: Vec<(u64, Datum)>,
+    data: Vec<(u64, VvarField)>,
 }
 
 impl Vdso {
@@ -56,71 +56,75 @@ impl Vdso {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn of(pid: u32) -> io::Result<Vdso> {
+    pub fn read(pid: u32) -> io::Result<Vdso> {
         let vector = fs::read(format!("/proc/{pid}/auxv"))?;
         let words =
             vector.chunks_exact(8).map(|word| u64::from_ne_bytes(word.try_into().unwrap_or_default()));
         let words: Vec<u64> = words.collect();
         let entry = words.chunks_exact(2).find(|entry| entry[0] == libc::AT_SYSINFO_EHDR);
-        Ok(Vdso::at(entry.map_or(0, |entry| entry[1])))
+        Ok(Vdso::from_address(entry.map_or(0, |entry| entry[1])))
     }
 
     /// Locates the vDSO among the special mappings of a process that uses this machine's kernel.
     #[must_use]
-    pub fn among(special: &[SpecialVma]) -> Vdso {
-        Vdso::at(special.iter().find(|vma| vma.name == NAME).map_or(0, |vma| vma.start))
+    pub fn from_mappings(special: &[SpecialVma]) -> Vdso {
+        Vdso::from_address(special.iter().find(|vma| vma.name == NAME).map_or(0, |vma| vma.start))
     }
 
     /// Describes a body whose home runs a different kernel. The program expects home's vDSO at `start` and its data at
     /// `data`. `own` is the range of this kernel's vDSO, or empty if it has none.
     fn bridged((start, data): (u64, u64), home: &Image, bridge: Bridge, own: Range<u64>) -> Vdso {
-        let at = |place: usize| start + place as u64;
+        let at = |offset: usize| start + offset as u64;
         let replaced =
-            bridge.entries.into_iter().map(|place| (at(place.start), home.bytes()[place].to_vec()));
+            bridge.entries.into_iter().map(|offset| (at(offset.start), home.bytes()[offset].to_vec()));
         Vdso {
-            known: start..at(home.bytes().len()),
-            leads_to: Some(own),
-            way_out: bridge.way_out.map(at),
+            program_range: start..at(home.bytes().len()),
+            bridge_target: Some(own),
+            return_address: bridge.return_offset.map(at),
             replaced: replaced.collect(),
-            data: home.data().iter().filter_map(|datum| Some((data + datum.place()?, *datum))).collect(),
+            data: home
+                .data()
+                .iter()
+                .filter_map(|datum| Some((data + datum.checked_offset()?, *datum)))
+                .collect(),
         }
     }
 
-    fn at(start: u64) -> Vdso {
-        let code = Image::own().bytes();
+    fn from_address(start: u64) -> Vdso {
+        let code = Image::local().bytes();
         let zeros = code.iter().rev().take_while(|byte| **byte == 0).count();
         let length = if start == 0 { 0 } else { code.len() - zeros };
-        Vdso { known: start..start + length as u64, ..Vdso::default() }
+        Vdso { program_range: start..start + length as u64, ..Vdso::default() }
     }
 
     /// Returns the address of a `syscall` instruction in the vDSO.
     #[must_use]
-    pub fn syscall(&self) -> Option<u64> {
-        let at = Image::own().bytes().windows(SYSCALL.len()).position(|bytes| bytes == SYSCALL)?;
-        (!self.known.is_empty()).then_some(self.known.start + at as u64)
+    pub fn syscall_address(&self) -> Option<u64> {
+        let at = Image::local().bytes().windows(SYSCALL.len()).position(|bytes| bytes == SYSCALL)?;
+        (!self.program_range.is_empty()).then_some(self.program_range.start + at as u64)
     }
 
     /// Returns whether a thread with these registers is executing vDSO code. Without a bridge, a thread in a system
     /// call does not count, because it only returns the call's result.
     #[must_use]
-    pub fn holds(&self, registers: &Registers) -> bool {
+    pub fn contains_thread(&self, registers: &Registers) -> bool {
         let rip = registers.rip;
-        if let Some(own) = &self.leads_to {
-            return self.known.contains(&rip) || own.contains(&rip);
+        if let Some(own) = &self.bridge_target {
+            return self.program_range.contains(&rip) || own.contains(&rip);
         }
         let in_call = registers.orig_rax.cast_signed() >= 0;
-        if in_call || !self.known.contains(&rip) {
+        if in_call || !self.program_range.contains(&rip) {
             return false;
         }
-        let at = usize::try_from(rip - self.known.start).unwrap_or(0);
-        !Image::own().bytes()[at..].starts_with(&SYSCALL)
+        let at = usize::try_from(rip - self.program_range.start).unwrap_or(0);
+        !Image::local().bytes()[at..].starts_with(&SYSCALL)
     }
 
     /// Returns the address at which a thread with these registers will leave this kernel's vDSO, if that is certain.
     #[must_use]
-    pub fn way_out(&self, registers: &Registers) -> Option<u64> {
-        let is_there = self.leads_to.as_ref().is_some_and(|own| own.contains(&registers.rip));
-        self.way_out.filter(|_| is_there)
+    pub fn return_address(&self, registers: &Registers) -> Option<u64> {
+        let is_in_target = self.bridge_target.as_ref().is_some_and(|own| own.contains(&registers.rip));
+        self.return_address.filter(|_| is_in_target)
     }
 
     /// Restores home's original code in each function whose patched entry contains an interrupted thread, so that the
@@ -128,7 +132,7 @@ impl Vdso {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub(crate) fn spare(&self, memory: &File, interrupted: &[u64]) -> io::Result<()> {
+    pub(crate) fn restore_interrupted_entries(&self, memory: &File, interrupted: &[u64]) -> io::Result<()> {
         for (start, content) in &self.replaced {
             let inside = start + 1..start + content.len() as u64;
             if interrupted.iter().any(|rip| inside.contains(rip)) {
@@ -139,15 +143,16 @@ impl Vdso {
     }
 
     /// Returns the `[vvar]` fields that need valid values because a thread was interrupted in home's vDSO code.
-    pub(crate) fn data_of(&self, interrupted: &[u64]) -> &[(u64, Datum)] {
-        let is_read = self.leads_to.is_some() && interrupted.iter().any(|rip| self.known.contains(rip));
+    pub(crate) fn fields_needed_by(&self, interrupted: &[u64]) -> &[(u64, VvarField)] {
+        let is_read =
+            self.bridge_target.is_some() && interrupted.iter().any(|rip| self.program_range.contains(rip));
         if is_read { &self.data } else { &[] }
     }
 
     /// Returns whether a thread that fails to leave the vDSO may be migrated anyway, which is true without a bridge.
     #[must_use]
-    pub fn is_the_same_everywhere(&self) -> bool {
-        self.leads_to.is_none()
+    pub fn is_unbridged(&self) -> bool {
+        self.bridge_target.is_none()
     }
 }
 
@@ -156,7 +161,7 @@ impl Vdso {
 /// # Errors
 /// Fails if this process cannot read its own vDSO.
 pub(crate) fn last_page() -> io::Result<&'static [u8]> {
-    let code = Image::own().bytes();
+    let code = Image::local().bytes();
     let start = code.len().checked_sub(PAGE_BYTES);
     start.map(|start| &code[start..]).ok_or_else(|| io::Error::other("cannot read the vDSO"))
 }
@@ -172,65 +177,77 @@ mod tests {
     use crate::sys::ptrace::NO_CALL;
 
     #[test]
-    fn a_thread_is_inside_unless_it_makes_a_call() {
-        let own = Vdso::of(std::process::id()).unwrap();
-        let start = own.known.start;
-        let call = own.syscall().unwrap() - start;
-        let standing = |rip, orig_rax| own.holds(&Registers { rip, orig_rax, ..Registers::default() });
-        assert!(standing(start, NO_CALL));
-        assert!(standing(own.known.end - 1, NO_CALL));
-        assert!(own.known.end - start < Image::own().bytes().len() as u64, "the vDSO should have padding after its code");
-        assert!(!standing(start - 1, NO_CALL));
-        assert!(!standing(own.known.end, NO_CALL));
-        assert!(!standing(start + call, NO_CALL));
-        assert!(!standing(start + call + 2, 228));
+    fn a_thread_in_a_system_call_does_not_count_as_inside() {
+        let own = Vdso::read(std::process::id()).unwrap();
+        let start = own.program_range.start;
+        let call = own.syscall_address().unwrap() - start;
+        let is_inside =
+            |rip, orig_rax| own.contains_thread(&Registers { rip, orig_rax, ..Registers::default() });
+        assert!(is_inside(start, NO_CALL));
+        assert!(is_inside(own.program_range.end - 1, NO_CALL));
+        assert!(
+            own.program_range.end - start < Image::local().bytes().len() as u64,
+            "the vDSO should have padding after its code"
+        );
+        assert!(!is_inside(start - 1, NO_CALL));
+        assert!(!is_inside(own.program_range.end, NO_CALL));
+        assert!(!is_inside(start + call, NO_CALL));
+        assert!(!is_inside(start + call + 2, 228));
     }
 
     #[test]
-    fn both_ways_find_the_same_place() {
+    fn auxv_and_mappings_give_the_same_address() {
         let pid = std::process::id();
         let map = procfs::maps(pid).unwrap().into_iter().find(|map| map.name == NAME).unwrap();
         let special = [SpecialVma { name: map.name, start: map.start, end: map.end }];
-        assert_eq!(Vdso::among(&special), Vdso::of(pid).unwrap());
-        assert_eq!(Vdso::among(&special).known.start, map.start);
-        assert!(!Vdso::among(&[]).holds(&Registers { orig_rax: NO_CALL, ..Registers::default() }));
+        assert_eq!(Vdso::from_mappings(&special), Vdso::read(pid).unwrap());
+        assert_eq!(Vdso::from_mappings(&special).program_range.start, map.start);
+        assert!(
+            !Vdso::from_mappings(&[])
+                .contains_thread(&Registers { orig_rax: NO_CALL, ..Registers::default() })
+        );
     }
 
     #[test]
-    fn a_thread_leaves_a_bridge_also_behind_a_call() {
-        let home = Image::own();
+    fn a_thread_in_a_bridge_counts_as_inside_even_in_a_system_call() {
+        let home = Image::local();
         let end = 0x50_0000 + home.bytes().len() as u64;
         let bridge = Bridge::new(home, home, 0x90_0000);
         let bridged = Vdso::bridged((0x50_0000, 0), home, bridge, 0x90_0000..0x90_2000);
         let at = |rip, orig_rax| Registers { rip, orig_rax, ..Registers::default() };
-        for (registers, is_inside, is_sure) in [
+        for (registers, is_inside, has_return_address) in [
             (at(0x50_0000, NO_CALL), true, false),
             (at(end - 1, 228), true, false),
             (at(0x90_0000, 228), true, true),
             (at(end, NO_CALL), false, false),
             (at(0x90_2000, 228), false, false),
         ] {
-            assert_eq!(bridged.holds(&registers), is_inside, "{registers:?}");
-            assert_eq!(bridged.way_out(&registers).is_some(), is_sure, "{registers:?}");
+            assert_eq!(bridged.contains_thread(&registers), is_inside, "{registers:?}");
+            assert_eq!(bridged.return_address(&registers).is_some(), has_return_address, "{registers:?}");
         }
     }
 
     #[test]
-    fn a_function_that_was_interrupted_at_its_beginning_goes_on() {
-        let home = Image::own();
+    fn an_interrupted_entry_point_gets_its_original_code_back() {
+        let home = Image::local();
         let bridge = Bridge::new(home, home, 0x90_0000);
         let memory = tempfile::tempfile().unwrap();
         memory.write_all_at(&bridge.code, 0x1000).unwrap();
         let bridged = Vdso::bridged((0x1000, 0), home, bridge, 0x90_0000..0x90_2000);
         let functions = home.functions();
         let [clock, time] = ["clock_gettime", "time"].map(|name| functions[name].clone());
-        let starts = |range: Range<usize>| {
+        let has_original_entry = |range: Range<usize>| {
             let mut found = vec![0; 15];
             memory.read_exact_at(&mut found, 0x1000 + range.start as u64).unwrap();
             found == home.bytes()[range.start..range.start + 15]
         };
         // A thread at the very first instruction can use the patched code.
-        bridged.spare(&memory, &[0x1000 + clock.start as u64, 0x1000 + time.start as u64 + 3]).unwrap();
-        assert!(!starts(clock) && starts(time));
+        bridged
+            .restore_interrupted_entries(
+                &memory,
+                &[0x1000 + clock.start as u64, 0x1000 + time.start as u64 + 3],
+            )
+            .unwrap();
+        assert!(!has_original_entry(clock) && has_original_entry(time));
     }
 }

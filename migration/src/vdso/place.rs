@@ -6,20 +6,20 @@ use std::os::unix::fs::FileExt;
 use super::bridge::Bridge;
 use super::data::NAME as DATA_NAME;
 use super::{Image, NAME, Vdso};
-use crate::addresses::SWAPPING;
-use crate::arrive::vessel::BuildError;
-use crate::process::foothold::Foothold;
-use crate::process::remote::{Remote, moving};
+use crate::addresses::KERNEL_MAPPINGS_TEMP;
+use crate::arrive::stub::BuildError;
+use crate::process::remote::{Remote, mremap_args};
+use crate::process::reserved_region::ReservedRegion;
 use crate::procfs::{self, MapLine};
 use crate::travel::image::SpecialVma;
 
 /// A process that is being built, with its region for node-local mappings.
-pub(crate) struct Site<'a> {
+pub(crate) struct TargetProcess<'a> {
     /// PID in the warden's PID namespace.
-    pub(crate) outer: u32,
+    pub(crate) outer_pid: u32,
     /// The open `/proc/PID/mem` of the process.
     pub(crate) memory: &'a File,
-    pub(crate) foothold: Foothold,
+    pub(crate) reserved_region: ReservedRegion,
 }
 
 /// Moves this kernel's special mappings to home's addresses if both kernels are the same build. Otherwise moves them
@@ -30,53 +30,55 @@ pub(crate) struct Site<'a> {
 /// Fails if the process dies, or if home runs a different kernel and did not send its vDSO.
 pub(crate) fn place(
     remote: &mut Remote<'_>,
-    site: &Site<'_>,
+    target: &TargetProcess<'_>,
     special: &[SpecialVma],
     home: Option<&Image>,
 ) -> Result<Vdso, BuildError> {
-    let mut found = procfs::maps(site.outer)?;
-    found.retain(|map| map.is_special() && map.name != VSYSCALL);
+    let mut local_maps = procfs::maps(target.outer_pid)?;
+    local_maps.retain(|map| map.is_special() && map.name != VSYSCALL);
     let size = |vma: &SpecialVma| vma.end - vma.start;
-    let partner =
-        |vma: &SpecialVma| found.iter().find(|map| map.name == vma.name && map.end - map.start == size(vma));
-    let other = special.iter().find(|vma| partner(vma).is_none());
-    let is_same = home.is_none_or(|home| home.is_same_build(Image::own()));
-    if other.is_none() && is_same && found.len() == special.len() {
-        let moves = special.iter().filter_map(|vma| partner(vma).map(|map| (map, vma.start)));
-        move_all(remote, moves.collect())?;
-        return Ok(Vdso::among(special));
-    }
-    let own = set_aside(remote, site.foothold, &found)?;
-    let Some(known) = special.iter().find(|vma| vma.name == NAME) else {
-        return Ok(Vdso { leads_to: Some(own), ..Vdso::default() });
+    let local_match = |vma: &SpecialVma| {
+        local_maps.iter().find(|map| map.name == vma.name && map.end - map.start == size(vma))
     };
-    let home = home.filter(|home| home.bytes().len() as u64 == size(known));
-    let home = home.ok_or_else(|| BuildError::Special(other.map_or(NAME, |vma| &vma.name).to_owned()))?;
+    let unmatched = special.iter().find(|vma| local_match(vma).is_none());
+    let is_same = home.is_none_or(|home| home.is_same_build(Image::local()));
+    if unmatched.is_none() && is_same && local_maps.len() == special.len() {
+        let moves = special.iter().filter_map(|vma| local_match(vma).map(|map| (map, vma.start)));
+        move_all(remote, moves.collect())?;
+        return Ok(Vdso::from_mappings(special));
+    }
+    let own = move_to_reserved_region(remote, target.reserved_region, &local_maps)?;
+    let Some(home_vdso) = special.iter().find(|vma| vma.name == NAME) else {
+        return Ok(Vdso { bridge_target: Some(own), ..Vdso::default() });
+    };
+    let home = home.filter(|home| home.bytes().len() as u64 == size(home_vdso));
+    let home =
+        home.ok_or_else(|| BuildError::KernelMapping(unmatched.map_or(NAME, |vma| &vma.name).to_owned()))?;
     for vma in special {
         let readable = if vma.name == NAME { libc::PROT_READ | libc::PROT_EXEC } else { libc::PROT_READ };
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
         let args = [vma.start, size(vma), readable as u64, flags as u64, u64::MAX, 0];
-        remote.must("mapping home's vdso", libc::SYS_mmap, args)?;
+        remote.call_checked("mapping home's vdso", libc::SYS_mmap, args)?;
     }
-    let bridge = Bridge::new(home, Image::own(), own.start);
-    site.memory.write_all_at(&bridge.code, known.start)?;
+    let bridge = Bridge::new(home, Image::local(), own.start);
+    target.memory.write_all_at(&bridge.code, home_vdso.start)?;
     // Without a `[vvar]` mapping the data address is never used.
     let data = special.iter().find(|vma| vma.name == DATA_NAME);
-    Ok(Vdso::bridged((known.start, data.map_or(0, |vma| vma.start)), home, bridge, own))
+    Ok(Vdso::bridged((home_vdso.start, data.map_or(0, |vma| vma.start)), home, bridge, own))
 }
 
 /// Moves this kernel's special mappings into the reserved region and returns the range of the vDSO. Their relative
 /// positions are kept, because the vDSO addresses its data relative to its code.
-fn set_aside(
+fn move_to_reserved_region(
     remote: &mut Remote<'_>,
-    foothold: Foothold,
-    found: &[MapLine],
+    reserved_region: ReservedRegion,
+    local_maps: &[MapLine],
 ) -> Result<std::ops::Range<u64>, BuildError> {
-    let first = found.iter().map(|map| map.start).min().unwrap_or(0);
-    let place = |map: &MapLine| foothold.kernels() + (map.start - first);
-    move_all(remote, found.iter().map(|map| (map, place(map))).collect())?;
-    let code = found.iter().find(|map| map.name == NAME);
-    Ok(code.map_or(0..0, |map| place(map)..place(map) + (map.end - map.start)))
+    let first = local_maps.iter().map(|map| map.start).min().unwrap_or(0);
+    let new_address = |map: &MapLine| reserved_region.guest_vdso() + (map.start - first);
+    move_all(remote, local_maps.iter().map(|map| (map, new_address(map))).collect())?;
+    let code = local_maps.iter().find(|map| map.name == NAME);
+    Ok(code.map_or(0..0, |map| new_address(map)..new_address(map) + (map.end - map.start)))
 }
 
 /// Moves mappings via a temporary free range, because the old and new addresses may overlap.
@@ -84,16 +86,24 @@ fn move_all(remote: &mut Remote<'_>, moves: Vec<(&MapLine, u64)>) -> Result<(), 
     if moves.iter().all(|(map, to)| map.start == *to) {
         return Ok(());
     }
-    let mut parked = SWAPPING;
+    let mut parked = KERNEL_MAPPINGS_TEMP;
     let mut waiting = Vec::new();
     for (map, to) in moves {
         let bytes = map.end - map.start;
-        remote.must("moving the vDSO to a temporary address", libc::SYS_mremap, moving(map.start, bytes, parked))?;
+        remote.call_checked(
+            "moving the vDSO to a temporary address",
+            libc::SYS_mremap,
+            mremap_args(map.start, bytes, parked),
+        )?;
         waiting.push((parked, bytes, to));
         parked += bytes;
     }
     for (from, bytes, to) in waiting {
-        remote.must("moving the vDSO to its final address", libc::SYS_mremap, moving(from, bytes, to))?;
+        remote.call_checked(
+            "moving the vDSO to its final address",
+            libc::SYS_mremap,
+            mremap_args(from, bytes, to),
+        )?;
     }
     Ok(())
 }

@@ -35,7 +35,7 @@ pub enum Reach {
     /// Determined by the socket option's row in the option table.
     PerOption,
     /// Reads the metadata of the file at its path.
-    Look(Last),
+    Inspect(Last),
     /// Opens the file at its path.
     File(Flags),
     /// Creates, modifies or removes the file at its path.
@@ -53,11 +53,11 @@ pub enum Reach {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Last {
     /// The link is followed.
-    Followed,
+    Follow,
     /// The call operates on the link itself.
-    Itself,
+    NoFollow,
     /// The link is followed unless this argument contains `AT_SYMLINK_NOFOLLOW`.
-    By(usize),
+    ByFlag(usize),
 }
 
 /// Where a call that opens a file gets its open flags from.
@@ -97,14 +97,14 @@ impl Wait {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnStop {
     /// The kernel restarts the call transparently.
-    GoesOn,
+    Resumes,
     /// The call may fail with `EINTR` without having had any effect. This applies to `epoll_wait` and to the calls that
     /// signal(7) lists, most of them only on sockets with a timeout.
-    Leaks,
+    Eintr,
     /// Like `Eintr`, but the call may also return a partial result, such as a short write to a full pipe.
-    Ends,
+    Partial,
     /// The behavior has not been tested, so the call is stopped only when necessary.
-    Untried,
+    Untested,
 }
 
 /// Whether a program that was lost and is restarted from an earlier image may repeat the call.
@@ -149,17 +149,17 @@ pub fn on_stop(nr: u32) -> Option<OnStop> {
 
 /// Returns whether freezing and thawing a thread can make this call return `EINTR` to the program.
 #[must_use]
-pub fn leaks_interruption(nr: u64) -> bool {
+pub fn may_fail_with_eintr_on_stop(nr: u64) -> bool {
     // The kernel ignores the upper half of the number.
     let stop = u32::try_from(nr & u64::from(u32::MAX)).ok().and_then(on_stop);
-    matches!(stop, Some(OnStop::Leaks | OnStop::Ends))
+    matches!(stop, Some(OnStop::Eintr | OnStop::Partial))
 }
 
 /// Returns whether a call that home executes has side effects, so that it must not be repeated.
 #[must_use]
-pub fn is_lasting(nr: i64) -> bool {
-    let again = |nr| at_home(nr).is_some_and(|call| call.repeat == Repeat::Again);
-    !matches!(nr, libc::SYS_restart_syscall | libc::SYS_munmap) && !u32::try_from(nr).is_ok_and(again)
+pub fn has_side_effects(nr: i64) -> bool {
+    let is_repeatable = |nr| at_home(nr).is_some_and(|call| call.repeat == Repeat::Again);
+    !matches!(nr, libc::SYS_restart_syscall | libc::SYS_munmap) && !u32::try_from(nr).is_ok_and(is_repeatable)
 }
 
 #[cfg(test)]
@@ -167,15 +167,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_seen_outside_cannot_be_made_twice() {
+    fn calls_with_side_effects_are_not_repeatable() {
         for nr in [libc::SYS_write, libc::SYS_read, libc::SYS_kill, libc::SYS_openat, i64::MAX] {
-            assert!(is_lasting(nr), "{nr}");
+            assert!(has_side_effects(nr), "{nr}");
         }
         // The first moves the file position if its offset is -1; the others consume a writeback error.
         for nr in [libc::SYS_preadv2, libc::SYS_syncfs, libc::SYS_sync_file_range] {
-            assert!(is_lasting(nr), "{nr}");
+            assert!(has_side_effects(nr), "{nr}");
         }
-        assert!(!is_lasting(libc::SYS_getppid));
-        assert!(!is_lasting(libc::SYS_restart_syscall));
+        assert!(!has_side_effects(libc::SYS_getppid));
+        assert!(!has_side_effects(libc::SYS_restart_syscall));
     }
 }

@@ -19,7 +19,7 @@ pub struct Commands {
     pub operand: usize,
     /// The kernel's errno for an unknown command. A command that is not in the table brings the program home, where the
     /// kernel may support it; a program that is not allowed to come home gets this errno.
-    pub unknown: i32,
+    pub unknown_errno: i32,
     table: &'static [Command],
     guess: fn(u32) -> Option<Arg>,
 }
@@ -31,8 +31,8 @@ impl Commands {
         if let Some(command) = self.row(args) {
             return (command.class, command.arg);
         }
-        let guessed = (self.guess)(low(args[self.key]));
-        guessed.map_or((Class::ComesHome(self.unknown), Arg::Val), |arg| (Class::Home, arg))
+        let guessed = (self.guess)(low_32_bits(args[self.key]));
+        guessed.map_or((Class::ComesHome(self.unknown_errno), Arg::Val), |arg| (Class::Home, arg))
     }
 
     /// Returns the resources that the command can affect. A command that is not in the table is assumed to affect
@@ -46,11 +46,11 @@ impl Commands {
     #[must_use]
     pub fn name(&self, args: &[u64; 6]) -> String {
         self.row(args)
-            .map_or_else(|| format!("command {:#x}", low(args[self.key])), |row| row.name.to_owned())
+            .map_or_else(|| format!("command {:#x}", low_32_bits(args[self.key])), |row| row.name.to_owned())
     }
 
     fn row(&self, args: &[u64; 6]) -> Option<&'static Command> {
-        let code = low(args[self.key]);
+        let code = low_32_bits(args[self.key]);
         let at = self.table.binary_search_by_key(&code, |command| command.code).ok()?;
         Some(&self.table[at])
     }
@@ -58,7 +58,7 @@ impl Commands {
 
 /// Returns the command table of a system call, if it has one.
 #[must_use]
-pub fn of(row: &Row) -> Option<&'static Commands> {
+pub fn for_row(row: &Row) -> Option<&'static Commands> {
     match row.class {
         Class::Special(Special::Ioctl) => Some(&IOCTL),
         Class::Special(Special::Fcntl) => Some(&FCNTL),
@@ -75,7 +75,7 @@ pub fn of(row: &Row) -> Option<&'static Commands> {
 pub fn is_guessed(nr: u32, args: &[u64; 6]) -> bool {
     i64::from(nr) == libc::SYS_ioctl
         && IOCTL.row(args).is_none()
-        && !ioctl::is_as_encoded(low(args[IOCTL.key]))
+        && !ioctl::has_reliable_encoding(low_32_bits(args[IOCTL.key]))
 }
 
 /// Returns the name of this `ioctl` command, or `None` for other calls and for commands that are not in the table.
@@ -84,16 +84,41 @@ pub fn ioctl_name(nr: u32, args: &[u64; 6]) -> Option<&'static str> {
     (i64::from(nr) == libc::SYS_ioctl).then(|| IOCTL.row(args)).flatten().map(|command| command.name)
 }
 
-static IOCTL: Commands =
-    Commands { key: 1, operand: 2, unknown: libc::ENOTTY, table: ioctl::COMMANDS, guess: ioctl::by_encoding };
-static FCNTL: Commands =
-    Commands { key: 1, operand: 2, unknown: libc::EINVAL, table: fcntl::COMMANDS, guess: of_no_file };
-static PRCTL: Commands =
-    Commands { key: 0, operand: 1, unknown: libc::EINVAL, table: prctl::COMMANDS, guess: of_no_process };
-static SEMCTL: Commands =
-    Commands { key: 2, operand: 3, unknown: libc::EINVAL, table: ipc::SEMCTL, guess: closed };
-static MSGCTL: Commands =
-    Commands { key: 1, operand: 2, unknown: libc::EINVAL, table: ipc::MSGCTL, guess: closed };
+static IOCTL: Commands = Commands {
+    key: 1,
+    operand: 2,
+    unknown_errno: libc::ENOTTY,
+    table: ioctl::COMMANDS,
+    guess: ioctl::operand_from_encoding,
+};
+static FCNTL: Commands = Commands {
+    key: 1,
+    operand: 2,
+    unknown_errno: libc::EINVAL,
+    table: fcntl::COMMANDS,
+    guess: guess_fcntl_operand,
+};
+static PRCTL: Commands = Commands {
+    key: 0,
+    operand: 1,
+    unknown_errno: libc::EINVAL,
+    table: prctl::COMMANDS,
+    guess: guess_prctl_operand,
+};
+static SEMCTL: Commands = Commands {
+    key: 2,
+    operand: 3,
+    unknown_errno: libc::EINVAL,
+    table: ipc::SEMCTL,
+    guess: guess_for_frozen_interface,
+};
+static MSGCTL: Commands = Commands {
+    key: 1,
+    operand: 2,
+    unknown_errno: libc::EINVAL,
+    table: ipc::MSGCTL,
+    guess: guess_for_frozen_interface,
+};
 
 /// Defines a command table from rows `code name class => reach, argument;`. Commands that are never forwarded omit the
 /// reach.
@@ -145,24 +170,24 @@ const fn check(table: &[Command]) {
 
 /// Truncates an argument to 32 bits, because the kernel takes commands as `unsigned int`.
 #[expect(clippy::cast_possible_truncation, reason = "the kernel uses only the low 32 bits")]
-fn low(arg: u64) -> u32 {
+fn low_32_bits(arg: u64) -> u32 {
     arg as u32
 }
 
 /// Guesses the operand for interfaces that will never get new commands: an unknown command is invalid, so its operand
 /// is unused.
-fn closed(_: u32) -> Option<Arg> {
+fn guess_for_frozen_interface(_: u32) -> Option<Arg> {
     Some(Arg::Val)
 }
 
 /// Guesses the operand of an unknown `fcntl` command. New commands get the next free numbers, so one far from the known
 /// ranges is invalid, and home's kernel rejects it without reading the operand.
-fn of_no_file(code: u32) -> Option<Arg> {
+fn guess_fcntl_operand(code: u32) -> Option<Arg> {
     (!matches!(code, 0..64 | 1024..1088)).then_some(Arg::Val)
 }
 
 /// Guesses the operand of an unknown `prctl` option in the same way. The second range covers options that spell an
 /// ASCII word.
-fn of_no_process(code: u32) -> Option<Arg> {
+fn guess_prctl_operand(code: u32) -> Option<Arg> {
     (!matches!(code, 0..256 | 0x1000_0000..0x8000_0000)).then_some(Arg::Val)
 }

@@ -1,6 +1,6 @@
 //! Describes a system call that brings a program home, including the argument that causes it.
 
-use super::{beyond, commands, name, row};
+use super::{commands, home_only, name, row};
 
 /// Returns a description such as `ioctl with SIOCETHTOOL`, or only the call's name if no argument determines where it
 /// runs.
@@ -10,7 +10,7 @@ pub fn describe(nr: u32, args: &[u64; 6]) -> String {
 }
 
 fn argument(nr: u32, args: &[u64; 6]) -> Option<String> {
-    if let Some(commands) = row(nr).and_then(commands::of) {
+    if let Some(commands) = row(nr).and_then(commands::for_row) {
         return Some(commands.name(args));
     }
     let int = |i: usize| args[i] & u64::from(u32::MAX);
@@ -20,6 +20,6 @@ fn argument(nr: u32, args: &[u64; 6]) -> Option<String> {
         libc::SYS_recvfrom => Some(format!("descriptor {}, a buffer of {} bytes", int(0), args[2])),
         libc::SYS_mbind => Some(format!("mode {}, flags {:#x}", int(2), int(5))),
         libc::SYS_process_vm_readv | libc::SYS_process_vm_writev => Some(format!("pid {}", int(0))),
-        _ => beyond::argument(nr, args).map(str::to_owned),
+        _ => home_only::argument(nr, args).map(str::to_owned),
     }
 }

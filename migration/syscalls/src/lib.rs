@@ -1,10 +1,10 @@
 //! The table of system calls that all of homing uses. This crate only describes calls and does not execute them.
 
 pub mod at_home;
-pub mod beyond;
 pub mod commands;
+pub mod compat;
 mod describe;
-pub mod earlier;
+pub mod home_only;
 pub mod rest;
 pub mod table;
 pub mod vocabulary;

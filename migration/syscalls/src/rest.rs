@@ -14,14 +14,14 @@ use super::vocabulary::{Arg, Len, Row};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Block {
     /// The thread sleeps in a kernel function (`wchan`) whose name contains this string.
-    Within(&'static str),
+    InWchan(&'static str),
     /// The thread sleeps in any other function. The two such calls differ in whether their first argument is a number
     /// or a pointer.
-    Elsewhere,
+    OtherWchan,
     /// Like `InWchan`. In addition, if the given bits of the given argument are 0, the timeout is relative and the call
     /// may return early at any time. Such a call runs on the guest, so returning early is the only option when the
     /// program migrates.
-    OrEnds(&'static str, usize, u64),
+    Abortable(&'static str, usize, u64),
 }
 
 /// The number of `restart_syscall`.
@@ -29,22 +29,23 @@ pub const RESTART: u64 = libc::SYS_restart_syscall.cast_unsigned();
 
 /// Identifies the original call of a thread in [`RESTART`], from its `wchan` and its first argument.
 #[must_use]
-pub fn continued(place: &str, first: u64) -> Option<u64> {
-    if place.is_empty() || place == "0" {
+pub fn identify_restarted_call(wchan: &str, first_arg: u64) -> Option<u64> {
+    if wchan.is_empty() || wchan == "0" {
         return None;
     }
-    let is_there = |row: &&Row| match row.block {
-        Some(Block::Within(part) | Block::OrEnds(part, ..)) => place.contains(part),
-        Some(Block::Elsewhere) | None => false,
+    let matches_wchan = |row: &&Row| match row.block {
+        Some(Block::InWchan(part) | Block::Abortable(part, ..)) => wchan.contains(part),
+        Some(Block::OtherWchan) | None => false,
     };
-    let begins_so = |row: &&Row| (row.args.first() == Some(&Arg::Val)) == (first < NUMBERS_END);
-    let elsewhere = || calls().filter(|row| row.block == Some(Block::Elsewhere)).find(begins_so);
-    calls().find(is_there).or_else(elsewhere).map(|row| row.nr.into())
+    let matches_first_arg =
+        |row: &&Row| (row.args.first() == Some(&Arg::Val)) == (first_arg < CLOCK_ID_LIMIT);
+    let by_first_arg = || calls().filter(|row| row.block == Some(Block::OtherWchan)).find(matches_first_arg);
+    calls().find(matches_wchan).or_else(by_first_arg).map(|row| row.nr.into())
 }
 
 /// Returns whether the call has a restart block and runs at home, so that the block is in the shadow thread.
 #[must_use]
-pub fn is_at_home(nr: u64) -> bool {
+pub fn has_restart_block_at_home(nr: u64) -> bool {
     resumed_at_home(nr).is_some()
 }
 
@@ -69,22 +70,22 @@ pub fn has_pointer(nr: u64, args: &[u64; 6]) -> bool {
 /// Returns whether an interrupted call may simply return, because programs expect spurious wakeups from it and wait
 /// again.
 #[must_use]
-pub fn may_end(nr: u64, args: &[u64; 6]) -> bool {
-    matches!(find(nr).and_then(|row| row.block), Some(Block::OrEnds(_, arg, bits)) if args[arg] & bits == 0)
+pub fn may_return_early(nr: u64, args: &[u64; 6]) -> bool {
+    matches!(find(nr).and_then(|row| row.block), Some(Block::Abortable(_, arg, bits)) if args[arg] & bits == 0)
 }
 
 /// Returns the call's timeout in milliseconds, or `None` if it is infinite or specified in another form.
 #[must_use]
-pub fn limit_ms(nr: u64, args: &[u64; 6]) -> Option<u64> {
-    let low = args[millis(find(nr)?)?] & u64::from(u32::MAX);
+pub fn timeout_ms(nr: u64, args: &[u64; 6]) -> Option<u64> {
+    let low = args[millis_arg(find(nr)?)?] & u64::from(u32::MAX);
     // A negative `int` means no timeout.
     (low <= i32::MAX as u64).then_some(low)
 }
 
 /// Returns the index of the millisecond timeout argument of a call whose remaining time the kernel does not keep.
 #[must_use]
-pub fn uncounted(nr: u64) -> Option<usize> {
-    find(nr).filter(|row| row.block.is_none()).and_then(millis)
+pub fn untracked_timeout_arg(nr: u64) -> Option<usize> {
+    find(nr).filter(|row| row.block.is_none()).and_then(millis_arg)
 }
 
 /// The location of a relative timeout that starts over if the call is restarted.
@@ -114,7 +115,7 @@ pub fn timeout(nr: u64, args: &[u64; 6]) -> Option<Timeout> {
             Some(Timeout::Input(fd))
         }
         "write" | "writev" | "sendto" | "sendmsg" | "sendmmsg" => Some(Timeout::Output(fd)),
-        _ => limit_ms(nr, args).map(Timeout::Millis),
+        _ => timeout_ms(nr, args).map(Timeout::Millis),
     }
 }
 
@@ -122,7 +123,7 @@ fn resumed_at_home(nr: u64) -> Option<&'static Row> {
     find(nr).filter(|row| row.block.is_some() && row.at_home.is_some())
 }
 
-fn millis(row: &Row) -> Option<usize> {
+fn millis_arg(row: &Row) -> Option<usize> {
     row.args.iter().position(|arg| *arg == Arg::Millis)
 }
 
@@ -131,15 +132,15 @@ fn find(nr: u64) -> Option<&'static Row> {
 }
 
 /// Separates clock IDs from pointers: above every clock ID and below the lowest mappable address.
-const NUMBERS_END: u64 = 4096;
+const CLOCK_ID_LIMIT: u64 = 4096;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_wait_for_a_lock_ends_if_its_time_is_relative() {
-        let futex = |command| may_end(libc::SYS_futex.cast_unsigned(), &[0, command, 0, 0, 0, 0]);
+    fn a_futex_wait_may_return_early_if_its_timeout_is_relative() {
+        let futex = |command| may_return_early(libc::SYS_futex.cast_unsigned(), &[0, command, 0, 0, 0, 0]);
         let (wait, wait_until, private) = (0, 9, 0x80);
         assert!(futex(wait) && futex(wait | private));
         assert!(!futex(wait_until) && !futex(wait_until | private));
@@ -147,9 +148,9 @@ mod tests {
 
     #[test]
     fn a_timeout_is_an_int() {
-        let poll = |timeout| limit_ms(libc::SYS_poll.cast_unsigned(), &[0, 0, timeout, 0, 0, 0]);
+        let poll = |timeout| timeout_ms(libc::SYS_poll.cast_unsigned(), &[0, 0, timeout, 0, 0, 0]);
         assert_eq!((poll(30), poll(1 << 32 | 30)), (Some(30), Some(30)));
         assert_eq!((poll(u64::MAX), poll(u32::MAX.into())), (None, None));
-        assert_eq!(limit_ms(libc::SYS_select.cast_unsigned(), &[0; 6]), None);
+        assert_eq!(timeout_ms(libc::SYS_select.cast_unsigned(), &[0; 6]), None);
     }
 }

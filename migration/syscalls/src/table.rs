@@ -112,12 +112,12 @@ const fn check(row: &Row) {
         "a row must have the columns after `=>` if and only if the call can be forwarded"
     );
     match row.class {
-        Class::Local => assert!(row.args.is_empty(), "a local call must not list arguments, because it is never forwarded"),
+        Class::Local => assert!(
+            row.args.is_empty(),
+            "a local call must not list arguments, because it is never forwarded"
+        ),
         Class::ComesHome(errno) | Class::Refuse(errno) => {
-            assert!(
-                row.args.is_empty(),
-                "a call that is not forwarded must not list arguments"
-            );
+            assert!(row.args.is_empty(), "a call that is not forwarded must not list arguments");
             assert!(errno > 0, "an errno in the table must be positive");
         }
         Class::Home | Class::Special(_) => {}
@@ -130,20 +130,23 @@ const fn check(row: &Row) {
         match row.args[at] {
             Arg::In(len) | Arg::Out(len) | Arg::InOut(len) | Arg::Always(len) => check_length(row, len),
             Arg::IovIn(count) | Arg::IovOut(count) | Arg::MsgsIn(count) | Arg::MsgsOut(count) => {
-                check_number(row, count);
+                check_count_arg(row, count);
             }
             Arg::ByCommand => {
-                assert!(matches!(row.class, Class::Special(_)), "only a `Special` call may have a `ByCommand` argument")
+                assert!(
+                    matches!(row.class, Class::Special(_)),
+                    "only a `Special` call may have a `ByCommand` argument"
+                )
             }
             Arg::Remaining | Arg::Millis => assert!(
-                goes_on(row) == row.block.is_some(),
+                resumes_after_stop(row) == row.block.is_some(),
                 "a call with a timeout must have a restart block if and only if it resumes after a stop"
             ),
             Arg::Val
             | Arg::Fd
             | Arg::Path
             | Arg::Text
-            | Arg::Cut(_)
+            | Arg::Truncated(_)
             | Arg::Strings
             | Arg::MsgIn
             | Arg::MsgOut
@@ -157,9 +160,9 @@ const fn check(row: &Row) {
     }
 }
 
-const fn goes_on(row: &Row) -> bool {
+const fn resumes_after_stop(row: &Row) -> bool {
     match row.at_home {
-        Some(call) => matches!(call.wait.on_stop(), Some(OnStop::GoesOn)),
+        Some(call) => matches!(call.wait.on_stop(), Some(OnStop::Resumes)),
         None => false,
     }
 }
@@ -173,15 +176,15 @@ pub(super) const fn can_be_forwarded(class: Class) -> bool {
             Special::Mmap
             | Special::Munmap
             | Special::Mremap
-            | Special::Exchange
+            | Special::ProcessVm
             | Special::Clone(_)
             | Special::SigAction
             | Special::SigMask
             | Special::SigReturn
-            | Special::Policy
+            | Special::MemPolicy
             | Special::Arch
             | Special::Clock
-            | Special::Lock => false,
+            | Special::MemLock => false,
             Special::Exec
             | Special::Exit
             | Special::ExitGroup
@@ -192,7 +195,7 @@ pub(super) const fn can_be_forwarded(class: Class) -> bool {
             | Special::SemControl
             | Special::MsgControl
             | Special::Sleep
-            | Special::Usage
+            | Special::Rusage
             | Special::Mirror => true,
         },
     }
@@ -204,12 +207,12 @@ const fn check_length(row: &Row, len: Len) {
         Len::Arg(i)
         | Len::Items(i, _)
         | Len::UpTo(i)
-        | Len::Processors(i)
+        | Len::CpuSet(i)
         | Len::Bits(i)
-        | Len::Mail(i)
+        | Len::MsgBuf(i)
         | Len::MountId(i)
         | Len::BytesUnless(_, i, _) => {
-            check_number(row, i);
+            check_count_arg(row, i);
         }
         Len::Deref(i) => {
             assert!(i < row.args.len(), "a length refers to an argument that the call does not have");
@@ -221,7 +224,7 @@ const fn check_length(row: &Row, len: Len) {
     }
 }
 
-const fn check_number(row: &Row, i: usize) {
+const fn check_count_arg(row: &Row, i: usize) {
     assert!(i < row.args.len(), "a length refers to an argument that the call does not have");
     assert!(matches!(row.args[i], Arg::Val), "a length refers to an argument that is not a `Val`");
 }

@@ -60,15 +60,15 @@ pub enum Special {
     Sleep,
     /// `getrusage`: the program's own usage comes from the guest, where it runs; its children's from home, where they
     /// are reaped.
-    Usage,
+    Rusage,
     /// `clock_gettime`: runs on the guest. For CPU-time clocks the warden adds the time used on other nodes.
     Clock,
     /// `process_vm_readv` and `process_vm_writev`: run on the guest if both processes belong to the family.
-    Exchange,
+    ProcessVm,
     /// The `mlock` calls: run on the guest, unless its limit on locked memory is lower than home's.
-    Lock,
+    MemLock,
     /// `mbind`: runs on the guest if it specifies no NUMA node, because NUMA node numbers refer to home.
-    Policy,
+    MemPolicy,
     /// At the guest, except that requests about shadow stacks fail as on a kernel without them (`arch_prctl`).
     Arch,
     /// Changes a thread setting that both kernels need. It runs on the guest and at home, and home's result is
@@ -101,7 +101,7 @@ pub enum Arg {
     /// A NUL-terminated string other than a path. One longer than `PATH_MAX` fails with `EINVAL`.
     Text,
     /// A string that is truncated to this many bytes, as by `PR_SET_NAME`.
-    Cut(u32),
+    Truncated(u32),
     /// A null-terminated array of pointers to strings (`argv`, `envp`).
     Strings,
     /// Bytes that the kernel reads.
@@ -157,14 +157,14 @@ pub enum Len {
     /// Argument `i` is an `int` byte count, but the kernel may read only a prefix of the buffer.
     UpTo(usize),
     /// Argument `i` is the `unsigned int` size in bytes of a CPU set, which covers at most 8192 CPUs.
-    Processors(usize),
+    CpuSet(usize),
     /// Argument `i` is an `int` that counts bits, stored in 8-byte words (`fd_set`).
     Bits(usize),
     /// Argument `i` points to a `u32` that holds the buffer size before the call and the length of the value after it.
     Deref(usize),
     /// A `struct msgbuf`: a `long` followed by the number of bytes in argument `i`. The result does not count the
     /// `long`.
-    Mail(usize),
+    MsgBuf(usize),
     /// A `struct file_handle`: an 8-byte header followed by the number of bytes in its first `u32`.
     Handle,
     /// A `struct sched_attr`, whose first `u32` is its size.

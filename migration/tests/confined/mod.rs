@@ -7,8 +7,8 @@ use migration::procfs;
 
 /// Asserts that the process is fully sandboxed, with its own UID and only CAP_CHECKPOINT_RESTORE in its own user
 /// namespace.
-pub(crate) fn check(outer: u32, user: u32) {
-    let task = outer.to_string();
+pub(crate) fn check(outer_pid: u32, user: u32) {
+    let task = outer_pid.to_string();
     let status = |key: &str| {
         let value = procfs::status_value(&task, key).unwrap_or_else(|error| panic!("{key}: {error}"));
         value.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -18,22 +18,25 @@ pub(crate) fn check(outer: u32, user: u32) {
         ("Uid", four_times.as_str()),
         ("Gid", &four_times),
         ("Groups", ""),
-        ("CapInh", NONE),
+        ("CapInh", NO_CAPABILITIES),
         ("CapPrm", CHECKPOINT_RESTORE),
         ("CapEff", CHECKPOINT_RESTORE),
         ("CapBnd", CHECKPOINT_RESTORE),
-        ("CapAmb", NONE),
+        ("CapAmb", NO_CAPABILITIES),
         ("NoNewPrivs", "1"),
         ("Seccomp", "2"),
     ] {
         assert_eq!(status(key), expected, "{key}");
     }
-    let link = |pid: &str, name: &str| fs::read_link(format!("/proc/{pid}/ns/{name}")).expect("cannot read the namespace link");
+    let link = |pid: &str, name: &str| {
+        fs::read_link(format!("/proc/{pid}/ns/{name}")).expect("cannot read the namespace link")
+    };
     for name in ["user", "pid", "net", "mnt", "ipc", "uts", "cgroup", "time"] {
         assert_ne!(link(&task, name), link("self", name), "{name}");
     }
     let names = |path: &str| {
-        let entries = fs::read_dir(format!("/proc/{task}/{path}")).expect("cannot list the /proc directory").flatten();
+        let entries =
+            fs::read_dir(format!("/proc/{task}/{path}")).expect("cannot list the /proc directory").flatten();
         entries.map(|entry| fs::read_link(entry.path()).unwrap_or_default()).collect::<Vec<_>>()
     };
     // The only descriptors are those of the family's shared memory: one writable, one read-only.
@@ -47,14 +50,16 @@ pub(crate) fn check(outer: u32, user: u32) {
         [("core file size", 0), ("open files", 16), ("realtime priority", 0), ("file size", 0)]
     {
         let line = limits.lines().find(|line| line.contains(name)).expect(name);
-        let both: Vec<_> = line.split_whitespace().filter_map(|word| word.parse::<u64>().ok()).collect();
-        assert_eq!(both, [value; 2], "{line}");
+        let soft_and_hard: Vec<_> =
+            line.split_whitespace().filter_map(|word| word.parse::<u64>().ok()).collect();
+        assert_eq!(soft_and_hard, [value; 2], "{line}");
     }
     let oom = fs::read_to_string(format!("/proc/{task}/oom_score_adj")).expect("cannot read oom_score_adj");
     assert_eq!(oom.trim(), "500");
-    let interfaces = fs::read_to_string(format!("/proc/{task}/net/dev")).expect("cannot read the network interfaces");
+    let interfaces =
+        fs::read_to_string(format!("/proc/{task}/net/dev")).expect("cannot read the network interfaces");
     assert_eq!(interfaces.lines().skip(2).filter(|line| !line.trim().starts_with("lo:")).count(), 0);
 }
 
-const NONE: &str = "0000000000000000";
+const NO_CAPABILITIES: &str = "0000000000000000";
 const CHECKPOINT_RESTORE: &str = "0000010000000000";

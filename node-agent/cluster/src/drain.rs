@@ -50,11 +50,11 @@ impl Drains {
     pub(super) fn apply(&mut self, command: Command) {
         match command {
             Command::Start { node, drain } => drop(self.0.insert(node, drain)),
-            Command::Stop { node } => self.forget(node),
+            Command::Stop { node } => self.remove(node),
         }
     }
 
-    pub(super) fn forget(&mut self, node: NodeId) {
+    pub(super) fn remove(&mut self, node: NodeId) {
         self.0.remove(&node);
     }
 }

@@ -11,10 +11,10 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use transport::wire;
 
-use super::handle::{Ask, COMMAND_BYTES_MAX, Ends, PROPOSE_MAX, ProposeError};
-use super::raft::{Agreed, Broken, Core, Out, Status, TICK_MS};
-use super::request::{Proposal, Request};
-use super::rows::{Disk, Message};
+use super::handle::{COMMAND_BYTES_MAX, DriverChannels, PROPOSE_TIMEOUT, ProposalRequest, ProposeError};
+use super::raft::{CommittedEntry, FatalError, RaftCore, RaftOutput, Status, TICK_MS};
+use super::raft_types::{Disk, Message};
+use super::request::{Proposal, ProposalId};
 
 /// An input from the network to the Raft server.
 #[derive(Debug)]
@@ -31,80 +31,80 @@ pub(super) enum Input {
 
 /// The output channels of a Raft server.
 #[derive(Clone, Debug)]
-pub(super) struct Outlets {
+pub(super) struct Outputs {
     /// Messages for other servers. They are dropped when the channel is full, which Raft tolerates.
     pub(super) messages: mpsc::Sender<Message>,
     /// All committed entries in order, for nodes that follow the log. A receiver that lags too far must start over.
-    pub(super) agreed: broadcast::Sender<Arc<Agreed>>,
+    pub(super) committed: broadcast::Sender<Arc<CommittedEntry>>,
     /// The reason why this server has stopped participating, if it has.
-    pub(super) trouble: watch::Sender<Option<String>>,
+    pub(super) fault: watch::Sender<Option<String>>,
 }
 
 /// A function that reopens the log from disk.
-pub(super) type Open = Box<dyn Fn() -> Result<(Core, Box<dyn Disk + Send>), Broken> + Send>;
+pub(super) type ReopenLog = Box<dyn Fn() -> Result<(RaftCore, Box<dyn Disk + Send>), FatalError> + Send>;
 
 /// Runs a Raft server on its own thread until it is no longer needed or fails permanently. `open` reopens the log after
 /// each disk failure.
 pub(super) fn spawn(
-    (core, disk): (Core, Box<dyn Disk + Send>),
-    open: Open,
-    ends: Ends,
+    (core, disk): (RaftCore, Box<dyn Disk + Send>),
+    open: ReopenLog,
+    channels: DriverChannels,
     inputs: mpsc::Receiver<Input>,
-    outlets: Outlets,
+    outputs: Outputs,
 ) -> std::io::Result<()> {
-    let work = move || {
-        let trouble = outlets.trouble.clone();
+    let thread_main = move || {
+        let fault = outputs.fault.clone();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let result = match runtime {
             Ok(runtime) => {
                 let waiting = BTreeMap::new();
-                let driver = Driver { core, disk: Some(disk), open, ends, inputs, outlets, waiting };
+                let driver = Driver { core, disk: Some(disk), open, channels, inputs, outputs, waiting };
                 let run = AssertUnwindSafe(|| runtime.block_on(driver.run()));
-                catch_unwind(run).unwrap_or_else(|panic| Err(Broken::Panic(words(&*panic))))
+                catch_unwind(run).unwrap_or_else(|panic| Err(FatalError::Panic(panic_message(&*panic))))
             }
-            Err(error) => Err(Broken::Disk(error.to_string())),
+            Err(error) => Err(FatalError::Disk(error.to_string())),
         };
         if let Err(broken) = result {
             tracing::error!("this Raft server has stopped permanently: {broken}");
-            trouble.send_replace(Some(broken.to_string()));
+            fault.send_replace(Some(broken.to_string()));
         }
     };
-    thread::Builder::new().name("agreement".into()).spawn(work).map(drop)
+    thread::Builder::new().name("agreement".into()).spawn(thread_main).map(drop)
 }
 
 /// Extracts the message of a panic.
-fn words(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("unknown panic").to_owned()
 }
 
 struct Driver {
-    core: Core,
+    core: RaftCore,
     /// The log storage; `None` after a failed write, while its content is unknown.
     disk: Option<Box<dyn Disk + Send>>,
-    open: Open,
-    ends: Ends,
+    open: ReopenLog,
+    channels: DriverChannels,
     inputs: mpsc::Receiver<Input>,
-    outlets: Outlets,
-    waiting: BTreeMap<Request, Waiting>,
+    outputs: Outputs,
+    waiting: BTreeMap<ProposalId, PendingProposal>,
 }
 
-struct Waiting {
+struct PendingProposal {
     encoded: Vec<u8>,
     replies: Vec<oneshot::Sender<Result<super::Outcome, ProposeError>>>,
-    again: Instant,
-    until: Instant,
+    retry_at: Instant,
+    deadline: Instant,
 }
 
 impl Driver {
-    async fn run(mut self) -> Result<(), Broken> {
+    async fn run(mut self) -> Result<(), FatalError> {
         let mut ticks = interval(Duration::from_millis(TICK_MS));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        self.work().await?;
-        self.core.hurry();
-        self.work().await?;
+        self.process_ready().await?;
+        self.core.campaign_if_sole_voter();
+        self.process_ready().await?;
         loop {
-            let next = self.waiting.values().map(|waiting| waiting.again.min(waiting.until)).min();
+            let next = self.waiting.values().map(|waiting| waiting.retry_at.min(waiting.deadline)).min();
             let due = async {
                 match next {
                     Some(next) => sleep_until(next).await,
@@ -115,35 +115,35 @@ impl Driver {
                 _ = ticks.tick() => self.core.tick(),
                 input = self.inputs.recv() => match input {
                     None => return Ok(()),
-                    Some(input) => self.take(input),
+                    Some(input) => self.handle_input(input),
                 },
-                Some(ask) = self.ends.asks.recv() => self.ask(ask),
-                () = due => self.repeat(),
+                Some(incoming) = self.channels.proposals.recv() => self.propose(incoming),
+                () = due => self.retry_pending(),
             }
             // Batch other pending inputs into the same disk write.
             for _ in 0..BATCH_MAX {
                 let Ok(input) = self.inputs.try_recv() else { break };
-                self.take(input);
+                self.handle_input(input);
             }
             for _ in 0..BATCH_MAX {
-                let Ok(ask) = self.ends.asks.try_recv() else { break };
-                self.ask(ask);
+                let Ok(incoming) = self.channels.proposals.try_recv() else { break };
+                self.propose(incoming);
             }
-            self.work().await?;
+            self.process_ready().await?;
         }
     }
 
-    fn take(&mut self, input: Input) {
+    fn handle_input(&mut self, input: Input) {
         match input {
             Input::Message(message) => self.core.step(&message),
-            Input::Lost(to) => self.core.unreachable(to),
+            Input::Lost(to) => self.core.report_unreachable(to),
             Input::Snapshot { to, arrived } => self.core.snapshot_sent(to, arrived),
             // The requester may have stopped waiting.
             Input::Status(reply) => drop(reply.send(self.core.status())),
         }
     }
 
-    fn ask(&mut self, Ask { proposal, reply }: Ask) {
+    fn propose(&mut self, ProposalRequest { proposal, reply }: ProposalRequest) {
         let request = proposal.request;
         if let Some(outcome) = self.core.state().outcome(&request) {
             let _ = reply.send(Ok(outcome));
@@ -160,34 +160,34 @@ impl Driver {
         }
         let now = Instant::now();
         self.core.propose(encoded.clone());
-        let fresh = Waiting { encoded, replies: Vec::new(), again: now, until: now };
+        let fresh = PendingProposal { encoded, replies: Vec::new(), retry_at: now, deadline: now };
         let waiting = self.waiting.entry(request).or_insert(fresh);
-        (waiting.again, waiting.until) = (now + REPEAT_AFTER, now + PROPOSE_MAX);
+        (waiting.retry_at, waiting.deadline) = (now + REPROPOSE_AFTER, now + PROPOSE_TIMEOUT);
         waiting.replies.push(reply);
     }
 
     /// Proposes again what may have been lost, and fails proposals that have timed out.
-    fn repeat(&mut self) {
+    fn retry_pending(&mut self) {
         let now = Instant::now();
-        let reason = self.obstacle();
+        let reason = self.describe_missing_quorum();
         self.waiting.retain(|_, waiting| {
-            if waiting.until > now {
+            if waiting.deadline > now {
                 return true;
             }
             for reply in waiting.replies.drain(..) {
-                let error = ProposeError::NoQuorum { waited: PROPOSE_MAX, reason: reason.clone() };
+                let error = ProposeError::NoQuorum { waited: PROPOSE_TIMEOUT, reason: reason.clone() };
                 let _ = reply.send(Err(error));
             }
             false
         });
-        for waiting in self.waiting.values_mut().filter(|waiting| waiting.again <= now) {
-            waiting.again = now + REPEAT_AFTER;
+        for waiting in self.waiting.values_mut().filter(|waiting| waiting.retry_at <= now) {
+            waiting.retry_at = now + REPROPOSE_AFTER;
             waiting.replies.retain(|reply| !reply.is_closed());
             self.core.propose(waiting.encoded.clone());
         }
     }
 
-    fn obstacle(&self) -> String {
+    fn describe_missing_quorum(&self) -> String {
         let status = self.core.status();
         let voters = status.conf.voters.len();
         let alive = status.conf.voters.iter().filter(|id| status.alive.contains(id)).count();
@@ -198,32 +198,32 @@ impl Driver {
     }
 
     /// Processes Raft's pending output. If the disk cannot be written, waits until it can.
-    async fn work(&mut self) -> Result<(), Broken> {
+    async fn process_ready(&mut self) -> Result<(), FatalError> {
         match self.step() {
-            Err(Broken::Disk(reason)) => self.wait_for_disk(reason).await,
+            Err(FatalError::Disk(reason)) => self.wait_for_disk(reason).await,
             result => result,
         }
     }
 
     /// Stays silent and rejects proposals until the log is writable again. The effect of a failed write is unknown, so
     /// the log is reopened as after a crash.
-    async fn wait_for_disk(&mut self, mut reason: String) -> Result<(), Broken> {
+    async fn wait_for_disk(&mut self, mut reason: String) -> Result<(), FatalError> {
         loop {
             // Close the log before reopening it.
             self.disk = None;
             let text = format!("its log cannot be written: {reason}");
             tracing::error!("this Raft server is paused until the problem is fixed: {text}");
             let stopped = Err(ProposeError::Stopped(text.clone()));
-            self.outlets.trouble.send_replace(Some(text));
+            self.outputs.fault.send_replace(Some(text));
             for reply in std::mem::take(&mut self.waiting).into_values().flat_map(|waiting| waiting.replies) {
                 let _ = reply.send(stopped.clone());
             }
-            let again = sleep_until(Instant::now() + DISK_AGAIN);
-            tokio::pin!(again);
+            let retry = sleep_until(Instant::now() + DISK_RETRY_INTERVAL);
+            tokio::pin!(retry);
             loop {
                 tokio::select! {
-                    () = &mut again => break,
-                    Some(Ask { reply, .. }) = self.ends.asks.recv() => drop(reply.send(stopped.clone())),
+                    () = &mut retry => break,
+                    Some(ProposalRequest { reply, .. }) = self.channels.proposals.recv() => drop(reply.send(stopped.clone())),
                     input = self.inputs.recv() => if input.is_none() { return Ok(()) },
                 }
             }
@@ -233,26 +233,29 @@ impl Driver {
                     match self.step() {
                         Ok(()) => {
                             tracing::info!("the Raft log can be written again");
-                            self.outlets.trouble.send_replace(None);
+                            self.outputs.fault.send_replace(None);
                             return Ok(());
                         }
-                        Err(Broken::Disk(still)) => reason = still,
+                        Err(FatalError::Disk(new_reason)) => reason = new_reason,
                         Err(broken) => return Err(broken),
                     }
                 }
-                Err(Broken::Disk(still)) => reason = still,
+                Err(FatalError::Disk(new_reason)) => reason = new_reason,
                 Err(broken) => return Err(broken),
             }
         }
     }
 
-    fn step(&mut self) -> Result<(), Broken> {
-        let Some(disk) = &mut self.disk else { return Err(Broken::Disk("the Raft log is not open".into())) };
+    fn step(&mut self) -> Result<(), FatalError> {
+        let Some(disk) = &mut self.disk else {
+            return Err(FatalError::Disk("the Raft log is not open".into()));
+        };
         let before = self.core.state().applied();
-        let Out { messages, agreed, replaced } = self.core.ready(disk.as_mut())?;
+        let RaftOutput { messages, committed, snapshot_installed } =
+            self.core.process_ready(disk.as_mut())?;
         for message in messages {
             let (to, is_snapshot) = (message.to, message.snapshot.is_some());
-            if self.outlets.messages.try_send(message).is_err() && is_snapshot {
+            if self.outputs.messages.try_send(message).is_err() && is_snapshot {
                 self.core.snapshot_sent(to, false);
             }
         }
@@ -260,26 +263,26 @@ impl Driver {
             return Ok(());
         }
         // A reopened log may at first be behind the state that this node has already published.
-        if self.core.state().applied() >= self.ends.state.borrow().applied() {
-            self.ends.state.send_replace(Arc::new(self.core.state().clone()));
+        if self.core.state().applied() >= self.channels.state.borrow().applied() {
+            self.channels.state.send_replace(Arc::new(self.core.state().clone()));
         }
-        if replaced {
+        if snapshot_installed {
             let state = self.core.state();
-            let known: Vec<_> =
+            let resolved: Vec<_> =
                 self.waiting.keys().filter_map(|key| Some((*key, state.outcome(key)?))).collect();
-            known.into_iter().for_each(|(request, outcome)| self.answer(&request, &outcome));
+            resolved.into_iter().for_each(|(request, outcome)| self.send_outcome(&request, &outcome));
         }
-        for agreed in agreed {
-            if let Some((request, outcome)) = &agreed.outcome {
-                self.answer(request, outcome);
+        for committed in committed {
+            if let Some((request, outcome)) = &committed.outcome {
+                self.send_outcome(request, outcome);
             }
             // Sending fails if no node is currently following.
-            let _ = self.outlets.agreed.send(Arc::new(agreed));
+            let _ = self.outputs.committed.send(Arc::new(committed));
         }
         Ok(())
     }
 
-    fn answer(&mut self, request: &Request, outcome: &super::Outcome) {
+    fn send_outcome(&mut self, request: &ProposalId, outcome: &super::Outcome) {
         for reply in self.waiting.remove(request).into_iter().flat_map(|waiting| waiting.replies) {
             // The proposer may have stopped waiting.
             let _ = reply.send(Ok(outcome.clone()));
@@ -288,10 +291,10 @@ impl Driver {
 }
 
 /// Time after which an uncommitted proposal is repeated, because it may have been lost with a leader.
-const REPEAT_AFTER: Duration = Duration::from_millis(500);
+const REPROPOSE_AFTER: Duration = Duration::from_millis(500);
 
 /// Interval between attempts to reopen a failed disk.
-const DISK_AGAIN: Duration = Duration::from_secs(2);
+const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum number of messages, and of proposals, that share one disk write.
 const BATCH_MAX: usize = 256;

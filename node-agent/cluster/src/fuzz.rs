@@ -5,11 +5,11 @@ use fuzzing::{codec, target};
 use transport::NodeId;
 use transport::wire::{self, LONG_BYTES_MAX, MESSAGE_BYTES_MAX};
 
-use super::lines::Talk;
-use super::membership::{self, Node, Role, Step};
-use super::rows::{Conf, Entry, EntryKind, Message, Snapshot};
-use super::{Command, Proposal, Request, State, drain};
-use crate::queue::{self, End, Home, Owner, Spec, Submission, TaskId};
+use super::connections::ConsensusMessage;
+use super::membership::{self, Node, Role, RotationStep};
+use super::raft_types::{Entry, EntryKind, Message, Snapshot, VoterConfig};
+use super::{Command, Proposal, ProposalId, State, drain};
+use crate::queue::{self, AttemptEnd, Home, Owner, Spec, Submission, TaskId};
 
 const NODES: [NodeId; 2] = [NodeId([1; 32]), NodeId([2; 32])];
 
@@ -24,12 +24,12 @@ fn commands() -> Vec<Command> {
         queue::Command::Submit(Box::new(submission)),
         queue::Command::Take { task, attempt: 0, node, at_unix_ms: 2 },
         queue::Command::Started { task, attempt: 0, node, pid: 77 },
-        queue::Command::Ended { task, attempt: 0, node, end: End::Exit(0), at_unix_ms: 3 },
+        queue::Command::Ended { task, attempt: 0, node, end: AttemptEnd::Exit(0), at_unix_ms: 3 },
         queue::Command::Cancel { job: 1, index: None, by: 1000, at_unix_ms: 4 },
     ];
     let membership = [
         membership::Command::Rotate { authority_pem: "-----BEGIN".into() },
-        membership::Command::Follow { id: NODES[0], number: 1, step: Step::Trust },
+        membership::Command::ConfirmRotationStep { id: NODES[0], number: 1, step: RotationStep::Trust },
         membership::Command::Remove { id: NODES[1] },
     ];
     let queue = queue.into_iter().map(Command::Queue);
@@ -38,17 +38,17 @@ fn commands() -> Vec<Command> {
 }
 
 fn proposal(number: u64, command: Command) -> Proposal {
-    Proposal { request: Request::numbered(number.into(), number), command }
+    Proposal { request: ProposalId::from_number(number.into(), number), command }
 }
 
-fn founded() -> State {
+fn initial_state() -> State {
     let server = |name: &str| Node { name: name.into(), addr: None, role: Role::Server };
-    State::founded(vec![(NODES[0], server("n1")), (NODES[1], server("n2"))], Vec::new())
+    State::bootstrap(vec![(NODES[0], server("n1")), (NODES[1], server("n2"))], Vec::new())
 }
 
 /// Applies a hostile proposal between valid ones, as a follower would, and checks that the state still round-trips.
-fn agree_on(hostile: Proposal) {
-    let (mut state, mut hostile) = (founded(), Some(hostile));
+fn apply_hostile(hostile: Proposal) {
+    let (mut state, mut hostile) = (initial_state(), Some(hostile));
     for (number, command) in (2..).zip(commands()) {
         let _ = state.apply(state.applied() + 1, proposal(number, command));
         if number == 3 {
@@ -57,11 +57,14 @@ fn agree_on(hostile: Proposal) {
     }
     let mut encoded = Vec::new();
     wire::encode_long(&state, &mut encoded).unwrap();
-    assert!(wire::decode_long::<State>(&encoded).unwrap() == state, "the state changed in a snapshot round trip");
+    assert!(
+        wire::decode_long::<State>(&encoded).unwrap() == state,
+        "the state changed in a snapshot round trip"
+    );
 }
 
 #[test]
-fn messages_by_which_the_cluster_agrees() {
+fn consensus_messages_survive_fuzzing() {
     let valid = || {
         let proposals: Vec<Proposal> =
             (100..).zip(commands()).map(|(n, command)| proposal(n, command)).collect();
@@ -76,47 +79,57 @@ fn messages_by_which_the_cluster_agrees() {
             entries: vec![Entry { kind: EntryKind::Normal, term: 5, index: 10, data }],
             commit: 9,
             commit_term: 4,
-            snapshot: Some(Snapshot { index: 7, term: 4, conf: Conf::default(), state: Vec::new() }),
+            snapshot: Some(Snapshot { index: 7, term: 4, conf: VoterConfig::default(), state: Vec::new() }),
             request_snapshot: 0,
             reject: false,
             reject_hint: 0,
             context: vec![1],
             priority: 0,
         };
-        let mut talk: Vec<Talk> =
-            proposals.into_iter().map(|proposal| Talk::Entry(10, Some(Box::new(proposal)))).collect();
-        talk.extend([Talk::Message(Box::new(message)), Talk::State(7), Talk::NoQuorum("silent".into())]);
-        let named = talk.iter().enumerate();
+        let mut cluster_message: Vec<ConsensusMessage> = proposals
+            .into_iter()
+            .map(|proposal| ConsensusMessage::Entry(10, Some(Box::new(proposal))))
+            .collect();
+        cluster_message.extend([
+            ConsensusMessage::Message(Box::new(message)),
+            ConsensusMessage::State(7),
+            ConsensusMessage::NoQuorum("silent".into()),
+        ]);
+        let named = cluster_message.iter().enumerate();
         named
-            .map(|(n, talk)| (format!("talk-{n}"), fuzzing::messages::encoded(talk).unwrap()))
+            .map(|(n, cluster_message)| {
+                (format!("talk-{n}"), fuzzing::messages::encoded(cluster_message).unwrap())
+            })
             .collect::<Vec<_>>()
     };
-    let mut read = messages::<Talk>();
-    target!("agreement").valid(valid).length_max(MESSAGE_BYTES_MAX).run(move |input: &[u8]| {
-        if let Ok(Talk::Entry(_, Some(proposal)) | Talk::Propose(proposal)) = wire::decode(input) {
-            agree_on(*proposal);
+    let mut read = messages::<ConsensusMessage>();
+    target!("agreement").valid_inputs(valid).length_max(MESSAGE_BYTES_MAX).run(move |input: &[u8]| {
+        if let Ok(ConsensusMessage::Entry(_, Some(proposal)) | ConsensusMessage::Propose(proposal)) =
+            wire::decode(input)
+        {
+            apply_hostile(*proposal);
         }
         read(input)
     });
 }
 
 #[test]
-fn states_of_servers() {
+fn state_snapshots_survive_fuzzing() {
     let encoded = |state: &State| {
         let mut bytes = Vec::new();
         wire::encode_long(state, &mut bytes).map(|()| bytes)
     };
     let valid = || {
-        let mut state = founded();
-        let mut wholes = vec![("founded".to_owned(), encoded(&state).unwrap())];
+        let mut state = initial_state();
+        let mut snapshots = vec![("founded".to_owned(), encoded(&state).unwrap())];
         for (number, command) in (2..).zip(commands()) {
             let _ = state.apply(number, proposal(number, command));
-            wholes.push((format!("after-{number}"), encoded(&state).unwrap()));
+            snapshots.push((format!("after-{number}"), encoded(&state).unwrap()));
         }
-        wholes
+        snapshots
     };
     // A string's claimed length is allocated before it is read, and the state is encoded and decoded once more.
-    let target = target!("states").valid(valid).length_max(64 << 10).allocated_max(ALLOCATED_MAX);
+    let target = target!("states").valid_inputs(valid).length_max(64 << 10).allocated_max(ALLOCATED_MAX);
     target.run(codec(wire::decode_long::<State>, encoded));
 }
 

@@ -7,19 +7,19 @@ use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::request::{Proposal, Request};
+use super::request::{Proposal, ProposalId};
 use super::state::{Command, Outcome, Refused, Reply, State};
 
 /// A handle for reading and changing the replicated state. Clones share one driver.
 #[derive(Clone, Debug)]
 pub struct Handle {
-    asks: mpsc::Sender<Ask>,
+    proposals: mpsc::Sender<ProposalRequest>,
     state: watch::Receiver<Arc<State>>,
 }
 
 /// A request to the driver to commit a proposal and return its outcome.
 #[derive(Debug)]
-pub(super) struct Ask {
+pub(super) struct ProposalRequest {
     pub(super) proposal: Proposal,
     /// Channel for the outcome. The proposer closes it when it stops waiting.
     pub(super) reply: oneshot::Sender<Result<Outcome, ProposeError>>,
@@ -27,8 +27,8 @@ pub(super) struct Ask {
 
 /// The driver's ends of the channels of a [`Handle`].
 #[derive(Debug)]
-pub(super) struct Ends {
-    pub(super) asks: mpsc::Receiver<Ask>,
+pub(super) struct DriverChannels {
+    pub(super) proposals: mpsc::Receiver<ProposalRequest>,
     pub(super) state: watch::Sender<Arc<State>>,
 }
 
@@ -39,7 +39,7 @@ pub enum ProposeError {
     #[error(transparent)]
     Refused(#[from] Refused),
     /// No quorum of voters responded in time. The command may still be applied later; proposing it again with the same
-    /// [`Request`] applies it only once.
+    /// [`ProposalId`] applies it only once.
     #[error("no majority of the cluster's Raft servers responded within {} s: {reason}", waited.as_secs())]
     NoQuorum {
         /// How long the proposer waited.
@@ -56,10 +56,10 @@ pub enum ProposeError {
 }
 
 impl Handle {
-    pub(super) fn new(state: State) -> (Handle, Ends) {
-        let (asks, asked) = mpsc::channel(ASKS_MAX);
-        let (told, state) = watch::channel(Arc::new(state));
-        (Handle { asks, state }, Ends { asks: asked, state: told })
+    pub(super) fn new(state: State) -> (Handle, DriverChannels) {
+        let (proposals, proposal_receiver) = mpsc::channel(PROPOSAL_QUEUE_CAPACITY);
+        let (state_sender, state) = watch::channel(Arc::new(state));
+        (Handle { proposals, state }, DriverChannels { proposals: proposal_receiver, state: state_sender })
     }
 
     /// Proposes a command and waits until it is committed and applied, though not necessarily on this node.
@@ -67,7 +67,7 @@ impl Handle {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
-        let request = self.request().await?;
+        let request = self.new_request_id().await?;
         self.propose_as(request, command).await
     }
 
@@ -76,15 +76,17 @@ impl Handle {
     ///
     /// # Errors
     /// [`ProposeError::NoQuorum`] and [`ProposeError::Stopped`].
-    pub async fn request(&self) -> Result<Request, ProposeError> {
+    pub async fn new_request_id(&self) -> Result<ProposalId, ProposeError> {
         let mut state = self.state();
-        let known = state.wait_for(|state| state.applied() > 0);
-        match timeout(PROPOSE_MAX, known).await {
-            Ok(Ok(state)) => Ok(Request::new(state.applied())),
-            Ok(Err(_)) => Err(ProposeError::Stopped("it has no Raft log, or its agent is shutting down".into())),
+        let initialized = state.wait_for(|state| state.applied() > 0);
+        match timeout(PROPOSE_TIMEOUT, initialized).await {
+            Ok(Ok(state)) => Ok(ProposalId::new(state.applied())),
+            Ok(Err(_)) => {
+                Err(ProposeError::Stopped("it has no Raft log, or its agent is shutting down".into()))
+            }
             Err(_) => {
                 let reason = "this node has not received the replicated state from any of them yet".into();
-                Err(ProposeError::NoQuorum { waited: PROPOSE_MAX, reason })
+                Err(ProposeError::NoQuorum { waited: PROPOSE_TIMEOUT, reason })
             }
         }
     }
@@ -93,20 +95,21 @@ impl Handle {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose_as(&self, request: Request, command: Command) -> Result<Reply, ProposeError> {
-        let ended = || ProposeError::Stopped("it has no Raft log, or its agent is shutting down".into());
+    pub async fn propose_as(&self, request: ProposalId, command: Command) -> Result<Reply, ProposeError> {
+        let stopped = || ProposeError::Stopped("it has no Raft log, or its agent is shutting down".into());
         let (reply, outcome) = oneshot::channel();
-        let ask = Ask { proposal: Proposal { request, command }, reply };
+        let proposal_request = ProposalRequest { proposal: Proposal { request, command }, reply };
         let exchange = async {
-            self.asks.send(ask).await.map_err(|_| ended())?;
-            outcome.await.map_err(|_| ended())?
+            self.proposals.send(proposal_request).await.map_err(|_| stopped())?;
+            outcome.await.map_err(|_| stopped())?
         };
         // Wait a little longer than the driver, which can report a more precise reason.
-        match timeout(PROPOSE_MAX + Duration::from_secs(1), exchange).await {
-            Ok(answer) => Ok(answer??),
-            Err(_) => {
-                Err(ProposeError::NoQuorum { waited: PROPOSE_MAX, reason: "this node is too busy".into() })
-            }
+        match timeout(PROPOSE_TIMEOUT + Duration::from_secs(1), exchange).await {
+            Ok(result) => Ok(result??),
+            Err(_) => Err(ProposeError::NoQuorum {
+                waited: PROPOSE_TIMEOUT,
+                reason: "this node is too busy".into(),
+            }),
         }
     }
 
@@ -115,19 +118,23 @@ impl Handle {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose_and_see(&self, request: Request, command: Command) -> Result<Reply, ProposeError> {
-        let answer = self.propose_as(request, command).await;
-        let stands_in_log = match &answer {
+    pub async fn propose_and_wait_applied(
+        &self,
+        request: ProposalId,
+        command: Command,
+    ) -> Result<Reply, ProposeError> {
+        let result = self.propose_as(request, command).await;
+        let is_committed = match &result {
             Ok(_) => true,
             Err(ProposeError::Refused(refused)) => !matches!(refused, Refused::NotAllowed | Refused::Late),
             Err(_) => false,
         };
-        if stands_in_log {
+        if is_committed {
             let mut state = self.state();
             // Return the outcome even if this node does not catch up in time.
-            let _ = timeout(PROPOSE_MAX, state.wait_for(|state| state.outcome(&request).is_some())).await;
+            let _ = timeout(PROPOSE_TIMEOUT, state.wait_for(|state| state.outcome(&request).is_some())).await;
         }
-        answer
+        result
     }
 
     /// Returns a receiver for this node's latest copy of the replicated state.
@@ -138,10 +145,10 @@ impl Handle {
 }
 
 /// How long a proposal waits for a quorum. It is longer than a leader election.
-pub const PROPOSE_MAX: Duration = Duration::from_secs(6);
+pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Maximum size of an encoded command. The log is not meant for bulk data.
 pub const COMMAND_BYTES_MAX: usize = 512 * 1024;
 
 /// Capacity of the driver's proposal queue. Further proposers wait.
-const ASKS_MAX: usize = 256;
+const PROPOSAL_QUEUE_CAPACITY: usize = 256;

@@ -7,45 +7,45 @@ use tokio::sync::{broadcast, mpsc, watch};
 use transport::NodeId;
 use transport::frame::{FrameReceiver, FrameSender};
 
-use super::driver::{self, Outlets};
+use super::connections::PeerConnections;
+use super::driver::{self, Outputs};
 use super::handle::{Handle, ProposeError};
-use super::lines::Lines;
-use super::membership::log_number;
-use super::raft::{Broken, Core, Pace, Status, founded};
-use super::request::{Proposal, Request};
-use super::rows::{Batch, Disk, Hard, Saved};
+use super::membership::raft_id;
+use super::raft::{ElectionTimeout, FatalError, RaftCore, Status, bootstrap_batch};
+use super::raft_types::{Batch, Disk, StoredHardState, StoredLog};
+use super::request::{Proposal, ProposalId};
+use super::serve::{self, ServerContext};
 use super::state::{Command, Reply, State};
 use super::storage::{Storage, StorageError};
-use super::talk::{self, Desk};
 use super::{follow, send};
 
 /// This node's participation in consensus. Clones share the same state.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct Participant {
     handle: Handle,
-    lines: Lines,
-    desk: Option<Desk>,
+    connections: PeerConnections,
+    server: Option<ServerContext>,
     /// The reason why this server has stopped, permanently or until its disk is writable again.
-    trouble: watch::Receiver<Option<String>>,
+    fault: watch::Receiver<Option<String>>,
 }
 
 /// The reason why a server's Raft log cannot be opened.
 #[derive(Debug, thiserror::Error)]
-pub enum PartError {
+pub enum ParticipantError {
     /// The log file cannot be accessed.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The content of the log is unusable.
     #[error(transparent)]
-    Broken(#[from] Broken),
+    Broken(#[from] FatalError),
 }
 
 /// Creates the Raft log of a cluster's first server, with the initial state.
 ///
 /// # Errors
 /// See [`ParticipantError`].
-pub fn found(log: &Path, id: NodeId, state: &State) -> Result<(), PartError> {
-    Storage::create(log, &founded(log_number(id), state)?)?;
+pub fn bootstrap_log(log: &Path, id: NodeId, state: &State) -> Result<(), ParticipantError> {
+    Storage::create(log, &bootstrap_batch(raft_id(id), state)?)?;
     Ok(())
 }
 
@@ -53,52 +53,52 @@ pub fn found(log: &Path, id: NodeId, state: &State) -> Result<(), PartError> {
 ///
 /// # Errors
 /// See [`ParticipantError`].
-pub fn join(log: &Path) -> Result<(), PartError> {
-    Storage::create(log, &Batch { hard: Some(Hard::default()), ..Batch::default() })?;
+pub fn create_empty_log(log: &Path) -> Result<(), ParticipantError> {
+    Storage::create(log, &Batch { hard_state: Some(StoredHardState::default()), ..Batch::default() })?;
     Ok(())
 }
 
-impl Part {
+impl Participant {
     /// Starts participating. `log` is the path of the Raft log if this node is a server. Must be called within a tokio
     /// runtime.
     ///
     /// A server whose log is unusable does not participate and reports why, but the node keeps running.
     #[must_use]
-    pub fn take(id: NodeId, log: Option<&Path>) -> Part {
+    pub fn start(id: NodeId, log: Option<&Path>) -> Participant {
         let Some(log) = log else {
-            let (handle, ends) = Handle::new(State::default());
-            let lines = Lines::default();
-            tokio::spawn(follow::run(ends, lines.clone()));
-            return Part { handle, lines, desk: None, trouble: watch::channel(None).1 };
+            let (handle, channels) = Handle::new(State::default());
+            let connections = PeerConnections::default();
+            tokio::spawn(follow::run(channels, connections.clone()));
+            return Participant { handle, connections, server: None, fault: watch::channel(None).1 };
         };
-        Part::serve(id, log).unwrap_or_else(|error| {
+        Participant::start_server(id, log).unwrap_or_else(|error| {
             tracing::error!("this Raft server cannot start: {error}");
             let (handle, _) = Handle::new(State::default());
-            let trouble = watch::channel(Some(error.to_string())).1;
-            Part { handle, lines: Lines::default(), desk: None, trouble }
+            let fault = watch::channel(Some(error.to_string())).1;
+            Participant { handle, connections: PeerConnections::default(), server: None, fault }
         })
     }
 
-    fn serve(id: NodeId, log: &Path) -> Result<Part, PartError> {
-        let (core, disk) = take_up(id, Storage::open(log)?)?;
-        let (handle, ends) = Handle::new(core.state().clone());
+    fn start_server(id: NodeId, log: &Path) -> Result<Participant, ParticipantError> {
+        let (core, disk) = open_core(id, Storage::open(log)?)?;
+        let (handle, channels) = Handle::new(core.state().clone());
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);
         let (messages, sending) = mpsc::channel(MESSAGES_MAX);
-        let (agreed, _) = broadcast::channel(AGREED_MAX);
-        let (told, trouble) = watch::channel(None);
-        let outlets = Outlets { messages, agreed: agreed.clone(), trouble: told };
-        let lines = Lines::default();
-        tokio::spawn(send::distribute(sending, lines.clone(), inputs.clone()));
+        let (committed, _) = broadcast::channel(FOLLOWER_LAG_MAX);
+        let (fault_sender, fault) = watch::channel(None);
+        let outputs = Outputs { messages, committed: committed.clone(), fault: fault_sender };
+        let connections = PeerConnections::default();
+        tokio::spawn(send::dispatch_messages(sending, connections.clone(), inputs.clone()));
         let path = log.to_owned();
         // After a failed write, treat any error in reopening the log as a disk failure.
-        let again = Box::new(move || {
-            let storage = Storage::open(&path).map_err(|error| Broken::Disk(error.to_string()))?;
-            take_up(id, storage).map_err(|error| Broken::Disk(error.to_string()))
+        let reopen = Box::new(move || {
+            let storage = Storage::open(&path).map_err(|error| FatalError::Disk(error.to_string()))?;
+            open_core(id, storage).map_err(|error| FatalError::Disk(error.to_string()))
         });
-        driver::spawn((core, disk), again, ends, queue, outlets)
-            .map_err(|error| Broken::Disk(error.to_string()))?;
-        let desk = Desk { handle: handle.clone(), inputs, agreed };
-        Ok(Part { handle, lines, desk: Some(desk), trouble })
+        driver::spawn((core, disk), reopen, channels, queue, outputs)
+            .map_err(|error| FatalError::Disk(error.to_string()))?;
+        let server = ServerContext { handle: handle.clone(), inputs, committed };
+        Ok(Participant { handle, connections, server: Some(server), fault })
     }
 
     /// Returns the handle for proposing commands and reading the state.
@@ -109,19 +109,19 @@ impl Part {
 
     /// Returns the connections that consensus uses.
     #[must_use]
-    pub fn lines(&self) -> &Lines {
-        &self.lines
+    pub fn connections(&self) -> &PeerConnections {
+        &self.connections
     }
 
     /// Serves a [`Channel::Cluster`](transport::channel::Channel) stream that node `from` has opened.
-    pub async fn converse(self, from: NodeId, sender: FrameSender, receiver: FrameReceiver) {
-        talk::serve(from, sender, receiver, self.desk).await;
+    pub async fn serve_stream(self, from: NodeId, sender: FrameSender, receiver: FrameReceiver) {
+        serve::serve(from, sender, receiver, self.server).await;
     }
 
     /// Returns the reason why this server has stopped, if it has.
     #[must_use]
-    pub fn trouble(&self) -> Option<String> {
-        self.trouble.borrow().clone()
+    pub fn fault(&self) -> Option<String> {
+        self.fault.borrow().clone()
     }
 
     /// Returns the Raft status, or `None` on a node that is not a server.
@@ -129,19 +129,19 @@ impl Part {
     /// # Errors
     /// Returns [`ProposeError::Stopped`] if this server no longer participates.
     pub async fn status(&self) -> Result<Option<Status>, ProposeError> {
-        if let Some(trouble) = self.trouble() {
-            return Err(ProposeError::Stopped(trouble));
+        if let Some(fault) = self.fault() {
+            return Err(ProposeError::Stopped(fault));
         }
-        let Some(desk) = &self.desk else { return Ok(None) };
+        let Some(server) = &self.server else { return Ok(None) };
         let stopped = || ProposeError::Stopped("see the agent's log".into());
-        desk.status().await.map(Some).ok_or_else(stopped)
+        server.status().await.map(Some).ok_or_else(stopped)
     }
 
     /// Waits until a retiring server has left the Raft configuration. Returns false on timeout. A node that is not a
     /// server cannot observe this and returns true.
-    pub async fn sees_out(&self, id: NodeId, limit: Duration) -> bool {
-        match &self.desk {
-            Some(desk) => desk.sees_out(id, limit).await,
+    pub async fn wait_until_removed(&self, id: NodeId, limit: Duration) -> bool {
+        match &self.server {
+            Some(server) => server.wait_until_deconfigured(id, limit).await,
             None => true,
         }
     }
@@ -150,14 +150,21 @@ impl Part {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose_elsewhere(&self, request: Request, command: Command) -> Result<Reply, ProposeError> {
+    pub async fn propose_elsewhere(
+        &self,
+        request: ProposalId,
+        command: Command,
+    ) -> Result<Reply, ProposeError> {
         let proposal = Proposal { request, command };
-        Ok(follow::bring(&proposal, &self.lines, &self.handle.state()).await??)
+        Ok(follow::forward_proposal(&proposal, &self.connections, &self.handle.state()).await??)
     }
 }
 
-fn take_up(id: NodeId, (disk, saved): (Storage, Saved)) -> Result<(Core, Box<dyn Disk + Send>), Broken> {
-    let core = Core::open(log_number(id), &saved, Pace::default())?;
+fn open_core(
+    id: NodeId,
+    (disk, saved): (Storage, StoredLog),
+) -> Result<(RaftCore, Box<dyn Disk + Send>), FatalError> {
+    let core = RaftCore::open(raft_id(id), &saved, ElectionTimeout::default())?;
     Ok((core, Box::new(disk)))
 }
 
@@ -168,4 +175,4 @@ const INPUTS_MAX: usize = 1024;
 const MESSAGES_MAX: usize = 1024;
 
 /// Number of entries by which a following node may lag before it needs a full snapshot.
-const AGREED_MAX: usize = 1024;
+const FOLLOWER_LAG_MAX: usize = 1024;

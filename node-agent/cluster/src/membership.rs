@@ -9,7 +9,7 @@ use transport::NodeId;
 use transport::identity::TokenRecord;
 
 use crate::MEMBERS_MAX;
-pub use rotation::{Rotation, Step};
+pub use rotation::{Rotation, RotationStep};
 
 /// A node's role in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub struct Membership {
     tokens: BTreeMap<[u8; 4], Token>,
     /// IDs of removed nodes. An ID derives from a key and is never readmitted, so a removed node can rejoin only with a
     /// new key.
-    gone: BTreeSet<NodeId>,
+    removed: BTreeSet<NodeId>,
     /// The latest CA rotation; `None` if the first CA has never been replaced.
     rotation: Option<Rotation>,
 }
@@ -68,8 +68,8 @@ impl Membership {
 
     /// Returns the IDs of the permanently removed nodes.
     #[must_use]
-    pub fn gone(&self) -> &BTreeSet<NodeId> {
-        &self.gone
+    pub fn removed(&self) -> &BTreeSet<NodeId> {
+        &self.removed
     }
 
     /// Returns the latest rotation of the cluster's CA.
@@ -85,35 +85,35 @@ impl Membership {
 
     /// Looks up a node by name.
     #[must_use]
-    pub fn named(&self, name: &str) -> Option<(NodeId, &Node)> {
+    pub fn by_name(&self, name: &str) -> Option<(NodeId, &Node)> {
         self.nodes.iter().find(|(_, node)| node.name == name).map(|(id, node)| (*id, node))
     }
 
     pub(super) fn apply(&mut self, command: Command) -> Result<(), Refused> {
         match command {
-            Command::Found { nodes, tokens } => self.found(nodes, tokens),
+            Command::Bootstrap { nodes, tokens } => self.bootstrap(nodes, tokens),
             Command::AddToken { now_s, token } => self.add_token(now_s, token),
             Command::RevokeToken { id } => self.tokens.remove(&id).map(drop).ok_or(Refused::UnknownToken),
             Command::Admit { token, id, name } => self.admit(token, id, name),
-            Command::Listen { id, addr } => {
+            Command::SetAddress { id, addr } => {
                 self.nodes.get_mut(&id).ok_or(Refused::UnknownNode)?.addr = Some(addr);
                 Ok(())
             }
             Command::Remove { id } => self.remove(id),
             Command::Retire { id } => self.retire(id),
             Command::Rotate { authority_pem } => self.rotate(authority_pem),
-            Command::Follow { id, number, step } => {
+            Command::ConfirmRotationStep { id, number, step } => {
                 let rotation = self.rotation.as_mut();
-                rotation.into_iter().for_each(|rotation| rotation.follow(id, number, step));
-                self.go_on_rotating();
+                rotation.into_iter().for_each(|rotation| rotation.confirm(id, number, step));
+                self.advance_rotation();
                 Ok(())
             }
         }
     }
 
-    fn found(&mut self, nodes: Vec<(NodeId, Node)>, tokens: Vec<Token>) -> Result<(), Refused> {
+    fn bootstrap(&mut self, nodes: Vec<(NodeId, Node)>, tokens: Vec<Token>) -> Result<(), Refused> {
         if !self.nodes.is_empty() {
-            return Err(Refused::Founded);
+            return Err(Refused::AlreadyBootstrapped);
         }
         self.nodes = nodes.into_iter().take(NODES_MAX).collect();
         self.tokens = tokens.into_iter().take(TOKENS_MAX).map(|token| (token.record.id, token)).collect();
@@ -121,7 +121,9 @@ impl Membership {
     }
 
     fn add_token(&mut self, now_s: u64, token: Token) -> Result<(), Refused> {
-        self.tokens.retain(|_, known| now_s < known.record.expires_s.saturating_add(KEPT_AFTER_END_S));
+        self.tokens.retain(|_, existing| {
+            now_s < existing.record.expires_s.saturating_add(EXPIRED_TOKEN_RETENTION_S)
+        });
         if self.tokens.len() >= TOKENS_MAX {
             return Err(Refused::TooManyTokens);
         }
@@ -138,8 +140,8 @@ impl Membership {
             return Err(Refused::NameTaken(name));
         }
         let number = node_number(id);
-        if self.nodes.keys().chain(&self.gone).any(|known| node_number(*known) == number) {
-            return Err(Refused::Gone);
+        if self.nodes.keys().chain(&self.removed).any(|existing| node_number(*existing) == number) {
+            return Err(Refused::KeyNotUsable);
         }
         if self.nodes.len() >= NODES_MAX {
             return Err(Refused::TooManyNodes);
@@ -166,26 +168,26 @@ impl Membership {
             }
             // An unknown node is still recorded as removed: it may hold a certificate if the log was restored from a
             // backup older than its admission.
-            None if self.gone.contains(&id) => return Err(Refused::UnknownNode),
+            None if self.removed.contains(&id) => return Err(Refused::UnknownNode),
             _ => {}
         }
         self.nodes.remove(&id);
-        self.gone.insert(id);
-        self.go_on_rotating();
+        self.removed.insert(id);
+        self.advance_rotation();
         Ok(())
     }
 
     fn rotate(&mut self, authority_pem: String) -> Result<(), Refused> {
-        if self.rotation.as_ref().is_some_and(|rotation| !rotation.is_over()) {
+        if self.rotation.as_ref().is_some_and(|rotation| !rotation.is_complete()) {
             return Err(Refused::Rotating);
         }
-        self.rotation = Some(Rotation::after(self.rotation.take(), authority_pem));
+        self.rotation = Some(Rotation::start(self.rotation.take(), authority_pem));
         Ok(())
     }
 
-    fn go_on_rotating(&mut self) {
+    fn advance_rotation(&mut self) {
         let Some(rotation) = &mut self.rotation else { return };
-        if rotation.go_on(self.nodes.keys()) && rotation.step == Step::Show {
+        if rotation.advance(self.nodes.keys()) && rotation.step == RotationStep::Show {
             // Drop unused tokens: they name the old CA, whose certificates no node will present any more.
             self.tokens.retain(|_, token| token.record.used);
         }
@@ -194,7 +196,7 @@ impl Membership {
 
 /// Returns a server's Raft ID. It derives from the node's key, so it is never reused.
 #[must_use]
-pub fn log_number(id: NodeId) -> u64 {
+pub fn raft_id(id: NodeId) -> u64 {
     let mut first = [0; 8];
     first.copy_from_slice(&id.0[..8]);
     // Raft uses zero to mean "no node".
@@ -216,7 +218,7 @@ pub const TOKENS_MAX: usize = 1024;
 pub const NODES_MAX: usize = MEMBERS_MAX + 1;
 
 /// How long an expired token is kept, so that its user gets "expired" and not "unknown".
-const KEPT_AFTER_END_S: u64 = 24 * 3600;
+const EXPIRED_TOKEN_RETENTION_S: u64 = 24 * 3600;
 
 mod command;
 mod rotation;

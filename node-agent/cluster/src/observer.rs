@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::raft::{Agreed, Core, Out};
-use super::request::{Proposal, Request};
+use super::raft::{CommittedEntry, RaftCore, RaftOutput};
+use super::request::{Proposal, ProposalId};
 use super::state::Outcome;
 
 /// The Raft history observed so far.
@@ -12,7 +12,7 @@ use super::state::Outcome;
 pub struct Observer {
     leaders: BTreeMap<u64, u64>,
     history: BTreeMap<u64, Option<Proposal>>,
-    outcomes: BTreeMap<Request, Outcome>,
+    outcomes: BTreeMap<ProposalId, Outcome>,
     /// The applied index of each server.
     applied: BTreeMap<u64, u64>,
 }
@@ -20,7 +20,7 @@ pub struct Observer {
 impl Observer {
     /// Returns the outcome of each committed request.
     #[must_use]
-    pub fn outcomes(&self) -> &BTreeMap<Request, Outcome> {
+    pub fn outcomes(&self) -> &BTreeMap<ProposalId, Outcome> {
         &self.outcomes
     }
 
@@ -31,7 +31,7 @@ impl Observer {
     }
 
     /// Registers a server that has started from the state on its disk.
-    pub fn begins(&mut self, id: u64, core: &Core) {
+    pub fn on_start(&mut self, id: u64, core: &RaftCore) {
         self.applied.insert(id, core.state().applied());
     }
 
@@ -39,39 +39,45 @@ impl Observer {
     ///
     /// # Errors
     /// Returns a description of the violated invariant.
-    pub fn look(&mut self, id: u64, core: &Core, out: &Out) -> Result<(), String> {
+    pub fn check_output(&mut self, id: u64, core: &RaftCore, out: &RaftOutput) -> Result<(), String> {
         let term = core.status().term;
-        if core.leads()
+        if core.is_leader()
             && let other = *self.leaders.entry(term).or_insert(id)
             && other != id
         {
             return Err(format!("servers {other} and {id} are both leader in term {term}"));
         }
-        let (now, known) = (core.state().applied(), self.applied.entry(id).or_default());
-        if now < *known {
-            return Err(format!("the applied index of server {id} went back from {known} to {now}"));
+        let (applied_now, previous) = (core.state().applied(), self.applied.entry(id).or_default());
+        if applied_now < *previous {
+            return Err(format!(
+                "the applied index of server {id} went back from {previous} to {applied_now}"
+            ));
         }
-        if out.replaced {
-            *known = now.saturating_sub(out.agreed.len() as u64);
+        if out.snapshot_installed {
+            *previous = applied_now.saturating_sub(out.committed.len() as u64);
         }
-        let expected = *known + 1..=now;
-        *known = now;
-        if !out.agreed.iter().map(|agreed| agreed.index).eq(expected.clone()) {
-            return Err(format!("server {id} applied {expected:?} but reported {:?}", out.agreed));
+        let expected = *previous + 1..=applied_now;
+        *previous = applied_now;
+        if !out.committed.iter().map(|entry| entry.index).eq(expected.clone()) {
+            return Err(format!("server {id} applied {expected:?} but reported {:?}", out.committed));
         }
-        out.agreed.iter().try_for_each(|agreed| self.compare(id, agreed))
+        out.committed.iter().try_for_each(|entry| self.compare(id, entry))
     }
 
-    fn compare(&mut self, id: u64, agreed: &Agreed) -> Result<(), String> {
-        let Agreed { index, proposal, outcome } = agreed;
-        let known = self.history.entry(*index).or_insert_with(|| proposal.clone());
-        if known != proposal {
-            return Err(format!("server {id} has a conflicting entry {index}: {proposal:?} instead of {known:?}"));
+    fn compare(&mut self, id: u64, entry: &CommittedEntry) -> Result<(), String> {
+        let CommittedEntry { index, proposal, outcome } = entry;
+        let previous = self.history.entry(*index).or_insert_with(|| proposal.clone());
+        if previous != proposal {
+            return Err(format!(
+                "server {id} has a conflicting entry {index}: {proposal:?} instead of {previous:?}"
+            ));
         }
         let Some((request, outcome)) = outcome else { return Ok(()) };
-        let known = self.outcomes.entry(*request).or_insert_with(|| outcome.clone());
-        if known != outcome {
-            return Err(format!("{request:?} had the outcome {outcome:?} at server {id}, but {known:?} earlier"));
+        let previous = self.outcomes.entry(*request).or_insert_with(|| outcome.clone());
+        if previous != outcome {
+            return Err(format!(
+                "{request:?} had the outcome {outcome:?} at server {id}, but {previous:?} earlier"
+            ));
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use transport::NodeId;
 
 use super::drain::{self, Drains};
 use super::membership::{self, Membership, Node, Role, Token};
-use super::request::{Proposal, Recent, Request, Seen};
+use super::request::{DedupResult, Proposal, ProposalId, RecentOutcomes};
 use crate::queue::{self, Queue};
 
 /// The replicated state: the result of the first [`State::applied`] entries of the Raft log, identical on every node.
@@ -19,7 +19,7 @@ pub struct State {
     /// The job queue.
     pub queue: Queue,
     applied: u64,
-    recent: Recent,
+    recent: RecentOutcomes,
 }
 
 /// A change to the replicated state, with one variant per module.
@@ -65,12 +65,12 @@ pub type Outcome = Result<Reply, Refused>;
 impl State {
     /// Returns the initial state of a cluster with the given nodes (including its servers) and join tokens.
     #[must_use]
-    pub fn founded(nodes: Vec<(NodeId, Node)>, tokens: Vec<Token>) -> State {
+    pub fn bootstrap(nodes: Vec<(NodeId, Node)>, tokens: Vec<Token>) -> State {
         let mut state = State::default();
-        let command = Command::Membership(membership::Command::Found { nodes, tokens });
-        let founding = Proposal { request: Request::numbered(0, 0), command };
+        let command = Command::Membership(membership::Command::Bootstrap { nodes, tokens });
+        let first_proposal = Proposal { request: ProposalId::from_number(0, 0), command };
         // The first command cannot be rejected, because there are no nodes yet.
-        let _ = state.apply(1, founding);
+        let _ = state.apply(1, first_proposal);
         state
     }
 
@@ -86,10 +86,10 @@ impl State {
     /// Returns the reason if the command is rejected; the state is then unchanged.
     pub fn apply(&mut self, index: u64, Proposal { request, command }: Proposal) -> Outcome {
         self.skip_to(index);
-        let outcome = match self.recent.seen(index, &request) {
-            Seen::Applied(outcome) => return outcome,
-            Seen::Late => return Err(Refused::Late),
-            Seen::Never => self.change(command),
+        let outcome = match self.recent.lookup(index, &request) {
+            DedupResult::Applied(outcome) => return outcome,
+            DedupResult::TooOld => return Err(Refused::Late),
+            DedupResult::New => self.execute_command(command),
         };
         self.recent.remember(index, request, outcome.clone());
         outcome
@@ -112,29 +112,29 @@ impl State {
         node.role == Role::Server
             || match command {
                 Command::Membership(
-                    membership::Command::Listen { id, .. }
+                    membership::Command::SetAddress { id, .. }
                     | membership::Command::Remove { id }
                     | membership::Command::Retire { id }
-                    | membership::Command::Follow { id, .. },
+                    | membership::Command::ConfirmRotationStep { id, .. },
                 ) => *id == from,
                 Command::Membership(_) => false,
                 Command::Drain(drain::Command::Start { node, .. } | drain::Command::Stop { node }) => {
                     *node == from
                 }
-                Command::Queue(command) => self.queue.is_business_of(from, &node.name, command),
+                Command::Queue(command) => self.queue.may_propose(from, &node.name, command),
             }
     }
 
     /// Returns the result of a proposal, if it is still within the deduplication window.
     #[must_use]
-    pub fn outcome(&self, request: &Request) -> Option<Outcome> {
-        match self.recent.seen(0, request) {
-            Seen::Applied(outcome) => Some(outcome),
-            Seen::Never | Seen::Late => None,
+    pub fn outcome(&self, request: &ProposalId) -> Option<Outcome> {
+        match self.recent.lookup(0, request) {
+            DedupResult::Applied(outcome) => Some(outcome),
+            DedupResult::New | DedupResult::TooOld => None,
         }
     }
 
-    fn change(&mut self, command: Command) -> Outcome {
+    fn execute_command(&mut self, command: Command) -> Outcome {
         match command {
             Command::Membership(command) => {
                 let removed = match &command {
@@ -143,7 +143,7 @@ impl State {
                 };
                 self.membership.apply(command).map_err(Refused::Membership)?;
                 if let Some(id) = removed {
-                    self.drains.forget(id);
+                    self.drains.remove(id);
                     self.queue.lose_node(id);
                 }
                 Ok(Reply::Done)
@@ -154,7 +154,9 @@ impl State {
             }
             // A leader keeps running briefly after its removal. If it took a task then, the task's result would never
             // be reported.
-            Command::Queue(queue::Command::Take { node, .. }) if self.membership.gone().contains(&node) => {
+            Command::Queue(queue::Command::Take { node, .. })
+                if self.membership.removed().contains(&node) =>
+            {
                 Err(Refused::Membership(membership::Refused::UnknownNode))
             }
             Command::Queue(command) => self.queue.apply(command).map(Reply::Queue).map_err(Refused::Queue),

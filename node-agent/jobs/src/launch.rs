@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{Bytes, End, Job, Owner, ProgramSpec, Setting, TaskId};
+use cluster::queue::{AttemptEnd, Bytes, ExecEnvironment, Job, Owner, ProgramSpec, TaskId};
 use machine::exit::{ExitCode, Failure};
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ pub struct Launch {
     /// The program and its arguments.
     pub command: Vec<Bytes>,
     /// Working directory, environment, standard streams and limits.
-    pub setting: Setting,
+    pub setting: ExecEnvironment,
     /// Maximum run time of the attempt.
     pub time_limit_ms: Option<u64>,
     /// Path of the agent's socket, for notifying it when the attempt starts or ends.
@@ -32,7 +32,7 @@ pub struct Launch {
 impl Launch {
     /// Builds the launch description for attempt `attempt` of task `index` of `job`.
     #[must_use]
-    pub fn of(job: &Job, index: u32, attempt: u32, agent: &Path, wardens: &Path) -> Launch {
+    pub fn for_attempt(job: &Job, index: u32, attempt: u32, agent: &Path, wardens: &Path) -> Launch {
         let spec = &job.spec;
         let task = TaskId { job: job.id, index };
         let command = match &spec.program {
@@ -53,7 +53,7 @@ impl Launch {
             env.push((INDEX_VARIABLE.into(), index.to_string().into()));
         }
         for path in [&mut setting.stdin, &mut setting.stdout, &mut setting.stderr].into_iter().flatten() {
-            *path = fill(path, task);
+            *path = expand_placeholders(path, task);
         }
         Launch {
             task,
@@ -71,40 +71,41 @@ impl Launch {
 
 /// Converts a failure to start into the result that the queue stores.
 #[must_use]
-pub fn not_started(failure: &Failure) -> End {
+pub fn not_started(failure: &Failure) -> AttemptEnd {
     let code = match failure.code {
         ExitCode::NotExecutable | ExitCode::CommandNotFound => failure.code as u8,
         _ => ExitCode::NotStarted as u8,
     };
     let reason = format!("{}: {}", failure.what, failure.why.join("; "));
-    End::NotStarted { code, reason: reason.chars().take(REASON_CHARS_MAX).collect() }
+    AttemptEnd::NotStarted { code, reason: reason.chars().take(REASON_CHARS_MAX).collect() }
 }
 
 /// Returns whether a file name with placeholders expands to a different name for each task of an array.
 #[must_use]
 pub fn differs_by_task(path: &[u8]) -> bool {
-    fill(path, TaskId { job: 0, index: 0 }) != fill(path, TaskId { job: 0, index: 1 })
+    expand_placeholders(path, TaskId { job: 0, index: 0 })
+        != expand_placeholders(path, TaskId { job: 0, index: 1 })
 }
 
 /// Expands `%j` to the job number and `%a` to the array index, as Slurm does.
 #[must_use]
-pub fn fill(path: &[u8], task: TaskId) -> Bytes {
-    let mut filled = Vec::with_capacity(path.len());
+pub fn expand_placeholders(path: &[u8], task: TaskId) -> Bytes {
+    let mut expanded = Vec::with_capacity(path.len());
     let mut rest = path;
     while let Some((&byte, after)) = rest.split_first() {
         match (byte, after.first()) {
-            (b'%', Some(b'j')) => filled.extend(task.job.to_string().bytes()),
-            (b'%', Some(b'a')) => filled.extend(task.index.to_string().bytes()),
-            (b'%', Some(b'%')) => filled.push(b'%'),
+            (b'%', Some(b'j')) => expanded.extend(task.job.to_string().bytes()),
+            (b'%', Some(b'a')) => expanded.extend(task.index.to_string().bytes()),
+            (b'%', Some(b'%')) => expanded.push(b'%'),
             _ => {
-                filled.push(byte);
+                expanded.push(byte);
                 rest = after;
                 continue;
             }
         }
         rest = &after[1..];
     }
-    filled
+    expanded
 }
 
 /// Environment variable that holds the job number.
@@ -127,12 +128,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_files_are_filled_in() {
+    fn placeholders_in_file_names_are_expanded() {
         let task = TaskId { job: 71, index: 3 };
         for (pattern, name) in
             [("out", "out"), ("%j/%a.txt", "71/3.txt"), ("100%%", "100%"), ("%x%", "%x%"), ("", "")]
         {
-            assert_eq!(fill(pattern.as_bytes(), task), name.as_bytes(), "{pattern}");
+            assert_eq!(expand_placeholders(pattern.as_bytes(), task), name.as_bytes(), "{pattern}");
         }
     }
 }

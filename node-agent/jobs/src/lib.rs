@@ -11,19 +11,19 @@
 use cluster::queue::Command;
 use cluster::{Command as ClusterCommand, Handle, ProposeError};
 
+pub mod capacity;
 pub mod launch;
 pub mod limits;
 pub mod output;
 pub mod parent;
 pub mod program;
 pub mod quota;
+pub mod reconcile;
 pub mod record;
-pub mod room;
 pub mod share;
 pub mod signal;
 pub mod start;
 pub mod step;
-pub mod tend;
 pub mod tree;
 
 /// Proposes a queue command and waits until this node has applied it.
@@ -31,6 +31,6 @@ pub mod tree;
 /// # Errors
 /// Returns the errors of [`Handle::propose_and_wait_applied`].
 pub async fn propose(handle: &Handle, command: Command) -> Result<(), ProposeError> {
-    let request = handle.request().await?;
-    handle.propose_and_see(request, ClusterCommand::Queue(command)).await.map(drop)
+    let request = handle.new_request_id().await?;
+    handle.propose_and_wait_applied(request, ClusterCommand::Queue(command)).await.map(drop)
 }

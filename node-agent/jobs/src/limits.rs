@@ -8,7 +8,7 @@ use rustix::process::{Resource, Rlimit};
 
 /// Returns the resource limits of a process that can be read.
 #[must_use]
-pub fn of(pid: u32) -> Vec<ResourceLimit> {
+pub fn read(pid: u32) -> Vec<ResourceLimit> {
     parse(&fs::read_to_string(format!("/proc/{pid}/limits")).unwrap_or_default())
 }
 
@@ -33,14 +33,14 @@ pub(super) fn set(limit: &ResourceLimit) -> io::Result<()> {
     };
     match rustix::process::setrlimit(*resource, Rlimit { current: limit.soft, maximum: limit.hard }) {
         Err(rustix::io::Errno::PERM) => {
-            let most = rustix::process::getrlimit(*resource).maximum;
-            let current = match (limit.soft, most) {
-                (Some(soft), Some(most)) => Some(soft.min(most)),
-                (soft, most) => soft.or(most),
+            let hard_limit = rustix::process::getrlimit(*resource).maximum;
+            let current = match (limit.soft, hard_limit) {
+                (Some(soft), Some(hard_limit)) => Some(soft.min(hard_limit)),
+                (soft, hard_limit) => soft.or(hard_limit),
             };
-            Ok(rustix::process::setrlimit(*resource, Rlimit { current, maximum: most })?)
+            Ok(rustix::process::setrlimit(*resource, Rlimit { current, maximum: hard_limit })?)
         }
-        done => Ok(done?),
+        result => Ok(result?),
     }
 }
 
@@ -69,12 +69,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_those_of_the_kernel() {
-        let own = of(std::process::id());
+    fn parsed_limits_match_getrlimit() {
+        let own = read(std::process::id());
         assert_eq!(own.len(), RESOURCES.len(), "{own:?}");
         for (limit, (resource, name)) in own.iter().zip(RESOURCES) {
-            let known = rustix::process::getrlimit(resource);
-            assert_eq!((limit.soft, limit.hard), (known.current, known.maximum), "{name}");
+            let actual = rustix::process::getrlimit(resource);
+            assert_eq!((limit.soft, limit.hard), (actual.current, actual.maximum), "{name}");
         }
     }
 }

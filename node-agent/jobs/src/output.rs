@@ -39,7 +39,7 @@ impl Stream {
 
     /// Returns the offset of the first byte that was not discarded.
     fn first_kept(self, dir: &Path) -> io::Result<u64> {
-        match fs::read_link(self.file(dir, FIRST_KEPT)) {
+        match fs::read_link(self.file(dir, FIRST_KEPT_EXTENSION)) {
             Ok(number) => number.to_string_lossy().parse().map_err(io::Error::other),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
             Err(error) => Err(error),
@@ -49,7 +49,7 @@ impl Stream {
 
 /// Writes one output stream to its files.
 #[derive(Debug)]
-pub struct Keeper {
+pub struct OutputWriter {
     dir: PathBuf,
     stream: Stream,
     end: u64,
@@ -58,23 +58,23 @@ pub struct Keeper {
     dropped_bytes: u64,
 }
 
-impl Keeper {
+impl OutputWriter {
     /// Creates a writer for a job that has no output yet.
     #[must_use]
-    pub fn new(dir: &Path, stream: Stream) -> Keeper {
-        Keeper { dir: dir.to_owned(), stream, end: 0, file: None, dropped_bytes: 0 }
+    pub fn new(dir: &Path, stream: Stream) -> OutputWriter {
+        OutputWriter { dir: dir.to_owned(), stream, end: 0, file: None, dropped_bytes: 0 }
     }
 
     /// Appends output of the job. It never waits for a full disk: data that cannot be written is dropped.
-    pub fn keep(&mut self, mut bytes: &[u8]) {
+    pub fn write(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let room = FILE_BYTES - self.end % FILE_BYTES;
-            let (now, rest) = bytes.split_at(bytes.len().min(usize::try_from(room).unwrap_or(usize::MAX)));
-            match self.append(now) {
-                Ok(()) => self.end += now.len() as u64,
+            let space = FILE_BYTES - self.end % FILE_BYTES;
+            let (head, rest) = bytes.split_at(bytes.len().min(usize::try_from(space).unwrap_or(usize::MAX)));
+            match self.append(head) {
+                Ok(()) => self.end += head.len() as u64,
                 Err(error) => {
-                    tracing::warn!("dropped {} bytes of job output: {error}", now.len());
-                    self.dropped_bytes += now.len() as u64;
+                    tracing::warn!("dropped {} bytes of job output: {error}", head.len());
+                    self.dropped_bytes += head.len() as u64;
                     self.file = None;
                 }
             }
@@ -89,8 +89,8 @@ impl Keeper {
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let (number, at) = (self.end / FILE_BYTES, self.end % FILE_BYTES);
-        if at == 0 {
+        let (number, file_offset) = (self.end / FILE_BYTES, self.end % FILE_BYTES);
+        if file_offset == 0 {
             if let Some(old) = number.checked_sub(FILES_KEPT) {
                 // The file may already have been removed.
                 let _ = fs::remove_file(self.stream.file(&self.dir, old));
@@ -103,33 +103,33 @@ impl Keeper {
                 let path = self.stream.file(&self.dir, number);
                 let mut options = OpenOptions::new();
                 let mut file = options.write(true).create(true).truncate(false).mode(0o600).open(path)?;
-                file.seek(SeekFrom::Start(at))?;
+                file.seek(SeekFrom::Start(file_offset))?;
                 empty.insert(file)
             }
         };
-        if is_scarce(file)? {
+        if is_disk_nearly_full(file)? {
             return Err(io::ErrorKind::StorageFull.into());
         }
         file.write_all(bytes).inspect_err(|_| {
             // Truncate a partial write, so that readers do not mistake it for output.
-            let _ = file.set_len(at);
+            let _ = file.set_len(file_offset);
         })
     }
 }
 
 /// Returns whether the disk is down to the reserve that the node itself needs, for example for the Raft log.
-fn is_scarce(file: &File) -> io::Result<bool> {
+fn is_disk_nearly_full(file: &File) -> io::Result<bool> {
     let disk = rustix::fs::fstatvfs(file)?;
     Ok(disk.f_bavail < reserved_blocks(disk.f_blocks, disk.f_frsize))
 }
 
 fn reserved_blocks(blocks: u64, block_bytes: u64) -> u64 {
-    (blocks / RESERVE_PART).min(RESERVE_BYTES_MAX / block_bytes.max(1))
+    (blocks / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX / block_bytes.max(1))
 }
 
 /// A chunk of a job's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Piece {
+pub struct OutputChunk {
     /// Offset of the first byte. It is greater than the requested offset if that data was discarded.
     pub offset: u64,
     /// The data; empty if there is no more output yet.
@@ -141,7 +141,7 @@ pub struct Piece {
 ///
 /// # Errors
 /// Fails if a file cannot be read.
-pub fn read(dir: &Path, stream: Stream, offset: u64) -> io::Result<Piece> {
+pub fn read(dir: &Path, stream: Stream, offset: u64) -> io::Result<OutputChunk> {
     loop {
         let first = stream.first_kept(dir)?;
         match read_files(dir, stream, offset.max(first)) {
@@ -149,31 +149,31 @@ pub fn read(dir: &Path, stream: Stream, offset: u64) -> io::Result<Piece> {
             _ if stream.first_kept(dir)? != first => {}
             // Retry, because the parent removed its oldest file after the files were listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            read => return read.map(|piece| Piece { offset: piece.offset.max(first), ..piece }),
+            read => return read.map(|chunk| OutputChunk { offset: chunk.offset.max(first), ..chunk }),
         }
     }
 }
 
-fn read_files(dir: &Path, stream: Stream, offset: u64) -> io::Result<Piece> {
+fn read_files(dir: &Path, stream: Stream, offset: u64) -> io::Result<OutputChunk> {
     let wanted = offset / FILE_BYTES;
-    let numbers = numbers(dir, stream);
+    let numbers = file_numbers(dir, stream);
     let Some(number) = numbers.iter().copied().find(|number| *number >= wanted) else {
         let end = match numbers.last() {
             None => 0,
             Some(last) => last * FILE_BYTES + stream.file(dir, *last).metadata()?.len(),
         };
-        return Ok(Piece { offset: offset.min(end), bytes: Vec::new() });
+        return Ok(OutputChunk { offset: offset.min(end), bytes: Vec::new() });
     };
     let start = if number == wanted { offset } else { number * FILE_BYTES };
     let mut file = File::open(stream.file(dir, number))?;
     file.seek(SeekFrom::Start(start % FILE_BYTES))?;
     let mut bytes = Vec::new();
-    file.take(PIECE_BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(Piece { offset: start, bytes })
+    file.take(CHUNK_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(OutputChunk { offset: start, bytes })
 }
 
 /// Returns the sorted numbers of a stream's existing files.
-fn numbers(dir: &Path, stream: Stream) -> Vec<u64> {
+fn file_numbers(dir: &Path, stream: Stream) -> Vec<u64> {
     let first = stream.file(dir, 0);
     let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let files = entries.filter(|path| path.file_stem() == first.file_stem());
@@ -184,7 +184,7 @@ fn numbers(dir: &Path, stream: Stream) -> Vec<u64> {
 }
 
 /// Extension of the symlink that holds the first valid offset.
-const FIRST_KEPT: &str = "first";
+const FIRST_KEPT_EXTENSION: &str = "first";
 
 /// Size of one output file.
 pub const FILE_BYTES: u64 = 8 << 20;
@@ -193,84 +193,87 @@ pub const FILE_BYTES: u64 = 8 << 20;
 pub const FILES_KEPT: u64 = 4;
 
 /// Output leaves one in this many disk blocks free, up to [`RESERVE_BYTES_MAX`].
-const RESERVE_PART: u64 = 20;
+const RESERVE_DIVISOR: u64 = 20;
 
 const RESERVE_BYTES_MAX: u64 = 512 << 20;
 
 /// Maximum size of a chunk returned by one read.
-pub const PIECE_BYTES_MAX: u64 = 256 << 10;
+pub const CHUNK_BYTES_MAX: u64 = 256 << 10;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_piece_fits_a_message() {
-        let bytes = vec![7; usize::try_from(PIECE_BYTES_MAX).unwrap()];
-        transport::wire::check(&Piece { offset: 0, bytes }).unwrap();
+    fn the_largest_chunk_fits_in_a_message() {
+        let bytes = vec![7; usize::try_from(CHUNK_BYTES_MAX).unwrap()];
+        transport::wire::check(&OutputChunk { offset: 0, bytes }).unwrap();
     }
 
-    fn whole(dir: &Path, mut offset: u64) -> (u64, Vec<u8>) {
+    fn read_all(dir: &Path, mut offset: u64) -> (u64, Vec<u8>) {
         let first = read(dir, Stream::Out, offset).unwrap().offset;
         let mut all = Vec::new();
         loop {
-            let piece = read(dir, Stream::Out, offset).unwrap();
-            if piece.bytes.is_empty() {
+            let chunk = read(dir, Stream::Out, offset).unwrap();
+            if chunk.bytes.is_empty() {
                 return (first, all);
             }
-            offset = piece.offset + piece.bytes.len() as u64;
-            all.extend(piece.bytes);
+            offset = chunk.offset + chunk.bytes.len() as u64;
+            all.extend(chunk.bytes);
         }
     }
 
     #[test]
     fn output_is_kept_as_it_was_written() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(whole(dir.path(), 0), (0, vec![]));
-        let mut keeper = Keeper::new(dir.path(), Stream::Out);
+        assert_eq!(read_all(dir.path(), 0), (0, vec![]));
+        let mut writer = OutputWriter::new(dir.path(), Stream::Out);
         let mut expected = Vec::new();
         for number in 0..50_000_u32 {
             let line = format!("line {number}\n").into_bytes();
-            keeper.keep(&line);
+            writer.write(&line);
             expected.extend(line);
         }
-        assert_eq!(whole(dir.path(), 0), (0, expected.clone()));
-        assert_eq!(whole(dir.path(), 1234).1, expected[1234..]);
+        assert_eq!(read_all(dir.path(), 0), (0, expected.clone()));
+        assert_eq!(read_all(dir.path(), 1234).1, expected[1234..]);
         transport::wire::check(&read(dir.path(), Stream::Out, 0).unwrap()).unwrap();
-        assert_eq!(read(dir.path(), Stream::Err, 0).unwrap(), Piece::default());
+        assert_eq!(read(dir.path(), Stream::Err, 0).unwrap(), OutputChunk::default());
         let end = expected.len() as u64;
-        assert_eq!(read(dir.path(), Stream::Out, u64::MAX).unwrap(), Piece { offset: end, bytes: vec![] });
+        assert_eq!(
+            read(dir.path(), Stream::Out, u64::MAX).unwrap(),
+            OutputChunk { offset: end, bytes: vec![] }
+        );
     }
 
     #[test]
     fn output_is_discarded_while_it_is_written() {
         let dir = tempfile::tempdir().unwrap();
-        let mut keeper = Keeper::new(dir.path(), Stream::Out);
+        let mut writer = OutputWriter::new(dir.path(), Stream::Out);
         let mut end = 0;
         // Discard in the middle of a file, at its end, and across two files.
         for length in [100_001, FILE_BYTES - 100_005, FILE_BYTES + 50_000] {
-            keeper.keep(&vec![b'x'; usize::try_from(length).unwrap()]);
+            writer.write(&vec![b'x'; usize::try_from(length).unwrap()]);
             end += length;
             let freed: u64 = Segment::all(dir.path()).iter().map(|segment| segment.discard().unwrap()).sum();
             assert!(freed >= length - 8192, "{freed} of {length}");
-            assert_eq!(whole(dir.path(), 0), (end, vec![]));
-            assert_eq!(whole(dir.path(), u64::MAX), (end, vec![]));
-            keeper.keep(b"more");
-            assert_eq!(whole(dir.path(), 0), (end, b"more".to_vec()));
+            assert_eq!(read_all(dir.path(), 0), (end, vec![]));
+            assert_eq!(read_all(dir.path(), u64::MAX), (end, vec![]));
+            writer.write(b"more");
+            assert_eq!(read_all(dir.path(), 0), (end, b"more".to_vec()));
             end += 4;
         }
     }
 
     #[test]
-    fn the_oldest_goes_first_and_readers_are_told() {
+    fn the_oldest_file_is_removed_and_readers_see_the_gap() {
         let dir = tempfile::tempdir().unwrap();
-        let mut keeper = Keeper::new(dir.path(), Stream::Out);
+        let mut writer = OutputWriter::new(dir.path(), Stream::Out);
         let block = vec![b'x'; usize::try_from(FILE_BYTES).unwrap() / 2 + 1];
-        (0..2 * (FILES_KEPT + 2)).for_each(|_| keeper.keep(&block));
+        (0..2 * (FILES_KEPT + 2)).for_each(|_| writer.write(&block));
         let kept: u64 =
             fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().metadata().unwrap().len()).sum();
         assert!(kept <= FILES_KEPT * FILE_BYTES, "{kept}");
-        let (first, all) = whole(dir.path(), 0);
+        let (first, all) = read_all(dir.path(), 0);
         assert!(first > 0 && first.is_multiple_of(FILE_BYTES));
         assert_eq!(first + all.len() as u64, 2 * (FILES_KEPT + 2) * block.len() as u64);
     }
@@ -279,10 +282,10 @@ mod tests {
     fn a_stream_keeps_32_mib_and_then_drops_its_oldest_8() {
         let dir = tempfile::tempdir().unwrap();
         let first_kept = || read(dir.path(), Stream::Out, 0).unwrap().offset;
-        let mut keeper = Keeper::new(dir.path(), Stream::Out);
-        keeper.keep(&vec![b'x'; 32 << 20]);
-        assert_eq!((first_kept(), keeper.dropped_bytes()), (0, 0));
-        keeper.keep(b"x");
+        let mut writer = OutputWriter::new(dir.path(), Stream::Out);
+        writer.write(&vec![b'x'; 32 << 20]);
+        assert_eq!((first_kept(), writer.dropped_bytes()), (0, 0));
+        writer.write(b"x");
         assert_eq!(first_kept(), 8 << 20);
     }
 

@@ -14,8 +14,8 @@ use std::time::Duration;
 use cluster::queue::TaskId;
 use futures::future::join_all;
 use machine::exit::{ExitCode, Failure};
-use machine::losses::Inbox;
-use machine::{group, proc};
+use machine::losses::LossInbox;
+use machine::{cgroup, proc};
 use rustix::fs::Mode;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
@@ -24,12 +24,12 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::output::Keeper;
+use crate::output::OutputWriter;
 use crate::record::{Lock, Record, Status};
-use begin::{Program, start};
+use spawn::{RunningProgram, start};
 use supervise::Supervisor;
 
-mod begin;
+mod spawn;
 mod supervise;
 
 /// Supervises one attempt until it ends. `notify` prompts the agent at the given socket to check the task after each
@@ -38,56 +38,56 @@ mod supervise;
 /// # Errors
 /// Fails if the record cannot be read or the parent cannot be set up. The result of the attempt itself goes into the
 /// record.
-pub fn main(dir: &Path, tell: impl AsyncFn(&Path, TaskId)) -> Result<(), Failure> {
+pub fn main(dir: &Path, notify: impl AsyncFn(&Path, TaskId)) -> Result<(), Failure> {
     let failed = |error: io::Error| {
         Failure::new(ExitCode::Failed, format!("cannot supervise the job in {}", dir.display()), error)
     };
     rustix::process::umask(Mode::from_raw_mode(0o077));
-    let record = Record::at(dir.to_owned());
+    let record = Record::from_dir(dir.to_owned());
     let Some(lock) = record.lock().map_err(failed)? else { return Ok(()) };
     if record.started().map_err(failed)?.is_some() || record.status().map_err(failed)?.is_some() {
         return Ok(());
     }
-    let _outliving = group::outlive_agent(&record.launch().map_err(failed)?.wardens);
+    let _cgroup_guard = cgroup::leave_agent_cgroup(&record.launch().map_err(failed)?.wardens);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-    runtime.block_on(keep(&record, &lock, tell)).map_err(failed)
+    runtime.block_on(run_attempt(&record, &lock, notify)).map_err(failed)
 }
 
-async fn keep(record: &Record, lock: &Lock, tell: impl AsyncFn(&Path, TaskId)) -> io::Result<()> {
+async fn run_attempt(record: &Record, lock: &Lock, notify: impl AsyncFn(&Path, TaskId)) -> io::Result<()> {
     let launch = record.launch()?;
-    let tell_agent = async || {
-        let _ = timeout(TELL_MAX, tell(&launch.agent, launch.task)).await;
+    let notify_agent = async || {
+        let _ = timeout(NOTIFY_TIMEOUT, notify(&launch.agent, launch.task)).await;
     };
-    let signals = signals()?;
+    let signals = forwarded_signals()?;
     // Access the record through a descriptor: once it is removed, a job of another cluster may reuse its name.
     let dir = File::open(record.dir())?;
-    let own = Record::at(format!("/proc/self/fd/{}", dir.as_raw_fd()).into());
+    let pinned_record = Record::from_dir(format!("/proc/self/fd/{}", dir.as_raw_fd()).into());
     let parent = proc::process(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
-    let losses = Inbox::create(&launch.wardens, &parent)?;
+    let losses = LossInbox::create(&launch.wardens, &parent)?;
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     let exits = signal(SignalKind::child())?;
-    let Program { started, outputs, ends_at } = match start(record, lock, &launch, &parent).await? {
+    let RunningProgram { started, outputs, ends_at } = match start(record, lock, &launch, &parent).await? {
         Ok(program) => program,
         Err(end) => {
-            write_down(&own, lock, &Status::plain(end)).await;
-            tell_agent().await;
+            write_status_with_retry(&pinned_record, lock, &Status::from_end(end)).await;
+            notify_agent().await;
             return Ok(());
         }
     };
-    let mut supervisor = Supervisor::new(started, own.clone(), exits);
-    tell_agent().await;
+    let mut supervisor = Supervisor::new(started, pinned_record.clone(), exits);
+    notify_agent().await;
     let dropped = Arc::new(AtomicU64::new(0));
     let copies = outputs.map(|(output, stream)| {
-        let keeper = Keeper::new(own.dir(), stream);
-        tokio::spawn(copy(output, keeper, Arc::clone(&dropped)))
+        let writer = OutputWriter::new(pinned_record.dir(), stream);
+        tokio::spawn(copy_output(output, writer, Arc::clone(&dropped)))
     });
     let mut copies = join_all(copies);
     let end = supervisor.wait_for_program(ends_at, losses, signals).await;
     // The program's output is already in the pipes, but leftover processes may keep them open for a long time.
-    let is_drained = timeout(DRAIN_MAX, &mut copies).await.is_ok();
+    let is_drained = timeout(DRAIN_TIMEOUT, &mut copies).await.is_ok();
     let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
-    write_down(&own, lock, &Status { end, dropped_bytes, has_leftovers }).await;
-    tell_agent().await;
+    write_status_with_retry(&pinned_record, lock, &Status { end, dropped_bytes, has_leftovers }).await;
+    notify_agent().await;
     supervisor.wait_for_leftovers().await;
     if !is_drained {
         copies.await;
@@ -95,24 +95,24 @@ async fn keep(record: &Record, lock: &Lock, tell: impl AsyncFn(&Path, TaskId)) -
     Ok(())
 }
 
-async fn copy(mut output: Receiver, mut keeper: Keeper, dropped: Arc<AtomicU64>) {
+async fn copy_output(mut output: Receiver, mut writer: OutputWriter, dropped: Arc<AtomicU64>) {
     let mut buffer = vec![0; COPY_BYTES];
     while let Ok(length @ 1..) = output.read(&mut buffer).await {
-        let before = keeper.dropped_bytes();
-        keeper.keep(&buffer[..length]);
-        dropped.fetch_add(keeper.dropped_bytes() - before, Ordering::Relaxed);
+        let before = writer.dropped_bytes();
+        writer.write(&buffer[..length]);
+        dropped.fetch_add(writer.dropped_bytes() - before, Ordering::Relaxed);
     }
 }
 
 /// Returns a channel of the received signals that must be forwarded to the program.
-fn signals() -> io::Result<mpsc::Receiver<Signal>> {
+fn forwarded_signals() -> io::Result<mpsc::Receiver<Signal>> {
     let (sender, receiver) = mpsc::channel(SIGNALS_MAX);
-    for passed in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2] {
-        let mut stream = signal(SignalKind::from_raw(passed.as_raw()))?;
+    for forwarded in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2] {
+        let mut stream = signal(SignalKind::from_raw(forwarded.as_raw()))?;
         let sender = sender.clone();
         tokio::spawn(async move {
             while stream.recv().await.is_some() {
-                if sender.send(passed).await.is_err() {
+                if sender.send(forwarded).await.is_err() {
                     return;
                 }
             }
@@ -122,7 +122,7 @@ fn signals() -> io::Result<mpsc::Receiver<Signal>> {
 }
 
 /// Writes the status, retrying indefinitely, because only this process knows it.
-async fn write_down(record: &Record, lock: &Lock, status: &Status) {
+async fn write_status_with_retry(record: &Record, lock: &Lock, status: &Status) {
     let mut pause = WRITE_RETRY_MIN;
     while let Err(error) = record.write_status(lock, status) {
         tracing::error!("{}: cannot write the job's status, will retry: {error}", record.dir().display());
@@ -142,9 +142,9 @@ pub const PARENT_VERB: &str = "job-parent";
 pub const PROGRAM_VERB: &str = "job-program";
 
 /// Time allowed for draining the output pipes after the program has exited.
-const DRAIN_MAX: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-const TELL_MAX: Duration = Duration::from_secs(1);
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 const WRITE_RETRY_MIN: Duration = Duration::from_millis(100);
 

@@ -11,9 +11,9 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use cluster::queue::End;
+use cluster::queue::AttemptEnd;
 use machine::exit::{ExitCode, Failure};
-use machine::mark::Mark;
+use machine::mark::RunMark;
 use machine::proc;
 use migration::sys::{fds, spawn};
 use rustix::fs::Mode;
@@ -22,18 +22,18 @@ use transport::wire;
 use crate::launch::{Launch, not_started};
 use crate::limits;
 use crate::record::Record;
-use crate::start::cannot_run;
+use crate::start::exec_failure;
 
 mod streams;
 
 /// Message from the parent that carries the standard output descriptor.
-pub(super) const OUT: &[u8] = b"out";
+pub(super) const STDOUT_MESSAGE: &[u8] = b"out";
 
 /// Message from the parent that carries the standard error descriptor.
-pub(super) const ERR: &[u8] = b"err";
+pub(super) const STDERR_MESSAGE: &[u8] = b"err";
 
 /// Message from the parent that allows the program to start.
-pub(super) const GO: &[u8] = b"go";
+pub(super) const GO_MESSAGE: &[u8] = b"go";
 
 /// Executes the program. Returns only if that fails, after reporting the failure to the parent. Must be called before
 /// the process opens any descriptor.
@@ -42,7 +42,7 @@ pub fn main(dir: &Path) -> ExitCode {
     let closed = spawn::close_others(&[0, 1, 2]);
     let Ok(parent) = io::stdin().as_fd().try_clone_to_owned() else { return ExitCode::NotStarted };
     let failure = match closed {
-        Ok(()) => begin(dir, &parent),
+        Ok(()) => prepare_and_exec(dir, &parent),
         Err(error) => Failure::new(ExitCode::NotStarted, "cannot close inherited descriptors", error),
     };
     let end = not_started(&failure);
@@ -55,13 +55,16 @@ pub fn main(dir: &Path) -> ExitCode {
 }
 
 /// Decodes the failure report that the program's process sent to its parent.
-pub(super) fn understand(bytes: &[u8]) -> End {
-    wire::decode(bytes).unwrap_or(End::NotStarted { code: 125, reason: "the program's process sent an invalid failure report".into() })
+pub(super) fn decode_failure(bytes: &[u8]) -> AttemptEnd {
+    wire::decode(bytes).unwrap_or(AttemptEnd::NotStarted {
+        code: 125,
+        reason: "the program's process sent an invalid failure report".into(),
+    })
 }
 
-fn begin(dir: &Path, parent: &OwnedFd) -> Failure {
+fn prepare_and_exec(dir: &Path, parent: &OwnedFd) -> Failure {
     match prepare(dir, parent) {
-        Ok(launch) => become_it(&launch),
+        Ok(launch) => exec_program(&launch),
         Err(failure) => failure,
     }
 }
@@ -73,8 +76,10 @@ fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
         move |error: io::Error| Failure::new(ExitCode::NotStarted, what, error)
     };
     // Read the record while still root, because only root may access it.
-    let launch = Record::at(dir.to_owned()).launch().map_err(failed("cannot read the job's launch file"))?;
-    let (out, err) = wait_for_go(parent).map_err(failed("cannot receive the start message from the job's parent"))?;
+    let launch =
+        Record::from_dir(dir.to_owned()).launch().map_err(failed("cannot read the job's launch file"))?;
+    let (out, err) =
+        wait_for_go(parent).map_err(failed("cannot receive the start message from the job's parent"))?;
     rustix::process::setsid().map_err(|error| failed("cannot create a session")(error.into()))?;
     rustix::process::umask(Mode::from_raw_mode(launch.setting.umask & 0o777));
     for limit in &launch.setting.limits {
@@ -82,7 +87,7 @@ fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
     }
     if let Some(own) = proc::process(std::process::id()) {
         // Without the mark, descendants are still found below the job's parent.
-        let _ = Mark::new(own.pid, own.start_ticks).apply();
+        let _ = RunMark::new(own.pid, own.start_ticks).apply();
     }
     become_owner(&launch)
         .map_err(failed(&format!("cannot become uid {}, gid {}", launch.owner.uid, launch.owner.gid)))?;
@@ -95,13 +100,13 @@ fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
 
 fn wait_for_go(parent: &OwnedFd) -> io::Result<(OwnedFd, OwnedFd)> {
     let (mut out, mut err) = (None, None);
-    let mut word = [0; 16];
+    let mut message = [0; 16];
     loop {
-        match fds::receive(parent.as_fd(), &mut word)? {
+        match fds::receive(parent.as_fd(), &mut message)? {
             (0, _) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            (length, fd) if &word[..length] == OUT => out = fd,
-            (length, fd) if &word[..length] == ERR => err = fd,
-            (length, _) if &word[..length] == GO => break,
+            (length, fd) if &message[..length] == STDOUT_MESSAGE => out = fd,
+            (length, fd) if &message[..length] == STDERR_MESSAGE => err = fd,
+            (length, _) if &message[..length] == GO_MESSAGE => break,
             _ => return Err(io::ErrorKind::InvalidData.into()),
         }
     }
@@ -112,12 +117,12 @@ fn become_owner(launch: &Launch) -> io::Result<()> {
     Ok(migration::sys::confine::become_user(launch.owner.uid, launch.owner.gid, &launch.owner.groups)?)
 }
 
-fn become_it(launch: &Launch) -> Failure {
-    let mut words = launch.command.iter().map(|word| OsStr::from_bytes(word));
-    let Some(program) = words.next() else {
+fn exec_program(launch: &Launch) -> Failure {
+    let mut argv = launch.command.iter().map(|arg| OsStr::from_bytes(arg));
+    let Some(program) = argv.next() else {
         return Failure::new(ExitCode::NotStarted, "cannot run", "no program was given");
     };
     let text = |bytes: &[u8]| OsStr::from_bytes(bytes).to_owned();
     let env = launch.setting.env.iter().map(|(key, value)| (text(key), text(value)));
-    cannot_run(program, &Command::new(program).args(words).env_clear().envs(env).exec())
+    exec_failure(program, &Command::new(program).args(argv).env_clear().envs(env).exec())
 }

@@ -20,14 +20,14 @@ use crate::tree;
 pub struct Quota {
     dir: PathBuf,
     /// Cached sizes of finished records, which never change.
-    finished: HashMap<PathBuf, Size>,
+    finished: HashMap<PathBuf, RecordSize>,
     free_bytes: u64,
     /// Growth of disk usage since the last scan.
     grown_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Size {
+struct RecordSize {
     bytes: u64,
     modified: SystemTime,
 }
@@ -36,7 +36,7 @@ struct Size {
 #[derive(Debug, Default)]
 struct Account {
     bytes: u64,
-    finished: Vec<(Record, Size)>,
+    finished: Vec<(Record, RecordSize)>,
     running: Vec<Record>,
 }
 
@@ -76,13 +76,13 @@ impl Quota {
 
     fn scan(&mut self, queue: &Queue) -> HashMap<u32, Account> {
         let mut accounts: HashMap<u32, Account> = HashMap::new();
-        let known = mem::take(&mut self.finished);
+        let cache = mem::take(&mut self.finished);
         for (task, record) in Record::all(&self.dir) {
             let (Some(job), Some(attempt)) = (queue.job(task.job), record.attempt()) else { continue };
             // Keep the record until the queue has committed the result, which exists nowhere else before that.
             let is_over = job.end_of(task.index).is_some()
-                || job.touched(task.index).is_some_and(|task| attempt < task.attempt);
-            let cached = known.get(record.dir()).copied();
+                || job.stored_task(task.index).is_some_and(|task| attempt < task.attempt);
+            let cached = cache.get(record.dir()).copied();
             let is_finished = cached.is_some() || (is_over && has_no_process(&record));
             let size = cached.unwrap_or_else(|| measure(record.dir()));
             let account = accounts.entry(job.owner.uid).or_default();
@@ -146,10 +146,10 @@ fn has_no_process(record: &Record) -> bool {
     !has_parent && !has_leftovers()
 }
 
-fn measure(dir: &Path) -> Size {
+fn measure(dir: &Path) -> RecordSize {
     let files = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.metadata());
-    let empty = Size { bytes: 0, modified: SystemTime::UNIX_EPOCH };
-    files.chain([dir.metadata()]).flatten().fold(empty, |size, file| Size {
+    let empty = RecordSize { bytes: 0, modified: SystemTime::UNIX_EPOCH };
+    files.chain([dir.metadata()]).flatten().fold(empty, |size, file| RecordSize {
         bytes: size.bytes + file.blocks() * 512,
         modified: file.modified().map_or(size.modified, |modified| modified.max(size.modified)),
     })

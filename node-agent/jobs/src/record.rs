@@ -20,18 +20,18 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use cluster::queue::{End, TaskId};
+use cluster::queue::{AttemptEnd, TaskId};
 use rustix::fs::FlockOperation;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use transport::wire;
 
 use crate::launch::Launch;
-use crate::step::Recorded;
+use crate::step::RecordPhase;
 
 mod started;
 
-pub use started::Started;
+pub use started::StartedProcess;
 
 /// The on-disk record directory of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct Record {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The exit code, signal or other result.
-    pub end: End,
+    pub end: AttemptEnd,
     /// Number of output bytes that could not be stored.
     pub dropped_bytes: u64,
     /// Whether descendants of the program were still running when it ended.
@@ -54,35 +54,35 @@ pub struct Status {
 impl Status {
     /// Returns the status of an attempt that dropped no output and left no process.
     #[must_use]
-    pub fn plain(end: End) -> Status {
+    pub fn from_end(end: AttemptEnd) -> Status {
         Status { end, dropped_bytes: 0, has_leftovers: false }
     }
 }
 
 /// The state of an attempt according to its record.
 #[derive(Debug)]
-pub enum Look {
+pub enum RecordState {
     /// The record does not exist.
     Absent,
     /// The attempt has ended.
     Ended(Status),
     /// The parent is alive. `None` means that it is still starting the program.
-    Alive(Option<Started>),
+    Supervised(Option<StartedProcess>),
     /// There is no parent, and none can start while this lock is held.
-    Alone(Option<Started>, Lock),
+    Unsupervised(Option<StartedProcess>, Lock),
 }
 
-impl Look {
+impl RecordState {
     /// Returns the state without the attached data, as input for the decision table.
     #[must_use]
-    pub fn seen(&self) -> Recorded {
+    pub fn phase(&self) -> RecordPhase {
         match self {
-            Look::Absent => Recorded::Nothing,
-            Look::Ended(status) => Recorded::Over(status.end.clone()),
-            Look::Alive(None) => Recorded::Begins,
-            Look::Alive(Some(_)) => Recorded::Runs,
-            Look::Alone(None, _) => Recorded::Prepared,
-            Look::Alone(Some(_), _) => Recorded::Orphan,
+            RecordState::Absent => RecordPhase::Missing,
+            RecordState::Ended(status) => RecordPhase::Ended(status.end.clone()),
+            RecordState::Supervised(None) => RecordPhase::Starting,
+            RecordState::Supervised(Some(_)) => RecordPhase::Running,
+            RecordState::Unsupervised(None, _) => RecordPhase::Prepared,
+            RecordState::Unsupervised(Some(_), _) => RecordPhase::Orphaned,
         }
     }
 }
@@ -94,13 +94,13 @@ pub struct Lock(#[expect(dead_code, reason = "the file is held only for its lock
 impl Record {
     /// Returns the record of an attempt, which may not exist on disk.
     #[must_use]
-    pub fn of(jobs: &Path, task: TaskId, attempt: u32) -> Record {
+    pub fn for_attempt(jobs: &Path, task: TaskId, attempt: u32) -> Record {
         Record { dir: jobs.join(format!("{task}.{attempt}")) }
     }
 
     /// Returns the record in this directory.
     #[must_use]
-    pub fn at(dir: PathBuf) -> Record {
+    pub fn from_dir(dir: PathBuf) -> Record {
         Record { dir }
     }
 
@@ -123,7 +123,7 @@ impl Record {
         let records = entries.filter_map(|entry| {
             let name = entry.file_name();
             let (task, _) = name.to_str()?.split_once('.')?;
-            Some((task.parse().ok()?, Record::at(entry.path())))
+            Some((task.parse().ok()?, Record::from_dir(entry.path())))
         });
         records.collect()
     }
@@ -135,7 +135,7 @@ impl Record {
     /// Fails if the record cannot be written.
     pub fn create(&self, launch: &Launch) -> io::Result<()> {
         match self.launch() {
-            Ok(known) if known.submitted_unix_ms == launch.submitted_unix_ms => return Ok(()),
+            Ok(existing) if existing.submitted_unix_ms == launch.submitted_unix_ms => return Ok(()),
             // After an I/O error the record may exist and its program may be running, so do not replace it.
             Err(error) if error.raw_os_error().is_some() && error.kind() != io::ErrorKind::NotFound => {
                 return Err(error);
@@ -144,20 +144,20 @@ impl Record {
         }
         let new = self.dir.with_extension(format!("{}.new", launch.attempt));
         remove(&new)?;
-        let made = || {
+        let build = || {
             DirBuilder::new().mode(0o700).create(&new)?;
             let mut bytes = Vec::new();
             wire::encode(launch, &mut bytes).map_err(io::Error::other)?;
-            write(&new.join(LAUNCH), &bytes)?;
-            write(&new.join(LOCK), &[])?;
-            write(&new.join(PROGRAM).with_extension(NEW), &[b' '; RESERVED_BYTES])?;
-            write(&new.join(STATUS).with_extension(NEW), &[b' '; RESERVED_BYTES])?;
-            sync(&new)?;
+            write(&new.join(LAUNCH_FILE), &bytes)?;
+            write(&new.join(LOCK_FILE), &[])?;
+            write(&new.join(PROGRAM_FILE).with_extension(TEMP_EXTENSION), &[b' '; RESERVED_BYTES])?;
+            write(&new.join(STATUS_FILE).with_extension(TEMP_EXTENSION), &[b' '; RESERVED_BYTES])?;
+            sync_dir(&new)?;
             self.remove()?;
             fs::rename(&new, &self.dir)?;
-            sync(self.dir.parent().unwrap_or(Path::new("/")))
+            sync_dir(self.dir.parent().unwrap_or(Path::new("/")))
         };
-        made().inspect_err(|_| {
+        build().inspect_err(|_| {
             // Any remains are removed by the next try, or when the job is purged.
             let _ = remove(&new);
         })
@@ -179,20 +179,20 @@ impl Record {
     ///
     /// # Errors
     /// Fails if the record cannot be read.
-    pub fn look(&self) -> io::Result<Look> {
+    pub fn inspect(&self) -> io::Result<RecordState> {
         // A read error must not be mistaken for a missing record.
         if !self.dir.try_exists()? {
-            return Ok(Look::Absent);
+            return Ok(RecordState::Absent);
         }
-        if let Some(status) = self.read(STATUS)? {
-            return Ok(Look::Ended(status));
+        if let Some(status) = self.read(STATUS_FILE)? {
+            return Ok(RecordState::Ended(status));
         }
         match self.lock()? {
-            None => Ok(Look::Alive(self.started()?)),
+            None => Ok(RecordState::Supervised(self.started()?)),
             // The parent may have exited since the first check.
-            Some(lock) => match self.read(STATUS)? {
-                Some(status) => Ok(Look::Ended(status)),
-                None => Ok(Look::Alone(self.started()?, lock)),
+            Some(lock) => match self.read(STATUS_FILE)? {
+                Some(status) => Ok(RecordState::Ended(status)),
+                None => Ok(RecordState::Unsupervised(self.started()?, lock)),
             },
         }
     }
@@ -202,7 +202,7 @@ impl Record {
     /// # Errors
     /// Fails if the lock file cannot be opened or locked.
     pub fn lock(&self) -> io::Result<Option<Lock>> {
-        let file = File::open(self.dir.join(LOCK))?;
+        let file = File::open(self.dir.join(LOCK_FILE))?;
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(Lock(file))),
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
@@ -215,15 +215,15 @@ impl Record {
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
     pub fn launch(&self) -> io::Result<Launch> {
-        wire::decode(&fs::read(self.dir.join(LAUNCH))?).map_err(io::Error::other)
+        wire::decode(&fs::read(self.dir.join(LAUNCH_FILE))?).map_err(io::Error::other)
     }
 
     /// Reads the identity of the started process, if there is one.
     ///
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
-    pub fn started(&self) -> io::Result<Option<Started>> {
-        self.read(PROGRAM)
+    pub fn started(&self) -> io::Result<Option<StartedProcess>> {
+        self.read(PROGRAM_FILE)
     }
 
     /// Reads the final status, if the attempt has ended.
@@ -231,15 +231,15 @@ impl Record {
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
     pub fn status(&self) -> io::Result<Option<Status>> {
-        self.read(STATUS)
+        self.read(STATUS_FILE)
     }
 
     /// Records the process that is about to execute the program.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn write_started(&self, _lock: &Lock, started: &Started) -> io::Result<()> {
-        self.write(PROGRAM, started)
+    pub fn write_started(&self, _lock: &Lock, started: &StartedProcess) -> io::Result<()> {
+        self.write(PROGRAM_FILE, started)
     }
 
     /// Records the final status.
@@ -247,35 +247,35 @@ impl Record {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn write_status(&self, _lock: &Lock, status: &Status) -> io::Result<()> {
-        self.write(STATUS, status)
+        self.write(STATUS_FILE, status)
     }
 
     /// Notifies the parent that the program and all its descendants are being terminated.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn set_unwanted(&self) -> io::Result<()> {
-        File::options().create(true).append(true).open(self.dir.join(UNWANTED)).map(drop)
+    pub fn request_stop(&self) -> io::Result<()> {
+        File::options().create(true).append(true).open(self.dir.join(STOP_REQUEST_FILE)).map(drop)
     }
 
     /// Like [`Record::request_stop`], and makes the parent record `end` instead of the program's status.
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn impose_end(&self, end: &End) -> io::Result<()> {
-        self.write(UNWANTED, end)
+    pub fn impose_end(&self, end: &AttemptEnd) -> io::Result<()> {
+        self.write(STOP_REQUEST_FILE, end)
     }
 
     /// Returns the end that was passed to [`Record::impose_end`], if any.
     #[must_use]
-    pub fn imposed_end(&self) -> Option<End> {
-        self.read(UNWANTED).ok().flatten()
+    pub fn imposed_end(&self) -> Option<AttemptEnd> {
+        self.read(STOP_REQUEST_FILE).ok().flatten()
     }
 
     /// Returns whether termination of the attempt was requested.
     #[must_use]
-    pub fn is_unwanted(&self) -> bool {
-        self.dir.join(UNWANTED).exists()
+    pub fn is_stop_requested(&self) -> bool {
+        self.dir.join(STOP_REQUEST_FILE).exists()
     }
 
     fn read<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
@@ -291,12 +291,12 @@ impl Record {
     fn write<T: Serialize>(&self, name: &str, value: &T) -> io::Result<()> {
         let mut text = serde_json::to_vec(value)?;
         text.resize(text.len().max(RESERVED_BYTES), b' ');
-        let new = self.dir.join(name).with_extension(NEW);
+        let new = self.dir.join(name).with_extension(TEMP_EXTENSION);
         let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&new)?;
         file.write_all(&text)?;
         file.sync_all()?;
         fs::rename(&new, self.dir.join(name))?;
-        sync(&self.dir)
+        sync_dir(&self.dir)
     }
 }
 
@@ -306,7 +306,7 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-fn sync(dir: &Path) -> io::Result<()> {
+fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
@@ -317,17 +317,17 @@ fn remove(dir: &Path) -> io::Result<()> {
     }
 }
 
-const LAUNCH: &str = "launch";
+const LAUNCH_FILE: &str = "launch";
 
-const LOCK: &str = "lock";
+const LOCK_FILE: &str = "lock";
 
-const PROGRAM: &str = "program";
+const PROGRAM_FILE: &str = "program";
 
-const STATUS: &str = "status";
+const STATUS_FILE: &str = "status";
 
-const UNWANTED: &str = "unwanted";
+const STOP_REQUEST_FILE: &str = "unwanted";
 
-const NEW: &str = "new";
+const TEMP_EXTENSION: &str = "new";
 
 /// Space reserved for each file, more than a status with the longest reason needs.
 const RESERVED_BYTES: usize = 8192;

@@ -3,40 +3,40 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use cluster::queue::{Queue, Room, Submission, leaves_enough};
+use cluster::queue::{Queue, QueueUsage, Submission, respects_reserve};
 
 /// The submissions in flight from this node. Counting them keeps concurrent submissions from exceeding the limits
 /// together.
 #[derive(Clone, Debug, Default)]
-pub struct OnTheirWay(Arc<Mutex<HashMap<u64, (u32, Room)>>>);
+pub struct PendingSubmissions(Arc<Mutex<HashMap<u64, (u32, QueueUsage)>>>);
 
 /// Queue capacity claimed for one submission, released on drop.
 #[derive(Debug)]
 pub struct Claim {
-    all: OnTheirWay,
+    pending: PendingSubmissions,
     number: u64,
 }
 
-impl OnTheirWay {
+impl PendingSubmissions {
     /// Claims the capacity that a submission needs. Returns `None` if too little would be left for other users.
     pub fn claim(&self, queue: &Queue, submission: &Submission) -> Option<Claim> {
-        let (uid, room) = (submission.owner.uid, submission.room());
+        let (uid, usage) = (submission.owner.uid, submission.usage());
         let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let sum = |rooms: &mut dyn Iterator<Item = Room>| rooms.fold(room, |sum, room| sum + room);
-        let own = sum(&mut claims.values().filter(|(by, _)| *by == uid).map(|(_, room)| *room));
-        let all = sum(&mut claims.values().map(|(_, room)| *room));
-        if !leaves_enough(uid, queue.room_taken_by(uid) + own, queue.room_taken() + all) {
+        let sum = |usages: &mut dyn Iterator<Item = QueueUsage>| usages.fold(usage, |sum, usage| sum + usage);
+        let own = sum(&mut claims.values().filter(|(owner, _)| *owner == uid).map(|(_, usage)| *usage));
+        let all = sum(&mut claims.values().map(|(_, usage)| *usage));
+        if !respects_reserve(uid, queue.usage_of_user(uid) + own, queue.total_usage() + all) {
             return None;
         }
         let number = (0..).find(|number| !claims.contains_key(number))?;
-        claims.insert(number, (uid, room));
-        Some(Claim { all: self.clone(), number })
+        claims.insert(number, (uid, usage));
+        Some(Claim { pending: self.clone(), number })
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.all.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.number);
+        self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.number);
     }
 }
 
@@ -53,36 +53,40 @@ mod tests {
     }
 
     /// Submits as a user would: first claims capacity at the node, then applies the command to the queue.
-    fn submit(queue: &mut Queue, way: &OnTheirWay, submission: Submission) -> Result<(), Option<Refused>> {
-        let _claim = way.claim(queue, &submission).ok_or(None)?;
+    fn submit(
+        queue: &mut Queue,
+        pending: &PendingSubmissions,
+        submission: Submission,
+    ) -> Result<(), Option<Refused>> {
+        let _claim = pending.claim(queue, &submission).ok_or(None)?;
         queue.apply(Command::Submit(Box::new(submission))).map(drop).map_err(Some)
     }
 
     #[test]
-    fn two_users_do_not_close_the_queue_to_others() {
-        let (mut queue, way) = (Queue::default(), OnTheirWay::default());
+    fn two_users_cannot_fill_the_queue() {
+        let (mut queue, pending) = (Queue::default(), PendingSubmissions::default());
         let long = |uid| submission(uid, 250_000);
-        while submit(&mut queue, &way, long(1)).is_ok() {}
-        assert!(queue.room_taken().bytes > 31 << 20, "a single user can still use the full per-user limit");
-        while submit(&mut queue, &way, long(2)).is_ok() {}
+        while submit(&mut queue, &pending, long(1)).is_ok() {}
+        assert!(queue.total_usage().bytes > 31 << 20, "a single user can still use the full per-user limit");
+        while submit(&mut queue, &pending, long(2)).is_ok() {}
         for uid in 3..10 {
-            submit(&mut queue, &way, long(uid)).unwrap();
-            submit(&mut queue, &way, submission(uid, 100)).unwrap();
+            submit(&mut queue, &pending, long(uid)).unwrap();
+            submit(&mut queue, &pending, submission(uid, 100)).unwrap();
         }
-        let refused = (10..100).find_map(|uid| submit(&mut queue, &way, long(uid)).err());
+        let refused = (10..100).find_map(|uid| submit(&mut queue, &pending, long(uid)).err());
         assert_eq!(refused, Some(None), "the last capacity is reserved for root");
-        submit(&mut queue, &way, long(0)).unwrap();
-        assert!(queue.room_taken().bytes <= BYTES_MAX);
+        submit(&mut queue, &pending, long(0)).unwrap();
+        assert!(queue.total_usage().bytes <= BYTES_MAX);
     }
 
     #[test]
-    fn what_is_on_its_way_counts() {
-        let (queue, way) = (Queue::default(), OnTheirWay::default());
+    fn pending_submissions_count_toward_the_limit() {
+        let (queue, pending) = (Queue::default(), PendingSubmissions::default());
         let claims: Vec<Claim> =
-            (0..1000).map_while(|_| way.claim(&queue, &submission(1, 250_000))).collect();
+            (0..1000).map_while(|_| pending.claim(&queue, &submission(1, 250_000))).collect();
         assert!(claims.len() < 1000);
-        assert!(way.claim(&queue, &submission(2, 250_000)).is_some());
+        assert!(pending.claim(&queue, &submission(2, 250_000)).is_some());
         drop(claims);
-        assert!(way.claim(&queue, &submission(1, 250_000)).is_some());
+        assert!(pending.claim(&queue, &submission(1, 250_000)).is_some());
     }
 }

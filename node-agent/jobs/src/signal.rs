@@ -12,7 +12,7 @@ use machine::proc::Process;
 use rustix::process::Signal;
 
 use crate::parent::PROGRAM_VERB;
-use crate::record::Started;
+use crate::record::StartedProcess;
 use crate::tree;
 
 /// Sends a signal to each process of an attempt that the user `sender_uid` may signal. `since` is the time of the
@@ -20,10 +20,12 @@ use crate::tree;
 ///
 /// # Errors
 /// Fails if the user may signal none of the processes, or the kernel refuses.
-pub fn send(started: &Started, signal: Signal, by: u32, since: Instant) -> Result<(), String> {
+pub fn send(started: &StartedProcess, signal: Signal, sender_uid: u32, since: Instant) -> Result<(), String> {
     // kill(2) allows SIGCONT within a session, and the program's group is in its session.
     let is_allowed = |process: &Process| {
-        by == 0 || signal == Signal::CONT && process.group == started.pid || may_signal(by, process)
+        sender_uid == 0
+            || signal == Signal::CONT && process.group == started.pid
+            || may_signal(sender_uid, process)
     };
     let mut found = tree::processes(started, since);
     let sent = if found.iter().all(is_allowed) {
@@ -58,13 +60,16 @@ pub fn send(started: &Started, signal: Signal, by: u32, since: Instant) -> Resul
 }
 
 /// Applies the kill(2) rule for unprivileged senders: the target's real or saved uid must be the sender's.
-fn may_signal(by: u32, process: &Process) -> bool {
+fn may_signal(sender_uid: u32, process: &Process) -> bool {
     let [real, _, saved] = process.uids;
-    by == real || by == saved || is_beginning(process.pid) || is_in_namespace_of(by, process.pid)
+    sender_uid == real
+        || sender_uid == saved
+        || is_about_to_exec(process.pid)
+        || is_in_namespace_of(sender_uid, process.pid)
 }
 
 /// Returns whether a process is about to switch to the job's owner and execute the job's program.
-fn is_beginning(pid: u32) -> bool {
+fn is_about_to_exec(pid: u32) -> bool {
     let file = |pid: &str| fs::metadata(format!("/proc/{pid}/exe")).map(|file| (file.dev(), file.ino())).ok();
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let verb = line.split(|byte| *byte == 0).nth(1);
@@ -74,14 +79,14 @@ fn is_beginning(pid: u32) -> bool {
 
 /// Returns whether a process is in a user namespace of the sender, as in a rootless container, where that user has all
 /// capabilities. Such a namespace maps the sender's uid and differs from this node's.
-fn is_in_namespace_of(by: u32, pid: u32) -> bool {
+fn is_in_namespace_of(sender_uid: u32, pid: u32) -> bool {
     let map = |pid: &str| fs::read_to_string(format!("/proc/{pid}/uid_map")).unwrap_or_default();
-    let inner = map(&pid.to_string());
-    let holds = |line: &str| {
+    let uid_map = map(&pid.to_string());
+    let maps_sender = |line: &str| {
         let numbers: Vec<u32> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-        matches!(numbers[..], [_, outside, count] if by.checked_sub(outside).is_some_and(|at| at < count))
+        matches!(numbers[..], [_, outside, count] if sender_uid.checked_sub(outside).is_some_and(|at| at < count))
     };
-    inner != map("self") && inner.lines().any(holds)
+    uid_map != map("self") && uid_map.lines().any(maps_sender)
 }
 
 /// Maximum number of extra rounds, which bounds the time that a fork bomb can cost the agent.
@@ -107,7 +112,7 @@ mod tests {
         let mut own = sleeper(ANA, 0);
         let group = i32::try_from(own.id()).unwrap();
         let (mut others, mut second) = (sleeper(0, group), sleeper(ANA, group));
-        let started = Started::of(&proc::process(own.id()).unwrap());
+        let started = StartedProcess::from_process(&proc::process(own.id()).unwrap());
         assert_eq!(tree::processes(&started, Instant::now()).len(), 3);
         assert!(send(&started, Signal::TERM, 7, Instant::now()).unwrap_err().contains("other users"));
         send(&started, Signal::TERM, ANA, Instant::now()).unwrap();

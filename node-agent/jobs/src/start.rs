@@ -10,7 +10,7 @@ use migration::cpu::{Level, TUNABLES};
 
 /// Executes the program, restricted to the CPU features of `level` if one is given. Returns only if that fails.
 #[must_use]
-pub fn become_program(command: &[OsString], level: Option<Level>) -> Failure {
+pub fn exec_program(command: &[OsString], level: Option<Level>) -> Failure {
     let Some((program, arguments)) = command.split_first() else {
         return Failure::new(ExitCode::NotStarted, "cannot run", "no program was given");
     };
@@ -23,11 +23,11 @@ pub fn become_program(command: &[OsString], level: Option<Level>) -> Failure {
         tunables.push(level.tunables());
         command.env(TUNABLES, tunables);
     }
-    cannot_run(program, &command.args(arguments).exec())
+    exec_failure(program, &command.args(arguments).exec())
 }
 
 /// Converts an `exec` error into a user-facing failure.
-pub(crate) fn cannot_run(program: &OsStr, error: &io::Error) -> Failure {
+pub(crate) fn exec_failure(program: &OsStr, error: &io::Error) -> Failure {
     let what = format!("cannot run {}", program.to_string_lossy());
     match error.kind() {
         io::ErrorKind::NotFound => {

@@ -10,82 +10,87 @@
 //!    happened. So the program starts once, however many agents try, and never after the attempt has ended.
 //! 3. A result is recorded before it is reported. So the same result is reported again until the queue has it.
 
-use cluster::queue::{End, State, Task};
+use cluster::queue::{AttemptEnd, State, Task};
 
 /// The state that the replicated queue wants for an attempt that this node has claimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Agreed {
+pub enum DesiredState {
     /// The attempt should run.
-    Runs {
+    Running {
         /// Whether the queue already knows the PID.
-        told: bool,
+        is_pid_reported: bool,
     },
     /// The attempt was cancelled.
-    Unwanted,
+    Cancelled,
 }
 
 /// The phase of an attempt according to its record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Recorded {
+pub enum RecordPhase {
     /// The record does not exist.
-    Nothing,
+    Missing,
     /// The record exists, but nothing was started.
     Prepared,
     /// The parent is alive and is starting the program.
-    Begins,
+    Starting,
     /// The parent and the program are alive.
-    Runs,
+    Running,
     /// The parent started the program and has died.
-    Orphan,
+    Orphaned,
     /// The attempt has ended.
-    Over(End),
+    Ended(AttemptEnd),
 }
 
 /// The next action for an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum AttemptAction {
     /// Start the parent.
     Start,
     /// Report the PID to the queue.
-    TellStart,
+    ReportStart,
     /// Terminate the program. Its parent will record the result.
     Stop,
     /// Make sure that no process of the attempt is running, and record this result.
-    WriteDown(End),
+    RecordEnd(AttemptEnd),
     /// Report the result to the queue.
-    TellEnd(End),
+    ReportEnd(AttemptEnd),
     /// Do nothing until the parent reports a change.
     Wait,
 }
 
-impl Agreed {
+impl DesiredState {
     /// Derives the desired state from a task in the queue.
     #[must_use]
-    pub fn of(task: &Task) -> Agreed {
+    pub fn from_task(task: &Task) -> DesiredState {
         match task.state {
-            _ if task.cancel.is_some() => Agreed::Unwanted,
-            State::Running { pid: Some(_), .. } => Agreed::Runs { told: true },
-            _ => Agreed::Runs { told: false },
+            _ if task.cancel.is_some() => DesiredState::Cancelled,
+            State::Running { pid: Some(_), .. } => DesiredState::Running { is_pid_reported: true },
+            _ => DesiredState::Running { is_pid_reported: false },
         }
     }
 }
 
 /// Returns the next action, given the queue's desired state and the record's phase.
 #[must_use]
-pub fn next(agreed: Agreed, seen: Recorded) -> Step {
-    let lost = |reason: &str| End::Lost { reason: reason.into() };
-    match (agreed, seen) {
-        (_, Recorded::Over(end)) => Step::TellEnd(end),
-        (_, Recorded::Nothing) => Step::TellEnd(lost("its record is gone from its home node's disk")),
-        (_, Recorded::Orphan) => Step::WriteDown(lost(
+pub fn next_action(desired: DesiredState, phase: RecordPhase) -> AttemptAction {
+    let lost = |reason: &str| AttemptEnd::Lost { reason: reason.into() };
+    match (desired, phase) {
+        (_, RecordPhase::Ended(end)) => AttemptAction::ReportEnd(end),
+        (_, RecordPhase::Missing) => {
+            AttemptAction::ReportEnd(lost("its record is gone from its home node's disk"))
+        }
+        (_, RecordPhase::Orphaned) => AttemptAction::RecordEnd(lost(
             "the exit status is unknown: its home node was restarted, or the job's parent process was killed",
         )),
-        (Agreed::Unwanted, Recorded::Prepared) => {
-            Step::WriteDown(End::Cancelled { reason: "before it was started".into() })
+        (DesiredState::Cancelled, RecordPhase::Prepared) => {
+            AttemptAction::RecordEnd(AttemptEnd::Cancelled { reason: "before it was started".into() })
         }
-        (Agreed::Unwanted, Recorded::Runs) => Step::Stop,
-        (Agreed::Runs { .. }, Recorded::Prepared) => Step::Start,
-        (Agreed::Runs { told: false }, Recorded::Runs) => Step::TellStart,
-        (Agreed::Runs { told: true }, Recorded::Runs) | (_, Recorded::Begins) => Step::Wait,
+        (DesiredState::Cancelled, RecordPhase::Running) => AttemptAction::Stop,
+        (DesiredState::Running { .. }, RecordPhase::Prepared) => AttemptAction::Start,
+        (DesiredState::Running { is_pid_reported: false }, RecordPhase::Running) => {
+            AttemptAction::ReportStart
+        }
+        (DesiredState::Running { is_pid_reported: true }, RecordPhase::Running)
+        | (_, RecordPhase::Starting) => AttemptAction::Wait,
     }
 }

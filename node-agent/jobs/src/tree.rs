@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use machine::mark::Mark;
+use machine::mark::RunMark;
 use machine::proc::{self, Process};
 use migration::procfs;
 use migration::sys::{Errno, pidfd};
@@ -17,11 +17,11 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::record::Started;
+use crate::record::StartedProcess;
 
 /// Returns whether any process of an attempt exists, or has yet to be reaped by its parent.
 #[must_use]
-pub fn exists(started: &Started) -> bool {
+pub fn exists(started: &StartedProcess) -> bool {
     !pids(started, Instant::now()).is_empty()
 }
 
@@ -30,18 +30,18 @@ pub fn exists(started: &Started) -> bool {
 /// This reads a file for each thread of the tree, or for every process of the node, so the agent calls it on a blocking
 /// thread.
 #[must_use]
-pub fn processes(started: &Started, since: Instant) -> Vec<Process> {
+pub fn processes(started: &StartedProcess, since: Instant) -> Vec<Process> {
     pids(started, since).into_iter().filter_map(proc::process).filter(is_alive).collect()
 }
 
 /// Sends SIGTERM to the whole tree and SIGKILL after [`GRACE_PERIOD`]. Returns when no process is left.
-pub async fn end(started: &Started) {
+pub async fn terminate(started: &StartedProcess) {
     signal(started, Signal::TERM).await;
-    kill_after(started, GRACE).await;
+    kill_after(started, GRACE_PERIOD).await;
 }
 
 /// Waits until the tree is empty, and kills any process that remains after `grace`.
-pub async fn kill_after(started: &Started, grace: Duration) {
+pub async fn kill_after(started: &StartedProcess, grace: Duration) {
     let (kill_at, mut pause) = (Instant::now() + grace, POLL_MIN);
     while in_background(started, exists).await {
         if Instant::now() >= kill_at {
@@ -53,8 +53,8 @@ pub async fn kill_after(started: &Started, grace: Duration) {
 }
 
 /// Sends a signal once to each process of the tree, with root's permissions.
-pub async fn signal(started: &Started, signal: Signal) {
-    let send = move |started: &Started| {
+pub async fn signal(started: &StartedProcess, signal: Signal) {
+    let send = move |started: &StartedProcess| {
         if let Err(error) = signal_all(started, &processes(started, Instant::now()), signal) {
             tracing::warn!(%error, "cannot signal all descendants of process {}", started.pid);
         }
@@ -63,14 +63,15 @@ pub async fn signal(started: &Started, signal: Signal) {
 }
 
 /// Signals `all`, which must be the whole tree. Groups are signalled with `killpg`, which misses no process that is being forked.
-pub(crate) fn signal_all(started: &Started, all: &[Process], signal: Signal) -> Result<(), Errno> {
-    let runs =
+pub(crate) fn signal_all(started: &StartedProcess, all: &[Process], signal: Signal) -> Result<(), Errno> {
+    let is_running =
         all.iter().any(|process| (process.pid, process.start_ticks) == (started.pid, started.start_ticks));
-    let subreaper = living_subreaper(started);
+    let subreaper = live_subreaper(started);
     // Below the parent, every group but its own is in a session that the job has created. A process that was found by its
     // mark can be in any group.
-    let is_own = |group: &u32| subreaper.map_or(runs && *group == started.pid, |parent| *group != parent);
-    let mut groups: HashSet<u32> = all.iter().map(|process| process.group).filter(is_own).collect();
+    let is_job_group =
+        |group: &u32| subreaper.map_or(is_running && *group == started.pid, |parent| *group != parent);
+    let mut groups: HashSet<u32> = all.iter().map(|process| process.group).filter(is_job_group).collect();
     groups.retain(|group| {
         let group = i32::try_from(*group).ok().and_then(Pid::from_raw).filter(|group| !group.is_init());
         group.is_some_and(|group| kill_process_group(group, signal).is_ok())
@@ -97,32 +98,32 @@ fn is_alive(process: &Process) -> bool {
 }
 
 fn with_descendants(mut pids: Vec<u32>, children: impl Fn(u32) -> Vec<u32>) -> Vec<u32> {
-    let mut known: HashSet<u32> = pids.iter().copied().collect();
+    let mut visited: HashSet<u32> = pids.iter().copied().collect();
     let mut next = 0;
     while let Some(&pid) = pids.get(next) {
-        pids.extend(children(pid).into_iter().filter(|child| known.insert(*child)));
+        pids.extend(children(pid).into_iter().filter(|child| visited.insert(*child)));
         next += 1;
     }
     pids
 }
 
 async fn in_background<T: Default + Send + 'static>(
-    started: &Started,
-    work: impl FnOnce(&Started) -> T + Send + 'static,
+    started: &StartedProcess,
+    work: impl FnOnce(&StartedProcess) -> T + Send + 'static,
 ) -> T {
     let started = started.clone();
     spawn_blocking(move || work(&started)).await.unwrap_or_default()
 }
 
-fn living_subreaper(started: &Started) -> Option<u32> {
-    started.subreaper.filter(|(pid, start_ticks)| proc::lives(*pid, *start_ticks)).map(|(pid, _)| pid)
+fn live_subreaper(started: &StartedProcess) -> Option<u32> {
+    started.subreaper.filter(|(pid, start_ticks)| proc::is_alive(*pid, *start_ticks)).map(|(pid, _)| pid)
 }
 
-fn pids(started: &Started, since: Instant) -> Vec<u32> {
+fn pids(started: &StartedProcess, since: Instant) -> Vec<u32> {
     if proc::boot_id() != started.boot_id {
         return Vec::new();
     }
-    match living_subreaper(started) {
+    match live_subreaper(started) {
         // The file is missing without `CONFIG_PROC_CHILDREN`.
         Some(pid) if Path::new(&format!("/proc/{pid}/task/{pid}/children")).exists() => {
             with_descendants(procfs::children(pid), procfs::children)
@@ -141,26 +142,26 @@ fn all_processes(since: Instant) -> Arc<[Process]> {
 }
 
 /// Finds the tree among all processes of the node.
-fn search(started: &Started, subreaper: Option<u32>, all: &[Process]) -> Vec<u32> {
-    let runs =
+fn search(started: &StartedProcess, subreaper: Option<u32>, all: &[Process]) -> Vec<u32> {
+    let is_running =
         all.iter().any(|process| (process.pid, process.start_ticks) == (started.pid, started.start_ticks));
     let belongs = |process: &&Process| {
-        runs && (process.pid == started.pid || process.group == started.pid)
+        is_running && (process.pid == started.pid || process.group == started.pid)
             || subreaper == Some(process.parent)
             || subreaper.is_none()
                 && started.owner == Some(process.uids[0])
-                && Mark::of(process.pid) == Some(started.mark())
+                && RunMark::read(process.pid) == Some(started.mark())
     };
-    let first: BTreeSet<(u64, u32)> =
+    let roots: BTreeSet<(u64, u32)> =
         all.iter().filter(belongs).map(|process| (process.start_ticks, process.pid)).collect();
     let mut children: HashMap<u32, Vec<u32>> = HashMap::new();
     all.iter().for_each(|process| children.entry(process.parent).or_default().push(process.pid));
-    let first = first.into_iter().map(|(_, pid)| pid).collect();
-    with_descendants(first, |pid| children.get(&pid).cloned().unwrap_or_default())
+    let roots = roots.into_iter().map(|(_, pid)| pid).collect();
+    with_descendants(roots, |pid| children.get(&pid).cloned().unwrap_or_default())
 }
 
 /// Time between SIGTERM and SIGKILL.
-pub const GRACE: Duration = Duration::from_secs(10);
+pub const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 const POLL_MIN: Duration = Duration::from_millis(5);
 

@@ -13,7 +13,7 @@ use crate::interface;
 pub enum AddressError {
     /// The address does not belong to this machine.
     #[error("this machine does not have the address {ip}{}", hint(*ip, has))]
-    NotHere {
+    NotLocal {
         /// The requested address.
         ip: IpAddr,
         /// The addresses that the machine has.
@@ -46,35 +46,37 @@ pub enum AddressError {
 impl AddressError {
     /// Returns advice on how to fix the error.
     #[must_use]
-    pub fn next(&self) -> &'static str {
+    pub fn advice(&self) -> &'static str {
         match self {
-            AddressError::NotHere { .. } | AddressError::Loopback(_) => {
+            AddressError::NotLocal { .. } | AddressError::Loopback(_) => {
                 "pass one of this machine's addresses to --listen; if peers reach it at a different \
                  address, use --announce"
             }
             AddressError::Port { .. } => "choose another UDP port with --listen IP:PORT",
-            AddressError::None => "connect this machine to the cluster's network, or pass its address with --listen IP",
+            AddressError::None => {
+                "connect this machine to the cluster's network, or pass its address with --listen IP"
+            }
             AddressError::Name { .. } => "use the machine's IP address instead",
         }
     }
 }
 
 /// Returns a hint that lists the machine's addresses or suggests the intended IPv6 syntax.
-fn hint(ip: IpAddr, has: &[IpAddr]) -> String {
+fn hint(ip: IpAddr, local_ips: &[IpAddr]) -> String {
     if let IpAddr::V6(_) = ip
         && let Some((head, port)) = ip.to_string().rsplit_once(':')
         && let (Ok(head), Ok(port)) = (head.parse::<Ipv6Addr>(), port.parse::<u16>())
-        && has.contains(&head.into())
+        && local_ips.contains(&head.into())
     {
         return format!("; if {port} is meant as the port, write [{head}]:{port}");
     }
-    let has: Vec<String> = has.iter().map(IpAddr::to_string).collect();
-    if has.is_empty() { String::new() } else { format!("; it has {}", has.join(", ")) }
+    let local_ips: Vec<String> = local_ips.iter().map(IpAddr::to_string).collect();
+    if local_ips.is_empty() { String::new() } else { format!("; it has {}", local_ips.join(", ")) }
 }
 
 /// Returns whether an address belongs to this machine.
 #[must_use]
-pub fn is_here(ip: IpAddr) -> bool {
+pub fn is_local(ip: IpAddr) -> bool {
     !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
@@ -82,14 +84,14 @@ pub fn is_here(ip: IpAddr) -> bool {
 ///
 /// # Errors
 /// See [`AddressError`].
-pub fn check_listen(listen: SocketAddr, towards: Option<IpAddr>) -> Result<(), AddressError> {
-    check_told(listen, towards)?;
+pub fn check_listen(listen: SocketAddr, peer_ip: Option<IpAddr>) -> Result<(), AddressError> {
+    check_advertised(listen, peer_ip)?;
     match UdpSocket::bind(listen) {
         Ok(_) => Ok(()),
         // The UDP port may be free by the time the agent starts, and the agent checks again.
         Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(()),
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
-            Err(AddressError::NotHere { ip: listen.ip(), has: outside() })
+            Err(AddressError::NotLocal { ip: listen.ip(), has: external_addresses() })
         }
         Err(source) => Err(AddressError::Port { addr: listen, source }),
     }
@@ -99,10 +101,10 @@ pub fn check_listen(listen: SocketAddr, towards: Option<IpAddr>) -> Result<(), A
 ///
 /// # Errors
 /// [`AddressError::Loopback`].
-pub fn check_told(told: SocketAddr, towards: Option<IpAddr>) -> Result<(), AddressError> {
-    match towards {
-        Some(towards) if told.ip().is_loopback() && !towards.is_loopback() => {
-            Err(AddressError::Loopback(told.ip()))
+pub fn check_advertised(advertised: SocketAddr, peer_ip: Option<IpAddr>) -> Result<(), AddressError> {
+    match peer_ip {
+        Some(peer_ip) if advertised.ip().is_loopback() && !peer_ip.is_loopback() => {
+            Err(AddressError::Loopback(advertised.ip()))
         }
         _ => Ok(()),
     }
@@ -112,16 +114,16 @@ pub fn check_told(told: SocketAddr, towards: Option<IpAddr>) -> Result<(), Addre
 ///
 /// # Errors
 /// [`AddressError::None`].
-pub fn own(towards: Option<IpAddr>) -> Result<IpAddr, AddressError> {
-    let ways = towards.into_iter().chain(OUTSIDE);
-    let found = ways.filter_map(self::towards).next();
-    found.or_else(|| outside().first().copied()).ok_or(AddressError::None)
+pub fn best_local_address(peer_ip: Option<IpAddr>) -> Result<IpAddr, AddressError> {
+    let destinations = peer_ip.into_iter().chain(ROUTE_PROBE_ADDRESSES);
+    let found = destinations.filter_map(self::source_address_for).next();
+    found.or_else(|| external_addresses().first().copied()).ok_or(AddressError::None)
 }
 
 /// Returns all addresses of this machine that other machines may be able to reach.
 #[must_use]
-pub fn outside() -> Vec<IpAddr> {
-    interface::outside_addresses().unwrap_or_else(|error| {
+pub fn external_addresses() -> Vec<IpAddr> {
+    interface::external_addresses().unwrap_or_else(|error| {
         tracing::debug!("cannot list this machine's addresses: {error}");
         Vec::new()
     })
@@ -129,7 +131,7 @@ pub fn outside() -> Vec<IpAddr> {
 
 /// Returns the source address that this machine would use to reach `peer`, if it has a route. No packet is sent.
 #[must_use]
-pub fn towards(peer: IpAddr) -> Option<IpAddr> {
+pub fn source_address_for(peer: IpAddr) -> Option<IpAddr> {
     let any: IpAddr =
         if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
@@ -139,14 +141,14 @@ pub fn towards(peer: IpAddr) -> Option<IpAddr> {
 
 /// The listen address and the advertised address of a new node's agent.
 #[derive(Clone, Debug)]
-pub struct Reach {
+pub struct NodeAddresses {
     listen: SocketAddr,
     announce: Option<SocketAddr>,
     /// Whether the user chose no address, so that the agent listens on all of them.
-    everywhere: bool,
+    is_automatic: bool,
 }
 
-impl Reach {
+impl NodeAddresses {
     /// Uses the given addresses if they are usable, or else picks the one that routes to `peer_ip`.
     ///
     /// # Errors
@@ -154,33 +156,33 @@ impl Reach {
     pub fn choose(
         listen: Option<SocketAddr>,
         announce: Option<SocketAddr>,
-        towards: Option<IpAddr>,
-    ) -> Result<Reach, AddressError> {
-        announce.map_or(Ok(()), |told| check_told(told, towards))?;
-        let everywhere = listen.is_none();
+        peer_ip: Option<IpAddr>,
+    ) -> Result<NodeAddresses, AddressError> {
+        announce.map_or(Ok(()), |advertised| check_advertised(advertised, peer_ip))?;
+        let is_automatic = listen.is_none();
         let listen = match listen {
             Some(listen) => {
                 // If another address is advertised, peers do not need to reach this one.
-                check_listen(listen, towards.filter(|_| announce.is_none()))?;
+                check_listen(listen, peer_ip.filter(|_| announce.is_none()))?;
                 listen
             }
             None => {
-                let listen = (own(towards)?, AGENT_PORT).into();
+                let listen = (best_local_address(peer_ip)?, AGENT_PORT).into();
                 check_listen(listen, None)?;
                 listen
             }
         };
-        Ok(Reach { listen, announce, everywhere })
+        Ok(NodeAddresses { listen, announce, is_automatic })
     }
 
     /// If the user chose no address, switches to the IP family of `other`. Between dual-stack nodes, programs can
     /// migrate only if both nodes advertise the same family.
     #[must_use]
-    pub fn like(self, other: Option<SocketAddr>) -> Reach {
-        let towards = other.map(|other| other.ip()).filter(|ip| ip.is_ipv4() != self.listen.is_ipv4());
-        match towards.and_then(self::towards) {
-            Some(ip) if self.everywhere && !ip.is_loopback() => {
-                Reach { listen: (ip, self.listen.port()).into(), ..self }
+    pub fn match_ip_family(self, other: Option<SocketAddr>) -> NodeAddresses {
+        let peer_ip = other.map(|other| other.ip()).filter(|ip| ip.is_ipv4() != self.listen.is_ipv4());
+        match peer_ip.and_then(self::source_address_for) {
+            Some(ip) if self.is_automatic && !ip.is_loopback() => {
+                NodeAddresses { listen: (ip, self.listen.port()).into(), ..self }
             }
             _ => self,
         }
@@ -188,24 +190,27 @@ impl Reach {
 
     /// Returns the address that is advertised to peers.
     #[must_use]
-    pub fn told(&self) -> SocketAddr {
+    pub fn advertised(&self) -> SocketAddr {
         self.announce.unwrap_or(self.listen)
     }
 
     /// Returns the node configuration with these addresses.
     #[must_use]
-    pub fn node(&self, cluster: String, name: String, server: bool) -> NodeFile {
-        let Reach { listen, announce, everywhere } = *self;
-        NodeFile { cluster, name, listen, announce, everywhere, server }
+    pub fn to_node_file(&self, cluster: String, name: String, server: bool) -> NodeFile {
+        let NodeAddresses { listen, announce, is_automatic } = *self;
+        NodeFile { cluster, name, listen, announce, everywhere: is_automatic, server }
     }
 
     /// Returns a hint on how to choose another address, if this one was picked automatically from several.
     #[must_use]
-    pub fn others(&self, told: SocketAddr) -> Option<String> {
-        let others: Vec<String> =
-            outside().into_iter().filter(|ip| *ip != told.ip()).map(|ip| ip.to_string()).collect();
-        (self.everywhere && !others.is_empty()).then(|| {
-            let (others, ip) = (others.join(", "), told.ip());
+    pub fn alternatives_hint(&self, advertised: SocketAddr) -> Option<String> {
+        let others: Vec<String> = external_addresses()
+            .into_iter()
+            .filter(|ip| *ip != advertised.ip())
+            .map(|ip| ip.to_string())
+            .collect();
+        (self.is_automatic && !others.is_empty()).then(|| {
+            let (others, ip) = (others.join(", "), advertised.ip());
             format!(
                 "this node advertises {ip}; if peers can reach it only at {others}, run homing agent --listen IP"
             )
@@ -234,13 +239,13 @@ impl HostPort {
         }
         let (host, port) =
             text.rsplit_once(':').map_or((text, Some(AGENT_PORT)), |(host, port)| (host, port.parse().ok()));
-        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+        let is_host_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         match port {
             Some(port)
                 if port > 0
                     && !host.is_empty()
                     && host.len() <= HOST_BYTES_MAX
-                    && host.chars().all(plain) =>
+                    && host.chars().all(is_host_char) =>
             {
                 Ok(HostPort { host: host.to_owned(), port })
             }
@@ -269,7 +274,7 @@ impl std::fmt::Display for HostPort {
 }
 
 /// External addresses (reserved for documentation) that are used to look up the default route.
-const OUTSIDE: [IpAddr; 2] =
+const ROUTE_PROBE_ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
 /// Maximum length of a DNS name.

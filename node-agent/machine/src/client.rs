@@ -36,10 +36,13 @@ impl ClientStream {
     }
 
     fn read(socket: &Untrusted, buffer: &mut [u8]) -> io::Result<usize> {
-        let (no_room, flags) = (&mut RecvAncillaryBuffer::default(), RecvFlags::PEEK);
-        let peeked = net::recvmsg(socket, &mut [IoSliceMut::new(buffer)], no_room, flags)?;
+        let (empty_control, flags) = (&mut RecvAncillaryBuffer::default(), RecvFlags::PEEK);
+        let peeked = net::recvmsg(socket, &mut [IoSliceMut::new(buffer)], empty_control, flags)?;
         if peeked.flags.contains(ReturnFlags::CTRUNC) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "this socket does not accept passed descriptors"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "this socket does not accept passed descriptors",
+            ));
         }
         match peeked.bytes {
             0 => Ok(0),
@@ -62,8 +65,8 @@ impl AsyncRead for &ClientStream {
     ) -> Poll<io::Result<()>> {
         loop {
             let mut ready = ready!(self.0.poll_read_ready(cx))?;
-            let room = buffer.initialize_unfilled_to(buffer.remaining().min(READ_BYTES_MAX));
-            if let Ok(read) = ready.try_io(|socket| ClientStream::read(socket.get_ref(), room)) {
+            let unfilled = buffer.initialize_unfilled_to(buffer.remaining().min(READ_BYTES_MAX));
+            if let Ok(read) = ready.try_io(|socket| ClientStream::read(socket.get_ref(), unfilled)) {
                 return Poll::Ready(read.map(|count| buffer.advance(count)));
             }
         }
@@ -116,9 +119,9 @@ mod tests {
             (&stream).write_u8((&stream).read_u8().await.unwrap()).await.unwrap();
             assert_eq!(client.read(&mut [0; 2]).unwrap(), 1);
 
-            let (mut space, rights) = ([MaybeUninit::uninit(); 64], [listener.as_fd()]);
+            let (mut space, fds) = ([MaybeUninit::uninit(); 64], [listener.as_fd()]);
             let mut control = SendAncillaryBuffer::new(&mut space);
-            assert!(control.push(SendAncillaryMessage::ScmRights(&rights)));
+            assert!(control.push(SendAncillaryMessage::ScmRights(&fds)));
             match net::sendmsg(&client, &[IoSlice::new(b"b")], &mut control, flags) {
                 // The kernel was built without out-of-band data.
                 Err(rustix::io::Errno::OPNOTSUPP) => continue,

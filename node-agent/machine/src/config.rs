@@ -12,7 +12,7 @@ use thiserror::Error;
 
 mod ports;
 
-pub use ports::Ports;
+pub use ports::UdpPortRange;
 
 /// The directories of one node. Several nodes on one machine need different ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ impl Dirs {
 
     /// Returns the directory of the cluster's CA, which exists only on the node that created the cluster.
     #[must_use]
-    pub fn authority(&self) -> PathBuf {
+    pub fn ca_dir(&self) -> PathBuf {
         self.state.join("authority")
     }
 
@@ -80,7 +80,7 @@ impl Dirs {
 
     /// Returns the path of a flag file, which exists while the named condition applies to the node.
     #[must_use]
-    pub fn flag(&self, name: &str) -> PathBuf {
+    pub fn flag_file(&self, name: &str) -> PathBuf {
         self.state.join(name)
     }
 
@@ -94,19 +94,19 @@ impl Dirs {
     ///
     /// # Errors
     /// Fails if a directory cannot be created.
-    pub fn make_run(&self) -> Result<(), ConfigError> {
-        make_dir(&self.run, 0o755)?;
-        make_dir(&self.wardens(), 0o700)
+    pub fn create_run_dirs(&self) -> Result<(), ConfigError> {
+        create_dir(&self.run, 0o755)?;
+        create_dir(&self.wardens(), 0o700)
     }
 
     /// Removes all files that make this machine a cluster node, starting with the node file.
     ///
     /// # Errors
     /// Fails if a file or directory cannot be removed.
-    pub fn forget_node(&self) -> Result<(), ConfigError> {
+    pub fn remove_node_files(&self) -> Result<(), ConfigError> {
         let files = [self.node_file(), self.members_file(), self.cluster_log()];
         let removed = files.into_iter().map(|path| (fs::remove_file(&path), path));
-        let dirs = [self.identity(), self.authority()];
+        let dirs = [self.identity(), self.ca_dir()];
         for (result, path) in removed.chain(dirs.into_iter().map(|path| (fs::remove_dir_all(&path), path))) {
             match result {
                 Err(source) if source.kind() != io::ErrorKind::NotFound => {
@@ -122,9 +122,9 @@ impl Dirs {
     ///
     /// # Errors
     /// Fails if the directory cannot be created.
-    pub fn make_state(&self) -> Result<(), ConfigError> {
-        make_dir(&self.state, 0o700)?;
-        make_dir(&self.jobs(), 0o700)
+    pub fn create_state_dirs(&self) -> Result<(), ConfigError> {
+        create_dir(&self.state, 0o700)?;
+        create_dir(&self.jobs(), 0o700)
     }
 }
 
@@ -151,7 +151,7 @@ pub struct NodeFile {
 impl NodeFile {
     /// Returns the address that is advertised to peers.
     #[must_use]
-    pub fn told(&self) -> SocketAddr {
+    pub fn advertised(&self) -> SocketAddr {
         self.announce.unwrap_or(self.listen)
     }
 }
@@ -160,10 +160,12 @@ impl NodeFile {
 ///
 /// # Errors
 /// Returns a message that describes the valid names.
-pub fn node_name(text: &str) -> Result<String, String> {
-    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    if text.is_empty() || text.len() > NODE_NAME_BYTES_MAX || !text.chars().all(plain) {
-        return Err(format!("a node name must be 1 to {NODE_NAME_BYTES_MAX} characters from a-z, 0-9 and `-`, not `{text}`"));
+pub fn parse_node_name(text: &str) -> Result<String, String> {
+    let is_name_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    if text.is_empty() || text.len() > NODE_NAME_BYTES_MAX || !text.chars().all(is_name_char) {
+        return Err(format!(
+            "a node name must be 1 to {NODE_NAME_BYTES_MAX} characters from a-z, 0-9 and `-`, not `{text}`"
+        ));
     }
     if text == "home" {
         return Err("`home` always means the home node and cannot be used as a node name".into());
@@ -177,15 +179,16 @@ pub fn node_name(text: &str) -> Result<String, String> {
 /// Returns a message that explains why the result is not a valid node name.
 pub fn default_node_name() -> Result<String, String> {
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    match host_as_node(host.trim()).as_str() {
+    match node_name_from_host(host.trim()).as_str() {
         "" | "home" => Ok("node".into()),
-        name => node_name(name).map_err(|why| format!("cannot derive a node name from the host name: {why}")),
+        name => parse_node_name(name)
+            .map_err(|reason| format!("cannot derive a node name from the host name: {reason}")),
     }
 }
 
 /// Returns the default node name of a machine with this host name.
 #[must_use]
-pub fn host_as_node(host: &str) -> String {
+pub fn node_name_from_host(host: &str) -> String {
     let first = host.split('.').next().unwrap_or_default().to_ascii_lowercase();
     first.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect()
 }
@@ -212,14 +215,15 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigEr
 pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), ConfigError> {
     let failed = |source| ConfigError::Write { path: path.to_owned(), source };
     let text = serde_json::to_vec_pretty(value).map_err(|error| failed(error.into()))?;
-    let next = path.with_extension("json.new");
+    let temp_path = path.with_extension("json.new");
     let mut options = fs::OpenOptions::new();
-    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&next).map_err(failed)?;
+    let mut file =
+        options.write(true).create(true).truncate(true).mode(0o600).open(&temp_path).map_err(failed)?;
     io::Write::write_all(&mut file, &text).and_then(|()| file.sync_all()).map_err(failed)?;
-    fs::rename(&next, path).map_err(failed)
+    fs::rename(&temp_path, path).map_err(failed)
 }
 
-fn make_dir(path: &Path, mode: u32) -> Result<(), ConfigError> {
+fn create_dir(path: &Path, mode: u32) -> Result<(), ConfigError> {
     let failed = |source| ConfigError::Write { path: path.to_owned(), source };
     fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(failed)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(failed)
@@ -282,7 +286,7 @@ pub const CAME_HOME_FILE: &str = "came-home";
 
 /// Extension of the file beside a guest warden's socket that records that the warden exited because home stopped
 /// responding.
-pub const UNHEARD_FILE: &str = "unheard";
+pub const HOME_UNREACHABLE_FILE: &str = "unheard";
 
 /// Extension of the file beside a guest warden's socket that holds its family's CPU time. It outlives the warden until
 /// an agent has read it.

@@ -67,7 +67,7 @@ impl Failure {
     /// Creates a failure whose reason is an error with its chain of causes.
     #[must_use]
     pub fn from_error(code: ExitCode, what: impl Into<String>, error: &dyn std::error::Error) -> Failure {
-        Failure::new(code, what, chain(error))
+        Failure::new(code, what, error_chain(error))
     }
 
     /// Adds advice on what to do next.
@@ -94,7 +94,7 @@ impl std::error::Error for Failure {}
 
 /// Formats an error and its causes on one line, omitting causes that the preceding text already contains.
 #[must_use]
-pub fn chain(error: &dyn std::error::Error) -> String {
+pub fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -110,14 +110,14 @@ pub fn chain(error: &dyn std::error::Error) -> String {
 
 /// Exit status of a job whose body was lost with its node or warden: `EX_TEMPFAIL` from sysexits.h, meaning "try
 /// again".
-pub const JOB_LOST: i32 = 75;
+pub const JOB_LOST_STATUS: i32 = 75;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_those_of_the_manual() {
+    fn exit_codes_match_the_manual() {
         for (code, number) in [
             (ExitCode::Done, 0),
             (ExitCode::Failed, 1),
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_says_what_why_and_what_next() {
+    fn a_failure_prints_its_reasons_and_advice() {
         let one =
             Failure::new(ExitCode::NotFound, "cannot move 7", "alpha has no process 7").next("homing ps");
         assert_eq!(one.to_string(), "cannot move 7: alpha has no process 7\n  next: homing ps");

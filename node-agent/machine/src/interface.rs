@@ -28,7 +28,7 @@ pub struct Address {
 /// # Errors
 /// Returns an [`InterfaceError`] that names the interface.
 pub fn configure(interface: &str, address: Option<Address>) -> Result<(), InterfaceError> {
-    netlink(|handle| async move {
+    with_netlink(|handle| async move {
         let index = index_of(&handle, interface).await?;
         let failed = |source| InterfaceError::Configure { interface: interface.to_owned(), source };
         if let Some(Address { ip, prefix }) = address {
@@ -43,7 +43,7 @@ pub fn configure(interface: &str, address: Option<Address>) -> Result<(), Interf
 /// # Errors
 /// Returns an [`InterfaceError`] that names the interface.
 pub fn remove(interface: &str) -> Result<(), InterfaceError> {
-    netlink(|handle| async move {
+    with_netlink(|handle| async move {
         let index = index_of(&handle, interface).await?;
         let failed = |source| InterfaceError::Remove { interface: interface.to_owned(), source };
         handle.link().del(index).execute().await.map_err(failed)
@@ -55,7 +55,7 @@ pub fn remove(interface: &str) -> Result<(), InterfaceError> {
 /// # Errors
 /// [`InterfaceError::List`].
 pub fn addresses() -> Result<Vec<Ipv4Addr>, InterfaceError> {
-    netlink(|handle| async move {
+    with_netlink(|handle| async move {
         let messages: Vec<AddressMessage> =
             handle.address().get().execute().try_collect().await.map_err(InterfaceError::List)?;
         Ok(messages.iter().flat_map(|message| &message.attributes).filter_map(ipv4).collect())
@@ -66,32 +66,32 @@ pub fn addresses() -> Result<Vec<Ipv4Addr>, InterfaceError> {
 ///
 /// # Errors
 /// [`InterfaceError::List`].
-pub fn outside_addresses() -> Result<Vec<IpAddr>, InterfaceError> {
-    let messages: Vec<AddressMessage> = netlink(|handle| async move {
+pub fn external_addresses() -> Result<Vec<IpAddr>, InterfaceError> {
+    let messages: Vec<AddressMessage> = with_netlink(|handle| async move {
         handle.address().get().execute().try_collect().await.map_err(InterfaceError::List)
     })?;
-    let inner = inner_bridges();
-    let usable = messages.iter().filter(|message| !inner.contains(&message.header.index));
-    let mut addresses: Vec<IpAddr> = usable.filter_map(lasting).collect();
+    let internal = internal_bridges();
+    let usable = messages.iter().filter(|message| !internal.contains(&message.header.index));
+    let mut addresses: Vec<IpAddr> = usable.filter_map(stable_global_address).collect();
     addresses.sort_by_key(IpAddr::is_ipv6);
     addresses.dedup();
     Ok(addresses)
 }
 
 /// Returns the address in a netlink message if it has global scope and is not tentative, deprecated or temporary.
-fn lasting(message: &AddressMessage) -> Option<IpAddr> {
+fn stable_global_address(message: &AddressMessage) -> Option<IpAddr> {
     let (scope, flags) = (message.header.scope, message.header.flags);
-    let is_passing = flags.intersects(AddressHeaderFlags::Tentative | AddressHeaderFlags::Deprecated)
+    let is_temporary = flags.intersects(AddressHeaderFlags::Tentative | AddressHeaderFlags::Deprecated)
         || message.header.family == AddressFamily::Inet6 && flags.contains(AddressHeaderFlags::Secondary);
-    if scope != AddressScope::Universe || is_passing {
+    if scope != AddressScope::Universe || is_temporary {
         return None;
     }
-    let own = message.attributes.iter().find_map(|attribute| match attribute {
+    let local = message.attributes.iter().find_map(|attribute| match attribute {
         AddressAttribute::Local(ip) => Some(*ip),
         _ => None,
     });
     // Fall back to `Address`. On a point-to-point link it is the peer's address, so `Local` takes precedence.
-    own.or_else(|| {
+    local.or_else(|| {
         message.attributes.iter().find_map(|attribute| match attribute {
             AddressAttribute::Address(ip) => Some(*ip),
             _ => None,
@@ -101,14 +101,14 @@ fn lasting(message: &AddressMessage) -> Option<IpAddr> {
 
 /// Returns the indices of bridges without a physical port, such as container bridges. Their addresses are the same on
 /// every machine and are not reachable from outside.
-fn inner_bridges() -> Vec<u32> {
+fn internal_bridges() -> Vec<u32> {
     let interfaces = fs::read_dir("/sys/class/net").into_iter().flatten().flatten().map(|entry| entry.path());
-    let is_inner = |interface: &PathBuf| {
+    let is_internal = |interface: &PathBuf| {
         let mut ports = fs::read_dir(interface.join("brif")).into_iter().flatten().flatten();
         interface.join("bridge").exists() && !ports.any(|port| port.path().join("../device").exists())
     };
     let index = |interface: PathBuf| fs::read_to_string(interface.join("ifindex")).ok()?.trim().parse().ok();
-    interfaces.filter(is_inner).filter_map(index).collect()
+    interfaces.filter(is_internal).filter_map(index).collect()
 }
 
 /// An error in an operation on a network interface.
@@ -128,7 +128,7 @@ pub enum InterfaceError {
 }
 
 /// Runs `work` with a new netlink connection on a separate thread, because the caller may be inside a tokio runtime.
-fn netlink<T: Send, F: Future<Output = Result<T, InterfaceError>>>(
+fn with_netlink<T: Send, F: Future<Output = Result<T, InterfaceError>>>(
     work: impl FnOnce(Handle) -> F + Send,
 ) -> Result<T, InterfaceError> {
     let session = || {

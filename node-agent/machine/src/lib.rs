@@ -3,18 +3,18 @@
 #![forbid(unsafe_code)]
 
 pub mod address;
-pub mod alert;
+pub mod cgroup;
 pub mod client;
 pub mod config;
 pub mod exit;
 #[cfg(test)]
 mod fuzz;
-pub mod group;
-pub mod hurry;
 pub mod interface;
 pub mod losses;
 pub mod mark;
+pub mod priority;
 pub mod proc;
 pub mod shares;
 pub mod sockets;
+pub mod spin;
 pub mod user_files;

@@ -12,27 +12,27 @@ use crate::proc::{self, Process};
 
 /// A file that receives loss reports about the descendants of one process. It is removed on drop.
 #[derive(Debug)]
-pub struct Inbox(PathBuf);
+pub struct LossInbox(PathBuf);
 
-impl Inbox {
+impl LossInbox {
     /// Creates the inbox of `process`.
     ///
     /// # Errors
     /// If the file cannot be created.
-    pub fn create(wardens: &Path, process: &Process) -> io::Result<Inbox> {
-        let path = path_of(wardens, process);
+    pub fn create(wardens: &Path, process: &Process) -> io::Result<LossInbox> {
+        let path = inbox_path(wardens, process);
         File::create(&path)?;
-        Ok(Inbox(path))
+        Ok(LossInbox(path))
     }
 
     /// Returns the reason of the first loss, if there was one.
     #[must_use]
-    pub fn first(&self) -> Option<String> {
+    pub fn first_reason(&self) -> Option<String> {
         Some(fs::read_to_string(&self.0).ok()?.split_once('\n')?.0.to_owned())
     }
 }
 
-impl Drop for Inbox {
+impl Drop for LossInbox {
     fn drop(&mut self) {
         // If this fails, `remove_stale` removes the file later.
         let _ = fs::remove_file(&self.0);
@@ -44,7 +44,9 @@ pub fn report(wardens: &Path, process: &Process, reason: &str) {
     let line = format!("{}\n", reason.replace('\n', " "));
     let ancestors = std::iter::successors(proc::process(process.parent), |child| proc::process(child.parent));
     for ancestor in ancestors.take(ANCESTORS_MAX) {
-        let Ok(mut inbox) = File::options().append(true).open(path_of(wardens, &ancestor)) else { continue };
+        let Ok(mut inbox) = File::options().append(true).open(inbox_path(wardens, &ancestor)) else {
+            continue;
+        };
         if let Err(error) = inbox.write_all(line.as_bytes()) {
             tracing::warn!(%error, "cannot report the loss of process {} to its job", process.pid);
         }
@@ -52,7 +54,7 @@ pub fn report(wardens: &Path, process: &Process, reason: &str) {
 }
 
 /// Removes the inboxes of processes that were killed.
-pub fn sweep(wardens: &Path) {
+pub fn remove_stale(wardens: &Path) {
     let paths = fs::read_dir(wardens).into_iter().flatten().flatten().map(|entry| entry.path());
     for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION)) {
         let owner = path.file_stem().and_then(|stem| stem.to_str()?.strip_prefix("job-")?.split('-').next());
@@ -63,7 +65,7 @@ pub fn sweep(wardens: &Path) {
     }
 }
 
-fn path_of(wardens: &Path, process: &Process) -> PathBuf {
+fn inbox_path(wardens: &Path, process: &Process) -> PathBuf {
     wardens.join(format!("job-{}-{}.{EXTENSION}", process.pid, process.start_ticks))
 }
 
@@ -83,14 +85,18 @@ mod tests {
         let wardens = tempfile::tempdir().unwrap();
         let mut sleeper = Command::new("sleep").arg("60").spawn().unwrap();
         let [own, child] = [std::process::id(), sleeper.id()].map(|pid| proc::process(pid).unwrap());
-        let [above, below] = [&own, &child].map(|process| Inbox::create(wardens.path(), process).unwrap());
+        let [ancestor_inbox, child_inbox] =
+            [&own, &child].map(|process| LossInbox::create(wardens.path(), process).unwrap());
         report(wardens.path(), &own, "not a descendant");
         report(wardens.path(), &child, "lost with\nbravo");
         report(wardens.path(), &child, "again");
         sleeper.kill().unwrap();
         sleeper.wait().unwrap();
-        assert_eq!((above.first().as_deref(), below.first()), (Some("lost with bravo"), None));
-        sweep(wardens.path());
-        assert!(above.0.exists() && !below.0.exists());
+        assert_eq!(
+            (ancestor_inbox.first_reason().as_deref(), child_inbox.first_reason()),
+            (Some("lost with bravo"), None)
+        );
+        remove_stale(wardens.path());
+        assert!(ancestor_inbox.0.exists() && !child_inbox.0.exists());
     }
 }

@@ -13,22 +13,22 @@ use crate::proc;
 
 /// Identifies a run by the PID and start time of its first process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Mark(u64);
+pub struct RunMark(u64);
 
-impl Mark {
+impl RunMark {
     /// Returns the mark of the run that starts with this process.
     #[must_use]
-    pub fn new(pid: u32, start_ticks: u64) -> Mark {
-        Mark(BASE | (start_ticks << PID_BITS | u64::from(pid)) & (BASE - 1))
+    pub fn new(pid: u32, start_ticks: u64) -> RunMark {
+        RunMark(BASE | (start_ticks << PID_BITS | u64::from(pid)) & (BASE - 1))
     }
 
     /// Reads the mark of a process, if it has one. `prlimit` would need `CAP_SYS_RESOURCE`.
     #[must_use]
-    pub fn of(pid: u32) -> Option<Mark> {
-        let limits = proc::short(&format!("/proc/{pid}/limits"))?;
+    pub fn read(pid: u32) -> Option<RunMark> {
+        let limits = proc::read_small_file(&format!("/proc/{pid}/limits"))?;
         let line = limits.lines().find_map(|line| line.strip_prefix("Max file locks"))?;
         let soft: u64 = line.split_whitespace().next()?.parse().ok()?;
-        (soft & !(BASE - 1) == BASE).then_some(Mark(soft))
+        (soft & !(BASE - 1) == BASE).then_some(RunMark(soft))
     }
 
     /// Marks the calling process and its future descendants.
@@ -41,7 +41,7 @@ impl Mark {
     }
 }
 
-impl fmt::Display for Mark {
+impl fmt::Display for RunMark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -62,8 +62,8 @@ mod tests {
 
     #[test]
     fn a_mark_survives_fork_setsid_and_an_empty_environment() {
-        let mark = Mark::new(4_194_303, 123_456_789);
-        assert_ne!(mark, Mark::new(4_194_303, 123_456_790));
+        let mark = RunMark::new(4_194_303, 123_456_789);
+        assert_ne!(mark, RunMark::new(4_194_303, 123_456_790));
         for (limit, expected) in [(mark.0.to_string(), Some(mark)), ("100".to_owned(), None)] {
             let script = format!("ulimit -S -x {limit}; setsid -w env -i /bin/sh -c 'echo $$; read line'");
             let mut command = Command::new("bash");
@@ -71,7 +71,7 @@ mod tests {
             let mut shell = command.spawn().unwrap();
             let mut pid = String::new();
             BufReader::new(shell.stdout.take().unwrap()).read_line(&mut pid).unwrap();
-            let found = Mark::of(pid.trim().parse().unwrap());
+            let found = RunMark::read(pid.trim().parse().unwrap());
             shell.wait().unwrap();
             assert_eq!(found, expected);
         }

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, SystemTime};
 
-use migration::cpu::CpuNeeds;
+use migration::cpu::CpuFeatures;
 use migration::procfs;
 use migration::sys::clock;
 use rustix::time::{ClockId, clock_gettime};
@@ -13,8 +13,8 @@ use rustix::time::{ClockId, clock_gettime};
 mod accounts;
 mod memory;
 
-pub use accounts::{groups_here, groups_of, home_directory, is_in_group, user_id, user_name, user_names};
-pub use memory::Memory;
+pub use accounts::{allowed_groups, groups_of, home_directory, is_in_group, user_id, user_name, user_names};
+pub use memory::ProcessMemory;
 
 /// A snapshot of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct Process {
     /// Real, effective and saved group IDs.
     pub gids: [u32; 3],
     /// Whether the process may have any permitted capability.
-    pub capable: bool,
+    pub has_capabilities: bool,
     /// CPU time used so far, in clock ticks.
     pub cpu_ticks: u64,
     /// CPU time of the children that the process has waited for, in clock ticks.
@@ -52,7 +52,7 @@ pub struct Process {
     /// Whether the process has exited but has not been reaped.
     pub zombie: bool,
     /// Whether the process has no address space and so never migrates: a kernel thread, or an exiting process.
-    pub kernel: bool,
+    pub has_no_memory: bool,
 }
 
 impl Process {
@@ -72,12 +72,12 @@ impl Process {
     /// executable.
     #[must_use]
     pub fn privilege(&self) -> Option<&'static str> {
-        let is_one = |ids: [u32; 3]| ids == [ids[0]; 3];
+        let all_equal = |ids: [u32; 3]| ids == [ids[0]; 3];
         match self {
             _ if self.uids.contains(&0) => Some("it runs as uid 0"),
-            _ if !is_one(self.uids) => Some("it runs with the privileges of another user"),
-            _ if !is_one(self.gids) => Some("it runs with the privileges of another group"),
-            _ if self.capable => Some("it has capabilities"),
+            _ if !all_equal(self.uids) => Some("it runs with the privileges of another user"),
+            _ if !all_equal(self.gids) => Some("it runs with the privileges of another group"),
+            _ if self.has_capabilities => Some("it has capabilities"),
             _ => None,
         }
     }
@@ -86,35 +86,35 @@ impl Process {
 /// Reads a process. Returns `None` if there is no process with this PID.
 #[must_use]
 pub fn process(pid: u32) -> Option<Process> {
-    process_of(pid, &stat(pid)?)
+    process_from_stat(pid, &stat(pid)?)
 }
 
 /// Reads a process, reusing the line that [`stat`] returned for it.
 #[must_use]
-pub fn process_of(pid: u32, stat: &str) -> Option<Process> {
-    let status = procfs::text(format!("/proc/{pid}/status")).ok()?;
+pub fn process_from_stat(pid: u32, stat: &str) -> Option<Process> {
+    let status = procfs::read_text(format!("/proc/{pid}/status")).ok()?;
     parse(pid, stat, &status)
 }
 
 /// Returns whether a process is gone, a zombie, or so far into its exit that it has no memory any more.
 #[must_use]
-pub fn has_ended(pid: u32) -> bool {
+pub fn has_exited(pid: u32) -> bool {
     const PF_KTHREAD: u64 = 0x0020_0000;
     const FLAGS_FIELD: usize = 9;
     let is_kernel_thread = || procfs::stat_field(pid, FLAGS_FIELD).is_ok_and(|flags| flags & PF_KTHREAD != 0);
-    process(pid).is_none_or(|process| process.zombie || process.kernel && !is_kernel_thread())
+    process(pid).is_none_or(|process| process.zombie || process.has_no_memory && !is_kernel_thread())
 }
 
 /// Reads `/proc/PID/stat`. While it stays unchanged, the process has used less than one clock tick of CPU time.
 #[must_use]
 pub fn stat(pid: u32) -> Option<String> {
-    short(&format!("/proc/{pid}/stat"))
+    read_small_file(&format!("/proc/{pid}/stat"))
 }
 
 /// Reads a small kernel file with a single `read`, which costs a third of reading until EOF.
 #[must_use]
-pub fn short(path: &str) -> Option<String> {
-    let mut buffer = [0; SHORT_BYTES_MAX];
+pub fn read_small_file(path: &str) -> Option<String> {
+    let mut buffer = [0; SMALL_FILE_BYTES_MAX];
     let length = File::open(path).ok()?.read(&mut buffer).ok()?;
     Some(String::from_utf8_lossy(&buffer[..length]).into_owned())
 }
@@ -146,7 +146,7 @@ pub fn network_namespace(pid: u32) -> io::Result<u64> {
 
 /// Returns whether the process with this PID and start time is alive. Cheaper than [`process`].
 #[must_use]
-pub fn lives(pid: u32, start_ticks: u64) -> bool {
+pub fn is_alive(pid: u32, start_ticks: u64) -> bool {
     let stat = stat(pid).unwrap_or_default();
     let mut fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     let is_dead = fields.next().is_none_or(|state| state == "Z" || state == "X");
@@ -176,7 +176,7 @@ pub fn now_ticks() -> u64 {
 
 /// Returns the CPU time that this thread has used, which does not depend on the machine's load.
 #[must_use]
-pub fn processor_time() -> Duration {
+pub fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
@@ -203,8 +203,8 @@ pub fn memory_bytes() -> u64 {
 
 /// Returns the features of this machine's CPU.
 #[must_use]
-pub fn cpu() -> CpuNeeds {
-    CpuNeeds::of_this_machine()
+pub fn cpu_features() -> CpuFeatures {
+    CpuFeatures::detect()
 }
 
 pub(crate) fn parse(pid: u32, stat: &str, status: &str) -> Option<Process> {
@@ -225,7 +225,7 @@ pub(crate) fn parse(pid: u32, stat: &str, status: &str) -> Option<Process> {
         comm: comm.to_owned(),
         uids: ids("Uid:")?,
         gids: ids("Gid:")?,
-        capable: line("CapPrm:").is_none_or(|set| set.trim().bytes().any(|digit| digit != b'0')),
+        has_capabilities: line("CapPrm:").is_none_or(|set| set.trim().bytes().any(|digit| digit != b'0')),
         cpu_ticks: number(11)?.saturating_add(number(12)?),
         children_cpu_ticks: number(13)?.saturating_add(number(14)?),
         threads: u32::try_from(number(17)?).ok()?,
@@ -235,7 +235,7 @@ pub(crate) fn parse(pid: u32, stat: &str, status: &str) -> Option<Process> {
         shmem_bytes: field(status, "RssShmem:").map_or(0, |kib| kib.saturating_mul(1024)),
         tracer: field(status, "TracerPid:").and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0),
         zombie: state == "Z" || state == "X",
-        kernel: !status.contains("\nVmSize:") && state != "Z" && state != "X",
+        has_no_memory: !status.contains("\nVmSize:") && state != "Z" && state != "X",
     })
 }
 
@@ -247,7 +247,7 @@ fn field(text: &str, name: &str) -> Option<u64> {
 pub const TICKS_PER_S: u64 = 100;
 
 /// Buffer size for small kernel files, larger than any `stat` line.
-const SHORT_BYTES_MAX: usize = 2048;
+const SMALL_FILE_BYTES_MAX: usize = 2048;
 
 /// Maximum number of bytes of a command line that are shown.
 const COMMAND_BYTES_MAX: usize = 4096;
@@ -261,7 +261,7 @@ pub fn unix_ms() -> u64 {
 
 /// Formats an amount of memory in MiB for display.
 #[must_use]
-pub fn mib(bytes: u64) -> String {
+pub fn format_mib(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))
 }
 

@@ -25,7 +25,7 @@ pub struct Claim {
 /// The error for a claim that exceeds the user's share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("per-user limit exceeded: {held} in use, {allowed} allowed")]
-pub struct Exceeded {
+pub struct ShareExceeded {
     /// The amount that the user currently holds.
     pub held: u64,
     /// The user's share, given what the other users currently hold.
@@ -54,7 +54,7 @@ impl Shares {
     ///
     /// # Errors
     /// Fails if the amount exceeds the user's share.
-    pub fn claim(&self, uid: u32, amount: u64) -> Result<Claim, Exceeded> {
+    pub fn claim(&self, uid: u32, amount: u64) -> Result<Claim, ShareExceeded> {
         let mut claim = Claim { shares: self.clone(), uid, amount: 0 };
         claim.grow(amount).map(|()| claim)
     }
@@ -100,7 +100,7 @@ impl Claim {
     ///
     /// # Errors
     /// Fails, leaving the claim unchanged, if the amount exceeds the user's share.
-    pub fn grow(&mut self, amount: u64) -> Result<(), Exceeded> {
+    pub fn grow(&mut self, amount: u64) -> Result<(), ShareExceeded> {
         if amount == 0 {
             return Ok(());
         }
@@ -135,10 +135,10 @@ impl Account {
         self.per_user.min(left_by_others - reserved)
     }
 
-    fn take(&mut self, uid: u32, amount: u64) -> Result<(), Exceeded> {
+    fn take(&mut self, uid: u32, amount: u64) -> Result<(), ShareExceeded> {
         let (held, allowed) = (self.held(uid), self.allowed(uid));
         if amount > allowed.saturating_sub(held) {
-            return Err(Exceeded { held, allowed });
+            return Err(ShareExceeded { held, allowed });
         }
         self.held.insert(uid, held + amount);
         self.free -= amount;
@@ -184,7 +184,7 @@ mod tests {
     fn a_user_at_the_maximum_does_not_affect_another() {
         let shares = Shares::new(100, 4);
         let mut claims = take_all(&shares, 7);
-        assert_eq!(shares.claim(7, 1).unwrap_err(), Exceeded { held: 4, allowed: 4 });
+        assert_eq!(shares.claim(7, 1).unwrap_err(), ShareExceeded { held: 4, allowed: 4 });
         assert_eq!(take_all(&shares, 8).len(), 4);
         claims.pop();
         assert_eq!(take_all(&shares, 7).len(), 1);
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_claim_only_has_to_be_free() {
+    fn a_first_claim_may_take_all_that_is_free() {
         let shares = Shares::new(2, 2);
         assert!(shares.claim(7, 3).is_err() && shares.claim(7, u64::MAX).is_err());
         assert!(shares.is_unused());
@@ -242,7 +242,7 @@ mod tests {
         let (mut claim, empty) = (shares.claim(7, 4).unwrap(), shares.claim(7, 0).unwrap());
         claim.grow(5).unwrap();
         drop(empty);
-        assert_eq!(claim.grow(2), Err(Exceeded { held: 9, allowed: 10 }));
+        assert_eq!(claim.grow(2), Err(ShareExceeded { held: 9, allowed: 10 }));
         drop(claim);
         assert!(shares.is_unused());
     }

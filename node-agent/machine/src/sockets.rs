@@ -19,7 +19,7 @@ pub struct Socket {
     /// Inode of the peer socket, once the connection is accepted.
     pub peer: Option<u32>,
     /// The file that this socket, or the listener that accepted it, is bound to.
-    pub file: Option<File>,
+    pub file: Option<SocketFileId>,
     /// For a listening socket, the number of connections that wait to be accepted.
     pub backlog: Option<u32>,
     /// Whether so much sent data is unread that `poll` does not report the socket as writable.
@@ -28,16 +28,16 @@ pub struct Socket {
 
 /// Identifies a socket file by device and inode, truncated to the width that sock_diag reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct File {
+pub struct SocketFileId {
     device: u32,
     inode: u64,
 }
 
-impl File {
+impl SocketFileId {
     /// Converts the device and inode numbers from `stat`.
     #[must_use]
-    pub fn new(device: u64, inode: u64) -> File {
-        File {
+    pub fn new(device: u64, inode: u64) -> SocketFileId {
+        SocketFileId {
             device: rustix::fs::major(device) << 20 | rustix::fs::minor(device),
             inode: inode & u64::from(u32::MAX),
         }
@@ -47,7 +47,7 @@ impl File {
 /// Returns all Unix sockets, or none on a kernel without `unix_diag`.
 #[must_use]
 pub fn all() -> Vec<Socket> {
-    unix(None).unwrap_or_default()
+    query_unix(None).unwrap_or_default()
 }
 
 /// Returns the peer of a connected Unix socket.
@@ -59,7 +59,7 @@ pub fn peer_of(socket: impl AsFd) -> Option<Socket> {
 /// Returns the Unix socket with this inode.
 #[must_use]
 pub fn by_inode(inode: u32) -> Option<Socket> {
-    unix(Some(inode)).ok()?.pop()
+    query_unix(Some(inode)).ok()?.pop()
 }
 
 /// Returns the `sun_path` of every bound Unix socket, in the form in which `recvmsg` reports a sender's address.
@@ -68,39 +68,39 @@ pub fn bound_addresses() -> HashSet<Vec<u8>> {
     let request = [AddressFamily::UNIX.as_raw().into(), u32::MAX, 0, UDIAG_SHOW_NAME, u32::MAX, u32::MAX];
     let name = |message: &[u8]| {
         let mut attributes = records(message.get(32..)?);
-        Some(attributes.find(|attribute| word(attribute, 0) >> 16 == UNIX_DIAG_NAME)?.get(4..)?.to_vec())
+        Some(attributes.find(|attribute| u32_at(attribute, 0) >> 16 == UNIX_DIAG_NAME)?.get(4..)?.to_vec())
     };
-    ask(&request, true, name).unwrap_or_default().into_iter().flatten().collect()
+    query_sock_diag(&request, true, name).unwrap_or_default().into_iter().flatten().collect()
 }
 
 /// One end of a TCP connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tcp {
+pub struct TcpSocketInfo {
     /// Inode number of the socket.
     pub inode: u32,
     /// Local address.
-    pub near: SocketAddr,
+    pub local_addr: SocketAddr,
     /// Remote address.
-    pub far: SocketAddr,
+    pub remote_addr: SocketAddr,
     /// Number of bytes received so far.
     pub received_bytes: u64,
 }
 
 /// Returns all established TCP connections.
 #[must_use]
-pub fn tcp() -> Vec<Tcp> {
-    let of_family = |family: AddressFamily| {
+pub fn established_tcp() -> Vec<TcpSocketInfo> {
+    let query_family = |family: AddressFamily| {
         let mut request = [0; 14];
         request[0] = u32::from(family.as_raw()) | IPPROTO_TCP << 8 | 1 << (15 + INET_DIAG_INFO);
         request[1] = 1 << TCP_ESTABLISHED;
-        ask(&request, true, |message| parse_tcp(message, family)).unwrap_or_default()
+        query_sock_diag(&request, true, |message| parse_tcp(message, family)).unwrap_or_default()
     };
-    [AddressFamily::INET, AddressFamily::INET6].into_iter().flat_map(of_family).flatten().collect()
+    [AddressFamily::INET, AddressFamily::INET6].into_iter().flat_map(query_family).flatten().collect()
 }
 
 /// The kernel object that a descriptor refers to, identified by inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Open {
+pub enum FdTarget {
     /// A socket of any address family.
     Socket(u64),
     /// A pipe, and whether this is its write end.
@@ -109,16 +109,16 @@ pub enum Open {
     Epoll,
 }
 
-impl Open {
+impl FdTarget {
     /// Parses a symlink in `/proc/PID/fd`.
     #[must_use]
-    pub fn at(link: &Path) -> Option<Open> {
+    pub fn from_proc_link(link: &Path) -> Option<FdTarget> {
         match link.read_link().ok()?.to_str()?.strip_suffix(']')?.split_once(":[")? {
-            ("socket", inode) => Some(Open::Socket(inode.parse().ok()?)),
+            ("socket", inode) => Some(FdTarget::Socket(inode.parse().ok()?)),
             ("pipe", inode) => {
-                Some(Open::Pipe(inode.parse().ok()?, link.symlink_metadata().ok()?.mode() & 0o200 != 0))
+                Some(FdTarget::Pipe(inode.parse().ok()?, link.symlink_metadata().ok()?.mode() & 0o200 != 0))
             }
-            ("anon_inode", "eventpoll") => Some(Open::Epoll),
+            ("anon_inode", "eventpoll") => Some(FdTarget::Epoll),
             _ => None,
         }
     }
@@ -127,30 +127,34 @@ impl Open {
     #[must_use]
     pub fn inode(self) -> Option<u64> {
         match self {
-            Open::Socket(inode) | Open::Pipe(inode, _) => Some(inode),
-            Open::Epoll => None,
+            FdTarget::Socket(inode) | FdTarget::Pipe(inode, _) => Some(inode),
+            FdTarget::Epoll => None,
         }
     }
 }
 
 /// Returns the socket, pipe and epoll descriptors of a process, with their numbers.
-pub fn open_in(pid: u32) -> impl Iterator<Item = (i32, Open)> {
-    fs::read_dir(format!("/proc/{pid}/fd"))
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, Open::at(&entry.path())?)))
+pub fn fd_targets(pid: u32) -> impl Iterator<Item = (i32, FdTarget)> {
+    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().filter_map(|entry| {
+        Some((entry.file_name().to_str()?.parse().ok()?, FdTarget::from_proc_link(&entry.path())?))
+    })
 }
 
-fn unix(inode: Option<u32>) -> io::Result<Vec<Socket>> {
+fn query_unix(inode: Option<u32>) -> io::Result<Vec<Socket>> {
     // Match sockets in any state and with any cookie.
-    let request =
-        [AddressFamily::UNIX.as_raw().into(), u32::MAX, inode.unwrap_or(0), SHOWN, u32::MAX, u32::MAX];
-    ask(&request, inode.is_none(), parse_unix)
+    let request = [
+        AddressFamily::UNIX.as_raw().into(),
+        u32::MAX,
+        inode.unwrap_or(0),
+        UNIX_SHOW_FLAGS,
+        u32::MAX,
+        u32::MAX,
+    ];
+    query_sock_diag(&request, inode.is_none(), parse_unix)
 }
 
-fn ask<T>(request: &[u32], is_dump: bool, parse: impl Fn(&[u8]) -> T) -> io::Result<Vec<T>> {
-    let kernel = socket_with(
+fn query_sock_diag<T>(request: &[u32], is_dump: bool, parse: impl Fn(&[u8]) -> T) -> io::Result<Vec<T>> {
+    let diag_socket = socket_with(
         AddressFamily::NETLINK,
         SocketType::DGRAM,
         SocketFlags::CLOEXEC,
@@ -159,13 +163,13 @@ fn ask<T>(request: &[u32], is_dump: bool, parse: impl Fn(&[u8]) -> T) -> io::Res
     let flags = if is_dump { NLM_F_REQUEST | NLM_F_DUMP } else { NLM_F_REQUEST };
     let header =
         [u32::try_from(16 + size_of_val(request)).unwrap_or(0), SOCK_DIAG_BY_FAMILY | flags << 16, 0, 0];
-    let words: Vec<u8> = header.iter().chain(request).copied().flat_map(u32::to_le_bytes).collect();
-    send(&kernel, &words, SendFlags::empty())?;
+    let bytes: Vec<u8> = header.iter().chain(request).copied().flat_map(u32::to_le_bytes).collect();
+    send(&diag_socket, &bytes, SendFlags::empty())?;
     let (mut sockets, mut buffer) = (Vec::new(), vec![0; REPLY_BYTES_MAX]);
     while is_dump || sockets.is_empty() {
-        let (count, _) = recv(&kernel, &mut buffer[..], RecvFlags::empty())?;
+        let (count, _) = recv(&diag_socket, &mut buffer[..], RecvFlags::empty())?;
         for message in records(&buffer[..count]) {
-            if word(message, 1) & 0xffff != SOCK_DIAG_BY_FAMILY {
+            if u32_at(message, 1) & 0xffff != SOCK_DIAG_BY_FAMILY {
                 return Ok(sockets);
             }
             sockets.push(parse(message));
@@ -177,11 +181,11 @@ fn ask<T>(request: &[u32], is_dump: bool, parse: impl Fn(&[u8]) -> T) -> io::Res
 /// Parses an `nlmsghdr` followed by a `unix_diag_msg` and attributes.
 fn parse_unix(message: &[u8]) -> Socket {
     let listens = message.get(18) == Some(&TCP_LISTEN);
-    let mut socket = Socket { inode: word(message, 5), ..Socket::default() };
+    let mut socket = Socket { inode: u32_at(message, 5), ..Socket::default() };
     for attribute in records(message.get(32..).unwrap_or_default()) {
-        let value = |index: usize| word(attribute, 1 + index);
-        match word(attribute, 0) >> 16 {
-            UNIX_DIAG_VFS => socket.file = Some(File { inode: value(0).into(), device: value(1) }),
+        let value = |index: usize| u32_at(attribute, 1 + index);
+        match u32_at(attribute, 0) >> 16 {
+            UNIX_DIAG_VFS => socket.file = Some(SocketFileId { inode: value(0).into(), device: value(1) }),
             UNIX_DIAG_PEER => socket.peer = Some(value(0)).filter(|peer| *peer != 0),
             UNIX_DIAG_RQLEN if listens => socket.backlog = Some(value(0)),
             UNIX_DIAG_MEMINFO => {
@@ -194,7 +198,7 @@ fn parse_unix(message: &[u8]) -> Socket {
 }
 
 /// Parses an `nlmsghdr` followed by an `inet_diag_msg` and attributes.
-fn parse_tcp(message: &[u8], family: AddressFamily) -> Option<Tcp> {
+fn parse_tcp(message: &[u8], family: AddressFamily) -> Option<TcpSocketInfo> {
     let address = |port: usize, ip: usize| {
         let ip = message.get(ip..)?;
         let ip = if family == AddressFamily::INET {
@@ -204,22 +208,27 @@ fn parse_tcp(message: &[u8], family: AddressFamily) -> Option<Tcp> {
         };
         Some(SocketAddr::new(ip.to_canonical(), u16::from_be_bytes(*message.get(port..)?.first_chunk()?)))
     };
-    let info = records(message.get(88..)?).find(|attribute| word(attribute, 0) >> 16 == INET_DIAG_INFO)?;
+    let info = records(message.get(88..)?).find(|attribute| u32_at(attribute, 0) >> 16 == INET_DIAG_INFO)?;
     let received_bytes = u64::from_le_bytes(*info.get(4 + TCPI_BYTES_RECEIVED..)?.first_chunk()?);
-    Some(Tcp { inode: word(message, 21), near: address(20, 24)?, far: address(22, 40)?, received_bytes })
+    Some(TcpSocketInfo {
+        inode: u32_at(message, 21),
+        local_addr: address(20, 24)?,
+        remote_addr: address(22, 40)?,
+        received_bytes,
+    })
 }
 
 /// Splits a buffer into netlink messages or attributes, both of which start with their length.
 fn records(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let length = (word(bytes, 0) & 0xffff) as usize;
+        let length = (u32_at(bytes, 0) & 0xffff) as usize;
         let record = bytes.get(..length).filter(|record| !record.is_empty())?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some(record)
     })
 }
 
-fn word(bytes: &[u8], index: usize) -> u32 {
+fn u32_at(bytes: &[u8], index: usize) -> u32 {
     bytes.as_chunks().0.get(index).copied().map_or(0, u32::from_le_bytes)
 }
 
@@ -242,7 +251,8 @@ const UNIX_DIAG_RQLEN: u32 = 4;
 const UNIX_DIAG_MEMINFO: u32 = 5;
 const SK_MEMINFO_WMEM_ALLOC: usize = 2;
 const SK_MEMINFO_SNDBUF: usize = 3;
-const SHOWN: u32 = 1 << UNIX_DIAG_VFS | 1 << UNIX_DIAG_PEER | 1 << UNIX_DIAG_RQLEN | 1 << UNIX_DIAG_MEMINFO;
+const UNIX_SHOW_FLAGS: u32 =
+    1 << UNIX_DIAG_VFS | 1 << UNIX_DIAG_PEER | 1 << UNIX_DIAG_RQLEN | 1 << UNIX_DIAG_MEMINFO;
 
 #[cfg(test)]
 mod tests {
@@ -253,12 +263,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backlog_and_a_full_buffer_are_seen() {
+    fn backlog_and_congestion_are_reported() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");
         let listener = UnixListener::bind(&path).unwrap();
         let mut client = UnixStream::connect(&path).unwrap();
-        let file = path.metadata().map(|file| File::new(file.dev(), file.ino())).ok();
+        let file = path.metadata().map(|file| SocketFileId::new(file.dev(), file.ino())).ok();
         assert!(all().iter().any(|socket| socket.file == file && socket.backlog == Some(1)));
         let (server, _) = listener.accept().unwrap();
         assert!(!peer_of(&server).unwrap().is_congested);

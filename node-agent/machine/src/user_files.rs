@@ -35,7 +35,7 @@ impl Handle {
     ///
     /// # Errors
     /// Returns the errors of open(2).
-    pub fn trusted(path: &Path) -> io::Result<Handle> {
+    pub fn open_trusted(path: &Path) -> io::Result<Handle> {
         Handle::open(CWD, path, OFlags::empty(), ResolveFlags::empty())
     }
 
@@ -44,7 +44,7 @@ impl Handle {
     /// # Errors
     /// Returns the errors of openat2(2): ELOOP if a directory component is a symlink, EXDEV if the path leaves this
     /// directory.
-    pub fn beneath(&self, path: &Path) -> io::Result<Handle> {
+    pub fn open_beneath(&self, path: &Path) -> io::Result<Handle> {
         Handle::open(self.as_fd(), path, OFlags::NOFOLLOW, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS)
     }
 
@@ -55,7 +55,7 @@ impl Handle {
     /// # Errors
     /// Returns the errors of openat2(2) and of [`Credentials::run_as`].
     pub fn resolve_as(&self, user: &Credentials, path: &Path) -> io::Result<Handle> {
-        user.apply(|| Handle::open(self.as_fd(), path, OFlags::empty(), ResolveFlags::NO_MAGICLINKS))
+        user.run_as(|| Handle::open(self.as_fd(), path, OFlags::empty(), ResolveFlags::NO_MAGICLINKS))
     }
 
     /// Returns the file's attributes at the time when it was opened.
@@ -139,7 +139,7 @@ mod tests {
         fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
         fs::set_permissions(path.join("private"), Permissions::from_mode(0o750)).unwrap();
         symlink("private", path.join("link")).unwrap();
-        let top = Handle::trusted(path).unwrap();
+        let top = Handle::open_trusted(path).unwrap();
         (directory, top)
     }
 
@@ -150,10 +150,10 @@ mod tests {
     #[test]
     fn a_path_beneath_a_directory_follows_no_link() {
         let (_directory, top) = tree();
-        assert!(top.beneath("private/file".as_ref()).unwrap().metadata().is_file());
-        assert_eq!(top.beneath("link".as_ref()).unwrap().link_target().unwrap(), Path::new("private"));
-        assert_eq!(errno(top.beneath("link/file".as_ref())), Some(Errno::LOOP));
-        assert_eq!(errno(top.beneath("..".as_ref())), Some(Errno::XDEV));
+        assert!(top.open_beneath("private/file".as_ref()).unwrap().metadata().is_file());
+        assert_eq!(top.open_beneath("link".as_ref()).unwrap().link_target().unwrap(), Path::new("private"));
+        assert_eq!(errno(top.open_beneath("link/file".as_ref())), Some(Errno::LOOP));
+        assert_eq!(errno(top.open_beneath("..".as_ref())), Some(Errno::XDEV));
     }
 
     #[test]
@@ -162,13 +162,13 @@ mod tests {
             return;
         }
         let (_directory, top) = tree();
-        let own = || (geteuid(), getegid(), getgroups().unwrap());
-        let (before, file) = (own(), top.beneath("private/file".as_ref()).unwrap());
+        let current_ids = || (geteuid(), getegid(), getgroups().unwrap());
+        let (before, file) = (current_ids(), top.open_beneath("private/file".as_ref()).unwrap());
         let stranger = Credentials { uid: 4242, gid: 4242, groups: Vec::new() };
         let member = Credentials { groups: vec![getegid().as_raw()], ..stranger.clone() };
         assert_eq!(errno(top.resolve_as(&stranger, "link/file".as_ref())), Some(Errno::ACCESS));
         assert!(top.resolve_as(&member, "link/file".as_ref()).unwrap().is_same_file(&file));
         assert_eq!(errno(top.resolve_as(&stranger, &file.path())), Some(Errno::LOOP));
-        assert_eq!(own(), before);
+        assert_eq!(current_ids(), before);
     }
 }

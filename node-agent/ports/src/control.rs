@@ -14,18 +14,18 @@ use transport::NodeId;
 use transport::frame::{Reader, Writer};
 use transport::text::Text;
 
-use crate::names::{Contact, HOME, Listing, Port};
-use crate::users::{Party, Trust, User};
+use crate::names::{HOME_LINK, Listing, Port, RelayContact};
+use crate::users::{PeerProcess, TrustRule, User};
 
 /// The first message on a control connection.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Question {
+pub(crate) enum ControlRequest {
     /// Attaches the agent, which then sends [`ToRelay`] and receives [`FromRelay`] messages.
-    Attach(NodeId, Vec<Trust>),
+    Attach(NodeId, Vec<TrustRule>),
     /// Lists all ports. The reply is one [`PortRow`] for each port.
     List,
     /// Asks which client the relay's socket with this inode represents. The reply is an `Option<PeerProcess>`.
-    Who(u32),
+    IdentifyClient(u32),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,7 +39,7 @@ pub(crate) enum ToRelay {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum FromRelay {
-    Contact(Contact),
+    Contact(RelayContact),
     /// A message for `homing events`.
     Notice(Text),
 }
@@ -60,20 +60,20 @@ pub struct Member {
 
 /// One entry in the cluster-wide list of ports.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Row {
+pub struct PortRow {
     /// Name of the port's home node.
     pub home: String,
     /// The port as its home lists it.
     pub port: Port,
     /// Usage of the port; `None` if its home does not respond.
-    pub usage: Option<Usage>,
+    pub usage: Option<PortUsage>,
 }
 
 /// Usage information for a port, which only its home can collect.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Usage {
+pub struct PortUsage {
     /// The process that holds the port's socket.
-    pub server: Option<Party>,
+    pub server: Option<PeerProcess>,
     /// One entry for each connection.
     pub clients: Vec<Client>,
     /// Messages from and to other nodes in the last second. Local messages are missing, because the kernel does not
@@ -85,32 +85,33 @@ pub struct Usage {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Client {
     /// The process that made the connection.
-    pub party: Party,
+    pub party: PeerProcess,
     /// Socket inode that identifies the connection.
     pub inode: u64,
     /// Bytes transferred so far in both directions, if the connection is relayed.
     pub bytes: Option<u64>,
 }
 
-impl Row {
+impl PortRow {
     /// Removes what `uid` may not see. Root and the users who own or serve the port see everything. Other users see their own
     /// connections, the server if they have one, and how many connections there are.
-    pub(crate) fn visible_to(mut self, uid: u32) -> Row {
+    pub(crate) fn visible_to(mut self, uid: u32) -> PortRow {
         let Some(usage) = &mut self.usage else { return self };
-        let is_own = |party: &Party| party.user.uid == uid;
+        let is_own = |party: &PeerProcess| party.user.uid == uid;
         if uid == 0 || uid == self.port.uid || usage.server.as_ref().is_some_and(is_own) {
             return self;
         }
         usage.server.take_if(|_| !usage.clients.iter().any(|client| is_own(&client.party)));
         for client in usage.clients.iter_mut().filter(|client| !is_own(&client.party)) {
-            let party = Party { node: Text::default(), pid: 0, program: Text::default(), user: User::NOBODY };
+            let party =
+                PeerProcess { node: Text::default(), pid: 0, program: Text::default(), user: User::NOBODY };
             *client = Client { party, inode: 0, bytes: None };
         }
         self
     }
 }
 
-impl Usage {
+impl PortUsage {
     /// Returns the connections whose clients the requesting user may see.
     pub fn visible_clients(self) -> impl Iterator<Item = Client> {
         self.clients.into_iter().filter(|client| client.inode != 0)
@@ -121,9 +122,9 @@ impl Usage {
 ///
 /// # Errors
 /// Fails if the connection to the relay breaks.
-pub async fn list(root: &Path) -> io::Result<Vec<Row>> {
+pub async fn list(root: &Path) -> io::Result<Vec<PortRow>> {
     let mut rows = Vec::new();
-    let Some((mut reader, _)) = ask(root, &Question::List).await? else { return Ok(rows) };
+    let Some((mut reader, _)) = send_request(root, &ControlRequest::List).await? else { return Ok(rows) };
     while let Some((row, _)) = reader.recv().await.map_err(io::Error::other)? {
         rows.push(row);
     }
@@ -134,9 +135,9 @@ pub async fn list(root: &Path) -> io::Result<Vec<Row>> {
 ///
 /// # Errors
 /// Fails if the client has disconnected, or if the descriptor is not such a connection.
-pub async fn who(root: &Path, connection: &impl AsFd) -> io::Result<Party> {
+pub async fn identify_client(root: &Path, connection: &impl AsFd) -> io::Result<PeerProcess> {
     let peer = || sockets::peer_of(connection).ok_or(io::ErrorKind::NotConnected);
-    if let Some((mut reader, _)) = ask(root, &Question::Who(peer()?.inode)).await?
+    if let Some((mut reader, _)) = send_request(root, &ControlRequest::IdentifyClient(peer()?.inode)).await?
         && let (Some(party), _) =
             reader.recv().await.map_err(io::Error::other)?.ok_or(io::ErrorKind::UnexpectedEof)?
     {
@@ -144,26 +145,29 @@ pub async fn who(root: &Path, connection: &impl AsFd) -> io::Result<Party> {
     }
     // Check the peer again: the relay may have closed and forgotten the connection in the meantime.
     peer()?;
-    Party::behind(connection, &root.join(HOME).read_link()?.to_string_lossy())
+    PeerProcess::from_socket_peer(connection, &root.join(HOME_LINK).read_link()?.to_string_lossy())
 }
 
-pub(crate) type Conversation = (Reader<OwnedReadHalf>, Writer<OwnedWriteHalf>);
+pub(crate) type ControlConnection = (Reader<OwnedReadHalf>, Writer<OwnedWriteHalf>);
 
 /// Connects to the relay and sends a request. Returns `None` if no relay is running.
-pub(crate) async fn ask(root: &Path, question: &Question) -> io::Result<Option<Conversation>> {
-    let (reader, writer) = match UnixStream::connect(socket(root)).await {
+pub(crate) async fn send_request(
+    root: &Path,
+    request: &ControlRequest,
+) -> io::Result<Option<ControlConnection>> {
+    let (reader, writer) = match UnixStream::connect(socket_path(root)).await {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
             return Ok(None);
         }
         stream => stream?.into_split(),
     };
     let mut writer = Writer::new(writer);
-    writer.send(question, &[]).await.map_err(io::Error::other)?;
+    writer.send(request, &[]).await.map_err(io::Error::other)?;
     Ok(Some((Reader::new(reader), writer)))
 }
 
 /// Returns the path of the relay's control socket.
 #[must_use]
-pub fn socket(root: &Path) -> PathBuf {
+pub fn socket_path(root: &Path) -> PathBuf {
     root.join(".relay")
 }

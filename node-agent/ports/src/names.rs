@@ -13,7 +13,7 @@ pub struct Listing {
     /// Version of the listing: the agent's start time, and the number of listings that it has produced before.
     pub edition: (u64, u64),
     /// Contact details of the node's relay, if one is running.
-    pub relay: Option<Contact>,
+    pub relay: Option<RelayContact>,
     /// The ports, sorted by name.
     pub ports: Vec<Port>,
 }
@@ -21,13 +21,13 @@ pub struct Listing {
 impl Listing {
     /// Returns whether this listing requires relays to run. Ports that the relays serve themselves do not count.
     pub(crate) fn needs_relays(&self) -> bool {
-        self.ports.iter().any(|port| !port.name.path().starts_with(OF_THE_NODE))
+        self.ports.iter().any(|port| !port.name.path().starts_with(NODE_INFO_DIR))
     }
 }
 
 /// The UDP port and key needed to connect to a node's relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Contact {
+pub struct RelayContact {
     /// UDP port on which the relay listens.
     pub udp_port: u16,
     /// Hash of the key that the relay generates at startup. A different key means a different relay process.
@@ -40,7 +40,7 @@ pub struct Port {
     /// Path relative to the ports directory of its home.
     pub name: Name,
     /// Socket type; `None` if no server is bound to it.
-    pub kind: Option<Kind>,
+    pub kind: Option<SocketKind>,
     /// Inode of the file. A different inode means a different server.
     pub inode: u64,
     /// User ID of the owner.
@@ -62,11 +62,11 @@ impl Port {
 
     /// Returns the port's type as shown in tables, or `None` if it has no server.
     #[must_use]
-    pub fn word(&self) -> Option<&'static str> {
+    pub fn kind_name(&self) -> Option<&'static str> {
         match self.kind {
-            Some(Kind::Stream) => Some("stream"),
-            Some(Kind::Seqpacket) => Some("seqpacket"),
-            Some(Kind::Datagram) => Some("datagram"),
+            Some(SocketKind::Stream) => Some("stream"),
+            Some(SocketKind::Seqpacket) => Some("seqpacket"),
+            Some(SocketKind::Datagram) => Some("datagram"),
             None => self.is_fifo().then_some("fifo"),
         }
     }
@@ -75,7 +75,7 @@ impl Port {
 /// Socket type, as in socket(2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
+pub enum SocketKind {
     /// `SOCK_STREAM`: a connection that carries bytes.
     Stream,
     /// `SOCK_SEQPACKET`: a connection that carries messages.
@@ -84,12 +84,12 @@ pub enum Kind {
     Datagram,
 }
 
-impl From<Kind> for SocketType {
-    fn from(kind: Kind) -> SocketType {
+impl From<SocketKind> for SocketType {
+    fn from(kind: SocketKind) -> SocketType {
         match kind {
-            Kind::Stream => SocketType::STREAM,
-            Kind::Seqpacket => SocketType::SEQPACKET,
-            Kind::Datagram => SocketType::DGRAM,
+            SocketKind::Stream => SocketType::STREAM,
+            SocketKind::Seqpacket => SocketType::SEQPACKET,
+            SocketKind::Datagram => SocketType::DGRAM,
         }
     }
 }
@@ -116,13 +116,14 @@ impl TryFrom<String> for Name {
     type Error = String;
 
     fn try_from(text: String) -> Result<Name, String> {
-        let is_plain = |part: &str| !["", ".", ".."].contains(&part) && !part.contains(char::is_control);
+        let is_valid_component =
+            |part: &str| !["", ".", ".."].contains(&part) && !part.contains(char::is_control);
         if text.len() > PATH_BYTES_MAX
-            || text.split('/').count() > PARTS_MAX
-            || !text.split('/').all(is_plain)
+            || text.split('/').count() > COMPONENTS_MAX
+            || !text.split('/').all(is_valid_component)
         {
             return Err(format!(
-                "a port name must be a relative path of at most {PARTS_MAX} components and {PATH_BYTES_MAX} bytes, without `.` or `..`"
+                "a port name must be a relative path of at most {COMPONENTS_MAX} components and {PATH_BYTES_MAX} bytes, without `.` or `..`"
             ));
         }
         Ok(Name(text))
@@ -136,16 +137,16 @@ impl fmt::Display for Name {
 }
 
 /// Name of the symlink in the ports root that points to this node's directory.
-pub const HOME: &str = "home";
+pub const HOME_LINK: &str = "home";
 
 /// Name of the directory in the ports root that has, for each port name, a symlink to one of its servers.
-pub const ANY: &str = "any";
+pub const ANY_DIR: &str = "any";
 
 /// Name of the directory in the ports root that has, for each port name, a directory of symlinks to all its servers.
-pub const ALL: &str = "all";
+pub const ALL_DIR: &str = "all";
 
 /// Name of the subdirectory of a node's directory whose ports report information about that node.
-pub const OF_THE_NODE: &str = "node";
+pub const NODE_INFO_DIR: &str = "node";
 
 /// Maximum length of a path in a `sockaddr_un`.
 pub const PATH_BYTES_MAX: usize = 107;
@@ -153,7 +154,7 @@ pub const PATH_BYTES_MAX: usize = 107;
 /// Maximum number of ports of one node.
 pub(crate) const PORTS_MAX: usize = 4096;
 
-const PARTS_MAX: usize = 4;
+const COMPONENTS_MAX: usize = 4;
 
 #[cfg(test)]
 mod tests {
@@ -162,22 +163,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_name_from_another_node_leads_out_of_its_directory() {
-        let is_taken = |text: &str| {
+    fn a_received_name_cannot_escape_its_directory() {
+        let is_accepted = |text: &str| {
             let mut bytes = Vec::new();
             wire::encode(text, &mut bytes).unwrap();
             wire::decode::<Name>(&bytes).is_ok()
         };
-        assert!(["cache", "ana/db/.s.PGSQL.5432", "grün"].into_iter().all(is_taken));
+        assert!(["cache", "ana/db/.s.PGSQL.5432", "grün"].into_iter().all(is_accepted));
         for text in ["", "/etc", "../n2/x", "a/..", "a//b", "a/", "a\0", "a/b/c/d/e", &"x".repeat(108)] {
-            assert!(!is_taken(text), "{text}");
+            assert!(!is_accepted(text), "{text}");
         }
     }
 
     #[test]
     fn a_name_has_at_most_107_bytes_and_4_parts() {
-        let is_taken = |text: &str| Name::try_from(text.to_owned()).is_ok();
-        assert!(is_taken(&"x".repeat(107)) && !is_taken(&"x".repeat(108)));
-        assert!(is_taken("a/b/c/d") && !is_taken("a/b/c/d/e"));
+        let is_accepted = |text: &str| Name::try_from(text.to_owned()).is_ok();
+        assert!(is_accepted(&"x".repeat(107)) && !is_accepted(&"x".repeat(108)));
+        assert!(is_accepted("a/b/c/d") && !is_accepted("a/b/c/d/e"));
     }
 }

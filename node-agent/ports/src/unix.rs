@@ -13,9 +13,9 @@ use rustix::net::{
     UCred,
 };
 
-use crate::names::Kind;
+use crate::names::SocketKind;
 
-pub(crate) fn socket(kind: Kind) -> io::Result<OwnedFd> {
+pub(crate) fn socket(kind: SocketKind) -> io::Result<OwnedFd> {
     Ok(net::socket_with(
         AddressFamily::UNIX,
         kind.into(),
@@ -25,12 +25,12 @@ pub(crate) fn socket(kind: Kind) -> io::Result<OwnedFd> {
 }
 
 /// Creates a socket pair. Both ends are blocking, as a program's would be.
-pub(crate) fn pair(kind: Kind) -> io::Result<(OwnedFd, OwnedFd)> {
+pub(crate) fn pair(kind: SocketKind) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(net::socketpair(AddressFamily::UNIX, kind.into(), SocketFlags::CLOEXEC, None)?)
 }
 
 /// Creates a socket bound to `path`, replacing any existing file. Only root can connect until its mode is set.
-pub(crate) fn bound(kind: Kind, path: &Path) -> io::Result<OwnedFd> {
+pub(crate) fn bind_replacing(kind: SocketKind, path: &Path) -> io::Result<OwnedFd> {
     let socket = socket(kind)?;
     rustix::fs::fchmod(&socket, Mode::empty())?;
     // If the file cannot be removed, `bind` reports the error.
@@ -42,16 +42,16 @@ pub(crate) fn bound(kind: Kind, path: &Path) -> io::Result<OwnedFd> {
 /// Sends a message with descriptors and the credentials of `sender`. `to` is the address for an unconnected socket.
 pub(crate) fn send(
     socket: impl AsFd,
-    (bytes, rights): (&[u8], &[impl AsFd]),
+    (bytes, fds): (&[u8], &[impl AsFd]),
     sender: Option<UCred>,
     to: Option<&SocketAddrUnix>,
 ) -> Result<usize, Errno> {
-    let rights: Vec<BorrowedFd<'_>> = rights.iter().map(AsFd::as_fd).collect();
+    let fds: Vec<BorrowedFd<'_>> = fds.iter().map(AsFd::as_fd).collect();
     let mut space =
         [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(homing_port::RIGHTS_MAX), ScmCredentials(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    let along = (!rights.is_empty()).then_some(SendAncillaryMessage::ScmRights(&rights));
-    if !along
+    let fd_message = (!fds.is_empty()).then_some(SendAncillaryMessage::ScmRights(&fds));
+    if !fd_message
         .into_iter()
         .chain(sender.map(SendAncillaryMessage::ScmCredentials))
         .all(|part| control.push(part))
@@ -74,9 +74,9 @@ pub(crate) fn send(
 
 /// Returns the type of the server socket at a path, if there is one. The server notices nothing: the probe connects an
 /// already connected socket, which the kernel refuses only after checking the file, its type and whether it listens.
-pub(crate) fn probe(path: &Path) -> Option<Kind> {
+pub(crate) fn probe(path: &Path) -> Option<SocketKind> {
     let address = SocketAddrUnix::new(path).ok()?;
-    for kind in [Kind::Stream, Kind::Seqpacket] {
+    for kind in [SocketKind::Stream, SocketKind::Seqpacket] {
         let (connected, _peer) = pair(kind).ok()?;
         rustix::io::ioctl_fionbio(&connected, true).ok()?;
         match net::connect(&connected, &address) {
@@ -85,7 +85,7 @@ pub(crate) fn probe(path: &Path) -> Option<Kind> {
             _ => return None,
         }
     }
-    Some(Kind::Datagram)
+    Some(SocketKind::Datagram)
 }
 
 /// Returns whether the other end of a socket or pipe is closed, or both directions are shut down.
@@ -98,12 +98,12 @@ pub(crate) fn is_readable(end: impl AsFd) -> bool {
 }
 
 fn is_ready(end: impl AsFd, events: PollFlags) -> bool {
-    let mut asked = [PollFd::new(&end, events)];
-    poll(&mut asked, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+    let mut poll_fds = [PollFd::new(&end, events)];
+    poll(&mut poll_fds, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
 
 /// Opens a file with `O_PATH`, so that it stays reachable if it is renamed or unlinked.
-pub(crate) fn locate(path: &Path) -> io::Result<OwnedFd> {
+pub(crate) fn open_path(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn attributes(file: impl AsFd) -> io::Result<Attributes> {
 }
 
 /// Returns the `/proc/self/fd` path of a descriptor.
-pub(crate) fn path_of(descriptor: &OwnedFd) -> PathBuf {
+pub(crate) fn proc_fd_path(descriptor: &OwnedFd) -> PathBuf {
     format!("/proc/self/fd/{}", descriptor.as_raw_fd()).into()
 }
 
@@ -134,13 +134,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_probe_tells_the_kind_and_leaves_no_connection() {
+    fn a_probe_returns_the_socket_type_and_leaves_no_connection() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("port");
-        for kind in [Kind::Stream, Kind::Seqpacket, Kind::Datagram] {
-            let server = bound(kind, &path).unwrap();
+        for kind in [SocketKind::Stream, SocketKind::Seqpacket, SocketKind::Datagram] {
+            let server = bind_replacing(kind, &path).unwrap();
             rustix::fs::chmod(&path, Mode::RWXU).unwrap();
-            if kind != Kind::Datagram {
+            if kind != SocketKind::Datagram {
                 assert_eq!(probe(&path), None);
                 net::listen(&server, 1).unwrap();
             }

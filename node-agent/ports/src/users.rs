@@ -26,10 +26,10 @@ impl User {
     pub(crate) const NOBODY: User = User { uid: 65_534, gid: 65_534, groups: Vec::new() };
 
     /// Returns the user without the groups that they do not belong to on this machine.
-    pub(crate) fn here(&self) -> User {
-        let gid = proc::groups_here(self.uid, &[self.gid]).pop().unwrap_or(User::NOBODY.gid);
+    pub(crate) fn with_local_groups(&self) -> User {
+        let gid = proc::allowed_groups(self.uid, &[self.gid]).pop().unwrap_or(User::NOBODY.gid);
         let groups = &self.groups[..self.groups.len().min(GROUPS_MAX)];
-        User { uid: self.uid, gid, groups: proc::groups_here(self.uid, groups) }
+        User { uid: self.uid, gid, groups: proc::allowed_groups(self.uid, groups) }
     }
 }
 
@@ -41,7 +41,7 @@ impl From<User> for Credentials {
 
 /// The process at one end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Party {
+pub struct PeerProcess {
     /// Name of the process's home node.
     pub node: Text,
     /// PID at the home node; 0 if it has none.
@@ -52,44 +52,48 @@ pub struct Party {
     pub user: User,
 }
 
-impl Party {
-    pub(crate) fn new(node: &str, pid: u32, user: User) -> Party {
-        let program = proc::short(&format!("/proc/{pid}/comm")).unwrap_or_default();
-        Party { node: node.into(), pid, program: program.trim_end().into(), user }
+impl PeerProcess {
+    pub(crate) fn new(node: &str, pid: u32, user: User) -> PeerProcess {
+        let program = proc::read_small_file(&format!("/proc/{pid}/comm")).unwrap_or_default();
+        PeerProcess { node: node.into(), pid, program: program.trim_end().into(), user }
     }
 
     /// Identifies the peer of a local socket from the credentials that the kernel reports.
-    pub(crate) fn behind(socket: &impl AsFd, node: &str) -> io::Result<Party> {
+    pub(crate) fn from_socket_peer(socket: &impl AsFd, node: &str) -> io::Result<PeerProcess> {
         let peer = getsockopt(socket, sockopt::PeerCredentials)?;
         let groups = migration::sys::peer::groups(socket.as_fd())?.to_vec();
-        Ok(Party::new(node, peer.pid().unsigned_abs(), User { uid: peer.uid(), gid: peer.gid(), groups }))
+        Ok(PeerProcess::new(
+            node,
+            peer.pid().unsigned_abs(),
+            User { uid: peer.uid(), gid: peer.gid(), groups },
+        ))
     }
 }
 
 /// Users on whose behalf one node, or every node, may connect. The syntax is `[NODE:]USERS`, where `USERS` is a name, a
 /// uid, `FIRST-LAST` or `people`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trust {
+pub struct TrustRule {
     node: Option<String>,
     uids: Vec<RangeInclusive<u32>>,
 }
 
-impl Trust {
+impl TrustRule {
     pub(crate) fn covers(&self, node: &str, uid: u32) -> bool {
         self.node.as_ref().is_none_or(|only| only == node) && self.uids.iter().any(|uids| uids.contains(&uid))
     }
 }
 
-impl FromStr for Trust {
+impl FromStr for TrustRule {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Trust, String> {
+    fn from_str(text: &str) -> Result<TrustRule, String> {
         let (node, users) = text.split_once(':').map_or((None, text), |(node, users)| (Some(node), users));
-        let one = || users.parse().ok().or_else(|| proc::user_id(users)).map(|uid| uid..=uid);
+        let single_user = || users.parse().ok().or_else(|| proc::user_id(users)).map(|uid| uid..=uid);
         let range =
             users.split_once('-').and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
-        let uids = match range.filter(|range| !range.is_empty()).or_else(one) {
-            _ if users == "people" => PEOPLE.to_vec(),
+        let uids = match range.filter(|range| !range.is_empty()).or_else(single_user) {
+            _ if users == "people" => HUMAN_UIDS.to_vec(),
             Some(uids) => vec![uids],
             None => {
                 return Err(format!(
@@ -97,16 +101,16 @@ impl FromStr for Trust {
                 ));
             }
         };
-        Ok(Trust { node: node.map(config::node_name).transpose()?, uids })
+        Ok(TrustRule { node: node.map(config::parse_node_name).transpose()?, uids })
     }
 }
 
-pub(crate) fn is_person(uid: u32) -> bool {
-    PEOPLE.iter().any(|uids| uids.contains(&uid))
+pub(crate) fn is_human_uid(uid: u32) -> bool {
+    HUMAN_UIDS.iter().any(|uids| uids.contains(&uid))
 }
 
 /// The uid ranges of human users. Debian and systemd use the gap between them for service accounts.
-const PEOPLE: [RangeInclusive<u32>; 2] = [1000..=59_999, 65_536..=i32::MAX.unsigned_abs()];
+const HUMAN_UIDS: [RangeInclusive<u32>; 2] = [1000..=59_999, 65_536..=i32::MAX.unsigned_abs()];
 
 const GROUPS_MAX: usize = 1024;
 
@@ -116,19 +120,21 @@ mod tests {
 
     #[test]
     fn system_users_are_trusted_only_by_name() {
-        let covers = |trust: &str, node, uid| trust.parse::<Trust>().unwrap().covers(node, uid);
+        let covers = |trust: &str, node, uid| trust.parse::<TrustRule>().unwrap().covers(node, uid);
         assert!(covers("people", "bravo", 1000) && covers("people", "bravo", 1_500_000));
         assert!(
             [0, 105, 999, 61_184, 65_534, u32::MAX].into_iter().all(|uid| !covers("people", "bravo", uid))
         );
         assert!(covers("bravo:root", "bravo", 0) && !covers("bravo:root", "carol", 0));
         assert!(covers("100-199", "bravo", 199) && !covers("100-199", "bravo", 200));
-        assert!(["", "9-1", "no-such-user", "B:root"].into_iter().all(|text| text.parse::<Trust>().is_err()));
+        assert!(
+            ["", "9-1", "no-such-user", "B:root"].into_iter().all(|text| text.parse::<TrustRule>().is_err())
+        );
     }
 
     #[test]
     fn people_are_the_users_from_1000_to_59999_and_above_65535() {
         let uids = [999, 1000, 59_999, 60_000, 65_535, 65_536];
-        assert_eq!(uids.map(is_person), [false, true, true, false, false, true]);
+        assert_eq!(uids.map(is_human_uid), [false, true, true, false, false, true]);
     }
 }

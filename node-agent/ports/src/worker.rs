@@ -26,21 +26,21 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use transport::wire;
 
-use crate::names::Kind;
+use crate::names::SocketKind;
 use crate::unix;
 use crate::users::User;
 
 /// A request from the relay to a worker. Its descriptors are passed with the message.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Errand {
+pub(crate) enum WorkerRequest {
     /// Opens a path with `O_PATH`. The reply carries the descriptor.
-    Locate(OsString),
+    OpenPath(OsString),
     /// Connects the passed socket to the passed socket file.
     Connect,
     /// Calls `listen` on the passed socket.
     Listen,
     /// Creates a socket pair. The reply carries both ends.
-    Pair(Kind),
+    SocketPair(SocketKind),
 }
 
 /// The relay's handle to a worker process. Dropping it kills the process.
@@ -49,7 +49,7 @@ pub(crate) struct Worker {
     pub(crate) credentials: UCred,
     socket: AsyncFd<OwnedFd>,
     /// Number of requests sent so far, used as the request ID.
-    errands: Mutex<u64>,
+    request_count: Mutex<u64>,
     /// For each server, a lock on which pending connections queue.
     connecting: RefCell<HashMap<FileId, Weak<Mutex<()>>>>,
     /// The process is not reaped while its credentials are in use, so that its PID cannot be reused.
@@ -61,46 +61,46 @@ type FileId = (u64, u64);
 
 impl Worker {
     pub(crate) fn start(user: &User) -> io::Result<Worker> {
-        let (socket, theirs) = unix::pair(Kind::Seqpacket)?;
-        say(&socket, user, &[])?;
+        let (socket, child_socket) = unix::pair(SocketKind::Seqpacket)?;
+        send_message(&socket, user, &[])?;
         // Use /proc/self/exe, because the binary on disk may have been replaced by another version.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("homing").arg(WORKER_VERB).env_clear().stdin(theirs).stdout(Stdio::null());
+        command.arg0("homing").arg(WORKER_VERB).env_clear().stdin(child_socket).stdout(Stdio::null());
         let child = command.kill_on_drop(true).spawn()?;
         let pid =
             child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())).ok_or(io::ErrorKind::NotFound)?;
         Ok(Worker {
             credentials: UCred { pid, uid: Uid::from_raw(user.uid), gid: Gid::from_raw(user.gid) },
             socket: readiness::readable(socket)?,
-            errands: Mutex::new(0),
+            request_count: Mutex::new(0),
             connecting: RefCell::default(),
             _child: child,
         })
     }
 
     /// Returns whether the worker has exited. Its user can kill it at any time.
-    pub(crate) fn is_gone(&self) -> bool {
+    pub(crate) fn has_exited(&self) -> bool {
         unix::is_hung_up(&self.socket)
     }
 
     /// Sends a request to the worker and waits for a reply with `N` descriptors.
-    pub(crate) async fn ask<const N: usize>(
+    pub(crate) async fn call<const N: usize>(
         &self,
-        errand: Errand,
-        along: &[&OwnedFd],
+        request: WorkerRequest,
+        fds: &[&OwnedFd],
     ) -> io::Result<[OwnedFd; N]> {
-        let mut errands = self.errands.lock().await;
-        *errands += 1;
-        let along: io::Result<Vec<OwnedFd>> = along.iter().map(|descriptor| descriptor.try_clone()).collect();
-        say(&self.socket, &(*errands, errand), &along?)?;
+        let mut request_count = self.request_count.lock().await;
+        *request_count += 1;
+        let fds: io::Result<Vec<OwnedFd>> = fds.iter().map(|descriptor| descriptor.try_clone()).collect();
+        send_message(&self.socket, &(*request_count, request), &fds?)?;
         loop {
-            let answer =
-                self.socket.async_io(Interest::READABLE, |socket| hear::<(u64, Option<i32>)>(socket));
-            match timeout(ANSWER_MAX, answer).await.map_err(|_| self.kill())?? {
+            let reply =
+                self.socket.async_io(Interest::READABLE, |socket| recv_message::<(u64, Option<i32>)>(socket));
+            match timeout(REPLY_TIMEOUT, reply).await.map_err(|_| self.kill())?? {
                 // Skip the reply to an earlier request that was cancelled.
-                ((number, _), _) if number != *errands => {}
+                ((number, _), _) if number != *request_count => {}
                 ((_, Some(errno)), _) => return Err(io::Error::from_raw_os_error(errno)),
-                (_, brought) => return brought.try_into().map_err(|_| io::ErrorKind::InvalidData.into()),
+                (_, reply_fds) => return reply_fds.try_into().map_err(|_| io::ErrorKind::InvalidData.into()),
             }
         }
     }
@@ -115,7 +115,7 @@ impl Worker {
         let user = machine::proc::user_name(self.credentials.uid.as_raw());
         let text = format!(
             "the homing-port process of {user} gave no answer for {} s and was killed",
-            ANSWER_MAX.as_secs()
+            REPLY_TIMEOUT.as_secs()
         );
         io::Error::new(io::ErrorKind::TimedOut, text)
     }
@@ -127,11 +127,11 @@ impl Worker {
         let _first = queue.lock().await;
         let mut pause = Duration::from_millis(1);
         loop {
-            match self.ask(Errand::Connect, &[socket, file]).await {
+            match self.call(WorkerRequest::Connect, &[socket, file]).await {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(pause).await,
                 connected => return connected.map(|[]| ()),
             }
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(CONNECT_BACKOFF_MAX);
         }
     }
 
@@ -150,40 +150,44 @@ impl Worker {
 /// Fails if the process cannot switch to that user.
 pub fn main() -> io::Result<()> {
     let relay = io::stdin();
-    let (user, _) = hear::<User>(&relay)?;
+    let (user, _) = recv_message::<User>(&relay)?;
     confine::become_user(user.uid, user.gid, &user.groups)?;
-    confine::not_dumpable()?;
+    confine::set_not_dumpable()?;
     rustix::thread::set_name(c"homing-port")?;
     loop {
         retry_on_intr(|| poll(&mut [PollFd::new(&relay, PollFlags::IN)], None))?;
-        let Ok(((number, errand), along)) = hear::<(u64, Errand)>(&relay) else { return Ok(()) };
-        let done = run(errand, along);
-        let errno = done.as_ref().err().map(|error| error.raw_os_error().unwrap_or(libc::EINVAL));
-        say(&relay, &(number, errno), &done.unwrap_or_default())?;
+        let Ok(((number, request), fds)) = recv_message::<(u64, WorkerRequest)>(&relay) else {
+            return Ok(());
+        };
+        let result = execute(request, fds);
+        let errno = result.as_ref().err().map(|error| error.raw_os_error().unwrap_or(libc::EINVAL));
+        send_message(&relay, &(number, errno), &result.unwrap_or_default())?;
     }
 }
 
-fn run(errand: Errand, along: Vec<OwnedFd>) -> io::Result<Vec<OwnedFd>> {
-    match (errand, &along[..]) {
-        (Errand::Locate(path), []) => return Ok(vec![unix::locate(path.as_ref())?]),
-        (Errand::Pair(kind), []) => return unix::pair(kind).map(|(one, other)| vec![one, other]),
-        (Errand::Connect, [socket, file]) => {
-            net::connect(socket, &SocketAddrUnix::new(unix::path_of(file))?)?
+fn execute(request: WorkerRequest, fds: Vec<OwnedFd>) -> io::Result<Vec<OwnedFd>> {
+    match (request, &fds[..]) {
+        (WorkerRequest::OpenPath(path), []) => return Ok(vec![unix::open_path(path.as_ref())?]),
+        (WorkerRequest::SocketPair(kind), []) => {
+            return unix::pair(kind).map(|(one, other)| vec![one, other]);
         }
-        (Errand::Listen, [socket]) => net::listen(socket, unix::BACKLOG)?,
+        (WorkerRequest::Connect, [socket, file]) => {
+            net::connect(socket, &SocketAddrUnix::new(unix::proc_fd_path(file))?)?
+        }
+        (WorkerRequest::Listen, [socket]) => net::listen(socket, unix::BACKLOG)?,
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     }
     Ok(Vec::new())
 }
 
-fn say(socket: impl AsFd, message: &impl Serialize, along: &[OwnedFd]) -> io::Result<()> {
+fn send_message(socket: impl AsFd, message: &impl Serialize, fds: &[OwnedFd]) -> io::Result<()> {
     let mut bytes = Vec::new();
     wire::encode(message, &mut bytes).map_err(io::Error::other)?;
-    unix::send(socket, (&bytes, along), None, None)?;
+    unix::send(socket, (&bytes, fds), None, None)?;
     Ok(())
 }
 
-fn hear<T: serde::de::DeserializeOwned>(socket: impl AsFd) -> io::Result<(T, Vec<OwnedFd>)> {
+fn recv_message<T: serde::de::DeserializeOwned>(socket: impl AsFd) -> io::Result<(T, Vec<OwnedFd>)> {
     let mut buffer = [0; MESSAGE_BYTES_MAX];
     let received = messages::receive(socket.as_fd(), &mut buffer, false)?;
     let message = wire::decode(&buffer[..received.bytes])
@@ -195,5 +199,5 @@ fn hear<T: serde::de::DeserializeOwned>(socket: impl AsFd) -> io::Result<(T, Vec
 pub const WORKER_VERB: &str = "port-worker";
 
 const MESSAGE_BYTES_MAX: usize = 8 << 10;
-const ANSWER_MAX: Duration = Duration::from_secs(10);
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_BACKOFF_MAX: Duration = Duration::from_millis(200);

@@ -2,28 +2,28 @@
 
 use std::time::{Duration, Instant};
 
-use machine::proc::processor_time;
+use machine::proc::thread_cpu_time;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 /// Runs one measurement at a time. The owner polls for the result.
 ///
 /// Reading a process's mappings waits for a lock that the process can hold, so callers keep one instance per user.
 #[derive(Debug)]
-pub(super) struct Background<T> {
+pub(super) struct BackgroundMeasurement<T> {
     running: Option<oneshot::Receiver<(T, Duration)>>,
     /// When the last measurement was started, and the CPU time that it took.
     last: (Instant, Duration),
 }
 
-impl<T> Default for Background<T> {
-    fn default() -> Background<T> {
-        Background { running: None, last: (Instant::now(), Duration::ZERO) }
+impl<T> Default for BackgroundMeasurement<T> {
+    fn default() -> BackgroundMeasurement<T> {
+        BackgroundMeasurement { running: None, last: (Instant::now(), Duration::ZERO) }
     }
 }
 
-impl<T: Send + 'static> Background<T> {
+impl<T: Send + 'static> BackgroundMeasurement<T> {
     /// Returns the result of the running measurement once it is complete.
-    pub(super) fn take(&mut self) -> Option<T> {
+    pub(super) fn take_result(&mut self) -> Option<T> {
         let received = self.running.as_mut()?.try_recv();
         if matches!(received, Err(TryRecvError::Empty)) {
             return None;
@@ -44,10 +44,10 @@ impl<T: Send + 'static> Background<T> {
         let (sender, receiver) = oneshot::channel();
         (self.running, self.last.0) = (Some(receiver), Instant::now());
         tokio::task::spawn_blocking(move || {
-            let before = processor_time();
+            let before = thread_cpu_time();
             let result = measure();
             // The receiver may have been dropped.
-            let _ = sender.send((result, processor_time().saturating_sub(before)));
+            let _ = sender.send((result, thread_cpu_time().saturating_sub(before)));
         });
     }
 }

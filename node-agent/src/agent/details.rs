@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use cluster::queue::TaskId;
 use policy::balance::NodeNumber;
 use serde::{Deserialize, Serialize};
-use transport::text::cut;
+use transport::text::truncate;
 use transport::{NodeId, ProcessId};
 use tui::model::{Lineage, ProcessRef, View};
 
 use super::Agent;
 use super::access::Caller;
 use super::peers::Peers;
-use super::rights::Action;
+use super::permissions::Action;
 use crate::view::PROCESSES_MAX;
 
 /// Capability of a node that accepts [`Details`], enforces memory limits and kills the leftover processes of jobs.
@@ -29,7 +29,7 @@ pub struct Details {
     /// The jobs whose tasks cannot leave the sender, each with the reason.
     pub immobile: Vec<(u64, String)>,
     /// Usage of the receiver's families that run on the sender, or did until recently.
-    pub stays: Vec<Stay>,
+    pub stays: Vec<GuestUsage>,
 }
 
 /// A process's position in the process tree of its run.
@@ -68,7 +68,7 @@ pub struct TaskUsage {
 
 /// Resource usage of one family during one stay on a guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stay {
+pub struct GuestUsage {
     /// The family's first process.
     pub family: ProcessId,
     /// PID of the guest warden, which identifies the stay.
@@ -82,16 +82,16 @@ pub struct Stay {
 impl Details {
     /// Truncates all lists and strings so that the details fit in a message.
     #[must_use]
-    pub(super) fn bounded(mut self) -> Details {
+    pub(super) fn truncated(mut self) -> Details {
         self.processes.truncate(PROCESSES_MAX);
         self.processes
             .iter_mut()
             .flat_map(|process| &mut process.job)
-            .for_each(|job| cut(job, LABEL_BYTES_MAX));
+            .for_each(|job| truncate(job, LABEL_BYTES_MAX));
         self.tasks.truncate(TASKS_MAX);
         self.tasks.iter_mut().for_each(|task| task.nodes.truncate(NODES_MAX));
         self.immobile.truncate(IMMOBILE_MAX);
-        self.immobile.iter_mut().for_each(|(_, reason)| cut(reason, REASON_BYTES_MAX));
+        self.immobile.iter_mut().for_each(|(_, reason)| truncate(reason, REASON_BYTES_MAX));
         self.stays.truncate(STAYS_MAX);
         self
     }
@@ -100,13 +100,13 @@ impl Details {
 impl Peers {
     /// Returns a peer's details unless they are out of date.
     pub(super) fn details(&self, id: NodeId) -> Option<&Details> {
-        let (details, at) = self.get(id)?.details.as_ref()?;
-        (at.elapsed() < self.details_lifetime()).then_some(details)
+        let (details, received_at) = self.get(id)?.details.as_ref()?;
+        (received_at.elapsed() < self.details_lifetime()).then_some(details)
     }
 
     /// Returns how long details stay valid, which is long enough for every peer to be sent several reports.
     pub(super) fn details_lifetime(&self) -> Duration {
-        Duration::from_secs(3 * u64::from(self.turn_s()) + 2)
+        Duration::from_secs(3 * u64::from(self.report_cycle_s()) + 2)
     }
 }
 
@@ -115,13 +115,13 @@ impl Agent {
     pub(super) fn own_details(&mut self) -> Details {
         let node = |pid| {
             let (parent, job) = self.parent_and_job(pid);
-            let is_held = self.programs.hold(pid).is_some();
+            let is_unmovable = self.programs.migration_obstacle(pid).is_some();
             let is_pinned = self.programs.is_process_pinned(pid);
-            (parent.is_some() || job.is_some() || is_held || is_pinned).then_some(TreeNode {
+            (parent.is_some() || job.is_some() || is_unmovable || is_pinned).then_some(TreeNode {
                 pid,
                 parent,
                 job,
-                is_held,
+                is_held: is_unmovable,
                 is_pinned,
             })
         };
@@ -131,7 +131,7 @@ impl Agent {
             (self.jobs.usage.tasks.clone(), self.jobs.usage.immobile.clone().into_iter().collect());
         let stays = self.programs.guest_meter.measure(
             &self.programs.families,
-            self.programs.nursery.cpu_times(),
+            self.programs.supervisor.cpu_times(),
             self.peers.details_lifetime(),
         );
         Details { processes, tasks, immobile, stays }
@@ -139,35 +139,39 @@ impl Agent {
 
     /// Returns the part of `all` to send to a peer. Empty details are sent only to replace earlier ones.
     pub(super) fn details_for(&mut self, id: NodeId, all: &Details) -> Option<Details> {
-        if !self.peers.affirms(id, MANAGES_TREES) {
+        if !self.peers.supports(id, MANAGES_TREES) {
             return None;
         }
         let mut details = all.clone();
         details.stays.retain(|stay| stay.family.home == id);
         let has_any = details != Details::default();
         let had_any = std::mem::replace(&mut self.peers.entry(id).was_sent_details, has_any);
-        (has_any || had_any).then(|| details.bounded())
+        (has_any || had_any).then(|| details.truncated())
     }
 
     pub(super) fn on_details(&mut self, id: NodeId, details: Details) {
-        let mut details = details.bounded();
+        let mut details = details.truncated();
         self.programs.on_stays(id, &self.peers.name_of(id), &std::mem::take(&mut details.stays));
         self.peers.entry(id).details = Some((details, Instant::now()));
     }
 
     /// Adds each listed process's parent, job, migration obstacle and pin to a view.
     pub(super) fn add_lineage(&self, view: &mut View, caller: Caller) {
-        let held_at = |home: &str| format!("the process's owner can see the reason with `homing why` at {home}");
+        let redacted_reason =
+            |home: &str| format!("the process's owner can see the reason with `homing why` at {home}");
         let own = view.processes.iter().filter(|process| process.home == view.node).filter_map(|process| {
-            let may_read = caller.may(Action::ReadCommand, self.programs.care.get(process.pid)?.uid);
-            let hold =
-                self.programs.hold(process.pid).map(|hold| if may_read { hold } else { held_at(&view.node) });
+            let may_read =
+                caller.is_allowed(Action::ReadCommand, self.programs.managed.get(process.pid)?.uid);
+            let obstacle = self
+                .programs
+                .migration_obstacle(process.pid)
+                .map(|obstacle| if may_read { obstacle } else { redacted_reason(&view.node) });
             let (parent, job) = self.parent_and_job(process.pid);
             Some(Lineage {
                 process: process.id(),
                 parent,
                 job,
-                hold,
+                hold: obstacle,
                 pinned: self.programs.is_process_pinned(process.pid),
             })
         });
@@ -177,7 +181,7 @@ impl Agent {
                 process: ProcessRef { home: member.name.clone(), pid: node.pid },
                 parent: node.parent,
                 job: node.job.clone(),
-                hold: node.is_held.then(|| held_at(&member.name)),
+                hold: node.is_held.then(|| redacted_reason(&member.name)),
                 pinned: node.is_pinned,
             })
         });
@@ -185,9 +189,11 @@ impl Agent {
     }
 
     fn parent_and_job(&self, pid: u32) -> (Option<u32>, Option<String>) {
-        let care = &self.programs.care;
-        let parent =
-            care.seen(pid).map(|seen| seen.process.parent).filter(|parent| care.get(*parent).is_some());
+        let managed = &self.programs.managed;
+        let parent = managed
+            .last_reading(pid)
+            .map(|observed| observed.process.parent)
+            .filter(|parent| managed.get(*parent).is_some());
         (parent, self.programs.attempt_of(pid).map(|attempt| attempt.label.clone()))
     }
 }
@@ -240,10 +246,15 @@ mod tests {
             tasks: vec![usage; 5000],
             immobile: vec![(u64::MAX, long); 5000],
             stays: vec![
-                Stay { family, warden: u32::MAX, cpu_ms: u64::MAX, memory_bytes: Some(u64::MAX) };
+                GuestUsage {
+                    family,
+                    warden: u32::MAX,
+                    cpu_ms: u64::MAX,
+                    memory_bytes: Some(u64::MAX)
+                };
                 5000
             ],
         };
-        wire::check(&PeerRequest::Details(Box::new(details.bounded()))).unwrap();
+        wire::check(&PeerRequest::Details(Box::new(details.truncated()))).unwrap();
     }
 }

@@ -26,7 +26,7 @@ pub enum AgentError {
     Identity(#[from] IdentityError),
     /// Another agent is already running for this node.
     #[error("an agent is already listening on {}", socket.display())]
-    AlreadyServed {
+    AlreadyRunning {
         /// Path of the other agent's socket.
         socket: PathBuf,
     },
@@ -40,7 +40,7 @@ pub enum AgentError {
     },
     /// This machine's disk is a clone, and the original machine is still running the node.
     #[error("this machine is a copy of {name}, which is running at {addr}")]
-    Copy {
+    ClonedDisk {
         /// Name of the node.
         name: String,
         /// Address of the original machine.

@@ -7,17 +7,17 @@ use cluster::queue::TaskId;
 use cluster::swim::Datagram;
 use tokio::sync::{mpsc, oneshot};
 use transport::endpoint::Connection;
-use transport::{Facts, NodeId};
+use transport::{Capabilities, NodeId};
 use wardens::control::WardenStatus;
 
 use super::access::Caller;
-use super::balance::News;
-use super::credentials::certificate::Signed;
-use super::jobs::Tended;
-use super::nursery::WardenError;
+use super::balance::BalancerMessage;
+use super::credentials::certificate::IssuedCertificate;
+use super::jobs::ReconcileResult;
 use super::peers::DialError;
-use super::peers::newcomers::Examined;
+use super::peers::newcomers::IdentityCheck;
 use super::protocol::{Hello, PeerRequest, PeerResponse};
+use super::supervisor::WardenError;
 use crate::api::{Request, Response};
 use crate::mover;
 
@@ -25,11 +25,11 @@ use crate::mover;
 #[derive(Debug)]
 pub(super) enum Event {
     /// The once-a-second timer has fired.
-    Second,
+    SecondTick,
     /// A deadline has passed: for a move, for redialling a peer, or for the balancer's next poll.
-    Due,
+    Deadline,
     /// A local client has sent a request.
-    Asked { caller: Caller, request: Request, reply: Reply },
+    ClientRequest { caller: Caller, request: Request, reply: Reply },
     /// A member has connected; `dialled` is true if this node initiated the connection.
     PeerConnected { connection: Connection, dialled: bool },
     /// A member could not be reached.
@@ -39,41 +39,41 @@ pub(super) enum Event {
     /// A member has replied to this node's `Hello`.
     PeerGreeted { id: NodeId, hello: Hello },
     /// A member has reported its capabilities.
-    PeerFacts { id: NodeId, facts: Facts },
+    PeerCapabilities { id: NodeId, capabilities: Capabilities },
     /// The identity check of a newly connected peer has finished.
-    Examined(Box<Examined>),
+    IdentityChecked(Box<IdentityCheck>),
     /// A request from a peer whose machine identity has not been checked yet.
-    StrangerAsked { request: PeerRequest, reply: oneshot::Sender<PeerResponse> },
+    UnverifiedPeerRequest { request: PeerRequest, reply: oneshot::Sender<PeerResponse> },
     /// Another machine at this address is confirmed to be running this node, so this one is a clone.
-    Copied(SocketAddr),
+    CloneConfirmed(SocketAddr),
     /// A member connects from `from`, but is unreachable at its advertised address.
-    OneWay { id: NodeId, told: SocketAddr, from: IpAddr },
+    OneWayReachable { id: NodeId, advertised: SocketAddr, from: IpAddr },
     /// A member has sent a request.
-    PeerAsked { id: NodeId, request: PeerRequest, reply: oneshot::Sender<PeerResponse> },
+    PeerRequested { id: NodeId, request: PeerRequest, reply: oneshot::Sender<PeerResponse> },
     /// A join or certificate renewal request was granted, or refused with this reason.
-    JoinerAnswered { name: String, renews: bool, from: SocketAddr, result: Result<(), String> },
+    JoinHandled { name: String, is_renewal: bool, from: SocketAddr, result: Result<(), String> },
     /// The result of a status request to a warden.
-    WardenAnswered { socket: PathBuf, status: Result<WardenStatus, WardenError> },
+    WardenStatusReceived { socket: PathBuf, status: Result<WardenStatus, WardenError> },
     /// A guest warden has reported the traffic on its direct channels.
-    Partners { socket: PathBuf, round_trips_per_s: Vec<(String, f64)> },
+    ChannelTraffic { socket: PathBuf, round_trips_per_s: Vec<(String, f64)> },
     /// A warden process has exited.
-    WardenEnded { socket: PathBuf, pid: u32 },
+    WardenExited { socket: PathBuf, pid: u32 },
     /// Bytes that each of these processes shares with others, and that its migration will turn into private copies.
-    Copies(Vec<(u32, u64)>),
+    SharedMemoryMeasured(Vec<(u32, u64)>),
     /// An event for the mover with this ticket.
     Move { ticket: u64, event: mover::Event },
     /// A message for the load balancer.
-    Balance(News),
+    Balance(BalancerMessage),
     /// A SWIM failure detector datagram from a member.
-    Watch(Datagram),
+    SwimDatagram(Datagram),
     /// The replicated state has changed.
-    Agreed,
+    StateChanged,
     /// The result of a request for a new certificate.
-    Certified(Result<Signed, String>),
+    CertificateResult(Result<IssuedCertificate, String>),
     /// A reconciliation of one of this node's tasks has finished.
-    JobTended { task: TaskId, attempt: u32, tended: Tended },
+    TaskReconciled { task: TaskId, attempt: u32, result: ReconcileResult },
     /// A task of this node has started or ended.
-    JobNews { task: TaskId },
+    TaskChanged { task: TaskId },
     /// The agent must shut down.
     Stop,
 }

@@ -6,12 +6,12 @@ use std::net::SocketAddr;
 
 use futures::future::join_all;
 use machine::proc;
-use machine::sockets::{self, Open};
+use machine::sockets::{self, FdTarget};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use transport::text;
-use tui::model::Talker;
+use tui::model::ConversationEnd;
 
 use super::protocol::{PeerRequest, PeerResponse};
 use super::{Agent, peers};
@@ -19,104 +19,124 @@ use crate::api::Connection;
 
 /// One end of a pipe or connection that a process has open.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Held {
+pub struct OpenEnd {
     pid: u32,
     command: String,
-    end: End,
+    end: EndId,
     inode: u64,
     received_bytes: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-enum End {
+enum EndId {
     Pipe { inode: u64, writes: bool },
-    Unix { near: u32, far: u32 },
-    Tcp { near: SocketAddr, far: SocketAddr },
+    Unix { local: u32, remote: u32 },
+    Tcp { local: SocketAddr, remote: SocketAddr },
 }
 
-impl End {
-    fn opposite(self) -> End {
+impl EndId {
+    fn opposite(self) -> EndId {
         match self {
-            End::Pipe { inode, writes } => End::Pipe { inode, writes: !writes },
-            End::Unix { near, far } => End::Unix { near: far, far: near },
-            End::Tcp { near, far } => End::Tcp { near: far, far: near },
+            EndId::Pipe { inode, writes } => EndId::Pipe { inode, writes: !writes },
+            EndId::Unix { local, remote } => EndId::Unix { local: remote, remote: local },
+            EndId::Tcp { local, remote } => EndId::Tcp { local: remote, remote: local },
         }
     }
 }
 
 impl Agent {
     /// Returns the open ends of this home's processes and of all their descendants.
-    pub(super) fn held_ends(&self) -> impl Future<Output = Vec<Held>> + use<> {
-        static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
+    pub(super) fn open_ends(&self) -> impl Future<Output = Vec<OpenEnd>> + use<> {
+        static SCAN_LOCK: Mutex<()> = Mutex::const_new(());
         let listed = self.reporter.report.processes.iter().map(|process| process.pid);
-        let pids = listed.chain(self.programs.care.pids()).collect();
+        let pids = listed.chain(self.programs.managed.pids()).collect();
         async move {
-            let _alone = ONE_AT_A_TIME.lock().await;
-            spawn_blocking(move || look(pids)).await.unwrap_or_default()
+            let _guard = SCAN_LOCK.lock().await;
+            spawn_blocking(move || scan_open_ends(pids)).await.unwrap_or_default()
         }
     }
 
     /// Returns the connections between processes in the whole cluster, omitting nodes that do not reply.
     pub(super) fn connections(&self) -> impl Future<Output = Vec<Connection>> + use<> {
-        let list = |response| if let PeerResponse::Ends(ends) = response { Some(ends) } else { None };
-        let homes = self.of_each_node((TELLS_ENDS, PeerRequest::Ends), list, self.held_ends());
-        async move { pair(&homes.await) }
+        let extract = |response| if let PeerResponse::Ends(ends) = response { Some(ends) } else { None };
+        let homes =
+            self.collect_from_nodes((REPORTS_OPEN_ENDS, PeerRequest::Ends), extract, self.open_ends());
+        async move { pair_ends(&homes.await) }
     }
 
     /// Returns the inodes of the pipes and sockets that this node's home wardens have open, which include those
     /// offloaded to direct channels.
-    pub(super) fn lent_ends(&self) -> impl Future<Output = Vec<u64>> + use<> {
+    pub(super) fn offloaded_ends(&self) -> impl Future<Output = Vec<u64>> + use<> {
         let wardens: Vec<u32> = self.programs.families.homes().map(|family| family.status.pid).collect();
-        let look = || {
+        let scan = || {
             wardens
                 .into_iter()
-                .flat_map(sockets::open_in)
+                .flat_map(sockets::fd_targets)
                 .filter_map(|(_, open)| open.inode())
                 .take(ENDS_MAX)
                 .collect()
         };
-        async move { spawn_blocking(look).await.unwrap_or_default() }
+        async move { spawn_blocking(scan).await.unwrap_or_default() }
     }
 
     /// Returns the result of `offloaded_ends` for every node that replies.
-    pub(super) fn all_lent_ends(&self) -> impl Future<Output = Vec<(String, Vec<u64>)>> + use<> {
-        let list = |response| if let PeerResponse::LentEnds(inodes) = response { Some(inodes) } else { None };
-        self.of_each_node((TELLS_LENT_ENDS, PeerRequest::LentEnds), list, self.lent_ends())
+    pub(super) fn all_offloaded_ends(&self) -> impl Future<Output = Vec<(String, Vec<u64>)>> + use<> {
+        let extract =
+            |response| if let PeerResponse::OffloadedEnds(inodes) = response { Some(inodes) } else { None };
+        self.collect_from_nodes(
+            (REPORTS_OFFLOADED_ENDS, PeerRequest::OffloadedEnds),
+            extract,
+            self.offloaded_ends(),
+        )
     }
 
     /// Collects a list from this node and from every peer that has the given capability, each with the node's name.
-    fn of_each_node<T, F: Future<Output = Vec<T>>>(
+    fn collect_from_nodes<T, F: Future<Output = Vec<T>>>(
         &self,
-        (fact, request): (&str, PeerRequest),
-        list: fn(PeerResponse) -> Option<Vec<T>>,
+        (capability, request): (&str, PeerRequest),
+        extract: fn(PeerResponse) -> Option<Vec<T>>,
         own: F,
     ) -> impl Future<Output = Vec<(String, Vec<T>)>> + use<T, F> {
-        let others = self.peers.connections().filter(|(id, _)| self.peers.affirms(*id, fact));
-        let others: Vec<_> =
-            others.map(|(id, line)| (self.peers.name_of(id), line.clone(), request.clone())).collect();
+        let others = self.peers.connections().filter(|(id, _)| self.peers.supports(*id, capability));
+        let others: Vec<_> = others
+            .map(|(id, connection)| (self.peers.name_of(id), connection.clone(), request.clone()))
+            .collect();
         let me = self.node.me.name.clone();
         async move {
-            let asked = others.into_iter().map(|(home, line, request)| async move {
-                (home, peers::ask(&line, &request).await.ok().and_then(list).unwrap_or_default())
+            let requests = others.into_iter().map(|(home, connection, request)| async move {
+                (
+                    home,
+                    peers::send_request(&connection, &request)
+                        .await
+                        .ok()
+                        .and_then(extract)
+                        .unwrap_or_default(),
+                )
             });
-            let (mut homes, own) = tokio::join!(join_all(asked), own);
+            let (mut homes, own) = tokio::join!(join_all(requests), own);
             homes.push((me, own));
             homes
         }
     }
 }
 
-fn look(mut pids: BTreeSet<u32>) -> Vec<Held> {
+fn scan_open_ends(mut pids: BTreeSet<u32>) -> Vec<OpenEnd> {
     if pids.is_empty() {
         return Vec::new();
     }
-    let unix = sockets::all()
-        .into_iter()
-        .filter_map(|it| Some((it.inode.into(), (End::Unix { near: it.inode, far: it.peer? }, None))));
-    let tcp = sockets::tcp()
-        .into_iter()
-        .map(|it| (it.inode.into(), (End::Tcp { near: it.near, far: it.far }, Some(it.received_bytes))));
-    let (sockets, mut processes, mut held) =
+    let unix = sockets::all().into_iter().filter_map(|socket| {
+        Some((socket.inode.into(), (EndId::Unix { local: socket.inode, remote: socket.peer? }, None)))
+    });
+    let tcp = sockets::established_tcp().into_iter().map(|socket| {
+        (
+            socket.inode.into(),
+            (
+                EndId::Tcp { local: socket.local_addr, remote: socket.remote_addr },
+                Some(socket.received_bytes),
+            ),
+        )
+    });
+    let (sockets, mut processes, mut open_ends) =
         (unix.chain(tcp).collect::<HashMap<u64, _>>(), proc::processes(), Vec::new());
     // Sort by start time, so that parents come before their children.
     processes.sort_by_key(|process| (process.start_ticks, process.pid));
@@ -125,16 +145,16 @@ fn look(mut pids: BTreeSet<u32>) -> Vec<Held> {
             continue;
         }
         pids.insert(process.pid);
-        let ends = sockets::open_in(process.pid).filter_map(|(_, open)| match open {
-            Open::Epoll => None,
-            Open::Pipe(inode, writes) => Some((End::Pipe { inode, writes }, (inode, None))),
-            Open::Socket(inode) => sockets.get(&inode).map(|(end, bytes)| (*end, (inode, *bytes))),
+        let ends = sockets::fd_targets(process.pid).filter_map(|(_, open)| match open {
+            FdTarget::Epoll => None,
+            FdTarget::Pipe(inode, writes) => Some((EndId::Pipe { inode, writes }, (inode, None))),
+            FdTarget::Socket(inode) => sockets.get(&inode).map(|(end, bytes)| (*end, (inode, *bytes))),
         });
-        let ends: BTreeMap<End, _> = ends.collect();
+        let ends: BTreeMap<EndId, _> = ends.collect();
         // Skip pairs of which the process has both ends: it communicates with itself, or created them only for other
         // processes.
         let outward = ends.iter().filter(|(end, _)| !ends.contains_key(&end.opposite()));
-        held.extend(outward.map(|(&end, &(inode, received_bytes))| Held {
+        open_ends.extend(outward.map(|(&end, &(inode, received_bytes))| OpenEnd {
             pid: process.pid,
             command: process.comm.clone(),
             end,
@@ -142,40 +162,41 @@ fn look(mut pids: BTreeSet<u32>) -> Vec<Held> {
             received_bytes,
         }));
     }
-    held.truncate(ENDS_MAX);
-    held
+    open_ends.truncate(ENDS_MAX);
+    open_ends
 }
 
-fn pair(homes: &[(String, Vec<Held>)]) -> Vec<Connection> {
+fn pair_ends(homes: &[(String, Vec<OpenEnd>)]) -> Vec<Connection> {
     let mut holders: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (home, held) in
-        homes.iter().flat_map(|(home, ends)| ends.iter().take(ENDS_MAX).map(move |held| (home, held)))
+    for (home, holder) in
+        homes.iter().flat_map(|(home, ends)| ends.iter().take(ENDS_MAX).map(move |holder| (home, holder)))
     {
-        let is_of_one_node = !matches!(held.end, End::Tcp { far, .. } if !far.ip().is_loopback());
-        holders.entry((is_of_one_node.then_some(home), held.end)).or_default().push((home, held));
+        let is_node_local = !matches!(holder.end, EndId::Tcp { remote, .. } if !remote.ip().is_loopback());
+        holders.entry((is_node_local.then_some(home), holder.end)).or_default().push((home, holder));
     }
-    let pairs =
-        holders.iter().filter(|((_, end), _)| *end > end.opposite()).flat_map(|((home, end), these)| {
-            let those = holders.get(&(*home, end.opposite())).into_iter().flatten();
-            those.flat_map(move |to| these.iter().map(move |from| (*from, *to)))
-        });
-    let talker = |(home, held): (&String, &Held)| {
-        let mut command = held.command.clone();
-        text::cut(&mut command, COMMAND_BYTES_MAX);
-        Talker { home: home.clone(), pid: held.pid, command, at: home.clone() }
+    let pairs = holders.iter().filter(|((_, end), _)| *end > end.opposite()).flat_map(
+        |((home, end), holders_here)| {
+            let opposite_holders = holders.get(&(*home, end.opposite())).into_iter().flatten();
+            opposite_holders.flat_map(move |to| holders_here.iter().map(move |from| (*from, *to)))
+        },
+    );
+    let endpoint = |(home, holder): (&String, &OpenEnd)| {
+        let mut command = holder.command.clone();
+        text::truncate(&mut command, COMMAND_BYTES_MAX);
+        ConversationEnd { home: home.clone(), pid: holder.pid, command, at: home.clone() }
     };
-    let connection = |(from, to): ((&String, &Held), (&String, &Held))| {
-        let by = match from.1.end {
-            End::Pipe { .. } => "pipe",
-            End::Unix { .. } => "unix",
-            End::Tcp { .. } => "tcp",
+    let connection = |(from, to): ((&String, &OpenEnd), (&String, &OpenEnd))| {
+        let kind = match from.1.end {
+            EndId::Pipe { .. } => "pipe",
+            EndId::Unix { .. } => "unix",
+            EndId::Tcp { .. } => "tcp",
         };
         let bytes =
             from.1.received_bytes.zip(to.1.received_bytes).map(|(one, other)| one.saturating_add(other));
         Connection {
-            from: talker(from),
-            to: talker(to),
-            by: by.into(),
+            from: endpoint(from),
+            to: endpoint(to),
+            by: kind.into(),
             inodes: [from.1.inode, to.1.inode],
             bytes,
         }
@@ -184,10 +205,10 @@ fn pair(homes: &[(String, Vec<Held>)]) -> Vec<Connection> {
 }
 
 /// Capability of a node that supports the request for its open ends.
-pub(super) const TELLS_ENDS: &str = "tells ends";
+pub(super) const REPORTS_OPEN_ENDS: &str = "tells ends";
 
 /// Capability of a node that supports the request for its offloaded ends.
-pub(super) const TELLS_LENT_ENDS: &str = "tells lent ends";
+pub(super) const REPORTS_OFFLOADED_ENDS: &str = "tells lent ends";
 
 // These limits keep a reply within one message.
 const ENDS_MAX: usize = 8000;
@@ -201,15 +222,15 @@ mod tests {
     #[test]
     fn at_most_2500_connections_are_shown() {
         let shown = |pipes: u64| {
-            let end = |pid, inode, writes| Held {
+            let end = |pid, inode, writes| OpenEnd {
                 pid,
                 command: "cat".into(),
-                end: End::Pipe { inode, writes },
+                end: EndId::Pipe { inode, writes },
                 inode,
                 received_bytes: None,
             };
             let ends = (0..pipes).flat_map(|inode| [end(7, inode, true), end(8, inode, false)]);
-            pair(&[("n1".into(), ends.collect())]).len()
+            pair_ends(&[("n1".into(), ends.collect())]).len()
         };
         assert_eq!([shown(2499), shown(2500), shown(2501)], [2499, 2500, 2500]);
     }

@@ -23,9 +23,9 @@ use super::access::Caller;
 use crate::api::jobs::{JobRequest, NewJob};
 use crate::api::{Greeting, Request, Response, VERSION};
 
-mod connected;
+mod client_process;
 
-use connected::Connected;
+use client_process::ClientProcess;
 
 /// Binds the socket and makes it accessible to every user. Permissions are checked per request.
 ///
@@ -33,12 +33,12 @@ use connected::Connected;
 /// Fails if another agent is listening there, or the socket file cannot be created.
 pub(super) async fn bind(socket: &Path) -> Result<UnixListener, AgentError> {
     // A killed agent's socket still accepts connections until the kernel has torn the process down.
-    let began = Instant::now();
+    let start = Instant::now();
     while UnixStream::connect(socket).await.is_ok() {
-        if began.elapsed() > DYING_MAX {
-            return Err(AgentError::AlreadyServed { socket: socket.to_owned() });
+        if start.elapsed() > PREDECESSOR_EXIT_TIMEOUT {
+            return Err(AgentError::AlreadyRunning { socket: socket.to_owned() });
         }
-        sleep(DYING_LOOK).await;
+        sleep(PREDECESSOR_POLL_INTERVAL).await;
     }
     let failed = |source| AgentError::Socket { socket: socket.to_owned(), source };
     match fs::remove_file(socket) {
@@ -53,51 +53,58 @@ pub(super) async fn bind(socket: &Path) -> Result<UnixListener, AgentError> {
 
 /// Accepts and serves clients until the agent exits.
 pub(super) async fn serve(listener: UnixListener, events: mpsc::Sender<Event>) {
-    let places = Places::default();
+    let slots = ClientSlots::default();
     loop {
         let Ok((stream, credentials)) = ClientStream::accept(&listener).await else {
             // Most likely out of file descriptors, which resolves when a client disconnects.
             sleep(ACCEPT_RETRY).await;
             continue;
         };
-        let Ok(owner) = owner(&stream, &credentials) else { continue };
-        let client = Connected::of(&stream, credentials.pid());
-        if let Some(place) = places.claim(owner.uid) {
+        let Ok(owner) = peer_owner(&stream, &credentials) else { continue };
+        let client = ClientProcess::from_stream(&stream, credentials.pid());
+        if let Some(slot) = slots.claim(owner.uid) {
             let events = events.clone();
             tokio::spawn(async move {
-                converse(stream, client, owner, events).await;
-                drop(place);
+                serve_client(stream, client, owner, events).await;
+                drop(slot);
             });
         }
     }
 }
 
 /// Serves one client until it disconnects, violates the protocol or stops reading.
-async fn converse(stream: ClientStream, client: Connected, owner: Owner, events: mpsc::Sender<Event>) {
+async fn serve_client(
+    stream: ClientStream,
+    client: ClientProcess,
+    owner: Owner,
+    events: mpsc::Sender<Event>,
+) {
     let (mut reader, mut writer) = (Reader::new(&stream), Writer::new(&stream));
-    if writer.send(&Greeting::ours(), &[]).await.is_err() {
+    if writer.send(&Greeting::current(), &[]).await.is_err() {
         return;
     }
-    match timeout(GREETING_MAX, reader.recv::<Greeting>()).await {
+    match timeout(GREETING_TIMEOUT, reader.recv::<Greeting>()).await {
         Ok(Ok(Some((greeting, _)))) if greeting.version == VERSION => {}
         _ => return,
     }
     while let Ok(Some((mut request, _))) = reader.recv::<Request>().await {
         let (reply, mut responses) = mpsc::channel(RESPONSES_MAX);
         let refusal = match &mut request {
-            Request::Job(JobRequest::Submit { job, .. }) => take_over(job, &client, &owner).err(),
+            Request::Job(JobRequest::Submit { job, .. }) => {
+                apply_submitter_credentials(job, &client, &owner).err()
+            }
             _ => None,
         };
         let caller = Caller { uid: owner.uid, pid: client.pid() };
-        let asked = match refusal {
+        let is_sent = match refusal {
             Some(failure) => reply.send(Response::Failed(failure)).await.is_ok(),
-            None => events.send(Event::Asked { caller, request, reply }).await.is_ok(),
+            None => events.send(Event::ClientRequest { caller, request, reply }).await.is_ok(),
         };
-        if !asked {
+        if !is_sent {
             return;
         }
         while let Some(response) = responses.recv().await {
-            if !matches!(timeout(WRITE_MAX, writer.send(&response, &[])).await, Ok(Ok(()))) {
+            if !matches!(timeout(WRITE_TIMEOUT, writer.send(&response, &[])).await, Ok(Ok(()))) {
                 return;
             }
             if !matches!(response, Response::Progress { .. }) {
@@ -112,15 +119,19 @@ async fn converse(stream: ClientStream, client: Connected, owner: Owner, events:
 /// # Errors
 /// `NotAllowed` if the client's limits are unknown, because the job would inherit the agent's. Root is exempt, since it
 /// can set any limits.
-fn take_over(job: &mut NewJob, client: &Connected, owner: &Owner) -> Result<(), Failure> {
+fn apply_submitter_credentials(
+    job: &mut NewJob,
+    client: &ClientProcess,
+    owner: &Owner,
+) -> Result<(), Failure> {
     job.owner = owner.clone();
     job.spec.setting.limits = match client.limits() {
         Some(limits) => limits,
         None if owner.uid == 0 => Vec::new(),
         None => {
-            let why = "the process that connected has exited, or is in a PID namespace that this agent cannot \
+            let reason = "the process that connected has exited, or is in a PID namespace that this agent cannot \
              see, so its resource limits are unknown";
-            let failure = Failure::new(ExitCode::NotAllowed, "cannot submit", why);
+            let failure = Failure::new(ExitCode::NotAllowed, "cannot submit", reason);
             return Err(failure.next("run homing submit directly from a shell on the node"));
         }
     };
@@ -128,42 +139,42 @@ fn take_over(job: &mut NewJob, client: &Connected, owner: &Owner) -> Result<(), 
 }
 
 /// Returns the client's user and groups, under which its jobs run.
-fn owner(stream: &ClientStream, credentials: &UCred) -> Result<Owner, Errno> {
+fn peer_owner(stream: &ClientStream, credentials: &UCred) -> Result<Owner, Errno> {
     let groups = peer::groups(stream.as_fd())?;
     Ok(Owner { uid: credentials.uid(), gid: credentials.gid(), groups })
 }
 
 /// Limits the number of clients per user and in total, so that no user can exhaust the descriptors, even with many
 /// UIDs.
-struct Places {
-    of_root: Shares,
-    of_others: Shares,
+struct ClientSlots {
+    root: Shares,
+    non_root: Shares,
 }
 
-impl Default for Places {
-    fn default() -> Places {
+impl Default for ClientSlots {
+    fn default() -> ClientSlots {
         let shares = || Shares::new(CLIENTS_MAX, CLIENTS_PER_UID_MAX);
-        Places { of_root: shares(), of_others: shares() }
+        ClientSlots { root: shares(), non_root: shares() }
     }
 }
 
-impl Places {
+impl ClientSlots {
     fn claim(&self, uid: u32) -> Option<Claim> {
-        if uid == 0 { &self.of_root } else { &self.of_others }.claim(uid, 1).ok()
+        if uid == 0 { &self.root } else { &self.non_root }.claim(uid, 1).ok()
     }
 }
 
 /// Time to wait for a killed agent to release its socket, which takes a few milliseconds on a busy machine.
-const DYING_MAX: Duration = Duration::from_secs(1);
+const PREDECESSOR_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-const DYING_LOOK: Duration = Duration::from_millis(20);
+const PREDECESSOR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-const GREETING_MAX: Duration = Duration::from_secs(5);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time after which a client that does not read is disconnected.
-const WRITE_MAX: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of responses queued for a slow client.
 const RESPONSES_MAX: usize = 64;
@@ -179,7 +190,7 @@ mod tests {
     use crate::api::client::Client;
 
     #[tokio::test]
-    async fn an_agent_of_another_version_is_named() {
+    async fn version_mismatch_error_names_both_versions() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("agent.sock");
         let listener = UnixListener::bind(&socket).unwrap();
@@ -197,11 +208,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_one_agent_serves_a_socket_and_a_dead_one_leaves_it_usable() {
+    async fn bind_fails_while_served_and_reuses_a_stale_socket() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("agent.sock");
         let first = bind(&socket).await.unwrap();
-        assert!(matches!(bind(&socket).await, Err(AgentError::AlreadyServed { .. })));
+        assert!(matches!(bind(&socket).await, Err(AgentError::AlreadyRunning { .. })));
         drop(first);
         assert!(bind(&socket).await.is_ok());
         assert_eq!(Client::connect(&dir.path().join("none")).await.unwrap_err().code, ExitCode::NoAgent);
@@ -228,21 +239,21 @@ mod tests {
     }
 
     #[test]
-    fn one_user_has_so_many_places_and_no_more() {
-        let places = Places::default();
-        let claims: Vec<_> = (0..CLIENTS_PER_UID_MAX).map(|_| places.claim(7).unwrap()).collect();
-        assert!(places.claim(7).is_none());
-        assert!(places.claim(8).is_some());
+    fn clients_per_user_are_limited() {
+        let slots = ClientSlots::default();
+        let claims: Vec<_> = (0..CLIENTS_PER_UID_MAX).map(|_| slots.claim(7).unwrap()).collect();
+        assert!(slots.claim(7).is_none());
+        assert!(slots.claim(8).is_some());
         drop(claims);
-        assert!(places.claim(7).is_some());
+        assert!(slots.claim(7).is_some());
     }
 
     /// With a user namespace, one user controls 65,536 UIDs.
     #[test]
-    fn many_users_have_so_many_places_together_and_root_has_its_own() {
-        let places = Places::default();
-        let claims: Vec<_> = (1..10_000).filter_map(|uid| places.claim(uid)).collect();
+    fn total_clients_are_limited_and_root_is_separate() {
+        let slots = ClientSlots::default();
+        let claims: Vec<_> = (1..10_000).filter_map(|uid| slots.claim(uid)).collect();
         assert_eq!(claims.len() as u64, CLIENTS_MAX);
-        assert!(places.claim(0).is_some());
+        assert!(slots.claim(0).is_some());
     }
 }

@@ -13,48 +13,54 @@ use super::report::bounds::bounded;
 pub(super) struct EventLog {
     all: VecDeque<(u64, LoggedEvent)>,
     own: VecDeque<(u64, LoggedEvent)>,
-    last: u64,
-    last_own: u64,
+    last_sequence: u64,
+    last_own_sequence: u64,
     /// For each node: its incarnation, and the sequence number of the last event merged from it.
-    seen: BTreeMap<NodeId, (u64, u64)>,
+    merged_up_to: BTreeMap<NodeId, (u64, u64)>,
 }
 
 impl EventLog {
     /// Records an event that happened on this node.
-    pub(super) fn note(&mut self, at_unix_ms: u64, level: EventLevel, about: About, text: impl Into<Text>) {
-        let About { process, node } = about;
+    pub(super) fn record(
+        &mut self,
+        at_unix_ms: u64,
+        level: EventLevel,
+        subject: EventSubject,
+        text: impl Into<Text>,
+    ) {
+        let EventSubject { process, node } = subject;
         let text = String::from(text.into());
         let event = bounded(LoggedEvent { at_unix_ms, level, process, node, text });
         tracing::info!(target: "event", "{}", event.text);
-        self.last_own += 1;
-        push(&mut self.own, OWN_EVENTS_MAX, (self.last_own, event.clone()));
+        self.last_own_sequence += 1;
+        push_bounded(&mut self.own, OWN_EVENTS_MAX, (self.last_own_sequence, event.clone()));
         self.append(event);
     }
 
     /// Merges another node's latest events, skipping those already merged.
     pub(super) fn merge(&mut self, from: NodeId, incarnation: u64, events: &[(u64, LoggedEvent)]) {
-        let (known, last) = self.seen.get(&from).copied().unwrap_or_default();
-        let last = if incarnation == known { last } else { 0 };
-        for (_, event) in events.iter().filter(|(number, _)| *number > last).take(OWN_EVENTS_MAX) {
+        let (known_incarnation, last) = self.merged_up_to.get(&from).copied().unwrap_or_default();
+        let last = if incarnation == known_incarnation { last } else { 0 };
+        for (_, event) in events.iter().filter(|(sequence, _)| *sequence > last).take(OWN_EVENTS_MAX) {
             self.append(bounded(event.clone()));
         }
-        let newest = events.last().map_or(last, |(number, _)| (*number).max(last));
-        self.seen.insert(from, (incarnation, newest));
+        let newest = events.last().map_or(last, |(sequence, _)| (*sequence).max(last));
+        self.merged_up_to.insert(from, (incarnation, newest));
     }
 
     /// Returns this node's latest events, for its report.
     #[must_use]
-    pub(super) fn own(&self) -> Vec<(u64, LoggedEvent)> {
+    pub(super) fn own_events(&self) -> Vec<(u64, LoggedEvent)> {
         self.own.iter().cloned().collect()
     }
 
     /// Returns the events after sequence number `after`, and the number to pass in the next call.
     #[must_use]
-    pub(super) fn after(&self, after: u64) -> (Vec<LoggedEvent>, u64) {
+    pub(super) fn events_after(&self, after: u64) -> (Vec<LoggedEvent>, u64) {
         // A number from before an agent restart can be ahead of the log; return all events then.
-        let after = if after > self.last { 0 } else { after };
-        let news = self.all.iter().filter(|(number, _)| *number > after);
-        (news.map(|(_, event)| event.clone()).collect(), self.last)
+        let after = if after > self.last_sequence { 0 } else { after };
+        let newer = self.all.iter().filter(|(sequence, _)| *sequence > after);
+        (newer.map(|(_, event)| event.clone()).collect(), self.last_sequence)
     }
 
     /// Returns the latest `count` events.
@@ -64,8 +70,8 @@ impl EventLog {
     }
 
     fn append(&mut self, event: LoggedEvent) {
-        self.last += 1;
-        push(&mut self.all, EVENTS_MAX, (self.last, event));
+        self.last_sequence += 1;
+        push_bounded(&mut self.all, EVENTS_MAX, (self.last_sequence, event));
     }
 }
 
@@ -74,28 +80,28 @@ pub(super) type Notice = (EventLevel, String);
 
 /// The process or node that an event concerns.
 #[derive(Clone, Debug, Default)]
-pub(super) struct About {
+pub(super) struct EventSubject {
     /// The process concerned, if any.
     pub(super) process: Option<ProcessRef>,
     /// The node concerned, if any.
     pub(super) node: Option<String>,
 }
 
-impl About {
+impl EventSubject {
     /// Creates the subject for a node.
     #[must_use]
-    pub(super) fn node(name: &str) -> About {
-        About { process: None, node: Some(name.into()) }
+    pub(super) fn node(name: &str) -> EventSubject {
+        EventSubject { process: None, node: Some(name.into()) }
     }
 
     /// Creates the subject for a process, identified by its home and its PID there.
     #[must_use]
-    pub(super) fn process(home: &str, pid: u32) -> About {
-        About { process: Some(ProcessRef { home: home.into(), pid }), node: None }
+    pub(super) fn process(home: &str, pid: u32) -> EventSubject {
+        EventSubject { process: Some(ProcessRef { home: home.into(), pid }), node: None }
     }
 }
 
-fn push<T>(queue: &mut VecDeque<T>, limit: usize, item: T) {
+fn push_bounded<T>(queue: &mut VecDeque<T>, limit: usize, item: T) {
     if queue.len() == limit {
         queue.pop_front();
     }
@@ -113,46 +119,50 @@ mod tests {
     use super::*;
 
     fn texts(log: &EventLog, after: u64) -> Vec<String> {
-        log.after(after).0.into_iter().map(|event| event.text).collect()
+        log.events_after(after).0.into_iter().map(|event| event.text).collect()
     }
 
-    fn note(log: &mut EventLog, text: &str) {
-        log.note(0, EventLevel::Info, About::default(), text);
+    fn record(log: &mut EventLog, text: &str) {
+        log.record(0, EventLevel::Info, EventSubject::default(), text);
     }
 
     #[test]
-    fn each_event_is_told_once() {
+    fn each_event_is_returned_once() {
         let mut log = EventLog::default();
-        note(&mut log, "a");
-        let (_, next) = log.after(0);
+        record(&mut log, "a");
+        let (_, next) = log.events_after(0);
         assert_eq!(texts(&log, next), [""; 0]);
-        note(&mut log, "b");
+        record(&mut log, "b");
         assert_eq!(texts(&log, next), ["b"]);
-        assert_eq!(texts(&log, 99), ["a", "b"], "a sequence number from before a restart must return all events");
+        assert_eq!(
+            texts(&log, 99),
+            ["a", "b"],
+            "a sequence number from before a restart must return all events"
+        );
     }
 
     #[test]
-    fn repeated_reports_bring_only_news() {
+    fn repeated_reports_add_no_duplicates() {
         let (mut here, mut there) = (EventLog::default(), EventLog::default());
         let node = NodeId([1; 32]);
-        note(&mut there, "x");
-        here.merge(node, 1, &there.own());
-        here.merge(node, 1, &there.own());
-        note(&mut there, "y");
-        here.merge(node, 1, &there.own());
+        record(&mut there, "x");
+        here.merge(node, 1, &there.own_events());
+        here.merge(node, 1, &there.own_events());
+        record(&mut there, "y");
+        here.merge(node, 1, &there.own_events());
         assert_eq!(texts(&here, 0), ["x", "y"]);
         let mut restarted = EventLog::default();
-        note(&mut restarted, "z");
-        here.merge(node, 2, &restarted.own());
+        record(&mut restarted, "z");
+        here.merge(node, 2, &restarted.own_events());
         assert_eq!(texts(&here, 0), ["x", "y", "z"]);
     }
 
     #[test]
     fn the_log_forgets_the_oldest() {
         let mut log = EventLog::default();
-        (0..EVENTS_MAX + 5).for_each(|number| note(&mut log, &number.to_string()));
+        (0..EVENTS_MAX + 5).for_each(|sequence| record(&mut log, &sequence.to_string()));
         assert_eq!(log.latest(usize::MAX).len(), EVENTS_MAX);
         assert_eq!(log.latest(1)[0].text, (EVENTS_MAX + 4).to_string());
-        assert_eq!(log.own().len(), OWN_EVENTS_MAX);
+        assert_eq!(log.own_events().len(), OWN_EVENTS_MAX);
     }
 }

@@ -23,21 +23,19 @@ use consensus::Consensus;
 use credentials::Credentials;
 use event::{Event, Reply};
 use jobs::Jobs;
-use log::{About, EventLog, Notice};
+use log::{EventLog, EventSubject, Notice};
 use moves::Moves;
 use node::Node;
-use node::copied::look_for_original;
-use peers::{Peers, remember};
+use node::cloned::probe_original;
+use peers::{Peers, push_load_sample};
 use programs::Programs;
 use protocol::PeerRequest;
 use report::Reporter;
 
 mod access;
-mod asks;
 mod background;
 pub mod balance;
 mod consensus;
-mod conversation;
 mod credentials;
 mod details;
 mod error;
@@ -49,22 +47,24 @@ mod local;
 mod log;
 mod moves;
 mod node;
-mod nursery;
 mod overview;
 mod peers;
+mod permissions;
 mod ports;
 mod programs;
 pub mod protocol;
 mod report;
-mod rights;
+mod requests;
 mod start;
+mod supervisor;
+mod warden_tasks;
 mod why;
 
-pub(crate) use access::TESTLOAD;
-pub use balance::Balancing;
-pub use credentials::Welcome;
+pub(crate) use access::TESTLOAD_COMM;
+pub use balance::BalancingOptions;
+pub use credentials::JoinInfo;
 pub use error::AgentError;
-pub(crate) use node::copied::NEXT as COPY_NEXT;
+pub(crate) use node::cloned::CLONE_HINT as CLONE_FIX_HINT;
 pub use start::{Options, serve};
 
 /// The agent of one node. Only `Agent::handle` changes it, and each component is changed only by its own methods.
@@ -112,25 +112,25 @@ impl Agent {
             let deadline = due.chain(self.peers.next_dial()).min().unwrap_or_else(Instant::now);
             let event = tokio::select! {
                 event = queue.recv() => event.unwrap_or(Event::Stop),
-                _ = seconds.tick() => Event::Second,
-                () = sleep_until(deadline.into()) => Event::Due,
+                _ = seconds.tick() => Event::SecondTick,
+                () = sleep_until(deadline.into()) => Event::Deadline,
             };
             match event {
                 Event::Stop => return Ok(()),
-                Event::Copied(addr) => {
-                    return Err(AgentError::Copy { name: self.node.me.name.clone(), addr });
+                Event::CloneConfirmed(addr) => {
+                    return Err(AgentError::ClonedDisk { name: self.node.me.name.clone(), addr });
                 }
                 event => self.handle(event),
             }
             if self.peers.has_newcomers() {
                 let hello = self.hello();
-                self.peers.examine_newcomers(endpoint, &hello, &self.events);
+                self.peers.check_newcomers(endpoint, &hello, &self.events);
             }
-            if let Some(addr) = self.node.original_to_look_for() {
-                look_for_original(endpoint, addr, self.hello(), self.events.clone());
+            if let Some(addr) = self.node.take_address_to_probe() {
+                probe_original(endpoint, addr, self.hello(), self.events.clone());
             }
-            let shown = self.credentials.show(endpoint);
-            self.tell(shown);
+            let notice = self.credentials.install_pending(endpoint);
+            self.log_notices(notice);
             self.peers.dial(endpoint, &self.events);
         }
     }
@@ -138,100 +138,106 @@ impl Agent {
     /// Handles one event. This is the only place where the agent's state changes.
     fn handle(&mut self, event: Event) {
         match event {
-            Event::Second => self.on_second(),
-            Event::Due => {
+            Event::SecondTick => self.on_second(),
+            Event::Deadline => {
                 self.tick_moves();
-                if self.balancer.is_due_to_look(self.started.elapsed()) {
-                    self.programs.survey();
+                if self.balancer.is_poll_due(self.started.elapsed()) {
+                    self.programs.scan();
                 }
-                self.balance(Balancer::tick);
+                self.with_balancer(Balancer::tick);
                 let dead = self.peers.ping(self.started.elapsed());
-                self.lose_sight(dead);
+                self.forget_node_loads(dead);
             }
-            Event::Asked { caller, request, reply } => {
-                self.ports.iter().for_each(|ports| ports.registrar.admit(caller.uid));
-                self.on_asked(caller, request, reply);
+            Event::ClientRequest { caller, request, reply } => {
+                self.ports.iter().for_each(|ports| ports.registrar.ensure_user_dir(caller.uid));
+                self.handle_local_request(caller, request, reply);
             }
             Event::PeerConnected { connection, dialled } => self.on_connected(&connection, dialled),
             Event::PeerUnreachable { id, error } => self.on_unreachable(id, error),
             Event::PeerClosed { id, serial } => self.on_closed(id, serial),
             Event::PeerGreeted { id, hello } => self.on_hello(id, hello),
-            Event::PeerFacts { id, facts } => self.on_facts(id, facts),
-            Event::OneWay { id, told, from } => self.on_one_way(id, told, from),
-            Event::Examined(examined) => self.on_examined(*examined),
-            Event::StrangerAsked { request, reply } => self.on_stranger_asked(&request, reply),
-            Event::PeerAsked { id, request, reply } => self.on_peer_asked(id, request, reply),
-            Event::JoinerAnswered { name, renews, from, result } => {
-                self.on_joiner(&name, renews, from, result);
+            Event::PeerCapabilities { id, capabilities } => self.on_capabilities(id, capabilities),
+            Event::OneWayReachable { id, advertised, from } => self.on_one_way_link(id, advertised, from),
+            Event::IdentityChecked(examined) => self.on_identity_checked(*examined),
+            Event::UnverifiedPeerRequest { request, reply } => self.on_unverified_request(&request, reply),
+            Event::PeerRequested { id, request, reply } => self.on_peer_request(id, request, reply),
+            Event::JoinHandled { name, is_renewal, from, result } => {
+                self.on_join_handled(&name, is_renewal, from, result);
             }
-            Event::Partners { socket, round_trips_per_s } => {
+            Event::ChannelTraffic { socket, round_trips_per_s } => {
                 self.programs.families.set_partners(&socket, round_trips_per_s)
             }
-            Event::WardenAnswered { socket, status } => self.on_warden_answered(&socket, status),
-            Event::WardenEnded { socket, pid } => self.on_warden_ended(&socket, pid),
-            Event::Copies(copies) => {
-                copies.into_iter().for_each(|(pid, bytes)| self.programs.care.note_copied(pid, bytes));
+            Event::WardenStatusReceived { socket, status } => self.on_warden_status(&socket, status),
+            Event::WardenExited { socket, pid } => self.on_warden_exited(&socket, pid),
+            Event::SharedMemoryMeasured(copies) => {
+                copies.into_iter().for_each(|(pid, bytes)| self.programs.managed.record_copied(pid, bytes));
             }
             Event::Move { ticket, event } => self.on_move(ticket, event),
-            Event::Balance(news) => self.balance(|balancer, context| balancer.hear(context, news)),
-            Event::Watch(datagram) => {
-                let dead = self.peers.hear_watch(self.started.elapsed(), datagram);
-                self.lose_sight(dead);
+            Event::Balance(message) => {
+                self.with_balancer(|balancer, context| balancer.handle_message(context, message))
             }
-            Event::Agreed => self.on_agreed(),
-            Event::Certified(answer) => {
-                let notice = self.credentials.on_certified(answer);
-                self.tell(notice);
+            Event::SwimDatagram(datagram) => {
+                let dead = self.peers.on_swim_datagram(self.started.elapsed(), datagram);
+                self.forget_node_loads(dead);
             }
-            Event::JobTended { task, attempt, tended } => self.on_job_tended(task, attempt, tended),
-            Event::JobNews { task } => self.ask_jobs(|jobs, context| jobs.on_news(context, task)),
-            Event::Stop | Event::Copied(_) => {}
+            Event::StateChanged => self.on_state_committed(),
+            Event::CertificateResult(certificate_result) => {
+                let notice = self.credentials.on_certified(certificate_result);
+                self.log_notices(notice);
+            }
+            Event::TaskReconciled { task, attempt, result: reconcile_result } => {
+                self.on_task_reconciled(task, attempt, reconcile_result)
+            }
+            Event::TaskChanged { task } => {
+                self.with_jobs(|jobs, context| jobs.on_task_changed(context, task))
+            }
+            Event::Stop | Event::CloneConfirmed(_) => {}
         }
     }
 
     fn on_second(&mut self) {
         for uid in self.programs.poll() {
-            let (user, limit) = (user_name(uid), programs::care::PER_USER_MAX);
+            let (user, limit) = (user_name(uid), programs::managed::PER_USER_MAX);
             let text = format!(
                 "no more processes of {user} can be managed (at most {limit} per user): further ones stay at home"
             );
-            self.tell([(EventLevel::Warning, text)]);
+            self.log_notices([(EventLevel::Warning, text)]);
         }
-        let dead = self.peers.watch_members();
-        self.lose_sight(dead);
-        self.look_after_address();
+        let dead = self.peers.sync_swim_members();
+        self.forget_node_loads(dead);
+        self.check_own_address();
         if std::mem::take(&mut self.peers.is_unsaved) {
             self.save_members();
         }
-        self.credentials.look_after(&self.peers, &self.consensus.state());
+        self.credentials.renew_if_due(&self.peers, &self.consensus.state());
         self.follow_rotation();
-        let news = self.consensus.news_of_log(&self.node.me.name);
-        self.tell(news);
-        self.balance(Balancer::remember_drain);
-        confined::forget_ended(&self.programs.nursery.dir);
-        self.ask_wardens();
+        let raft_notice = self.consensus.poll_raft_health(&self.node.me.name);
+        self.log_notices(raft_notice);
+        self.with_balancer(Balancer::persist_drain);
+        confined::remove_stale(&self.programs.supervisor.dir);
+        self.poll_wardens();
         self.update_splitting();
-        self.look_after_ports();
-        let closed = self.balance(|balancer, context| balancer.closed(context));
-        let (disk_fails, events) = (self.disk_fails(), self.log.own());
-        let mut report = self.reporter.look(&mut self.programs, &self.moves, closed, disk_fails, events);
+        self.update_ports();
+        let closed = self.with_balancer(|balancer, context| balancer.closed_reason(context));
+        let (disk_fails, events) = (self.is_disk_failing(), self.log.own_events());
+        let mut report = self.reporter.build(&mut self.programs, &self.moves, closed, disk_fails, events);
         self.balancer.apply_capacity(&mut report.sample);
-        remember(&mut self.reporter.load_history, report.sample.cpu_percent);
-        let told = report.clone().bounded();
+        push_load_sample(&mut self.reporter.load_history, report.sample.cpu_percent);
+        let bounded_report = report.clone().bounded();
         self.reporter.report = report;
-        self.ask_jobs(Jobs::tend_again);
+        self.with_jobs(Jobs::on_second);
         self.account_jobs();
         let details = self.own_details();
-        for (id, connection) in self.peers.next_in_turn() {
-            let (report, details) = (told.clone(), self.details_for(id, &details));
+        for (id, connection) in self.peers.next_report_recipients() {
+            let (report, details) = (bounded_report.clone(), self.details_for(id, &details));
             tokio::spawn(async move {
                 // A peer that does not even acknowledge a report is dead or unreachable. Close the connection, so that
                 // it is redialled.
-                if peers::ask(&connection, &PeerRequest::Report(Box::new(report))).await.is_err() {
+                if peers::send_request(&connection, &PeerRequest::Report(Box::new(report))).await.is_err() {
                     connection.close(CODE_DONE, "no reply to a status report");
                 } else if let Some(details) = details {
                     // Lost details are sent again with the next report.
-                    let _ = peers::ask(&connection, &PeerRequest::Details(Box::new(details))).await;
+                    let _ = peers::send_request(&connection, &PeerRequest::Details(Box::new(details))).await;
                 }
             });
         }
@@ -241,45 +247,51 @@ impl Agent {
     fn follow_rotation(&mut self) {
         // Wait until the state is current: a stale one may describe an earlier rotation.
         if self.jobs.is_current() {
-            let (agreed, handle) = (self.consensus.state(), self.consensus.part.handle());
-            self.credentials.follow_rotation(&self.peers, &agreed, handle);
+            let (cluster_state, handle) = (self.consensus.state(), self.consensus.participant.handle());
+            self.credentials.follow_rotation(&self.peers, &cluster_state, handle);
         }
     }
 
-    fn on_joiner(&mut self, name: &str, renews: bool, from: SocketAddr, result: Result<(), String>) {
+    fn on_join_handled(
+        &mut self,
+        name: &str,
+        is_renewal: bool,
+        from: SocketAddr,
+        result: Result<(), String>,
+    ) {
         match result {
             Ok(()) => {
-                let done = if renews { "was issued a new certificate, at" } else { "joined from" };
-                let text = format!("{name} {done} {}", from.ip());
-                self.note(EventLevel::Info, About::node(name), text);
+                let outcome = if is_renewal { "was issued a new certificate, at" } else { "joined from" };
+                let text = format!("{name} {outcome} {}", from.ip());
+                self.log_event(EventLevel::Info, EventSubject::node(name), text);
             }
             Err(reason) => {
                 let text = format!("{} asked to join and was refused: {reason}", from.ip());
-                self.note(EventLevel::Warning, About::default(), text);
+                self.log_event(EventLevel::Warning, EventSubject::default(), text);
             }
         }
     }
 
     /// Removes these nodes as targets for load balancing.
-    fn lose_sight(&mut self, nodes: Vec<NodeNumber>) {
-        nodes.into_iter().for_each(|node| self.balancer.lose_sight(node));
+    fn forget_node_loads(&mut self, nodes: Vec<NodeNumber>) {
+        nodes.into_iter().for_each(|node| self.balancer.forget_node(node));
     }
 
     /// Finds a process of this node that the caller may migrate.
-    fn find(&self, pid: u32, caller: Caller) -> Result<Process, Failure> {
-        let name = |namespace| self.peers.in_namespace(&self.node.machine.boot_id, namespace);
+    fn find_process(&self, pid: u32, caller: Caller) -> Result<Process, Failure> {
+        let name = |namespace| self.peers.name_by_namespace(&self.node.machine.boot_id, namespace);
         self.programs.find(pid, caller, name)
     }
 
     /// Adds notices about this node to the event log.
-    fn tell(&mut self, notices: impl IntoIterator<Item = Notice>) {
+    fn log_notices(&mut self, notices: impl IntoIterator<Item = Notice>) {
         for (level, text) in notices {
-            self.note(level, About::node(&self.node.me.name), text);
+            self.log_event(level, EventSubject::node(&self.node.me.name), text);
         }
     }
 
-    fn note(&mut self, level: EventLevel, about: About, text: impl Into<Text>) {
-        self.log.note(unix_ms(), level, about, text);
+    fn log_event(&mut self, level: EventLevel, subject: EventSubject, text: impl Into<Text>) {
+        self.log.record(unix_ms(), level, subject, text);
     }
 }
 

@@ -7,14 +7,14 @@ use tui::model::{NodeState, Process, ProcessState, View};
 
 use super::Agent;
 use super::access::Caller;
-use super::rights::Action;
-use crate::view::{self, Known, PROCESSES_MAX};
+use super::permissions::Action;
+use crate::view::{self, NodeSnapshot, PROCESSES_MAX};
 
 impl Agent {
     pub(super) fn view(&mut self, caller: Caller, all: bool) -> View {
-        let closed = self.balance(|balancer, context| balancer.closed(context));
-        let report = self.reporter.look_again(&mut self.programs, &self.moves, closed);
-        let own = Known {
+        let closed = self.with_balancer(|balancer, context| balancer.closed_reason(context));
+        let report = self.reporter.updated_report(&mut self.programs, &self.moves, closed);
+        let own = NodeSnapshot {
             id: self.node.me.id,
             name: &self.node.me.name,
             state: NodeState::Ok,
@@ -25,59 +25,62 @@ impl Agent {
         };
         let others = self.peers.members.iter().map(|member| {
             let peer = self.peers.get(member.id);
-            Known {
+            NodeSnapshot {
                 id: member.id,
                 name: &member.name,
                 state: self.peers.state_of(member.id),
                 rtt_ms: peer.and_then(|peer| peer.rtt_ms()),
-                last_seen_unix_ms: peer.and_then(|peer| peer.heard_at_unix_ms),
+                last_seen_unix_ms: peer.and_then(|peer| peer.last_report_unix_ms),
                 load_history: peer.map(|peer| peer.load_history.clone()).unwrap_or_default(),
                 report: peer.and_then(|peer| peer.report.as_ref()),
             }
         });
-        let nodes: Vec<Known<'_>> = std::iter::once(own).chain(others).collect();
+        let nodes: Vec<NodeSnapshot<'_>> = std::iter::once(own).chain(others).collect();
         let mut view = view::build(&self.node.cluster, unix_ms(), &nodes, self.log.latest(EVENTS_SHOWN_MAX));
         let is_listed = |process: &Process| {
             let owner = self
                 .programs
-                .care
+                .managed
                 .get(process.pid)
                 .filter(|_| process.home == self.node.me.name)
-                .map(|cared| cared.uid);
-            owner.is_none_or(|owner| caller.may(Action::List, owner))
+                .map(|managed| managed.uid);
+            owner.is_none_or(|owner| caller.is_allowed(Action::List, owner))
         };
         view.processes.retain(is_listed);
         for process in view.processes.iter_mut().filter(|process| process.home == self.node.me.name) {
-            if let Some(cared) =
-                self.programs.care.get(process.pid).filter(|cared| caller.may(Action::ReadCommand, cared.uid))
+            if let Some(managed) = self
+                .programs
+                .managed
+                .get(process.pid)
+                .filter(|managed| caller.is_allowed(Action::ReadCommand, managed.uid))
             {
-                process.command = view::shorten(&cared.command_line);
+                process.command = view::shorten(&managed.command_line);
             }
         }
         self.programs.add_confined(&mut view);
         self.add_lineage(&mut view, caller);
         if all {
-            self.add_uncared(&mut view, caller);
+            self.add_unmanaged(&mut view, caller);
         }
-        view::fitted(view)
+        view::fit_to_message(view)
     }
 
     /// Adds the processes of this node that are not managed but that the caller could migrate.
-    fn add_uncared(&self, view: &mut View, caller: Caller) {
-        let own = proc::network_namespace(0).ok();
+    fn add_unmanaged(&self, view: &mut View, caller: Caller) {
+        let own_namespace = proc::network_namespace(0).ok();
         let mut allowed = BTreeMap::new();
-        let room = PROCESSES_MAX.saturating_sub(view.processes.len());
+        let free_rows = PROCESSES_MAX.saturating_sub(view.processes.len());
         let others = proc::processes().into_iter().filter(|process| {
-            let cared = self.programs.care.get(process.pid).is_some()
-                || self.programs.families.of_home_pid(process.pid).is_some();
-            let body = self.programs.families.of_body(process.pid).is_some();
-            !(process.kernel || process.zombie || cared || body)
-                && *allowed.entry(process.uids[0]).or_insert_with(|| caller.may_touch(process.uids[0]))
-                && proc::network_namespace(process.pid).ok() == own
+            let is_managed = self.programs.managed.get(process.pid).is_some()
+                || self.programs.families.by_home_pid(process.pid).is_some();
+            let is_body = self.programs.families.by_body_pid(process.pid).is_some();
+            !(process.has_no_memory || process.zombie || is_managed || is_body)
+                && *allowed.entry(process.uids[0]).or_insert_with(|| caller.may_migrate(process.uids[0]))
+                && proc::network_namespace(process.pid).ok() == own_namespace
         });
-        view.processes.extend(others.take(room).map(|process| Process {
+        view.processes.extend(others.take(free_rows).map(|process| Process {
             pid: process.pid,
-            command: match caller.may(Action::ReadCommand, process.uids[0]) {
+            command: match caller.is_allowed(Action::ReadCommand, process.uids[0]) {
                 true => view::shorten(&proc::command_line(&process)),
                 false => process.comm.clone(),
             },

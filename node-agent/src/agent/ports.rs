@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ports::control::Member;
 use ports::names::Listing;
-use ports::registrar::{Orders, Registrar};
+use ports::registrar::{Registrar, RelayConfig};
 use ports::relay::Settings;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
@@ -14,9 +14,9 @@ use transport::endpoint::Connection;
 use transport::text::Text;
 use tui::model::{EventLevel, NodeState};
 
-use super::conversation::wardens_ip;
 use super::peers::{self, Peer};
 use super::protocol::PeerRequest;
+use super::warden_tasks::wardens_ip;
 use super::{Agent, Options};
 
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub(super) struct Ports {
     listing: watch::Receiver<Option<Listing>>,
     notices: mpsc::Receiver<Text>,
     /// For each node, the serial number of the connection on which this node's listings are being sent.
-    told: HashMap<NodeId, u64>,
+    publishing_on: HashMap<NodeId, u64>,
 }
 
 impl Agent {
@@ -35,7 +35,7 @@ impl Agent {
         let registrar = match Registrar::new(root.clone(), &me.name) {
             Ok(registrar) => registrar,
             Err(error) => {
-                return self.tell([(
+                return self.log_notices([(
                     EventLevel::Warning,
                     format!("ports are disabled: cannot create {}: {error}", root.display()),
                 )]);
@@ -46,62 +46,65 @@ impl Agent {
             records: options.dirs.wardens(),
             node_id: me.id,
             node_name: me.name.clone(),
-            ip: self.programs.nursery.bound(),
+            ip: self.programs.supervisor.bind_ip(),
             udp_ports: options.ports.0.clone(),
             lease: Duration::from_secs(options.lease_s.into()),
         };
         let (program, log) = (options.program.clone(), options.dirs.wardens().join("relay.log"));
-        let ((listings, listing), (notes, notices)) = (watch::channel(None), mpsc::channel(NOTICES_MAX));
-        let orders = Orders { program, log, settings, trust: options.port_users.clone() };
-        tokio::spawn(registrar.clone().run(orders, listings, notes));
-        self.ports = Some(Ports { registrar, listing, notices, told: HashMap::new() });
-        self.look_after_ports();
+        let ((listing_sender, listing), (notice_sender, notices)) =
+            (watch::channel(None), mpsc::channel(NOTICES_MAX));
+        let config = RelayConfig { program, log, settings, trust: options.port_users.clone() };
+        tokio::spawn(registrar.clone().run(config, listing_sender, notice_sender));
+        self.ports = Some(Ports { registrar, listing, notices, publishing_on: HashMap::new() });
+        self.update_ports();
     }
 
-    pub(super) fn look_after_ports(&mut self) {
+    pub(super) fn update_ports(&mut self) {
         let (Some(ports), peers, me) = (&mut self.ports, &self.peers, &self.node.me) else { return };
         let others = peers.members.iter().map(|member| {
-            let (peer, told) = (peers.get(member.id), member.addr.ip());
-            let line = peer.and_then(Peer::line).filter(|_| peers.state_of(member.id) == NodeState::Ok);
-            let distance = line.map(|line| line.rtt().as_millis().max(1).ilog(4));
+            let (peer, advertised_ip) = (peers.get(member.id), member.addr.ip());
+            let link =
+                peer.and_then(Peer::active_connection).filter(|_| peers.state_of(member.id) == NodeState::Ok);
+            let distance = link.map(|link| link.rtt().as_millis().max(1).ilog(4));
             Member {
                 id: member.id,
                 name: member.name.clone(),
-                ip: wardens_ip(peer, Some(told)).unwrap_or(told),
+                ip: wardens_ip(peer, Some(advertised_ip)).unwrap_or(advertised_ip),
                 distance,
             }
         });
         let own = Member { id: me.id, name: me.name.clone(), ip: me.addr.ip(), distance: Some(0) };
-        ports.registrar.know(others.chain([own]).collect());
+        ports.registrar.set_members(others.chain([own]).collect());
         for (id, connection) in peers.connections() {
-            if let Some(serial) = peers.serial(id).filter(|serial| ports.told.get(&id) != Some(serial))
-                && peers.affirms(id, HAS_PORTS)
+            if let Some(serial) =
+                peers.serial(id).filter(|serial| ports.publishing_on.get(&id) != Some(serial))
+                && peers.supports(id, HAS_PORTS)
             {
-                ports.told.insert(id, serial);
-                tokio::spawn(keep_telling(connection.clone(), ports.listing.clone()));
+                ports.publishing_on.insert(id, serial);
+                tokio::spawn(publish_listings(connection.clone(), ports.listing.clone()));
             }
         }
         let notices = std::iter::from_fn(|| ports.notices.try_recv().ok());
         let notices: Vec<_> = notices.map(|text| (EventLevel::Warning, text.into())).collect();
-        self.tell(notices);
+        self.log_notices(notices);
     }
 }
 
-async fn keep_telling(connection: Connection, mut listing: watch::Receiver<Option<Listing>>) {
-    let tell = async {
+async fn publish_listings(connection: Connection, mut listing: watch::Receiver<Option<Listing>>) {
+    let publish = async {
         loop {
             let request = listing.borrow_and_update().clone().map(PeerRequest::Ports);
             if let Some(request) = request
-                && peers::ask(&connection, &request).await.is_err()
+                && peers::send_request(&connection, &request).await.is_err()
             {
-                sleep(TELL_AGAIN).await;
+                sleep(PUBLISH_RETRY_DELAY).await;
             } else if listing.changed().await.is_err() {
                 return;
             }
         }
     };
     tokio::select! {
-        () = tell => {}
+        () = publish => {}
         _ = connection.closed() => {}
     }
 }
@@ -110,4 +113,4 @@ async fn keep_telling(connection: Connection, mut listing: watch::Receiver<Optio
 pub(super) const HAS_PORTS: &str = "has ports";
 
 const NOTICES_MAX: usize = 16;
-const TELL_AGAIN: Duration = Duration::from_secs(1);
+const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);

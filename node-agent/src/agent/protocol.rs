@@ -5,17 +5,17 @@ use machine::proc;
 use policy::balance::NodeNumber;
 use ports::names::Listing;
 use serde::{Deserialize, Serialize};
-use transport::{Facts, KeyHash, ProcessId};
+use transport::{Capabilities, KeyHash, ProcessId};
 use tui::model::{Closed, Flow, LoggedEvent, MoveInProgress, Process};
 use wardens::control::{Accept, Offer};
 
-use super::balance::talk::{Room, RoomAnswer, Wish};
-pub use super::details::{Details, Stay, TaskUsage, TreeNode};
-use super::flows::Held;
-use super::peers::passage::Echo;
+use super::balance::messages::{CapacityReply, CapacityRequest, RebalanceRequest};
+pub use super::details::{Details, GuestUsage, TaskUsage, TreeNode};
+use super::flows::OpenEnd;
+use super::peers::probe::Echo;
 use crate::members::Member;
 use crate::mover::Refusal;
-use jobs::output::{Piece, Stream};
+use jobs::output::{OutputChunk, Stream};
 
 /// A request from one agent to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -41,10 +41,10 @@ pub enum PeerRequest {
         request_der: Vec<u8>,
     },
     /// Sent by a guest to a family's home, to propose migrating the family elsewhere. Reply: `Decided`.
-    Wish(Box<Wish>),
+    ProposeMove(Box<RebalanceRequest>),
     /// Asks whether the receiver has capacity for one of the sender's families. Reply: `Capacity`, or none if loads are
     /// not known yet.
-    Room(Box<Room>),
+    Capacity(Box<CapacityRequest>),
     /// Requests a chunk of the output of a task whose home is the receiver, on behalf of a user. Reply: `Output`.
     Output {
         /// The task to read from.
@@ -56,7 +56,7 @@ pub enum PeerRequest {
         /// Byte offset at which to start reading.
         offset: u64,
         /// User ID of the requester.
-        by: u32,
+        uid: u32,
     },
     /// Sends a signal to a task whose home is the receiver, on behalf of a user. Reply: `Signalled`.
     Signal {
@@ -67,15 +67,15 @@ pub enum PeerRequest {
         /// Signal number, as in signal(7).
         signal: i32,
         /// User ID of the requester.
-        by: u32,
+        uid: u32,
     },
     /// Requests the receiver's capabilities. Reply: `Capabilities`, or none from a version that lacks this request.
-    Facts,
+    Capabilities,
     /// Asks the receiver to open a warden UDP port briefly and echo the nonce on it. Reply: `Echo`. Sent only to nodes
     /// that advertise this capability.
     Echo {
         /// Random value that identifies the probe datagrams.
-        mark: u64,
+        nonce: u64,
     },
     /// Lists the sender's ports. Reply: `Ack`. Sent only to nodes that advertise support for ports.
     Ports(Listing),
@@ -84,18 +84,18 @@ pub enum PeerRequest {
     Ends,
     /// Asks which of those ends are offloaded to direct channels. Reply: `OffloadedEnds`. Sent only to nodes that
     /// advertise this capability.
-    LentEnds,
+    OffloadedEnds,
     /// Additional status that does not fit in `Report`. Reply: `Ack`. Sent only to nodes that manage process trees.
     Details(Box<Details>),
     /// Terminates the processes that a job's finished tasks have left running on the receiver. Reply:
     /// `LeftoversKilled`. Sent only to nodes that manage process trees.
-    EndLeftovers {
+    KillLeftovers {
         /// Job number.
         job: u64,
         /// Index of a single task, or `None` for all tasks.
         index: Option<u32>,
         /// User ID of the requester.
-        by: u32,
+        uid: u32,
     },
 }
 
@@ -105,7 +105,7 @@ pub enum PeerResponse {
     /// Reply to `Hello`.
     Hello(Hello),
     /// Reply to `Report`, `Details`, `WardenGone` and `Ports`.
-    Noted,
+    Ack,
     /// Reply to `Place`: the guest warden that is now waiting for the family.
     Accepted(Accept),
     /// Reply to `Check` and `Place`: the reasons for refusing the family.
@@ -115,21 +115,21 @@ pub enum PeerResponse {
     /// Reply to `ProposeMove`: the chosen target node, or `None` if the family stays.
     Decided(Option<NodeNumber>),
     /// Reply to the `Capacity` request.
-    Room(Box<RoomAnswer>),
+    Capacity(Box<CapacityReply>),
     /// Reply to `Output`: the chunk and the number of bytes that could not be written to disk, or an error message.
-    Output(Result<(Piece, u64), String>),
+    Output(Result<(OutputChunk, u64), String>),
     /// Reply to `Signal`: success or an error message.
     Signalled(Result<(), String>),
     /// Reply to the `Capabilities` request.
-    Facts(Facts),
+    Capabilities(Capabilities),
     /// Reply to `Echo`: the echo socket, or `None` if no UDP port is free.
     Echo(Option<Echo>),
     /// Reply to the `Ends` request.
-    Ends(Vec<Held>),
+    Ends(Vec<OpenEnd>),
     /// Reply to `OffloadedEnds`: the inode numbers of those ends.
-    LentEnds(Vec<u64>),
+    OffloadedEnds(Vec<u64>),
     /// Reply to `KillLeftovers`: whether there were any leftover processes, or an error message.
-    LeftoversEnded(Result<bool, String>),
+    LeftoversKilled(Result<bool, String>),
 }
 
 /// The message with which an agent introduces itself.
@@ -142,7 +142,7 @@ pub struct Hello {
     /// The other members that the sender knows.
     pub members: Vec<Member>,
     /// Whether the sender holds the key of the cluster's CA.
-    pub signs: bool,
+    pub has_ca_key: bool,
 }
 
 /// Identifies one boot of a node. Several nodes can share a machine: a process belongs to the node in whose network
@@ -163,7 +163,7 @@ impl Machine {
     ///
     /// # Errors
     /// If `/proc` is not mounted.
-    pub fn of_this_process() -> std::io::Result<Machine> {
+    pub fn current() -> std::io::Result<Machine> {
         let started_ticks = proc::process(1).map_or(0, |first| first.start_ticks);
         Ok(Machine {
             boot_id: proc::boot_id(),

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::Part;
+use cluster::Participant;
 use cluster::membership::node_number;
-use cluster::swim::{Start, Swim};
-use machine::config::{Dirs, NodeFile, Ports, read_json, write_json};
+use cluster::swim::{MemberId, Swim};
+use machine::config::{Dirs, NodeFile, UdpPortRange, read_json, write_json};
 use machine::proc;
-use migration::arrive::groups::{Delegation, GUESTS_UNIT};
-use ports::users::Trust;
+use migration::arrive::cgroups::{Delegation, GUESTS_UNIT};
+use ports::users::TrustRule;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{RwLock, mpsc};
@@ -19,29 +19,29 @@ use transport::endpoint::{AgentEndpoint, Peer};
 use transport::identity::NodeIdentity;
 use transport::version::Versions;
 
-use super::balance::{Balancer, Balancing};
+use super::balance::{Balancer, BalancingOptions};
 use super::consensus::{self, Consensus};
 use super::credentials::Credentials;
 use super::credentials::admission::{self, Admitter};
-use super::identity::Presence;
+use super::identity::MachineIdentity;
 use super::jobs::Jobs;
 use super::log::EventLog;
 use super::moves::Moves;
 use super::node::Node;
-use super::node::copied::{Copied, check_former_address};
-use super::node::reach::{self, Reach};
-use super::nursery::Nursery;
+use super::node::addresses::{self, AddressState};
+use super::node::cloned::{CloneSuspicion, check_former_address};
 use super::peers::Peers;
 use super::programs::Programs;
-use super::programs::care::Care;
+use super::programs::managed::ManagedProcesses;
 use super::programs::runs::Runs;
 use super::protocol::Machine;
 use super::report::Reporter;
+use super::supervisor::WardenSupervisor;
 use super::{Agent, AgentError, Event, local};
 use crate::members::{Member, Members};
 use crate::mover::place::Reserve;
+use crate::self_test::SelfTestStatus;
 use crate::service;
-use crate::trial::Known;
 use machine::proc::unix_ms;
 
 /// Startup options of an agent.
@@ -56,17 +56,17 @@ pub struct Options {
     /// New advertised address, if it differs from the listen address. It is saved for later starts.
     pub announce: Option<SocketAddr>,
     /// UDP port range for the wardens.
-    pub ports: Ports,
+    pub ports: UdpPortRange,
     /// Whether processes of uid 0 may migrate from and to this node.
     pub allow_root: bool,
     /// The users on whose behalf other nodes may connect to this node's ports.
-    pub port_users: Vec<Trust>,
+    pub port_users: Vec<TrustRule>,
     /// Lease duration for this node's processes that are away, in seconds.
     pub lease_s: u32,
     /// Resources that are not offered to guest processes.
     pub reserve: Reserve,
     /// Load-balancing settings.
-    pub balancing: Balancing,
+    pub balancing: BalancingOptions,
     /// The protocol versions that the agent supports with other agents.
     pub versions: Versions,
     /// Path of the `homing` binary, which is used to start wardens.
@@ -81,33 +81,35 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
     let mut node: NodeFile = read_json(&options.dirs.node_file())?
         .ok_or_else(|| AgentError::NoNode { state: options.dirs.state.clone() })?;
     let identity = NodeIdentity::load(&options.dirs.identity())?;
-    options.dirs.make_run()?;
+    options.dirs.create_run_dirs()?;
     // A node that an earlier version created has no directory for job records yet.
-    options.dirs.make_state()?;
-    have_descriptors();
-    let former = node.clone();
-    let towards = Members::load(&options.dirs.members_file())?.iter().next().map(|member| member.addr.ip());
-    reach::renew(&mut node, options.listen, options.announce, towards);
+    options.dirs.create_state_dirs()?;
+    raise_descriptor_limit();
+    let saved_node = node.clone();
+    let peer_ip = Members::load(&options.dirs.members_file())?.iter().next().map(|member| member.addr.ip());
+    addresses::update_config(&mut node, options.listen, options.announce, peer_ip);
     let bind = |addr| AgentEndpoint::bind_with(&identity, addr, options.versions.clone());
-    let (socket, endpoint) = reach::open(&node, &options.socket, bind).await?;
+    let (socket, endpoint) = addresses::bind_listeners(&node, &options.socket, bind).await?;
     let endpoint = Arc::new(endpoint);
 
     let (events, queue) = mpsc::channel(EVENTS_MAX);
-    let part = Part::take(identity.id(), node.server.then(|| options.dirs.cluster_log()).as_deref());
-    let mut agent = prepare(&options, (&node, endpoint.local_addr().ip()), &identity, part, events.clone())?;
-    if node != former {
-        check_former_address(&endpoint, former.told(), &agent.hello()).await?;
+    let participant =
+        Participant::start(identity.id(), node.server.then(|| options.dirs.cluster_log()).as_deref());
+    let mut agent =
+        build_agent(&options, (&node, endpoint.local_addr().ip()), &identity, participant, events.clone())?;
+    if node != saved_node {
+        check_former_address(&endpoint, saved_node.advertised(), &agent.hello()).await?;
         write_json(&options.dirs.node_file(), &node)?;
     }
     agent.open_ports(&options);
-    let nursery = Arc::clone(&agent.programs.nursery);
-    tokio::spawn(async move { nursery.obstacles.keep_finding_out(&nursery.program).await });
-    tokio::spawn(consensus::watch(agent.consensus.part.handle().state(), events.clone()));
+    let supervisor = Arc::clone(&agent.programs.supervisor);
+    tokio::spawn(async move { supervisor.obstacles.run_until_clear(&supervisor.program).await });
+    tokio::spawn(consensus::watch_state(agent.consensus.participant.handle().state(), events.clone()));
     tokio::spawn(local::serve(socket, events.clone()));
     tokio::spawn(accept_peers(Arc::clone(&endpoint), events.clone()));
     tokio::spawn(admission::serve(Arc::clone(&endpoint), agent.credentials.admitter.clone(), events.clone()));
-    let mut stops = [signal(SignalKind::terminate()), signal(SignalKind::interrupt())].into_iter();
-    while let Some(mut stop) = stops.next().transpose().map_err(AgentError::Signals)? {
+    let mut stop_signals = [signal(SignalKind::terminate()), signal(SignalKind::interrupt())].into_iter();
+    while let Some(mut stop) = stop_signals.next().transpose().map_err(AgentError::Signals)? {
         let events = events.clone();
         tokio::spawn(async move {
             stop.recv().await;
@@ -124,60 +126,61 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
     if Delegation::current() == Delegation::Missing {
         tracing::warn!("systemd may undo the limits of guests until {GUESTS_UNIT} runs; see `homing doctor`");
     }
-    if let Err(error) = service::tell_ready() {
+    if let Err(error) = service::notify_ready() {
         tracing::warn!(%error, "cannot notify the service manager that the agent is ready");
     }
-    let ended = agent.run(queue, &endpoint).await;
+    let result = agent.run(queue, &endpoint).await;
     // A failure is harmless: the next agent also removes a stale socket.
     let _ = std::fs::remove_file(&options.socket);
     endpoint.close().await;
-    ended
+    result
 }
 
 /// Builds an agent from the node's files. It is not connected to any peer yet.
-pub(super) fn prepare(
+pub(super) fn build_agent(
     options: &Options,
     (node, bound): (&NodeFile, IpAddr),
     identity: &NodeIdentity,
-    part: Part,
+    participant: Participant,
     events: mpsc::Sender<Event>,
 ) -> Result<Agent, AgentError> {
     let dirs = options.dirs.clone();
-    let me = Member { id: identity.id(), name: node.name.clone(), addr: node.told() };
-    let nursery = Nursery {
+    let me = Member { id: identity.id(), name: node.name.clone(), addr: node.advertised() };
+    let supervisor = WardenSupervisor {
         program: options.program.clone(),
         dir: dirs.wardens(),
         ip: std::sync::RwLock::new(node.listen.ip()),
-        everywhere: node.everywhere.then_some(bound),
-        announced: node.announce.map(|told| told.ip()),
+        wildcard_ip: node.everywhere.then_some(bound),
+        external_ip: node.announce.map(|announce_addr| announce_addr.ip()),
         ports: options.ports.clone(),
-        port_shares: super::nursery::UdpPorts::new(&options.ports),
+        port_shares: super::supervisor::UdpPorts::new(&options.ports),
         node_name: node.name.clone(),
         node_id: me.id,
         allow_root: options.allow_root,
         lease_s: options.lease_s,
         reserve: options.reserve.clone(),
         family_memory_bytes: options.reserve.family_bytes(proc::memory_bytes()),
-        obstacles: Known::default(),
-        starting: Default::default(),
-        births: RwLock::new(()),
+        obstacles: SelfTestStatus::default(),
+        home_start_locks: Default::default(),
+        spawn_lock: RwLock::new(()),
     };
     let members = Members::load(&dirs.members_file())?;
-    let jobs = Jobs::new(options, part.handle(), &me, events.clone());
-    let born_unix_ms = unix_ms();
-    let incarnation = u32::try_from(born_unix_ms / 1000).unwrap_or(u32::MAX);
-    let start = Start { node: node_number(me.id), incarnation };
+    let jobs = Jobs::new(options, participant.handle(), &me, events.clone());
+    let started_unix_ms = unix_ms();
+    let incarnation = u32::try_from(started_unix_ms / 1000).unwrap_or(u32::MAX);
+    let start = MemberId { node: node_number(me.id), incarnation };
     let swim = Swim::new(start, Duration::ZERO, unix_ms() ^ u64::from(start.node.0) << 32);
-    let machine = Machine::of_this_process().map_err(AgentError::Machine)?;
-    let presence = Presence::here(&machine, me.addr, &dirs.run.join("presence.json"), born_unix_ms)?;
-    let admitter = Admitter::load(&dirs, &node.cluster, me.clone(), part.handle().clone())?;
+    let machine = Machine::current().map_err(AgentError::Machine)?;
+    let machine_identity =
+        MachineIdentity::load_local(&machine, me.addr, &dirs.run.join("presence.json"), started_unix_ms)?;
+    let admitter = Admitter::load(&dirs, &node.cluster, me.clone(), participant.handle().clone())?;
     Ok(Agent {
         credentials: Credentials::new(identity, admitter, &me, dirs.identity(), events.clone()),
-        consensus: Consensus::new(part),
+        consensus: Consensus::new(participant),
         peers: Peers::new(&me, members, swim),
         programs: Programs::new(
-            nursery,
-            Care::load(dirs.run.join("care.json"))?,
+            supervisor,
+            ManagedProcesses::load(dirs.run.join("care.json"))?,
             Runs::load(dirs.run.join("runs"))?,
         ),
         balancer: Balancer::new(me.id, options.balancing.clone(), &dirs),
@@ -185,14 +188,14 @@ pub(super) fn prepare(
         jobs,
         ports: None,
         log: EventLog::default(),
-        reporter: Reporter::new(born_unix_ms).map_err(AgentError::Sampler)?,
+        reporter: Reporter::new(started_unix_ms).map_err(AgentError::Sampler)?,
         started: Instant::now(),
         node: Node {
             cluster: node.cluster.clone(),
             machine,
-            presence,
-            reach: Reach::new(node.clone()),
-            copied: Copied::No,
+            machine_identity,
+            addresses: AddressState::new(node.clone()),
+            clone_suspicion: CloneSuspicion::NotReported,
             me,
             dirs,
         },
@@ -202,11 +205,11 @@ pub(super) fn prepare(
 
 /// Most systems give a process 1,024 descriptors and let it have more. An agent holds one for each warden, and a warden
 /// five for each process of its family.
-fn have_descriptors() {
-    let given = getrlimit(Resource::Nofile);
-    let wanted = given.maximum.map_or(DESCRIPTORS, |most| most.min(DESCRIPTORS));
-    if given.current.is_some_and(|current| current < wanted)
-        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..given })
+fn raise_descriptor_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    let wanted = limit.maximum.map_or(DESCRIPTOR_LIMIT, |hard_limit| hard_limit.min(DESCRIPTOR_LIMIT));
+    if limit.current.is_some_and(|current| current < wanted)
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit })
     {
         tracing::warn!(%error, "cannot raise RLIMIT_NOFILE; this agent and its wardens may run out of file descriptors");
     }
@@ -223,7 +226,7 @@ async fn accept_peers(endpoint: Arc<AgentEndpoint>, events: mpsc::Sender<Event>)
 }
 
 /// Wanted limit on open files, which is enough for the largest allowed family.
-const DESCRIPTORS: u64 = 20_000;
+const DESCRIPTOR_LIMIT: u64 = 20_000;
 
 /// Capacity of the agent's event queue. Senders wait while it is full.
 pub(super) const EVENTS_MAX: usize = 1024;

@@ -3,16 +3,16 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use cluster::Part;
+use cluster::Participant;
 use machine::config::{Dirs, NodeFile};
 use machine::exit::{ExitCode, Failure};
 use machine::proc;
-use migration::cpu::CpuNeeds;
+use migration::cpu::CpuFeatures;
 use tokio::net::UnixListener;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use transport::frame::{Reader, Writer};
-use transport::identity::Authority;
+use transport::identity::CertificateAuthority;
 use transport::version::Versions;
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 use wardens::control::{
@@ -21,7 +21,7 @@ use wardens::control::{
 
 use super::access::Caller;
 use super::protocol::{PeerRequest, PeerResponse};
-use super::start::{EVENTS_MAX, prepare};
+use super::start::{EVENTS_MAX, build_agent};
 use super::*;
 use crate::api::{MoveRequest, Request, Response, Target};
 use crate::members::{Member, Members};
@@ -30,11 +30,11 @@ use crate::mover::place::Reserve;
 
 mod balance;
 mod hostile;
-mod rights;
+mod permissions;
 
 const ROOT: Caller = Caller { uid: 0, pid: None };
 
-struct Lone {
+struct TestAgent {
     agent: Agent,
     queue: mpsc::Receiver<Event>,
     process: proc::Process,
@@ -54,26 +54,26 @@ fn node_at(listen: SocketAddr) -> NodeFile {
 }
 
 /// Returns the agent of alpha, which knows of bravo but cannot reach it.
-fn alpha() -> Lone {
+fn alpha() -> TestAgent {
     let dir = tempfile::tempdir().unwrap();
     let dirs = Dirs { state: dir.path().join("state"), run: dir.path().join("run") };
-    dirs.make_run().unwrap();
-    dirs.make_state().unwrap();
+    dirs.create_run_dirs().unwrap();
+    dirs.create_state_dirs().unwrap();
     let listen = ([127, 0, 0, 1], 7749).into();
     let bravo = Member { id: NodeId([2; 32]), name: "bravo".into(), addr: listen };
     let mut members = Members::default();
-    members.learn(bravo);
+    members.upsert(bravo);
     members.save(&dirs.members_file()).unwrap();
-    let authority = Authority::create("lab", SystemTime::now()).unwrap();
-    let identity = authority.issue("alpha", SystemTime::now()).unwrap();
+    let ca = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
+    let identity = ca.issue("alpha", SystemTime::now()).unwrap();
     let options = Options {
         reserve: Reserve::default(),
         versions: Versions::default(),
-        balancing: Balancing {
-            moves: true,
+        balancing: BalancingOptions {
+            enabled: true,
             cores: Some(4.0),
             speed: Some(1.0),
-            is_part: false,
+            shares_machine: false,
             owners: Vec::new(),
         },
         socket: dirs.agent_socket(),
@@ -88,26 +88,33 @@ fn alpha() -> Lone {
     };
     let node = node_at(listen);
     let (events, queue) = mpsc::channel(EVENTS_MAX);
-    let agent =
-        prepare(&options, (&node, node.listen.ip()), &identity, Part::take(identity.id(), None), events)
-            .unwrap();
+    let agent = build_agent(
+        &options,
+        (&node, node.listen.ip()),
+        &identity,
+        Participant::start(identity.id(), None),
+        events,
+    )
+    .unwrap();
     let process = proc::process(std::process::id()).unwrap();
-    Lone { agent, queue, process, _dir: dir }
+    TestAgent { agent, queue, process, _dir: dir }
 }
 
-impl Lone {
+impl TestAgent {
     /// Starts a mock home warden for the test's own process. It replies with the result of `replies`, and closes the
     /// connection on `None`.
-    fn warden(&self, answers: fn(&Lone, &ToWarden) -> Option<FromWarden>) {
+    fn mock_warden(&self, replies: fn(&TestAgent, &ToWarden) -> Option<FromWarden>) {
         let (pid, start_ticks) = (self.process.pid, self.process.start_ticks);
-        let listener = UnixListener::bind(self.agent.programs.nursery.home_socket(pid, start_ticks)).unwrap();
-        let all = [ToWarden::Prepare, ToWarden::Recall, ToWarden::Status];
-        let answers: Vec<Option<FromWarden>> = all.iter().map(|message| answers(self, message)).collect();
+        let listener =
+            UnixListener::bind(self.agent.programs.supervisor.home_socket(pid, start_ticks)).unwrap();
+        let requests = [ToWarden::Prepare, ToWarden::Recall, ToWarden::Status];
+        let replies: Vec<Option<FromWarden>> =
+            requests.iter().map(|message| replies(self, message)).collect();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let (reader, writer) = stream.into_split();
                 let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
-                let answers = answers.clone();
+                let replies = replies.clone();
                 tokio::spawn(async move {
                     while let Ok(Some((message, _))) = reader.recv::<ToWarden>().await {
                         let index = match message {
@@ -122,8 +129,8 @@ impl Lone {
                             | ToWarden::Requirements { .. }
                             | ToWarden::Partners => return,
                         };
-                        let Some(answer) = &answers[index] else { return };
-                        writer.send(answer, &[]).await.unwrap();
+                        let Some(reply) = &replies[index] else { return };
+                        writer.send(reply, &[]).await.unwrap();
                     }
                 });
             }
@@ -161,20 +168,20 @@ impl Lone {
         }
     }
 
-    fn ask(&mut self, request: Request) -> mpsc::Receiver<Response> {
+    fn send_request(&mut self, request: Request) -> mpsc::Receiver<Response> {
         let (reply, responses) = mpsc::channel(8);
-        self.agent.handle(Event::Asked { caller: ROOT, request, reply });
+        self.agent.handle(Event::ClientRequest { caller: ROOT, request, reply });
         responses
     }
 
-    fn begin_move(&mut self, to: &str, dry_run: bool) -> mpsc::Receiver<Response> {
+    fn start_move(&mut self, to: &str, dry_run: bool) -> mpsc::Receiver<Response> {
         let (pid, to) = (self.process.pid, Target::parse(to));
-        self.ask(Request::Move(MoveRequest { pid, to, dry_run, wait: true }))
+        self.send_request(Request::Move(MoveRequest { pid, to, dry_run, wait: true }))
     }
 
     /// Runs the agent's event loop until the client receives a response.
-    async fn answer(&mut self, responses: &mut mpsc::Receiver<Response>) -> Response {
-        let working = async {
+    async fn next_response(&mut self, responses: &mut mpsc::Receiver<Response>) -> Response {
+        let event_loop = async {
             loop {
                 tokio::select! {
                     biased;
@@ -183,11 +190,11 @@ impl Lone {
                 }
             }
         };
-        timeout(Duration::from_secs(20), working).await.unwrap()
+        timeout(Duration::from_secs(20), event_loop).await.unwrap()
     }
 
-    async fn refused(&mut self, mut responses: mpsc::Receiver<Response>) -> Failure {
-        match self.answer(&mut responses).await {
+    async fn expect_failure(&mut self, mut responses: mpsc::Receiver<Response>) -> Failure {
+        match self.next_response(&mut responses).await {
             Response::Failed(failure) => failure,
             other => panic!("{other:?}"),
         }
@@ -197,7 +204,7 @@ impl Lone {
     async fn check(&mut self, from: NodeId, offer: Offer) -> Vec<Refusal> {
         let (reply, response) = oneshot::channel();
         let request = PeerRequest::Check(Box::new(offer));
-        self.agent.handle(Event::PeerAsked { id: from, request, reply });
+        self.agent.handle(Event::PeerRequested { id: from, request, reply });
         match response.await.unwrap() {
             PeerResponse::Refused(refusals) => refusals,
             other => panic!("{other:?}"),
@@ -206,41 +213,41 @@ impl Lone {
 }
 
 fn needs() -> Needs {
-    Needs { memory_bytes: 1 << 20, processes: 1, threads: 1, uid: 0, nice: 0, cpu: CpuNeeds::default() }
+    Needs { memory_bytes: 1 << 20, processes: 1, threads: 1, uid: 0, nice: 0, cpu: CpuFeatures::default() }
 }
 
 #[tokio::test]
-async fn a_node_that_is_not_there_refuses() {
+async fn move_to_unreachable_node_is_refused() {
     let mut alpha = alpha();
-    alpha.warden(|alpha, message| match message {
+    alpha.mock_warden(|alpha, message| match message {
         ToWarden::Prepare => Some(FromWarden::Offer(alpha.offer(needs()))),
         _ => Some(FromWarden::Status(alpha.status("alpha"))),
     });
-    let responses = alpha.begin_move("bravo", false);
-    let failure = alpha.refused(responses).await;
+    let responses = alpha.start_move("bravo", false);
+    let failure = alpha.expect_failure(responses).await;
     assert_eq!(failure.code, ExitCode::Refused);
     assert!(failure.to_string().contains("bravo: the node does not answer"), "{failure}");
     assert!(alpha.agent.moves.is_empty());
 }
 
 #[tokio::test]
-async fn what_the_warden_refuses_is_told_and_nothing_else_happens() {
+async fn warden_refusal_is_reported_without_side_effects() {
     let mut alpha = alpha();
-    alpha.warden(|alpha, message| match message {
+    alpha.mock_warden(|alpha, message| match message {
         ToWarden::Prepare => Some(FromWarden::Refused(vec!["7f00-7f10 rw-s is shared".into()])),
         _ => Some(FromWarden::Status(alpha.status("alpha"))),
     });
-    let responses = alpha.begin_move("bravo", true);
-    let failure = alpha.refused(responses).await;
+    let responses = alpha.start_move("bravo", true);
+    let failure = alpha.expect_failure(responses).await;
     assert_eq!(failure.code, ExitCode::Refused);
     assert!(failure.to_string().contains("rw-s"), "{failure}");
     assert!(alpha.agent.log.latest(1).is_empty(), "a dry run should not log an event");
 }
 
 #[tokio::test]
-async fn a_family_comes_home_and_is_counted() {
+async fn migration_home_is_recorded() {
     let mut alpha = alpha();
-    alpha.warden(|alpha, message| match message {
+    alpha.mock_warden(|alpha, message| match message {
         ToWarden::Recall => {
             let report = MoveReport { epoch: Epoch(2), at: "alpha".into(), ..MoveReport::default() };
             Some(FromWarden::Moved(MoveReport { pause_us: 9000, ..report }))
@@ -248,30 +255,34 @@ async fn a_family_comes_home_and_is_counted() {
         ToWarden::Status => Some(FromWarden::Status(alpha.status("bravo"))),
         _ => None,
     });
-    alpha.agent.ask_wardens();
-    while alpha.agent.programs.residence(alpha.process.pid) != "bravo" {
+    alpha.agent.poll_wardens();
+    while alpha.agent.programs.current_node(alpha.process.pid) != "bravo" {
         let event = timeout(Duration::from_secs(20), alpha.queue.recv()).await.unwrap().unwrap();
         alpha.agent.handle(event);
     }
-    let mut responses = alpha.begin_move("bravo", false);
-    assert!(matches!(alpha.answer(&mut responses).await, Response::AlreadyThere { at } if at == "bravo"));
-    let mut responses = alpha.begin_move("home", false);
-    let Response::Moved { from, report } = alpha.answer(&mut responses).await else { panic!("expected a Moved response") };
+    let mut responses = alpha.start_move("bravo", false);
+    assert!(
+        matches!(alpha.next_response(&mut responses).await, Response::AlreadyThere { at } if at == "bravo")
+    );
+    let mut responses = alpha.start_move("home", false);
+    let Response::Moved { from, report } = alpha.next_response(&mut responses).await else {
+        panic!("expected a Moved response")
+    };
     assert_eq!((from.as_str(), report.at.as_str()), ("bravo", "alpha"));
-    let cared = alpha.agent.programs.care.get(alpha.process.pid).unwrap();
-    assert_eq!((cared.moves, cared.last_pause_us), (1, Some(9000)));
+    let managed = alpha.agent.programs.managed.get(alpha.process.pid).unwrap();
+    assert_eq!((managed.moves, managed.last_pause_us), (1, Some(9000)));
 }
 
 #[tokio::test]
-async fn a_process_on_the_move_is_busy() {
+async fn second_move_of_a_migrating_process_is_refused() {
     let mut alpha = alpha();
-    alpha.warden(|_, _| None);
-    let first = alpha.begin_move("bravo", false);
-    let second = alpha.begin_move("bravo", false);
-    let failure = alpha.refused(second).await;
+    alpha.mock_warden(|_, _| None);
+    let first = alpha.start_move("bravo", false);
+    let second = alpha.start_move("bravo", false);
+    let failure = alpha.expect_failure(second).await;
     assert_eq!(failure.code, ExitCode::Refused);
     assert!(failure.to_string().contains("busy: moving"), "{failure}");
-    let failure = alpha.refused(first).await;
+    let failure = alpha.expect_failure(first).await;
     assert_eq!(failure.code, ExitCode::Failed);
     assert!(failure.to_string().contains("home warden"), "{failure}");
 }
@@ -290,9 +301,11 @@ async fn an_offer_is_checked_before_anything_is_started() {
 #[tokio::test]
 async fn the_view_has_a_row_for_each_member() {
     let mut alpha = alpha();
-    let mut responses = alpha.ask(Request::View { all: true });
-    let Response::View(view) = alpha.answer(&mut responses).await else { panic!("expected a View response") };
-    let states: Vec<_> = view.nodes.iter().map(|node| (node.name.as_str(), node.state.word())).collect();
+    let mut responses = alpha.send_request(Request::View { all: true });
+    let Response::View(view) = alpha.next_response(&mut responses).await else {
+        panic!("expected a View response")
+    };
+    let states: Vec<_> = view.nodes.iter().map(|node| (node.name.as_str(), node.state.label())).collect();
     assert_eq!(states, [("alpha", "ok"), ("bravo", "lost")]);
     assert!(view.processes.iter().any(|process| process.pid == alpha.process.pid));
 }

@@ -12,37 +12,37 @@ use wardens::control::{FromWarden, Offer, Requirements, ToWarden};
 
 use super::access;
 use super::moves::limits;
-use super::nursery::{Nursery, WardenError};
-use super::peers::passage::{self, try_way};
+use super::peers::probe::{self, probe_node};
 use super::peers::{self, Peers};
 use super::programs::Programs;
 use super::protocol::{PeerRequest, PeerResponse};
-use crate::api::{Gain, NodeAnswer, Passage, Reason, Response, WhyReport};
+use super::supervisor::{WardenError, WardenSupervisor};
+use crate::api::{Gain, NodeVerdict, Reachability, Reason, Response, WhyReport};
 use crate::mover::limits::Limits;
-use crate::mover::{PREPARE_MAX, Refusal};
+use crate::mover::{PREPARE_TIMEOUT, Refusal};
 
 /// The input of a `homing why` query.
 #[derive(Debug)]
-pub(super) struct Question {
+pub(super) struct WhyQuery {
     report: WhyReport,
     first: (u32, u64),
     /// Memory of the family at its guest, or 0 at home.
     body_bytes: u64,
-    nodes: Vec<Asked>,
+    nodes: Vec<Candidate>,
     gains: Vec<(String, Gain)>,
 }
 
 /// A node that is asked whether it would accept the program.
 #[derive(Debug)]
-struct Asked {
+struct Candidate {
     id: NodeId,
     name: String,
     connection: Result<Connection, Refusal>,
-    echoes: bool,
+    supports_echo: bool,
     limits: Limits,
 }
 
-impl Question {
+impl WhyQuery {
     /// Collects what the agent itself knows about a process, including its estimated gain at other nodes. If `wanted`
     /// is set, only that node is asked.
     pub(super) fn new(
@@ -51,75 +51,81 @@ impl Question {
         process: &Process,
         wanted: Option<NodeId>,
         gains: Vec<(String, Gain)>,
-    ) -> Question {
-        let (nursery, pid) = (&programs.nursery, process.pid);
-        let (home, at) = (nursery.node_name.clone(), programs.residence(pid));
+    ) -> WhyQuery {
+        let (supervisor, pid) = (&programs.supervisor, process.pid);
+        let (home, at) = (supervisor.node_name.clone(), programs.current_node(pid));
         let others = peers.members.iter().filter(|member| wanted.is_none_or(|id| id == member.id));
-        let nodes = others.filter(|member| member.name != at).map(|member| Asked {
+        let nodes = others.filter(|member| member.name != at).map(|member| Candidate {
             id: member.id,
             name: member.name.clone(),
             connection: peers.connection(member.id),
-            echoes: peers.echoes(member.id),
-            limits: limits::known(peers, member.id),
+            supports_echo: peers.supports_echo(member.id),
+            limits: limits::cached_limits(peers, member.id),
         });
         let nodes = nodes.collect();
         let checks = [
-            access::check_not_homing(process, &nursery.program, &home),
-            access::check_root(process, &home, nursery.allow_root),
+            access::check_not_homing(process, &supervisor.program, &home),
+            access::check_unprivileged(process, &home, supervisor.allow_root),
         ];
         let reason = |failure: Failure| Reason { text: failure.why.join("; "), fix: failure.next };
-        let mut holds: Vec<Reason> = checks.into_iter().filter_map(Result::err).map(reason).collect();
-        holds.extend(nursery.obstacles.get().leaving.filter(|_| at == home));
+        let mut obstacles: Vec<Reason> = checks.into_iter().filter_map(Result::err).map(reason).collect();
+        obstacles.extend(supervisor.obstacles.get().leaving.filter(|_| at == home));
         let mut report = WhyReport {
             pid,
             command: process.comm.clone(),
             home,
-            holds,
+            holds: obstacles,
             pinned: programs.is_process_pinned(pid),
             nodes: Vec::new(),
-            confined: programs.bounds(pid).map(|bounds| bounds.to_string()),
+            confined: programs.confinement_of(pid).map(|bounds| bounds.to_string()),
             refused_calls: Vec::new(),
             at,
         };
-        if report.at != report.home && wanted.is_none_or(|id| id == nursery.node_id) {
+        if report.at != report.home && wanted.is_none_or(|id| id == supervisor.node_id) {
             // A process can always return home unless it is confined.
-            let reasons = programs.check_way_home(process).err().map(reason).into_iter().collect();
-            report.nodes.push(NodeAnswer { node: report.home.clone(), reasons, gain: None });
+            let reasons = programs.check_may_return_home(process).err().map(reason).into_iter().collect();
+            report.nodes.push(NodeVerdict { node: report.home.clone(), reasons, gain: None });
         }
-        if let Some(family) = programs.families.of_home_pid(pid) {
+        if let Some(family) = programs.families.by_home_pid(pid) {
             report.refused_calls = family.status.refused_calls.clone();
         }
         let body_bytes = programs.body_bytes(pid, peers);
-        Question { report, first: programs.first_of(process), body_bytes, nodes, gains }
+        WhyQuery { report, first: programs.family_leader(process), body_bytes, nodes, gains }
     }
 }
 
 /// Queries the home warden, then all nodes concurrently.
-pub(super) async fn explain(nursery: &Nursery, question: Question) -> Response {
-    let Question { mut report, first, body_bytes, nodes, gains } = question;
+pub(super) async fn explain(supervisor: &WardenSupervisor, query: WhyQuery) -> Response {
+    let WhyQuery { mut report, first, body_bytes, nodes, gains } = query;
     let all_limits: Vec<Limits> = nodes.iter().map(|node| node.limits).collect();
-    let (mut offer, requirements) = match prepare(nursery, first, &all_limits).await {
+    let (mut offer, requirements) = match prepare(supervisor, first, &all_limits).await {
         Ok(Ok(prepared)) => prepared,
         Ok(Err(reasons)) => {
             report.holds.extend(reasons.into_iter().map(|text| Reason { text: text.into(), fix: None }));
             return Response::Why(report);
         }
-        Err(error) => return failed(&report, &error.line()),
+        Err(error) => return failed(&report, &error.with_causes()),
     };
     offer.needs.memory_bytes = offer.needs.memory_bytes.max(body_bytes);
-    let answers = nodes.into_iter().map(async |Asked { id, name, connection, echoes, limits: known }| {
-        let reasons = match connection {
-            Err(refusal) => vec![refusal.reason()],
-            Ok(connection) => {
-                let (refusals, (passage, _)) =
-                    join!(check(&connection, &offer), try_way(nursery, id, (&connection, echoes)));
-                let shut = (passage == Passage::Shut).then(|| passage::shut(&nursery.ports));
-                let beyond = limits::check(&connection, known, &offer.needs, requirements).await;
-                refusals.iter().chain(&beyond).map(Refusal::reason).chain(shut).collect()
-            }
-        };
-        NodeAnswer { node: name, reasons, gain: None }
-    });
+    let answers = nodes.into_iter().map(
+        async |Candidate { id, name, connection, supports_echo, limits: known_limits }| {
+            let reasons = match connection {
+                Err(refusal) => vec![refusal.reason()],
+                Ok(connection) => {
+                    let (refusals, (reachability, _)) = join!(
+                        check(&connection, &offer),
+                        probe_node(supervisor, id, (&connection, supports_echo))
+                    );
+                    let blocked = (reachability == Reachability::WardenPortsBlocked)
+                        .then(|| probe::blocked_reason(&supervisor.ports));
+                    let limit_refusals =
+                        limits::check(&connection, known_limits, &offer.needs, requirements).await;
+                    refusals.iter().chain(&limit_refusals).map(Refusal::reason).chain(blocked).collect()
+                }
+            };
+            NodeVerdict { node: name, reasons, gain: None }
+        },
+    );
     report.nodes.extend(join_all(answers).await);
     for node in &mut report.nodes {
         node.gain = gains.iter().find(|(name, _)| *name == node.node).map(|(_, gain)| *gain);
@@ -129,7 +135,7 @@ pub(super) async fn explain(nursery: &Nursery, question: Question) -> Response {
 
 /// Asks a node for its reasons to refuse the offer.
 async fn check(connection: &Connection, offer: &Offer) -> Vec<Refusal> {
-    match peers::ask(connection, &PeerRequest::Check(Box::new(offer.clone()))).await {
+    match peers::send_request(connection, &PeerRequest::Check(Box::new(offer.clone()))).await {
         // Bound the list: a well-behaved node never sends more.
         Ok(PeerResponse::Refused(refusals)) => refusals.into_iter().take(REFUSALS_MAX).collect(),
         Ok(_) => {
@@ -145,32 +151,32 @@ const REFUSALS_MAX: usize = 16;
 /// Asks the home warden for an offer and for the family's requirements on `nodes`. The inner error lists the reasons
 /// why the family cannot leave.
 async fn prepare(
-    nursery: &Nursery,
+    supervisor: &WardenSupervisor,
     (pid, start_ticks): (u32, u64),
     nodes: &[Limits],
 ) -> Result<Result<(Offer, Requirements), Vec<Text>>, WardenError> {
-    let mut deadline = Instant::now() + PREPARE_MAX;
-    let asked = async {
-        let mut conversation = nursery.home_warden(pid, start_ticks, deadline).await?;
-        conversation.tell(&ToWarden::Prepare).await.map(|()| conversation)
+    let mut deadline = Instant::now() + PREPARE_TIMEOUT;
+    let request = async {
+        let mut connection = supervisor.connect_home_warden(pid, start_ticks, deadline).await?;
+        connection.send(&ToWarden::Prepare).await.map(|()| connection)
     };
-    let mut conversation = timeout_at(deadline, asked).await.map_err(|_| WardenError::Late)??;
+    let mut connection = timeout_at(deadline, request).await.map_err(|_| WardenError::Timeout)??;
     let offer = loop {
-        match timeout_at(deadline, conversation.hear()).await.map_err(|_| WardenError::Late)?? {
-            FromWarden::Progress { .. } => deadline = Instant::now() + PREPARE_MAX,
+        match timeout_at(deadline, connection.recv()).await.map_err(|_| WardenError::Timeout)?? {
+            FromWarden::Progress { .. } => deadline = Instant::now() + PREPARE_TIMEOUT,
             FromWarden::Offer(offer) => break offer,
             FromWarden::Refused(reasons) => return Ok(Err(reasons)),
-            FromWarden::Failed { reason, .. } => return Err(WardenError::Ended(reason.into())),
-            _ => return Err(WardenError::Nonsense),
+            FromWarden::Failed { reason, .. } => return Err(WardenError::Exited(reason.into())),
+            _ => return Err(WardenError::UnexpectedReply),
         }
     };
     // The warden keeps running as long as `connection` is open.
-    Ok(Ok((offer, limits::requirements(&nursery.home_socket(pid, start_ticks), nodes).await)))
+    Ok(Ok((offer, limits::requirements(&supervisor.home_socket(pid, start_ticks), nodes).await)))
 }
 
 fn failed(report: &WhyReport, reason: &str) -> Response {
     let what = format!("cannot inspect {} ({}) at {}", report.pid, report.command, report.home);
-    if proc::has_ended(report.pid) {
+    if proc::has_exited(report.pid) {
         return Response::Failed(Failure::new(ExitCode::NotFound, what, "the process has ended"));
     }
     let why = format!("its home warden is not available: {reason}");

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use machine::exit::{ExitCode, Failure, chain};
+use machine::exit::{ExitCode, Failure, error_chain};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::{sleep, timeout};
@@ -19,7 +19,7 @@ pub struct Client {
     socket: PathBuf,
     /// PID of the agent in the client's PID namespace.
     agent_pid: Option<i32>,
-    gone: bool,
+    is_reply_pending: bool,
     reader: Reader<OwnedReadHalf>,
     writer: Writer<OwnedWriteHalf>,
 }
@@ -30,41 +30,42 @@ impl Client {
     /// # Errors
     /// `NoAgent` if no agent replies, `Version` if the agent has another protocol version.
     pub async fn connect(socket: &Path) -> Result<Client, Failure> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            if let Some(client) = Client::greet(socket).await? {
+            if let Some(client) = Client::handshake(socket).await? {
                 return Ok(client);
             }
-            if began.elapsed() > BUSY_MAX {
+            if started.elapsed() > BUSY_RETRY_TIMEOUT {
                 let what = format!("cannot talk to the agent at {}", socket.display());
                 let why = "the agent keeps closing the connection: too many commands are connected at the same time";
-                return Err(Failure::new(ExitCode::NoAgent, what, why).next("run fewer homing commands at the same time"));
+                return Err(Failure::new(ExitCode::NoAgent, what, why)
+                    .next("run fewer homing commands at the same time"));
             }
-            sleep(BUSY_PAUSE).await;
+            sleep(BUSY_RETRY_DELAY).await;
         }
     }
 
     /// Connects and exchanges greetings. Returns `None` if the agent closes the connection without a greeting, as it
     /// does when it is overloaded. No request has been sent at that point.
-    async fn greet(socket: &Path) -> Result<Option<Client>, Failure> {
+    async fn handshake(socket: &Path) -> Result<Option<Client>, Failure> {
         let stream = UnixStream::connect(socket).await.map_err(|error| unreachable_agent(socket, &error))?;
         let agent_pid = stream.peer_cred().ok().and_then(|agent| agent.pid());
         let (reader, writer) = stream.into_split();
         let mut client = Client {
             socket: socket.to_owned(),
             agent_pid,
-            gone: false,
+            is_reply_pending: false,
             reader: Reader::new(reader),
             writer: Writer::new(writer),
         };
-        if client.writer.send(&Greeting::ours(), &[]).await.is_err() {
+        if client.writer.send(&Greeting::current(), &[]).await.is_err() {
             return Ok(None);
         }
-        let greeting = timeout(GREETING_MAX, client.reader.recv::<Greeting>()).await;
+        let greeting = timeout(GREETING_TIMEOUT, client.reader.recv::<Greeting>()).await;
         let greeting = match greeting {
-            Err(_) => return Err(client.silent()),
+            Err(_) => return Err(client.timeout_failure()),
             Ok(Ok(None) | Err(FrameError::Read(_))) => return Ok(None),
-            Ok(Err(error)) => return Err(client.broken(&error)),
+            Ok(Err(error)) => return Err(client.transport_failure(&error)),
             Ok(Ok(Some((greeting, _)))) => greeting,
         };
         if greeting.version != VERSION {
@@ -75,7 +76,7 @@ impl Client {
                 env!("CARGO_PKG_VERSION"),
             );
             let next = "restart the agent with the installed version; migrated programs are not affected";
-            return Err(Failure::new(ExitCode::Version, client.what(), why).next(next));
+            return Err(Failure::new(ExitCode::Version, client.error_summary(), why).next(next));
         }
         Ok(Some(client))
     }
@@ -84,20 +85,20 @@ impl Client {
     ///
     /// # Errors
     /// The failure that the agent reports, or `NoAgent` if the connection is lost.
-    pub async fn ask(
+    pub async fn request(
         &mut self,
         request: &Request,
         mut on_progress: impl FnMut(u32, u64),
     ) -> Result<Response, Failure> {
         // Stays set if the connection is lost before the final response.
-        self.gone = true;
-        self.writer.send(request, &[]).await.map_err(|error| self.broken(&error))?;
+        self.is_reply_pending = true;
+        self.writer.send(request, &[]).await.map_err(|error| self.transport_failure(&error))?;
         loop {
-            match self.reader.recv::<Response>().await.map_err(|error| self.broken(&error))? {
-                None => return Err(self.closed()),
+            match self.reader.recv::<Response>().await.map_err(|error| self.transport_failure(&error))? {
+                None => return Err(self.closed_failure()),
                 Some((Response::Progress { round, bytes_sent }, _)) => on_progress(round, bytes_sent),
                 Some((response, _)) => {
-                    self.gone = false;
+                    self.is_reply_pending = false;
                     return match response {
                         Response::Failed(failure) => Err(failure),
                         response => Ok(response),
@@ -110,43 +111,44 @@ impl Client {
     /// Returns whether the connection was lost before the agent replied to the last request. If so, it is unknown
     /// whether the request was executed.
     #[must_use]
-    pub fn is_gone(&self) -> bool {
-        self.gone
+    pub fn is_disconnected(&self) -> bool {
+        self.is_reply_pending
     }
 
     /// Returns whether the client and the agent are in the same PID namespace.
     #[must_use]
-    pub fn shares_pids(&self) -> bool {
+    pub fn shares_pid_namespace(&self) -> bool {
         let agent = self.agent_pid.and_then(|pid| u32::try_from(pid).ok());
-        agent.is_some_and(shares_pids)
+        agent.is_some_and(shares_pid_namespace)
     }
 
-    fn what(&self) -> String {
+    fn error_summary(&self) -> String {
         format!("cannot talk to the agent at {}", self.socket.display())
     }
 
-    fn broken(&self, error: &FrameError) -> Failure {
-        Failure::new(ExitCode::NoAgent, self.what(), chain(error)).next(NEXT)
+    fn transport_failure(&self, error: &FrameError) -> Failure {
+        Failure::new(ExitCode::NoAgent, self.error_summary(), error_chain(error)).next(NO_AGENT_HINT)
     }
 
-    fn closed(&self) -> Failure {
-        Failure::new(ExitCode::NoAgent, self.what(), "the agent closed the connection").next(NEXT)
+    fn closed_failure(&self) -> Failure {
+        Failure::new(ExitCode::NoAgent, self.error_summary(), "the agent closed the connection")
+            .next(NO_AGENT_HINT)
     }
 
-    fn silent(&self) -> Failure {
-        let why = format!("the agent did not reply within {} s", GREETING_MAX.as_secs());
-        Failure::new(ExitCode::NoAgent, self.what(), why).next(NEXT)
+    fn timeout_failure(&self) -> Failure {
+        let why = format!("the agent did not reply within {} s", GREETING_TIMEOUT.as_secs());
+        Failure::new(ExitCode::NoAgent, self.error_summary(), why).next(NO_AGENT_HINT)
     }
 }
 
 /// Returns whether process `pid` is in this process's PID namespace. A visible process is either in this namespace or
 /// in a descendant one, where its `NSpid` line has more entries.
-fn shares_pids(pid: u32) -> bool {
-    let numbers = |pid: &str| {
+fn shares_pid_namespace(pid: u32) -> bool {
+    let nspid_count = |pid: &str| {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         Some(status.lines().find_map(|line| line.strip_prefix("NSpid:"))?.split_whitespace().count())
     };
-    pid > 0 && numbers("self").is_some_and(|own| numbers(&pid.to_string()) == Some(own))
+    pid > 0 && nspid_count("self").is_some_and(|own| nspid_count(&pid.to_string()) == Some(own))
 }
 
 /// Returns the failure for a response that does not match its request, which indicates a bug in the client or the
@@ -164,15 +166,16 @@ fn unreachable_agent(socket: &Path, error: &io::Error) -> Failure {
         io::ErrorKind::ConnectionRefused => "the agent is no longer running".into(),
         _ => error.to_string(),
     };
-    Failure::new(ExitCode::NoAgent, what, why).next(NEXT)
+    Failure::new(ExitCode::NoAgent, what, why).next(NO_AGENT_HINT)
 }
 
-const NEXT: &str = "start the agent (`homing agent`), or specify its socket with --socket or HOMING_SOCKET";
+const NO_AGENT_HINT: &str =
+    "start the agent (`homing agent`), or specify its socket with --socket or HOMING_SOCKET";
 
 /// How long to keep retrying while the agent is overloaded.
-const BUSY_MAX: Duration = Duration::from_secs(10);
+const BUSY_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-const BUSY_PAUSE: Duration = Duration::from_millis(20);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Timeout for the agent's greeting. An agent that does not send it immediately is stopped or hung.
-const GREETING_MAX: Duration = Duration::from_secs(5);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);

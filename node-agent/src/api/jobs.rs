@@ -4,17 +4,17 @@ use cluster;
 use cluster::queue::{Bytes, Owner, Spec, TaskId};
 use serde::{Deserialize, Serialize};
 
-use jobs::output::{Piece, Stream};
+use jobs::output::{OutputChunk, Stream};
 
 /// A query or command about jobs. A job is identified by its number, by `JOB_INDEX` or by its name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobRequest {
     /// Requests an idempotency key for a submission. Reply: `SubmissionId`.
-    Once,
+    SubmissionId,
     /// Queues a job. Reply: `Submitted`. Repeating the request with the same submission ID queues the job only once.
     Submit {
         /// The idempotency key from `SubmissionId`.
-        once: cluster::Request,
+        submission_id: cluster::ProposalId,
         /// The job to run.
         job: Box<NewJob>,
     },
@@ -64,7 +64,7 @@ pub enum JobRequest {
         job: String,
     },
     /// Sent by a job parent when its task on this node has started or exited. Reply: `Done`.
-    News {
+    TaskChanged {
         /// The task whose state has changed.
         task: TaskId,
     },
@@ -91,7 +91,7 @@ pub struct NewJob {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobResponse {
     /// An idempotency key for a submission.
-    Once(cluster::Request),
+    SubmissionId(cluster::ProposalId),
     /// The job was queued.
     Submitted {
         /// The job's number, which is never reused.
@@ -116,13 +116,13 @@ pub enum JobResponse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Output {
     /// The output bytes.
-    pub piece: Piece,
+    pub piece: OutputChunk,
     /// Number of the attempt that wrote them.
     pub attempt: u32,
     /// Whether this attempt will produce no more output.
-    pub over: bool,
+    pub is_finished: bool,
     /// Whether another attempt follows.
-    pub again: bool,
+    pub will_retry: bool,
     /// Path of the user's own output file, if one was given. In that case homing stores no output.
     pub file: Option<Bytes>,
     /// Number of output bytes that could not be written to disk.

@@ -3,37 +3,37 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use tui::model::Talker;
+use tui::model::ConversationEnd;
 
 /// The network connectivity between this node and the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Passages {
+pub struct ConnectivityReport {
     /// The address that this node's agent advertises to other nodes.
-    pub told: SocketAddr,
+    pub advertised: SocketAddr,
     /// A node that sees this one at an address that is not local, as behind NAT, and that address.
     pub seen_at: Option<(String, IpAddr)>,
     /// The UDP port range of this node's wardens.
     pub ports: String,
     /// The reachability of each other node, by node name.
-    pub nodes: Vec<(String, Passage)>,
+    pub nodes: Vec<(String, Reachability)>,
 }
 
 /// How far another node is reachable from this one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Passage {
+pub enum Reachability {
     /// Both its agent and its wardens' UDP ports are reachable.
     Open,
     /// Its agent is reachable, but its wardens' UDP ports are not.
-    Shut,
+    WardenPortsBlocked,
     /// The node is unreachable or could not be probed, for this reason.
-    Unreached(String),
+    Unreachable(String),
     /// The node's agent is too old to support the probe.
     Unknown,
 }
 
 /// The state of the cluster's CA, with which nodes authenticate each other.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AuthorityReport {
+pub struct CaReport {
     /// The fingerprint of each CA, as it appears in join tokens, and its expiry in seconds since 1970-01-01 UTC. There
     /// is one CA, or two during a rotation.
     pub authorities: Vec<(String, u64)>,
@@ -83,7 +83,7 @@ pub struct WhyReport {
     /// Whether the process is pinned, so that it stays until it is unpinned or moved manually.
     pub pinned: bool,
     /// The result for each candidate node.
-    pub nodes: Vec<NodeAnswer>,
+    pub nodes: Vec<NodeVerdict>,
     /// Description of the confinement that applies while the process is away, if any.
     pub confined: Option<String>,
     /// System calls that the body made and that homing refuses away from home, each with its count.
@@ -92,7 +92,7 @@ pub struct WhyReport {
 
 /// Whether a node would accept a process.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct NodeAnswer {
+pub struct NodeVerdict {
     /// Name of the node.
     pub node: String,
     /// The reasons why the node would refuse. Empty if it would accept.
@@ -143,9 +143,9 @@ pub struct TokenInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connection {
     /// The writing end of a pipe, or either end of a socket connection.
-    pub from: Talker,
+    pub from: ConversationEnd,
     /// The other end.
-    pub to: Talker,
+    pub to: ConversationEnd,
     /// The kind of connection: `pipe`, `unix` or `tcp`.
     pub by: String,
     /// Inode numbers of the two ends, each at its home.

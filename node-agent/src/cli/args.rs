@@ -10,13 +10,13 @@ use machine::config::{self, Dirs};
 use ports::relay::RELAY_VERB;
 use ports::worker::WORKER_VERB;
 
-use super::jobs::args::{AttachArgs, JobsArgs, KillArgs, LogsArgs, SomeJobs, SubmitArgs, WaitArgs};
+use super::jobs::args::{AttachArgs, JobListArgs, JobsArgs, KillArgs, LogsArgs, SubmitArgs, WaitArgs};
 use super::port::args::PortVerb;
 use super::values::{self, Memory};
 use super::warden_args::WardenArgs;
 use crate::dev::keeper::DEV_KEEPER_VERB;
 use crate::dev::spec::NODE_INIT_VERB;
-use crate::trial::TRIAL_VERB;
+use crate::self_test::TRIAL_VERB;
 use jobs::parent::{PARENT_VERB, PROGRAM_VERB};
 
 mod cluster;
@@ -155,11 +155,11 @@ pub enum Verb {
     /// Send a signal to a job's running tasks, or with --pid to a process
     Kill(KillArgs),
     /// Keep a job's waiting tasks from starting
-    Hold(SomeJobs),
+    Hold(JobListArgs),
     /// Let a held job's tasks start again
-    Resume(SomeJobs),
+    Resume(JobListArgs),
     /// Cancel jobs: waiting tasks never start, and running ones are terminated
-    Cancel(SomeJobs),
+    Cancel(JobListArgs),
     /// Check that this machine meets the requirements, and suggest fixes
     Doctor(ReadArgs),
     /// Show a live dashboard of nodes, processes and traffic

@@ -5,20 +5,20 @@ use std::time::{Duration, SystemTime};
 
 use cluster::membership::{Node, Role, Token};
 use cluster::{State, member};
-use machine::address::{AddressError, Reach};
+use machine::address::{AddressError, NodeAddresses};
 use machine::config::{default_node_name, write_json};
 use machine::exit::{ExitCode, Failure};
-use transport::endpoint::{Distrust, EndpointError};
-use transport::identity::{Authority, JoinToken, TokenStore};
-use transport::join::{JoinError, JoinRefusal, Joined};
+use transport::endpoint::{CertificateProblem, EndpointError};
+use transport::identity::{CertificateAuthority, JoinToken, TokenStore};
+use transport::join::{JoinError, JoinOutcome, JoinRefusal};
 
 use super::args::{Common, InitArgs, JoinArgs, NodeVerb, TokenRole, TokenVerb};
 use super::table::{self, Align, Column, Table};
-use super::{colourful, connect, doctor, node_file, print, print_json, talk, token};
-use crate::agent::Welcome;
+use super::{connect, doctor, node_file, print, print_json, print_status, token, use_colour};
+use crate::agent::JoinInfo;
 use crate::api::client::unexpected;
 use crate::api::{RaftReport, Request, Response, TokenInfo};
-use crate::doctor::examine;
+use crate::doctor::run_checks;
 use crate::members::Members;
 use machine::proc::unix_ms;
 
@@ -26,70 +26,75 @@ pub(super) fn init(common: &Common, args: InitArgs) -> Result<(), Failure> {
     let what = "cannot create a cluster";
     require_new(common, what)?;
     let name = own_name(args.name, what)?;
-    let reach = Reach::choose(args.listen, args.announce, None).map_err(|error| unreachable(what, &error))?;
-    let told = reach.told();
+    let reach = NodeAddresses::choose(args.listen, args.announce, None)
+        .map_err(|error| address_failure(what, &error))?;
+    let advertised = reach.advertised();
     let dirs = common.dirs();
     let now = SystemTime::now();
-    let authority = Authority::create(&args.cluster, now).map_err(|error| failed(what, &error))?;
-    let identity = authority.issue(&name, now).map_err(|error| failed(what, &error))?;
-    dirs.make_state().map_err(|error| failed(what, &error))?;
-    authority.save(&dirs.authority()).map_err(|error| failed(what, &error))?;
+    let ca = CertificateAuthority::create(&args.cluster, now).map_err(|error| failed(what, &error))?;
+    let identity = ca.issue(&name, now).map_err(|error| failed(what, &error))?;
+    dirs.create_state_dirs().map_err(|error| failed(what, &error))?;
+    ca.save(&dirs.ca_dir()).map_err(|error| failed(what, &error))?;
     identity.save(&dirs.identity()).map_err(|error| failed(what, &error))?;
     let mut tokens = TokenStore::default();
-    let token = tokens.create(authority.pin(), args.ttl, now).map_err(|error| failed(what, &error))?;
-    let me = Node { name: name.clone(), addr: Some(told), role: Role::Server };
+    let token = tokens.create(ca.pin(), args.ttl, now).map_err(|error| failed(what, &error))?;
+    let me = Node { name: name.clone(), addr: Some(advertised), role: Role::Server };
     let tokens = tokens.records().map(|record| Token { record: record.clone(), role: Role::Node }).collect();
-    let state = State::founded(vec![(identity.id(), me)], tokens);
-    member::found(&dirs.cluster_log(), identity.id(), &state).map_err(|error| failed(what, &error))?;
+    let state = State::bootstrap(vec![(identity.id(), me)], tokens);
+    member::bootstrap_log(&dirs.cluster_log(), identity.id(), &state)
+        .map_err(|error| failed(what, &error))?;
     // Write this file last, since it marks the machine as a node.
-    let node = reach.node(args.cluster, name, true);
+    let node = reach.to_node_file(args.cluster, name, true);
     write_json(&dirs.node_file(), &node).map_err(|error| failed(what, &error))?;
 
-    talk(common, &format!("created cluster {}; this node: {} ({told})", node.cluster, node.name));
-    reach.others(told).into_iter().for_each(|line| talk(common, &line));
-    talk(common, &doctor::summary(&examine(&doctor::place(common)?)));
-    talk(common, "start this node's agent:");
-    talk(common, "  homing agent");
+    print_status(
+        common,
+        &format!("created cluster {}; this node: {} ({advertised})", node.cluster, node.name),
+    );
+    reach.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
+    print_status(common, &doctor::summary(&run_checks(&doctor::installation(common)?)));
+    print_status(common, "start this node's agent:");
+    print_status(common, "  homing agent");
     let ttl = table::duration(args.ttl);
-    talk(common, &format!("to add a machine, run this on it (single use, valid for {ttl}):"));
-    print(&join_line(&told.to_string(), &token.to_string()))
+    print_status(common, &format!("to add a machine, run this on it (single use, valid for {ttl}):"));
+    print(&join_line(&advertised.to_string(), &token.to_string()))
 }
 
 pub(super) async fn join(common: &Common, args: JoinArgs) -> Result<(), Failure> {
     let what = format!("cannot join the cluster at {}", args.addr);
     require_new(common, &what)?;
     let token = token::read(args.token, args.token_file.as_deref(), &what)?;
-    let token: JoinToken = token.parse().map_err(|error| failed(&what, &error).next(TOKEN_NEXT))?;
+    let token: JoinToken = token.parse().map_err(|error| failed(&what, &error).next(TOKEN_HINT))?;
     // Do all local checks before the single-use token is spent.
     let name = own_name(args.name, &what)?;
-    let places = args.addr.resolve().map_err(|error| unreachable(&what, &error))?;
-    let towards = places.first().map(SocketAddr::ip);
-    let reach =
-        Reach::choose(args.listen, args.announce, towards).map_err(|error| unreachable(&what, &error))?;
+    let addrs = args.addr.resolve().map_err(|error| address_failure(&what, &error))?;
+    let peer_ip = addrs.first().map(SocketAddr::ip);
+    let reach = NodeAddresses::choose(args.listen, args.announce, peer_ip)
+        .map_err(|error| address_failure(&what, &error))?;
     let dirs = common.dirs();
-    dirs.make_state().map_err(|error| failed(&what, &error))?;
-    let (joined, place) =
-        join_one_of(&places, &token, &name).await.map_err(|error| refused(&what, &error))?;
-    let welcome = Welcome::parse(&joined.peers);
-    let reach = reach.like(welcome.members.first().map(|member| member.addr));
-    let told = reach.told();
+    dirs.create_state_dirs().map_err(|error| failed(&what, &error))?;
+    let (joined, addr) =
+        join_any(&addrs, &token, &name).await.map_err(|error| join_failure(&what, &error))?;
+    let welcome = JoinInfo::parse(&joined.peers);
+    let reach = reach.match_ip_family(welcome.members.first().map(|member| member.addr));
+    let advertised = reach.advertised();
     joined.identity.save(&dirs.identity()).map_err(|error| failed(&what, &error))?;
     let mut members = Members::default();
     // The node that replied lists itself first.
     let host = welcome.members.first().map(|member| member.id);
-    let nodes = 1 + welcome.members.into_iter().filter(|member| members.learn(member.clone())).count();
-    host.into_iter().for_each(|id| members.may_be_at(id, place));
+    let nodes = 1 + welcome.members.into_iter().filter(|member| members.upsert(member.clone())).count();
+    host.into_iter().for_each(|id| members.add_alternative_addr(id, addr));
     members.save(&dirs.members_file()).map_err(|error| failed(&what, &error))?;
     if welcome.server {
-        member::join(&dirs.cluster_log()).map_err(|error| failed(&what, &error))?;
+        member::create_empty_log(&dirs.cluster_log()).map_err(|error| failed(&what, &error))?;
     }
-    let node = reach.node(welcome.cluster, name, welcome.server);
+    let node = reach.to_node_file(welcome.cluster, name, welcome.server);
     write_json(&dirs.node_file(), &node).map_err(|error| failed(&what, &error))?;
 
-    talk(common, &format!("joined {} as {} ({told}); {nodes} nodes", node.cluster, node.name));
-    reach.others(told).into_iter().for_each(|line| talk(common, &line));
-    talk(common, "start this node's agent:");
-    talk(common, "  homing agent");
+    print_status(common, &format!("joined {} as {} ({advertised}); {nodes} nodes", node.cluster, node.name));
+    reach.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
+    print_status(common, "start this node's agent:");
+    print_status(common, "  homing agent");
     Ok(())
 }
 
@@ -100,18 +105,25 @@ pub(super) async fn leave(common: &Common, force: bool) -> Result<(), Failure> {
     };
     if force {
         if connect(common).await.is_ok() {
-            return Err(Failure::new(ExitCode::Refused, what, "its agent is still running").next("stop the agent first"));
+            return Err(Failure::new(ExitCode::Refused, what, "its agent is still running")
+                .next("stop the agent first"));
         }
-        common.dirs().forget_node().map_err(|error| failed(what, &error))?;
-        let next = format!("if other nodes still list this one, run on one of them: homing node revoke {}", node.name);
-        talk(common, &format!("this machine has deleted its membership in {}; {next}", node.cluster));
+        common.dirs().remove_node_files().map_err(|error| failed(what, &error))?;
+        let next = format!(
+            "if other nodes still list this one, run on one of them: homing node revoke {}",
+            node.name
+        );
+        print_status(common, &format!("this machine has deleted its membership in {}; {next}", node.cluster));
         return Ok(());
     }
-    match connect(common).await?.ask(&Request::Leave, |_, _| {}).await? {
+    match connect(common).await?.request(&Request::Leave, |_, _| {}).await? {
         Response::Revoked => {}
         other => return Err(unexpected(&other)),
     }
-    talk(common, &format!("{} has left {}; it can join again with a new token", node.name, node.cluster));
+    print_status(
+        common,
+        &format!("{} has left {}; it can join again with a new token", node.name, node.cluster),
+    );
     Ok(())
 }
 
@@ -120,22 +132,28 @@ pub(super) async fn token(common: &Common, verb: TokenVerb) -> Result<(), Failur
     match verb {
         TokenVerb::Create { ttl, role } => {
             let request = Request::TokenCreate { ttl, server: role == TokenRole::Server };
-            match client.ask(&request, |_, _| {}).await? {
+            match client.request(&request, |_, _| {}).await? {
                 Response::Token { token, addr } => {
-                    talk(common, &format!("run this on the new machine (single use, valid for {}):", table::duration(ttl)));
+                    print_status(
+                        common,
+                        &format!(
+                            "run this on the new machine (single use, valid for {}):",
+                            table::duration(ttl)
+                        ),
+                    );
                     print(&join_line(&addr, &token))
                 }
                 other => Err(unexpected(&other)),
             }
         }
-        TokenVerb::List(args) => match client.ask(&Request::TokenList, |_, _| {}).await? {
+        TokenVerb::List(args) => match client.request(&Request::TokenList, |_, _| {}).await? {
             Response::Tokens(tokens) if args.json => {
                 print_json(&serde_json::json!({ "v": 1, "tokens": tokens }))
             }
-            Response::Tokens(tokens) => print(&token_table(&tokens, colourful(common.color))),
+            Response::Tokens(tokens) => print(&token_table(&tokens, use_colour(common.color))),
             other => Err(unexpected(&other)),
         },
-        TokenVerb::Revoke { id } => match client.ask(&Request::TokenRevoke { id }, |_, _| {}).await? {
+        TokenVerb::Revoke { id } => match client.request(&Request::TokenRevoke { id }, |_, _| {}).await? {
             Response::Revoked => Ok(()),
             other => Err(unexpected(&other)),
         },
@@ -144,27 +162,28 @@ pub(super) async fn token(common: &Common, verb: TokenVerb) -> Result<(), Failur
 
 pub(super) async fn node(common: &Common, verb: NodeVerb) -> Result<(), Failure> {
     let NodeVerb::Revoke { name, now } = verb;
-    match connect(common).await?.ask(&Request::NodeRevoke { name, now }, |_, _| {}).await? {
+    match connect(common).await?.request(&Request::NodeRevoke { name, now }, |_, _| {}).await? {
         Response::Revoked => Ok(()),
         other => Err(unexpected(&other)),
     }
 }
 
 pub(super) async fn raft_status(common: &Common, json: bool) -> Result<(), Failure> {
-    match connect(common).await?.ask(&Request::RaftStatus, |_, _| {}).await? {
+    match connect(common).await?.request(&Request::RaftStatus, |_, _| {}).await? {
         Response::Raft(report) if json => print_json(&serde_json::json!({ "v": 1, "raft": report })),
-        Response::Raft(report) => print(&raft_table(&report, colourful(common.color))),
+        Response::Raft(report) => print(&raft_table(&report, use_colour(common.color))),
         other => Err(unexpected(&other)),
     }
 }
 
-fn raft_table(report: &RaftReport, colourful: bool) -> table::Rendered {
+fn raft_table(report: &RaftReport, colourful: bool) -> table::RenderedTable {
     let Some(status) = &report.status else {
         let servers = report.servers.values().cloned().collect::<Vec<_>>().join(", ");
         let applied = report.applied;
-        let heading =
-            format!("this node is not a Raft server; the servers are {servers}; committed up to entry {applied}");
-        return table::Rendered::default().below(&heading);
+        let heading = format!(
+            "this node is not a Raft server; the servers are {servers}; committed up to entry {applied}"
+        );
+        return table::RenderedTable::default().with_heading(&heading);
     };
     let name = |id: &u64| report.servers.get(id).cloned().unwrap_or_else(|| format!("{id:016x}"));
     let leader = if status.leader == 0 { "nobody".into() } else { name(&status.leader) };
@@ -172,24 +191,26 @@ fn raft_table(report: &RaftReport, colourful: bool) -> table::Rendered {
     let mut table = Table::new(RAFT_COLUMNS);
     for id in status.conf.voters.iter().chain(&status.conf.learners) {
         let votes = if status.conf.voters.contains(id) { "votes" } else { "follows" };
-        let heard = if status.alive.contains(id) { "yes" } else { "no" };
+        let is_alive = if status.alive.contains(id) { "yes" } else { "no" };
         let entry = status.matched.get(id).map_or("-".into(), u64::to_string);
-        table.row(vec![name(id), votes.into(), heard.into(), entry]);
+        table.row(vec![name(id), votes.into(), is_alive.into(), entry]);
     }
-    table.render(colourful).below(&heading)
+    table.render(colourful).with_heading(&heading)
 }
 
 fn require_new(common: &Common, what: &str) -> Result<(), Failure> {
     let dirs = common.dirs();
     let Some(node) = node_file(common)? else {
         // Never overwrite an existing CA key or Raft log without an explicit deletion.
-        if let Some(left) = [dirs.authority(), dirs.cluster_log()].into_iter().find(|path| path.exists()) {
-            let why =
-                format!("{} exists, left by another cluster or by an unfinished `homing init`", left.display());
+        if let Some(leftover) = [dirs.ca_dir(), dirs.cluster_log()].into_iter().find(|path| path.exists()) {
+            let why = format!(
+                "{} exists, left by another cluster or by an unfinished `homing init`",
+                leftover.display()
+            );
             let next = format!("if it is not needed any more: rm -r {}", dirs.state.display());
             return Err(Failure::new(ExitCode::Failed, what, why).next(next));
         }
-        return dirs.forget_node().map_err(|error| failed(what, &error));
+        return dirs.remove_node_files().map_err(|error| failed(what, &error));
     };
     let why = format!("this machine is already node {} of cluster {}", node.name, node.cluster);
     let next = format!("use that cluster, or remove {} to start over", common.dirs().state.display());
@@ -204,37 +225,37 @@ fn own_name(given: Option<String>, what: &str) -> Result<String, Failure> {
 
 /// Tries to join at each address in turn, since not all addresses of a host name may be reachable. Also returns the
 /// address that replied.
-async fn join_one_of(
-    places: &[SocketAddr],
+async fn join_any(
+    addrs: &[SocketAddr],
     token: &JoinToken,
     name: &str,
-) -> Result<(Joined, SocketAddr), JoinError> {
-    let mut last = JoinError::Silent;
-    for place in places {
-        match transport::join::join(*place, token, name).await {
+) -> Result<(JoinOutcome, SocketAddr), JoinError> {
+    let mut last = JoinError::NoReply;
+    for addr in addrs {
+        match transport::join::join(*addr, token, name).await {
             Err(JoinError::Endpoint(error)) => last = error.into(),
-            answer => return answer.map(|joined| (joined, *place)),
+            result => return result.map(|joined| (joined, *addr)),
         }
     }
     Err(last)
 }
 
-fn unreachable(what: &str, error: &AddressError) -> Failure {
-    Failure::from_error(ExitCode::Failed, what, error).next(error.next())
+fn address_failure(what: &str, error: &AddressError) -> Failure {
+    Failure::from_error(ExitCode::Failed, what, error).next(error.advice())
 }
 
 fn failed(what: &str, error: &dyn std::error::Error) -> Failure {
     Failure::from_error(ExitCode::Failed, what, error)
 }
 
-fn refused(what: &str, error: &JoinError) -> Failure {
+fn join_failure(what: &str, error: &JoinError) -> Failure {
     let (code, next) = match error {
         JoinError::Endpoint(EndpointError::Version { .. }) => {
             (ExitCode::Version, "install the same version on both machines")
         }
         JoinError::Endpoint(
-            EndpointError::WrongPeer { why: Distrust::Expired, .. }
-            | EndpointError::Refused { why: Distrust::Expired, .. },
+            EndpointError::WrongPeer { problem: CertificateProblem::Expired, .. }
+            | EndpointError::Refused { problem: CertificateProblem::Expired, .. },
         ) => (ExitCode::NotAllowed, "synchronize the clocks of both machines"),
         JoinError::Endpoint(EndpointError::Busy { .. }) => {
             (ExitCode::NoAgent, "use the address that was printed with the token, or wait a minute")
@@ -242,10 +263,10 @@ fn refused(what: &str, error: &JoinError) -> Failure {
         JoinError::Endpoint(EndpointError::WrongPeer { .. }) => {
             (ExitCode::NotAllowed, "the token belongs to another cluster; check the address and the token")
         }
-        JoinError::Endpoint(_) | JoinError::Silent | JoinError::Frame(_) => {
+        JoinError::Endpoint(_) | JoinError::NoReply | JoinError::Frame(_) => {
             (ExitCode::NoAgent, "check that `homing agent` is running on that node and that UDP gets through")
         }
-        JoinError::Refused(JoinRefusal::Token(_)) => (ExitCode::NotAllowed, TOKEN_NEXT),
+        JoinError::Refused(JoinRefusal::Token(_)) => (ExitCode::NotAllowed, TOKEN_HINT),
         JoinError::Refused(JoinRefusal::NoQuorum(_)) => {
             (ExitCode::NoAgent, "the token is still valid; on that node, check: homing raft status")
         }
@@ -265,12 +286,12 @@ fn join_line(addr: &str, token: &str) -> String {
     format!("homing join {addr} {token}\n")
 }
 
-fn token_table(tokens: &[TokenInfo], colourful: bool) -> table::Rendered {
+fn token_table(tokens: &[TokenInfo], colourful: bool) -> table::RenderedTable {
     let now = unix_ms() / 1000;
     let mut table = Table::new(TOKEN_COLUMNS);
     for token in tokens {
-        let left = Duration::from_secs(token.expires_unix_s.saturating_sub(now));
-        table.row(vec![token.id.clone(), table::duration(left)]);
+        let remaining = Duration::from_secs(token.expires_unix_s.saturating_sub(now));
+        table.row(vec![token.id.clone(), table::duration(remaining)]);
     }
     table.render(colourful)
 }
@@ -280,4 +301,4 @@ const TOKEN_COLUMNS: &[Column] = &[("TOKEN", Align::Left), ("HOLDS FOR", Align::
 const RAFT_COLUMNS: &[Column] =
     &[("SERVER", Align::Left), ("PART", Align::Left), ("HEARD", Align::Left), ("ENTRY", Align::Right)];
 
-pub(super) const TOKEN_NEXT: &str = "create a new token on a cluster node: homing token create";
+pub(super) const TOKEN_HINT: &str = "create a new token on a cluster node: homing token create";

@@ -17,9 +17,9 @@ use super::{block_on, print, table, top};
 use crate::api::client::{Client, unexpected};
 use crate::api::{Request, Response};
 use crate::dev::demo::{self, Progress, Summary};
-use crate::dev::hold::{Hold, gone};
 use crate::dev::keeper::protocol::FromKeeper;
-use crate::dev::places::{Places, node_name};
+use crate::dev::keeper_client::{KeeperClient, keeper_died};
+use crate::dev::paths::{DevPaths, node_name};
 
 pub(super) fn dev(common: &Common, args: &DevArgs) -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
@@ -35,37 +35,38 @@ pub(super) fn dev(common: &Common, args: &DevArgs) -> Result<(), Failure> {
         .map_err(|error| Failure::new(ExitCode::Failed, "cannot find the homing program", error))?;
     // The local UTC offset can be read only while the process is single-threaded.
     let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
-    let show = Show { common: common.clone(), args: args.clone(), places: places(common), program, offset };
-    block_on(show.run())?
+    let session =
+        DevSession { common: common.clone(), args: args.clone(), paths: paths(common), program, offset };
+    block_on(session.run())?
 }
 
 /// Returns the paths of the dev cluster that these options select.
-pub(super) fn places(common: &Common) -> Places {
+pub(super) fn paths(common: &Common) -> DevPaths {
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    Places::new(&absolute(&common.run_dir), &absolute(&common.agent_socket()))
+    DevPaths::new(&absolute(&common.run_dir), &absolute(&common.agent_socket()))
 }
 
 /// One invocation of `homing dev`.
-struct Show {
+struct DevSession {
     common: Common,
     args: DevArgs,
-    places: Places,
+    paths: DevPaths,
     program: PathBuf,
     offset: UtcOffset,
 }
 
-impl Show {
+impl DevSession {
     async fn run(&self) -> Result<(), Failure> {
         let stop = stop_on_signals()?;
-        self.clear().await?;
-        let asked = Instant::now();
+        self.clean_up_previous().await?;
+        let started = Instant::now();
         let balance = self.args.balance || self.args.demo;
-        let mut hold = Hold::start(&self.program, &self.places, self.args.nodes, balance)?;
+        let mut keeper = KeeperClient::start(&self.program, &self.paths, self.args.nodes, balance)?;
         let what = "cannot create nodes on this machine";
-        match hold.hear().await {
-            Some(FromKeeper::Ready) => print(&self.introduction(asked.elapsed()))?,
+        match keeper.recv().await {
+            Some(FromKeeper::Ready) => print(&self.welcome_text(started.elapsed()))?,
             Some(FromKeeper::Failed(failure)) => return Err(failure),
-            _ => return Err(gone(what)),
+            _ => return Err(keeper_died(what)),
         }
         if let Some(limit) = self.args.limit.or(self.args.demo.then_some(demo::DEFAULT_DURATION)) {
             let stop = stop.clone();
@@ -74,19 +75,19 @@ impl Show {
                 stop.send_replace(true);
             });
         }
-        let mut said = Vec::new();
-        let worked = tokio::select! {
-            worked = self.work(&stop) => worked,
-            () = listen(&mut hold, |sentence| match self.has_dashboard() {
+        let mut deferred = Vec::new();
+        let outcome = tokio::select! {
+            outcome = self.display(&stop) => outcome,
+            () = forward_messages(&mut keeper, |message| match self.has_dashboard() {
                 // The dashboard owns the screen, so print these messages after it has closed.
-                true => said.push(sentence),
-                false => self.say(&sentence),
-            }) => return Err(gone("the dev nodes have stopped unexpectedly")),
+                true => deferred.push(message),
+                false => self.log(&message),
+            }) => return Err(keeper_died("the dev nodes have stopped unexpectedly")),
         };
-        said.iter().for_each(|sentence| self.say(sentence));
-        let stopped = hold.stop(|sentence| self.say(sentence)).await;
+        deferred.iter().for_each(|message| self.log(message));
+        let stopped = keeper.stop(|message| self.log(message)).await;
         // Print the summary last, after the dashboard has restored the screen.
-        if let Some(summary) = worked? {
+        if let Some(summary) = outcome? {
             self.print_summary(&summary);
         }
         stopped
@@ -94,14 +95,16 @@ impl Show {
 
     /// Cleans up after a `homing dev` that was killed. Fails if an agent that `homing dev` did not start is using the
     /// socket.
-    async fn clear(&self) -> Result<(), Failure> {
-        if let Some(hold) = Hold::take_over(&self.places).await? {
-            self.say("a previous `homing dev` was killed; bringing its processes home and stopping its nodes");
-            return hold.stop(|sentence| self.say(sentence)).await;
+    async fn clean_up_previous(&self) -> Result<(), Failure> {
+        if let Some(keeper) = KeeperClient::take_over(&self.paths).await? {
+            self.log(
+                "a previous `homing dev` was killed; bringing its processes home and stopping its nodes",
+            );
+            return keeper.stop(|message| self.log(message)).await;
         }
-        if !self.places.root().exists() && Client::connect(self.places.socket()).await.is_ok() {
+        if !self.paths.root().exists() && Client::connect(self.paths.socket()).await.is_ok() {
             let what = "cannot create nodes on this machine";
-            let why = format!("an agent is already running at {}", self.places.socket().display());
+            let why = format!("an agent is already running at {}", self.paths.socket().display());
             let next = "use that cluster, stop its agent, or choose another directory with --run-dir";
             return Err(Failure::new(ExitCode::Failed, what, why).next(next));
         }
@@ -110,7 +113,7 @@ impl Show {
 
     /// Runs the demo, dashboard or event log until the user or a signal stops it. Returns the outcome of the demo, if
     /// there was one.
-    async fn work(&self, stop: &watch::Sender<bool>) -> Result<Option<Summary>, Failure> {
+    async fn display(&self, stop: &watch::Sender<bool>) -> Result<Option<Summary>, Failure> {
         let demo = async {
             if !self.args.demo {
                 return Ok(None);
@@ -119,15 +122,15 @@ impl Show {
             stop.send_replace(true);
             result.map(Some)
         };
-        let rest = async {
+        let output = async {
             match (self.has_dashboard(), self.args.demo) {
                 (true, _) => self.dashboard(stop).await,
                 (false, true) => Ok(()),
                 (false, false) => self.events(stop).await,
             }
         };
-        let (demo, rest) = tokio::join!(demo, rest);
-        demo.and_then(|summary| rest.map(|()| summary))
+        let (demo, output) = tokio::join!(demo, output);
+        demo.and_then(|summary| output.map(|()| summary))
     }
 
     fn has_dashboard(&self) -> bool {
@@ -136,13 +139,13 @@ impl Show {
 
     async fn dashboard(&self, stop: &watch::Sender<bool>) -> Result<(), Failure> {
         let (common, offset, mut stopped) = (self.common.clone(), self.offset, stop.subscribe());
-        let shown = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             top::show(&common, offset, async move {
                 // A dropped sender also means stop.
                 let _ = stopped.wait_for(|&stop| stop).await;
             })
         });
-        let result = shown
+        let result = task
             .await
             .unwrap_or_else(|error| Err(Failure::new(ExitCode::Failed, "cannot show the dashboard", error)));
         stop.send_replace(true);
@@ -152,18 +155,18 @@ impl Show {
     async fn demo(&self, stop: &watch::Sender<bool>) -> Result<Summary, Failure> {
         let report = |progress: Progress| {
             if !self.has_dashboard() {
-                self.say(&demo_line(&progress));
+                self.log(&demo_line(&progress));
             }
         };
-        demo::run(&self.program, &self.places, self.args.nodes, stop.subscribe(), report).await
+        demo::run(&self.program, &self.paths, self.args.nodes, stop.subscribe(), report).await
     }
 
     fn print_summary(&self, summary: &Summary) {
         let Summary { output, primes, below, results, moves } = summary;
-        self.say("the workers have finished with this output:");
+        self.log("the workers have finished with this output:");
         // As in `log`, a closed standard output does not make the demo fail.
         let _ = print(&format!("{}\n", output.join("\n")));
-        self.say(&format!(
+        self.log(&format!(
             "{primes} primes below {below}, as a sieve confirms; {results} results came by pipe and by TCP, across {}",
             table::count(*moves, "migration", "s")
         ));
@@ -175,8 +178,8 @@ impl Show {
         let mut after = 0;
         loop {
             // Keep going if the agent was killed: the keeper reports that, and migrated programs continue to run.
-            if let Ok(mut client) = Client::connect(self.places.socket()).await {
-                match client.ask(&Request::Events { after }, |_, _| {}).await {
+            if let Ok(mut client) = Client::connect(self.paths.socket()).await {
+                match client.request(&Request::Events { after }, |_, _| {}).await {
                     Ok(Response::Events { events, next }) => {
                         after = next;
                         events.iter().try_for_each(|event| print(&event_line(event, self.offset)))?;
@@ -186,20 +189,20 @@ impl Show {
                 }
             }
             tokio::select! {
-                () = sleep(EVENTS_EVERY) => {}
+                () = sleep(EVENT_POLL_INTERVAL) => {}
                 _ = stopped.wait_for(|&stop| stop) => return Ok(()),
             }
         }
     }
 
-    fn introduction(&self, took: Duration) -> String {
+    fn welcome_text(&self, took: Duration) -> String {
         let others: Vec<String> = (2..=self.args.nodes).map(node_name).collect();
         let names =
             std::iter::once("n1 (this machine)".to_owned()).chain(others).collect::<Vec<_>>().join(", ");
         let homing = std::env::args().next().unwrap_or_else(|| "homing".into());
-        let socket = match self.places.socket() == Path::new(RUN_DIR).join("agent.sock") {
+        let socket = match self.paths.socket() == Path::new(RUN_DIR).join("agent.sock") {
             true => String::new(),
-            false => format!(" --socket {}", self.places.socket().display()),
+            false => format!(" --socket {}", self.paths.socket().display()),
         };
         format!(
             "{} nodes ready in {:.2} s: {names}; from another terminal:\n\x20 {homing}{socket} run -- \
@@ -212,16 +215,16 @@ impl Show {
         )
     }
 
-    fn say(&self, sentence: &str) {
+    fn log(&self, message: &str) {
         // Ignore a closed standard output: the nodes must still be shut down.
-        let _ = print(&format!("{}  {sentence}\n", table::clock(OffsetDateTime::now_utc(), self.offset)));
+        let _ = print(&format!("{}  {message}\n", table::clock(OffsetDateTime::now_utc(), self.offset)));
     }
 }
 
-async fn listen(hold: &mut Hold, mut say: impl FnMut(String)) {
-    while let Some(word) = hold.hear().await {
-        if let FromKeeper::Said(sentence) = word {
-            say(sentence);
+async fn forward_messages(keeper: &mut KeeperClient, mut on_message: impl FnMut(String)) {
+    while let Some(update) = keeper.recv().await {
+        if let FromKeeper::Notice(message) = update {
+            on_message(message);
         }
     }
 }
@@ -258,4 +261,4 @@ fn demo_line(progress: &Progress) -> String {
     }
 }
 
-const EVENTS_EVERY: Duration = Duration::from_millis(250);
+const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -8,31 +8,31 @@ use tokio::time::timeout;
 
 use super::args::Common;
 use super::table::{Align, Column, Table};
-use super::{block_on, colourful, node_file, print, print_json, talk};
+use super::{block_on, node_file, print, print_json, print_status, use_colour};
 use crate::api::client::Client;
-use crate::api::{Passages, Request, Response};
-use crate::doctor::{Check, Installation, State, examine, others};
-use crate::trial;
+use crate::api::{ConnectivityReport, Request, Response};
+use crate::doctor::{Check, Installation, State, connectivity_checks, run_checks};
+use crate::self_test;
 
 pub(super) fn doctor(common: &Common, json: bool) -> Result<(), Failure> {
-    let place = place(common)?;
-    let mut checks = examine(&place);
-    checks.extend(std::env::current_exe().map(|program| trial::checks(&program)).unwrap_or_default());
+    let place = installation(common)?;
+    let mut checks = run_checks(&place);
+    checks.extend(std::env::current_exe().map(|program| self_test::checks(&program)).unwrap_or_default());
     if place.agent_runs {
-        checks.extend(others(&ask_for_passages(common)?));
+        checks.extend(connectivity_checks(&fetch_connectivity(common)?));
     }
     if json {
         print_json(&serde_json::json!({ "v": 1, "checks": checks }))?;
     } else {
         let mut table = Table::new(COLUMNS);
         for check in &checks {
-            table.row(vec![check.name.into(), check.state.word().into(), check.detail.clone()]);
+            table.row(vec![check.name.into(), check.state.label().into(), check.detail.clone()]);
             if let Some(fix) = &check.fix {
                 table.row(vec![String::new(), String::new(), format!("fix: {fix}")]);
             }
         }
-        print(&table.render(colourful(common.color)))?;
-        talk(common, &summary(&checks));
+        print(&table.render(use_colour(common.color)))?;
+        print_status(common, &summary(&checks));
     }
     let failing: Vec<String> = checks.iter().filter(|check| check.state == State::Fail).map(reason).collect();
     if failing.is_empty() {
@@ -44,13 +44,13 @@ pub(super) fn doctor(common: &Common, json: bool) -> Result<(), Failure> {
 
 /// Asks the agent to probe the connectivity to the other nodes. Returns `None` if it does not reply, as with another
 /// version.
-fn ask_for_passages(common: &Common) -> Result<Option<Passages>, Failure> {
+fn fetch_connectivity(common: &Common) -> Result<Option<ConnectivityReport>, Failure> {
     let socket = common.agent_socket();
     block_on(async {
         let mut client = Client::connect(&socket).await.ok()?;
-        let asked = client.ask(&Request::Passages, |_, _| {});
-        match timeout(PASSAGES_MAX, asked).await {
-            Ok(Ok(Response::Passages(passages))) => Some(passages),
+        let request = client.request(&Request::Connectivity, |_, _| {});
+        match timeout(PROBE_TIMEOUT, request).await {
+            Ok(Ok(Response::Connectivity(report))) => Some(report),
             _ => None,
         }
     })
@@ -60,13 +60,13 @@ fn ask_for_passages(common: &Common) -> Result<Option<Passages>, Failure> {
 pub(super) fn summary(checks: &[Check]) -> String {
     let count = |state: State| checks.iter().filter(|check| check.state == state).count();
     let parts = [(State::Ok, "ok"), (State::Note, "to note"), (State::Fail, "failing")];
-    let parts = parts.into_iter().map(|(state, word)| (count(state), word)).filter(|(count, _)| *count > 0);
-    let parts: Vec<String> = parts.map(|(count, word)| format!("{count} {word}")).collect();
+    let parts = parts.into_iter().map(|(state, label)| (count(state), label)).filter(|(count, _)| *count > 0);
+    let parts: Vec<String> = parts.map(|(count, label)| format!("{count} {label}")).collect();
     format!("checks: {}", parts.join(", "))
 }
 
 /// Returns the directories and addresses of this machine's node, or the defaults if it is not a node yet.
-pub(super) fn place(common: &Common) -> Result<Installation, Failure> {
+pub(super) fn installation(common: &Common) -> Result<Installation, Failure> {
     let node = match node_file(common) {
         // Only root can read the node file, and the checks report that.
         Err(_) if !rustix::process::geteuid().is_root() => None,
@@ -89,6 +89,6 @@ fn reason(check: &Check) -> String {
 }
 
 /// Timeout for the connectivity probe. An agent that lacks this request never replies.
-const PASSAGES_MAX: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const COLUMNS: &[Column] = &[("CHECK", Align::Left), ("STATE", Align::Left), ("SEEN", Align::Left)];

@@ -6,13 +6,19 @@ use machine::exit::{ExitCode, Failure};
 use tui::model::{Closed, NodeState, View};
 
 use super::args::{Common, DrainArgs};
-use super::{connect, print, show, talk};
+use super::{connect, print, print_status, show};
 use crate::api::client::unexpected;
 use crate::api::{MoveRequest, Request, Response, Target};
 
 pub(super) async fn drain(common: &Common, args: &DrainArgs) -> Result<(), Failure> {
-    ask(common, &args.node, true).await?;
-    talk(common, &format!("{} is draining: it accepts no new guest processes, and the current ones are leaving", args.node));
+    set_draining(common, &args.node, true).await?;
+    print_status(
+        common,
+        &format!(
+            "{} is draining: it accepts no new guest processes, and the current ones are leaving",
+            args.node
+        ),
+    );
     if args.no_wait {
         return Ok(());
     }
@@ -26,51 +32,60 @@ pub(super) async fn drain(common: &Common, args: &DrainArgs) -> Result<(), Failu
         };
         let is_drained = (node.state == NodeState::Ok).then_some(node.closed == Some(Closed::Drained));
         // A node that is not reporting cannot confirm the drain, so rely on the reports of the homes alone.
-        let knows = is_drained.unwrap_or(node.state != NodeState::Suspect);
+        let is_confirmed = is_drained.unwrap_or(node.state != NodeState::Suspect);
         was_drained |= is_drained == Some(true);
         if was_drained && is_drained == Some(false) {
             let what = format!("{} is not empty yet", args.node);
             return Err(Failure::new(ExitCode::Failed, what, "the drain was cancelled by `homing undrain`"));
         }
-        empty_since =
-            (knows && guests(&view, &args.node) == 0).then(|| empty_since.unwrap_or_else(Instant::now));
-        if empty_since.is_some_and(|since| since.elapsed() > settled(&view)) {
-            emptied(&view, &args.node).lines().for_each(|line| talk(common, line));
+        empty_since = (is_confirmed && count_guests(&view, &args.node) == 0)
+            .then(|| empty_since.unwrap_or_else(Instant::now));
+        if empty_since.is_some_and(|since| since.elapsed() > settle_time(&view)) {
+            drained_message(&view, &args.node).lines().for_each(|line| print_status(common, line));
             return Ok(());
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 pub(super) async fn undrain(common: &Common, node: &str) -> Result<(), Failure> {
-    ask(common, node, false).await?;
-    talk(common, &format!("{node} accepts programs again"));
+    set_draining(common, node, false).await?;
+    print_status(common, &format!("{node} accepts programs again"));
     Ok(())
 }
 
 pub(super) async fn reclaim(common: &Common) -> Result<(), Failure> {
-    match connect(common).await?.ask(&Request::Reclaim, |_, _| {}).await? {
-        Response::Agreed => talk(common, "evicting the guest processes; they get almost no CPU time until they have left"),
+    match connect(common).await?.request(&Request::Reclaim, |_, _| {}).await? {
+        Response::Ack => print_status(
+            common,
+            "evicting the guest processes; they get almost no CPU time until they have left",
+        ),
         other => return Err(unexpected(&other)),
     }
     Ok(())
 }
 
 pub(super) async fn block(common: &Common, blocks: bool) -> Result<(), Failure> {
-    match connect(common).await?.ask(&Request::Block { blocks }, |_, _| {}).await? {
-        Response::Agreed if blocks => talk(common, "this node accepts no new guest processes; the current ones stay"),
-        Response::Agreed => talk(common, "this node accepts guest processes again"),
+    match connect(common).await?.request(&Request::Block { blocks }, |_, _| {}).await? {
+        Response::Ack if blocks => {
+            print_status(common, "this node accepts no new guest processes; the current ones stay")
+        }
+        Response::Ack => print_status(common, "this node accepts guest processes again"),
         other => return Err(unexpected(&other)),
     }
     Ok(())
 }
 
 pub(super) async fn best(common: &Common, memory_bytes: Option<u64>) -> Result<(), Failure> {
-    match connect(common).await?.ask(&Request::Best { memory_bytes }, |_, _| {}).await? {
+    match connect(common).await?.request(&Request::Best { memory_bytes }, |_, _| {}).await? {
         Response::Best { nodes } => match nodes.first() {
             Some(node) => print(&format!("{node}\n")),
             None => {
-                let failure = Failure::new(ExitCode::Refused, "cannot recommend a node", "no node has capacity for the program");
+                let failure = Failure::new(
+                    ExitCode::Refused,
+                    "cannot recommend a node",
+                    "no node has capacity for the program",
+                );
                 Err(failure.next("homing nodes"))
             }
         },
@@ -82,52 +97,53 @@ pub(super) async fn best(common: &Common, memory_bytes: Option<u64>) -> Result<(
 pub(super) async fn bring(common: &Common) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let view = show::view(&mut client, false).await?;
-    let mut stays = Vec::new();
+    let mut failures = Vec::new();
     for process in
         view.processes.iter().filter(|process| process.home == view.node && process.at != view.node)
     {
         let request = MoveRequest { pid: process.pid, to: Target::Home, dry_run: false, wait: true };
-        match client.ask(&Request::Move(request), |_, _| {}).await {
+        match client.request(&Request::Move(request), |_, _| {}).await {
             Ok(Response::Moved { from, .. }) => {
-                talk(common, &format!("{} is home again from {from}", process.pid))
+                print_status(common, &format!("{} is home again from {from}", process.pid))
             }
             Ok(Response::AlreadyThere { .. }) => {}
             Ok(other) => return Err(unexpected(&other)),
-            Err(failure) => stays.push(failure),
+            Err(failure) => failures.push(failure),
         }
     }
     // All processes have been tried; report the first failure.
-    stays.into_iter().next().map_or(Ok(()), Err)
+    failures.into_iter().next().map_or(Ok(()), Err)
 }
 
-async fn ask(common: &Common, node: &str, drains: bool) -> Result<(), Failure> {
+async fn set_draining(common: &Common, node: &str, drains: bool) -> Result<(), Failure> {
     let request = Request::Drain { node: node.to_owned(), drains };
-    match connect(common).await?.ask(&request, |_, _| {}).await? {
-        Response::Agreed => Ok(()),
+    match connect(common).await?.request(&request, |_, _| {}).await? {
+        Response::Ack => Ok(()),
         other => Err(unexpected(&other)),
     }
 }
 
 /// Counts the processes of other homes that are on `node` or migrating to it, according to their homes or the node
 /// itself. Processes whose home is lost are not counted, since they end with it.
-fn guests(view: &View, node: &str) -> usize {
+fn count_guests(view: &View, node: &str) -> usize {
     let is_lost = |name: &str| view.nodes.iter().any(|one| one.name == name && one.state == NodeState::Lost);
-    let counted = view.nodes.iter().find(|one| one.name == node).map_or(0, |one| one.guests as usize);
+    let reported_by_node =
+        view.nodes.iter().find(|one| one.name == node).map_or(0, |one| one.guests as usize);
     let orphans = view.processes.iter().filter(|one| one.at == node && is_lost(&one.home)).count();
-    let coming = |process: &&tui::model::Process| {
+    let is_incoming = |process: &&tui::model::Process| {
         view.moves.iter().any(|one| one.process == process.id() && one.to == node)
     };
-    let told = view
+    let reported_by_homes = view
         .processes
         .iter()
         .filter(|process| process.home != node && !is_lost(&process.home))
-        .filter(|process| process.at == node || coming(process))
+        .filter(|process| process.at == node || is_incoming(process))
         .count();
-    told.max(counted.saturating_sub(orphans))
+    reported_by_homes.max(reported_by_node.saturating_sub(orphans))
 }
 
 /// Returns the message for a drained node, which lists the programs that would end if it were switched off.
-fn emptied(view: &View, node: &str) -> String {
+fn drained_message(view: &View, node: &str) -> String {
     let own: Vec<String> = view
         .processes
         .iter()
@@ -143,11 +159,11 @@ fn emptied(view: &View, node: &str) -> String {
     }
 }
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the maximum age of any node's report: each node reports to 24 others per second. A restarted agent has also
 /// found its wardens within this time.
-fn settled(view: &View) -> Duration {
+fn settle_time(view: &View) -> Duration {
     Duration::from_secs(3 + view.nodes.len() as u64 / 24)
 }
 
@@ -178,9 +194,9 @@ mod tests {
         };
         let processes = vec![process(1, "alpha", "bravo"), process(2, "bravo", "alpha")];
         let mut view = View { processes, ..View::default() };
-        assert_eq!((guests(&view, "bravo"), guests(&view, "charlie")), (1, 0));
-        assert!(emptied(&view, "bravo").ends_with("end with it:\n  2 sim"));
+        assert_eq!((count_guests(&view, "bravo"), count_guests(&view, "charlie")), (1, 0));
+        assert!(drained_message(&view, "bravo").ends_with("end with it:\n  2 sim"));
         view.processes.clear();
-        assert_eq!(emptied(&view, "bravo"), "bravo is empty");
+        assert_eq!(drained_message(&view, "bravo"), "bravo is empty");
     }
 }

@@ -5,49 +5,49 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use machine::exit::Failure;
-use ports::control::{self, Row};
-use ports::users::Party;
+use ports::control::{self, PortRow};
+use ports::users::PeerProcess;
 use serde_json::json;
-use tui::model::{Conversation, Process, Talker};
+use tui::model::{Conversation, ConversationEnd, Process};
 
 use super::args::Common;
 use super::table::{self, Align, Column, Table};
-use super::{colourful, connect, print, print_json, show};
+use super::{connect, print, print_json, show, use_colour};
 use crate::api::client::unexpected;
 use crate::api::{Connection, Request, Response};
 
 pub(super) async fn flows(common: &Common, is_json: bool) -> Result<(), Failure> {
-    let mut meter = Meter::default();
-    meter.look(common).await?;
-    tokio::time::sleep(MEASURED_FOR).await;
-    let flows = meter.look(common).await?;
+    let mut meter = FlowMeter::default();
+    meter.sample(common).await?;
+    tokio::time::sleep(SAMPLE_INTERVAL).await;
+    let flows = meter.sample(common).await?;
     if is_json {
         return print_json(&json!({ "flows": flows }));
     }
     let mut table = Table::new(COLUMNS);
     for flow in flows {
         let (by, Conversation { from, to, connections, crosses_nodes, bytes_per_s, .. }) =
-            (flow.means(), flow);
+            (flow.kind_label(), flow);
         #[allow(clippy::cast_possible_truncation, reason = "fractions of a byte are not shown")]
         let rate = bytes_per_s.map_or("unknown".into(), |rate| table::bytes(rate as u64));
         let crosses = if crosses_nodes { "yes" } else { "no" };
         table.row(vec![from.to_string(), to.to_string(), by, connections.to_string(), crosses.into(), rate]);
     }
-    print(&table.render(colourful(common.color)))
+    print(&table.render(use_colour(common.color)))
 }
 
 /// Computes transfer rates from the byte counters of consecutive samples.
 #[derive(Default)]
-pub(super) struct Meter {
-    counted: HashMap<(String, [u64; 2]), (u64, Instant)>,
+pub(super) struct FlowMeter {
+    last_counters: HashMap<(String, [u64; 2]), (u64, Instant)>,
 }
 
-impl Meter {
+impl FlowMeter {
     /// Returns the current flows, sorted by rate, highest first, and then by whether they cross nodes.
-    pub(super) async fn look(&mut self, common: &Common) -> Result<Vec<Conversation>, Failure> {
+    pub(super) async fn sample(&mut self, common: &Common) -> Result<Vec<Conversation>, Failure> {
         let mut agent = connect(common).await?;
         let processes = show::view(&mut agent, false).await?.processes;
-        let mut connections = match agent.ask(&Request::Connections, |_, _| {}).await? {
+        let mut connections = match agent.request(&Request::Connections, |_, _| {}).await? {
             Response::Connections(connections) => connections,
             other => return Err(unexpected(&other)),
         };
@@ -56,7 +56,7 @@ impl Meter {
             .await
             .unwrap_or_default()
             .into_iter()
-            .filter_map(of_port)
+            .filter_map(port_connections)
             .flatten()
         {
             connections
@@ -64,46 +64,48 @@ impl Meter {
             connections.push(port);
         }
         // An agent that lacks this request has no offloaded ends.
-        let lent = match agent.ask(&Request::LentEnds, |_, _| {}).await {
-            Ok(Response::LentEnds(lent)) => lent,
+        let offloaded = match agent.request(&Request::OffloadedEnds, |_, _| {}).await {
+            Ok(Response::OffloadedEnds(offloaded)) => offloaded,
             _ => Vec::new(),
         };
-        let mut all = self.sum_up(connections, &processes, &lent);
-        all.extend(
+        let mut flows = self.aggregate(connections, &processes, &offloaded);
+        flows.extend(
             processes
                 .iter()
                 .filter(|process| process.at != process.home && process.calls_per_s > 0.0)
-                .map(of_calls),
+                .map(forwarded_calls_flow),
         );
         let rate = |conversation: &Conversation| conversation.bytes_per_s.unwrap_or(0.0);
-        all.sort_by(|one, other| {
+        flows.sort_by(|one, other| {
             rate(other).total_cmp(&rate(one)).then(other.crosses_nodes.cmp(&one.crosses_nodes))
         });
-        Ok(all)
+        Ok(flows)
     }
 
-    fn sum_up(
+    fn aggregate(
         &mut self,
         connections: Vec<Connection>,
         processes: &[Process],
-        lent: &[(String, Vec<u64>)],
+        offloaded: &[(String, Vec<u64>)],
     ) -> Vec<Conversation> {
-        let (before, now, mut all) = (std::mem::take(&mut self.counted), Instant::now(), BTreeMap::new());
+        let (before, now, mut flows) =
+            (std::mem::take(&mut self.last_counters), Instant::now(), BTreeMap::new());
         for Connection { mut from, mut to, by, inodes, bytes } in connections {
             for talker in [&mut from, &mut to] {
-                let known =
+                let process_row =
                     processes.iter().find(|process| process.pid == talker.pid && process.home == talker.home);
-                known.into_iter().for_each(|process| talker.at.clone_from(&process.at));
+                process_row.into_iter().for_each(|process| talker.at.clone_from(&process.at));
             }
-            let is_direct = lent.iter().any(|(home, lent)| *home == to.home && lent.contains(&inodes[1]));
+            let is_direct =
+                offloaded.iter().any(|(home, offloaded)| *home == to.home && offloaded.contains(&inodes[1]));
             let (key, bytes) = ((to.home.clone(), inodes), bytes.filter(|_| !is_direct));
-            let rate = bytes.zip(before.get(&key)).map(|(bytes, (former, at))| {
-                bytes.saturating_sub(*former) as f32 / (now - *at).as_secs_f32()
+            let rate = bytes.zip(before.get(&key)).map(|(bytes, (previous_bytes, at))| {
+                bytes.saturating_sub(*previous_bytes) as f32 / (now - *at).as_secs_f32()
             });
-            self.counted.extend(bytes.map(|bytes| (key, (bytes, now))));
+            self.last_counters.extend(bytes.map(|bytes| (key, (bytes, now))));
             let crosses_nodes =
                 from.at != to.at || !is_direct && (from.home != from.at || to.home != from.at);
-            let sum = all.entry((from.clone(), to.clone(), by.clone(), is_direct));
+            let sum = flows.entry((from.clone(), to.clone(), by.clone(), is_direct));
             let sum = sum.or_insert(Conversation {
                 from,
                 to,
@@ -116,12 +118,12 @@ impl Meter {
             sum.connections += 1;
             sum.bytes_per_s = sum.bytes_per_s.into_iter().chain(rate).reduce(|one, other| one + other);
         }
-        all.into_values().collect()
+        flows.into_values().collect()
     }
 }
 
-fn of_port(Row { home, port, usage }: Row) -> Option<impl Iterator<Item = Connection>> {
-    let talker = |Party { node, pid, program, .. }| Talker {
+fn port_connections(PortRow { home, port, usage }: PortRow) -> Option<impl Iterator<Item = Connection>> {
+    let talker = |PeerProcess { node, pid, program, .. }| ConversationEnd {
         home: node.to_string(),
         pid,
         command: program.into(),
@@ -138,10 +140,10 @@ fn of_port(Row { home, port, usage }: Row) -> Option<impl Iterator<Item = Connec
     }))
 }
 
-fn of_calls(process: &Process) -> Conversation {
+fn forwarded_calls_flow(process: &Process) -> Conversation {
     let program =
         process.command.split(' ').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
-    let [from, to] = [&process.at, &process.home].map(|at| Talker {
+    let [from, to] = [&process.at, &process.home].map(|at| ConversationEnd {
         home: process.home.clone(),
         pid: process.pid,
         command: program.into(),
@@ -167,4 +169,4 @@ const COLUMNS: &[Column] = &[
     ("BYTES/s", Align::Right),
 ];
 
-const MEASURED_FOR: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

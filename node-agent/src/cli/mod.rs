@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Parser;
 use machine::config::{NodeFile, read_json};
 use machine::exit::{ExitCode, Failure};
-use machine::{address, group, hurry};
+use machine::{address, cgroup, priority};
 use transport::version::Versions;
 use wardens::Side;
 
@@ -18,11 +18,11 @@ use crate::api::client::Client;
 use crate::hardening;
 use crate::mover::place::Reserve;
 use args::{AgentArgs, CaVerb, Cli, Common, RaftVerb, Verb};
-use output::{colourful, print, print_json, print_table, start_logging, talk};
+use output::{print, print_json, print_status, print_table, start_logging, use_colour};
 use warden_args::WardenArgs;
 
 pub mod args;
-mod authority;
+mod ca;
 mod cluster;
 mod dev;
 mod doctor;
@@ -56,7 +56,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> process::ExitCode {
         Verb::NodeInit { spec } => return crate::dev::init::main(spec).into(),
         Verb::JobProgram { record } => return ::jobs::program::main(record).into(),
         Verb::DevKeeper { nodes, balance } => {
-            return crate::dev::keeper::main(&dev::places(&cli.common), *nodes, *balance).into();
+            return crate::dev::keeper::main(&dev::paths(&cli.common), *nodes, *balance).into();
         }
         _ => {}
     }
@@ -72,65 +72,67 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> process::ExitCode {
 fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
     match verb {
         Verb::Init(args) => cluster::init(&common, args),
-        Verb::Join(args) => wait(&common, cluster::join(&common, args)),
-        Verb::Leave(args) => wait(&common, cluster::leave(&common, args.force)),
+        Verb::Join(args) => run_verb(&common, cluster::join(&common, args)),
+        Verb::Leave(args) => run_verb(&common, cluster::leave(&common, args.force)),
         Verb::Agent(args) => serve(&common, args),
         Verb::Run(args) => {
-            let registered = wait(&common, run::register(&common, &args));
+            let registered = run_verb(&common, run::register(&common, &args));
             registered.map_err(|failure| Failure { code: ExitCode::NotStarted, ..failure })?;
-            Err(::jobs::start::become_program(&args.command, args.cpu_baseline))
+            Err(::jobs::start::exec_program(&args.command, args.cpu_baseline))
         }
         Verb::Ps(args) => show::ps(&common, &args),
-        Verb::Nodes(args) => wait(&common, show::nodes(&common, args.json)),
-        Verb::Move(args) => wait(&common, movement::migrate(&common, &args)),
-        Verb::Pin(args) => wait(&common, movement::pin(&common, args.pid, true)),
-        Verb::Unpin(args) => wait(&common, movement::pin(&common, args.pid, false)),
-        Verb::Drain(args) => wait(&common, drain::drain(&common, &args)),
-        Verb::Undrain { node } => wait(&common, drain::undrain(&common, &node)),
-        Verb::Reclaim => wait(&common, drain::reclaim(&common)),
-        Verb::Block => wait(&common, drain::block(&common, true)),
-        Verb::Unblock => wait(&common, drain::block(&common, false)),
-        Verb::Bring => wait(&common, drain::bring(&common)),
-        Verb::Best { mem } => wait(&common, drain::best(&common, mem.map(|mem| mem.in_bytes(&common)))),
-        Verb::Why(args) => wait(&common, movement::why(&common, &args)),
-        Verb::Submit(args) => wait(&common, jobs::submit(&common, *args)),
+        Verb::Nodes(args) => run_verb(&common, show::nodes(&common, args.json)),
+        Verb::Move(args) => run_verb(&common, movement::migrate(&common, &args)),
+        Verb::Pin(args) => run_verb(&common, movement::pin(&common, args.pid, true)),
+        Verb::Unpin(args) => run_verb(&common, movement::pin(&common, args.pid, false)),
+        Verb::Drain(args) => run_verb(&common, drain::drain(&common, &args)),
+        Verb::Undrain { node } => run_verb(&common, drain::undrain(&common, &node)),
+        Verb::Reclaim => run_verb(&common, drain::reclaim(&common)),
+        Verb::Block => run_verb(&common, drain::block(&common, true)),
+        Verb::Unblock => run_verb(&common, drain::block(&common, false)),
+        Verb::Bring => run_verb(&common, drain::bring(&common)),
+        Verb::Best { mem } => run_verb(&common, drain::best(&common, mem.map(|mem| mem.in_bytes(&common)))),
+        Verb::Why(args) => run_verb(&common, movement::why(&common, &args)),
+        Verb::Submit(args) => run_verb(&common, jobs::submit(&common, *args)),
         Verb::Jobs(args) => jobs::jobs(&common, &args),
-        Verb::Logs(args) => wait(&common, jobs::logs(&common, args)),
-        Verb::Attach(args) => wait(&common, leave(jobs::attach(&common, args))),
-        Verb::Wait(args) => wait(&common, leave(jobs::wait(&common, args))),
-        Verb::Kill(args) => wait(&common, jobs::kill(&common, args)),
-        Verb::Hold(args) => wait(&common, jobs::hold(&common, args)),
-        Verb::Resume(args) => wait(&common, jobs::resume(&common, args)),
-        Verb::Cancel(args) => wait(&common, jobs::cancel(&common, args)),
+        Verb::Logs(args) => run_verb(&common, jobs::logs(&common, args)),
+        Verb::Attach(args) => run_verb(&common, exit_with_status(jobs::attach(&common, args))),
+        Verb::Wait(args) => run_verb(&common, exit_with_status(jobs::wait(&common, args))),
+        Verb::Kill(args) => run_verb(&common, jobs::kill(&common, args)),
+        Verb::Hold(args) => run_verb(&common, jobs::hold(&common, args)),
+        Verb::Resume(args) => run_verb(&common, jobs::resume(&common, args)),
+        Verb::Cancel(args) => run_verb(&common, jobs::cancel(&common, args)),
         Verb::JobParent { record } => {
             start_logging(false, true);
-            hurry::go_as_usual();
-            rustix::process::setsid()
-                .map_err(|error| Failure::new(ExitCode::Failed, "cannot create a new session (setsid)", error))?;
-            ::jobs::parent::main(&record, run::tell_of_task)
+            priority::reset();
+            rustix::process::setsid().map_err(|error| {
+                Failure::new(ExitCode::Failed, "cannot create a new session (setsid)", error)
+            })?;
+            ::jobs::parent::main(&record, run::notify_task_changed)
         }
         Verb::Doctor(args) => doctor::doctor(&common, args.json),
-        Verb::Flows(args) => wait(&common, flows::flows(&common, args.json)),
+        Verb::Flows(args) => run_verb(&common, flows::flows(&common, args.json)),
         Verb::Top => top::top(&common),
         Verb::Dev(args) => dev::dev(&common, &args),
         Verb::Events(args) => show::events(&common, &args),
         Verb::Testload(args) => testload::testload(&args),
-        Verb::Token(verb) => wait(&common, cluster::token(&common, verb)),
-        Verb::Node(verb) => wait(&common, cluster::node(&common, verb)),
-        Verb::Ca(CaVerb::Show(args)) => wait(&common, authority::show(&common, args.json)),
-        Verb::Ca(CaVerb::Rotate(args)) => wait(&common, authority::rotate(&common, &args)),
-        Verb::Raft(RaftVerb::Status(args)) => wait(&common, cluster::raft_status(&common, args.json)),
+        Verb::Token(verb) => run_verb(&common, cluster::token(&common, verb)),
+        Verb::Node(verb) => run_verb(&common, cluster::node(&common, verb)),
+        Verb::Ca(CaVerb::Show(args)) => run_verb(&common, ca::show(&common, args.json)),
+        Verb::Ca(CaVerb::Rotate(args)) => run_verb(&common, ca::rotate(&common, &args)),
+        Verb::Raft(RaftVerb::Status(args)) => run_verb(&common, cluster::raft_status(&common, args.json)),
         Verb::Port(verb) => port::port(&common, verb),
         Verb::Relay { settings } => port::relay(&settings),
         Verb::PortWorker => ports::worker::main()
             .map_err(|error| Failure::new(ExitCode::Failed, "the relay's port worker failed", error)),
-        Verb::Warden(args) => keep(&args),
-        Verb::EndWaits { waits } => migration::back::timeouts::end_in_time(&waits)
-            .map_err(|error| Failure::new(ExitCode::Failed, "cannot enforce the timeouts of pending system calls", error)),
+        Verb::Warden(args) => run_warden(&args),
+        Verb::EndWaits { waits } => migration::back::timeouts::enforce_deadlines(&waits).map_err(|error| {
+            Failure::new(ExitCode::Failed, "cannot enforce the timeouts of pending system calls", error)
+        }),
         Verb::GuestCgroup => crate::service::hold_guest_cgroup().map_err(|error| {
             Failure::new(ExitCode::Failed, "cannot hold the control group for guests", error)
         }),
-        Verb::Trial => crate::trial::main(),
+        Verb::Trial => crate::self_test::main(),
         Verb::NodeInit { .. } | Verb::DevKeeper { .. } | Verb::JobProgram { .. } => Ok(()),
     }
 }
@@ -140,15 +142,19 @@ fn serve(common: &Common, args: AgentArgs) -> Result<(), Failure> {
         Failure::new(ExitCode::Failed, "the agent cannot close inherited descriptors", error)
     })?;
     start_logging(common.verbose, common.quiet);
-    hurry::go_first();
-    hardening::of_agent()
-        .map_err(|error| Failure::new(ExitCode::Failed, "the agent cannot protect its memory by becoming non-dumpable", error))?;
+    priority::raise();
+    hardening::harden_agent().map_err(|error| {
+        Failure::new(ExitCode::Failed, "the agent cannot protect its memory by becoming non-dumpable", error)
+    })?;
     let (listen, announce) = (args.listen, args.announce);
-    let known = node_file(common)?.map(|node| node.listen);
+    let saved_listen = node_file(common)?.map(|node| node.listen);
     // Check only a new address. The agent waits for its saved address to come up.
-    if let Some(listen) = listen.filter(|listen| known.is_some_and(|known| known != *listen)) {
+    if let Some(listen) =
+        listen.filter(|listen| saved_listen.is_some_and(|saved_listen| saved_listen != *listen))
+    {
         address::check_listen(listen, None).map_err(|error| {
-            Failure::from_error(ExitCode::Failed, "the agent cannot listen on this address", &error).next(error.next())
+            Failure::from_error(ExitCode::Failed, "the agent cannot listen on this address", &error)
+                .next(error.advice())
         })?;
     }
     let program = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/proc/self/exe"));
@@ -165,21 +171,21 @@ fn serve(common: &Common, args: AgentArgs) -> Result<(), Failure> {
             cpu_flags: args.without_cpu,
             guest_memory_bytes: args.guest_memory.map(|memory| memory.in_bytes(common)),
         },
-        balancing: agent::Balancing {
-            moves: !args.no_balance,
+        balancing: agent::BalancingOptions {
+            enabled: !args.no_balance,
             cores: args.cpus,
             speed: args.speed,
-            is_part: args.part,
+            shares_machine: args.part,
             owners: args.owner,
         },
-        versions: args.speak_version.map_or_else(Versions::default, Versions::announcing),
+        versions: args.speak_version.map_or_else(Versions::default, Versions::with_newest),
         program,
     };
     block_on(agent::serve(options))?.map_err(|error| {
         let next = match &error {
             AgentError::NoNode { .. } => "create a cluster with `homing init`, or join one with `homing join`",
-            AgentError::AlreadyServed { .. } => "use the running agent, or stop it first",
-            AgentError::Copy { .. } => agent::COPY_NEXT,
+            AgentError::AlreadyRunning { .. } => "use the running agent, or stop it first",
+            AgentError::ClonedDisk { .. } => agent::CLONE_FIX_HINT,
             AgentError::Listen { .. } => {
                 "check what is using the UDP port: homing doctor. If this machine's address has changed: homing agent --listen IP"
             }
@@ -190,7 +196,7 @@ fn serve(common: &Common, args: AgentArgs) -> Result<(), Failure> {
 }
 
 /// Runs as a warden, in a separate session and cgroup so that it survives whatever terminates its agent.
-fn keep(args: &WardenArgs) -> Result<(), Failure> {
+fn run_warden(args: &WardenArgs) -> Result<(), Failure> {
     let (side, settings) = args.settings();
     let what = match side {
         Side::Home { pid } => format!("the home warden of process {pid} failed"),
@@ -198,13 +204,13 @@ fn keep(args: &WardenArgs) -> Result<(), Failure> {
     };
     start_logging(false, true);
     rustix::process::setsid().map_err(|error| Failure::new(ExitCode::Failed, what.as_str(), error))?;
-    hardening::of_warden().map_err(|error| Failure::new(ExitCode::Failed, what.as_str(), error))?;
-    let _outliving = group::outlive_agent(settings.control.parent().unwrap_or(Path::new("/")));
+    hardening::harden_warden().map_err(|error| Failure::new(ExitCode::Failed, what.as_str(), error))?;
+    let _cgroup_guard = cgroup::leave_agent_cgroup(settings.control.parent().unwrap_or(Path::new("/")));
     wardens::run(side, settings).map_err(|why| Failure::new(ExitCode::Failed, what, why))
 }
 
 /// Runs a verb until it completes or `--timeout` expires.
-fn wait(common: &Common, verb: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+fn run_verb(common: &Common, verb: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     block_on(async {
         let Some(limit) = common.timeout else { return verb.await };
         tokio::time::timeout(limit, verb).await.unwrap_or_else(|_| {
@@ -216,7 +222,7 @@ fn wait(common: &Common, verb: impl Future<Output = Result<(), Failure>>) -> Res
 }
 
 /// Exits with a job's status, which `ExitCode` cannot represent.
-async fn leave(status: impl Future<Output = Result<u8, Failure>>) -> Result<(), Failure> {
+async fn exit_with_status(status: impl Future<Output = Result<u8, Failure>>) -> Result<(), Failure> {
     match status.await? {
         0 => Ok(()),
         status => process::exit(status.into()),
@@ -261,9 +267,10 @@ async fn connect(common: &Common) -> Result<Client, Failure> {
 
 /// Reads the node's configuration file. Returns `None` if this machine is not a node.
 fn node_file(common: &Common) -> Result<Option<NodeFile>, Failure> {
-    read_json(&common.dirs().node_file())
-        .map_err(|error| Failure::from_error(ExitCode::Failed, "cannot read this node's configuration", &error))
+    read_json(&common.dirs().node_file()).map_err(|error| {
+        Failure::from_error(ExitCode::Failed, "cannot read this node's configuration", &error)
+    })
 }
 
 /// Refresh interval of `--watch`.
-const WATCH: Duration = Duration::from_secs(1);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);

@@ -42,8 +42,8 @@ pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), 
 fn descendants(view: &View, tasks: &[(String, u32)]) -> Vec<u32> {
     let labels: HashSet<&String> = tasks.iter().map(|(label, _)| label).collect();
     let own = view.lineage.iter().filter(|lineage| lineage.process.home == view.node);
-    let of_job = own.filter(|lineage| lineage.job.as_ref().is_some_and(|job| labels.contains(job)));
-    let pids: HashSet<u32> = of_job.map(|lineage| lineage.process.pid).collect();
+    let in_job = own.filter(|lineage| lineage.job.as_ref().is_some_and(|job| labels.contains(job)));
+    let pids: HashSet<u32> = in_job.map(|lineage| lineage.process.pid).collect();
     let mut processes: Vec<_> = view
         .processes
         .iter()
@@ -56,7 +56,7 @@ fn descendants(view: &View, tasks: &[(String, u32)]) -> Vec<u32> {
 
 /// Returns whether a process is at the target, after waiting for any migration that the balancer has started.
 async fn is_at_target(client: &mut Client, pid: u32, args: &MoveArgs) -> Result<bool, Failure> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let view = show::view(client, false).await?;
         let target = if Target::parse(&args.to) == Target::Home { &view.node } else { &args.to };
@@ -65,25 +65,26 @@ async fn is_at_target(client: &mut Client, pid: u32, args: &MoveArgs) -> Result<
         else {
             return Ok(false);
         };
-        if process.state != ProcessState::Moving || args.dry_run || began.elapsed() > MOVING_MAX {
+        if process.state != ProcessState::Moving || args.dry_run || started.elapsed() > MIGRATION_WAIT_TIMEOUT
+        {
             return Ok(process.at == *target);
         }
         if args.no_wait {
             // The process is already migrating with another member of its family.
             return Ok(true);
         }
-        sleep(MOVING_POLL).await;
+        sleep(MIGRATION_POLL_INTERVAL).await;
     }
 }
 
 async fn has_ended(client: &mut Client, pid: u32) -> bool {
     let probe = Request::Move(MoveRequest { pid, to: Target::Home, dry_run: true, wait: true });
-    client.ask(&probe, |_, _| {}).await.is_err_and(|failure| failure.code == ExitCode::NotFound)
+    client.request(&probe, |_, _| {}).await.is_err_and(|failure| failure.code == ExitCode::NotFound)
 }
 
 /// One pass each for the main processes, their descendants, and the children that were started in the meantime.
 const PASSES: usize = 3;
 
-const MOVING_MAX: Duration = Duration::from_secs(60);
+const MIGRATION_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-const MOVING_POLL: Duration = Duration::from_millis(50);
+const MIGRATION_POLL_INTERVAL: Duration = Duration::from_millis(50);

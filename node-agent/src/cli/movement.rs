@@ -8,7 +8,7 @@ use tui::escape;
 use wardens::control::MoveReport;
 
 use super::args::{Common, MoveArgs, WhyArgs};
-use super::{connect, move_job, print, print_json, table, talk};
+use super::{connect, move_job, print, print_json, print_status, table};
 use crate::api::client::{Client, unexpected};
 use crate::api::{Gain, MoveRequest, Plan, Reason, Request, Response, Target, WhyReport};
 
@@ -35,37 +35,39 @@ pub(super) async fn migrate_one(
     let shows_progress = !common.quiet && std::io::stderr().is_terminal();
     let mut progress_shown = false;
     let request = Request::Move(request);
-    let answer = client.ask(&request, |round, bytes_sent| {
+    let response = client.request(&request, |round, bytes_sent| {
         if shows_progress {
             progress_shown = true;
             // There is no way to report a failure to write to standard error.
             let _ = write!(std::io::stderr(), "\rround {round}, {} sent \x1b[K", table::bytes(bytes_sent));
         }
     });
-    let answer = answer.await;
+    let response = response.await;
     if progress_shown {
         // Erase the progress line before printing the result.
         let _ = write!(std::io::stderr(), "\r\x1b[K");
     }
-    match answer? {
-        Response::Moved { from, report } => print(&moved(pid, &from, &report)),
+    match response? {
+        Response::Moved { from, report } => print(&format_move_report(pid, &from, &report)),
         Response::AlreadyThere { at } => {
-            talk(common, &format!("{pid} is at {at} already"));
+            print_status(common, &format!("{pid} is at {at} already"));
             Ok(())
         }
-        Response::Plan(plan) => print(&planned(pid, &plan)),
+        Response::Plan(plan) => print(&format_plan(pid, &plan)),
         Response::Started { from, to } => {
-            talk(common, &format!("{pid} is moving {from} -> {to}"));
+            print_status(common, &format!("{pid} is moving {from} -> {to}"));
             Ok(())
         }
         other => Err(unexpected(&other)),
     }
 }
 
-pub(super) async fn pin(common: &Common, pid: u32, stays: bool) -> Result<(), Failure> {
-    match connect(common).await?.ask(&Request::Pin { pid, stays }, |_, _| {}).await? {
-        Response::Pinned { at } if stays => talk(common, &format!("{pid} stays at {at}")),
-        Response::Pinned { at } => talk(common, &format!("{pid} is at {at} and is load-balanced again")),
+pub(super) async fn pin(common: &Common, pid: u32, pinned: bool) -> Result<(), Failure> {
+    match connect(common).await?.request(&Request::Pin { pid, pinned }, |_, _| {}).await? {
+        Response::Pinned { at } if pinned => print_status(common, &format!("{pid} stays at {at}")),
+        Response::Pinned { at } => {
+            print_status(common, &format!("{pid} is at {at} and is load-balanced again"))
+        }
         other => return Err(unexpected(&other)),
     }
     Ok(())
@@ -73,7 +75,7 @@ pub(super) async fn pin(common: &Common, pid: u32, stays: bool) -> Result<(), Fa
 
 pub(super) async fn why(common: &Common, args: &WhyArgs) -> Result<(), Failure> {
     let request = Request::Why { pid: args.pid, node: args.node.clone() };
-    match connect(common).await?.ask(&request, |_, _| {}).await? {
+    match connect(common).await?.request(&request, |_, _| {}).await? {
         Response::Why(report) if args.json => print_json(&serde_json::json!({
             "v": 1,
             "pid": report.pid,
@@ -86,16 +88,16 @@ pub(super) async fn why(common: &Common, args: &WhyArgs) -> Result<(), Failure> 
             "confined": report.confined,
             "refused_calls": report.refused_calls,
         })),
-        Response::Why(report) => print(&explained(&report)),
+        Response::Why(report) => print(&format_why_report(&report)),
         other => Err(unexpected(&other)),
     }
 }
 
 /// Formats the result of `homing why` for people to read.
-pub(super) fn explained(report: &WhyReport) -> String {
+pub(super) fn format_why_report(report: &WhyReport) -> String {
     let WhyReport { pid, command, home, at, .. } = report;
-    let place = if at == home { format!("is at home, {home}") } else { format!("of {home} is at {at}") };
-    let mut text = format!("{pid} {} {place}\n", escape::line(command));
+    let location = if at == home { format!("is at home, {home}") } else { format!("of {home} is at {at}") };
+    let mut text = format!("{pid} {} {location}\n", escape::line(command));
     for reason in &report.holds {
         text.push_str(&format!("  held: {}\n", reason_line(reason)));
     }
@@ -105,19 +107,19 @@ pub(super) fn explained(report: &WhyReport) -> String {
     let width = report.nodes.iter().map(|node| node.node.len()).max().unwrap_or(0);
     for node in &report.nodes {
         let can = if node.reasons.is_empty() && report.holds.is_empty() { "yes" } else { "no" };
-        let home_word = if &node.node == home { "  (home)" } else { "" };
+        let home_label = if &node.node == home { "  (home)" } else { "" };
         let can = if &node.node == home && node.reasons.is_empty() { "yes" } else { can };
         let gain = node.gain.map_or(String::new(), |Gain { saves_s, needed_s }| {
-            let what = if saves_s < 0.0 { "lose" } else { "save" };
-            format!("  migrating would {what} {:.1} s; the load balancer requires a saving of {needed_s:.1} s", saves_s.abs())
+            let direction = if saves_s < 0.0 { "lose" } else { "save" };
+            format!("  migrating would {direction} {:.1} s; the load balancer requires a saving of {needed_s:.1} s", saves_s.abs())
         });
-        text.push_str(&format!("  {:width$}  can: {can}{home_word}{gain}\n", node.node));
+        text.push_str(&format!("  {:width$}  can: {can}{home_label}{gain}\n", node.node));
         for reason in &node.reasons {
             text.push_str(&format!("  {:width$}    {}\n", "", reason_line(reason)));
         }
     }
-    if let Some(bounds) = &report.confined {
-        text.push_str(&format!("  confined away from home to {}\n", escape::line(bounds)));
+    if let Some(confinement) = &report.confined {
+        text.push_str(&format!("  confined away from home to {}\n", escape::line(confinement)));
     }
     for (call, count) in &report.refused_calls {
         text.push_str(&format!("  refused away from home: {call}, {}\n", table::count(*count, "time", "s")));
@@ -133,7 +135,7 @@ fn reason_line(reason: &Reason) -> String {
     }
 }
 
-fn moved(pid: u32, from: &str, report: &MoveReport) -> String {
+fn format_move_report(pid: u32, from: &str, report: &MoveReport) -> String {
     let (total, pause) = (Duration::from_micros(report.total_us), Duration::from_micros(report.pause_us));
     format!(
         "moved {pid} {from} -> {}  epoch {}  sent {} in {}  pause {}\n",
@@ -145,7 +147,7 @@ fn moved(pid: u32, from: &str, report: &MoveReport) -> String {
     )
 }
 
-fn planned(pid: u32, plan: &Plan) -> String {
+fn format_plan(pid: u32, plan: &Plan) -> String {
     let mut text = format!("would move {pid} {} -> {}", plan.from, plan.to);
     if let (Some(memory), Some(processes), Some(threads)) = (plan.memory_bytes, plan.processes, plan.threads)
     {
@@ -164,10 +166,10 @@ mod tests {
     use transport::Epoch;
 
     use super::*;
-    use crate::api::NodeAnswer;
+    use crate::api::NodeVerdict;
 
     #[test]
-    fn a_move_is_told_in_one_line() {
+    fn move_report_is_one_line() {
         let report = MoveReport {
             epoch: Epoch(1),
             at: "bravo".into(),
@@ -176,7 +178,7 @@ mod tests {
             pause_us: 12_000,
             ..MoveReport::default()
         };
-        let line = moved(71, "alpha", &report);
+        let line = format_move_report(71, "alpha", &report);
         assert_eq!(line, "moved 71 alpha -> bravo  epoch 1  sent 212 MiB in 1.9 s  pause 12 ms\n");
     }
 
@@ -192,8 +194,8 @@ mod tests {
             holds: vec![],
             pinned: true,
             nodes: vec![
-                NodeAnswer { node: "bravo".into(), reasons: vec![], gain: Some(gain) },
-                NodeAnswer {
+                NodeVerdict { node: "bravo".into(), reasons: vec![], gain: Some(gain) },
+                NodeVerdict {
                     node: "charlie".into(),
                     reasons: vec![reason("too little memory", "free some")],
                     gain: None,
@@ -203,7 +205,7 @@ mod tests {
             refused_calls: vec![("io_uring_setup".into(), 2)],
         };
         assert_eq!(
-            explained(&report),
+            format_why_report(&report),
             "71 sim is at home, alpha\n\x20 stays: it is pinned, or was moved by hand; fix: homing \
              unpin 71\n\x20 bravo    can: yes  migrating would lose 1.2 s; the load balancer requires \
              a saving of 0.6 s\n\x20 charlie  can: no\n\x20            too little memory; fix: free \
@@ -211,6 +213,6 @@ mod tests {
              home: io_uring_setup, 2 times\n"
         );
         report.holds = vec![reason("a shared map", "none")];
-        assert!(explained(&report).contains("bravo    can: no"));
+        assert!(format_why_report(&report).contains("bravo    can: no"));
     }
 }

@@ -41,7 +41,7 @@ pub(super) fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
 
 /// Prints a table. With `--watch`, it replaces the previous one on the screen.
 pub(super) fn print_table(common: &Common, is_watched: bool, table: &impl Printable) -> Result<(), Failure> {
-    if is_watched && colourful(common.color) {
+    if is_watched && use_colour(common.color) {
         // Move the cursor to the top left and clear the screen.
         print_bytes(b"\x1b[H\x1b[J")?;
     }
@@ -55,7 +55,7 @@ pub(super) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
 }
 
 /// Prints one line to standard error, unless `--quiet` is given.
-pub(super) fn talk(common: &Common, line: &str) {
+pub(super) fn print_status(common: &Common, line: &str) {
     if !common.quiet {
         // There is no way to report a failure to write to standard error.
         let _ = writeln!(std::io::stderr(), "{}", escape::line(line));
@@ -91,7 +91,7 @@ pub(super) fn confirm(question: &str) -> bool {
 }
 
 /// Returns whether to use colours on standard output.
-pub(super) fn colourful(color: Color) -> bool {
+pub(super) fn use_colour(color: Color) -> bool {
     let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     match color {
         Color::Always => true,
@@ -109,8 +109,8 @@ pub(super) fn start_logging(verbose: bool, quiet: bool) {
         (_, true) => "warn",
         _ => "info,quinn=warn",
     };
-    let asked = std::env::var("HOMING_LOG").ok().and_then(|text| text.parse::<Targets>().ok());
-    let filter = asked.or_else(|| level.parse().ok()).unwrap_or_default();
+    let env_filter = std::env::var("HOMING_LOG").ok().and_then(|text| text.parse::<Targets>().ok());
+    let filter = env_filter.or_else(|| level.parse().ok()).unwrap_or_default();
     let lines = tracing_subscriber::fmt::layer()
         .fmt_fields(EscapedFields)
         .with_writer(std::io::stderr)

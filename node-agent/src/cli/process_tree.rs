@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn children_follow_their_parents_and_a_cycle_hides_nobody() {
+    fn children_follow_their_parents_and_cycles_hide_no_process() {
         let parents =
             [(2, Some(9)), (3, None), (5, Some(2)), (6, Some(7)), (7, Some(6)), (8, Some(99)), (9, None)];
         let mut view = View::default();

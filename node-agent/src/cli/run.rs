@@ -19,20 +19,24 @@ use crate::api::{Request, Response};
 pub(super) async fn register(common: &Common, args: &RunArgs) -> Result<(), Failure> {
     let registered = async {
         let mut client = Client::connect(&common.agent_socket()).await?;
-        let (mark, unmanaged) = match client.ask(&Request::Register { alone: args.alone }, |_, _| {}).await? {
-            Response::Registered { mark, unmanaged } => (mark, unmanaged),
-            other => return Err(unexpected(&other)),
-        };
+        let (mark, unmanaged) =
+            match client.request(&Request::Register { alone: args.alone }, |_, _| {}).await? {
+                Response::Registered { mark, unmanaged } => (mark, unmanaged),
+                other => return Err(unexpected(&other)),
+            };
         if let Some(why) = unmanaged {
-            let failure =
-                Failure::new(ExitCode::Done, "the program starts, but its processes will not be load-balanced", why);
+            let failure = Failure::new(
+                ExitCode::Done,
+                "the program starts, but its processes will not be load-balanced",
+                why,
+            );
             warn(common, &failure.next("list the managed processes: homing ps"));
         }
         // Without the mark, descendants are still found through their parents.
         let _ = mark.apply();
         let Some(profile) = args.confine else { return Ok(()) };
-        match client.ask(&Request::Confine(profile), |_, _| {}).await? {
-            Response::Agreed => Ok(()),
+        match client.request(&Request::Confine(profile), |_, _| {}).await? {
+            Response::Ack => Ok(()),
             other => Err(unexpected(&other)),
         }
     };
@@ -40,8 +44,8 @@ pub(super) async fn register(common: &Common, args: &RunArgs) -> Result<(), Fail
 }
 
 /// Notifies the agent at `socket`, if there is one, that a task's state has changed.
-pub(super) async fn tell_of_task(socket: &Path, task: TaskId) {
-    let news = Request::Job(JobRequest::News { task });
-    let told = async { Client::connect(socket).await?.ask(&news, |_, _| {}).await };
-    let _ = told.await;
+pub(super) async fn notify_task_changed(socket: &Path, task: TaskId) {
+    let request = Request::Job(JobRequest::TaskChanged { task });
+    let notification = async { Client::connect(socket).await?.request(&request, |_, _| {}).await };
+    let _ = notification.await;
 }

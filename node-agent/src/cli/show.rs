@@ -11,19 +11,19 @@ use tui::model::{Confined, LoggedEvent, Node, ProcessState, View};
 use super::args::{Common, EventsArgs, PsArgs};
 use super::process_tree::{self, Row};
 use super::table::{self, Align, Column, Table};
-use super::{WATCH, colourful, connect, print, print_json, print_table, repeat, wait};
+use super::{WATCH_INTERVAL, connect, print, print_json, print_table, repeat, run_verb, use_colour};
 use crate::api::client::{Client, unexpected};
 use crate::api::{CAME_HOME, Request, Response};
 
 pub(super) fn ps(common: &Common, args: &PsArgs) -> Result<(), Failure> {
-    let once = || async {
+    let print_once = || async {
         let view = view(&mut connect(common).await?, args.all).await?;
         if args.json {
             return print_json(&view);
         }
-        print_table(common, args.watch, &processes(&view, colourful(common.color)))
+        print_table(common, args.watch, &processes(&view, use_colour(common.color)))
     };
-    if args.watch { repeat(common, WATCH, once) } else { wait(common, once()) }
+    if args.watch { repeat(common, WATCH_INTERVAL, print_once) } else { run_verb(common, print_once()) }
 }
 
 pub(super) async fn nodes(common: &Common, json: bool) -> Result<(), Failure> {
@@ -33,14 +33,14 @@ pub(super) async fn nodes(common: &Common, json: bool) -> Result<(), Failure> {
     }
     let mut table = Table::new(NODE_COLUMNS);
     view.nodes.iter().for_each(|node| table.row(node_row(node)));
-    print(&table.render(colourful(common.color)))
+    print(&table.render(use_colour(common.color)))
 }
 
 pub(super) fn events(common: &Common, args: &EventsArgs) -> Result<(), Failure> {
     let last = Cell::new(0);
-    let once = || async {
+    let print_once = || async {
         let mut client = connect(common).await?;
-        let response = client.ask(&Request::Events { after: last.get() }, |_, _| {}).await?;
+        let response = client.request(&Request::Events { after: last.get() }, |_, _| {}).await?;
         let Response::Events { events, next } = response else { return Err(unexpected(&response)) };
         last.set(next);
         // Fall back to UTC if the local offset cannot be determined.
@@ -50,31 +50,31 @@ pub(super) fn events(common: &Common, args: &EventsArgs) -> Result<(), Failure> 
         }
         Ok(())
     };
-    if args.follow { repeat(common, FOLLOW, once) } else { wait(common, once()) }
+    if args.follow { repeat(common, FOLLOW_INTERVAL, print_once) } else { run_verb(common, print_once()) }
 }
 
 /// Fetches the agent's view of the cluster.
 pub(super) async fn view(client: &mut Client, all: bool) -> Result<View, Failure> {
-    match client.ask(&Request::View { all }, |_, _| {}).await? {
+    match client.request(&Request::View { all }, |_, _| {}).await? {
         Response::View(view) => Ok(*view),
         other => Err(unexpected(&other)),
     }
 }
 
-fn processes(view: &View, colourful: bool) -> table::Rendered {
+fn processes(view: &View, colourful: bool) -> table::RenderedTable {
     let mut table = Table::new(PROCESS_COLUMNS);
     process_tree::rows(view).iter().for_each(|row| table.row(process_row(view, row)));
     table.render(colourful)
 }
 
 fn process_row(view: &View, &Row { process, lineage, depth }: &Row<'_>) -> Vec<String> {
-    let move_under_way = view.moves.iter().find(|moving| moving.process == process.id());
-    let at = match move_under_way {
+    let active_move = view.moves.iter().find(|moving| moving.process == process.id());
+    let at = match active_move {
         Some(moving) => format!(">{}", moving.to),
         None => process.at.clone(),
     };
     let pause = process.last_pause_us.map(|micros| table::duration(Duration::from_micros(micros)));
-    let last_move = match (move_under_way, pause) {
+    let last_move = match (active_move, pause) {
         (Some(moving), _) => Some(format!("round {}, {}", moving.round, table::bytes(moving.bytes_sent))),
         (None, Some(pause)) => {
             Some(format!("moved {}, last pause {pause}", table::count(process.moves, "time", "s")))
@@ -89,9 +89,9 @@ fn process_row(view: &View, &Row { process, lineage, depth }: &Row<'_>) -> Vec<S
     let last_event = view.events.iter().rfind(|event| event.process.as_ref() == Some(&process.id()));
     let returned = last_event.and_then(|event| Some(event.text[event.text.find(CAME_HOME)?..].to_owned()));
     let pinned = lineage.filter(|lineage| lineage.pinned).map(|_| "pinned".to_owned());
-    let hold = lineage.and_then(|lineage| Some(format!("cannot migrate: {}", lineage.hold.as_ref()?)));
+    let obstacle = lineage.and_then(|lineage| Some(format!("cannot migrate: {}", lineage.hold.as_ref()?)));
     let notes: Vec<String> =
-        last_move.into_iter().chain(returned).chain(confined).chain(pinned).chain(hold).collect();
+        last_move.into_iter().chain(returned).chain(confined).chain(pinned).chain(obstacle).collect();
     let indent = "  ".repeat(depth.min(DEPTH_SHOWN));
     let away = process.state != ProcessState::Home;
     vec![
@@ -100,7 +100,7 @@ fn process_row(view: &View, &Row { process, lineage, depth }: &Row<'_>) -> Vec<S
         process.user.clone(),
         process.home.clone(),
         at,
-        process.state.word().into(),
+        process.state.label().into(),
         process.cpu_percent.map_or("-".into(), |percent| format!("{percent:.0}")),
         process.threads.to_string(),
         process.rss_bytes.map_or("-".into(), table::bytes),
@@ -115,7 +115,7 @@ fn node_row(node: &Node) -> Vec<String> {
     let memory = node.mem_used_bytes.zip(node.mem_total_bytes);
     vec![
         node.name.clone(),
-        node.word().into(),
+        node.label().into(),
         node.cpu_percent.map_or("-".into(), |percent| format!("{percent:.0}%")),
         node.cpus.to_string(),
         memory
@@ -166,4 +166,4 @@ const COMMAND_CHARS: usize = 40;
 const DEPTH_SHOWN: usize = 8;
 
 /// Poll interval of `homing events -f`.
-const FOLLOW: Duration = Duration::from_millis(250);
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);

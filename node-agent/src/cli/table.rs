@@ -16,16 +16,16 @@ pub(super) struct Table {
 
 /// A table as text. Its cells are already escaped, and its only escape sequences are those of the column titles.
 #[derive(Debug, Default)]
-pub(super) struct Rendered(String);
+pub(super) struct RenderedTable(String);
 
-impl Rendered {
+impl RenderedTable {
     /// Prepends a heading line to the table.
-    pub(super) fn below(self, heading: &str) -> Rendered {
-        Rendered(format!("{}\n{}", escape::line(heading), self.0))
+    pub(super) fn with_heading(self, heading: &str) -> RenderedTable {
+        RenderedTable(format!("{}\n{}", escape::line(heading), self.0))
     }
 }
 
-impl Printable for Rendered {
+impl Printable for RenderedTable {
     fn escaped(&self) -> String {
         self.0.clone()
     }
@@ -54,7 +54,7 @@ impl Table {
     }
 
     /// Renders the table as text, with bold titles if `colourful`.
-    pub(super) fn render(&self, colourful: bool) -> Rendered {
+    pub(super) fn render(&self, colourful: bool) -> RenderedTable {
         let width = |index: usize| {
             let cells = self.rows.iter().map(|row| row[index].chars().count());
             cells.chain([self.columns[index].0.chars().count()]).max().unwrap_or(0)
@@ -67,7 +67,7 @@ impl Table {
             text.push_str(&self.line(row, &widths));
             text.push('\n');
         }
-        Rendered(text)
+        RenderedTable(text)
     }
 
     fn line(&self, cells: &[String], widths: &[usize]) -> String {
@@ -101,9 +101,9 @@ pub(super) fn clock(time: OffsetDateTime, offset: UtcOffset) -> String {
 }
 
 /// Formats a count, such as `1 process` or `2 processes`. `plural_suffix` is appended unless the count is 1.
-pub(super) fn count(number: impl Into<u64>, word: &str, ending: &str) -> String {
+pub(super) fn count(number: impl Into<u64>, noun: &str, plural_suffix: &str) -> String {
     let number = number.into();
-    format!("{number} {word}{}", if number == 1 { "" } else { ending })
+    format!("{number} {noun}{}", if number == 1 { "" } else { plural_suffix })
 }
 
 /// Formats a duration, such as `12 ms`, `1.9 s`, `2 m 03 s` or `1 h 05 m`.

@@ -10,28 +10,28 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use machine::exit::{ExitCode, Failure};
-use machine::proc::processor_time;
+use machine::proc::thread_cpu_time;
 use rustix::thread::set_name;
 
 use super::args::TestloadArgs;
 use super::{print, table};
-use crate::agent::TESTLOAD;
+use crate::agent::TESTLOAD_COMM;
 
 pub(super) fn testload(args: &TestloadArgs) -> Result<(), Failure> {
     // The process name lets `homing move` distinguish it from agents and wardens, which run the same binary.
-    let name = std::ffi::CString::new(TESTLOAD).unwrap_or_default();
+    let name = std::ffi::CString::new(TESTLOAD_COMM).unwrap_or_default();
     set_name(&name).map_err(|error| failed("cannot set its process name", error))?;
-    let mut memory = Memory::new(args.mem);
+    let mut memory = TestMemory::new(args.mem);
     let mut file = Scratch::new().map_err(|error| failed("cannot create its scratch file", error))?;
-    let (began, mut changed, mut read, mut written) = (Instant::now(), 0, 0, 0);
+    let (started, mut changed, mut read, mut written) = (Instant::now(), 0, 0, 0);
     // The kernel restarts a process's CPU time at each node, so count the work here.
-    let (slice, mut computed) = (time_of_slice(), Duration::ZERO);
+    let (slice, mut computed) = (measure_slice(), Duration::ZERO);
     loop {
-        let elapsed = began.elapsed();
+        let elapsed = started.elapsed();
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let due = |per_s: u64| per_s.saturating_mul(elapsed_ms) / 1000;
         while changed < due(args.dirty) {
-            memory.change_next().map_err(|page| memory.wrong(page))?;
+            memory.change_next().map_err(|page| memory.corruption_failure(page))?;
             changed += PAGE as u64;
         }
         while written < due(args.write) {
@@ -48,15 +48,17 @@ pub(super) fn testload(args: &TestloadArgs) -> Result<(), Failure> {
                 compute();
                 computed += slice;
             }
-            None => sleep(REST),
+            None => sleep(IDLE_SLEEP),
         }
-        memory.look_on().map_err(|page| memory.wrong(page))?;
+        memory.check_next_pages().map_err(|page| memory.corruption_failure(page))?;
     }
-    (0..memory.pages()).try_for_each(|page| memory.check(page)).map_err(|page| memory.wrong(page))?;
+    (0..memory.pages())
+        .try_for_each(|page| memory.check(page))
+        .map_err(|page| memory.corruption_failure(page))?;
     print(&format!(
         "work of {} in {}; changed {} of memory, read {}, wrote {}; all {} of memory verified\n",
         table::duration(computed),
-        table::duration(began.elapsed()),
+        table::duration(started.elapsed()),
         table::bytes(changed),
         table::bytes(read),
         table::bytes(written),
@@ -65,18 +67,18 @@ pub(super) fn testload(args: &TestloadArgs) -> Result<(), Failure> {
 }
 
 /// Test memory in which every word encodes its page number and how often that page was changed.
-struct Memory {
+struct TestMemory {
     words: Vec<u64>,
     changes: Vec<u32>,
     next_change: usize,
-    next_look: usize,
+    next_check: usize,
 }
 
-impl Memory {
-    fn new(bytes: u64) -> Memory {
+impl TestMemory {
+    fn new(bytes: u64) -> TestMemory {
         let pages = usize::try_from(bytes).unwrap_or(usize::MAX).div_ceil(PAGE);
-        let words = (0..pages).flat_map(|page| [word(page, 0); WORDS]).collect();
-        Memory { words, changes: vec![0; pages], next_change: 0, next_look: 0 }
+        let words = (0..pages).flat_map(|page| [pattern(page, 0); WORDS]).collect();
+        TestMemory { words, changes: vec![0; pages], next_change: 0, next_check: 0 }
     }
 
     fn pages(&self) -> usize {
@@ -88,9 +90,9 @@ impl Memory {
     /// # Errors
     /// The page number, if the page is corrupted.
     fn check(&self, page: usize) -> Result<(), usize> {
-        let right = word(page, self.changes[page]);
-        let is_right = self.words[page * WORDS..][..WORDS].iter().all(|word| *word == right);
-        if is_right { Ok(()) } else { Err(page) }
+        let expected = pattern(page, self.changes[page]);
+        let is_intact = self.words[page * WORDS..][..WORDS].iter().all(|word| *word == expected);
+        if is_intact { Ok(()) } else { Err(page) }
     }
 
     fn change_next(&mut self) -> Result<(), usize> {
@@ -100,27 +102,27 @@ impl Memory {
         }
         self.check(page)?;
         self.changes[page] = self.changes[page].wrapping_add(1);
-        self.words[page * WORDS..][..WORDS].fill(word(page, self.changes[page]));
+        self.words[page * WORDS..][..WORDS].fill(pattern(page, self.changes[page]));
         self.next_change = (page + 1) % self.pages();
         Ok(())
     }
 
     /// Verifies the next few pages.
-    fn look_on(&mut self) -> Result<(), usize> {
-        for _ in 0..self.pages().min(PAGES_A_LOOK) {
-            self.check(self.next_look)?;
-            self.next_look = (self.next_look + 1) % self.pages();
+    fn check_next_pages(&mut self) -> Result<(), usize> {
+        for _ in 0..self.pages().min(PAGES_PER_CHECK) {
+            self.check(self.next_check)?;
+            self.next_check = (self.next_check + 1) % self.pages();
         }
         Ok(())
     }
 
-    fn wrong(&self, page: usize) -> Failure {
+    fn corruption_failure(&self, page: usize) -> Failure {
         let why = format!("page {page} of {} does not contain the expected pattern", self.pages());
         Failure::new(ExitCode::Failed, "the memory of this testload is corrupted", why)
     }
 }
 
-fn word(page: usize, changes: u32) -> u64 {
+fn pattern(page: usize, changes: u32) -> u64 {
     (page as u64) << 32 ^ u64::from(changes).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
@@ -132,7 +134,7 @@ struct Scratch {
 
 impl Scratch {
     fn new() -> io::Result<Scratch> {
-        let path = std::env::temp_dir().join(format!("homing-{TESTLOAD}-{}", std::process::id()));
+        let path = std::env::temp_dir().join(format!("homing-{TESTLOAD_COMM}-{}", std::process::id()));
         let file = File::options().read(true).write(true).create_new(true).open(&path)?;
         std::fs::remove_file(&path)?;
         let scratch = Scratch { file, block: vec![1; BLOCK] };
@@ -150,14 +152,14 @@ impl Scratch {
 }
 
 /// Measures the CPU time that one call of [`compute`] takes on this machine.
-fn time_of_slice() -> Duration {
+fn measure_slice() -> Duration {
     let slice = |_| {
-        let before = processor_time();
+        let before = thread_cpu_time();
         compute();
-        processor_time().saturating_sub(before)
+        thread_cpu_time().saturating_sub(before)
     };
     // Use the median: other processes disturb some samples, and a migration invalidates one.
-    let mut slices: Vec<Duration> = (0..SLICES_TRIED).map(slice).collect();
+    let mut slices: Vec<Duration> = (0..CALIBRATION_SLICES).map(slice).collect();
     slices.sort_unstable();
     slices[slices.len() / 2].max(Duration::from_micros(1))
 }
@@ -177,7 +179,7 @@ fn failed(why: &str, error: impl std::fmt::Display) -> Failure {
 
 const PAGE: usize = 4096;
 const WORDS: usize = PAGE / size_of::<u64>();
-const PAGES_A_LOOK: usize = 16;
+const PAGES_PER_CHECK: usize = 16;
 
 /// Bytes that one call reads or writes.
 const BLOCK: usize = 64 << 10;
@@ -185,27 +187,27 @@ const BLOCK: usize = 64 << 10;
 /// Arithmetic steps between two reads of the clock.
 const STEPS: u64 = 500_000;
 
-const SLICES_TRIED: usize = 9;
+const CALIBRATION_SLICES: usize = 9;
 
 /// Sleep per iteration when no CPU load is requested.
-const REST: Duration = Duration::from_millis(5);
+const IDLE_SLEEP: Duration = Duration::from_millis(5);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn damaged_memory_is_noticed() {
-        let mut memory = Memory::new(10 * PAGE as u64);
+    fn corrupted_memory_is_detected() {
+        let mut memory = TestMemory::new(10 * PAGE as u64);
         for _ in 0..25 {
             memory.change_next().unwrap();
         }
         assert_eq!((memory.changes[0], memory.changes[9]), (3, 2));
-        memory.look_on().unwrap();
+        memory.check_next_pages().unwrap();
         memory.words[7 * WORDS + 3] ^= 1;
-        assert_eq!(memory.look_on(), Err(7));
+        assert_eq!(memory.check_next_pages(), Err(7));
         memory.words[7 * WORDS + 3] ^= 1;
         assert!((0..10).all(|page| memory.check(page).is_ok()));
-        Memory::new(0).look_on().unwrap();
+        TestMemory::new(0).check_next_pages().unwrap();
     }
 }

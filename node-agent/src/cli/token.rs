@@ -6,7 +6,7 @@ use std::path::Path;
 
 use machine::exit::{ExitCode, Failure};
 
-use super::cluster::TOKEN_NEXT;
+use super::cluster::TOKEN_HINT;
 
 /// Returns the token from the argument, from a file or from standard input.
 pub(super) fn read(given: Option<String>, file: Option<&Path>, what: &str) -> Result<String, Failure> {
@@ -31,10 +31,9 @@ pub(super) fn read(given: Option<String>, file: Option<&Path>, what: &str) -> Re
         .read_line(&mut line)
         .map_err(|error| Failure::new(ExitCode::Failed, what, format!("cannot read {from}: {error}")))?;
     // The input may be the whole printed `homing join` command, which ends with the token.
-    line.split_whitespace()
-        .last()
-        .map(str::to_owned)
-        .ok_or_else(|| Failure::new(ExitCode::Usage, what, format!("{from} contains no token")).next(TOKEN_NEXT))
+    line.split_whitespace().last().map(str::to_owned).ok_or_else(|| {
+        Failure::new(ExitCode::Usage, what, format!("{from} contains no token")).next(TOKEN_HINT)
+    })
 }
 
 /// Limit on the input line; any printed `homing join` command is shorter.

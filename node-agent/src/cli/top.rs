@@ -11,11 +11,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{interval, sleep, timeout};
 use tui::model::ProcessRef;
 use tui::terminal::Terminal;
-use tui::{App, Event, Request as Wish, Theme};
+use tui::{App, Event, Request as DashboardCommand, Theme};
 
 use super::args::{Color, Common};
-use super::flows::Meter;
-use super::movement::explained;
+use super::flows::FlowMeter;
+use super::movement::format_why_report;
 use super::show::view;
 use super::{block_on, connect};
 use crate::api::client::unexpected;
@@ -60,15 +60,15 @@ pub(super) fn show(
             .next("run it in a terminal, or use `homing ps` and `homing nodes`, which need none")
     };
     let terminal = Terminal::enter().map_err(|error| failed(&error))?;
-    let ask = |wish: Wish| {
+    let on_command = |command: DashboardCommand| {
         let (common, events, node) = (common.clone(), events.clone(), node.clone());
         std::thread::spawn(move || {
-            let result = fulfil(&common, &node, &wish).map_err(|failure| failure.to_string());
+            let result = execute(&common, &node, &command).map_err(|failure| failure.to_string());
             // The dashboard may have exited in the meantime.
-            let _ = events.send(Event::RequestDone(wish, result));
+            let _ = events.send(Event::RequestDone(command, result));
         });
     };
-    tui::run(terminal, App::new(theme, offset.whole_seconds()), &received, ask)
+    tui::run(terminal, App::new(theme, offset.whole_seconds()), &received, on_command)
         .map_err(|error| failed(&error))
 }
 
@@ -81,14 +81,14 @@ fn feed(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<E
                 () = feed_conversations(common, events) => {}
             }
         });
-        let mut seconds = interval(PERIOD);
+        let mut ticker = interval(VIEW_INTERVAL);
         let mut client = None;
         loop {
             tokio::select! {
-                _ = seconds.tick() => {}
+                _ = ticker.tick() => {}
                 () = &mut stop => return drop(events.send(Event::Stop)),
             }
-            let looked = timeout(ANSWER_MAX, async {
+            let fetched = timeout(VIEW_TIMEOUT, async {
                 let connected = match client.take() {
                     Some(connected) => connected,
                     None => connect(common).await?,
@@ -96,7 +96,7 @@ fn feed(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<E
                 let connected = client.insert(connected);
                 view(connected, false).await
             });
-            let event = match looked.await {
+            let event = match fetched.await {
                 Ok(Ok(view)) => Event::View(view),
                 Ok(Err(failure)) => Event::Disconnected(failure.to_string()),
                 Err(_) => Event::Disconnected("the agent does not reply".into()),
@@ -118,41 +118,47 @@ fn feed(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<E
 /// Sends the dashboard the flows between programs until it exits. Forwarded calls are omitted, since it shows them
 /// separately.
 async fn feed_conversations(common: &Common, events: &mpsc::Sender<Event>) {
-    let mut meter = Meter::default();
+    let mut meter = FlowMeter::default();
     loop {
         // Ignore errors: the view feed already reports an unresponsive agent.
-        let mut conversations = meter.look(common).await.unwrap_or_default();
+        let mut conversations = meter.sample(common).await.unwrap_or_default();
         conversations.retain(|conversation| conversation.by != "calls");
         if events.send(Event::Conversations(conversations)).is_err() {
             return;
         }
-        sleep(CONVERSATIONS_EVERY).await;
+        sleep(FLOWS_INTERVAL).await;
     }
 }
 
-fn fulfil(common: &Common, node: &str, wish: &Wish) -> Result<String, Failure> {
-    let own = |process: &ProcessRef| {
+fn execute(common: &Common, node: &str, command: &DashboardCommand) -> Result<String, Failure> {
+    let local_pid = |process: &ProcessRef| {
         if process.home == node {
             return Ok(process.pid);
         }
-        let (what, why) =
-            (format!("cannot execute the command: {wish}"), format!("its home is {}, but this node is {node}", process.home));
+        let (what, why) = (
+            format!("cannot execute the command: {command}"),
+            format!("its home is {}, but this node is {node}", process.home),
+        );
         Err(Failure::new(ExitCode::NotFound, what, why).next(format!("run `homing top` at {}", process.home)))
     };
-    let request = match wish {
-        Wish::Move { process, node } => move_request(own(process)?, Target::Node(node.clone())),
-        Wish::Home { process } => move_request(own(process)?, Target::Home),
-        Wish::Why { process } => Request::Why { pid: own(process)?, node: None },
-        Wish::Signal { process, signal } => return send_signal(own(process)?, signal.number(), wish),
-        Wish::Quit => return Ok(String::new()),
+    let request = match command {
+        DashboardCommand::Move { process, node } => {
+            move_request(local_pid(process)?, Target::Node(node.clone()))
+        }
+        DashboardCommand::Home { process } => move_request(local_pid(process)?, Target::Home),
+        DashboardCommand::Why { process } => Request::Why { pid: local_pid(process)?, node: None },
+        DashboardCommand::Signal { process, signal } => {
+            return send_signal(local_pid(process)?, signal.number(), command);
+        }
+        DashboardCommand::Quit => return Ok(String::new()),
     };
-    let asked = block_on(async { connect(common).await?.ask(&request, |_, _| {}).await })?;
-    match asked? {
+    let response = block_on(async { connect(common).await?.request(&request, |_, _| {}).await })?;
+    match response? {
         Response::Moved { from, report } => {
             Ok(format!("moved {from} -> {}, epoch {}", report.at, report.epoch))
         }
         Response::AlreadyThere { at } => Ok(format!("the process is at {at} already")),
-        Response::Why(report) => Ok(explained(&report)),
+        Response::Why(report) => Ok(format_why_report(&report)),
         other => Err(unexpected(&other)),
     }
 }
@@ -162,18 +168,20 @@ fn move_request(pid: u32, to: Target) -> Request {
 }
 
 /// Sends a signal to the PID at home, like any other sender, with the user's own permissions.
-fn send_signal(pid: u32, number: i32, wish: &Wish) -> Result<String, Failure> {
+fn send_signal(pid: u32, number: i32, command: &DashboardCommand) -> Result<String, Failure> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let signal = rustix::process::Signal::from_named_raw(number);
-    let failed = |why: &dyn std::fmt::Display| Failure::new(ExitCode::Failed, format!("cannot execute the command: {wish}"), why);
+    let failed = |why: &dyn std::fmt::Display| {
+        Failure::new(ExitCode::Failed, format!("cannot execute the command: {command}"), why)
+    };
     let (Some(pid), Some(signal)) = (pid, signal) else { return Err(failed(&"there is no such process")) };
     kill_process(pid, signal).map_err(|error| failed(&error))?;
-    Ok(format!("done: {wish}"))
+    Ok(format!("done: {command}"))
 }
 
-const PERIOD: Duration = Duration::from_secs(1);
+const VIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Refresh interval of the flows. Each refresh makes the homes read their programs' descriptors.
-const CONVERSATIONS_EVERY: Duration = Duration::from_secs(5);
+const FLOWS_INTERVAL: Duration = Duration::from_secs(5);
 
-const ANSWER_MAX: Duration = Duration::from_secs(3);
+const VIEW_TIMEOUT: Duration = Duration::from_secs(3);

@@ -13,11 +13,16 @@ pub(super) use amounts::{Memory, duration, size};
 /// Parses an address at which other nodes can reach this machine. The UDP port defaults to the agent's.
 pub(super) fn listen(text: &str) -> Result<SocketAddr, String> {
     let addr = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, config::AGENT_PORT).into()));
-    let addr: SocketAddr = addr
-        .map_err(|_| format!("`{text}` is not a valid address; use a form such as 10.0.0.1, 10.0.0.1:7749 or [fd00::1]:7749"))?;
+    let addr: SocketAddr = addr.map_err(|_| {
+        format!(
+            "`{text}` is not a valid address; use a form such as 10.0.0.1, 10.0.0.1:7749 or [fd00::1]:7749"
+        )
+    })?;
     if addr.ip().is_unspecified() || addr.port() == 0 {
-        return Err(format!("other nodes cannot reach `{text}`; give a specific address of this machine and a non-zero \
-         UDP port"));
+        return Err(format!(
+            "other nodes cannot reach `{text}`; give a specific address of this machine and a non-zero \
+         UDP port"
+        ));
     }
     Ok(addr)
 }
@@ -26,18 +31,19 @@ pub(super) fn listen(text: &str) -> Result<SocketAddr, String> {
 pub(super) fn node(text: &str) -> Result<String, String> {
     let is_host = text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
     // Pass anything else through: the agent, which knows the nodes, reports the error.
-    Ok(if is_host { config::host_as_node(text) } else { text.to_owned() })
+    Ok(if is_host { config::node_name_from_host(text) } else { text.to_owned() })
 }
 
 /// Like [`node`], but rejects anything that is not a valid node name.
-pub(super) fn known_node(text: &str) -> Result<String, String> {
-    config::node_name(&node(text)?)
+pub(super) fn valid_node(text: &str) -> Result<String, String> {
+    config::parse_node_name(&node(text)?)
 }
 
 /// Parses a positive number, with or without decimals.
 pub(super) fn amount(text: &str) -> Result<f64, String> {
-    let parsed = text.parse::<f64>().ok().filter(|amount| (AMOUNT.0..=AMOUNT.1).contains(amount));
-    parsed.ok_or_else(|| format!("`{text}` is not a number between {} and {}", AMOUNT.0, AMOUNT.1))
+    let parsed = text.parse::<f64>().ok().filter(|amount| (AMOUNT_RANGE.0..=AMOUNT_RANGE.1).contains(amount));
+    parsed
+        .ok_or_else(|| format!("`{text}` is not a number between {} and {}", AMOUNT_RANGE.0, AMOUNT_RANGE.1))
 }
 
 /// Parses a job number or name.
@@ -61,14 +67,14 @@ pub(super) fn user(text: &str) -> Result<u32, String> {
 }
 
 /// Valid range for a CPU count or a CPU speed.
-const AMOUNT: (f64, f64) = (0.01, 10_000.0);
+const AMOUNT_RANGE: (f64, f64) = (0.01, 10_000.0);
 
 /// Parses an x86-64 microarchitecture level, such as `x86-64-v3` or `v3`.
 pub(super) fn level(text: &str) -> Result<Level, String> {
-    let is_it =
+    let has_name =
         |level: &Level| level.name().strip_prefix("x86-64-") == Some(text.trim_start_matches("x86-64-"));
     let names = Level::ALL.map(Level::name).join(" and ");
-    Level::ALL.into_iter().find(is_it).ok_or_else(|| format!("the supported levels are {names}"))
+    Level::ALL.into_iter().find(has_name).ok_or_else(|| format!("the supported levels are {names}"))
 }
 
 #[cfg(test)]
@@ -90,11 +96,11 @@ mod tests {
     }
 
     #[test]
-    fn nodes_have_host_names() {
+    fn host_names_are_converted_to_node_names() {
         for (text, name) in [("bravo", "bravo"), ("bravo.lab.example", "bravo"), ("home", "home"), ("", "")] {
             assert_eq!(node(text).as_deref(), Ok(name));
         }
-        assert!(known_node("a b").is_err() && known_node("home").is_err());
+        assert!(valid_node("a b").is_err() && valid_node("home").is_err());
     }
 
     #[test]
@@ -105,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_can_be_reached() {
+    fn listen_address_must_be_specific() {
         assert_eq!(listen("10.0.0.1"), Ok(([10, 0, 0, 1], 7749).into()));
         assert_eq!(listen("[::1]:9").map(|addr| addr.port()), Ok(9));
         for bad in ["", "alpha", "0.0.0.0", "10.0.0.1:0", "10.0.0.1:x"] {

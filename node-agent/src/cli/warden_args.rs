@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use machine::config::{self, Ports};
+use machine::config::{self, UdpPortRange};
 use transport::NodeId;
 use wardens::{Settings, Side};
 
@@ -52,7 +52,7 @@ pub struct WardenCommon {
     pub ip: IpAddr,
     /// UDP port range that the warden may use
     #[arg(long, value_name = "A-B", default_value = config::WARDEN_PORTS)]
-    pub ports: Ports,
+    pub ports: UdpPortRange,
     /// This node's name
     #[arg(long)]
     pub node_name: String,
@@ -106,7 +106,7 @@ mod tests {
     use crate::cli::args::{Cli, Verb};
 
     #[test]
-    fn a_warden_is_told_where_it_lives() {
+    fn home_warden_arguments_are_parsed() {
         let id = "ab".repeat(32);
         let line = format!(
             "homing warden home --pid 7 --control /r/wardens/7.sock --ip 10.0.0.1 --ports 1-2 --node-name a --node-id {id}"

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use machine::config::Dirs;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::places::Places;
+use super::paths::DevPaths;
 
 /// Returns the command line of a node's agent. Uid 0 may migrate and use ports, since all nodes are on this machine.
 /// With load balancing, `cpus` is the node's share of the machine's CPUs.
@@ -19,14 +19,14 @@ pub(super) fn arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> Vec<St
     let [run, state, socket] =
         [&dirs.run, &dirs.state, socket].map(|path| path.to_string_lossy().into_owned());
     let flags = ["agent", "--allow-root", "--run-dir", &run, "--state-dir", &state, "--socket", &socket];
-    let load = match cpus {
+    let balance_flags = match cpus {
         Some(cpus) => {
             let cpus = cpus.to_string();
             ["--part", "--speed", "1", "--cpus", &cpus].map(str::to_owned).to_vec()
         }
         None => vec!["--no-balance".to_owned()],
     };
-    flags.into_iter().chain(["--port-users", "people,root"]).map(str::to_owned).chain(load).collect()
+    flags.into_iter().chain(["--port-users", "people,root"]).map(str::to_owned).chain(balance_flags).collect()
 }
 
 /// The agent of the first node, which runs in this machine's own namespaces.
@@ -44,12 +44,12 @@ impl FirstAgent {
     /// If the program cannot be executed or its log cannot be opened.
     pub(super) fn start(
         program: &Path,
-        places: &Places,
+        paths: &DevPaths,
         name: &str,
         cpus: Option<f64>,
     ) -> io::Result<FirstAgent> {
-        let arguments = arguments(&places.node(name), places.socket(), cpus);
-        let log = places.agent_log(name);
+        let arguments = arguments(&paths.node(name), paths.socket(), cpus);
+        let log = paths.agent_log(name);
         let output = File::options().create(true).append(true).open(&log)?;
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(output);
@@ -57,7 +57,7 @@ impl FirstAgent {
     }
 
     /// Returns the agent's exit status if it has exited. The status is returned only once.
-    pub(super) fn ended(&mut self) -> Option<ExitStatus> {
+    pub(super) fn take_exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().ok().flatten()?;
         self.child = None;
         Some(status)
@@ -65,7 +65,7 @@ impl FirstAgent {
 
     /// Returns the last non-empty line of the agent's log.
     #[must_use]
-    pub(super) fn last_words(&self) -> String {
+    pub(super) fn last_log_line(&self) -> String {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let last = log.lines().rev().find(|line| !line.trim().is_empty());
         last.unwrap_or("its log is empty").trim().to_owned()
@@ -79,7 +79,7 @@ impl Drop for FirstAgent {
             // The agent may have exited already.
             let _ = kill_process(pid, Signal::TERM);
         }
-        let deadline = Instant::now() + STOP_PATIENCE;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         while matches!(child.try_wait(), Ok(None)) {
             if Instant::now() > deadline {
                 // An error means that the agent has just exited.
@@ -92,5 +92,5 @@ impl Drop for FirstAgent {
     }
 }
 
-const STOP_PATIENCE: Duration = Duration::from_secs(3);
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -12,14 +12,14 @@ use cluster::{State, member};
 use machine::config::{AGENT_PORT, ConfigError, NodeFile, write_json};
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
-use transport::identity::{Authority, IdentityError, NodeIdentity};
+use transport::identity::{CertificateAuthority, IdentityError, NodeIdentity};
 use tui::model::NodeState;
 
 use super::agents::{self, FirstAgent};
+use super::cleanup;
 use super::node::{Node, NodeError};
-use super::places::{Places, node_name};
-use super::remains;
-use super::spec::{CommandSpec, NodeSpec, Walls};
+use super::paths::{DevPaths, node_name};
+use super::spec::{CommandSpec, Isolation, NodeSpec};
 use super::switch::{Switch, SwitchError};
 use super::uplink::{Uplink, UplinkError};
 use crate::api::client::Client;
@@ -36,7 +36,7 @@ pub struct Cluster {
     others: Vec<(String, Node)>,
     _uplink: Uplink,
     _switch: Switch,
-    files: Files,
+    files: FilesGuard,
     _lock: File,
 }
 
@@ -46,34 +46,39 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError`]. Everything that was created is removed again.
-    pub fn start(program: &Path, places: &Places, count: u8, balance: bool) -> Result<Cluster, ClusterError> {
-        let cpus = balance.then(|| processors() / f64::from(count.max(1)));
-        let lock = lock(places.run())?;
-        remains::sweep(places).map_err(|source| ClusterError::Sweep { root: places.root(), source })?;
-        let files = Files(places.clone());
-        make_dir(&places.root())?;
+    pub fn start(
+        program: &Path,
+        paths: &DevPaths,
+        count: u8,
+        balance: bool,
+    ) -> Result<Cluster, ClusterError> {
+        let cpus = balance.then(|| cpu_count() / f64::from(count.max(1)));
+        let lock = lock(paths.run())?;
+        cleanup::sweep(paths).map_err(|source| ClusterError::Sweep { root: paths.root(), source })?;
+        let files = FilesGuard(paths.clone());
+        make_dir(&paths.root())?;
         // This fails harmlessly if an earlier agent on this machine left its own ports directory there.
-        let _ = std::os::unix::fs::symlink(places.node(&node_name(1)).ports(), places.ports());
+        let _ = std::os::unix::fs::symlink(paths.node(&node_name(1)).ports(), paths.ports());
         let switch = Switch::new()?;
         let uplink = Uplink::new(&switch)?;
         let numbers: Vec<u8> = (1..=count).collect();
-        numbers.iter().try_for_each(|&number| make_node_dir(places, &node_name(number)))?;
-        write_states(places, &uplink, &numbers)?;
+        numbers.iter().try_for_each(|&number| make_node_dir(paths, &node_name(number)))?;
+        write_states(paths, &uplink, &numbers)?;
         let start = |number: u8| {
             let name = node_name(number);
             let command = CommandSpec {
                 args: std::iter::once(program.to_string_lossy().into_owned())
-                    .chain(agents::arguments(&places.node(&name), &places.node(&name).agent_socket(), cpus))
+                    .chain(agents::arguments(&paths.node(&name), &paths.node(&name).agent_socket(), cpus))
                     .collect(),
                 env: vec![(ports::registrar::NO_MOUNTS_VARIABLE.into(), "1".into())],
-                log: places.agent_log(&name),
+                log: paths.agent_log(&name),
             };
             let spec = NodeSpec {
                 name: name.clone(),
-                walls: Walls::Namespaces { clock_ahead_s: 0 },
+                walls: Isolation::Namespaces { clock_ahead_s: 0 },
                 address: uplink.address(number),
                 root: None,
-                binds: own_run_dir(places, &name)?,
+                binds: own_run_dir(paths, &name)?,
                 files: Vec::new(),
                 name_port: None,
                 command: Some(command),
@@ -89,7 +94,7 @@ impl Cluster {
             let nodes = starts.into_iter().map(|start| start.join().expect("starting a node does not panic"));
             nodes.collect::<Result<Vec<_>, _>>()
         })?;
-        let first = FirstAgent::start(program, places, &node_name(1), cpus).map_err(ClusterError::Agent)?;
+        let first = FirstAgent::start(program, paths, &node_name(1), cpus).map_err(ClusterError::Agent)?;
         Ok(Cluster { first, others, _uplink: uplink, _switch: switch, files, _lock: lock })
     }
 
@@ -97,18 +102,18 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::AgentExited`] or [`ClusterError::Timeout`].
-    pub async fn ready(&mut self) -> Result<(), ClusterError> {
-        let deadline = Instant::now() + READY_MAX;
+    pub async fn wait_until_ready(&mut self) -> Result<(), ClusterError> {
+        let deadline = Instant::now() + READY_TIMEOUT;
         loop {
-            if self.first.ended().is_some() {
-                return Err(ClusterError::AgentEnded { said: self.first.last_words() });
+            if self.first.take_exit_status().is_some() {
+                return Err(ClusterError::AgentExited { last_log_line: self.first.last_log_line() });
             }
             let up = self.connected_nodes().await;
             if up > self.others.len() {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                return Err(ClusterError::Late { up, count: self.others.len() + 1 });
+                return Err(ClusterError::Timeout { up, count: self.others.len() + 1 });
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -117,34 +122,34 @@ impl Cluster {
     /// Counts the nodes that are connected to all others. Two agents that dial each other at the same time keep only one of
     /// the connections, so the view of one end is not enough.
     async fn connected_nodes(&self) -> usize {
-        let places = &self.files.0;
-        let others = self.others.iter().map(|(name, _)| places.node(name).agent_socket());
+        let paths = &self.files.0;
+        let others = self.others.iter().map(|(name, _)| paths.node(name).agent_socket());
         let mut connected = 0;
-        for socket in others.chain([places.socket().to_owned()]) {
+        for socket in others.chain([paths.socket().to_owned()]) {
             connected += usize::from(nodes_up(&socket).await.len() > self.others.len());
         }
         connected
     }
 
     /// Returns a message for each agent that has exited since the last call.
-    pub fn ended_agents(&mut self) -> Vec<String> {
-        let first = self.first.ended().map(|status| ended(&node_name(1), status));
+    pub fn exited_agents(&mut self) -> Vec<String> {
+        let first = self.first.take_exit_status().map(|status| exit_message(&node_name(1), status));
         let others = self.others.iter().filter_map(|(name, node)| {
-            node.command_ended(Duration::ZERO).map(|code| ended(name, format_args!("code {code}")))
+            node.wait_for_command(Duration::ZERO).map(|code| exit_message(name, format_args!("code {code}")))
         });
         first.into_iter().chain(others).collect()
     }
 
     /// Terminates the wardens of the first node, even if their families are away. Wardens of processes that are home
     /// exit on their own.
-    pub fn end_wardens(&self) {
-        remains::end_wardens(&self.files.0.node(&node_name(1)).wardens(), WARDEN_PATIENCE);
+    pub fn stop_wardens(&self) {
+        cleanup::stop_wardens(&self.files.0.node(&node_name(1)).wardens(), WARDEN_EXIT_GRACE);
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.end_wardens();
+        self.stop_wardens();
         let others = std::mem::take(&mut self.others);
         thread::scope(|scope| {
             for node in others {
@@ -156,11 +161,11 @@ impl Drop for Cluster {
 
 /// Guard that removes the cluster's files when it is dropped.
 #[derive(Debug)]
-struct Files(Places);
+struct FilesGuard(DevPaths);
 
-impl Drop for Files {
+impl Drop for FilesGuard {
     fn drop(&mut self) {
-        if let Err(error) = remains::remove(&self.0) {
+        if let Err(error) = cleanup::remove(&self.0) {
             tracing::warn!(%error, "cannot remove {}; the next `homing dev` will try again", self.0.root().display());
         }
     }
@@ -181,7 +186,7 @@ pub enum ClusterError {
     #[error("cannot write the state of a node")]
     State(#[from] ConfigError),
     #[error("cannot write the initial Raft log")]
-    Log(#[from] member::PartError),
+    Log(#[from] member::ParticipantError),
     #[error("cannot create the nodes' network")]
     Switch(#[from] SwitchError),
     #[error("cannot connect this machine to the nodes' network")]
@@ -190,14 +195,14 @@ pub enum ClusterError {
     Node { name: String, source: Box<NodeError> },
     #[error("cannot start the agent of n1")]
     Agent(#[source] io::Error),
-    #[error("the agent of n1 has exited: {said}")]
-    AgentEnded { said: String },
-    #[error("only {up} of {count} nodes were connected to all others after {} s", READY_MAX.as_secs())]
-    Late { up: usize, count: usize },
+    #[error("the agent of n1 has exited: {last_log_line}")]
+    AgentExited { last_log_line: String },
+    #[error("only {up} of {count} nodes were connected to all others after {} s", READY_TIMEOUT.as_secs())]
+    Timeout { up: usize, count: usize },
 }
 
 /// Returns the number of CPUs of this machine.
-fn processors() -> f64 {
+fn cpu_count() -> f64 {
     let count = thread::available_parallelism().map_or(1, std::num::NonZero::get);
     f64::from(u32::try_from(count).unwrap_or(u32::MAX))
 }
@@ -215,13 +220,13 @@ fn lock(run: &Path) -> Result<File, ClusterError> {
 }
 
 /// Writes each node's certificate, its name and the other nodes' addresses.
-fn write_states(places: &Places, uplink: &Uplink, numbers: &[u8]) -> Result<(), ClusterError> {
+fn write_states(paths: &DevPaths, uplink: &Uplink, numbers: &[u8]) -> Result<(), ClusterError> {
     let now = SystemTime::now();
-    let authority = Authority::create(CLUSTER, now)?;
+    let ca = CertificateAuthority::create(CLUSTER, now)?;
     let nodes = numbers.iter().map(|&number| {
         let name = node_name(number);
         let listen = (uplink.address(number).ip, AGENT_PORT).into();
-        authority.issue(&name, now).map(|identity| {
+        ca.issue(&name, now).map(|identity| {
             (
                 identity,
                 NodeFile {
@@ -237,22 +242,22 @@ fn write_states(places: &Places, uplink: &Uplink, numbers: &[u8]) -> Result<(), 
     });
     let nodes: Vec<(NodeIdentity, NodeFile)> = nodes.collect::<Result<_, _>>()?;
     let role = |file: &NodeFile| if file.server { Role::Server } else { Role::Node };
-    let agreed = nodes.iter().map(|(identity, file)| {
+    let initial_state = nodes.iter().map(|(identity, file)| {
         let (name, addr, role) = (file.name.clone(), Some(file.listen), role(file));
         let node = membership::Node { name, addr, role };
         (identity.id(), node)
     });
-    let agreed = State::founded(agreed.collect(), Vec::new());
+    let initial_state = State::bootstrap(initial_state.collect(), Vec::new());
     for (identity, node) in &nodes {
-        let dirs = places.node(&node.name);
-        dirs.make_state()?;
+        let dirs = paths.node(&node.name);
+        dirs.create_state_dirs()?;
         if node.server {
-            member::found(&dirs.cluster_log(), identity.id(), &agreed)?;
+            member::bootstrap_log(&dirs.cluster_log(), identity.id(), &initial_state)?;
         }
         identity.save(&dirs.identity())?;
         let mut members = Members::default();
         for (other, file) in nodes.iter().filter(|(other, _)| other.id() != identity.id()) {
-            members.learn(Member { id: other.id(), name: file.name.clone(), addr: file.listen });
+            members.upsert(Member { id: other.id(), name: file.name.clone(), addr: file.listen });
         }
         members.save(&dirs.members_file())?;
         write_json(&dirs.node_file(), node)?;
@@ -264,7 +269,7 @@ fn write_states(places: &Places, uplink: &Uplink, numbers: &[u8]) -> Result<(), 
 /// not reply yet.
 async fn nodes_up(socket: &Path) -> Vec<String> {
     let Ok(mut client) = Client::connect(socket).await else { return Vec::new() };
-    let Ok(Response::View(view)) = client.ask(&Request::View { all: false }, |_, _| {}).await else {
+    let Ok(Response::View(view)) = client.request(&Request::View { all: false }, |_, _| {}).await else {
         return Vec::new();
     };
     view.nodes.iter().filter(|node| node.state == NodeState::Ok).map(|node| node.name.clone()).collect()
@@ -272,21 +277,21 @@ async fn nodes_up(socket: &Path) -> Vec<String> {
 
 /// Creates the directory of a node. Every user must be able to traverse it to reach the ports, so the log gets a
 /// stricter mode.
-fn make_node_dir(places: &Places, name: &str) -> Result<(), ClusterError> {
-    make_dir(&places.root().join(name))?;
-    let log = places.agent_log(name);
+fn make_node_dir(paths: &DevPaths, name: &str) -> Result<(), ClusterError> {
+    make_dir(&paths.root().join(name))?;
+    let log = paths.agent_log(name);
     let made = File::options().create(true).append(true).mode(0o600).open(&log);
     made.map(drop).map_err(|source| ClusterError::Directory { path: log, source })
 }
 
 /// Returns the binds that put a node's run directory at the usual path, so that programs there find that node's agent and
 /// ports. The directories of all nodes stay visible below it.
-fn own_run_dir(places: &Places, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, ClusterError> {
-    let run = places.node(name).run;
-    let nodes = Places::new(&run, places.socket()).root();
+fn own_run_dir(paths: &DevPaths, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, ClusterError> {
+    let run = paths.node(name).run;
+    let nodes = DevPaths::new(&run, paths.socket()).root();
     make_dir(&run)?;
     make_dir(&nodes)?;
-    Ok(vec![(places.root(), nodes), (run, places.run().to_owned())])
+    Ok(vec![(paths.root(), nodes), (run, paths.run().to_owned())])
 }
 
 /// Creates a directory that every user can enter, regardless of the umask. An existing one keeps its mode.
@@ -299,11 +304,11 @@ fn make_dir(path: &Path) -> Result<(), ClusterError> {
     made.map_err(|source| ClusterError::Directory { path: path.to_owned(), source })
 }
 
-fn ended(name: &str, how: impl std::fmt::Display) -> String {
-    format!("the agent of {name} has ended ({how}); migrated programs are not affected")
+fn exit_message(name: &str, status: impl std::fmt::Display) -> String {
+    format!("the agent of {name} has ended ({status}); migrated programs are not affected")
 }
 
 const CLUSTER: &str = "dev";
-const READY_MAX: Duration = Duration::from_secs(20);
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-const WARDEN_PATIENCE: Duration = Duration::from_millis(500);
+const WARDEN_EXIT_GRACE: Duration = Duration::from_millis(500);

@@ -13,7 +13,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
-use machine::exit::{ExitCode, chain};
+use machine::exit::{ExitCode, error_chain};
 use machine::interface::{self, InterfaceError};
 use migration::sys::namespaces::{self, Flags, NamespaceError};
 use thiserror::Error;
@@ -23,7 +23,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::root::{self, RootError};
-use super::spec::{CommandSpec, NODE_INTERFACE, NodeSpec, Report, Walls};
+use super::spec::{CommandSpec, Isolation, NODE_INTERFACE, NodeSpec, Report};
 
 /// Runs the verb with `spec` as its argument. Errors are sent to the parent process as [`Report::Failed`].
 ///
@@ -32,8 +32,8 @@ use super::spec::{CommandSpec, NODE_INTERFACE, NodeSpec, Report, Walls};
 pub fn main(spec: &str) -> ExitCode {
     let result = match serde_json::from_str::<NodeSpec>(spec) {
         Ok(spec) => match spec.walls {
-            Walls::Namespaces { clock_ahead_s } => hold(&spec, clock_ahead_s),
-            Walls::Container => {
+            Isolation::Namespaces { clock_ahead_s } => run_holder(&spec, clock_ahead_s),
+            Isolation::Container => {
                 report(&Report::Created { init: std::process::id() });
                 Ok(init(&spec))
             }
@@ -44,17 +44,17 @@ pub fn main(spec: &str) -> ExitCode {
 }
 
 /// Runs the holder, which creates the namespaces and waits for the init in them.
-fn hold(spec: &NodeSpec, clock_ahead_s: i64) -> Result<ExitCode, InitError> {
-    let walls = Flags::NET | Flags::MOUNT | Flags::UTS | Flags::IPC | Flags::PID | Flags::TIME;
-    namespaces::unshare(walls)?;
+fn run_holder(spec: &NodeSpec, clock_ahead_s: i64) -> Result<ExitCode, InitError> {
+    let flags = Flags::NET | Flags::MOUNT | Flags::UTS | Flags::IPC | Flags::PID | Flags::TIME;
+    namespaces::unshare(flags)?;
     namespaces::set_clock_offsets(clock_ahead_s, clock_ahead_s)?;
     let child = namespaces::fork_child(|| {
         let code = namespaces::die_with_parent().map_or_else(|error| fail(&error.into()), |()| init(spec));
         code as i32
     })?;
     report(&Report::Created { init: child.get() });
-    let ended = namespaces::wait_child(child)?;
-    Ok(if ended.success() { ExitCode::Done } else { ExitCode::Failed })
+    let status = namespaces::wait_child(child)?;
+    Ok(if status.success() { ExitCode::Done } else { ExitCode::Failed })
 }
 
 /// Runs PID 1, which sets up the node and then serves until the process that started the node is gone.
@@ -64,7 +64,7 @@ fn init(spec: &NodeSpec) -> ExitCode {
     }
     let served = build(spec).and_then(|()| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.map_err(InitError::Loop)?.block_on(serve(spec))
+        runtime.map_err(InitError::EventLoop)?.block_on(serve(spec))
     });
     match served {
         Ok(()) => ExitCode::Done,
@@ -78,7 +78,7 @@ fn wait_for_link() -> bool {
 }
 
 fn build(spec: &NodeSpec) -> Result<(), InitError> {
-    if let Walls::Namespaces { .. } = spec.walls {
+    if let Isolation::Namespaces { .. } = spec.walls {
         namespaces::make_mounts_private()?;
         match &spec.root {
             Some(root) => root::enter(root)?,
@@ -96,44 +96,50 @@ fn build(spec: &NodeSpec) -> Result<(), InitError> {
 }
 
 enum Event {
-    StarterGone,
-    ChildEnded,
-    Caller(TcpStream),
+    ParentGone,
+    ChildExited,
+    NameQuery(TcpStream),
 }
 
 async fn serve(spec: &NodeSpec) -> Result<(), InitError> {
-    let starter = io::stdin().as_fd().try_clone_to_owned().map_err(InitError::Loop)?;
-    let mut starter = pipe::Receiver::from_owned_fd(starter).map_err(InitError::Loop)?;
-    let mut children = signal(SignalKind::child()).map_err(InitError::Loop)?;
-    let callers = match spec.name_port {
+    let parent_pipe = io::stdin().as_fd().try_clone_to_owned().map_err(InitError::EventLoop)?;
+    let mut parent_pipe = pipe::Receiver::from_owned_fd(parent_pipe).map_err(InitError::EventLoop)?;
+    let mut children = signal(SignalKind::child()).map_err(InitError::EventLoop)?;
+    let name_listener = match spec.name_port {
         Some(port) => Some(listen(port).await?),
         None => None,
     };
     let command = spec.command.as_ref().map(start).transpose()?;
     report(&Report::Ready);
     loop {
-        match next(&mut starter, &mut children, callers.as_ref()).await {
-            Event::StarterGone => return Ok(()),
-            Event::ChildEnded => reap(command)?,
+        match next_event(&mut parent_pipe, &mut children, name_listener.as_ref()).await {
+            Event::ParentGone => return Ok(()),
+            Event::ChildExited => reap(command)?,
             // Ignore errors: the client may have disconnected.
-            Event::Caller(mut caller) => drop(caller.write_all(spec.name.as_bytes()).await),
+            Event::NameQuery(mut client) => drop(client.write_all(spec.name.as_bytes()).await),
         }
     }
 }
 
-async fn next(starter: &mut pipe::Receiver, children: &mut Signal, callers: Option<&TcpListener>) -> Event {
+async fn next_event(
+    parent_pipe: &mut pipe::Receiver,
+    children: &mut Signal,
+    name_listener: Option<&TcpListener>,
+) -> Event {
     let mut ignored = [0; 16];
     loop {
         tokio::select! {
-            read = starter.read(&mut ignored) => if !matches!(read, Ok(1..)) { return Event::StarterGone },
-            _ = children.recv() => return Event::ChildEnded,
-            Some(Ok((caller, _))) = accept(callers) => return Event::Caller(caller),
+            read = parent_pipe.read(&mut ignored) => if !matches!(read, Ok(1..)) { return Event::ParentGone },
+            _ = children.recv() => return Event::ChildExited,
+            Some(Ok((client, _))) = accept(name_listener) => return Event::NameQuery(client),
         }
     }
 }
 
-async fn accept(callers: Option<&TcpListener>) -> Option<io::Result<(TcpStream, std::net::SocketAddr)>> {
-    Some(callers?.accept().await)
+async fn accept(
+    name_listener: Option<&TcpListener>,
+) -> Option<io::Result<(TcpStream, std::net::SocketAddr)>> {
+    Some(name_listener?.accept().await)
 }
 
 async fn listen(port: u16) -> Result<TcpListener, InitError> {
@@ -180,7 +186,7 @@ fn report(report: &Report) {
 }
 
 fn fail(error: &InitError) -> ExitCode {
-    report(&Report::Failed { reason: chain(error) });
+    report(&Report::Failed { reason: error_chain(error) });
     ExitCode::Failed
 }
 
@@ -202,5 +208,5 @@ enum InitError {
     #[error("cannot start {command}")]
     Start { command: String, source: io::Error },
     #[error("cannot run the node's event loop")]
-    Loop(#[source] io::Error),
+    EventLoop(#[source] io::Error),
 }

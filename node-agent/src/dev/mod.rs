@@ -11,14 +11,14 @@
 //! and `demo` is a script whose workers are load-balanced.
 
 mod agents;
+mod cleanup;
 pub mod cluster;
 pub mod demo;
-pub mod hold;
 pub mod init;
 pub mod keeper;
+pub mod keeper_client;
 pub mod node;
-pub mod places;
-mod remains;
+pub mod paths;
 pub mod root;
 pub mod spec;
 pub mod switch;

@@ -19,7 +19,7 @@ use super::switch::{Switch, SwitchError};
 #[derive(Debug)]
 pub struct Node {
     child: Child,
-    alive: Option<ChildStdin>,
+    stdin_pipe: Option<ChildStdin>,
     reports: Mutex<Receiver<Report>>,
     init: u32,
 }
@@ -34,7 +34,7 @@ impl Node {
     pub fn start(homing: &Path, spec: &NodeSpec, switch: &Switch) -> Result<Node, NodeError> {
         let mut command = Command::new(homing);
         command.args([NODE_INIT_VERB, &spec_argument(spec)]);
-        Node::start_by(command, Ok, switch)
+        Node::start_with(command, Ok, switch)
     }
 
     /// Creates a node with `command`, which must run `node-init` directly or indirectly and pass its standard input and
@@ -44,22 +44,24 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError`]. Nothing of the node is left behind.
-    pub fn start_by(
+    pub fn start_with(
         mut command: Command,
         locate: impl FnOnce(u32) -> io::Result<u32>,
         switch: &Switch,
     ) -> Result<Node, NodeError> {
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(NodeError::Start)?;
-        let alive = child.stdin.take();
-        let reports = Mutex::new(listen(child.stdout.take().expect("standard output was configured as a pipe")));
-        let mut node = Node { child, alive, reports, init: 0 };
+        let stdin_pipe = child.stdin.take();
+        let reports = Mutex::new(spawn_report_reader(
+            child.stdout.take().expect("standard output was configured as a pipe"),
+        ));
+        let mut node = Node { child, stdin_pipe, reports, init: 0 };
         match node.expect_report()? {
             Report::Created { init } => node.init = locate(init).map_err(NodeError::Locate)?,
             other => return Err(NodeError::Protocol(other)),
         }
         switch.plug(node.init, NODE_INTERFACE).map_err(NodeError::Switch)?;
-        node.say_linked().map_err(NodeError::Start)?;
+        node.signal_link_ready().map_err(NodeError::Start)?;
         match node.expect_report()? {
             Report::Ready => Ok(node),
             other => Err(NodeError::Protocol(other)),
@@ -74,37 +76,37 @@ impl Node {
     }
 
     /// Returns the exit code of the node's command if it exits within `timeout`.
-    pub fn command_ended(&self, patience: Duration) -> Option<i32> {
-        match self.next_report(patience) {
+    pub fn wait_for_command(&self, timeout: Duration) -> Option<i32> {
+        match self.next_report(timeout) {
             Ok(Report::CommandEnded { code }) => Some(code),
             _ => None,
         }
     }
 
-    fn say_linked(&mut self) -> io::Result<()> {
-        let alive = self.alive.as_mut().expect("the pipe is taken only by drop");
-        alive.write_all(b"\n")?;
-        alive.flush()
+    fn signal_link_ready(&mut self) -> io::Result<()> {
+        let stdin_pipe = self.stdin_pipe.as_mut().expect("the pipe is taken only by drop");
+        stdin_pipe.write_all(b"\n")?;
+        stdin_pipe.flush()
     }
 
-    fn next_report(&self, patience: Duration) -> Result<Report, RecvTimeoutError> {
-        self.reports.lock().expect("waiting for a report does not panic").recv_timeout(patience)
+    fn next_report(&self, timeout: Duration) -> Result<Report, RecvTimeoutError> {
+        self.reports.lock().expect("waiting for a report does not panic").recv_timeout(timeout)
     }
 
     fn expect_report(&self) -> Result<Report, NodeError> {
-        match self.next_report(START_PATIENCE) {
+        match self.next_report(START_TIMEOUT) {
             Ok(Report::Failed { reason }) => Err(NodeError::Failed { reason }),
             Ok(report) => Ok(report),
-            Err(RecvTimeoutError::Timeout) => Err(NodeError::Silent),
-            Err(RecvTimeoutError::Disconnected) => Err(NodeError::Ended),
+            Err(RecvTimeoutError::Timeout) => Err(NodeError::Timeout),
+            Err(RecvTimeoutError::Disconnected) => Err(NodeError::Exited),
         }
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        drop(self.alive.take());
-        let deadline = Instant::now() + STOP_PATIENCE;
+        drop(self.stdin_pipe.take());
+        let deadline = Instant::now() + STOP_TIMEOUT;
         while matches!(self.child.try_wait(), Ok(None)) {
             if Instant::now() > deadline {
                 // The init dies with its holder. An error means that the holder has just exited.
@@ -136,15 +138,15 @@ pub enum NodeError {
     #[error("the node could not be created: {reason}")]
     Failed { reason: String },
     #[error("the node's first process exited without reporting an error")]
-    Ended,
-    #[error("the node sent no report for {} s", START_PATIENCE.as_secs())]
-    Silent,
+    Exited,
+    #[error("the node sent no report for {} s", START_TIMEOUT.as_secs())]
+    Timeout,
     #[error("unexpected report {0:?} from the node: it runs another version of homing")]
     Protocol(Report),
 }
 
 /// Reads reports on a separate thread, so that waiting for one can time out. The thread exits with the node.
-fn listen(output: ChildStdout) -> Receiver<Report> {
+fn spawn_report_reader(output: ChildStdout) -> Receiver<Report> {
     let (sender, reports) = mpsc::channel();
     thread::spawn(move || {
         let lines = BufReader::new(output).lines().map_while(Result::ok);
@@ -154,5 +156,5 @@ fn listen(output: ChildStdout) -> Receiver<Report> {
     reports
 }
 
-const START_PATIENCE: Duration = Duration::from_secs(30);
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);

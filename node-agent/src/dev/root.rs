@@ -17,22 +17,22 @@ use super::spec::RootSpec;
 pub fn enter(spec: &RootSpec) -> Result<(), RootError> {
     let root = &spec.at;
     namespaces::mount("tmpfs", root, "mode=755")?;
-    lay_out(root)?;
-    share(Path::new(PROGRAMS), root)?;
-    spec.shared.iter().try_for_each(|directory| share(directory, root))?;
-    devices(root)?;
+    populate(root)?;
+    bind_read_only(Path::new(PROGRAMS), root)?;
+    spec.shared.iter().try_for_each(|directory| bind_read_only(directory, root))?;
+    create_devices(root)?;
     let cgroups = Path::new("/sys/fs/cgroup");
     namespaces::mount("sysfs", &root.join("sys"), "")?;
     if cgroups.exists() {
         namespaces::bind(cgroups, &inside(root, cgroups))?;
     }
-    let former = root.join("former");
-    make_dir(&former, 0o700)?;
-    namespaces::pivot_root(root, &former)?;
+    let old_root = root.join("former");
+    make_dir(&old_root, 0o700)?;
+    namespaces::pivot_root(root, &old_root)?;
     namespaces::mount("proc", Path::new("/proc"), "")?;
-    let former = Path::new("/former");
-    namespaces::umount(former)?;
-    fs::remove_dir(former).map_err(|source| RootError::Write { path: former.to_owned(), source })
+    let old_root = Path::new("/former");
+    namespaces::umount(old_root)?;
+    fs::remove_dir(old_root).map_err(|source| RootError::Write { path: old_root.to_owned(), source })
 }
 
 /// Fills the empty directory `root` with the standard directories, the symlinks into [`PROGRAMS`] and a copy of `/etc`.
@@ -40,7 +40,7 @@ pub fn enter(spec: &RootSpec) -> Result<(), RootError> {
 ///
 /// # Errors
 /// [`RootError`] if a file cannot be read or written.
-pub fn lay_out(root: &Path) -> Result<(), RootError> {
+pub fn populate(root: &Path) -> Result<(), RootError> {
     for (directory, mode) in DIRECTORIES {
         make_dir(&root.join(directory), *mode)?;
     }
@@ -66,7 +66,7 @@ pub enum RootError {
 }
 
 /// Bind-mounts a directory of this machine read-only at the same path below `root`.
-fn share(directory: &Path, root: &Path) -> Result<(), RootError> {
+fn bind_read_only(directory: &Path, root: &Path) -> Result<(), RootError> {
     let at = inside(root, directory);
     fs::create_dir_all(&at).map_err(|source| RootError::Write { path: at.clone(), source })?;
     namespaces::bind(directory, &at)?;
@@ -74,7 +74,7 @@ fn share(directory: &Path, root: &Path) -> Result<(), RootError> {
 }
 
 /// Creates the devices that any container has, with private terminals, shared memory and message queues.
-fn devices(root: &Path) -> Result<(), RootError> {
+fn create_devices(root: &Path) -> Result<(), RootError> {
     let dev = root.join("dev");
     namespaces::mount("tmpfs", &dev, "mode=755")?;
     for name in ["null", "zero", "full", "random", "urandom", "tty"] {

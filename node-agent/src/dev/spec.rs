@@ -15,12 +15,12 @@ pub struct NodeSpec {
     /// The node's name, which is also its host name.
     pub name: String,
     /// How the node's namespaces are created.
-    pub walls: Walls,
+    pub walls: Isolation,
     /// The address of the node's interface [`NODE_INTERFACE`].
     pub address: Address,
     /// A private root file system. Without one, the node sees this machine's files through its own mount namespace.
     pub root: Option<RootSpec>,
-    /// Directories to bind, in this order, each from the first path to the second. Only for [`Walls::Namespaces`].
+    /// Directories to bind, in this order, each from the first path to the second. Only for [`Isolation::Namespaces`].
     #[serde(default)]
     pub binds: Vec<(PathBuf, PathBuf)>,
     /// Files to write once the root file system is set up.
@@ -33,7 +33,7 @@ pub struct NodeSpec {
 
 /// How a node's namespaces are created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Walls {
+pub enum Isolation {
     /// The node creates its own net, mount, UTS, IPC, PID and time namespaces.
     Namespaces {
         /// Seconds by which the node's monotonic and boot-time clocks are ahead of this machine's.

@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 /// A bridge that nodes are plugged into.
 #[derive(Debug)]
 pub struct Switch {
-    plugs: Option<mpsc::Sender<Plug>>,
+    plug_sender: Option<mpsc::Sender<PlugRequest>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -27,20 +27,20 @@ impl Switch {
     /// # Errors
     /// [`SwitchError`]; without root it is [`SwitchError::Namespace`].
     pub fn new() -> Result<Switch, SwitchError> {
-        let (made, outcome) = mpsc::channel();
-        let (plugs, requests) = mpsc::channel();
+        let (result_sender, outcome) = mpsc::channel();
+        let (plug_sender, requests) = mpsc::channel();
         let serve = move || match Bridge::new() {
             Ok(mut bridge) => {
                 // If the creator is already gone, the request channel closes immediately.
-                let _ = made.send(Ok(()));
+                let _ = result_sender.send(Ok(()));
                 requests.into_iter().for_each(|plug| bridge.serve(plug));
             }
-            Err(error) => drop(made.send(Err(error))),
+            Err(error) => drop(result_sender.send(Err(error))),
         };
         let thread =
             thread::Builder::new().name("switch".into()).spawn(serve).map_err(SwitchError::Thread)?;
         outcome.recv().expect("the switch thread replies before it exits")?;
-        Ok(Switch { plugs: Some(plugs), thread: Some(thread) })
+        Ok(Switch { plug_sender: Some(plug_sender), thread: Some(thread) })
     }
 
     /// Creates an interface with this name in the network namespace of process `pid`, connected to the bridge by a veth
@@ -51,17 +51,17 @@ impl Switch {
     /// # Errors
     /// [`SwitchError::Plug`]. [`SwitchError::is_name_taken`] returns whether the name is already in use there.
     pub fn plug(&self, pid: u32, interface: &str) -> Result<(), SwitchError> {
-        let (answer, outcome) = mpsc::channel();
-        let plug = Plug { pid, interface: interface.to_owned(), answer };
-        let plugs = self.plugs.as_ref().expect("the sender is taken only by drop");
-        plugs.send(plug).expect("the switch thread runs as long as the switch exists");
+        let (reply, outcome) = mpsc::channel();
+        let plug = PlugRequest { pid, interface: interface.to_owned(), reply };
+        let plug_sender = self.plug_sender.as_ref().expect("the sender is taken only by drop");
+        plug_sender.send(plug).expect("the switch thread runs as long as the switch exists");
         outcome.recv().expect("the switch thread replies to every request")
     }
 }
 
 impl Drop for Switch {
     fn drop(&mut self) {
-        drop(self.plugs.take());
+        drop(self.plug_sender.take());
         if let Some(thread) = self.thread.take() {
             // A panic in the thread has already been printed, and there is nothing else to clean up.
             let _ = thread.join();
@@ -88,7 +88,7 @@ pub enum SwitchError {
 impl SwitchError {
     /// Returns whether the target namespace already has an interface of that name.
     #[must_use]
-    pub fn is_taken(&self) -> bool {
+    pub fn is_name_taken(&self) -> bool {
         let SwitchError::Plug { source: rtnetlink::Error::NetlinkError(message), .. } = self else {
             return false;
         };
@@ -96,10 +96,10 @@ impl SwitchError {
     }
 }
 
-struct Plug {
+struct PlugRequest {
     pid: u32,
     interface: String,
-    answer: mpsc::Sender<Result<(), SwitchError>>,
+    reply: mpsc::Sender<Result<(), SwitchError>>,
 }
 
 /// The bridge and its netlink handle. Used only on the switch's thread, inside its namespace.
@@ -133,21 +133,22 @@ impl Bridge {
         Ok(Bridge { runtime, handle, index, ports: 0 })
     }
 
-    fn serve(&mut self, plug: Plug) {
-        let Plug { pid, interface, answer } = plug;
+    fn serve(&mut self, plug: PlugRequest) {
+        let PlugRequest { pid, interface, reply } = plug;
         self.ports += 1;
-        let far = LinkMessageBuilder::<LinkUnspec>::new().name(interface.clone()).setns_by_pid(pid).build();
-        let near = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
+        let node_end =
+            LinkMessageBuilder::<LinkUnspec>::new().name(interface.clone()).setns_by_pid(pid).build();
+        let bridge_end = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
             .name(format!("port{}", self.ports))
             .controller(self.index)
             // Use the largest MTU here, so that only the node's own end limits the frame size.
             .mtu(MTU_BYTES)
             .up()
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(far)))
+            .set_info_data(InfoData::Veth(InfoVeth::Peer(node_end)))
             .build();
-        let result = self.runtime.block_on(self.handle.link().add(near).execute());
+        let result = self.runtime.block_on(self.handle.link().add(bridge_end).execute());
         // The requester may have given up; the veth pair then disappears with its namespace.
-        let _ = answer.send(result.map_err(|source| SwitchError::Plug { pid, interface, source }));
+        let _ = reply.send(result.map_err(|source| SwitchError::Plug { pid, interface, source }));
     }
 }
 

@@ -35,7 +35,7 @@ impl Uplink {
                     interface::configure(&uplink.interface, Some(address)).map_err(UplinkError::Interface)?;
                     return Ok(uplink);
                 }
-                Err(error) if error.is_taken() => {}
+                Err(error) if error.is_name_taken() => {}
                 Err(error) => return Err(UplinkError::Switch(error)),
             }
         }

@@ -1,11 +1,11 @@
 //! Whether control groups can limit guests.
 
-use migration::arrive::groups::{self, CONTROLLERS, Delegation, GUESTS_UNIT};
+use migration::arrive::cgroups::{self, CONTROLLERS, Delegation, GUESTS_UNIT};
 
 use super::Check;
 
 pub(super) fn check() -> Check {
-    judge(&Delegation::current(), &groups::controllers())
+    judge(&Delegation::current(), &cgroups::controllers())
 }
 
 fn judge(delegation: &Delegation, controllers: &[&str]) -> Check {

@@ -10,7 +10,7 @@ use super::{Check, cgroups, read};
 
 pub(super) fn checks(dirs: &Dirs) -> Vec<Check> {
     vec![
-        processor(),
+        cpu_features(),
         memory(proc::memory_free_bytes()),
         clock_source(&read("/sys/devices/system/clocksource/clocksource0/current_clocksource")),
         cgroups::check(),
@@ -20,9 +20,10 @@ pub(super) fn checks(dirs: &Dirs) -> Vec<Check> {
     ]
 }
 
-fn processor() -> Check {
-    let cpu = proc::cpu();
-    let detail = format!("{} CPU features for programs, XSAVE area of {} bytes", cpu.flags.len(), cpu.xsave_bytes);
+fn cpu_features() -> Check {
+    let cpu = proc::cpu_features();
+    let detail =
+        format!("{} CPU features for programs, XSAVE area of {} bytes", cpu.flags.len(), cpu.xsave_bytes);
     Check::ok("processor", detail)
 }
 
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_told() {
+    fn hardware_shortcomings_are_reported() {
         assert_eq!(memory(MEMORY_MIN_BYTES).state, State::Ok);
         assert_eq!(memory(0).state, State::Note);
         assert_eq!(clock_source("hpet").state, State::Note);

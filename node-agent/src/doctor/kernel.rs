@@ -16,24 +16,25 @@ pub(super) fn checks() -> Vec<Check> {
         user_namespaces(&read("/proc/sys/user/max_user_namespaces")),
         capabilities(&status),
         ptrace_scope(&read("/proc/sys/kernel/yama/ptrace_scope")),
-        pid_max(Limits::own()),
+        pid_max(Limits::local()),
     ]
 }
 
 fn release(release: &str) -> Check {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    if version >= TRACKS_WRITES {
+    if version >= KERNEL_WITH_WRITE_TRACKING {
         return Check::ok("kernel", release);
     }
     let install = |(major, minor)| format!("install Linux {major}.{minor} or newer");
     if version >= KERNEL_MIN {
         let mut detail =
             format!("{release}: during pre-copy, a program blocks on its first write to each page");
-        if Limits::of_kernel(release, "").has_fixed_rseq {
-            detail.push_str("; programs with a large rseq area (glibc 2.41 on Linux 7.0) cannot migrate here");
+        if Limits::for_kernel(release, "").has_fixed_rseq {
+            detail
+                .push_str("; programs with a large rseq area (glibc 2.41 on Linux 7.0) cannot migrate here");
         }
-        return Check::note("kernel", detail, install(TRACKS_WRITES));
+        return Check::note("kernel", detail, install(KERNEL_WITH_WRITE_TRACKING));
     }
     let detail = format!("{release}: a signal could make a migrated program's system call execute twice");
     Check::fail("kernel", detail, install(KERNEL_MIN))
@@ -71,7 +72,11 @@ fn own_filter(status: &str) -> Check {
         return Check::ok("own filter", "none");
     }
     let fix = "run a container with seccomp=unconfined; in a systemd unit, remove SystemCallFilter";
-    Check::fail("own filter", "this process is under a seccomp filter, so it cannot restore guest processes", fix)
+    Check::fail(
+        "own filter",
+        "this process is under a seccomp filter, so it cannot restore guest processes",
+        fix,
+    )
 }
 
 fn namespaces(exists: impl Fn(&str) -> bool) -> Check {
@@ -120,18 +125,21 @@ fn ptrace_scope(scope: &str) -> Check {
             "kernel.yama.ptrace_scope is 3: ptrace is disabled until the next boot",
             "set kernel.yama.ptrace_scope to 1 in /etc/sysctl.d and reboot",
         ),
-        scope => Check::ok("ptrace", format!("kernel.yama.ptrace_scope is {scope}, which does not restrict root")),
+        scope => {
+            Check::ok("ptrace", format!("kernel.yama.ptrace_scope is {scope}, which does not restrict root"))
+        }
     }
 }
 
 fn pid_max(limits: Limits) -> Check {
     let Some(max) = limits.pid_max else { return Check::ok("pid_max", "guest processes can have any PID") };
-    let detail = format!("{max}: a migrated process keeps its PID, so programs with a higher one cannot migrate here");
+    let detail =
+        format!("{max}: a migrated process keeps its PID, so programs with a higher one cannot migrate here");
     Check::note("pid_max", detail, "sysctl -w kernel.pid_max=4194304")
 }
 
 /// The first kernel version with `PAGEMAP_SCAN` and `UFFD_FEATURE_WP_ASYNC`.
-const TRACKS_WRITES: (u32, u32) = (6, 7);
+const KERNEL_WITH_WRITE_TRACKING: (u32, u32) = (6, 7);
 
 /// The oldest supported kernel, which is the first with `/dev/userfaultfd`. `SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV`,
 /// which is essential, exists since 5.19.
@@ -174,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn fault_f42_each_missing_thing_is_named() {
+    fn fault_f42_each_missing_feature_is_named() {
         assert_eq!(
             seccomp("kill_process kill_thread trap errno user_notif trace log allow").state,
             State::Ok
@@ -190,8 +198,8 @@ mod tests {
         assert_eq!(ptrace_scope("1").state, State::Ok);
         assert_eq!(user_namespaces("0").state, State::Fail);
         assert_eq!(userfaultfd("").state, State::Fail);
-        assert_eq!(pid_max(Limits::of_kernel("6.12.0", "32768")).state, State::Note);
-        assert_eq!(pid_max(Limits::of_kernel("6.12.0", "4194304")).state, State::Ok);
+        assert_eq!(pid_max(Limits::for_kernel("6.12.0", "32768")).state, State::Note);
+        assert_eq!(pid_max(Limits::for_kernel("6.12.0", "4194304")).state, State::Ok);
         assert!(release("6.1.0").detail.contains("rseq") && !release("6.3.0").detail.contains("rseq"));
     }
 }

@@ -4,10 +4,10 @@
 use std::fs;
 use std::net::IpAddr;
 
-use machine::config::{Dirs, Ports};
+use machine::config::{Dirs, UdpPortRange};
 use serde::Serialize;
 
-use crate::api::Passages;
+use crate::api::ConnectivityReport;
 
 mod cgroups;
 mod hardware;
@@ -42,7 +42,7 @@ pub enum State {
 impl State {
     /// Returns the label that is shown in tables.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             State::Ok => "ok",
             State::Note => "note",
@@ -61,24 +61,24 @@ pub struct Installation {
     /// The agent's UDP port.
     pub agent_port: u16,
     /// The wardens' UDP ports.
-    pub ports: Ports,
+    pub ports: UdpPortRange,
     /// Whether the node's agent is running, in which case its UDP port is expected to be in use.
     pub agent_runs: bool,
 }
 
 /// Runs all local checks.
 #[must_use]
-pub fn examine(place: &Installation) -> Vec<Check> {
+pub fn run_checks(installation: &Installation) -> Vec<Check> {
     let mut checks = kernel::checks();
-    checks.extend(hardware::checks(&place.dirs));
-    checks.extend(network::checks(place));
+    checks.extend(hardware::checks(&installation.dirs));
+    checks.extend(network::checks(installation));
     checks
 }
 
 /// Returns the checks of the connectivity to other nodes, based on the agent's probes.
 #[must_use]
-pub fn others(passages: &Option<Passages>) -> Vec<Check> {
-    passages.iter().flat_map(network::others).collect()
+pub fn connectivity_checks(report: &Option<ConnectivityReport>) -> Vec<Check> {
+    report.iter().flat_map(network::connectivity_checks).collect()
 }
 
 impl Check {
@@ -109,8 +109,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dirs = Dirs { state: dir.path().join("state"), run: dir.path().join("run") };
         let ports = "40000-40009".parse().unwrap();
-        let place = Installation { dirs, ip: None, agent_port: 40010, ports, agent_runs: false };
-        let checks = examine(&place);
+        let installation = Installation { dirs, ip: None, agent_port: 40010, ports, agent_runs: false };
+        let checks = run_checks(&installation);
         assert!(checks.len() >= 15, "{}", checks.len());
         for check in &checks {
             assert!(!check.detail.is_empty(), "{check:?}");

@@ -3,17 +3,17 @@
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
-use machine::config::Ports;
+use machine::config::UdpPortRange;
 
 use super::{Check, Installation, read};
-use crate::api::{Passage, Passages};
+use crate::api::{ConnectivityReport, Reachability};
 
-pub(super) fn checks(place: &Installation) -> Vec<Check> {
-    let ip = place.ip.unwrap_or([0, 0, 0, 0].into());
+pub(super) fn checks(installation: &Installation) -> Vec<Check> {
+    let ip = installation.ip.unwrap_or([0, 0, 0, 0].into());
     vec![
         interfaces(&mtus()),
-        agent_port(ip, place.agent_port, place.agent_runs),
-        warden_ports(ip, &place.ports),
+        agent_port(ip, installation.agent_port, installation.agent_runs),
+        warden_ports(ip, &installation.ports),
         buffers(&read("/proc/sys/net/core/rmem_max"), &read("/proc/sys/net/core/wmem_max")),
     ]
 }
@@ -59,70 +59,83 @@ fn agent_port(ip: IpAddr, port: u16, agent_runs: bool) -> Check {
     }
 }
 
-fn warden_ports(ip: IpAddr, ports: &Ports) -> Check {
+fn warden_ports(ip: IpAddr, ports: &UdpPortRange) -> Check {
     let tried: Vec<u16> = ports.0.clone().take(PORTS_TRIED_MAX).collect();
     let free = tried.iter().filter(|&&port| UdpSocket::bind((ip, port)).is_ok()).count();
     let detail = format!("{free} of the first {} of UDP {ports} are free", tried.len());
     if free > 0 {
         return Check::ok("warden ports", detail);
     }
-    Check::fail("warden ports", detail, "check what is using them (ss -ulpn), or choose another range with --ports")
+    Check::fail(
+        "warden ports",
+        detail,
+        "check what is using them (ss -ulpn), or choose another range with --ports",
+    )
 }
 
 /// Returns the checks of this node's advertised address and of its connectivity to the other nodes.
-pub(super) fn others(passages: &Passages) -> Vec<Check> {
-    let Passages { told, seen_at, ports, nodes } = passages;
+pub(super) fn connectivity_checks(report: &ConnectivityReport) -> Vec<Check> {
+    let ConnectivityReport { advertised, seen_at, ports, nodes } = report;
     let address = match seen_at {
         Some((node, ip)) => Check::note(
             "address",
-            format!("this node advertises {told}, but {node} sees this machine at {ip}"),
+            format!("this node advertises {advertised}, but {node} sees this machine at {ip}"),
             format!(
                 "if there is a NAT router between them, forward UDP {} and {ports} to this machine, \
                  and start the agent with --announce {ip}",
-                told.port()
+                advertised.port()
             ),
         ),
-        None => Check::ok("address", format!("this node advertises {told}")),
+        None => Check::ok("address", format!("this node advertises {advertised}")),
     };
-    let named = |wanted: fn(&Passage) -> bool| {
-        let names: Vec<&str> =
-            nodes.iter().filter(|(_, passage)| wanted(passage)).map(|(name, _)| name.as_str()).collect();
+    let names_where = |wanted: fn(&Reachability) -> bool| {
+        let names: Vec<&str> = nodes
+            .iter()
+            .filter(|(_, reachability)| wanted(reachability))
+            .map(|(name, _)| name.as_str())
+            .collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
-    let ways = if let Some(names) = named(|passage| *passage == Passage::Shut) {
-        Check::fail(
-            "ways",
-            format!("the wardens' UDP ports of {names} are not reachable from here: nothing can migrate there"),
-            format!(
-                "let UDP {ports} through between the machines in both directions, in addition to {}",
-                told.port()
-            ),
-        )
-    } else if let Some(names) = named(|passage| matches!(passage, Passage::Unreached(_))) {
-        let reasons = nodes.iter().filter_map(|(_, passage)| match passage {
-            Passage::Unreached(reason) => Some(reason.as_str()),
-            _ => None,
-        });
-        Check::note(
-            "ways",
-            format!("{names}: {}", reasons.take(1).collect::<String>()),
-            format!(
-                "check that the node's agent is running, and that UDP {} and {ports} get through \
+    let connectivity =
+        if let Some(names) = names_where(|reachability| *reachability == Reachability::WardenPortsBlocked) {
+            Check::fail(
+                "ways",
+                format!(
+                    "the wardens' UDP ports of {names} are not reachable from here: nothing can migrate there"
+                ),
+                format!(
+                    "let UDP {ports} through between the machines in both directions, in addition to {}",
+                    advertised.port()
+                ),
+            )
+        } else if let Some(names) =
+            names_where(|reachability| matches!(reachability, Reachability::Unreachable(_)))
+        {
+            let reasons = nodes.iter().filter_map(|(_, reachability)| match reachability {
+                Reachability::Unreachable(reason) => Some(reason.as_str()),
+                _ => None,
+            });
+            Check::note(
+                "ways",
+                format!("{names}: {}", reasons.take(1).collect::<String>()),
+                format!(
+                    "check that the node's agent is running, and that UDP {} and {ports} get through \
                  between the machines",
-                told.port()
-            ),
-        )
-    } else {
-        let open = named(|passage| *passage == Passage::Open)
-            .map_or_else(String::new, |names| format!("agents and wardens get through to {names}"));
-        let unknown = named(|passage| *passage == Passage::Unknown).map_or_else(String::new, |names| {
-            format!("{names} cannot be probed, because of an older homing version")
-        });
-        let parts =
-            [open, unknown].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ");
-        Check::ok("ways", if parts.is_empty() { "there is no other node yet".into() } else { parts })
-    };
-    vec![address, ways]
+                    advertised.port()
+                ),
+            )
+        } else {
+            let open = names_where(|reachability| *reachability == Reachability::Open)
+                .map_or_else(String::new, |names| format!("agents and wardens get through to {names}"));
+            let unknown = names_where(|reachability| *reachability == Reachability::Unknown)
+                .map_or_else(String::new, |names| {
+                    format!("{names} cannot be probed, because of an older homing version")
+                });
+            let parts =
+                [open, unknown].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ");
+            Check::ok("ways", if parts.is_empty() { "there is no other node yet".into() } else { parts })
+        };
+    vec![address, connectivity]
 }
 
 fn buffers(rmem_max: &str, wmem_max: &str) -> Check {
@@ -154,37 +167,46 @@ mod tests {
         let addr = holder.local_addr().unwrap();
         assert_eq!(agent_port(addr.ip(), addr.port(), false).state, State::Fail);
         assert_eq!(agent_port(addr.ip(), addr.port(), true).state, State::Ok);
-        assert_eq!(warden_ports(addr.ip(), &Ports(addr.port()..=addr.port())).state, State::Fail);
+        assert_eq!(warden_ports(addr.ip(), &UdpPortRange(addr.port()..=addr.port())).state, State::Fail);
     }
 
     #[test]
-    fn ways_that_are_shut_name_the_ports_to_open() {
-        let passages = |nodes: &[(&str, Passage)], seen_at| Passages {
-            told: ([10, 0, 0, 1], 7749).into(),
+    fn blocked_nodes_list_the_udp_ports_to_open() {
+        let report = |nodes: &[(&str, Reachability)], seen_at| ConnectivityReport {
+            advertised: ([10, 0, 0, 1], 7749).into(),
             seen_at,
             ports: "7750-8749".into(),
-            nodes: nodes.iter().map(|(name, passage)| ((*name).to_owned(), passage.clone())).collect(),
+            nodes: nodes
+                .iter()
+                .map(|(name, reachability)| ((*name).to_owned(), reachability.clone()))
+                .collect(),
         };
-        let states =
-            |passages: &Passages| others(passages).iter().map(|check| check.state).collect::<Vec<_>>();
-        let open = ("bravo", Passage::Open);
-        assert_eq!(states(&passages(&[], None)), [State::Ok, State::Ok]);
+        let states = |report: &ConnectivityReport| {
+            connectivity_checks(report).iter().map(|check| check.state).collect::<Vec<_>>()
+        };
+        let open = ("bravo", Reachability::Open);
+        assert_eq!(states(&report(&[], None)), [State::Ok, State::Ok]);
         assert_eq!(
-            states(&passages(&[open.clone(), ("old", Passage::Unknown)], None)),
+            states(&report(&[open.clone(), ("old", Reachability::Unknown)], None)),
             [State::Ok, State::Ok]
         );
-        let shut = passages(&[open.clone(), ("charlie", Passage::Shut)], None);
-        assert_eq!(states(&shut), [State::Ok, State::Fail]);
-        let check = &others(&shut)[1];
+        let blocked = report(&[open.clone(), ("charlie", Reachability::WardenPortsBlocked)], None);
+        assert_eq!(states(&blocked), [State::Ok, State::Fail]);
+        let check = &connectivity_checks(&blocked)[1];
         assert!(check.detail.contains("charlie") && !check.detail.contains("bravo"), "{check:?}");
         assert!(check.fix.as_ref().is_some_and(|fix| fix.contains("7750-8749")), "{check:?}");
-        let routed = passages(&[open], Some(("bravo".into(), [203, 0, 113, 9].into())));
+        let routed = report(&[open], Some(("bravo".into(), [203, 0, 113, 9].into())));
         assert_eq!(states(&routed), [State::Note, State::Ok]);
-        assert!(others(&routed)[0].fix.as_ref().is_some_and(|fix| fix.contains("--announce 203.0.113.9")));
+        assert!(
+            connectivity_checks(&routed)[0]
+                .fix
+                .as_ref()
+                .is_some_and(|fix| fix.contains("--announce 203.0.113.9"))
+        );
     }
 
     #[test]
-    fn small_links_and_buffers_are_told() {
+    fn small_mtus_and_buffers_are_reported() {
         assert_eq!(interfaces(&[("eth0".into(), 1500)]).state, State::Ok);
         assert_eq!(interfaces(&[("eth0".into(), 1500), ("tun0".into(), 576)]).state, State::Note);
         assert_eq!(buffers("212992", "4194304").state, State::Note);

@@ -8,7 +8,7 @@ use crate::api::Plan;
 
 /// A command to migrate a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
+pub struct MoveCommand {
     /// The pid at home.
     pub pid: u32,
     /// The home node.
@@ -27,11 +27,11 @@ pub enum Event {
     /// The home warden of the process is connected.
     WardenFound,
     /// The home warden has sent a message.
-    WardenSaid(FromWarden),
+    WardenMessage(FromWarden),
     /// The warden could not be started or reached, or its socket closed.
     WardenLost(String),
     /// The warden was lost or has refused, and the process has exited.
-    ProcessEnded,
+    ProcessExited,
     /// The target's agent has started a guest warden.
     Placed(Accept),
     /// The target's agent has replied to a dry run, or has refused the family.
@@ -46,7 +46,7 @@ pub enum Action {
     /// Start the home warden, or connect to the one that already manages the process.
     FindWarden,
     /// Send this message to the home warden.
-    Tell(ToWarden),
+    SendToWarden(ToWarden),
     /// Ask the agent of `node` to start a guest warden.
     Place {
         /// Name of the target node.

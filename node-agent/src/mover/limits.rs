@@ -2,7 +2,7 @@
 //! compares them with the family's requirements.
 
 use migration::procfs;
-use transport::Facts;
+use transport::Capabilities;
 use wardens::control::{Needs, Requirements};
 
 use super::Refusal;
@@ -21,14 +21,14 @@ pub struct Limits {
 impl Limits {
     /// Returns the limits of this node.
     #[must_use]
-    pub fn own() -> Limits {
-        let read = |name| procfs::text(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
-        Limits::of_kernel(&read("osrelease"), &read("pid_max"))
+    pub fn local() -> Limits {
+        let read = |name| procfs::read_text(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
+        Limits::for_kernel(&read("osrelease"), &read("pid_max"))
     }
 
     /// Returns the limits of a node with this kernel release and `kernel.pid_max`.
     #[must_use]
-    pub fn of_kernel(release: &str, pid_max: &str) -> Limits {
+    pub fn for_kernel(release: &str, pid_max: &str) -> Limits {
         let mut numbers =
             release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
         let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
@@ -39,18 +39,18 @@ impl Limits {
 
     /// Reads the limits that another node has advertised in its capabilities.
     #[must_use]
-    pub fn published(facts: &Facts) -> Limits {
+    pub fn from_capabilities(capabilities: &Capabilities) -> Limits {
         Limits {
-            pid_max: facts.get(PID_MAX).flatten(),
-            has_fixed_rseq: facts.get(FIXED_RSEQ) == Some(true),
-            has_small_images: facts.get(LARGE_IMAGES) != Some(true),
+            pid_max: capabilities.get(PID_MAX).flatten(),
+            has_fixed_rseq: capabilities.get(FIXED_RSEQ) == Some(true),
+            has_small_images: capabilities.get(LARGE_IMAGES) != Some(true),
         }
     }
 
     /// Adds the limits to a node's capabilities.
     #[must_use]
-    pub fn publish(self, facts: Facts) -> Facts {
-        facts
+    pub fn publish(self, capabilities: Capabilities) -> Capabilities {
+        capabilities
             .with(PID_MAX, &self.pid_max)
             .with(FIXED_RSEQ, &self.has_fixed_rseq)
             .with(LARGE_IMAGES, &!self.has_small_images)
@@ -58,7 +58,7 @@ impl Limits {
 
     /// Returns whether [`Limits::check`] needs the family's kernel requirements.
     #[must_use]
-    pub fn restrict_kernel(self) -> bool {
+    pub fn has_kernel_limits(self) -> bool {
         self.pid_max.is_some() || self.has_fixed_rseq
     }
 
@@ -111,20 +111,20 @@ const THREAD_BYTES: u64 = 400;
 
 #[cfg(test)]
 mod tests {
-    use migration::cpu::CpuNeeds;
+    use migration::cpu::CpuFeatures;
 
     use super::*;
 
     fn check(limits: Limits, threads: u32, highest_id: u32, rseq_bytes: u32) -> Vec<Refusal> {
-        let cpu = CpuNeeds { xsave_bytes: 2440, ..CpuNeeds::default() };
+        let cpu = CpuFeatures { xsave_bytes: 2440, ..CpuFeatures::default() };
         let needs = Needs { memory_bytes: 0, processes: 1, threads, uid: 1000, nice: 0, cpu };
         limits.check(&needs, Requirements { highest_id, rseq_bytes })
     }
 
     #[test]
-    fn each_limit_of_a_kernel_or_a_version_refuses_just_beyond_it() {
+    fn each_limit_refuses_exactly_at_its_boundary() {
         let node = |release, pid_max| {
-            Limits::published(&Limits::of_kernel(release, pid_max).publish(Facts::default()))
+            Limits::from_capabilities(&Limits::for_kernel(release, pid_max).publish(Capabilities::default()))
         };
         let old = node("6.1.0-18-amd64", "32768\n");
         assert_eq!(check(old, 4096, 32_767, 32), []);
@@ -132,9 +132,11 @@ mod tests {
             check(old, 1, 32_768, 33),
             [Refusal::PidMax { id: 32_768, pid_max: 32_768 }, Refusal::Rseq { bytes: 33 }]
         );
-        assert!(!node("6.12.9", "4194304").restrict_kernel() && !node("6.14.0", "32768").restrict_kernel());
-        let former_release = Limits::published(&Facts::default());
-        assert_eq!(check(former_release, 351, 100_002, 33), []);
-        assert_eq!(check(former_release, 381, 7, 32), [Refusal::ImageSize { threads: 381 }]);
+        assert!(
+            !node("6.12.9", "4194304").has_kernel_limits() && !node("6.14.0", "32768").has_kernel_limits()
+        );
+        let previous_release = Limits::from_capabilities(&Capabilities::default());
+        assert_eq!(check(previous_release, 351, 100_002, 33), []);
+        assert_eq!(check(previous_release, 381, 7, 32), [Refusal::ImageSize { threads: 381 }]);
     }
 }

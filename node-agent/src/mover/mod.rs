@@ -22,13 +22,13 @@ mod event;
 pub mod limits;
 pub mod place;
 
-pub use event::{Action, Event, Order, Outcome};
+pub use event::{Action, Event, MoveCommand, Outcome};
 pub use place::Refusal;
 
 /// The state of one migration, from the command to its outcome.
 #[derive(Debug)]
 pub struct Mover {
-    order: Order,
+    command: MoveCommand,
     state: State,
     deadline: Duration,
     is_refused_by_target: bool,
@@ -51,21 +51,21 @@ enum State {
 impl Mover {
     /// Starts a migration. `now` and all later times are measured from any fixed instant.
     #[must_use]
-    pub fn begin(order: Order, now: Duration) -> (Mover, Vec<Action>) {
+    pub fn start(command: MoveCommand, now: Duration) -> (Mover, Vec<Action>) {
         let state = State::Finding;
-        let mover = Mover { order, state, deadline: now + PREPARE_MAX, is_refused_by_target: false };
+        let mover = Mover { command, state, deadline: now + PREPARE_TIMEOUT, is_refused_by_target: false };
         (mover, vec![Action::FindWarden])
     }
 
     /// Returns the command that the mover is executing.
     #[must_use]
-    pub fn order(&self) -> &Order {
-        &self.order
+    pub fn command(&self) -> &MoveCommand {
+        &self.command
     }
 
     /// Returns whether the outcome has been reported.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         matches!(self.state, State::Over)
     }
 
@@ -91,37 +91,39 @@ impl Mover {
         }
         match (std::mem::replace(&mut self.state, State::Over), event) {
             (State::Over, _) => Vec::new(),
-            (State::Moving, Event::ProcessEnded) => {
-                let reason = format!("process {} has ended during the move", self.order.pid);
+            (State::Moving, Event::ProcessExited) => {
+                let reason = format!("process {} has ended during the move", self.command.pid);
                 self.fail(ExitCode::Failed, vec![reason], "check what happened to the process: homing events")
             }
-            (_, Event::ProcessEnded) => {
-                let reason = format!("process {} has ended", self.order.pid);
+            (_, Event::ProcessExited) => {
+                let reason = format!("process {} has ended", self.command.pid);
                 self.fail(ExitCode::NotFound, vec![reason], "list all processes: homing ps --all")
             }
-            (State::Preparing, Event::WardenSaid(FromWarden::Progress { .. })) => {
+            (State::Preparing, Event::WardenMessage(FromWarden::Progress { .. })) => {
                 self.state = State::Preparing;
-                self.deadline = now + PREPARE_MAX;
+                self.deadline = now + PREPARE_TIMEOUT;
                 Vec::new()
             }
-            (State::Finding, Event::WardenFound) if self.order.to == self.order.home => self.on_way_home(now),
+            (State::Finding, Event::WardenFound) if self.command.to == self.command.home => {
+                self.start_recall(now)
+            }
             (State::Finding, Event::WardenFound) => {
                 self.state = State::Preparing;
-                vec![Action::Tell(ToWarden::Prepare)]
+                vec![Action::SendToWarden(ToWarden::Prepare)]
             }
-            (State::Preparing, Event::WardenSaid(FromWarden::Offer(offer))) => self.on_offer(now, offer),
-            (State::Preparing, Event::WardenSaid(FromWarden::Refused(reasons))) => {
-                self.fail(ExitCode::Refused, reasons, &format!("homing why {}", self.order.pid))
+            (State::Preparing, Event::WardenMessage(FromWarden::Offer(offer))) => self.on_offer(now, offer),
+            (State::Preparing, Event::WardenMessage(FromWarden::Refused(reasons))) => {
+                self.fail(ExitCode::Refused, reasons, &format!("homing why {}", self.command.pid))
             }
             (State::Placing { .. }, Event::Placed(accept)) => {
                 self.state = State::Moving;
-                self.deadline = now + SILENCE_MAX;
-                vec![Action::Tell(ToWarden::Move { node: self.order.to.clone(), accept })]
+                self.deadline = now + PROGRESS_TIMEOUT;
+                vec![Action::SendToWarden(ToWarden::Move { node: self.command.to.clone(), accept })]
             }
             (State::Placing { plan }, Event::Checked(refusals)) => self.on_checked(plan, &refusals),
-            (State::Moving, Event::WardenSaid(said)) => self.on_moving(now, said),
-            (state, Event::WardenSaid(FromWarden::Failed { reason, goes_on })) => {
-                self.on_trouble(&state, &reason, goes_on)
+            (State::Moving, Event::WardenMessage(message)) => self.on_moving(now, message),
+            (state, Event::WardenMessage(FromWarden::Failed { reason, still_runs: keeps_running })) => {
+                self.on_warden_failure(&state, &reason, keeps_running)
             }
             // Ignore late or duplicate events, which belong to a step that has finished.
             (state, _) => {
@@ -131,58 +133,62 @@ impl Mover {
         }
     }
 
-    fn on_way_home(&mut self, now: Duration) -> Vec<Action> {
-        if self.order.dry_run {
-            let (from, to) = (self.order.from.clone(), self.order.to.clone());
+    fn start_recall(&mut self, now: Duration) -> Vec<Action> {
+        if self.command.dry_run {
+            let (from, to) = (self.command.from.clone(), self.command.to.clone());
             let plan = Plan { from, to, memory_bytes: None, processes: None, threads: None };
             return vec![Action::Finish(Outcome::Possible(plan))];
         }
         self.state = State::Moving;
-        self.deadline = now + SILENCE_MAX;
-        vec![Action::Tell(ToWarden::Recall)]
+        self.deadline = now + PROGRESS_TIMEOUT;
+        vec![Action::SendToWarden(ToWarden::Recall)]
     }
 
     fn on_offer(&mut self, now: Duration, offer: Offer) -> Vec<Action> {
         let plan = Plan {
-            from: self.order.from.clone(),
-            to: self.order.to.clone(),
+            from: self.command.from.clone(),
+            to: self.command.to.clone(),
             memory_bytes: Some(offer.needs.memory_bytes),
             processes: Some(offer.needs.processes),
             threads: Some(offer.needs.threads),
         };
         self.state = State::Placing { plan };
-        self.deadline = now + PLACE_MAX;
-        let (node, offer) = (self.order.to.clone(), Box::new(offer));
-        vec![if self.order.dry_run { Action::Check { node, offer } } else { Action::Place { node, offer } }]
+        self.deadline = now + PLACE_TIMEOUT;
+        let (node, offer) = (self.command.to.clone(), Box::new(offer));
+        vec![if self.command.dry_run { Action::Check { node, offer } } else { Action::Place { node, offer } }]
     }
 
     fn on_checked(&mut self, plan: Plan, refusals: &[Refusal]) -> Vec<Action> {
         match refusals.first() {
-            None if self.order.dry_run => vec![Action::Finish(Outcome::Possible(plan))],
-            None => self.fail(ExitCode::Failed, vec!["the target node replied without starting a warden"], ""),
+            None if self.command.dry_run => vec![Action::Finish(Outcome::Possible(plan))],
+            None => {
+                self.fail(ExitCode::Failed, vec!["the target node replied without starting a warden"], "")
+            }
             Some(first) => {
                 self.is_refused_by_target = true;
                 let next = first.reason().fix.unwrap_or_default();
                 let reasons = refusals
                     .iter()
-                    .map(|refusal| format!("{}: {refusal}", self.order.to))
+                    .map(|refusal| format!("{}: {refusal}", self.command.to))
                     .collect::<Vec<_>>();
                 self.fail(first.code(), reasons, &next)
             }
         }
     }
 
-    fn on_moving(&mut self, now: Duration, said: FromWarden) -> Vec<Action> {
-        match said {
+    fn on_moving(&mut self, now: Duration, message: FromWarden) -> Vec<Action> {
+        match message {
             FromWarden::Moved(report) => vec![Action::Finish(Outcome::Moved(report))],
-            FromWarden::Failed { reason, goes_on } => self.on_trouble(&State::Moving, &reason, goes_on),
+            FromWarden::Failed { reason, still_runs: keeps_running } => {
+                self.on_warden_failure(&State::Moving, &reason, keeps_running)
+            }
             FromWarden::Progress { round, bytes } => {
                 self.state = State::Moving;
-                self.deadline = now + SILENCE_MAX;
+                self.deadline = now + PROGRESS_TIMEOUT;
                 vec![Action::Progress { round, bytes_sent: bytes }]
             }
             FromWarden::Refused(reasons) => {
-                self.fail(ExitCode::Refused, reasons, &format!("homing why {}", self.order.pid))
+                self.fail(ExitCode::Refused, reasons, &format!("homing why {}", self.command.pid))
             }
             FromWarden::Offer(_)
             | FromWarden::Status(_)
@@ -194,17 +200,21 @@ impl Mover {
         }
     }
 
-    fn on_trouble(&mut self, state: &State, reason: &str, goes_on: bool) -> Vec<Action> {
+    fn on_warden_failure(&mut self, state: &State, reason: &str, keeps_running: bool) -> Vec<Action> {
         let phase = match state {
             State::Finding | State::Preparing => "while inspecting the process",
             State::Placing { .. } => "while waiting for the target",
             State::Moving | State::Over => "during the move",
         };
         let reason = format!("{phase}: {reason}");
-        if !goes_on {
-            return self.fail(ExitCode::Failed, vec![reason], "check what happened to the process: homing ps");
+        if !keeps_running {
+            return self.fail(
+                ExitCode::Failed,
+                vec![reason],
+                "check what happened to the process: homing ps",
+            );
         }
-        let reason = format!("{reason}; the program continues at {}", self.order.from);
+        let reason = format!("{reason}; the program continues at {}", self.command.from);
         self.fail(ExitCode::Failed, vec![reason], "try again, or run `homing why`")
     }
 
@@ -216,27 +226,27 @@ impl Mover {
                 self.fail(ExitCode::Failed, vec![reason], "check where the process is: homing ps")
             }
             _ => {
-                let reason = format!("its home warden at {} is not available: {reason}", self.order.home);
+                let reason = format!("its home warden at {} is not available: {reason}", self.command.home);
                 self.fail(ExitCode::Failed, vec![reason], "homing doctor")
             }
         }
     }
 
     fn on_deadline(&mut self) -> Vec<Action> {
-        let home = &self.order.home;
+        let home = &self.command.home;
         let (code, reason) = match std::mem::replace(&mut self.state, State::Over) {
             State::Over => return Vec::new(),
             State::Finding | State::Preparing => {
-                let limit = PREPARE_MAX.as_secs();
+                let limit = PREPARE_TIMEOUT.as_secs();
                 (ExitCode::Failed, format!("its home warden at {home} did not reply within {limit} s"))
             }
             State::Placing { .. } => {
                 self.is_refused_by_target = true;
-                let limit = PLACE_MAX.as_secs();
-                (ExitCode::Refused, format!("{} did not answer within {limit} s", self.order.to))
+                let limit = PLACE_TIMEOUT.as_secs();
+                (ExitCode::Refused, format!("{} did not answer within {limit} s", self.command.to))
             }
             State::Moving => {
-                let limit = SILENCE_MAX.as_secs();
+                let limit = PROGRESS_TIMEOUT.as_secs();
                 (ExitCode::UnderWay, format!("no reply from its home warden at {home} for {limit} s"))
             }
         };
@@ -244,7 +254,7 @@ impl Mover {
     }
 
     fn fail<T: Into<String>>(&self, code: ExitCode, why: Vec<T>, next: &str) -> Vec<Action> {
-        let Order { pid, from, to, .. } = &self.order;
+        let MoveCommand { pid, from, to, .. } = &self.command;
         let next = (!next.is_empty()).then(|| next.to_owned());
         let what = format!("cannot move {pid} from {from} to {to}");
         let why = why.into_iter().map(Into::into).collect();
@@ -253,14 +263,14 @@ impl Mover {
 }
 
 /// Timeout for starting the home warden and for its inspection of the process. Each progress report restarts it.
-pub const PREPARE_MAX: Duration = Duration::from_secs(5);
+pub const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for the target's reply, which includes starting its guest warden.
-pub const PLACE_MAX: Duration = Duration::from_secs(5);
+pub const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the warden may stay silent during a migration before the mover stops waiting. The migration itself is not
 /// cancelled.
-pub const SILENCE_MAX: Duration = Duration::from_secs(60);
+pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests;

@@ -1,8 +1,8 @@
 //! Admission check: whether a node accepts a family. It runs before anything is frozen.
 
 use machine::exit::ExitCode;
-use machine::proc::mib;
-use migration::cpu::{self, CpuNeeds, Level};
+use machine::proc::format_mib;
+use migration::cpu::{self, CpuFeatures, Level};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use transport::text::Text;
@@ -14,7 +14,7 @@ use crate::api::Reason;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capacity {
     /// The features of the node's CPU.
-    pub cpu: CpuNeeds,
+    pub cpu: CpuFeatures,
     /// Available memory, in bytes.
     pub memory_free_bytes: u64,
     /// Number of guest families that the node already hosts.
@@ -36,23 +36,23 @@ impl Reserve {
     /// Returns the part of `total` that is available to one more family, given that guest processes already use
     /// `guests_bytes`.
     #[must_use]
-    pub fn offered(&self, mut all: Capacity, guests_bytes: u64) -> Capacity {
-        all.cpu.flags.retain(|flag| !self.cpu_flags.contains(flag));
+    pub fn offered(&self, mut total: Capacity, guests_bytes: u64) -> Capacity {
+        total.cpu.flags.retain(|flag| !self.cpu_flags.contains(flag));
         if let Some(limit_bytes) = self.guest_memory_bytes {
             let left_bytes = limit_bytes.saturating_sub(guests_bytes);
             // The overhead of hosting a family does not count against the limit for guest processes.
             let offered_bytes = left_bytes.saturating_add(MEMORY_SPARE_BYTES);
-            all.memory_free_bytes = all.memory_free_bytes.min(offered_bytes);
+            total.memory_free_bytes = total.memory_free_bytes.min(offered_bytes);
         }
-        all
+        total
     }
 
     /// Returns the memory limit for one family on a machine with `machine_bytes`: the configured limit for all guest
     /// processes, or 90 % of the machine so that its own programs keep some.
     #[must_use]
     pub fn family_bytes(&self, machine_bytes: u64) -> u64 {
-        let of_guests = self.guest_memory_bytes.map(|bytes| bytes.saturating_add(MEMORY_SPARE_BYTES));
-        of_guests.unwrap_or(machine_bytes / 10 * 9)
+        let configured = self.guest_memory_bytes.map(|bytes| bytes.saturating_add(MEMORY_SPARE_BYTES));
+        configured.unwrap_or(machine_bytes / 10 * 9)
     }
 }
 
@@ -63,8 +63,8 @@ pub fn check(needs: &Needs, capacity: &Capacity) -> Vec<Refusal> {
     if needs.uid == 0 && !capacity.allow_root {
         refusals.push(Refusal::Root);
     }
-    let missing = capacity.cpu.lacks(&needs.cpu);
-    let components = capacity.cpu.lacks_state(&needs.cpu);
+    let missing = capacity.cpu.missing_features(&needs.cpu);
+    let components = capacity.cpu.missing_components(&needs.cpu);
     if !missing.is_empty() {
         refusals.push(Refusal::CpuFlags { missing });
     } else if components != 0 {
@@ -93,7 +93,7 @@ pub enum Refusal {
     #[error("the node accepts no processes of uid 0")]
     Root,
     /// The node's CPU lacks features that the program may use.
-    #[error("the node's CPU lacks {}", cpu::in_short(missing))]
+    #[error("the node's CPU lacks {}", cpu::summarize_features(missing))]
     CpuFlags {
         /// The missing features, named as in `/proc/cpuinfo`.
         missing: Vec<String>,
@@ -113,7 +113,7 @@ pub enum Refusal {
         has_bytes: u32,
     },
     /// The node has too little free memory.
-    #[error("the node has {} free, the program needs {}", mib(*free_bytes), mib(*needs_bytes))]
+    #[error("the node has {} free, the program needs {}", format_mib(*free_bytes), format_mib(*needs_bytes))]
     Memory {
         /// Memory that the family needs, including overhead.
         needs_bytes: u64,
@@ -189,10 +189,14 @@ impl Refusal {
     #[must_use]
     pub fn reason(&self) -> Reason {
         let fix = match self {
-            Refusal::Root => Some("start that node's agent with --allow-root, or run the program as another user"),
-            Refusal::CpuFlags { missing } => Some(other_processor(missing)),
-            Refusal::CpuState { .. } | Refusal::CpuStateSize { .. } => Some(other_processor(&[])),
-            Refusal::Memory { .. } | Refusal::Families => Some("free resources on that node, or choose another node"),
+            Refusal::Root => {
+                Some("start that node's agent with --allow-root, or run the program as another user")
+            }
+            Refusal::CpuFlags { missing } => Some(cpu_features_fix(missing)),
+            Refusal::CpuState { .. } | Refusal::CpuStateSize { .. } => Some(cpu_features_fix(&[])),
+            Refusal::Memory { .. } | Refusal::Families => {
+                Some("free resources on that node, or choose another node")
+            }
             Refusal::NotHome | Refusal::Threads { .. } => None,
             Refusal::Unreachable { .. } => Some("check that the node's agent is running: homing nodes"),
             Refusal::Version { .. } => Some("install the same version on both nodes"),
@@ -209,8 +213,8 @@ impl Refusal {
 }
 
 /// Returns the suggested fix for CPU features that a node lacks.
-fn other_processor(missing: &[String]) -> &'static str {
-    let uses_none = |level: Level| !missing.iter().any(|flag| level.has(flag));
+fn cpu_features_fix(missing: &[String]) -> &'static str {
+    let uses_none = |level: Level| !missing.iter().any(|flag| level.includes(flag));
     match Level::ALL.into_iter().rev().find(|level| uses_none(*level)) {
         Some(Level::V3) => {
             "choose a node with the same or a newer CPU, or start the program without these features: \

@@ -1,6 +1,6 @@
 //! Tests of the mover in virtual time, covering every path from command to outcome.
 
-use migration::cpu::CpuNeeds;
+use migration::cpu::CpuFeatures;
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 use wardens::control::{Accept, MoveReport, Needs};
 
@@ -8,8 +8,8 @@ use super::*;
 
 const T0: Duration = Duration::from_secs(100);
 
-fn order(to: &str, dry_run: bool) -> Order {
-    Order { pid: 71, home: "alpha".into(), from: "alpha".into(), to: to.into(), dry_run }
+fn recall_command(to: &str, dry_run: bool) -> MoveCommand {
+    MoveCommand { pid: 71, home: "alpha".into(), from: "alpha".into(), to: to.into(), dry_run }
 }
 
 fn offer() -> Offer {
@@ -25,7 +25,7 @@ fn offer() -> Offer {
             threads: 3,
             uid: 1000,
             nice: 0,
-            cpu: CpuNeeds::default(),
+            cpu: CpuFeatures::default(),
         },
     }
 }
@@ -34,29 +34,29 @@ fn accept() -> Accept {
     Accept { addr: ([10, 0, 0, 2], 7750).into(), key: KeyHash([3; 32]) }
 }
 
-fn said(said: FromWarden) -> Event {
-    Event::WardenSaid(said)
+fn from_warden(said: FromWarden) -> Event {
+    Event::WardenMessage(said)
 }
 
 /// Feeds all events at time `T0` and returns a short description of each resulting action.
-fn drive(order: Order, events: Vec<Event>) -> Vec<String> {
-    let (mut mover, mut actions) = Mover::begin(order, T0);
+fn drive(recall_command: MoveCommand, events: Vec<Event>) -> Vec<String> {
+    let (mut mover, mut actions) = Mover::start(recall_command, T0);
     actions.extend(events.into_iter().flat_map(|event| mover.step(T0, event)));
-    actions.iter().map(word).collect()
+    actions.iter().map(describe).collect()
 }
 
-fn word(action: &Action) -> String {
+fn describe(action: &Action) -> String {
     match action {
         Action::FindWarden => "find".into(),
-        Action::Tell(ToWarden::Prepare) => "prepare".into(),
-        Action::Tell(ToWarden::Move { node, .. }) => format!("move {node}"),
-        Action::Tell(ToWarden::Recall) => "recall".into(),
-        Action::Tell(ToWarden::Status) => "status".into(),
-        Action::Tell(ToWarden::Split(_)) => "split".into(),
-        Action::Tell(ToWarden::Partners) => "partners".into(),
-        Action::Tell(ToWarden::Requirements { .. }) => "requirements".into(),
-        Action::Tell(ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. }) => "gone".into(),
-        Action::Tell(ToWarden::NodeAt { .. }) => "at".into(),
+        Action::SendToWarden(ToWarden::Prepare) => "prepare".into(),
+        Action::SendToWarden(ToWarden::Move { node, .. }) => format!("move {node}"),
+        Action::SendToWarden(ToWarden::Recall) => "recall".into(),
+        Action::SendToWarden(ToWarden::Status) => "status".into(),
+        Action::SendToWarden(ToWarden::Split(_)) => "split".into(),
+        Action::SendToWarden(ToWarden::Partners) => "partners".into(),
+        Action::SendToWarden(ToWarden::Requirements { .. }) => "requirements".into(),
+        Action::SendToWarden(ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. }) => "gone".into(),
+        Action::SendToWarden(ToWarden::NodeAt { .. }) => "at".into(),
         Action::Place { node, .. } => format!("place {node}"),
         Action::Check { node, .. } => format!("check {node}"),
         Action::Progress { round, bytes_sent } => format!("round {round} {bytes_sent}"),
@@ -67,42 +67,45 @@ fn word(action: &Action) -> String {
 }
 
 #[test]
-fn a_move_asks_both_sides_and_then_lets_the_wardens_work() {
+fn move_prepares_both_sides_and_then_starts_the_transfer() {
     let report = MoveReport { at: "bravo".into(), ..MoveReport::default() };
     let actions = drive(
-        order("bravo", false),
+        recall_command("bravo", false),
         vec![
             Event::WardenFound,
-            said(FromWarden::Offer(offer())),
+            from_warden(FromWarden::Offer(offer())),
             Event::Placed(accept()),
-            said(FromWarden::Progress { round: 1, bytes: 9 }),
-            said(FromWarden::Moved(report)),
+            from_warden(FromWarden::Progress { round: 1, bytes: 9 }),
+            from_warden(FromWarden::Moved(report)),
         ],
     );
     assert_eq!(actions, ["find", "prepare", "place bravo", "move bravo", "round 1 9", "moved bravo"]);
 }
 
 #[test]
-fn a_recall_asks_nobody_else() {
+fn recall_involves_no_other_agent() {
     let report = MoveReport { at: "alpha".into(), ..MoveReport::default() };
-    let order = Order { from: "bravo".into(), ..order("alpha", false) };
-    let actions = drive(order, vec![Event::WardenFound, said(FromWarden::Moved(report))]);
+    let order = MoveCommand { from: "bravo".into(), ..recall_command("alpha", false) };
+    let actions = drive(order, vec![Event::WardenFound, from_warden(FromWarden::Moved(report))]);
     assert_eq!(actions, ["find", "recall", "moved alpha"]);
 }
 
 #[test]
 fn a_dry_run_changes_nothing() {
-    let events = || vec![Event::WardenFound, said(FromWarden::Offer(offer())), Event::Checked(vec![])];
-    let actions = drive(order("bravo", true), events());
+    let events = || vec![Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::Checked(vec![])];
+    let actions = drive(recall_command("bravo", true), events());
     assert_eq!(actions, ["find", "prepare", "check bravo", "possible alpha to bravo"]);
-    let home = Order { from: "bravo".into(), ..order("alpha", true) };
+    let home = MoveCommand { from: "bravo".into(), ..recall_command("alpha", true) };
     assert_eq!(drive(home, events()), ["find", "possible bravo to alpha"]);
 }
 
 #[test]
-fn what_cannot_move_is_refused_with_every_reason() {
+fn warden_refusal_lists_every_reason() {
     let reasons = vec!["a shared map".into(), "a device".into()];
-    let actions = drive(order("bravo", false), vec![Event::WardenFound, said(FromWarden::Refused(reasons))]);
+    let actions = drive(
+        recall_command("bravo", false),
+        vec![Event::WardenFound, from_warden(FromWarden::Refused(reasons))],
+    );
     assert_eq!(actions.last().unwrap(), "Refused: a shared map; a device");
 }
 
@@ -114,17 +117,20 @@ fn each_refusal_of_the_target_has_its_exit_code() {
             Refusal::CpuFlags { missing: vec!["avx512f".into()] },
             "Refused: bravo: the node's CPU lacks avx512f",
         ),
-        (Refusal::Version { reason: "x".into() }, "Version: bravo: the node uses an incompatible protocol version: x"),
+        (
+            Refusal::Version { reason: "x".into() },
+            "Version: bravo: the node uses an incompatible protocol version: x",
+        ),
         (Refusal::Unreachable { reason: "lost".into() }, "Refused: bravo: the node does not answer: lost"),
         (Refusal::Warden { reason: "y".into() }, "Failed: bravo: the node's guest warden did not start: y"),
     ] {
         for dry_run in [false, true] {
             let events = vec![
                 Event::WardenFound,
-                said(FromWarden::Offer(offer())),
+                from_warden(FromWarden::Offer(offer())),
                 Event::Checked(vec![refusal.clone()]),
             ];
-            assert_eq!(drive(order("bravo", dry_run), events).last().unwrap(), expected);
+            assert_eq!(drive(recall_command("bravo", dry_run), events).last().unwrap(), expected);
         }
     }
 }
@@ -132,23 +138,23 @@ fn each_refusal_of_the_target_has_its_exit_code() {
 #[test]
 fn a_lost_warden_ends_the_move_in_any_state() {
     let lost = || Event::WardenLost("gone".into());
-    let steps = [Event::WardenFound, said(FromWarden::Offer(offer())), Event::Placed(accept())];
+    let steps = [Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::Placed(accept())];
     for done in 0..=steps.len() {
         let mut events = steps[..done].to_vec();
         events.extend([lost(), lost(), Event::Tick]);
-        let actions = drive(order("bravo", false), events);
+        let actions = drive(recall_command("bravo", false), events);
         assert_eq!(actions.len(), done + 2, "the outcome should be reported once: {actions:?}");
         assert!(actions.last().unwrap().starts_with("Failed: its home warden"), "{actions:?}");
     }
 }
 
 #[test]
-fn silence_ends_the_waiting_not_before_its_deadline() {
-    let steps = [Event::WardenFound, said(FromWarden::Offer(offer())), Event::Placed(accept())];
+fn timeout_fires_exactly_at_the_deadline() {
+    let steps = [Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::Placed(accept())];
     for (done, code) in
         [ExitCode::Failed, ExitCode::Failed, ExitCode::Refused, ExitCode::UnderWay].into_iter().enumerate()
     {
-        let (mut mover, _) = Mover::begin(order("bravo", false), T0);
+        let (mut mover, _) = Mover::start(recall_command("bravo", false), T0);
         steps[..done].iter().for_each(|event| drop(mover.step(T0, event.clone())));
         let deadline = mover.deadline();
         assert!(deadline > T0);
@@ -156,36 +162,36 @@ fn silence_ends_the_waiting_not_before_its_deadline() {
         let last = mover.step(deadline, Event::Tick);
         let [Action::Finish(Outcome::Failed(failure))] = last.as_slice() else { panic!("{last:?}") };
         assert_eq!(failure.code, code);
-        assert!(mover.is_over() && mover.step(deadline, Event::Tick).is_empty());
+        assert!(mover.is_finished() && mover.step(deadline, Event::Tick).is_empty());
     }
 }
 
 #[test]
-fn progress_pushes_the_deadline_on() {
-    let (mut mover, _) = Mover::begin(order("bravo", false), T0);
-    for event in [Event::WardenFound, said(FromWarden::Offer(offer())), Event::Placed(accept())] {
+fn progress_extends_the_deadline() {
+    let (mut mover, _) = Mover::start(recall_command("bravo", false), T0);
+    for event in [Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::Placed(accept())] {
         mover.step(T0, event);
     }
     let before = mover.deadline();
-    mover.step(T0 + Duration::from_secs(30), said(FromWarden::Progress { round: 2, bytes: 7 }));
+    mover.step(T0 + Duration::from_secs(30), from_warden(FromWarden::Progress { round: 2, bytes: 7 }));
     assert_eq!(mover.deadline(), before + Duration::from_secs(30));
 }
 
 #[test]
-fn what_comes_late_or_twice_changes_nothing() {
+fn late_and_duplicate_events_are_ignored() {
     let actions = drive(
-        order("bravo", false),
+        recall_command("bravo", false),
         vec![
             Event::Placed(accept()),
             Event::WardenFound,
             Event::WardenFound,
-            said(FromWarden::Offer(offer())),
-            said(FromWarden::Offer(offer())),
+            from_warden(FromWarden::Offer(offer())),
+            from_warden(FromWarden::Offer(offer())),
             Event::Placed(accept()),
             Event::Placed(accept()),
             Event::Checked(vec![Refusal::Root]),
-            said(FromWarden::Moved(MoveReport::default())),
-            said(FromWarden::Moved(MoveReport::default())),
+            from_warden(FromWarden::Moved(MoveReport::default())),
+            from_warden(FromWarden::Moved(MoveReport::default())),
         ],
     );
     assert_eq!(actions, ["find", "prepare", "place bravo", "move bravo", "moved "]);
@@ -193,21 +199,22 @@ fn what_comes_late_or_twice_changes_nothing() {
 
 #[test]
 fn a_warden_that_fails_early_names_the_phase() {
-    let failed = || said(FromWarden::Failed { reason: "no memory".into(), goes_on: true });
-    let actions = drive(order("bravo", false), vec![Event::WardenFound, failed()]);
+    let failed = || from_warden(FromWarden::Failed { reason: "no memory".into(), still_runs: true });
+    let actions = drive(recall_command("bravo", false), vec![Event::WardenFound, failed()]);
     assert_eq!(
         actions.last().unwrap(),
         "Failed: while inspecting the process: no memory; the program continues at alpha"
     );
     let events =
-        vec![Event::WardenFound, said(FromWarden::Offer(offer())), Event::Placed(accept()), failed()];
-    let actions = drive(order("bravo", false), events);
+        vec![Event::WardenFound, from_warden(FromWarden::Offer(offer())), Event::Placed(accept()), failed()];
+    let actions = drive(recall_command("bravo", false), events);
     assert_eq!(actions.last().unwrap(), "Failed: during the move: no memory; the program continues at alpha");
 }
 
 #[test]
-fn nobody_is_told_that_a_program_goes_on_that_has_ended() {
-    let ended = said(FromWarden::Failed { reason: "process 7 ended (exit 0)".into(), goes_on: false });
-    let actions = drive(order("bravo", false), vec![Event::WardenFound, ended]);
+fn exited_program_is_not_reported_as_continuing() {
+    let ended =
+        from_warden(FromWarden::Failed { reason: "process 7 ended (exit 0)".into(), still_runs: false });
+    let actions = drive(recall_command("bravo", false), vec![Event::WardenFound, ended]);
     assert_eq!(actions.last().unwrap(), "Failed: while inspecting the process: process 7 ended (exit 0)");
 }

@@ -5,9 +5,9 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Stdio;
 
-use crate::support::{Node, eventually, join_line, refused};
+use crate::support::{Node, assert_exit, eventually, parse_join_line};
 
-fn pair() -> (Node, Node) {
+fn start_pair() -> (Node, Node) {
     let (mut alpha, mut bravo) = (Node::new("alpha", 1), Node::new("bravo", 2));
     let (addr, token) = alpha.init(&[]);
     alpha.start(&[]);
@@ -15,14 +15,21 @@ fn pair() -> (Node, Node) {
     assert!(joined.status.success(), "{joined:?}\n{}", alpha.log());
     bravo.start(&[]);
     let both = ["alpha", "bravo"];
-    let met = eventually(|| alpha.sees_ok(&both) && bravo.sees_ok(&both));
-    assert!(met, "{:?} {:?}\n{}\n{}", alpha.sees(), bravo.sees(), alpha.log(), bravo.log());
+    let connected = eventually(|| alpha.sees_ok(&both) && bravo.sees_ok(&both));
+    assert!(
+        connected,
+        "{:?} {:?}\n{}\n{}",
+        alpha.node_states(),
+        bravo.node_states(),
+        alpha.log(),
+        bravo.log()
+    );
     (alpha, bravo)
 }
 
 #[test]
 fn two_nodes_see_each_other_also_after_a_restart() {
-    let (mut alpha, mut bravo) = pair();
+    let (mut alpha, mut bravo) = start_pair();
     let both = ["alpha", "bravo"];
     for round in 0..2 {
         bravo.kill();
@@ -36,47 +43,47 @@ fn two_nodes_see_each_other_also_after_a_restart() {
 }
 
 #[test]
-fn members_tell_each_other_about_a_third() {
-    let (alpha, bravo) = pair();
-    let (addr, token) = join_line(&alpha.homing(&["token", "create"]));
+fn members_discover_a_third_node_through_each_other() {
+    let (alpha, bravo) = start_pair();
+    let (addr, token) = parse_join_line(&alpha.homing(&["token", "create"]));
     let mut charlie = Node::new("charlie", 3);
     assert!(charlie.join(&addr, &token).status.success());
     charlie.start(&[]);
     let all = ["alpha", "bravo", "charlie"];
-    let met = eventually(|| [&alpha, &bravo, &charlie].iter().all(|node| node.sees_ok(&all)));
-    assert!(met, "{:?} {:?} {:?}", alpha.sees(), bravo.sees(), charlie.sees());
+    let connected = eventually(|| [&alpha, &bravo, &charlie].iter().all(|node| node.sees_ok(&all)));
+    assert!(connected, "{:?} {:?} {:?}", alpha.node_states(), bravo.node_states(), charlie.node_states());
 }
 
 #[test]
-fn a_token_holds_once_for_its_time_and_its_cluster() {
+fn a_token_is_valid_once_until_it_expires_and_only_for_its_cluster() {
     let (mut alpha, bravo) = (Node::new("alpha", 1), Node::new("bravo", 2));
     let (addr, token) = alpha.init(&[]);
-    refused(&bravo.join(&addr, &token), 5, "cannot reach the cluster");
+    assert_exit(&bravo.join(&addr, &token), 5, "cannot reach the cluster");
     alpha.start(&[]);
 
-    refused(&bravo.join(&addr, "HM1-what-is-this"), 1, "not a join token");
+    assert_exit(&bravo.join(&addr, "HM1-what-is-this"), 1, "not a join token");
     let last = if token.ends_with('0') { "1" } else { "0" };
     let wrong = format!("{}{last}", &token[..token.len() - 1]);
-    refused(&bravo.join(&addr, &wrong), 4, "did not issue the join token");
-    let (_, short) = join_line(&alpha.homing(&["token", "create", "--ttl", "1s"]));
+    assert_exit(&bravo.join(&addr, &wrong), 4, "did not issue the join token");
+    let (_, short) = parse_join_line(&alpha.homing(&["token", "create", "--ttl", "1s"]));
     let expired = eventually(|| {
         let listed = alpha.json(&["token", "list", "--json"]);
         listed["tokens"].as_array().unwrap().len() == 1
     });
     assert!(expired);
-    refused(&bravo.join(&addr, &short), 4, "expired");
+    assert_exit(&bravo.join(&addr, &short), 4, "expired");
 
     let other = Node::new("other", 4);
     let (_, foreign) = other.init(&["--cluster", "elsewhere"]);
-    refused(&bravo.join(&addr, &foreign), 4, "is not the expected peer");
+    assert_exit(&bravo.join(&addr, &foreign), 4, "is not the expected peer");
 
     assert!(bravo.join(&addr, &token).status.success());
     let charlie = Node::new("charlie", 3);
-    refused(&charlie.join(&addr, &token), 4, "used already");
-    refused(&bravo.join(&addr, &token), 1, "already");
-    let (_, token) = join_line(&alpha.homing(&["token", "create"]));
-    let twin = Node::new("bravo", 5);
-    refused(&twin.join(&addr, &token), 1, "already: choose another name");
+    assert_exit(&charlie.join(&addr, &token), 4, "used already");
+    assert_exit(&bravo.join(&addr, &token), 1, "already");
+    let (_, token) = parse_join_line(&alpha.homing(&["token", "create"]));
+    let same_name = Node::new("bravo", 5);
+    assert_exit(&same_name.join(&addr, &token), 1, "already: choose another name");
 }
 
 #[test]
@@ -85,22 +92,22 @@ fn a_token_need_not_be_an_argument() {
     let (addr, token) = alpha.init(&[]);
     alpha.start(&[]);
     let join = |node: &Node, token: &[&str]| {
-        let own = ["--name", node.name, "--listen", &node.addr];
-        node.command(&[&["join", &addr], token, &own].concat())
+        let node_args = ["--name", node.name, "--listen", &node.addr];
+        node.command(&[&["join", &addr], token, &node_args].concat())
     };
     let mut joining = join(&bravo, &["-"]).stdin(Stdio::piped()).spawn().unwrap();
     // While the command waits for the token, other users can read its command line.
-    let seen = || fs::read_to_string(format!("/proc/{}/cmdline", joining.id())).unwrap();
-    assert!(eventually(|| seen().contains(&addr)) && !seen().contains(&token), "{:?}", seen());
+    let cmdline = || fs::read_to_string(format!("/proc/{}/cmdline", joining.id())).unwrap();
+    assert!(eventually(|| cmdline().contains(&addr)) && !cmdline().contains(&token), "{:?}", cmdline());
     joining.stdin.take().unwrap().write_all(format!("{token}\n").as_bytes()).unwrap();
     assert!(joining.wait().unwrap().success());
 
     let charlie = Node::new("charlie", 3);
     let file = charlie.dir("token");
     let name = file.to_str().unwrap();
-    refused(&join(&charlie, &["--token-file", name]).output().unwrap(), 1, "cannot read");
+    assert_exit(&join(&charlie, &["--token-file", name]).output().unwrap(), 1, "cannot read");
     fs::write(&file, "\n").unwrap();
-    refused(&join(&charlie, &["--token-file", name]).output().unwrap(), 2, "contains no token");
+    assert_exit(&join(&charlie, &["--token-file", name]).output().unwrap(), 2, "contains no token");
     // The file may contain the whole `homing join` line as it was printed.
     fs::write(&file, alpha.homing(&["token", "create"]).stdout).unwrap();
     let joined = join(&charlie, &["--token-file", name]).output().unwrap();
@@ -108,23 +115,23 @@ fn a_token_need_not_be_an_argument() {
 }
 
 #[test]
-fn a_node_of_another_cluster_is_not_let_in() {
-    let (alpha, bravo) = pair();
+fn a_node_of_another_cluster_is_rejected() {
+    let (alpha, bravo) = start_pair();
     let mut stranger = Node::new("stranger", 3);
     stranger.init(&["--cluster", "elsewhere"]);
     let members = fs::read(bravo.dir("state").join("members.json")).unwrap();
     fs::write(stranger.dir("state").join("members.json"), members).unwrap();
     stranger.start(&[]);
-    let told = eventually(|| {
+    let reported = eventually(|| {
         let events = stranger.homing(&["events"]);
         String::from_utf8_lossy(&events.stdout).contains("a certificate of another cluster")
     });
-    assert!(told, "{}", stranger.log());
-    assert!(alpha.sees_ok(&["alpha", "bravo"]), "{:?}", alpha.sees());
+    assert!(reported, "{}", stranger.log());
+    assert!(alpha.sees_ok(&["alpha", "bravo"]), "{:?}", alpha.node_states());
 }
 
 #[test]
-fn an_agent_outlives_a_full_log() {
+fn an_agent_survives_a_full_log_device() {
     let mut alpha = Node::new("alpha", 1);
     alpha.init(&[]);
     alpha.start_logging_to(Path::new("/dev/full"), &[]);
@@ -132,8 +139,8 @@ fn an_agent_outlives_a_full_log() {
 }
 
 #[test]
-fn garbage_on_the_port_harms_nobody() {
-    let (alpha, bravo) = pair();
+fn garbage_on_the_udp_port_and_the_socket_is_harmless() {
+    let (alpha, bravo) = start_pair();
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut noise: u32 = 1;
     for length in (1..1400).step_by(7) {

@@ -1,9 +1,9 @@
 //! Integration tests that run the real `homing` binary as a user would.
 #![expect(clippy::unwrap_used, reason = "tests may panic on unexpected errors")]
 
-mod agreement;
 mod cluster;
-mod places;
+mod consensus;
+mod membership;
 mod support;
 mod users;
 mod verbs;

@@ -42,11 +42,11 @@ impl Node {
     }
 
     /// Creates a cluster and returns the address and token from the printed `homing join` line.
-    pub(crate) fn init(&self, more: &[&str]) -> (String, String) {
-        let args = [&["init", "--name", self.name, "--listen", &self.addr], more].concat();
+    pub(crate) fn init(&self, extra_args: &[&str]) -> (String, String) {
+        let args = [&["init", "--name", self.name, "--listen", &self.addr], extra_args].concat();
         let output = self.homing(&args);
         assert!(output.status.success(), "{output:?}");
-        join_line(&output)
+        parse_join_line(&output)
     }
 
     pub(crate) fn join(&self, addr: &str, token: &str) -> Output {
@@ -54,17 +54,17 @@ impl Node {
     }
 
     /// Starts the agent and waits until it responds.
-    pub(crate) fn start(&mut self, more: &[&str]) {
-        self.start_logging_to(&self.dir("agent.log"), more);
+    pub(crate) fn start(&mut self, extra_args: &[&str]) {
+        self.start_logging_to(&self.dir("agent.log"), extra_args);
     }
 
-    pub(crate) fn start_logging_to(&mut self, log: &Path, more: &[&str]) {
+    pub(crate) fn start_logging_to(&mut self, log: &Path, extra_args: &[&str]) {
         let log = File::options().create(true).append(true).open(log).unwrap();
-        let args = [&["agent", "-v"], more].concat();
+        let args = [&["agent", "-v"], extra_args].concat();
         self.agent = Some(self.command(&args).stderr(log).spawn().unwrap());
-        let answers = || self.homing(&["nodes"]).status.success();
-        let answered = eventually(answers);
-        assert!(answered, "the agent did not respond:\n{}", self.log());
+        let responds = || self.homing(&["nodes"]).status.success();
+        let responded = eventually(responds);
+        assert!(responded, "the agent did not respond:\n{}", self.log());
     }
 
     /// Returns the agent's log.
@@ -86,7 +86,7 @@ impl Node {
     }
 
     /// Returns the name and state of each node as this node sees them, sorted by name.
-    pub(crate) fn sees(&self) -> Vec<(String, String)> {
+    pub(crate) fn node_states(&self) -> Vec<(String, String)> {
         let view = self.json(&["nodes", "--json"]);
         let text = |value: &Value| value.as_str().unwrap().to_owned();
         let rows = view["nodes"].as_array().unwrap().iter();
@@ -97,7 +97,7 @@ impl Node {
 
     pub(crate) fn sees_ok(&self, names: &[&str]) -> bool {
         let wanted: Vec<_> = names.iter().map(|name| ((*name).to_owned(), "ok".to_owned())).collect();
-        self.sees() == wanted
+        self.node_states() == wanted
     }
 }
 
@@ -109,15 +109,15 @@ impl Drop for Node {
 }
 
 /// A child process that is killed when dropped.
-pub(crate) struct Running(pub(crate) Child);
+pub(crate) struct ChildGuard(pub(crate) Child);
 
-impl Running {
+impl ChildGuard {
     pub(crate) fn pid(&self) -> u32 {
         self.0.id()
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.0.kill();
@@ -126,7 +126,7 @@ impl Drop for Running {
 }
 
 /// Parses the address and the token from a printed `homing join` line.
-pub(crate) fn join_line(output: &Output) -> (String, String) {
+pub(crate) fn parse_join_line(output: &Output) -> (String, String) {
     let line = String::from_utf8(output.stdout.clone()).unwrap();
     let words: Vec<_> = line.split_whitespace().collect();
     let ["homing", "join", addr, token] = words[..] else { panic!("{line}") };
@@ -140,18 +140,18 @@ pub(crate) fn eventually(mut condition: impl FnMut() -> bool) -> bool {
         if condition() {
             return true;
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
     false
 }
 
 /// Asserts that a command exited with `code` and that its standard error contains `expected`.
-pub(crate) fn refused(output: &Output, code: i32, words: &str) {
+pub(crate) fn assert_exit(output: &Output, code: i32, expected: &str) {
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{text}");
-    assert!(text.contains(words), "standard error does not contain `{words}`: {text}");
+    assert!(text.contains(expected), "standard error does not contain `{expected}`: {text}");
 }
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);

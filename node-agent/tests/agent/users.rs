@@ -6,38 +6,38 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-use crate::support::{Node, Running, eventually, refused};
+use crate::support::{ChildGuard, Node, assert_exit, eventually};
 
 /// A node with a running agent and a copy of `homing` that all users can execute.
-struct Shared {
+struct MultiUserNode {
     node: Node,
     homing: PathBuf,
 }
 
-impl Shared {
-    fn new() -> Shared {
+impl MultiUserNode {
+    fn new() -> MultiUserNode {
         let mut node = Node::new("alpha", 1);
         node.init(&[]);
         node.start(&[]);
         fs::set_permissions(node.dir(""), fs::Permissions::from_mode(0o755)).unwrap();
         let homing = node.dir("homing");
         fs::copy(env!("CARGO_BIN_EXE_homing"), &homing).unwrap();
-        Shared { node, homing }
+        MultiUserNode { node, homing }
     }
 
-    fn agent(&self) -> PathBuf {
+    fn agent_socket(&self) -> PathBuf {
         self.node.dir("run").join("agent.sock")
     }
 
     /// Runs `homing` as `uid`, with a limit of 100 open files.
     fn homing(&self, uid: u32, args: &[&str]) -> Output {
-        self.limited(uid, self.homing.to_str().unwrap(), args).output().unwrap()
+        self.limited_command(uid, self.homing.to_str().unwrap(), args).output().unwrap()
     }
 
-    fn limited(&self, uid: u32, program: &str, args: &[&str]) -> Command {
+    fn limited_command(&self, uid: u32, program: &str, args: &[&str]) -> Command {
         let mut command = Command::new("sh");
         command.args(["-c", "ulimit -n 100 && exec \"$0\" \"$@\"", program]).args(args);
-        command.uid(uid).gid(uid).current_dir("/").env("HOMING_SOCKET", self.agent());
+        command.uid(uid).gid(uid).current_dir("/").env("HOMING_SOCKET", self.agent_socket());
         command
     }
 
@@ -51,7 +51,7 @@ impl Shared {
 }
 
 /// Script that connects to the agent, forks and exits. The child proxies one client onto the inherited connection.
-const GO_BETWEEN: &str = r#"
+const PROXY_SCRIPT: &str = r#"
 import os, socket, sys, threading
 agent, door = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
 agent.connect(sys.argv[1])
@@ -69,27 +69,27 @@ copy(client, agent)
 "#;
 
 #[test]
-fn a_job_has_the_limits_of_who_submits_it_or_is_refused() {
-    let shared = Shared::new();
+fn a_job_inherits_the_submitters_limits_or_is_refused() {
+    let shared = MultiUserNode::new();
     let job = shared.submit(ANA, &["--", "sh", "-c", "ulimit -Hn"]);
     assert!(shared.homing(ANA, &["wait", &job]).status.success(), "{}", shared.node.log());
     assert_eq!(shared.homing(ANA, &["logs", &job]).stdout, b"100\n");
 
-    let own = shared.node.dir("own");
-    fs::create_dir(&own).unwrap();
-    chown(&own, Some(ANA), Some(ANA)).unwrap();
-    let (agent, door) = (shared.agent(), own.join("door"));
-    let [agent, door] = [&agent, &door].map(|path| path.to_str().unwrap());
-    let between = shared.limited(ANA, "python3", &["-c", GO_BETWEEN, agent, door]).spawn();
-    let mut between = Running(between.unwrap());
-    assert!(eventually(|| between.0.try_wait().unwrap().is_some()), "the proxy's parent process did not exit");
-    let submitted = shared.homing(ANA, &["--socket", door, "submit", "--", "sh", "-c", "ulimit -Hn"]);
-    refused(&submitted, 4, "its resource limits are unknown");
+    let user_dir = shared.node.dir("own");
+    fs::create_dir(&user_dir).unwrap();
+    chown(&user_dir, Some(ANA), Some(ANA)).unwrap();
+    let (agent, proxy_socket) = (shared.agent_socket(), user_dir.join("door"));
+    let [agent, proxy_socket] = [&agent, &proxy_socket].map(|path| path.to_str().unwrap());
+    let proxy = shared.limited_command(ANA, "python3", &["-c", PROXY_SCRIPT, agent, proxy_socket]).spawn();
+    let mut proxy = ChildGuard(proxy.unwrap());
+    assert!(eventually(|| proxy.0.try_wait().unwrap().is_some()), "the proxy's parent process did not exit");
+    let submitted = shared.homing(ANA, &["--socket", proxy_socket, "submit", "--", "sh", "-c", "ulimit -Hn"]);
+    assert_exit(&submitted, 4, "its resource limits are unknown");
 }
 
 #[test]
-fn two_users_do_not_close_the_queue_to_others() {
-    let shared = Shared::new();
+fn two_users_cannot_fill_the_queue_for_everyone() {
+    let shared = MultiUserNode::new();
     // All later jobs of these two users depend on these jobs, so they stay queued.
     let first = [ANA, BO].map(|uid| shared.submit(uid, &["--cpus", "0", "--", "sleep", "300"]));
     for (uid, first) in [ANA, BO].into_iter().zip(&first) {
@@ -99,7 +99,7 @@ fn two_users_do_not_close_the_queue_to_others() {
             let more = ["submit", "--after", first, "--array", &array, "--", "true"];
             let submitted = shared.homing(uid, &more);
             if !submitted.status.success() {
-                refused(&submitted, 1, "cannot submit");
+                assert_exit(&submitted, 1, "cannot submit");
                 tasks /= 4;
             }
         }

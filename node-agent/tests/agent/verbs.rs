@@ -4,9 +4,9 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, Stdio};
 
-use crate::support::{Node, Running, eventually, refused};
+use crate::support::{ChildGuard, Node, assert_exit, eventually};
 
-fn single() -> Node {
+fn start_single_node() -> Node {
     let mut alpha = Node::new("alpha", 1);
     alpha.init(&[]);
     alpha.start(&[]);
@@ -14,28 +14,28 @@ fn single() -> Node {
 }
 
 #[test]
-fn without_an_agent_every_verb_says_so() {
+fn every_subcommand_reports_a_missing_agent() {
     let node = Node::new("alpha", 1);
     for args in [&["ps"][..], &["nodes", "--json"], &["move", "1", "home"], &["why", "1"], &["events"]] {
-        refused(&node.homing(args), 5, "no agent at");
+        assert_exit(&node.homing(args), 5, "no agent at");
     }
-    refused(&node.homing(&["top"]), 5, "no agent at");
-    refused(&node.homing(&["run", "--", "true"]), 125, "no agent at");
-    refused(&node.homing(&["agent"]), 1, "in no cluster");
+    assert_exit(&node.homing(&["top"]), 5, "no agent at");
+    assert_exit(&node.homing(&["run", "--", "true"]), 125, "no agent at");
+    assert_exit(&node.homing(&["agent"]), 1, "in no cluster");
 }
 
 #[test]
-fn a_misunderstood_line_is_code_2_but_for_run() {
+fn usage_errors_exit_with_2_except_for_run() {
     let node = Node::new("alpha", 1);
-    refused(&node.homing(&["levitate"]), 2, "unrecognized subcommand");
-    refused(&node.homing(&["move", "x", "y"]), 2, "not a PID");
-    refused(&node.homing(&["run"]), 125, "required");
-    refused(&node.homing(&["--socket", "/x", "run"]), 125, "required");
-    refused(&node.homing(&["--socket", "run", "levitate"]), 2, "unrecognized subcommand");
+    assert_exit(&node.homing(&["levitate"]), 2, "unrecognized subcommand");
+    assert_exit(&node.homing(&["move", "x", "y"]), 2, "not a PID");
+    assert_exit(&node.homing(&["run"]), 125, "required");
+    assert_exit(&node.homing(&["--socket", "/x", "run"]), 125, "required");
+    assert_exit(&node.homing(&["--socket", "run", "levitate"]), 2, "unrecognized subcommand");
     let value = "a\u{202e}\u{9b}\x1b[2J\nb";
     for verb in [&["submit", "--array"][..], &["port", "serve"], &["port", "rm"], &[]] {
         let output = node.homing(&[verb, &[value]].concat());
-        refused(&output, 2, "'a???[2J?b'");
+        assert_exit(&output, 2, "'a???[2J?b'");
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(!text.contains(['\u{202e}', '\u{9b}', '\x1b']) && !text.contains("\nb"), "{text:?}");
     }
@@ -43,23 +43,23 @@ fn a_misunderstood_line_is_code_2_but_for_run() {
 }
 
 #[test]
-fn run_becomes_the_program() {
-    let node = single();
+fn run_execs_the_program() {
+    let node = start_single_node();
     let output =
         node.homing(&["run", "--", "sh", "-c", "echo $$ $PPID $0 \"$@\"; exit 7", "a", "--json", "-q"]);
     assert_eq!(output.status.code(), Some(7), "{output:?}");
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.contains(&format!(" {} a --json -q", std::process::id())), "{text}");
     assert_eq!(node.homing(&["run", "--", "sh", "-c", "kill -9 $$"]).status.signal(), Some(9));
-    refused(&node.homing(&["run", "--", "no-such-program"]), 127, "no such program");
-    refused(&node.homing(&["run", "--", "/etc/passwd"]), 126, "cannot run /etc/passwd");
+    assert_exit(&node.homing(&["run", "--", "no-such-program"]), 127, "no such program");
+    assert_exit(&node.homing(&["run", "--", "/etc/passwd"]), 126, "cannot run /etc/passwd");
 }
 
 #[test]
-fn what_runs_is_listed_until_it_ends() {
-    let mut node = single();
+fn a_process_is_listed_until_it_exits() {
+    let mut node = start_single_node();
     let mut command = node.command(&["run", "--", "sh", "-c", "echo there; exec sleep 100"]);
-    let mut child = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+    let mut child = ChildGuard(command.stdout(Stdio::piped()).spawn().unwrap());
     let pid = child.pid();
     let mut line = String::new();
     BufReader::new(child.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
@@ -86,9 +86,9 @@ fn what_runs_is_listed_until_it_ends() {
 }
 
 #[test]
-fn move_and_why_name_what_is_wrong() {
-    let node = single();
-    let sleeper = Running(Command::new("sleep").arg("100").uid(64_123).gid(64_123).spawn().unwrap());
+fn move_and_why_explain_their_errors() {
+    let node = start_single_node();
+    let sleeper = ChildGuard(Command::new("sleep").arg("100").uid(64_123).gid(64_123).spawn().unwrap());
     let pid = sleeper.pid().to_string();
     let outcomes = [
         (node.homing(&["move", "4194304", "alpha"]), 3, "alpha has no process 4194304"),
@@ -101,36 +101,36 @@ fn move_and_why_name_what_is_wrong() {
         (node.homing(&["events", "-f", "--timeout", "300ms"]), 0, ""),
     ];
     for (output, code, words) in &outcomes {
-        refused(output, *code, words);
+        assert_exit(output, *code, words);
     }
 }
 
 #[test]
-fn others_processes_are_not_ours() {
-    let node = single();
+fn processes_of_other_users_are_off_limits() {
+    let node = start_single_node();
     let mut permissions = std::fs::metadata(node.dir("")).unwrap().permissions();
     std::os::unix::fs::PermissionsExt::set_mode(&mut permissions, 0o755);
     std::fs::set_permissions(node.dir(""), permissions).unwrap();
     // Copy the binary to where another user can execute it.
     let program = node.dir("homing");
     std::fs::copy(env!("CARGO_BIN_EXE_homing"), &program).unwrap();
-    let own = std::process::id().to_string();
+    let own_pid = std::process::id().to_string();
     let as_other = |args: &[&str]| {
         let mut command = Command::new(&program);
         command.args(args).env("HOMING_SOCKET", node.dir("run").join("agent.sock"));
         command.uid(64_123).gid(64_123).current_dir("/").output().unwrap()
     };
-    refused(&as_other(&["move", &own, "home"]), 4, "it belongs to root");
-    refused(&as_other(&["why", &own]), 4, "it belongs to root");
-    refused(&as_other(&["token", "create"]), 4, "only root may");
+    assert_exit(&as_other(&["move", &own_pid, "home"]), 4, "it belongs to root");
+    assert_exit(&as_other(&["why", &own_pid]), 4, "it belongs to root");
+    assert_exit(&as_other(&["token", "create"]), 4, "only root may");
     let output = as_other(&["run", "--", "id", "-u"]);
     assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "64123", "{output:?}");
     let all = String::from_utf8(as_other(&["ps", "--all", "--json"]).stdout).unwrap();
-    assert!(!all.contains(&format!("\"pid\":{own},")), "{all}");
+    assert!(!all.contains(&format!("\"pid\":{own_pid},")), "{all}");
 }
 
 #[test]
-fn a_process_of_root_stays_unless_that_is_allowed() {
+fn a_root_process_does_not_migrate_by_default() {
     let (mut alpha, mut bravo) = (Node::new("alpha", 1), Node::new("bravo", 2));
     let (addr, token) = alpha.init(&[]);
     alpha.start(&[]);
@@ -138,11 +138,11 @@ fn a_process_of_root_stays_unless_that_is_allowed() {
     bravo.start(&[]);
     let pid = std::process::id().to_string();
     assert!(eventually(|| alpha.sees_ok(&["alpha", "bravo"])));
-    refused(&alpha.homing(&["move", &pid, "bravo"]), 4, "it runs as uid 0");
+    assert_exit(&alpha.homing(&["move", &pid, "bravo"]), 4, "it runs as uid 0");
 }
 
 #[test]
-fn doctor_tells_what_it_sees() {
+fn doctor_reports_its_checks() {
     let node = Node::new("alpha", 1);
     let report = node.homing(&["doctor", "--json"]);
     let report: serde_json::Value = serde_json::from_slice(&report.stdout).unwrap();

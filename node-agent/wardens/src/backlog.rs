@@ -18,13 +18,13 @@ use transport::endpoint::{CODE_DONE, Connection};
 pub(super) struct Backlog {
     bytes: AtomicUsize,
     bytes_max: AtomicUsize,
-    less: Notify,
+    shrunk: Notify,
     connection: Option<Connection>,
 }
 
 impl Backlog {
     /// Creates an empty backlog with no total limit.
-    pub(super) fn of(connection: &Connection) -> Arc<Backlog> {
+    pub(super) fn for_connection(connection: &Connection) -> Arc<Backlog> {
         Backlog::new(Some(connection.clone()))
     }
 
@@ -32,37 +32,37 @@ impl Backlog {
         Arc::new(Backlog {
             bytes: AtomicUsize::new(0),
             bytes_max: AtomicUsize::new(usize::MAX),
-            less: Notify::new(),
+            shrunk: Notify::new(),
             connection,
         })
     }
 
     /// Sets the total limit to what a family with this many threads can legitimately use.
-    pub(super) fn limit(&self, threads: usize) {
+    pub(super) fn set_limit(&self, threads: usize) {
         let bytes = threads.saturating_mul(THREAD_BYTES_MAX).saturating_add(BYTES_MIN);
         self.bytes_max.store(bytes, Ordering::Relaxed);
     }
 
     /// Creates the backlog counter for another stream.
-    pub(super) fn stream(self: &Arc<Backlog>) -> Arc<Stream> {
-        Arc::new(Stream { all: Arc::clone(self), bytes: AtomicUsize::new(0), less: Notify::new() })
+    pub(super) fn stream(self: &Arc<Backlog>) -> Arc<StreamBacklog> {
+        Arc::new(StreamBacklog { total: Arc::clone(self), bytes: AtomicUsize::new(0), shrunk: Notify::new() })
     }
 
     /// Returns whether the backlog is small enough to accept more work that would add to it.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_space(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) < BYTES_MIN
     }
 
     /// Waits until the backlog is small enough to accept more work.
-    pub(super) async fn room(&self) {
-        until(&self.less, || self.has_room()).await;
+    pub(super) async fn wait_for_space(&self) {
+        wait_until(&self.shrunk, || self.has_space()).await;
     }
 }
 
-async fn until(less: &Notify, has_room: impl Fn() -> bool) {
+async fn wait_until(shrunk: &Notify, has_space: impl Fn() -> bool) {
     loop {
-        let waiting = less.notified();
-        if has_room() {
+        let waiting = shrunk.notified();
+        if has_space() {
             return;
         }
         waiting.await;
@@ -71,37 +71,41 @@ async fn until(less: &Notify, has_room: impl Fn() -> bool) {
 
 /// The backlog of one stream.
 #[derive(Debug)]
-pub(super) struct Stream {
-    all: Arc<Backlog>,
+pub(super) struct StreamBacklog {
+    total: Arc<Backlog>,
     bytes: AtomicUsize,
-    less: Notify,
+    shrunk: Notify,
 }
 
-impl Stream {
+impl StreamBacklog {
     /// Waits until more of this stream may be read.
-    pub(super) async fn room(&self) {
-        until(&self.less, || self.bytes.load(Ordering::Relaxed) < STREAM_BYTES_MAX).await;
+    pub(super) async fn wait_for_space(&self) {
+        wait_until(&self.shrunk, || self.bytes.load(Ordering::Relaxed) < STREAM_BYTES_MAX).await;
     }
 
     /// Accounts for a frame that is sent on this stream.
-    pub(super) fn keep(self: &Arc<Stream>, bytes: usize) -> Load {
-        let mut load = Load { stream: Arc::clone(self), bytes: 0 };
-        load.add(FRAME_BYTES.saturating_add(bytes));
-        load
+    pub(super) fn charge_outgoing(self: &Arc<StreamBacklog>, bytes: usize) -> BacklogCharge {
+        let mut charge = BacklogCharge { stream: Arc::clone(self), bytes: 0 };
+        charge.add(FRAME_BYTES.saturating_add(bytes));
+        charge
     }
 
     /// Accounts for a frame received on this stream. Closes the connection and returns `None` if the total limit is
     /// exceeded.
-    pub(super) fn take(self: &Arc<Stream>, bytes: usize) -> Option<Load> {
-        let load = self.keep(bytes);
-        let (kept, most) =
-            (self.all.bytes.load(Ordering::Relaxed), self.all.bytes_max.load(Ordering::Relaxed));
-        if kept <= most {
-            return Some(load);
+    pub(super) fn charge_incoming(self: &Arc<StreamBacklog>, bytes: usize) -> Option<BacklogCharge> {
+        let charge = self.charge_outgoing(bytes);
+        let (held, bytes_max) =
+            (self.total.bytes.load(Ordering::Relaxed), self.total.bytes_max.load(Ordering::Relaxed));
+        if held <= bytes_max {
+            return Some(charge);
         }
-        if let Some(connection) = &self.all.connection {
-            tracing::error!(kept, most, "closing the connection: the peer has more data in flight than its family's limit");
-            connection.close(CODE_DONE, TOO_MUCH);
+        if let Some(connection) = &self.total.connection {
+            tracing::error!(
+                held,
+                bytes_max,
+                "closing the connection: the peer has more data in flight than its family's limit"
+            );
+            connection.close(CODE_DONE, BACKLOG_EXCEEDED);
         }
         None
     }
@@ -109,54 +113,54 @@ impl Stream {
 
 /// A guard for bytes that count towards the backlog until it is dropped.
 #[derive(Debug)]
-pub(super) struct Load {
-    stream: Arc<Stream>,
+pub(super) struct BacklogCharge {
+    stream: Arc<StreamBacklog>,
     bytes: usize,
 }
 
-impl Load {
+impl BacklogCharge {
     /// Adds more bytes to the charge, such as the expected reply.
     pub(super) fn add(&mut self, bytes: usize) {
         self.bytes += bytes;
         self.stream.bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.stream.all.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.stream.total.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Ties the charge to a frame's tail, so that it lasts until the last clone of the tail is dropped. An empty tail
     /// releases it immediately.
-    pub(super) fn within(self, tail: Bytes) -> Bytes {
-        if tail.is_empty() { tail } else { Bytes::from_owner(Counted { tail, _load: self }) }
+    pub(super) fn attach_to(self, tail: Bytes) -> Bytes {
+        if tail.is_empty() { tail } else { Bytes::from_owner(ChargedTail { tail, _charge: self }) }
     }
 }
 
-impl Drop for Load {
+impl Drop for BacklogCharge {
     fn drop(&mut self) {
-        let ends = |bytes: &AtomicUsize, limit: usize| {
+        let drops_below = |bytes: &AtomicUsize, limit: usize| {
             let before = bytes.fetch_sub(self.bytes, Ordering::Relaxed);
             before >= limit && before - self.bytes < limit
         };
-        if ends(&self.stream.bytes, STREAM_BYTES_MAX) {
-            self.stream.less.notify_waiters();
+        if drops_below(&self.stream.bytes, STREAM_BYTES_MAX) {
+            self.stream.shrunk.notify_waiters();
         }
-        if ends(&self.stream.all.bytes, BYTES_MIN) {
-            self.stream.all.less.notify_waiters();
+        if drops_below(&self.stream.total.bytes, BYTES_MIN) {
+            self.stream.total.shrunk.notify_waiters();
         }
     }
 }
 
-struct Counted {
+struct ChargedTail {
     tail: Bytes,
-    _load: Load,
+    _charge: BacklogCharge,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for ChargedTail {
     fn as_ref(&self) -> &[u8] {
         &self.tail
     }
 }
 
 /// Close reason sent to a peer that exceeds the total limit.
-const TOO_MUCH: &str = "too much data in flight for this process family";
+const BACKLOG_EXCEEDED: &str = "too much data in flight for this process family";
 
 /// A stream is not read while its backlog is at least this large. A single call is always smaller, however much it
 /// writes.
@@ -180,41 +184,41 @@ mod tests {
 
     use super::*;
 
-    async fn has_room(stream: &Stream) -> bool {
-        timeout(Duration::ZERO, stream.room()).await.is_ok()
+    async fn has_space(stream: &StreamBacklog) -> bool {
+        timeout(Duration::ZERO, stream.wait_for_space()).await.is_ok()
     }
 
     #[tokio::test]
-    async fn a_stream_is_read_again_once_there_is_less() {
-        let all = Backlog::new(None);
-        let (full, other) = (all.stream(), all.stream());
-        let small = full.take(1).unwrap();
-        let large = full.take(STREAM_BYTES_MAX).unwrap().within(Bytes::from_static(b"tail"));
-        assert!(!has_room(&full).await && has_room(&other).await && all.has_room());
+    async fn reading_resumes_when_the_backlog_shrinks() {
+        let total = Backlog::new(None);
+        let (full, other) = (total.stream(), total.stream());
+        let small = full.charge_incoming(1).unwrap();
+        let large = full.charge_incoming(STREAM_BYTES_MAX).unwrap().attach_to(Bytes::from_static(b"tail"));
+        assert!(!has_space(&full).await && has_space(&other).await && total.has_space());
         drop(small);
-        assert!(!has_room(&full).await);
+        assert!(!has_space(&full).await);
         let again = large.clone();
         drop(large);
-        assert!(!has_room(&full).await, "a clone of the tail must keep the charge alive");
-        let waiting = tokio::spawn(async move { full.room().await });
+        assert!(!has_space(&full).await, "a clone of the tail must keep the charge alive");
+        let waiting = tokio::spawn(async move { full.wait_for_space().await });
         tokio::task::yield_now().await;
         drop(again);
         waiting.await.unwrap();
-        assert_eq!(all.bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(total.bytes.load(Ordering::Relaxed), 0);
     }
 
     #[test]
-    fn a_family_has_only_as_much_as_its_threads() {
-        let all = Backlog::new(None);
-        let stream = all.stream();
-        all.limit(3);
-        let most = BYTES_MIN + 3 * THREAD_BYTES_MAX;
-        let kept = stream.take(most - 2 * FRAME_BYTES).unwrap();
-        assert!(stream.take(0).is_some());
-        assert!(stream.take(1).is_none() && !all.has_room());
-        all.limit(4);
-        assert!(stream.take(1).is_some());
-        drop(kept);
-        assert!(all.has_room());
+    fn total_limit_scales_with_the_thread_count() {
+        let total = Backlog::new(None);
+        let stream = total.stream();
+        total.set_limit(3);
+        let bytes_max = BYTES_MIN + 3 * THREAD_BYTES_MAX;
+        let held = stream.charge_incoming(bytes_max - 2 * FRAME_BYTES).unwrap();
+        assert!(stream.charge_incoming(0).is_some());
+        assert!(stream.charge_incoming(1).is_none() && !total.has_space());
+        total.set_limit(4);
+        assert!(stream.charge_incoming(1).is_some());
+        drop(held);
+        assert!(total.has_space());
     }
 }

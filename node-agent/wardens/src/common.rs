@@ -8,13 +8,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use machine::address;
-use migration::causes::in_words;
+use migration::causes::error_chain;
 use rustix::event::{PollFd, PollFlags};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use transport::endpoint::{Connection, Options, Pulse, Tasks, WardenEndpoint};
+use transport::endpoint::{Connection, Executor, Liveness, Options, WardenEndpoint};
 use transport::frame::{Reader, Writer};
 use transport::version::Versions;
 
@@ -23,14 +23,14 @@ use super::lease::keep_alive;
 
 /// Returns the options for a warden's system call connection. Its idle timeout is the lease of the family's home.
 #[must_use]
-pub(super) fn for_calls(lease: Duration) -> Options {
-    let pulse = Pulse { keep_alive: keep_alive(lease), silence_max: lease };
-    Options { tasks: Tasks::Local, pulse, versions: Versions::of_wardens(), ..Options::default() }
+pub(super) fn call_connection_options(lease: Duration) -> Options {
+    let liveness = Liveness { keep_alive: keep_alive(lease), idle_timeout: lease };
+    Options { tasks: Executor::Local, liveness, versions: Versions::for_wardens(), ..Options::default() }
 }
 
 /// Rebinds the endpoint if this node's address has changed. Returns whether it did.
 pub(super) fn follow_address(endpoint: &WardenEndpoint) -> bool {
-    let moved = endpoint.follow_address();
+    let moved = endpoint.handle_address_change();
     match &moved {
         Ok(true) => tracing::warn!("this node's IP address has changed"),
         Ok(false) => {}
@@ -40,9 +40,9 @@ pub(super) fn follow_address(endpoint: &WardenEndpoint) -> bool {
 }
 
 /// Returns the address at which the connection's peer can reach a local socket, resolving a wildcard IP.
-pub(super) fn reached_by(connection: &Connection, mut bound: SocketAddr) -> SocketAddr {
+pub(super) fn reachable_address(connection: &Connection, mut bound: SocketAddr) -> SocketAddr {
     if bound.ip().is_unspecified()
-        && let Some(ip) = address::towards(connection.remote_address().ip())
+        && let Some(ip) = address::source_address_for(connection.remote_address().ip())
     {
         bound.set_ip(ip);
     }
@@ -51,20 +51,20 @@ pub(super) fn reached_by(connection: &Connection, mut bound: SocketAddr) -> Sock
 
 /// A request from the agent, with the channel for its replies.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct AgentRequest {
     /// The request message.
-    pub question: ToWarden,
+    pub request: ToWarden,
     /// Sender for the replies. Dropping it completes the request.
-    pub answers: mpsc::UnboundedSender<FromWarden>,
+    pub replies: mpsc::UnboundedSender<FromWarden>,
 }
 
 /// A change in the state of an agent's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Visit {
+pub(super) enum AgentConnection {
     /// The connection was accepted.
-    Begins,
+    Opened,
     /// The connection was closed.
-    Ends,
+    Closed,
 }
 
 /// Listens on the warden's control socket. Each connection may send requests one at a time.
@@ -73,8 +73,8 @@ pub(super) enum Visit {
 /// Fails if the socket cannot be bound.
 pub(super) fn listen(
     path: &Path,
-    asked: impl Fn(Asked) + Clone + 'static,
-    visits: impl Fn(Visit) + Clone + 'static,
+    on_request: impl Fn(AgentRequest) + Clone + 'static,
+    on_connection: impl Fn(AgentConnection) + Clone + 'static,
 ) -> io::Result<()> {
     let listener = UnixListener::bind(path)?;
     tokio::task::spawn_local(async move {
@@ -84,21 +84,21 @@ pub(super) fn listen(
                 tokio::time::sleep(ACCEPT_RETRY).await;
                 continue;
             };
-            let (asked, visits) = (asked.clone(), visits.clone());
-            visits(Visit::Begins);
+            let (on_request, on_connection) = (on_request.clone(), on_connection.clone());
+            on_connection(AgentConnection::Opened);
             tokio::task::spawn_local(async move {
                 let (reader, writer) = stream.into_split();
                 let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
-                while let Ok(Some((question, _))) = reader.recv::<ToWarden>().await {
-                    let (answers, mut said) = mpsc::unbounded_channel();
-                    asked(Asked { question, answers });
-                    while let Some(answer) = said.recv().await {
-                        if writer.send(&answer, &[]).await.is_err() {
+                while let Ok(Some((request, _))) = reader.recv::<ToWarden>().await {
+                    let (replies, mut reply_receiver) = mpsc::unbounded_channel();
+                    on_request(AgentRequest { request, replies });
+                    while let Some(reply) = reply_receiver.recv().await {
+                        if writer.send(&reply, &[]).await.is_err() {
                             break;
                         }
                     }
                 }
-                visits(Visit::Ends);
+                on_connection(AgentConnection::Closed);
             });
         }
     });
@@ -114,7 +114,7 @@ pub(super) fn watch(
     descriptor: &OwnedFd,
     ready: impl FnMut(&OwnedFd) -> Readiness + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    watch_with(descriptor, async || {}, ready)
+    watch_with_backpressure(descriptor, async || {}, ready)
 }
 
 /// Like [`watch`], with backpressure: waits for `wait_for_space` before each call of `ready`, which may leave data
@@ -122,19 +122,19 @@ pub(super) fn watch(
 ///
 /// # Errors
 /// Fails in the same cases as [`watch`].
-pub(super) fn watch_with(
+pub(super) fn watch_with_backpressure(
     descriptor: &OwnedFd,
-    room: impl AsyncFn() + 'static,
+    wait_for_space: impl AsyncFn() + 'static,
     mut ready: impl FnMut(&OwnedFd) -> Readiness + 'static,
 ) -> io::Result<JoinHandle<()>> {
     let watched = migration::sys::readiness::readable(descriptor.try_clone()?)?;
     Ok(tokio::task::spawn_local(async move {
         while let Ok(mut guard) = watched.readable().await {
-            room().await;
+            wait_for_space().await;
             match ready(guard.get_inner()) {
                 Readiness::Drained => guard.clear_ready(),
-                Readiness::Left => {}
-                Readiness::Over => return,
+                Readiness::DataLeft => {}
+                Readiness::Closed => return,
             }
         }
     }))
@@ -146,33 +146,33 @@ pub(super) enum Readiness {
     /// No data is left.
     Drained,
     /// Data is left, but there is no space for it yet.
-    Left,
+    DataLeft,
     /// The descriptor will never be readable again.
-    Over,
+    Closed,
 }
 
 /// Waits for a reply from the pages thread.
 ///
 /// # Errors
 /// Returns the thread's error, or an error if the thread has exited.
-pub(super) async fn done<T>(answer: oneshot::Receiver<Result<T, String>>) -> Result<T, String> {
-    answer.await.map_err(|_| "the memory transfer thread has exited".to_owned())?
+pub(super) async fn await_reply<T>(reply: oneshot::Receiver<Result<T, String>>) -> Result<T, String> {
+    reply.await.map_err(|_| "the memory transfer thread has exited".to_owned())?
 }
 
 /// Awaits `future` with a timeout that restarts whenever `progress` has grown by at least `progress_min`. Whether a
 /// slow connection is acceptable is decided by the downtime estimate, not by a fixed timeout.
-pub(super) async fn while_it_moves<T>(
+pub(super) async fn timeout_unless_progressing<T>(
     limit: Duration,
-    least: u64,
-    moved: impl Fn() -> u64,
-    what: impl Future<Output = T>,
+    progress_min: u64,
+    progress: impl Fn() -> u64,
+    future: impl Future<Output = T>,
 ) -> Option<T> {
-    let mut what = pin!(what);
+    let mut future = pin!(future);
     loop {
-        let before = moved();
-        match timeout(limit, &mut what).await {
-            Ok(done) => return Some(done),
-            Err(_) if moved().saturating_sub(before) >= least => {}
+        let before = progress();
+        match timeout(limit, &mut future).await {
+            Ok(output) => return Some(output),
+            Err(_) if progress().saturating_sub(before) >= progress_min => {}
             Err(_) => return None,
         }
     }
@@ -180,25 +180,25 @@ pub(super) async fn while_it_moves<T>(
 
 /// The result of polling a descriptor for input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pending {
+pub(super) enum InputState {
     /// Data is available.
-    Word,
+    Readable,
     /// The peer has closed, and no data is left.
-    End,
+    Closed,
     /// No data is available yet.
-    Nothing,
+    Empty,
 }
 
 /// Polls a descriptor without blocking.
 #[must_use]
-pub(super) fn pending(fd: BorrowedFd<'_>) -> Pending {
+pub(super) fn poll_input(fd: BorrowedFd<'_>) -> InputState {
     let mut polled = [PollFd::from_borrowed_fd(fd, PollFlags::IN)];
     let polls = rustix::event::poll(&mut polled, Some(&rustix::time::Timespec { tv_sec: 0, tv_nsec: 0 }));
-    let seen = if polls.is_ok() { polled[0].revents() } else { PollFlags::empty() };
-    match seen {
-        seen if seen.contains(PollFlags::IN) => Pending::Word,
-        seen if seen.contains(PollFlags::HUP) => Pending::End,
-        _ => Pending::Nothing,
+    let revents = if polls.is_ok() { polled[0].revents() } else { PollFlags::empty() };
+    match revents {
+        revents if revents.contains(PollFlags::IN) => InputState::Readable,
+        revents if revents.contains(PollFlags::HUP) => InputState::Closed,
+        _ => InputState::Empty,
     }
 }
 
@@ -206,20 +206,21 @@ pub(super) fn pending(fd: BorrowedFd<'_>) -> Pending {
 ///
 /// # Errors
 /// Fails if the file cannot be written or renamed.
-pub(super) fn write_whole(path: &Path, text: impl AsRef<[u8]>) -> io::Result<()> {
-    let mut draft = path.as_os_str().to_owned();
-    draft.push(".new");
-    std::fs::write(&draft, text).and_then(|()| std::fs::rename(&draft, path))
+pub(super) fn write_atomically(path: &Path, text: impl AsRef<[u8]>) -> io::Result<()> {
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".new");
+    std::fs::write(&temp_path, text).and_then(|()| std::fs::rename(&temp_path, path))
 }
 
 /// Formats an error with its chain of causes.
 #[must_use]
 pub(super) fn describe(error: impl std::error::Error) -> String {
-    in_words(&error)
+    error_chain(&error)
 }
 
 /// Delay before retrying after `accept` has failed.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// Error for a family whose memory digest at the destination differs from the source's, so that it must not run.
-pub(super) const NOT_AS_SENT: &str = "memory digest mismatch: the received memory differs from what was sent";
+pub(super) const DIGEST_MISMATCH: &str =
+    "memory digest mismatch: the received memory differs from what was sent";

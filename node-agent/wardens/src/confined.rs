@@ -7,27 +7,27 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use ipc_home::confinement::{Bounds, Profile};
+use ipc_home::confinement::{ConfinementPolicy, Profile};
 use migration::procfs;
 
 /// Saves the restrictions of a process that is about to execute its program.
 ///
 /// # Errors
 /// Fails if the file cannot be written. The program must not be started in that case.
-pub fn remember(wardens: &Path, pid: u32, bounds: &Bounds) -> io::Result<()> {
+pub fn save(wardens_dir: &Path, pid: u32, bounds: &ConfinementPolicy) -> io::Result<()> {
     let text = [bounds.profile.name().as_bytes(), b"\n", bounds.directory.as_os_str().as_bytes()].concat();
-    fs::write(file(wardens, pid)?, text)
+    fs::write(file(wardens_dir, pid)?, text)
 }
 
 /// Returns the restrictions of a process at home: its own, or those of its nearest confined ancestor.
 ///
 /// # Errors
 /// Fails if restrictions exist but cannot be read, or if the process has exited.
-pub fn bounds(wardens: &Path, pid: u32) -> io::Result<Option<Bounds>> {
+pub fn bounds(wardens_dir: &Path, pid: u32) -> io::Result<Option<ConfinementPolicy>> {
     let mut next = pid;
     for _ in 0..ANCESTORS_MAX {
-        match fs::read(file(wardens, next)?) {
-            Ok(text) => return understood(&text).map(Some),
+        match fs::read(file(wardens_dir, next)?) {
+            Ok(text) => return parse(&text).map(Some),
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Err(_) => {}
         }
@@ -41,47 +41,49 @@ pub fn bounds(wardens: &Path, pid: u32) -> io::Result<Option<Bounds>> {
 
 /// Returns whether any process is confined.
 #[must_use]
-pub fn are_there(wardens: &Path) -> bool {
-    files(wardens).next().is_some()
+pub fn any_exist(wardens_dir: &Path) -> bool {
+    files(wardens_dir).next().is_some()
 }
 
 /// Removes the files of processes that have exited.
-pub fn forget_ended(wardens: &Path) {
-    for path in files(wardens) {
+pub fn remove_stale(wardens_dir: &Path) {
+    for path in files(wardens_dir) {
         let pid =
             path.file_stem().and_then(OsStr::to_str).and_then(|name| name.split('-').next()?.parse().ok());
-        let is_over = match pid.map(|pid| file(wardens, pid)) {
+        let is_stale = match pid.map(|pid| file(wardens_dir, pid)) {
             None => true,
-            Some(Ok(own)) => own != path,
+            Some(Ok(current_path)) => current_path != path,
             // Other errors, such as running out of descriptors, do not prove that the process has exited.
             Some(Err(error)) => {
                 error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH)
             }
         };
-        if is_over {
+        if is_stale {
             // If this fails, the next cleanup retries.
             let _ = fs::remove_file(path);
         }
     }
 }
 
-fn files(wardens: &Path) -> impl Iterator<Item = PathBuf> {
-    let entries = fs::read_dir(wardens).into_iter().flatten().flatten().map(|entry| entry.path());
+fn files(wardens_dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(wardens_dir).into_iter().flatten().flatten().map(|entry| entry.path());
     entries.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION))
 }
 
 /// Returns the path of a process's file. The start time in the name distinguishes a reused PID.
-fn file(wardens: &Path, pid: u32) -> io::Result<PathBuf> {
+fn file(wardens_dir: &Path, pid: u32) -> io::Result<PathBuf> {
     let start_ticks = procfs::stat_field(pid, START_TICKS_FIELD)?;
-    Ok(wardens.join(format!("{pid}-{start_ticks}.{EXTENSION}")))
+    Ok(wardens_dir.join(format!("{pid}-{start_ticks}.{EXTENSION}")))
 }
 
-fn understood(text: &[u8]) -> io::Result<Bounds> {
+fn parse(text: &[u8]) -> io::Result<ConfinementPolicy> {
     let mut parts = text.splitn(2, |byte| *byte == b'\n');
     let profile = parts.next().and_then(|name| std::str::from_utf8(name).ok()?.parse::<Profile>().ok());
     let directory = parts.next().filter(|directory| directory.starts_with(b"/"));
-    let both = profile.zip(directory).ok_or_else(|| io::Error::other("the process's confinement file is corrupt"))?;
-    Ok(Bounds { profile: both.0, directory: OsStr::from_bytes(both.1).into() })
+    let parsed = profile
+        .zip(directory)
+        .ok_or_else(|| io::Error::other("the process's confinement file is corrupt"))?;
+    Ok(ConfinementPolicy { profile: parsed.0, directory: OsStr::from_bytes(parsed.1).into() })
 }
 
 const EXTENSION: &str = "confined";
@@ -99,23 +101,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn children_have_the_bounds_of_their_parents() {
-        let wardens = tempfile::tempdir().unwrap();
-        let own = std::process::id();
+    fn children_inherit_the_confinement_of_their_parents() {
+        let wardens_dir = tempfile::tempdir().unwrap();
+        let own_pid = std::process::id();
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-        assert_eq!(bounds(wardens.path(), child.id()).unwrap(), None);
-        let files = Bounds { profile: Profile::Files, directory: "/home/ana/a b\n".into() };
-        remember(wardens.path(), own, &files).unwrap();
-        assert_eq!(bounds(wardens.path(), child.id()).unwrap(), Some(files));
-        let compute = Bounds { profile: Profile::Compute, directory: "/".into() };
-        remember(wardens.path(), child.id(), &compute).unwrap();
-        let of_child = bounds(wardens.path(), child.id());
+        assert_eq!(bounds(wardens_dir.path(), child.id()).unwrap(), None);
+        let files = ConfinementPolicy { profile: Profile::Files, directory: "/home/ana/a b\n".into() };
+        save(wardens_dir.path(), own_pid, &files).unwrap();
+        assert_eq!(bounds(wardens_dir.path(), child.id()).unwrap(), Some(files));
+        let compute = ConfinementPolicy { profile: Profile::Compute, directory: "/".into() };
+        save(wardens_dir.path(), child.id(), &compute).unwrap();
+        let child_bounds = bounds(wardens_dir.path(), child.id());
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!(of_child.unwrap(), Some(compute));
-        forget_ended(wardens.path());
-        assert_eq!(fs::read_dir(wardens.path()).unwrap().count(), 1);
-        fs::write(file(wardens.path(), own).unwrap(), "levitate\n/").unwrap();
-        assert!(bounds(wardens.path(), own).is_err(), "a corrupt file must be an error, not mean unconfined");
+        assert_eq!(child_bounds.unwrap(), Some(compute));
+        remove_stale(wardens_dir.path());
+        assert_eq!(fs::read_dir(wardens_dir.path()).unwrap().count(), 1);
+        fs::write(file(wardens_dir.path(), own_pid).unwrap(), "levitate\n/").unwrap();
+        assert!(
+            bounds(wardens_dir.path(), own_pid).is_err(),
+            "a corrupt file must be an error, not mean unconfined"
+        );
     }
 }

@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use migration::cpu::CpuNeeds;
+use migration::cpu::CpuFeatures;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
 use transport::{Epoch, KeyHash, ProcessId};
@@ -41,7 +41,7 @@ pub struct Needs {
     /// The family's nice value (see `nice(1)`), from 0 to 18.
     pub nice: u8,
     /// Required CPU features and register state layout.
-    pub cpu: CpuNeeds,
+    pub cpu: CpuFeatures,
 }
 
 /// A guest warden's acceptance of an offer: it has started and is waiting for the home warden.
@@ -150,7 +150,7 @@ pub enum FromWarden {
         /// Error message for the user: what failed, where, why, and what to do next.
         reason: Text,
         /// Whether the program keeps running where it was. If not, it has exited.
-        goes_on: bool,
+        still_runs: bool,
     },
     /// Reply to `Status`.
     Status(WardenStatus),

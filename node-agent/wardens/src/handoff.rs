@@ -34,20 +34,20 @@
 //! each request, and `migration::travel::handoff::Keeper` decides how a guest handles it. Every request and reply
 //! carries its epoch.
 
-mod meaning;
+mod convert;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ipc_home::ways::protocol::{Descriptor, Order, Report, WayId};
-use migration::process::foothold::Foothold;
-use migration::travel::handoff::{Ask, Digest};
+use ipc_home::channels::protocol::{ChannelCommand, ChannelId, ChannelReport, Descriptor};
+use migration::process::reserved_region::ReservedRegion;
+use migration::travel::handoff::{Digest, HandoffRequest};
 use migration::travel::image::{FamilyImage, ProcessImage};
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
-use transport::{Epoch, Facts, KeyHash};
+use transport::{Capabilities, Epoch, KeyHash};
 
-use super::bulk::Sent;
+use super::bulk::TransferStats;
 use super::clocks::Clocks;
 use super::parts::Part;
 
@@ -59,7 +59,7 @@ pub(super) enum ToGuest {
         /// The epoch that starts if the migration commits.
         epoch: Epoch,
         /// The address range that homing reserves in every process.
-        foothold: Foothold,
+        reserved_region: ReservedRegion,
         /// Transfer ID, included in every memory frame.
         transfer: u64,
         /// Key of the guest warden that sends the pages, or `None` if home sends them.
@@ -111,7 +111,7 @@ pub(super) enum ToGuest {
         transfer: u64,
     },
     /// Resume the family, because the migration was aborted.
-    GoOn {
+    Resume {
         /// The epoch in which the aborted migration was requested.
         former: Epoch,
         /// A new epoch, so that earlier messages cannot be mistaken for later ones.
@@ -132,25 +132,25 @@ pub(super) enum ToGuest {
         digest: Digest,
     },
     /// Kill one body, because its process has exited or now runs at home.
-    End {
+    KillBody {
         /// PID of the process.
         pid: u32,
         /// The transfer of a new program that will no longer run at the guest, if any.
         transfer: Option<u64>,
     },
     /// The reply to `Ping`. Home also sends it to probe a silent link.
-    Here,
+    Pong,
     /// The reply to `AskClocks`.
     Clocks {
         /// ID of the query.
-        question: u64,
+        query_id: u64,
         /// Home's clocks, read between the query and this reply.
         clocks: Clocks,
     },
     /// The home warden's version and capabilities. This is its first message, since protocol version 2.
-    Facts(Facts),
+    Capabilities(Capabilities),
     /// Supplements for the processes of the following `Accept`. Sent only to guests with the supplements capability.
-    Supplements(Vec<Facts>),
+    Supplements(Vec<Capabilities>),
     /// These shared memory objects can no longer be opened: free those that no process has mapped.
     Release(Vec<u64>),
     /// Send the next written range of a shared memory object that outlives the exited family.
@@ -161,7 +161,7 @@ pub(super) enum ToGuest {
         from: u64,
     },
     /// A command for a direct channel. Sent only to guests with the direct channel capability.
-    Way(WayId, Order),
+    DirectChannel(ChannelId, ChannelCommand),
     /// One part of a large message. Sent only to guests with the large moves capability.
     Part(Part),
 }
@@ -195,7 +195,7 @@ pub(super) enum ToHome {
         /// ID of the transfer.
         transfer: u64,
         /// Statistics of the pre-copy rounds.
-        sent: Sent,
+        sent: TransferStats,
     },
     /// Every thread has stopped.
     Stopped {
@@ -211,7 +211,7 @@ pub(super) enum ToHome {
         /// The captured state of the family, without its memory.
         family: FamilyImage,
         /// Statistics of the memory sent after the freeze.
-        sent: Sent,
+        sent: TransferStats,
     },
     /// A new program has started at the guest.
     ProgramRuns {
@@ -230,7 +230,7 @@ pub(super) enum ToHome {
     /// A step failed. The effects of earlier steps remain.
     Failed {
         /// The request that failed.
-        ask: Ask,
+        request: HandoffRequest,
         /// The error message.
         reason: Text,
     },
@@ -238,11 +238,11 @@ pub(super) enum ToHome {
     AskClocks(u64),
     /// Probes a home that has been silent for a while. A reply proves that home is reachable, and makes both sides
     /// retransmit lost packets long before QUIC's own timers would.
-    AreYouThere,
+    Ping,
     /// The guest's OOM killer has killed a process of the family.
     OutOfMemory,
     /// The guest warden's capabilities, in reply to home's.
-    Facts(Facts),
+    Capabilities(Capabilities),
     /// Requests a recall, because a thread is blocked at a call that only the program itself can make at home. Sent
     /// only to homes that accept recalls.
     ComeHome {
@@ -250,15 +250,15 @@ pub(super) enum ToHome {
         what: Text,
     },
     /// Supplements for the processes of the following `Taken`. Sent only to homes with the supplements capability.
-    Supplements(Vec<Facts>),
+    Supplements(Vec<Capabilities>),
     /// The reply to `Release`: these objects have been freed.
     Released(Vec<u64>),
     /// The reply to `ReadShared`, or `None` if this guest never had the object.
-    Shared(Option<Stretch>),
+    Shared(Option<SharedChunk>),
     /// Requests a direct channel for a heavily used descriptor. Sent only to homes with the direct channel capability.
-    Wish(Descriptor),
+    RequestChannel(Descriptor),
     /// A report about a direct channel.
-    Way(WayId, Report),
+    DirectChannel(ChannelId, ChannelReport),
     /// One part of a large message. This and the next two are sent only to homes with the large moves capability.
     Part(Part),
     /// The current step is still transferring memory.
@@ -269,7 +269,7 @@ pub(super) enum ToHome {
 
 /// A chunk of shared memory. The bytes between the requested offset and `start` are zero.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Stretch {
+pub(super) struct SharedChunk {
     pub(super) start: u64,
     #[serde(with = "transport::wire::bytes")]
     pub(super) content: Vec<u8>,

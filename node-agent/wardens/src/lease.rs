@@ -10,27 +10,27 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Contact {
     /// The peer has responded recently.
-    Kept,
+    Alive,
     /// Silent for one keep-alive interval, so the peer should be probed.
     Quiet,
     /// The peer was probed and has not responded.
-    Doubtful,
+    Suspect,
     /// Silent for 80 % of the lease.
     Lost,
     /// Silent for the whole lease.
-    Over,
+    Expired,
 }
 
 impl Contact {
     /// Returns the link state when the last acknowledged probe was sent `silence` ago.
     #[must_use]
-    pub fn after(silence: Duration, lease: Duration) -> Contact {
+    pub fn from_silence(silence: Duration, lease: Duration) -> Contact {
         match silence {
-            _ if silence >= lease => Contact::Over,
-            _ if silence >= lease / 10 * TENTHS_OF_LEASE => Contact::Lost,
-            _ if silence >= keep_alive(lease) * 2 => Contact::Doubtful,
+            _ if silence >= lease => Contact::Expired,
+            _ if silence >= lease / 10 * PAUSE_AFTER_TENTHS => Contact::Lost,
+            _ if silence >= keep_alive(lease) * 2 => Contact::Suspect,
             _ if silence >= keep_alive(lease) => Contact::Quiet,
-            _ => Contact::Kept,
+            _ => Contact::Alive,
         }
     }
 }
@@ -38,42 +38,44 @@ impl Contact {
 /// Returns how long home waits before it considers a body lost. The guest's last acknowledged probe may be later than
 /// home's, and it must still have killed the body by then.
 #[must_use]
-pub fn patience_of_home(lease: Duration) -> Duration {
+pub fn home_timeout(lease: Duration) -> Duration {
     lease + keep_alive(lease) * 2
 }
 
 /// Whether a family is paused because home is unreachable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Hold {
+pub enum PauseState {
     /// The family is not paused.
     #[default]
     None,
     /// The family should be paused as soon as it can be frozen.
     Due,
     /// The family is paused.
-    Holds,
+    Paused,
 }
 
 /// A change to a family's pause state that the warden must carry out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum PauseAction {
     /// Pause the family. The state becomes [`PauseState::Paused`] once it has stopped.
-    StandStill,
+    Pause,
     /// Resume the family.
-    GoOn,
+    Resume,
 }
 
-impl Hold {
+impl PauseState {
     /// Updates the state for the current link state, and returns the action to take.
-    pub fn step(&mut self, contact: Contact) -> Option<Turn> {
-        let (next, turn) = match (contact, *self) {
-            (Contact::Lost | Contact::Over, Hold::None) => (Hold::Due, Some(Turn::StandStill)),
-            (Contact::Kept, Hold::Holds) => (Hold::None, Some(Turn::GoOn)),
-            (Contact::Kept, Hold::Due | Hold::None) => (Hold::None, None),
-            (_, hold) => (hold, None),
+    pub fn step(&mut self, contact: Contact) -> Option<PauseAction> {
+        let (next, action) = match (contact, *self) {
+            (Contact::Lost | Contact::Expired, PauseState::None) => {
+                (PauseState::Due, Some(PauseAction::Pause))
+            }
+            (Contact::Alive, PauseState::Paused) => (PauseState::None, Some(PauseAction::Resume)),
+            (Contact::Alive, PauseState::Due | PauseState::None) => (PauseState::None, None),
+            (_, state) => (state, None),
         };
         *self = next;
-        turn
+        action
     }
 }
 
@@ -81,18 +83,18 @@ impl Hold {
 /// Nothing is lost, since home resumes it at its source. The timeout allows for replies that take seconds on a link
 /// saturated by the memory transfer.
 #[must_use]
-pub fn is_forsaken(has_run: bool, silence: Duration) -> bool {
-    !has_run && silence >= UNBORN_PATIENCE
+pub fn is_abandoned(has_run: bool, silence: Duration) -> bool {
+    !has_run && silence >= NOT_STARTED_TIMEOUT
 }
 
 /// Returns the interval until the next check. It is shorter than the keep-alive interval, or timely replies would seem
 /// late.
 #[must_use]
-pub fn pause(contact: Contact, lease: Duration) -> Duration {
+pub fn check_interval(contact: Contact, lease: Duration) -> Duration {
     let usual = keep_alive(lease) / 2;
     match contact {
-        Contact::Kept | Contact::Quiet => usual,
-        Contact::Doubtful | Contact::Lost | Contact::Over => ASK_PAUSE.min(usual),
+        Contact::Alive | Contact::Quiet => usual,
+        Contact::Suspect | Contact::Lost | Contact::Expired => PROBE_INTERVAL.min(usual),
     }
 }
 
@@ -103,14 +105,14 @@ pub fn keep_alive(lease: Duration) -> Duration {
 }
 
 /// The fraction of the lease, in tenths, after which the family is paused.
-const TENTHS_OF_LEASE: u32 = 8;
+const PAUSE_AFTER_TENTHS: u32 = 8;
 
 /// How long a guest waits for a silent home if the family has not run there yet.
-const UNBORN_PATIENCE: Duration = Duration::from_secs(10);
+const NOT_STARTED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between probes to a silent home. Probes are small, and wait for QUIC's own timers only if the congestion
 /// window was full when the link failed.
-pub const ASK_PAUSE: Duration = Duration::from_millis(250);
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Keep-alive interval of an idle connection, unless the lease is short.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
@@ -120,51 +122,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_stands_still_before_home_gives_it_up_though_its_clock_is_slow_by_a_tenth() {
+    fn body_is_paused_before_home_gives_up_even_with_a_slow_clock() {
         for seconds in [5, 10, 120, 7200] {
             let lease = Duration::from_secs(seconds);
             // Silence is measured from before the probe was sent, so only the last check can be late.
-            let latest = lease / 10 * TENTHS_OF_LEASE + pause(Contact::Doubtful, lease);
+            let latest = lease / 10 * PAUSE_AFTER_TENTHS + check_interval(Contact::Suspect, lease);
             assert!(latest * 10 / 9 < lease, "{latest:?} of {lease:?}");
         }
     }
 
     #[test]
     fn contact_is_lost_at_four_fifths_of_the_lease() {
-        let after = |ms| Contact::after(Duration::from_millis(ms), Duration::from_secs(10));
+        let after = |ms| Contact::from_silence(Duration::from_millis(ms), Duration::from_secs(10));
         let seen = [0, 999, 1000, 1999, 2000, 7999, 8000, 9999, 10_000].map(after);
-        use Contact::{Doubtful, Kept, Lost, Over, Quiet};
-        assert_eq!(seen, [Kept, Kept, Quiet, Quiet, Doubtful, Doubtful, Lost, Lost, Over]);
+        use Contact::{Alive, Expired, Lost, Quiet, Suspect};
+        assert_eq!(seen, [Alive, Alive, Quiet, Quiet, Suspect, Suspect, Lost, Lost, Expired]);
     }
 
     /// Models a link that starts dropping packets in one direction only.
     #[test]
-    fn home_gives_up_behind_the_guest_whoever_is_not_heard() {
+    fn home_gives_up_after_the_guest_in_a_one_way_partition() {
         for seconds in [5, 10, 120] {
             let lease = Duration::from_secs(seconds);
             // Both sides probe after one keep-alive interval of silence and check twice as often, which bounds how much
             // older home's last acknowledged probe is than the guest's.
-            let skew = keep_alive(lease) + pause(Contact::Quiet, lease);
-            let guest_ends = lease + pause(Contact::Lost, lease);
-            assert!(patience_of_home(lease) >= guest_ends + skew - keep_alive(lease) / 2, "{seconds} s");
-            let guest_stands = lease / 10 * TENTHS_OF_LEASE + pause(Contact::Doubtful, lease);
-            assert!(patience_of_home(lease) > skew + guest_stands * 10 / 9, "{seconds} s");
+            let skew = keep_alive(lease) + check_interval(Contact::Quiet, lease);
+            let guest_ends = lease + check_interval(Contact::Lost, lease);
+            assert!(home_timeout(lease) >= guest_ends + skew - keep_alive(lease) / 2, "{seconds} s");
+            let guest_pauses = lease / 10 * PAUSE_AFTER_TENTHS + check_interval(Contact::Suspect, lease);
+            assert!(home_timeout(lease) > skew + guest_pauses * 10 / 9, "{seconds} s");
         }
     }
 
     #[test]
-    fn a_line_that_is_full_ends_no_family_before_it_runs() {
-        assert!(!is_forsaken(false, Duration::from_secs(9)) && is_forsaken(false, Duration::from_secs(10)));
-        assert!(!is_forsaken(true, Duration::from_secs(60)));
+    fn saturated_link_does_not_abandon_a_family_early() {
+        assert!(!is_abandoned(false, Duration::from_secs(9)) && is_abandoned(false, Duration::from_secs(10)));
+        assert!(!is_abandoned(true, Duration::from_secs(60)));
     }
 
     #[test]
-    fn a_family_stands_still_until_it_is_answered() {
-        let mut hold = Hold::None;
-        assert_eq!([Contact::Quiet, Contact::Doubtful].map(|contact| hold.step(contact)), [None; 2]);
-        assert_eq!(hold.step(Contact::Lost), Some(Turn::StandStill));
-        hold = Hold::Holds;
-        assert_eq!([Contact::Over, Contact::Quiet].map(|contact| hold.step(contact)), [None; 2]);
-        assert_eq!(hold.step(Contact::Kept), Some(Turn::GoOn));
+    fn family_stays_paused_until_home_responds() {
+        let mut state = PauseState::None;
+        assert_eq!([Contact::Quiet, Contact::Suspect].map(|contact| state.step(contact)), [None; 2]);
+        assert_eq!(state.step(Contact::Lost), Some(PauseAction::Pause));
+        state = PauseState::Paused;
+        assert_eq!([Contact::Expired, Contact::Quiet].map(|contact| state.step(contact)), [None; 2]);
+        assert_eq!(state.step(Contact::Alive), Some(PauseAction::Resume));
     }
 }

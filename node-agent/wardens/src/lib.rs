@@ -31,10 +31,10 @@ pub mod lease;
 
 mod backlog;
 mod bulk;
+mod capabilities;
 mod clocks;
 mod common;
-mod facts;
-mod fail;
+mod failpoints;
 #[cfg(test)]
 mod fuzz;
 mod guest;
@@ -43,7 +43,7 @@ mod home;
 mod link;
 mod memory;
 mod parts;
-mod rights;
+mod privileges;
 mod settings;
 mod streams;
 
@@ -54,7 +54,7 @@ pub use settings::{Settings, Side};
 /// # Errors
 /// Returns a description of the failure for the warden's log.
 pub fn run(side: Side, settings: Settings) -> Result<(), String> {
-    fail::arm()?;
+    failpoints::arm()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("starting the event loop: {error}"))?;
     // Run the warden as a task beside its connections' tasks, so that they can wake it without a system call.
@@ -67,8 +67,8 @@ pub fn run(side: Side, settings: Settings) -> Result<(), String> {
         });
         run.await.unwrap_or_else(|error| Err(error.to_string()))
     };
-    let ended = tokio::task::LocalSet::new().block_on(&runtime, warden);
+    let result = tokio::task::LocalSet::new().block_on(&runtime, warden);
     // Do not wait for blocking tasks: a process inspection may hang on an unresponsive file server.
     runtime.shutdown_background();
-    ended
+    result
 }

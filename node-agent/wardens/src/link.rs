@@ -12,56 +12,57 @@ use super::lease::{self, Contact};
 
 /// Handle to the task that periodically checks the link to the other warden.
 #[derive(Clone, Debug)]
-pub(super) struct Link {
+pub(super) struct LinkMonitor {
     /// Send time of the most recent probe that was acknowledged.
-    answered: Rc<Cell<Instant>>,
-    again: Rc<Notify>,
+    last_acked: Rc<Cell<Instant>>,
+    recheck: Rc<Notify>,
     /// How long the family survives without a reply from the peer.
     pub(super) lease: Duration,
 }
 
-impl Link {
+impl LinkMonitor {
     /// Starts a task that checks the link until the connection closes: occasionally while it is healthy, and every 250
     /// ms while it is not. `report` receives the link state and is responsible for sending probes.
     pub(super) fn watch(
         endpoint: Rc<WardenEndpoint>,
         connection: Connection,
         lease: Duration,
-        tell: impl Fn(Contact) + 'static,
-    ) -> Link {
-        let link = Link { answered: Rc::new(Cell::new(Instant::now())), again: Rc::default(), lease };
-        let Link { answered, again, .. } = link.clone();
+        report: impl Fn(Contact) + 'static,
+    ) -> LinkMonitor {
+        let link =
+            LinkMonitor { last_acked: Rc::new(Cell::new(Instant::now())), recheck: Rc::default(), lease };
+        let LinkMonitor { last_acked, recheck, .. } = link.clone();
         tokio::task::spawn_local(async move {
-            let (mut before, mut in_doubt) = (Contact::Kept, false);
-            let end = connection.closed();
-            tokio::pin!(end);
+            let (mut previous, mut in_doubt) = (Contact::Alive, false);
+            let closed = connection.closed();
+            tokio::pin!(closed);
             loop {
                 tokio::select! {
-                    _ = &mut end => return,
-                    () = sleep(lease::pause(before, lease)) => {}
-                    () = again.notified() => {}
+                    _ = &mut closed => return,
+                    () = sleep(lease::check_interval(previous, lease)) => {}
+                    () = recheck.notified() => {}
                 }
                 // A new network path has no acknowledgement yet, so keep the previous time.
-                let last = endpoint.answered(&connection).unwrap_or(answered.get());
-                answered.set(last.max(answered.get()));
-                let contact = Contact::after(answered.get().elapsed(), lease);
-                if contact != Contact::Kept || in_doubt {
-                    tell(contact);
+                let last = endpoint.check_acks(&connection).unwrap_or(last_acked.get());
+                last_acked.set(last.max(last_acked.get()));
+                let contact = Contact::from_silence(last_acked.get().elapsed(), lease);
+                if contact != Contact::Alive || in_doubt {
+                    report(contact);
                 }
-                in_doubt = contact >= Contact::Doubtful || in_doubt && contact != Contact::Kept;
-                before = contact;
+                in_doubt = contact >= Contact::Suspect || in_doubt && contact != Contact::Alive;
+                previous = contact;
             }
         });
         link
     }
 
     /// Triggers an immediate check, because a reply may have arrived.
-    pub(super) fn look(&self) {
-        self.again.notify_one();
+    pub(super) fn check_now(&self) {
+        self.recheck.notify_one();
     }
 
     /// Returns the time since the last acknowledged probe was sent.
     pub(super) fn silence(&self) -> Duration {
-        self.answered.get().elapsed()
+        self.last_acked.get().elapsed()
     }
 }

@@ -3,7 +3,7 @@
 //! Mappings and pages share one stream, so that a page always arrives after the mapping that contains it.
 
 use migration::travel::image::{Backing, Layout, Vma};
-use migration::travel::pages::Run;
+use migration::travel::pages::PageRun;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
 
@@ -11,16 +11,16 @@ use crate::parts::Part;
 
 /// A guest's request, on the fetch stream, for pages of a mapping that home holds.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Fetch {
+pub(super) struct FetchRequest {
     /// PID of the process that needs the pages.
     pub pid: u32,
     /// The requested page range.
-    pub pages: Run,
+    pub pages: PageRun,
 }
 
 /// Home's reply to a fetch request. The pages are in the frame's tail.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Fetched {
+pub(super) struct FetchReply {
     /// PID from the request.
     pub pid: u32,
     /// Start address from the request.
@@ -29,7 +29,7 @@ pub(super) struct Fetched {
 
 /// A message on the pages connection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Memory {
+pub(super) enum MemoryMessage {
     /// Sets the mappings of a process for the pages that follow.
     Layout {
         /// Transfer ID. Messages of an aborted transfer are ignored.
@@ -37,7 +37,7 @@ pub(super) enum Memory {
         /// Home PID of the process, or the ID of a [shared memory object](FIRST_SHARED_ID).
         pid: u32,
         /// The new mappings.
-        plan: Plan,
+        plan: LayoutPlan,
     },
     /// A batch of pages, whose contents are in the frame's tail.
     Batch {
@@ -46,13 +46,13 @@ pub(super) enum Memory {
         /// Home PID of the process.
         pid: u32,
         /// Page ranges, in the order of their contents in the tail.
-        runs: Vec<Run>,
+        runs: Vec<PageRun>,
         /// Uncompressed size if the tail is an lz4 block; 0 if it is not compressed.
         unpacked_bytes: u32,
         /// Expected digest of the pages (`migration::travel::digest`).
         digest: u64,
         /// Whether the pages are resent after arriving corrupted. The transfer's digest does not count them twice.
-        again: bool,
+        is_resend: bool,
     },
     /// A barrier: the receiver replies with a `MarkAck` once it has applied all earlier messages.
     Mark {
@@ -77,37 +77,37 @@ pub(super) enum Memory {
     },
 }
 
-impl Memory {
+impl MemoryMessage {
     /// Returns the ID of the transfer that this message belongs to.
     #[must_use]
     pub(super) fn transfer(&self) -> u64 {
         match self {
-            Memory::Layout { transfer, .. }
-            | Memory::Batch { transfer, .. }
-            | Memory::Mark { transfer, .. }
-            | Memory::Part { transfer, .. }
-            | Memory::Complete { transfer, .. } => *transfer,
+            MemoryMessage::Layout { transfer, .. }
+            | MemoryMessage::Batch { transfer, .. }
+            | MemoryMessage::Mark { transfer, .. }
+            | MemoryMessage::Part { transfer, .. }
+            | MemoryMessage::Complete { transfer, .. } => *transfer,
         }
     }
 }
 
 /// The mappings that a process needs before more of its pages can be written.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Plan {
+pub(super) struct LayoutPlan {
     /// The complete memory layout.
     pub layout: Layout,
     /// Whether any memory received earlier for this process belongs to a previous program (before `execve`).
-    pub fresh: bool,
+    pub is_new_program: bool,
     /// Empty pages: those that were sent earlier, and one in each sparse block to keep it from becoming a huge page.
-    pub gone: Vec<Run>,
+    pub empty_pages: Vec<PageRun>,
     /// Whether the process is frozen, which makes this layout final.
-    pub still: bool,
+    pub is_frozen: bool,
 }
 
-impl Plan {
+impl LayoutPlan {
     /// Returns the ID and size of the shared memory object, if this layout announces one.
     #[must_use]
-    pub(super) fn shared(&self) -> Option<(u64, u64)> {
+    pub(super) fn shared_memory(&self) -> Option<(u64, u64)> {
         match self.layout.vmas[..] {
             [Vma { start: 0, end, backing: Backing::Shared { memory, offset: 0, .. }, .. }] => {
                 Some((memory, end))
@@ -119,15 +119,15 @@ impl Plan {
 
 /// In a PID field, values from this one up identify shared memory objects, numbered in transfer order. The kernel never
 /// assigns a PID this large.
-pub(super) const SHARED: u32 = 1 << 30;
+pub(super) const FIRST_SHARED_ID: u32 = 1 << 30;
 
 /// The receiver's acknowledgement of a mark.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Placed {
+pub(super) struct MarkAck {
     /// Sequence number of the mark.
     pub number: u64,
     /// The reason why the transfer failed, if it did.
     pub failure: Option<Text>,
     /// Pages that failed the digest check since the last mark and must be resent, by process.
-    pub damaged: Vec<(u32, Vec<Run>)>,
+    pub corrupted: Vec<(u32, Vec<PageRun>)>,
 }

@@ -20,10 +20,10 @@ pub(super) struct Part {
 /// If the message is too large for this peer.
 pub(super) fn split<T: Serialize + DeserializeOwned>(
     message: T,
-    peer_takes_parts: bool,
+    peer_supports_parts: bool,
     wrap: impl Fn(Part) -> T,
 ) -> Result<Vec<T>, WireError> {
-    if !peer_takes_parts {
+    if !peer_supports_parts {
         return wire::check(&message).map(|()| vec![message]);
     }
     let mut bytes = Vec::new();
@@ -38,15 +38,15 @@ pub(super) fn split<T: Serialize + DeserializeOwned>(
 
 /// The parts of one message that have been received so far.
 #[derive(Debug, Default)]
-pub(super) struct Assembly(Vec<u8>);
+pub(super) struct Reassembler(Vec<u8>);
 
-impl Assembly {
+impl Reassembler {
     /// Appends a part, and returns the message after its last part. A message that cannot be decoded is dropped, so the
     /// step that waits for it times out.
     pub(super) fn add<T: DeserializeOwned>(&mut self, part: &Part) -> Option<T> {
         // One byte above the limit is enough for the decoder to refuse the message.
-        let room = LONG_BYTES_MAX + 1 - self.0.len();
-        self.0.extend_from_slice(&part.bytes[..part.bytes.len().min(room)]);
+        let remaining = LONG_BYTES_MAX + 1 - self.0.len();
+        self.0.extend_from_slice(&part.bytes[..part.bytes.len().min(remaining)]);
         let bytes = part.is_last.then(|| std::mem::take(&mut self.0))?;
         let message = wire::decode_long_message(&bytes);
         message.inspect_err(|error| tracing::error!(%error, "cannot decode a multi-part message")).ok()
@@ -71,19 +71,19 @@ mod tests {
         FamilyImage { processes: vec![ProcessImage { threads: vec![thread; threads], ..Default::default() }] }
     }
 
-    fn frames(threads: usize, peer_takes_parts: bool) -> Result<Vec<ToGuest>, WireError> {
+    fn frames(threads: usize, peer_supports_parts: bool) -> Result<Vec<ToGuest>, WireError> {
         let accept =
             ToGuest::Accept { epoch: Epoch(1), digest: Digest(2), family: family(threads), transfer: 3 };
-        split(accept, peer_takes_parts, ToGuest::Part)
+        split(accept, peer_supports_parts, ToGuest::Part)
     }
 
     #[test]
     fn the_largest_family_is_sent_in_parts_that_fit_a_frame() {
-        let mut assembly = Assembly::default();
+        let mut reassembler = Reassembler::default();
         let received = frames(4096, true).unwrap().into_iter().filter_map(|frame| {
             wire::check(&frame).unwrap();
             let ToGuest::Part(part) = frame else { panic!("expected a Part frame") };
-            assembly.add(&part)
+            reassembler.add(&part)
         });
         let received: Vec<ToGuest> = received.collect();
         assert!(matches!(&received[..], [ToGuest::Accept { family: whole, .. }] if *whole == family(4096)));
@@ -97,11 +97,11 @@ mod tests {
 
     #[test]
     fn endless_parts_take_bounded_memory() {
-        let mut assembly = Assembly::default();
+        let mut reassembler = Reassembler::default();
         let part = Part { bytes: vec![0; LONG_BYTES_MAX / 2], is_last: false };
-        assert!((0..4).all(|_| assembly.add::<ToGuest>(&part).is_none()));
-        assert_eq!(assembly.0.len(), LONG_BYTES_MAX + 1);
-        assert!(assembly.add::<ToGuest>(&Part { bytes: Vec::new(), is_last: true }).is_none());
-        assert!(assembly.0.is_empty());
+        assert!((0..4).all(|_| reassembler.add::<ToGuest>(&part).is_none()));
+        assert_eq!(reassembler.0.len(), LONG_BYTES_MAX + 1);
+        assert!(reassembler.add::<ToGuest>(&Part { bytes: Vec::new(), is_last: true }).is_none());
+        assert!(reassembler.0.is_empty());
     }
 }

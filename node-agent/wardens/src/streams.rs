@@ -8,20 +8,20 @@ use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use transport::frame::{FrameError, FrameReceiver, FrameSender};
 
-use super::backlog::{Load, Stream};
+use super::backlog::{BacklogCharge, StreamBacklog};
 use super::common::describe;
 
 /// A queue that sends frames of one type in order. Dropping it finishes the stream.
 #[derive(Debug)]
 pub(super) struct Outbox<T> {
-    frames: mpsc::UnboundedSender<(T, Bytes, Load)>,
-    backlog: Arc<Stream>,
+    frames: mpsc::UnboundedSender<(T, Bytes, BacklogCharge)>,
+    backlog: Arc<StreamBacklog>,
 }
 
 impl<T: Serialize + 'static> Outbox<T> {
     /// Starts the task that writes to the stream.
-    pub(super) fn new(mut sender: FrameSender, backlog: Arc<Stream>) -> Outbox<T> {
-        let (outbox, mut frames) = mpsc::unbounded_channel::<(T, Bytes, Load)>();
+    pub(super) fn new(mut sender: FrameSender, backlog: Arc<StreamBacklog>) -> Outbox<T> {
+        let (outbox, mut frames) = mpsc::unbounded_channel::<(T, Bytes, BacklogCharge)>();
         tokio::task::spawn_local(async move {
             while let Some((message, tail, _load)) = frames.recv().await {
                 match sender.send_bytes(&message, tail).await {
@@ -42,25 +42,25 @@ impl<T: Serialize + 'static> Outbox<T> {
     /// Queues a frame. Queued frames pause reading from the same stream, so a peer that does not read replies gets no
     /// more.
     pub(super) fn send(&self, message: T, tail: Bytes) {
-        let load = self.backlog.keep(tail.len());
+        let load = self.backlog.charge_outgoing(tail.len());
         // A lost peer is detected when the connection closes.
         let _ = self.frames.send((message, tail, load));
     }
 }
 
-/// A received frame. It counts toward the backlog until its `Load` is dropped.
-pub(super) type Frame<T> = (T, Bytes, Load);
+/// A received frame. It counts toward the backlog until its `BacklogCharge` is dropped.
+pub(super) type Frame<T> = (T, Bytes, BacklogCharge);
 
 /// Starts a task that passes each frame to `handle`, and finally `None` when the stream ends or the peer exceeds its
 /// backlog limit.
-pub(super) fn read<T: DeserializeOwned + 'static>(
+pub(super) fn spawn_reader<T: DeserializeOwned + 'static>(
     mut receiver: FrameReceiver,
-    backlog: Arc<Stream>,
+    backlog: Arc<StreamBacklog>,
     mut handle: impl FnMut(Option<Frame<T>>) + 'static,
 ) {
     tokio::task::spawn_local(async move {
         loop {
-            match next(&mut receiver, &backlog).await {
+            match next_frame(&mut receiver, &backlog).await {
                 Ok(Some(frame)) => handle(Some(frame)),
                 Ok(None) => return handle(None),
                 Err(error) => {
@@ -72,13 +72,13 @@ pub(super) fn read<T: DeserializeOwned + 'static>(
     });
 }
 
-async fn next<T: DeserializeOwned>(
+async fn next_frame<T: DeserializeOwned>(
     receiver: &mut FrameReceiver,
-    backlog: &Arc<Stream>,
+    backlog: &Arc<StreamBacklog>,
 ) -> Result<Option<Frame<T>>, FrameError> {
-    backlog.room().await;
-    let Some(bytes) = receiver.announced().await? else { return Ok(None) };
-    let Some(load) = backlog.take(bytes) else { return Ok(None) };
+    backlog.wait_for_space().await;
+    let Some(bytes) = receiver.peek_frame_len().await? else { return Ok(None) };
+    let Some(load) = backlog.charge_incoming(bytes) else { return Ok(None) };
     let frame = receiver.recv::<T>().await?;
     Ok(frame.map(|(message, tail)| (message, tail, load)))
 }
@@ -93,46 +93,47 @@ mod tests {
     use tokio::task::LocalSet;
     use tokio::time::{sleep, timeout};
     use transport::channel::Channel;
-    use transport::endpoint::{Connection, Options, Tasks, WardenEndpoint};
+    use transport::endpoint::{Connection, Executor, Options, WardenEndpoint};
     use transport::identity::WardenKey;
 
     use super::*;
     use crate::backlog::Backlog;
 
     /// Returns both endpoints, the dialing peer's end of a connection, and the local end.
-    async fn pair() -> ([WardenEndpoint; 2], Connection, Connection) {
+    async fn connected_pair() -> ([WardenEndpoint; 2], Connection, Connection) {
         let warden = || {
             let (key, options) =
-                (WardenKey::generate().unwrap(), Options { tasks: Tasks::Local, ..Options::default() });
+                (WardenKey::generate().unwrap(), Options { tasks: Executor::Local, ..Options::default() });
             WardenEndpoint::bind_with(&key, Ipv4Addr::LOCALHOST.into(), 0..=0, options).unwrap()
         };
         let (peer, own) = (warden(), warden());
         own.allow(peer.key_hash());
-        let (theirs, ours) = tokio::join!(peer.connect(own.local_addr(), own.key_hash()), own.accept());
-        let (theirs, ours) = (theirs.unwrap(), ours.unwrap());
-        ([peer, own], theirs, ours)
+        let (peer_conn, local_conn) =
+            tokio::join!(peer.connect(own.local_addr(), own.key_hash()), own.accept());
+        let (peer_conn, local_conn) = (peer_conn.unwrap(), local_conn.unwrap());
+        ([peer, own], peer_conn, local_conn)
     }
 
-    type Kept = Rc<RefCell<Vec<Frame<u32>>>>;
+    type FrameBuffer = Rc<RefCell<Vec<Frame<u32>>>>;
 
     /// Reads every stream of a connection and buffers the frames, as a warden does before it knows whether the sender's
     /// epoch is current.
-    fn keep_all(connection: Connection, backlog: Arc<Backlog>) -> Kept {
-        let kept = Kept::default();
-        let all = Rc::clone(&kept);
+    fn buffer_all_frames(connection: Connection, backlog: Arc<Backlog>) -> FrameBuffer {
+        let buffered = FrameBuffer::default();
+        let all = Rc::clone(&buffered);
         tokio::task::spawn_local(async move {
             while let Some((_, _sender, receiver)) = connection.accept().await {
-                let kept = Rc::clone(&all);
-                read(receiver, backlog.stream(), move |frame| kept.borrow_mut().extend(frame));
+                let buffered = Rc::clone(&all);
+                spawn_reader(receiver, backlog.stream(), move |frame| buffered.borrow_mut().extend(frame));
             }
         });
-        kept
+        buffered
     }
 
     async fn flood(connection: Connection, frames: u32) {
         let (mut sender, _receiver) = connection.open(Channel::Calls).await.unwrap();
         for number in 0..frames {
-            if sender.send_bytes(&number, Bytes::from_static(&[7; PIECE_BYTES])).await.is_err() {
+            if sender.send_bytes(&number, Bytes::from_static(&[7; FRAME_BYTES])).await.is_err() {
                 return;
             }
         }
@@ -141,53 +142,53 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_waits_until_its_frames_are_dealt_with_and_none_is_lost() {
-        let scene = async {
-            let (_endpoints, theirs, ours) = pair().await;
-            let kept = keep_all(ours.clone(), Backlog::of(&ours));
-            tokio::task::spawn_local(flood(theirs, FRAMES));
+    async fn backpressure_blocks_the_peer_and_loses_no_frame() {
+        let scenario = async {
+            let (_endpoints, peer_conn, local_conn) = connected_pair().await;
+            let buffered = buffer_all_frames(local_conn.clone(), Backlog::for_connection(&local_conn));
+            tokio::task::spawn_local(flood(peer_conn, FRAMES));
             let mut next = 0;
             while next < FRAMES {
-                let waiting = kept.borrow().len();
+                let waiting = buffered.borrow().len();
                 sleep(Duration::from_millis(20)).await;
-                if waiting == 0 || kept.borrow().len() > waiting {
+                if waiting == 0 || buffered.borrow().len() > waiting {
                     continue;
                 }
                 // Nothing more arrives: the peer is blocked until this side consumes the frames.
-                let frames = std::mem::take(&mut *kept.borrow_mut());
-                assert!(frames.len() * PIECE_BYTES < 3 << 20, "{} frames are buffered", frames.len());
+                let frames = std::mem::take(&mut *buffered.borrow_mut());
+                assert!(frames.len() * FRAME_BYTES < 3 << 20, "{} frames are buffered", frames.len());
                 for (number, ..) in frames {
                     assert_eq!(number, next);
                     next += 1;
                 }
             }
-            assert!(ours.end().is_none());
+            assert!(local_conn.close_reason().is_none());
         };
-        timeout(LIMIT, LocalSet::new().run_until(scene)).await.unwrap();
+        timeout(TEST_TIMEOUT, LocalSet::new().run_until(scenario)).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_peer_with_more_than_its_family_can_have_is_hung_up_on() {
-        let scene = async {
-            let (_endpoints, theirs, ours) = pair().await;
-            let backlog = Backlog::of(&ours);
-            backlog.limit(1);
-            let kept = keep_all(ours.clone(), backlog);
+    async fn a_peer_over_the_family_backlog_limit_is_disconnected() {
+        let scenario = async {
+            let (_endpoints, peer_conn, local_conn) = connected_pair().await;
+            let backlog = Backlog::for_connection(&local_conn);
+            backlog.set_limit(1);
+            let buffered = buffer_all_frames(local_conn.clone(), backlog);
             // Each stream stays within the limit for one thread.
             for _ in 0..200 {
-                tokio::task::spawn_local(flood(theirs.clone(), 3));
+                tokio::task::spawn_local(flood(peer_conn.clone(), 3));
             }
-            let end = theirs.closed().await.to_string();
+            let end = peer_conn.closed().await.to_string();
             assert!(end.contains("too much data in flight for this process family"), "{end}");
-            let bytes = kept.borrow().len() * PIECE_BYTES;
+            let bytes = buffered.borrow().len() * FRAME_BYTES;
             assert!((16 << 20..80 << 20).contains(&bytes), "{bytes} bytes are buffered");
         };
-        timeout(LIMIT, LocalSet::new().run_until(scene)).await.unwrap();
+        timeout(TEST_TIMEOUT, LocalSet::new().run_until(scenario)).await.unwrap();
     }
 
-    const PIECE_BYTES: usize = 256 * 1024;
+    const FRAME_BYTES: usize = 256 * 1024;
 
     const FRAMES: u32 = 40;
 
-    const LIMIT: Duration = Duration::from_secs(30);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 }

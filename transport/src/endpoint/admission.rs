@@ -10,18 +10,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// Counter of the handshakes in progress.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Admission {
-    pending: Arc<Mutex<Pending>>,
+    pending: Arc<Mutex<PendingHandshakes>>,
 }
 
 #[derive(Debug, Default)]
-struct Pending {
-    proved: Places,
-    unproved: Places,
+struct PendingHandshakes {
+    validated: SlotPool,
+    unvalidated: SlotPool,
 }
 
 /// Slot usage of one pool: either validated or unvalidated addresses.
 #[derive(Debug, Default)]
-struct Places {
+struct SlotPool {
     total: usize,
     by_address: HashMap<IpAddr, usize>,
 }
@@ -30,7 +30,7 @@ struct Places {
 #[derive(Debug)]
 pub(super) enum Verdict {
     /// Start the handshake and keep the slot until it finishes.
-    Enter(Slot),
+    Accept(Slot),
     /// Send a QUIC Retry, so that the peer validates its address first.
     Retry,
     /// Refuse the connection.
@@ -42,27 +42,27 @@ pub(super) enum Verdict {
 pub(super) struct Slot {
     admission: Admission,
     address: IpAddr,
-    is_proved: bool,
+    is_validated: bool,
 }
 
 impl Admission {
     /// Decides whether to admit a handshake from `address`, depending on whether that address is validated.
-    pub(super) fn knock(&self, address: IpAddr, is_proved: bool) -> Verdict {
+    pub(super) fn admit(&self, address: IpAddr, is_validated: bool) -> Verdict {
         let mut pending = self.lock();
-        let (places, total_max, per_address_max, otherwise) = match is_proved {
-            true => (&mut pending.proved, PROVED_MAX, PROVED_PER_ADDRESS_MAX, Verdict::Refuse),
-            false => (&mut pending.unproved, UNPROVED_MAX, UNPROVED_PER_ADDRESS_MAX, Verdict::Retry),
+        let (pool, total_max, per_address_max, verdict_if_full) = match is_validated {
+            true => (&mut pending.validated, VALIDATED_MAX, VALIDATED_PER_ADDRESS_MAX, Verdict::Refuse),
+            false => (&mut pending.unvalidated, UNVALIDATED_MAX, UNVALIDATED_PER_ADDRESS_MAX, Verdict::Retry),
         };
-        let here = places.by_address.get(&address).copied().unwrap_or_default();
-        if places.total >= total_max || here >= per_address_max {
-            return otherwise;
+        let from_address = pool.by_address.get(&address).copied().unwrap_or_default();
+        if pool.total >= total_max || from_address >= per_address_max {
+            return verdict_if_full;
         }
-        places.total += 1;
-        places.by_address.insert(address, here + 1);
-        Verdict::Enter(Slot { admission: self.clone(), address, is_proved })
+        pool.total += 1;
+        pool.by_address.insert(address, from_address + 1);
+        Verdict::Accept(Slot { admission: self.clone(), address, is_validated })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Pending> {
+    fn lock(&self) -> MutexGuard<'_, PendingHandshakes> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -70,29 +70,29 @@ impl Admission {
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut pending = self.admission.lock();
-        let places = if self.is_proved { &mut pending.proved } else { &mut pending.unproved };
-        places.total -= 1;
-        if let Some(here) = places.by_address.get_mut(&self.address) {
-            *here -= 1;
-            if *here == 0 {
-                places.by_address.remove(&self.address);
+        let pool = if self.is_validated { &mut pending.validated } else { &mut pending.unvalidated };
+        pool.total -= 1;
+        if let Some(from_address) = pool.by_address.get_mut(&self.address) {
+            *from_address -= 1;
+            if *from_address == 0 {
+                pool.by_address.remove(&self.address);
             }
         }
     }
 }
 
 /// Maximum concurrent handshakes per endpoint with peers whose address is validated.
-const PROVED_MAX: usize = 192;
+const VALIDATED_MAX: usize = 192;
 
 /// Maximum concurrent handshakes from one validated address.
-pub(super) const PROVED_PER_ADDRESS_MAX: usize = 16;
+pub(super) const VALIDATED_PER_ADDRESS_MAX: usize = 16;
 
 /// Maximum concurrent handshakes with unvalidated addresses. Further peers must validate first, which costs a round
 /// trip.
-const UNPROVED_MAX: usize = 64;
+const UNVALIDATED_MAX: usize = 64;
 
 /// Maximum concurrent handshakes from one unvalidated address; allows for several nodes on one machine.
-const UNPROVED_PER_ADDRESS_MAX: usize = 4;
+const UNVALIDATED_PER_ADDRESS_MAX: usize = 4;
 
 #[cfg(test)]
 mod tests {
@@ -102,46 +102,46 @@ mod tests {
         IpAddr::from(u128::try_from(last).unwrap().to_be_bytes())
     }
 
-    fn entered(verdicts: &[Verdict]) -> usize {
-        verdicts.iter().filter(|verdict| matches!(verdict, Verdict::Enter(_))).count()
+    fn count_accepted(verdicts: &[Verdict]) -> usize {
+        verdicts.iter().filter(|verdict| matches!(verdict, Verdict::Accept(_))).count()
     }
 
     #[test]
-    fn one_address_takes_only_its_share() {
+    fn slots_are_limited_per_address() {
         let admission = Admission::default();
-        let mut slots: Vec<_> = (0..100).map(|_| admission.knock(address(1), true)).collect();
-        assert_eq!(entered(&slots), PROVED_PER_ADDRESS_MAX);
+        let mut slots: Vec<_> = (0..100).map(|_| admission.admit(address(1), true)).collect();
+        assert_eq!(count_accepted(&slots), VALIDATED_PER_ADDRESS_MAX);
         assert!(matches!(slots.last(), Some(Verdict::Refuse)));
-        assert!(matches!(admission.knock(address(2), true), Verdict::Enter(_)));
+        assert!(matches!(admission.admit(address(2), true), Verdict::Accept(_)));
         slots.remove(0);
-        assert!(matches!(admission.knock(address(1), true), Verdict::Enter(_)));
+        assert!(matches!(admission.admit(address(1), true), Verdict::Accept(_)));
     }
 
     /// Simulates an attacker who spoofs the address of a cluster member.
     #[test]
-    fn forged_packets_take_no_place_of_the_one_whose_address_they_show() {
+    fn spoofed_packets_do_not_lock_out_the_real_address_owner() {
         let admission = Admission::default();
-        let forged: Vec<_> = (0..1000).map(|_| admission.knock(address(1), false)).collect();
-        assert_eq!(entered(&forged), UNPROVED_PER_ADDRESS_MAX);
+        let forged: Vec<_> = (0..1000).map(|_| admission.admit(address(1), false)).collect();
+        assert_eq!(count_accepted(&forged), UNVALIDATED_PER_ADDRESS_MAX);
         // The real peer is not refused but asked to validate its address, and then gets a slot.
         assert!(matches!(forged.last(), Some(Verdict::Retry)));
-        assert!(matches!(admission.knock(address(1), true), Verdict::Enter(_)));
+        assert!(matches!(admission.admit(address(1), true), Verdict::Accept(_)));
     }
 
     #[test]
-    fn forged_addresses_cannot_take_all_places() {
+    fn spoofed_addresses_cannot_take_all_slots() {
         let admission = Admission::default();
-        let forged: Vec<_> = (0..1000).map(|n| admission.knock(address(n), false)).collect();
-        assert_eq!(entered(&forged), UNPROVED_MAX);
+        let forged: Vec<_> = (0..1000).map(|n| admission.admit(address(n), false)).collect();
+        assert_eq!(count_accepted(&forged), UNVALIDATED_MAX);
         assert!(matches!(forged.last(), Some(Verdict::Retry)));
 
-        let proved: Vec<_> = (0..1000).map(|n| admission.knock(address(n), true)).collect();
-        assert_eq!(entered(&proved), PROVED_MAX);
-        assert!(matches!(proved.last(), Some(Verdict::Refuse)));
+        let validated: Vec<_> = (0..1000).map(|n| admission.admit(address(n), true)).collect();
+        assert_eq!(count_accepted(&validated), VALIDATED_MAX);
+        assert!(matches!(validated.last(), Some(Verdict::Refuse)));
 
-        drop((forged, proved));
+        drop((forged, validated));
         let pending = admission.lock();
-        assert_eq!(pending.proved.total + pending.unproved.total, 0);
-        assert!(pending.proved.by_address.is_empty() && pending.unproved.by_address.is_empty());
+        assert_eq!(pending.validated.total + pending.unvalidated.total, 0);
+        assert!(pending.validated.by_address.is_empty() && pending.unvalidated.by_address.is_empty());
     }
 }

@@ -12,12 +12,12 @@ use super::config::{self, Limits, Profile};
 use super::connection::{Connection, Peer};
 use super::dial::{self, dial};
 use super::join_limit::JoinLimit;
-use super::listener::{ACCEPTED_MAX, Destination, Listener, Refusal, Route};
-use super::tasks::Tasks;
-use super::tls::{self, Anchor, ClusterNode, Credentials};
-use super::{CODE_BUSY, CODE_UNIDENTIFIED, CODE_VERSION, EndpointError, quiet, socket};
+use super::listener::{ACCEPT_BACKLOG, Destination, Listener, Refusal, Route};
+use super::tasks::Executor;
+use super::tls::{self, Credentials, NodeVerifier, TrustAnchor};
+use super::{CODE_BUSY, CODE_UNIDENTIFIED, CODE_VERSION, EndpointError, close_endpoint, socket};
 use crate::addr::NodeId;
-use crate::identity::{AuthorityPin, NodeCertificate, NodeIdentity};
+use crate::identity::{CaPin, NodeCertificate, NodeIdentity};
 use crate::version::{Protocol, Versions};
 
 /// Connects to and accepts nodes of its cluster. Dropping it stops accepting; existing connections stay open.
@@ -25,21 +25,21 @@ use crate::version::{Protocol, Versions};
 pub struct AgentEndpoint {
     endpoint: Endpoint,
     /// Client endpoint for the other address family (IPv4 or IPv6), used if the main socket supports only one.
-    other_kind: OnceLock<Endpoint>,
+    other_family: OnceLock<Endpoint>,
     local_addr: SocketAddr,
     identity: RwLock<NodeIdentity>,
     versions: Versions,
     accepted: Mutex<mpsc::Receiver<Connection>>,
-    joiners: Joiners,
+    join_queue: JoinQueue,
     _listener: Listener,
 }
 
 /// The queue for connections from joining nodes. Joins are refused unless a [`JoinListener`] exists.
-type Joiners = Arc<StdMutex<Option<mpsc::Sender<Connection>>>>;
+type JoinQueue = Arc<StdMutex<Option<mpsc::Sender<Connection>>>>;
 
 /// Accepts connections from joining nodes. After it is dropped, they are refused.
 #[derive(Debug)]
-pub struct Joins {
+pub struct JoinListener {
     accepted: mpsc::Receiver<Connection>,
 }
 
@@ -61,27 +61,27 @@ impl AgentEndpoint {
         addr: SocketAddr,
         versions: Versions,
     ) -> Result<AgentEndpoint, EndpointError> {
-        let server = server(identity, &versions)?;
+        let server = server_config(identity, &versions)?;
         let socket = socket::bind(addr)?;
         let addr = socket.local_addr().unwrap_or(addr);
         let endpoint = Endpoint::new(config::endpoint(), Some(server), socket, Arc::new(TokioRuntime))
             .map_err(|source| EndpointError::Bind { addr, source })?;
 
-        let (nodes, accepted) = mpsc::channel(ACCEPTED_MAX);
-        let joiners = Joiners::default();
+        let (nodes, accepted) = mpsc::channel(ACCEPT_BACKLOG);
+        let join_queue = JoinQueue::default();
         let listener = Listener::spawn(
             endpoint.clone(),
-            Tasks::Anywhere,
-            route(versions.clone(), nodes, joiners.clone()),
+            Executor::AnyThread,
+            route(versions.clone(), nodes, join_queue.clone()),
         );
         Ok(AgentEndpoint {
             endpoint,
-            other_kind: OnceLock::new(),
+            other_family: OnceLock::new(),
             local_addr: addr,
             identity: RwLock::new(identity.clone()),
             versions,
             accepted: Mutex::new(accepted),
-            joiners,
+            join_queue,
             _listener: listener,
         })
     }
@@ -103,26 +103,26 @@ impl AgentEndpoint {
     ) -> Result<Connection, EndpointError> {
         let identity = self.identity.read().unwrap_or_else(PoisonError::into_inner).clone();
         let verifier =
-            ClusterNode::new(Anchor::Certificates(identity.authority_certificates().to_vec()), expected);
-        let offers = self.versions.offers(&[Protocol::Agent]);
+            NodeVerifier::new(TrustAnchor::Certificates(identity.ca_certificates().to_vec()), expected);
+        let offers = self.versions.alpn_ids(&[Protocol::Agent]);
         let tls = tls::client(Some(credentials(&identity)), Arc::new(verifier), offers)?;
-        let client = config::client(tls, Profile::Latency, Limits::AGENT, config::Pulse::default())?;
-        let (connection, version) = dial(self.towards(addr)?, client, addr, &self.versions).await?;
+        let client = config::client(tls, Profile::Latency, Limits::AGENT, config::Liveness::default())?;
+        let (connection, version) = dial(self.endpoint_for(addr)?, client, addr, &self.versions).await?;
         node_connection(connection, version, addr)
     }
 
     /// Returns an endpoint whose address family can reach `addr`.
-    fn towards(&self, addr: SocketAddr) -> Result<&Endpoint, EndpointError> {
-        let own = self.local_addr.ip();
-        let dials_both = own.is_ipv6() && own.is_unspecified();
-        if dials_both || own.is_ipv4() == addr.is_ipv4() {
+    fn endpoint_for(&self, addr: SocketAddr) -> Result<&Endpoint, EndpointError> {
+        let local_ip = self.local_addr.ip();
+        let is_dual_stack = local_ip.is_ipv6() && local_ip.is_unspecified();
+        if is_dual_stack || local_ip.is_ipv4() == addr.is_ipv4() {
             return Ok(&self.endpoint);
         }
-        if let Some(other) = self.other_kind.get() {
+        if let Some(other) = self.other_family.get() {
             return Ok(other);
         }
-        let made = dialling(addr)?;
-        Ok(self.other_kind.get_or_init(|| made))
+        let created = client_endpoint(addr)?;
+        Ok(self.other_family.get_or_init(|| created))
     }
 
     /// Replaces the node certificate and the trusted CAs for new connections. Existing connections stay open.
@@ -131,10 +131,10 @@ impl AgentEndpoint {
     /// [`EndpointError::Key`] if the certificate is not currently valid or is not signed by any of the CAs. Nothing is
     /// changed in that case.
     pub fn renew(&self, identity: &NodeIdentity) -> Result<(), EndpointError> {
-        let (certificate, authorities) = (identity.certificate(), identity.authority_certificates());
+        let (certificate, authorities) = (identity.certificate(), identity.ca_certificates());
         tls::check_signed(&certificate, authorities, UnixTime::now(), &tls::algorithms())
             .map_err(EndpointError::Key)?;
-        self.endpoint.set_server_config(Some(server(identity, &self.versions)?));
+        self.endpoint.set_server_config(Some(server_config(identity, &self.versions)?));
         *self.identity.write().unwrap_or_else(PoisonError::into_inner) = identity.clone();
         Ok(())
     }
@@ -145,22 +145,22 @@ impl AgentEndpoint {
     }
 
     /// Starts accepting joining nodes until the returned listener is dropped. It replaces any earlier listener.
-    pub fn joins(&self) -> Joins {
-        let (queue, accepted) = mpsc::channel(JOINERS_MAX);
-        *self.joiners.lock().unwrap_or_else(PoisonError::into_inner) = Some(queue);
-        Joins { accepted }
+    pub fn listen_for_joins(&self) -> JoinListener {
+        let (queue, accepted) = mpsc::channel(JOIN_BACKLOG);
+        *self.join_queue.lock().unwrap_or_else(PoisonError::into_inner) = Some(queue);
+        JoinListener { accepted }
     }
 
     /// Closes all connections and waits up to a second for the peers to be notified.
     pub async fn close(&self) {
-        quiet(&self.endpoint).await;
-        if let Some(other) = self.other_kind.get() {
-            quiet(other).await;
+        close_endpoint(&self.endpoint).await;
+        if let Some(other) = self.other_family.get() {
+            close_endpoint(other).await;
         }
     }
 }
 
-impl Joins {
+impl JoinListener {
     /// Returns the next, still unauthenticated, joining node, or `None` once the endpoint is dropped. Cancel-safe.
     pub async fn accept(&mut self) -> Option<Connection> {
         self.accepted.recv().await
@@ -168,11 +168,11 @@ impl Joins {
 }
 
 /// Builds the configuration for incoming connections.
-fn server(identity: &NodeIdentity, versions: &Versions) -> Result<quinn::ServerConfig, EndpointError> {
-    let members = tls::members_or_joiners(identity.authority_certificates())?;
-    let offers = versions.offers(&[Protocol::Agent, Protocol::Join]);
+fn server_config(identity: &NodeIdentity, versions: &Versions) -> Result<quinn::ServerConfig, EndpointError> {
+    let members = tls::member_or_joiner_verifier(identity.ca_certificates())?;
+    let offers = versions.alpn_ids(&[Protocol::Agent, Protocol::Join]);
     let tls = tls::server(credentials(identity), members, offers)?;
-    config::server(tls, Profile::Latency, Limits::AGENT, config::Pulse::default())
+    config::server(tls, Profile::Latency, Limits::AGENT, config::Liveness::default())
 }
 
 fn credentials(identity: &NodeIdentity) -> Credentials {
@@ -182,34 +182,34 @@ fn credentials(identity: &NodeIdentity) -> Credentials {
 /// Connects to a node in order to join its cluster, whose CA must match `pin`.
 pub(crate) async fn dial_to_join(
     addr: SocketAddr,
-    pin: AuthorityPin,
+    pin: CaPin,
     versions: &Versions,
-) -> Result<Visit, EndpointError> {
-    let endpoint = dialling(addr)?;
-    let verifier = ClusterNode::new(Anchor::Pin(pin), None);
-    let tls = tls::client(None, Arc::new(verifier), versions.offers(&[Protocol::Join]))?;
-    let client = config::client(tls, Profile::Latency, Limits::AGENT, config::Pulse::default())?;
+) -> Result<JoinConnection, EndpointError> {
+    let endpoint = client_endpoint(addr)?;
+    let verifier = NodeVerifier::new(TrustAnchor::Pin(pin), None);
+    let tls = tls::client(None, Arc::new(verifier), versions.alpn_ids(&[Protocol::Join]))?;
+    let client = config::client(tls, Profile::Latency, Limits::AGENT, config::Liveness::default())?;
     let (connection, version) = dial(&endpoint, client, addr, versions).await?;
-    Ok(Visit { connection: node_connection(connection, version, addr)?, endpoint })
+    Ok(JoinConnection { connection: node_connection(connection, version, addr)?, endpoint })
 }
 
 /// A connection to a cluster member that owns its own temporary endpoint.
 #[derive(Debug)]
-pub(crate) struct Visit {
+pub(crate) struct JoinConnection {
     pub(crate) connection: Connection,
     endpoint: Endpoint,
 }
 
-impl Visit {
+impl JoinConnection {
     /// Closes the endpoint and waits until the peer is notified. This process may exit right afterwards, which would
     /// otherwise leave the peer waiting.
-    pub(crate) async fn end(self) {
-        quiet(&self.endpoint).await;
+    pub(crate) async fn close(self) {
+        close_endpoint(&self.endpoint).await;
     }
 }
 
 /// Creates a client endpoint on any free UDP port, in the address family of `addr`.
-fn dialling(addr: SocketAddr) -> Result<Endpoint, EndpointError> {
+fn client_endpoint(addr: SocketAddr) -> Result<Endpoint, EndpointError> {
     let any: IpAddr = match addr {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -224,21 +224,24 @@ fn node_connection(
     version: u16,
     addr: SocketAddr,
 ) -> Result<Connection, EndpointError> {
-    let peer = node(&connection).ok_or(EndpointError::WrongPeer { addr, why: super::Distrust::Missing })?;
+    let peer = identify_node(&connection)
+        .ok_or(EndpointError::WrongPeer { addr, problem: super::CertificateProblem::Missing })?;
     Ok(Connection::new(connection, peer, version))
 }
 
-fn node(connection: &quinn::Connection) -> Option<Peer> {
+fn identify_node(connection: &quinn::Connection) -> Option<Peer> {
     let NodeCertificate { id, name, .. } = NodeCertificate::parse(&tls::end_entity(connection)?).ok()?;
     Some(Peer::Node { id, name })
 }
 
-fn route(versions: Versions, nodes: mpsc::Sender<Connection>, joiners: Joiners) -> Arc<Route> {
+fn route(versions: Versions, nodes: mpsc::Sender<Connection>, join_queue: JoinQueue) -> Arc<Route> {
     let limit = StdMutex::new(JoinLimit::default());
-    Arc::new(move |connection| match dial::agreed(connection, &versions) {
-        Some((Protocol::Agent, version)) => match node(connection) {
+    Arc::new(move |connection| match dial::negotiated(connection, &versions) {
+        Some((Protocol::Agent, version)) => match identify_node(connection) {
             Some(peer) => Ok(Destination { peer, version, queue: nodes.clone() }),
-            None => Err(Refusal { code: CODE_UNIDENTIFIED, reason: "no node certificate was presented".into() }),
+            None => {
+                Err(Refusal { code: CODE_UNIDENTIFIED, reason: "no node certificate was presented".into() })
+            }
         },
         Some((Protocol::Join, version)) => {
             let busy = |reason: &str| Refusal { code: CODE_BUSY, reason: reason.into() };
@@ -246,8 +249,8 @@ fn route(versions: Versions, nodes: mpsc::Sender<Connection>, joiners: Joiners) 
             if !limit.lock().unwrap_or_else(PoisonError::into_inner).admit(address, Instant::now()) {
                 return Err(busy("too many join attempts from this address"));
             }
-            let joiners = joiners.lock().unwrap_or_else(PoisonError::into_inner);
-            let queue = joiners.clone().ok_or_else(|| busy("this node does not accept join requests"))?;
+            let join_queue = join_queue.lock().unwrap_or_else(PoisonError::into_inner);
+            let queue = join_queue.clone().ok_or_else(|| busy("this node does not accept join requests"))?;
             Ok(Destination { peer: Peer::Joiner, version, queue })
         }
         Some((Protocol::Warden, _)) | None => {
@@ -257,4 +260,4 @@ fn route(versions: Versions, nodes: mpsc::Sender<Connection>, joiners: Joiners) 
 }
 
 /// Maximum number of join connections that wait to be accepted.
-const JOINERS_MAX: usize = 16;
+const JOIN_BACKLOG: usize = 16;

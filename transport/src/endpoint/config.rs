@@ -11,7 +11,7 @@ use quinn::{
 
 use super::EndpointError;
 use super::low_delay::LowDelayConfig;
-use super::tasks::Tasks;
+use super::tasks::Executor;
 use crate::version::Versions;
 
 /// The kind of traffic that an endpoint is tuned for. It affects only what this side sends.
@@ -51,23 +51,23 @@ pub struct Options {
     /// The protocol versions to offer.
     pub versions: Versions,
     /// Where the endpoint's tasks run.
-    pub tasks: Tasks,
+    pub tasks: Executor,
     /// Timing for detecting a dead peer.
-    pub pulse: Pulse,
+    pub liveness: Liveness,
 }
 
 /// Timing with which one side of a connection detects a dead peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pulse {
+pub struct Liveness {
     /// Interval between keep-alive packets on an idle connection.
     pub keep_alive: Duration,
     /// The connection times out after this long without a packet. The shorter value of the two sides applies.
-    pub silence_max: Duration,
+    pub idle_timeout: Duration,
 }
 
-impl Default for Pulse {
-    fn default() -> Pulse {
-        Pulse { keep_alive: Duration::from_secs(5), silence_max: Duration::from_secs(30) }
+impl Default for Liveness {
+    fn default() -> Liveness {
+        Liveness { keep_alive: Duration::from_secs(5), idle_timeout: Duration::from_secs(30) }
     }
 }
 
@@ -119,11 +119,11 @@ pub(super) fn client(
     tls: rustls::ClientConfig,
     profile: Profile,
     limits: Limits,
-    pulse: Pulse,
+    liveness: Liveness,
 ) -> Result<ClientConfig, EndpointError> {
     let crypto = QuicClientConfig::try_from(tls).map_err(no_initial_suite)?;
     let mut config = ClientConfig::new(Arc::new(crypto));
-    config.transport_config(Arc::new(transport(profile, limits, pulse)));
+    config.transport_config(Arc::new(transport(profile, limits, liveness)));
     Ok(config)
 }
 
@@ -132,16 +132,16 @@ pub(super) fn server(
     tls: rustls::ServerConfig,
     profile: Profile,
     limits: Limits,
-    pulse: Pulse,
+    liveness: Liveness,
 ) -> Result<ServerConfig, EndpointError> {
     let crypto = QuicServerConfig::try_from(tls).map_err(no_initial_suite)?;
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
-    config.transport_config(Arc::new(transport(profile, limits, pulse)));
+    config.transport_config(Arc::new(transport(profile, limits, liveness)));
     config.max_incoming(INCOMING_MAX);
     Ok(config)
 }
 
-fn transport(profile: Profile, limits: Limits, pulse: Pulse) -> TransportConfig {
+fn transport(profile: Profile, limits: Limits, liveness: Liveness) -> TransportConfig {
     let mut mtu = MtuDiscoveryConfig::default();
     mtu.upper_bound(MTU_BYTES_MAX);
     let mut acks = AckFrequencyConfig::default();
@@ -150,7 +150,7 @@ fn transport(profile: Profile, limits: Limits, pulse: Pulse) -> TransportConfig 
         Profile::Latency => VarInt::from_u32(1),
         Profile::Bulk | Profile::Relay => BULK_ACK_THRESHOLD,
     });
-    let idle = IdleTimeout::try_from(pulse.silence_max).unwrap_or(VarInt::MAX.into());
+    let idle = IdleTimeout::try_from(liveness.idle_timeout).unwrap_or(VarInt::MAX.into());
 
     let mut config = TransportConfig::default();
     config
@@ -160,7 +160,7 @@ fn transport(profile: Profile, limits: Limits, pulse: Pulse) -> TransportConfig 
         .receive_window(limits.connection_bytes)
         .send_window(limits.connection_bytes.into_inner())
         .initial_rtt(INITIAL_RTT)
-        .keep_alive_interval(Some(pulse.keep_alive))
+        .keep_alive_interval(Some(liveness.keep_alive))
         .max_idle_timeout(Some(idle))
         .mtu_discovery_config(Some(mtu))
         .congestion_controller_factory(Arc::new(LowDelayConfig { target: profile.queue_target() }))
@@ -169,7 +169,9 @@ fn transport(profile: Profile, limits: Limits, pulse: Pulse) -> TransportConfig 
 }
 
 fn no_initial_suite(_: quinn::crypto::rustls::NoInitialCipherSuite) -> EndpointError {
-    EndpointError::Key(rustls::Error::General("the cipher suite AES-128-GCM, which QUIC needs for initial packets, is missing".into()))
+    EndpointError::Key(rustls::Error::General(
+        "the cipher suite AES-128-GCM, which QUIC needs for initial packets, is missing".into(),
+    ))
 }
 
 /// Largest UDP payload that path MTU discovery tries. The kernel takes at most 65,507 bytes in one segmented (GSO)

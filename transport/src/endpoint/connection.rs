@@ -34,11 +34,11 @@ struct Shared {
     peer: Peer,
     version: u16,
     /// Incoming streams whose channel byte has not arrived yet. They are stored here so that `accept` is cancel-safe.
-    unnamed: Mutex<VecDeque<Unnamed>>,
+    pending_streams: Mutex<VecDeque<PendingStream>>,
 }
 
 #[derive(Debug)]
-struct Unnamed {
+struct PendingStream {
     sender: SendStream,
     receiver: RecvStream,
     deadline: Instant,
@@ -65,7 +65,7 @@ pub enum Peer {
 pub enum Closed {
     /// This side closed the connection.
     #[error("closed by this side")]
-    Here,
+    Locally,
     /// The peer closed the connection.
     #[error("closed by the peer: {reason} (code {code})")]
     Peer {
@@ -84,7 +84,7 @@ pub enum Closed {
 
 impl Connection {
     pub(super) fn new(quic: quinn::Connection, peer: Peer, version: u16) -> Connection {
-        Connection { quic, shared: Arc::new(Shared { peer, version, unnamed: Mutex::default() }) }
+        Connection { quic, shared: Arc::new(Shared { peer, version, pending_streams: Mutex::default() }) }
     }
 
     /// Opens a stream for `channel`, waiting while the peer's stream limit is reached. If a frame is sent immediately,
@@ -95,26 +95,26 @@ impl Connection {
     pub async fn open(&self, channel: Channel) -> Result<(FrameSender, FrameReceiver), FrameError> {
         let (mut sender, receiver) =
             self.quic.open_bi().await.map_err(|error| FrameError::Write(error.into()))?;
-        let named = sender.write_all(&[channel.into()]).await;
-        named.map_err(|error| FrameError::Write(error.into()))?;
+        let written = sender.write_all(&[channel.into()]).await;
+        written.map_err(|error| FrameError::Write(error.into()))?;
         Ok((FrameSender::new(sender), FrameReceiver::new(receiver)))
     }
 
     /// Returns the next stream that the peer opened, or `None` once the connection is closed. A stream for an unknown
     /// channel is reset with [`CODE_UNKNOWN_CHANNEL`] and skipped. Cancel-safe.
     pub async fn accept(&self) -> Option<(Channel, FrameSender, FrameReceiver)> {
-        let mut unnamed = self.shared.unnamed.lock().await;
+        let mut pending_streams = self.shared.pending_streams.lock().await;
         loop {
-            let (at, byte) = tokio::select! {
+            let (index, byte) = tokio::select! {
                 biased;
-                named = first_named(&mut unnamed) => named,
+                ready = next_channel_byte(&mut pending_streams) => ready,
                 opened = self.quic.accept_bi() => {
-                    let ((sender, receiver), deadline) = (opened.ok()?, Instant::now() + NAMING_TIME_MAX);
-                    unnamed.push_back(Unnamed { sender, receiver, deadline });
+                    let ((sender, receiver), deadline) = (opened.ok()?, Instant::now() + CHANNEL_BYTE_TIMEOUT);
+                    pending_streams.push_back(PendingStream { sender, receiver, deadline });
                     continue;
                 }
             };
-            let Unnamed { mut sender, mut receiver, .. } = unnamed.remove(at)?;
+            let PendingStream { mut sender, mut receiver, .. } = pending_streams.remove(index)?;
             if let Ok(channel) = Channel::try_from(byte) {
                 return Some((channel, FrameSender::new(sender), FrameReceiver::new(receiver)));
             }
@@ -132,7 +132,7 @@ impl Connection {
 
     /// Returns the next datagram from the peer, or `None` once the connection is closed. If unread datagrams pile up,
     /// the oldest are dropped. Cancel-safe.
-    pub async fn datagram(&self) -> Option<Bytes> {
+    pub async fn recv_datagram(&self) -> Option<Bytes> {
         self.quic.read_datagram().await.ok()
     }
 
@@ -144,9 +144,10 @@ impl Connection {
 
     /// Returns whether the peer presented a certificate issued by the given node CA (a PEM certificate).
     #[must_use]
-    pub fn is_from(&self, authority_pem: &str) -> bool {
-        let shown = tls::end_entity(&self.quic).and_then(|shown| NodeCertificate::parse(&shown).ok());
-        shown.is_some_and(|certificate| certificate.is_from(authority_pem))
+    pub fn is_issued_by(&self, authority_pem: &str) -> bool {
+        let presented =
+            tls::end_entity(&self.quic).and_then(|presented| NodeCertificate::parse(&presented).ok());
+        presented.is_some_and(|certificate| certificate.is_issued_by(authority_pem))
     }
 
     /// Returns the negotiated protocol version.
@@ -175,9 +176,9 @@ impl Connection {
 
     /// Returns the send time of the newest packet that the peer has acknowledged, or `None` if it has acknowledged
     /// nothing on the current path.
-    pub(super) fn answered(&self) -> Option<std::time::Instant> {
-        let control = self.quic.congestion_state().into_any().downcast::<LowDelay>().ok()?;
-        control.answered()
+    pub(super) fn last_acked_send_time(&self) -> Option<std::time::Instant> {
+        let controller = self.quic.congestion_state().into_any().downcast::<LowDelay>().ok()?;
+        controller.last_acked_send_time()
     }
 
     /// UDP payload bytes received.
@@ -194,7 +195,7 @@ impl Connection {
 
     /// Returns why the connection was closed, or `None` if it is still open.
     #[must_use]
-    pub fn end(&self) -> Option<Closed> {
+    pub fn close_reason(&self) -> Option<Closed> {
         self.quic.close_reason().map(Closed::from)
     }
 
@@ -207,7 +208,7 @@ impl Connection {
 impl From<ConnectionError> for Closed {
     fn from(error: ConnectionError) -> Closed {
         match error {
-            ConnectionError::LocallyClosed => Closed::Here,
+            ConnectionError::LocallyClosed => Closed::Locally,
             ConnectionError::TimedOut => Closed::TimedOut,
             ConnectionError::ApplicationClosed(close) => Closed::Peer {
                 code: close.error_code.into_inner(),
@@ -231,19 +232,19 @@ impl fmt::Display for Peer {
 /// Waits for any stream to deliver its channel byte, and returns the stream's index and the byte (0 if the stream ended
 /// or timed out). Streams are not awaited in order, because flow control may block an earlier stream until later ones
 /// are read.
-async fn first_named(unnamed: &mut VecDeque<Unnamed>) -> (usize, u8) {
-    let Some(due) = unnamed.front().map(|stream| stream.deadline) else { return pending().await };
-    let named = poll_fn(|context| {
-        for (at, stream) in unnamed.iter_mut().enumerate() {
+async fn next_channel_byte(pending_streams: &mut VecDeque<PendingStream>) -> (usize, u8) {
+    let Some(due) = pending_streams.front().map(|stream| stream.deadline) else { return pending().await };
+    let ready = poll_fn(|context| {
+        for (index, stream) in pending_streams.iter_mut().enumerate() {
             let mut first = [0];
             if let Poll::Ready(read) = stream.receiver.poll_read(context, &mut first) {
-                return Poll::Ready((at, if read.is_ok() { first[0] } else { 0 }));
+                return Poll::Ready((index, if read.is_ok() { first[0] } else { 0 }));
             }
         }
         Poll::Pending
     });
-    timeout_at(due, named).await.unwrap_or_default()
+    timeout_at(due, ready).await.unwrap_or_default()
 }
 
 /// An incoming stream is reset if its channel byte does not arrive within this time.
-const NAMING_TIME_MAX: Duration = Duration::from_secs(5);
+const CHANNEL_BYTE_TIMEOUT: Duration = Duration::from_secs(5);

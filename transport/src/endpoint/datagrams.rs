@@ -21,18 +21,22 @@ use tokio::io::unix::AsyncFd;
 
 /// A UDP socket registered with the running event loop.
 #[derive(Debug)]
-pub(super) struct Datagrams {
+pub(super) struct DatagramSocket {
     socket: AsyncFd<UdpSocket>,
     state: UdpSocketState,
     /// Set when the kernel's send buffer was full; senders then wait until the socket is writable.
     full: AtomicBool,
 }
 
-impl Datagrams {
-    pub(super) fn new(socket: UdpSocket) -> io::Result<Datagrams> {
+impl DatagramSocket {
+    pub(super) fn new(socket: UdpSocket) -> io::Result<DatagramSocket> {
         socket.set_nonblocking(true)?;
         let state = UdpSocketState::new((&socket).into())?;
-        Ok(Datagrams { socket: heard(socket, Interest::READABLE)?, state, full: AtomicBool::new(false) })
+        Ok(DatagramSocket {
+            socket: register(socket, Interest::READABLE)?,
+            state,
+            full: AtomicBool::new(false),
+        })
     }
 
     pub(super) fn socket(&self) -> &UdpSocket {
@@ -40,24 +44,24 @@ impl Datagrams {
     }
 
     /// Waits until the socket is writable.
-    async fn room(&self) -> io::Result<()> {
-        let socket = heard(self.socket.get_ref().try_clone()?, Interest::WRITABLE)?;
+    async fn wait_writable(&self) -> io::Result<()> {
+        let socket = register(self.socket.get_ref().try_clone()?, Interest::WRITABLE)?;
         socket.writable().await?.retain_ready();
         self.full.store(false, Ordering::Relaxed);
         Ok(())
     }
 }
 
-impl AsyncUdpSocket for Datagrams {
+impl AsyncUdpSocket for DatagramSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Room { socket: self, waiting: None })
+        Box::pin(WritablePoller { socket: self, waiting: None })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let (long, short) = by_length(transmit);
+        let (long, short) = split_short_tail(transmit);
         let send = |part: &Transmit<'_>| self.state.send(self.socket.get_ref().into(), part);
         let sent = send(&long).and_then(|()| short.as_ref().map_or(Ok(()), send));
-        if sent.as_ref().is_err_and(is_not_now) {
+        if sent.as_ref().is_err_and(is_would_block) {
             self.full.store(true, Ordering::Relaxed);
         }
         sent
@@ -79,7 +83,7 @@ impl AsyncUdpSocket for Datagrams {
                     }
                     return Poll::Ready(Ok(received));
                 }
-                Err(error) if is_not_now(&error) => guard.clear_ready(),
+                Err(error) if is_would_block(&error) => guard.clear_ready(),
                 // The error refers to a datagram sent earlier, and QUIC detects such losses itself.
                 Err(_) => {}
             }
@@ -107,7 +111,7 @@ impl AsyncUdpSocket for Datagrams {
 ///
 /// If the interface's MTU has become too small for the long datagrams, the kernel drops the whole batch. QUIC would see
 /// that short datagrams are lost too, conclude that size is not the cause, and never lower its MTU.
-fn by_length<'a>(transmit: &Transmit<'a>) -> (Transmit<'a>, Option<Transmit<'a>>) {
+fn split_short_tail<'a>(transmit: &Transmit<'a>) -> (Transmit<'a>, Option<Transmit<'a>>) {
     let Transmit { destination, ecn, contents, segment_size, src_ip } = *transmit;
     let part =
         |contents: &'a [u8], segment_size| Transmit { destination, ecn, contents, segment_size, src_ip };
@@ -125,37 +129,41 @@ fn by_length<'a>(transmit: &Transmit<'a>) -> (Transmit<'a>, Option<Transmit<'a>>
 const SHORT_BYTES: usize = 1200;
 
 /// Waits for the socket to become writable on behalf of one connection.
-struct Room {
-    socket: Arc<Datagrams>,
+struct WritablePoller {
+    socket: Arc<DatagramSocket>,
     waiting: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
 }
 
-impl UdpPoller for Room {
+impl UdpPoller for WritablePoller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.waiting.is_none() && !self.socket.full.load(Ordering::Relaxed) {
             return Poll::Ready(Ok(()));
         }
         let socket = Arc::clone(&self.socket);
-        let waiting = self.waiting.get_or_insert_with(|| Box::pin(async move { socket.room().await }));
+        let waiting =
+            self.waiting.get_or_insert_with(|| Box::pin(async move { socket.wait_writable().await }));
         let ready = ready!(waiting.as_mut().poll(cx));
         self.waiting = None;
         Poll::Ready(ready)
     }
 }
 
-impl fmt::Debug for Room {
+impl fmt::Debug for WritablePoller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WritablePoller").field("is_waiting", &self.waiting.is_some()).finish_non_exhaustive()
     }
 }
 
 /// Registers a socket with the event loop for one direction.
-#[expect(deprecated, reason = "a UdpSocket owns its descriptor, and the non-deprecated constructor is unsafe")]
-fn heard(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
+#[expect(
+    deprecated,
+    reason = "a UdpSocket owns its descriptor, and the non-deprecated constructor is unsafe"
+)]
+fn register(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
     AsyncFd::with_interest(socket, interest)
 }
 
-fn is_not_now(error: &io::Error) -> bool {
+fn is_would_block(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::WouldBlock
 }
 
@@ -166,11 +174,11 @@ mod tests {
 
     use super::*;
 
-    fn datagrams() -> Arc<Datagrams> {
-        Arc::new(Datagrams::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap())
+    fn loopback_socket() -> Arc<DatagramSocket> {
+        Arc::new(DatagramSocket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap())
     }
 
-    async fn received(socket: &Datagrams) -> usize {
+    async fn recv_batch(socket: &DatagramSocket) -> usize {
         let (mut first, mut second, mut third) = ([0; 64], [0; 64], [0; 64]);
         let mut buffers = [&mut first, &mut second, &mut third].map(|buffer| IoSliceMut::new(buffer));
         let mut metas = [RecvMeta::default(); 3];
@@ -178,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_datagram_goes_alone() {
+    fn a_short_final_datagram_is_sent_separately() {
         let destination = ([127, 0, 0, 1], 1).into();
         let batch = |contents, segment_size| Transmit {
             destination,
@@ -197,38 +205,38 @@ mod tests {
             (300, None, ((300, None), None)),
         ] {
             let transmit = batch(&bytes[..length], segment);
-            let (long, short) = by_length(&transmit);
+            let (long, short) = split_short_tail(&transmit);
             let seen = ((long.contents.len(), long.segment_size), short.map(|short| short.contents.len()));
             assert_eq!(seen, expected, "{length} bytes in segments of {segment:?}");
         }
     }
 
     #[tokio::test]
-    async fn each_datagram_is_heard_however_many_came_with_the_one_before() {
-        let socket = datagrams();
+    async fn every_datagram_is_received_after_full_and_partial_batches() {
+        let socket = loopback_socket();
         let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
         sender.connect(socket.local_addr().unwrap()).unwrap();
         for batch in [1, 2, 3, 1, 3, 2] {
             for _ in 0..batch {
                 sender.send(b"x").unwrap();
             }
-            assert_eq!(received(&socket).await, batch);
+            assert_eq!(recv_batch(&socket).await, batch);
         }
-        let nothing = tokio::time::timeout(Duration::from_millis(10), received(&socket)).await;
+        let nothing = tokio::time::timeout(Duration::from_millis(10), recv_batch(&socket)).await;
         assert!(nothing.is_err());
         sender.send(b"x").unwrap();
-        assert_eq!(received(&socket).await, 1);
+        assert_eq!(recv_batch(&socket).await, 1);
     }
 
     #[tokio::test]
-    async fn whoever_finds_the_socket_full_goes_on_when_there_is_room() {
-        let socket = datagrams();
-        let mut room = Arc::clone(&socket).create_io_poller();
-        assert!(poll_fn(|cx| Poll::Ready(room.as_mut().poll_writable(cx).is_ready())).await);
+    async fn a_blocked_sender_resumes_when_the_socket_is_writable() {
+        let socket = loopback_socket();
+        let mut poller = Arc::clone(&socket).create_io_poller();
+        assert!(poll_fn(|cx| Poll::Ready(poller.as_mut().poll_writable(cx).is_ready())).await);
         socket.full.store(true, Ordering::Relaxed);
         // The first poll registers with the event loop, which then reports the socket as writable.
-        assert!(poll_fn(|cx| Poll::Ready(room.as_mut().poll_writable(cx).is_pending())).await);
-        poll_fn(|cx| room.as_mut().poll_writable(cx)).await.unwrap();
+        assert!(poll_fn(|cx| Poll::Ready(poller.as_mut().poll_writable(cx).is_pending())).await);
+        poll_fn(|cx| poller.as_mut().poll_writable(cx)).await.unwrap();
         assert!(!socket.full.load(Ordering::Relaxed));
     }
 }

@@ -23,30 +23,34 @@ pub(super) async fn dial(
     let connecting = endpoint
         .connect_with(config, addr, SERVER_NAME)
         .map_err(|source| EndpointError::Dial { addr, source })?;
-    let welcomed = timeout(DIAL_TIME_MAX, async {
+    let handshake = timeout(DIAL_TIMEOUT, async {
         let connection = connecting.await?;
-        welcomed(&connection).await?;
+        wait_for_welcome(&connection).await?;
         Ok(connection)
     });
-    let connection = welcomed
+    let connection = handshake
         .await
-        .map_err(|_| EndpointError::Unanswered { addr })?
+        .map_err(|_| EndpointError::NoReply { addr })?
         .map_err(|error| EndpointError::from_handshake(addr, versions, error))?;
-    match agreed(&connection, versions) {
+    match negotiated(&connection, versions) {
         Some((_, version)) => Ok((connection, version)),
         // Without a common version, the peer should have closed the connection instead of sending the welcome byte.
-        None => Err(EndpointError::Version { addr, ours: versions.clone(), theirs: "unknown".into() }),
+        None => Err(EndpointError::Version {
+            addr,
+            local_versions: versions.clone(),
+            peer_versions: "unknown".into(),
+        }),
     }
 }
 
 /// Returns the negotiated protocol and version, or `None` if the two sides have no version in common.
-pub(super) fn agreed(connection: &quinn::Connection, versions: &Versions) -> Option<(Protocol, u16)> {
+pub(super) fn negotiated(connection: &quinn::Connection, versions: &Versions) -> Option<(Protocol, u16)> {
     let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
-    versions.agreed(&data.protocol?)
+    versions.parse_alpn(&data.protocol?)
 }
 
 /// Sends the welcome byte, which confirms to the client that it was accepted.
-pub(super) async fn welcome(connection: &quinn::Connection) -> Result<(), ConnectionError> {
+pub(super) async fn send_welcome(connection: &quinn::Connection) -> Result<(), ConnectionError> {
     let mut stream = connection.open_uni().await?;
     if stream.write_all(&[WELCOME]).await.is_err() {
         return Err(connection.closed().await);
@@ -56,7 +60,7 @@ pub(super) async fn welcome(connection: &quinn::Connection) -> Result<(), Connec
     Ok(())
 }
 
-async fn welcomed(connection: &quinn::Connection) -> Result<(), ConnectionError> {
+async fn wait_for_welcome(connection: &quinn::Connection) -> Result<(), ConnectionError> {
     let mut stream = connection.accept_uni().await?;
     let mut byte = [0];
     match stream.read_exact(&mut byte).await {
@@ -70,7 +74,7 @@ async fn welcomed(connection: &quinn::Connection) -> Result<(), ConnectionError>
 }
 
 /// Timeout for connecting, including the wait for the welcome byte.
-pub(super) const DIAL_TIME_MAX: Duration = Duration::from_secs(5);
+pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// QUIC requires a server name. It is never checked, because peers are identified by their keys.
 const SERVER_NAME: &str = "homing";

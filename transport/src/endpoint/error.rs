@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use quinn::{ConnectionError, TransportErrorCode};
 use rustls::AlertDescription;
 
-use super::dial::DIAL_TIME_MAX;
+use super::dial::DIAL_TIMEOUT;
 use super::{CODE_BUSY, CODE_UNIDENTIFIED, CODE_VERSION};
 use crate::version::Versions;
 
@@ -15,7 +15,7 @@ use crate::version::Versions;
 pub enum EndpointError {
     /// All UDP ports in the range are in use.
     #[error("no free UDP port on {ip} from {first} to {last}: widen the port range")]
-    NoPort {
+    NoFreePort {
         /// The address that was to be bound.
         ip: IpAddr,
         /// First port of the range.
@@ -45,37 +45,39 @@ pub enum EndpointError {
         source: quinn::ConnectError,
     },
     /// The peer did not reply in time.
-    #[error("no answer from UDP {addr} within {} s: is it running, and do firewalls let UDP 7749 (agents) and 7750-8749 (wardens) through?", DIAL_TIME_MAX.as_secs())]
-    Unanswered {
+    #[error("no answer from UDP {addr} within {} s: is it running, and do firewalls let UDP 7749 (agents) and 7750-8749 (wardens) through?", DIAL_TIMEOUT.as_secs())]
+    NoReply {
         /// The peer's address.
         addr: SocketAddr,
     },
     /// The peer at this address is not the expected one. No data was sent to it.
-    #[error("{addr} is not the expected peer: it presented {why}")]
+    #[error("{addr} is not the expected peer: it presented {problem}")]
     WrongPeer {
         /// The peer's address.
         addr: SocketAddr,
         /// The problem with the peer's certificate.
-        why: Distrust,
+        problem: CertificateProblem,
     },
     /// The peer rejected the local certificate.
-    #[error("{addr} refuses the connection because this side presented {why}")]
+    #[error("{addr} refuses the connection because this side presented {problem}")]
     Refused {
         /// The peer's address.
         addr: SocketAddr,
         /// The problem that the peer reports with the local certificate.
-        why: Distrust,
+        problem: CertificateProblem,
     },
     /// The two sides have no protocol version in common.
-    #[error("protocol version mismatch: {addr} supports version {theirs} and this side {ours}; upgrade the \
-     older one")]
+    #[error(
+        "protocol version mismatch: {addr} supports version {peer_versions} and this side {local_versions}; upgrade the \
+     older one"
+    )]
     Version {
         /// The peer's address.
         addr: SocketAddr,
         /// The versions that this side offered, newest first.
-        ours: Versions,
+        local_versions: Versions,
         /// The versions that the peer reports.
-        theirs: String,
+        peer_versions: String,
     },
     /// The peer currently accepts no more connections.
     #[error("{addr} is not accepting connections at the moment: {reason}; try again later")]
@@ -98,13 +100,13 @@ pub enum EndpointError {
 
 /// The reason why a presented certificate is not trusted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Distrust {
+pub enum CertificateProblem {
     /// The key differs from the announced one.
     #[error("a key that differs from the announced one")]
-    Key,
+    WrongKey,
     /// The certificate is not signed by the cluster's CA.
     #[error("a certificate of another cluster")]
-    Authority,
+    UnknownCa,
     /// The certificate is expired or not yet valid.
     #[error("a certificate that is expired or not yet valid (compare the clocks)")]
     Expired,
@@ -118,17 +120,23 @@ pub enum Distrust {
 
 impl EndpointError {
     /// Classifies a QUIC error that occurred during the handshake.
-    pub(super) fn from_handshake(addr: SocketAddr, ours: &Versions, error: ConnectionError) -> EndpointError {
+    pub(super) fn from_handshake(
+        addr: SocketAddr,
+        local_versions: &Versions,
+        error: ConnectionError,
+    ) -> EndpointError {
         match error {
-            ConnectionError::TimedOut => EndpointError::Unanswered { addr },
-            ConnectionError::TransportError(ref local) => match distrust(local.code, &local.reason) {
-                Some(why) => EndpointError::WrongPeer { addr, why },
-                None => EndpointError::Lost { addr, source: error },
-            },
+            ConnectionError::TimedOut => EndpointError::NoReply { addr },
+            ConnectionError::TransportError(ref local) => {
+                match certificate_problem(local.code, &local.reason) {
+                    Some(problem) => EndpointError::WrongPeer { addr, problem },
+                    None => EndpointError::Lost { addr, source: error },
+                }
+            }
             ConnectionError::ConnectionClosed(ref close) => {
                 let reason = String::from_utf8_lossy(&close.reason);
-                match distrust(close.error_code, &reason) {
-                    Some(why) => EndpointError::Refused { addr, why },
+                match certificate_problem(close.error_code, &reason) {
+                    Some(problem) => EndpointError::Refused { addr, problem },
                     None if close.error_code == TransportErrorCode::CONNECTION_REFUSED => {
                         EndpointError::Busy { addr, reason: "too many concurrent handshakes".into() }
                     }
@@ -138,8 +146,14 @@ impl EndpointError {
             ConnectionError::ApplicationClosed(ref close) => {
                 let reason = String::from_utf8_lossy(&close.reason).into_owned();
                 match u32::try_from(close.error_code.into_inner()) {
-                    Ok(CODE_VERSION) => EndpointError::Version { addr, ours: ours.clone(), theirs: reason },
-                    Ok(CODE_UNIDENTIFIED) => EndpointError::Refused { addr, why: Distrust::Missing },
+                    Ok(CODE_VERSION) => EndpointError::Version {
+                        addr,
+                        local_versions: local_versions.clone(),
+                        peer_versions: reason,
+                    },
+                    Ok(CODE_UNIDENTIFIED) => {
+                        EndpointError::Refused { addr, problem: CertificateProblem::Missing }
+                    }
                     Ok(CODE_BUSY) => EndpointError::Busy { addr, reason },
                     _ => EndpointError::Lost { addr, source: error },
                 }
@@ -150,18 +164,18 @@ impl EndpointError {
 }
 
 /// Maps a TLS alert to a certificate problem. Returns `None` if the alert is not about a certificate.
-fn distrust(code: TransportErrorCode, words: &str) -> Option<Distrust> {
+fn certificate_problem(code: TransportErrorCode, reason: &str) -> Option<CertificateProblem> {
     let alert = u64::from(code).checked_sub(CRYPTO_CODES_START).and_then(|alert| u8::try_from(alert).ok())?;
     match AlertDescription::from(alert) {
-        AlertDescription::AccessDenied => Some(Distrust::Key),
-        AlertDescription::UnknownCA => Some(Distrust::Authority),
-        AlertDescription::CertificateExpired => Some(Distrust::Expired),
-        AlertDescription::CertificateRequired => Some(Distrust::Missing),
+        AlertDescription::AccessDenied => Some(CertificateProblem::WrongKey),
+        AlertDescription::UnknownCA => Some(CertificateProblem::UnknownCa),
+        AlertDescription::CertificateExpired => Some(CertificateProblem::Expired),
+        AlertDescription::CertificateRequired => Some(CertificateProblem::Missing),
         AlertDescription::BadCertificate
         | AlertDescription::UnsupportedCertificate
         | AlertDescription::CertificateRevoked
         | AlertDescription::CertificateUnknown
-        | AlertDescription::DecryptError => Some(Distrust::Other(words.to_owned())),
+        | AlertDescription::DecryptError => Some(CertificateProblem::Other(reason.to_owned())),
         _ => None,
     }
 }

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 /// A token bucket of join attempts per address: a burst of ten, then one per minute.
 #[derive(Debug, Default)]
 pub(super) struct JoinLimit {
-    by_address: HashMap<IpAddr, Attempts>,
+    by_address: HashMap<IpAddr, AttemptBucket>,
 }
 
 #[derive(Debug)]
-struct Attempts {
-    left: u32,
+struct AttemptBucket {
+    remaining: u32,
     /// Time of the last refill.
-    since: Instant,
+    last_refill: Instant,
 }
 
 impl JoinLimit {
@@ -27,26 +27,30 @@ impl JoinLimit {
                 return false;
             }
         }
-        let attempts =
-            self.by_address.entry(address).or_insert(Attempts { left: ATTEMPTS_AT_ONCE, since: now });
+        let attempts = self
+            .by_address
+            .entry(address)
+            .or_insert(AttemptBucket { remaining: BURST_ATTEMPTS, last_refill: now });
         attempts.refill(now);
-        let admitted = attempts.left > 0;
-        attempts.left = attempts.left.saturating_sub(1);
+        let admitted = attempts.remaining > 0;
+        attempts.remaining = attempts.remaining.saturating_sub(1);
         admitted
     }
 }
 
-impl Attempts {
+impl AttemptBucket {
     /// Refills the bucket according to the elapsed time. Returns true if it is full.
     fn refill(&mut self, now: Instant) -> bool {
-        while self.left < ATTEMPTS_AT_ONCE && now.saturating_duration_since(self.since) >= REFILL {
-            self.left += 1;
-            self.since += REFILL;
+        while self.remaining < BURST_ATTEMPTS
+            && now.saturating_duration_since(self.last_refill) >= REFILL_INTERVAL
+        {
+            self.remaining += 1;
+            self.last_refill += REFILL_INTERVAL;
         }
-        if self.left == ATTEMPTS_AT_ONCE {
-            self.since = now;
+        if self.remaining == BURST_ATTEMPTS {
+            self.last_refill = now;
         }
-        self.left == ATTEMPTS_AT_ONCE
+        self.remaining == BURST_ATTEMPTS
     }
 }
 
@@ -63,10 +67,10 @@ fn network(address: IpAddr) -> IpAddr {
 }
 
 /// Number of attempts that one address may make before it must wait.
-const ATTEMPTS_AT_ONCE: u32 = 10;
+const BURST_ATTEMPTS: u32 = 10;
 
 /// Time it takes to regain one attempt.
-const REFILL: Duration = Duration::from_secs(60);
+const REFILL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of tracked addresses. At this limit, new addresses are refused until some buckets have refilled.
 const ADDRESSES_MAX: usize = 4_096;
@@ -80,14 +84,14 @@ mod tests {
     }
 
     #[test]
-    fn ten_at_once_then_one_per_minute() {
+    fn allows_a_burst_of_ten_then_one_per_minute() {
         let (mut limit, start) = (JoinLimit::default(), Instant::now());
         let admitted = |limit: &mut JoinLimit, now| (0..100).filter(|_| limit.admit(address(1), now)).count();
         assert_eq!(admitted(&mut limit, start), 10);
-        assert_eq!(admitted(&mut limit, start + REFILL - Duration::from_secs(1)), 0);
-        assert_eq!(admitted(&mut limit, start + REFILL), 1);
-        assert_eq!(admitted(&mut limit, start + 4 * REFILL), 3);
-        assert_eq!(admitted(&mut limit, start + 1000 * REFILL), 10);
+        assert_eq!(admitted(&mut limit, start + REFILL_INTERVAL - Duration::from_secs(1)), 0);
+        assert_eq!(admitted(&mut limit, start + REFILL_INTERVAL), 1);
+        assert_eq!(admitted(&mut limit, start + 4 * REFILL_INTERVAL), 3);
+        assert_eq!(admitted(&mut limit, start + 1000 * REFILL_INTERVAL), 10);
         assert!(limit.admit(address(2), start));
     }
 
@@ -99,11 +103,11 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_comes_back() {
+    fn tracked_addresses_are_bounded_and_expire() {
         let (mut limit, now) = (JoinLimit::default(), Instant::now());
         let admitted = (0..10_000).filter(|n| limit.admit(address(*n), now)).count();
         assert_eq!(admitted, ADDRESSES_MAX);
-        assert!(limit.admit(address(20_000), now + REFILL));
+        assert!(limit.admit(address(20_000), now + REFILL_INTERVAL));
         assert_eq!(limit.by_address.len(), 1);
     }
 }

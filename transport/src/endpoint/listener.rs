@@ -11,7 +11,7 @@ use tracing::debug;
 
 use super::admission::{Admission, Slot, Verdict};
 use super::connection::{Connection, Peer};
-use super::tasks::Tasks;
+use super::tasks::Executor;
 use super::{CODE_BUSY, dial};
 
 /// A callback that identifies the peer after the handshake and selects the queue for its connection.
@@ -40,14 +40,14 @@ pub(super) struct Listener {
 
 impl Listener {
     /// Starts accepting. Must be called within a tokio runtime.
-    pub(super) fn spawn(endpoint: Endpoint, tasks: Tasks, route: Arc<Route>) -> Listener {
+    pub(super) fn spawn(endpoint: Endpoint, tasks: Executor, route: Arc<Route>) -> Listener {
         let mut task = JoinSet::new();
-        tasks.add(&mut task, accept(endpoint, tasks, route));
+        tasks.spawn_in(&mut task, accept(endpoint, tasks, route));
         Listener { _task: task }
     }
 }
 
-async fn accept(endpoint: Endpoint, tasks: Tasks, route: Arc<Route>) {
+async fn accept(endpoint: Endpoint, tasks: Executor, route: Arc<Route>) {
     let admission = Admission::default();
     let mut handshakes = JoinSet::new();
     loop {
@@ -58,9 +58,9 @@ async fn accept(endpoint: Endpoint, tasks: Tasks, route: Arc<Route>) {
         let Some(incoming) = incoming else {
             return;
         };
-        match admission.knock(incoming.remote_address().ip(), incoming.remote_address_validated()) {
-            Verdict::Enter(slot) => {
-                tasks.add(&mut handshakes, handshake(incoming, slot, Arc::clone(&route)));
+        match admission.admit(incoming.remote_address().ip(), incoming.remote_address_validated()) {
+            Verdict::Accept(slot) => {
+                tasks.spawn_in(&mut handshakes, handshake(incoming, slot, Arc::clone(&route)));
             }
             Verdict::Retry => {
                 // `retry` fails only for an address that is already validated, and this one is not.
@@ -73,7 +73,7 @@ async fn accept(endpoint: Endpoint, tasks: Tasks, route: Arc<Route>) {
 
 async fn handshake(incoming: Incoming, slot: Slot, route: Arc<Route>) {
     let addr = incoming.remote_address();
-    match timeout(HANDSHAKE_TIME_MAX, identify(incoming, &*route)).await {
+    match timeout(HANDSHAKE_TIMEOUT, identify(incoming, &*route)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => debug!(%addr, %error, "peer not accepted"),
         Err(_) => debug!(%addr, "peer not accepted: handshake timed out"),
@@ -86,9 +86,9 @@ async fn identify(incoming: Incoming, route: &Route) -> Result<(), quinn::Connec
     let refuse = |code: u32, reason: &str| connection.close(code.into(), reason.as_bytes());
     match route(&connection) {
         Ok(Destination { peer, version, queue }) => match queue.reserve().await {
-            Ok(place) => {
-                dial::welcome(&connection).await?;
-                place.send(Connection::new(connection, peer, version));
+            Ok(permit) => {
+                dial::send_welcome(&connection).await?;
+                permit.send(Connection::new(connection, peer, version));
             }
             Err(_) => refuse(CODE_BUSY, "this endpoint does not accept connections of this kind"),
         },
@@ -101,7 +101,7 @@ async fn identify(incoming: Incoming, route: &Route) -> Result<(), quinn::Connec
 }
 
 /// Maximum number of established connections that wait to be accepted, per kind of peer.
-pub(super) const ACCEPTED_MAX: usize = 64;
+pub(super) const ACCEPT_BACKLOG: usize = 64;
 
 /// Timeout for a handshake, including the wait for space in the accept queue.
-pub(super) const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -37,25 +37,25 @@ pub(super) struct LowDelay {
     /// Whether the window still doubles every round trip. Slow start ends at the first sign of a queue.
     slow_start: bool,
     /// Minimum RTT of the path.
-    base: Duration,
+    base_rtt: Duration,
     round: Round,
     /// Start of the last recovery. Losses of packets sent earlier do not shrink the window again.
-    recovery_began: Instant,
+    recovery_start: Instant,
     /// Send time of the newest acknowledged packet.
-    answered: Option<Instant>,
+    last_acked_send_time: Option<Instant>,
 }
 
 /// Measurements of one round trip.
 #[derive(Clone, Debug)]
 struct Round {
     /// Start of the round. It ends when a packet sent at or after this time is acknowledged.
-    began: Instant,
+    started_at: Instant,
     /// Minimum RTT within the round.
-    shortest: Duration,
+    min_rtt: Duration,
     /// Number of acknowledgements received.
     acks: u32,
     /// Whether the sender did not fill the window, in which case the round is no evidence for a larger one.
-    idle: bool,
+    app_limited: bool,
 }
 
 impl LowDelay {
@@ -64,43 +64,44 @@ impl LowDelay {
             target,
             window: WINDOW_BYTES_MIN,
             slow_start: true,
-            base: Duration::MAX,
+            base_rtt: Duration::MAX,
             round: Round::new(now),
-            recovery_began: now,
-            answered: None,
+            recovery_start: now,
+            last_acked_send_time: None,
         }
     }
 
     /// Returns the send time of the newest packet that the peer has acknowledged on this path. Packets received from
     /// the peer later do not prove that it still receives from this side.
-    pub(super) fn answered(&self) -> Option<Instant> {
-        self.answered
+    pub(super) fn last_acked_send_time(&self) -> Option<Instant> {
+        self.last_acked_send_time
     }
 
-    fn acknowledged(&mut self, now: Instant, sent: Instant, bytes: u64, idle: bool) {
-        self.answered = self.answered.max(Some(sent));
+    fn record_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool) {
+        self.last_acked_send_time = self.last_acked_send_time.max(Some(sent));
         let round_trip = now.saturating_duration_since(sent);
-        self.base = self.base.min(round_trip);
-        self.round.shortest = self.round.shortest.min(round_trip);
-        self.round.idle |= idle;
-        if self.slow_start && !idle {
+        self.base_rtt = self.base_rtt.min(round_trip);
+        self.round.min_rtt = self.round.min_rtt.min(round_trip);
+        self.round.app_limited |= app_limited;
+        if self.slow_start && !app_limited {
             self.set_window(self.window.saturating_add(bytes));
         }
         self.round.acks += 1;
         // In slow start the window doubles, so an overshoot must be detected before the round ends.
-        let overshoots = self.slow_start && self.round.acks >= SLOW_START_ACKS && self.queue() > self.target;
-        if sent >= self.round.began || overshoots {
+        let overshoots =
+            self.slow_start && self.round.acks >= SLOW_START_ACKS && self.queue_delay() > self.target;
+        if sent >= self.round.started_at || overshoots {
             self.end_round(now);
         }
     }
 
     fn end_round(&mut self, now: Instant) {
-        let queue = self.queue();
-        let may_grow = !self.round.idle && !self.slow_start;
-        if queue > self.target {
+        let queue_delay = self.queue_delay();
+        let may_grow = !self.round.app_limited && !self.slow_start;
+        if queue_delay > self.target {
             self.slow_start = false;
         }
-        let ratio = (self.base + self.target).as_secs_f64() / (self.base + queue).as_secs_f64();
+        let ratio = (self.base_rtt + self.target).as_secs_f64() / (self.base_rtt + queue_delay).as_secs_f64();
         if ratio < 1.0 || may_grow {
             self.scale_window(ratio.clamp(SHRINK_PER_ROUND, GROWTH_PER_ROUND));
         }
@@ -108,20 +109,20 @@ impl LowDelay {
     }
 
     /// Returns the queueing delay measured in the current round.
-    fn queue(&self) -> Duration {
-        self.round.shortest - self.base
+    fn queue_delay(&self) -> Duration {
+        self.round.min_rtt - self.base_rtt
     }
 
-    fn lost(&mut self, now: Instant, sent: Instant, persistent: bool) {
+    fn record_loss(&mut self, now: Instant, sent: Instant, persistent: bool) {
         if persistent {
             self.window = WINDOW_BYTES_MIN;
-        } else if sent > self.recovery_began {
+        } else if sent > self.recovery_start {
             self.scale_window(LOSS_REDUCTION);
         } else {
             return;
         }
         self.slow_start = false;
-        self.recovery_began = now;
+        self.recovery_start = now;
     }
 
     #[expect(clippy::cast_possible_truncation)]
@@ -137,17 +138,17 @@ impl LowDelay {
 
 impl Round {
     fn new(now: Instant) -> Round {
-        Round { began: now, shortest: Duration::MAX, acks: 0, idle: false }
+        Round { started_at: now, min_rtt: Duration::MAX, acks: 0, app_limited: false }
     }
 }
 
 impl Controller for LowDelay {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, _rtt: &RttEstimator) {
-        self.acknowledged(now, sent, bytes, app_limited);
+        self.record_ack(now, sent, bytes, app_limited);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, persistent: bool, _lost_bytes: u64) {
-        self.lost(now, sent, persistent);
+        self.record_loss(now, sent, persistent);
     }
 
     fn on_mtu_update(&mut self, _mtu_bytes: u16) {}
@@ -199,7 +200,7 @@ mod tests {
     /// A simulated link with a bottleneck queue, fed by one controller that always has data to send.
     struct Link {
         bytes_per_s: f64,
-        base: Duration,
+        base_rtt: Duration,
         buffer: Duration,
     }
 
@@ -213,29 +214,29 @@ mod tests {
     fn run(link: &Link, target: Duration, duration: Duration) -> Outcome {
         let start = Instant::now();
         let packet = Duration::from_secs_f64(PACKET_BYTES as f64 / link.bytes_per_s);
-        let mut control = LowDelay::new(target, start);
+        let mut controller = LowDelay::new(target, start);
         // Packets in flight as (ack time, send time), and the time at which the link becomes free.
-        let mut under_way: VecDeque<(Instant, Instant)> = VecDeque::new();
+        let mut in_flight: VecDeque<(Instant, Instant)> = VecDeque::new();
         let (mut now, mut free) = (start, start);
         let mut outcome = Outcome { utilisation: 0.0, longest_queue: Duration::ZERO, lost: 0 };
         let mut delivered = 0;
         while now < start + duration {
-            while under_way.len() as u64 * PACKET_BYTES < control.window() {
-                let queue = free.saturating_duration_since(now);
-                if queue > link.buffer {
+            while in_flight.len() as u64 * PACKET_BYTES < controller.window() {
+                let queue_delay = free.saturating_duration_since(now);
+                if queue_delay > link.buffer {
                     outcome.lost += 1;
-                    control.lost(now, now, false);
+                    controller.record_loss(now, now, false);
                     break;
                 }
                 if now > start + 1000 * MS {
-                    outcome.longest_queue = outcome.longest_queue.max(queue);
+                    outcome.longest_queue = outcome.longest_queue.max(queue_delay);
                 }
                 free = free.max(now) + packet;
-                under_way.push_back((free + link.base, now));
+                in_flight.push_back((free + link.base_rtt, now));
             }
-            let (at, sent) = under_way.pop_front().unwrap();
+            let (at, sent) = in_flight.pop_front().unwrap();
             now = at;
-            control.acknowledged(now, sent, PACKET_BYTES, false);
+            controller.record_ack(now, sent, PACKET_BYTES, false);
             delivered += u64::from(now > start + 1000 * MS);
         }
         let seconds = (duration - 1000 * MS).as_secs_f64();
@@ -255,54 +256,54 @@ mod tests {
         for (megabytes_per_s, base_us) in
             [(125.0, 100), (125.0, 1_000), (12.5, 500), (1250.0, 50), (125.0, 20_000)]
         {
-            let base = Duration::from_micros(base_us);
-            check(&Link { bytes_per_s: megabytes_per_s * 1e6, base, buffer: 50 * MS }, 3 * MS);
+            let base_rtt = Duration::from_micros(base_us);
+            check(&Link { bytes_per_s: megabytes_per_s * 1e6, base_rtt, buffer: 50 * MS }, 3 * MS);
         }
     }
 
     #[test]
-    fn a_short_buffer_costs_some_packets_and_not_the_link() {
-        let link = Link { bytes_per_s: 125e6, base: MS, buffer: 2 * MS };
+    fn a_short_buffer_loses_packets_but_keeps_utilisation_high() {
+        let link = Link { bytes_per_s: 125e6, base_rtt: MS, buffer: 2 * MS };
         let outcome = run(&link, 3 * MS, 5000 * MS);
         assert!(outcome.utilisation > 0.8, "link utilisation is only {}", outcome.utilisation);
         assert!(outcome.lost > 0);
     }
 
     #[test]
-    fn an_idle_connection_learns_nothing_about_larger_windows() {
+    fn an_app_limited_connection_does_not_grow_its_window() {
         let start = Instant::now();
-        let mut control = LowDelay::new(MS, start);
+        let mut controller = LowDelay::new(MS, start);
         for n in 0..1000 {
             let sent = start + n * MS;
-            control.acknowledged(sent + MS / 10, sent, PACKET_BYTES, true);
+            controller.record_ack(sent + MS / 10, sent, PACKET_BYTES, true);
         }
-        assert_eq!(control.window(), WINDOW_BYTES_MIN);
+        assert_eq!(controller.window(), WINDOW_BYTES_MIN);
     }
 
     #[test]
     fn the_window_is_bounded_both_ways() {
         let start = Instant::now();
-        let mut control = LowDelay::new(MS, start);
+        let mut controller = LowDelay::new(MS, start);
         for n in 0..100_000 {
             let sent = start + n * MS;
-            control.acknowledged(sent + MS / 10, sent, 1_000_000, false);
+            controller.record_ack(sent + MS / 10, sent, 1_000_000, false);
         }
-        assert_eq!(control.window(), WINDOW_BYTES_MAX);
+        assert_eq!(controller.window(), WINDOW_BYTES_MAX);
         for n in 100_000..100_100 {
-            control.lost(start + n * MS, start + n * MS, false);
+            controller.record_loss(start + n * MS, start + n * MS, false);
         }
-        assert_eq!(control.window(), WINDOW_BYTES_MIN);
+        assert_eq!(controller.window(), WINDOW_BYTES_MIN);
     }
 
     #[test]
-    fn one_loss_is_answered_once() {
+    fn one_loss_event_shrinks_the_window_once() {
         let start = Instant::now();
-        let mut control = LowDelay::new(MS, start);
-        control.set_window(1_000_000);
-        control.lost(start + 5 * MS, start + MS, false);
-        control.lost(start + 6 * MS, start + 2 * MS, false);
-        assert_eq!(control.window(), 700_000);
-        control.lost(start + 9 * MS, start + 2 * MS, true);
-        assert_eq!(control.window(), WINDOW_BYTES_MIN);
+        let mut controller = LowDelay::new(MS, start);
+        controller.set_window(1_000_000);
+        controller.record_loss(start + 5 * MS, start + MS, false);
+        controller.record_loss(start + 6 * MS, start + 2 * MS, false);
+        assert_eq!(controller.window(), 700_000);
+        controller.record_loss(start + 9 * MS, start + 2 * MS, true);
+        assert_eq!(controller.window(), WINDOW_BYTES_MIN);
     }
 }

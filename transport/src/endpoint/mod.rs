@@ -26,14 +26,14 @@ mod tasks;
 mod tls;
 mod warden;
 
-pub use agent::{AgentEndpoint, Joins};
-pub use config::{Options, Profile, Pulse};
+pub use agent::{AgentEndpoint, JoinListener};
+pub use config::{Liveness, Options, Profile};
 pub use connection::{Closed, Connection, Peer};
-pub use error::{Distrust, EndpointError};
-pub use tasks::Tasks;
+pub use error::{CertificateProblem, EndpointError};
+pub use tasks::Executor;
 pub use warden::WardenEndpoint;
 
-pub(crate) use agent::{Visit, dial_to_join};
+pub(crate) use agent::{JoinConnection, dial_to_join};
 
 /// Close code for a normal shutdown.
 pub const CODE_DONE: u32 = 0;
@@ -51,14 +51,14 @@ pub const CODE_UNIDENTIFIED: u32 = 3;
 pub const CODE_BUSY: u32 = 4;
 
 /// Closes an endpoint and waits a limited time until its peers are notified.
-async fn quiet(endpoint: &quinn::Endpoint) {
+async fn close_endpoint(endpoint: &quinn::Endpoint) {
     endpoint.close(CODE_DONE.into(), b"endpoint closed");
     // The timeout covers dead peers, which never reply.
-    let _ = timeout(QUIET_TIME_MAX, endpoint.wait_idle()).await;
+    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
 }
 
 /// Maximum time to wait when closing an endpoint.
-const QUIET_TIME_MAX: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests;

@@ -15,22 +15,22 @@ use quinn::{AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, UdpPoller};
 use quinn_proto::HashedConnectionIdGenerator;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
-use super::datagrams::Datagrams;
+use super::datagrams::DatagramSocket;
 use super::paths::Paths;
 use super::socket;
 
 /// State shared by the successive sockets of one endpoint.
 #[derive(Clone)]
-pub(super) struct Compass {
+pub(super) struct RoamingState {
     paths: Arc<Mutex<Paths>>,
     /// Key with which this endpoint recognises the connection IDs that it has issued.
     secret: u64,
 }
 
-impl Compass {
-    pub(super) fn new() -> Compass {
+impl RoamingState {
+    pub(super) fn new() -> RoamingState {
         // `RandomState` provides a random key.
-        Compass { paths: Arc::default(), secret: RandomState::new().build_hasher().finish() }
+        RoamingState { paths: Arc::default(), secret: RandomState::new().build_hasher().finish() }
     }
 
     pub(super) fn paths(&self) -> MutexGuard<'_, Paths> {
@@ -52,7 +52,7 @@ impl Compass {
     }
 }
 
-impl fmt::Debug for Compass {
+impl fmt::Debug for RoamingState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RoamingState").field("paths", &*self.paths()).finish_non_exhaustive()
     }
@@ -60,74 +60,75 @@ impl fmt::Debug for Compass {
 
 /// A UDP socket that translates peer addresses, registered with the running event loop.
 #[derive(Debug)]
-pub(super) struct Roaming {
-    datagrams: Arc<Datagrams>,
-    compass: Compass,
+pub(super) struct RoamingSocket {
+    datagrams: Arc<DatagramSocket>,
+    state: RoamingState,
     /// The source address that QUIC uses for replies, if it differs from the bound address.
     source: OnceLock<IpAddr>,
     /// Set when that source address may no longer exist; the kernel then chooses the source address.
-    has_moved: AtomicBool,
-    is_of_ipv6: bool,
+    kernel_chooses_source: AtomicBool,
+    is_ipv6: bool,
 }
 
-impl Roaming {
-    pub(super) fn new(socket: UdpSocket, compass: Compass) -> io::Result<Roaming> {
-        let is_of_ipv6 = socket.local_addr()?.is_ipv6();
-        let (datagrams, has_moved) = (Arc::new(Datagrams::new(socket)?), AtomicBool::new(false));
-        Ok(Roaming { datagrams, compass, source: OnceLock::new(), has_moved, is_of_ipv6 })
+impl RoamingSocket {
+    pub(super) fn new(socket: UdpSocket, state: RoamingState) -> io::Result<RoamingSocket> {
+        let is_ipv6 = socket.local_addr()?.is_ipv6();
+        let (datagrams, kernel_chooses_source) =
+            (Arc::new(DatagramSocket::new(socket)?), AtomicBool::new(false));
+        Ok(RoamingSocket { datagrams, state, source: OnceLock::new(), kernel_chooses_source, is_ipv6 })
     }
 
     /// Creates a new socket with the same UDP port, bound to all current addresses of this machine. Keeping the port
     /// means that a peer only needs to learn the new IP address.
-    pub(super) fn moved(&self) -> io::Result<Roaming> {
-        let former = self.datagrams.socket();
-        let bound = former.local_addr()?;
-        let (family, anywhere) = match bound.ip() {
+    pub(super) fn rebind(&self) -> io::Result<RoamingSocket> {
+        let old_socket = self.datagrams.socket();
+        let bound = old_socket.local_addr()?;
+        let (family, wildcard) = match bound.ip() {
             IpAddr::V4(_) => (AddressFamily::INET, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
             IpAddr::V6(_) => (AddressFamily::INET6, IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
         };
         let next = rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
         // QUIC keeps the old socket until a packet arrives on the new one, so both need `SO_REUSEADDR`. It is cleared
         // after the bind so that no other socket can share the UDP port.
-        sockopt::set_socket_reuseaddr(former, true)?;
+        sockopt::set_socket_reuseaddr(old_socket, true)?;
         sockopt::set_socket_reuseaddr(&next, true)?;
-        rustix::net::bind(&next, &SocketAddr::new(anywhere, bound.port()))?;
+        rustix::net::bind(&next, &SocketAddr::new(wildcard, bound.port()))?;
         sockopt::set_socket_reuseaddr(&next, false)?;
         let next = UdpSocket::from(next);
-        socket::make_room(&next);
-        let next = Roaming::new(next, self.compass.clone())?;
-        next.let_kernel_choose();
+        socket::enlarge_buffers(&next);
+        let next = RoamingSocket::new(next, self.state.clone())?;
+        next.let_kernel_choose_source();
         Ok(next)
     }
 
     /// Returns the local IP address that peers know, if there is one.
     pub(super) fn source(&self) -> io::Result<Option<IpAddr>> {
         let bound = self.datagrams.socket().local_addr()?.ip();
-        let own = self.source.get().filter(|_| !self.has_moved.load(Ordering::Relaxed));
-        Ok(if bound.is_unspecified() { own.copied() } else { Some(bound) })
+        let reply_source = self.source.get().filter(|_| !self.kernel_chooses_source.load(Ordering::Relaxed));
+        Ok(if bound.is_unspecified() { reply_source.copied() } else { Some(bound) })
     }
 
     /// Returns whether the socket is bound to the wildcard address.
-    pub(super) fn is_everywhere(&self) -> io::Result<bool> {
+    pub(super) fn is_wildcard(&self) -> io::Result<bool> {
         Ok(self.datagrams.socket().local_addr()?.ip().is_unspecified())
     }
 
     /// Converts an address to the form that this socket and QUIC use: a dual-stack socket needs IPv4-mapped IPv6
     /// addresses.
-    fn written(&self, addr: SocketAddr) -> SocketAddr {
-        match (addr.ip(), self.is_of_ipv6) {
+    fn to_socket_family(&self, addr: SocketAddr) -> SocketAddr {
+        match (addr.ip(), self.is_ipv6) {
             (IpAddr::V4(ip), true) => SocketAddr::new(ip.to_ipv6_mapped().into(), addr.port()),
             _ => addr,
         }
     }
 
     /// Lets the kernel choose the source address by the route to each peer.
-    pub(super) fn let_kernel_choose(&self) {
-        self.has_moved.store(true, Ordering::Relaxed);
+    pub(super) fn let_kernel_choose_source(&self) {
+        self.kernel_chooses_source.store(true, Ordering::Relaxed);
     }
 }
 
-impl AsyncUdpSocket for Roaming {
+impl AsyncUdpSocket for RoamingSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Arc::clone(&self.datagrams).create_io_poller()
     }
@@ -137,17 +138,17 @@ impl AsyncUdpSocket for Roaming {
         if let Some(ip) = transmit.src_ip {
             self.source.get_or_init(|| ip.to_canonical());
         }
-        let src_ip = transmit.src_ip.filter(|_| !self.has_moved.load(Ordering::Relaxed));
+        let src_ip = transmit.src_ip.filter(|_| !self.kernel_chooses_source.load(Ordering::Relaxed));
         let send = |destination| {
-            let destination = self.written(destination);
+            let destination = self.to_socket_family(destination);
             self.datagrams.try_send(&Transmit { destination, ecn, contents, segment_size, src_ip })
         };
-        let (present, others) = self.compass.paths().to(canonical(transmit.destination));
-        for other in others {
+        let (current, candidates) = self.state.paths().destinations(canonical(transmit.destination));
+        for candidate in candidates {
             // Errors are ignored: QUIC retransmits whatever is not sent now.
-            let _ = send(other);
+            let _ = send(candidate);
         }
-        send(present)
+        send(current)
     }
 
     fn poll_recv(
@@ -157,11 +158,11 @@ impl AsyncUdpSocket for Roaming {
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let received = ready!(self.datagrams.poll_recv(cx, buffers, metas))?;
-        let mut paths = self.compass.paths();
+        let mut paths = self.state.paths();
         for (meta, buffer) in metas.iter_mut().zip(buffers).take(received) {
             let from = canonical(meta.addr);
-            if !paths.is_usual(from) && self.compass.is_for_connection(buffer) {
-                meta.addr = self.written(paths.came(from, Instant::now()));
+            if !paths.is_untranslated(from) && self.state.is_for_connection(buffer) {
+                meta.addr = self.to_socket_family(paths.on_datagram(from, Instant::now()));
             }
         }
         Poll::Ready(Ok(received))

@@ -16,7 +16,7 @@ pub(super) fn bind(addr: SocketAddr) -> Result<UdpSocket, EndpointError> {
 
 /// Binds a socket to the first free UDP port of the range, starting `offset` ports into it and wrapping around, so that
 /// callers with different offsets do not all try the same ports.
-pub(super) fn bind_in(
+pub(super) fn bind_in_range(
     ip: IpAddr,
     ports: RangeInclusive<u16>,
     offset: u16,
@@ -24,7 +24,7 @@ pub(super) fn bind_in(
     let (first, last) = (*ports.start(), *ports.end());
     let count = ports.clone().count();
     if count == 0 {
-        return Err(EndpointError::NoPort { ip, first, last });
+        return Err(EndpointError::NoFreePort { ip, first, last });
     }
     for port in ports.cycle().skip(usize::from(offset) % count).take(count) {
         let addr = SocketAddr::new(ip, port);
@@ -34,22 +34,22 @@ pub(super) fn bind_in(
             Ok(socket) => return Ok(socket),
         }
     }
-    Err(EndpointError::NoPort { ip, first, last })
+    Err(EndpointError::NoFreePort { ip, first, last })
 }
 
 /// Returns whether `ip` is an address of this machine.
-pub(super) fn is_of_this_machine(ip: IpAddr) -> bool {
+pub(super) fn is_local_address(ip: IpAddr) -> bool {
     !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
 fn open(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(addr)?;
-    make_room(&socket);
+    enlarge_buffers(&socket);
     Ok(socket)
 }
 
 /// Enlarges the socket's buffers so that they can absorb bursts.
-pub(super) fn make_room(socket: &UdpSocket) {
+pub(super) fn enlarge_buffers(socket: &UdpSocket) {
     // The `FORCE` options can exceed the system maximum but need CAP_NET_ADMIN; the plain ones are clamped to it.
     // Failure is not fatal: with small buffers a burst is lost and retransmitted.
     let _ = sockopt::set_socket_recv_buffer_size_force(socket, BUFFER_BYTES)

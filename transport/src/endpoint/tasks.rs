@@ -10,43 +10,43 @@ use std::time::Instant;
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use tokio::task::JoinSet;
 
-use super::datagrams::Datagrams;
+use super::datagrams::DatagramSocket;
 
 /// The executor on which an endpoint's tasks run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Tasks {
+pub enum Executor {
     /// On any thread of the runtime.
     #[default]
-    Anywhere,
+    AnyThread,
     /// On the [`LocalSet`](tokio::task::LocalSet) in which the endpoint is created and used. Tasks of one set wake each
     /// other without a system call, so a packet reaches its consumer and the reply is sent in one event loop iteration.
     Local,
 }
 
-impl Tasks {
+impl Executor {
     /// Spawns a task in `set`, which aborts it when dropped.
-    pub(super) fn add(self, set: &mut JoinSet<()>, task: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn spawn_in(self, set: &mut JoinSet<()>, task: impl Future<Output = ()> + Send + 'static) {
         match self {
-            Tasks::Anywhere => set.spawn(task),
-            Tasks::Local => set.spawn_local(task),
+            Executor::AnyThread => set.spawn(task),
+            Executor::Local => set.spawn_local(task),
         };
     }
 }
 
-impl Runtime for Tasks {
+impl Runtime for Executor {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
         TokioRuntime.new_timer(at)
     }
 
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
         match self {
-            Tasks::Anywhere => drop(tokio::spawn(task)),
-            Tasks::Local => drop(tokio::task::spawn_local(task)),
+            Executor::AnyThread => drop(tokio::spawn(task)),
+            Executor::Local => drop(tokio::task::spawn_local(task)),
         }
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        Ok(Arc::new(Datagrams::new(socket)?))
+        Ok(Arc::new(DatagramSocket::new(socket)?))
     }
 
     fn now(&self) -> Instant {

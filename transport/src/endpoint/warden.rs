@@ -12,10 +12,10 @@ use tokio::sync::{Mutex, mpsc};
 use super::config::{self, Options};
 use super::connection::{Connection, Peer};
 use super::dial::{self, dial};
-use super::listener::{ACCEPTED_MAX, Destination, Listener, Refusal, Route};
-use super::roaming::{Compass, Roaming};
-use super::tls::{self, Credentials, ExactKeys};
-use super::{CODE_UNIDENTIFIED, CODE_VERSION, EndpointError, quiet, socket};
+use super::listener::{ACCEPT_BACKLOG, Destination, Listener, Refusal, Route};
+use super::roaming::{RoamingSocket, RoamingState};
+use super::tls::{self, Credentials, PinnedKeys};
+use super::{CODE_UNIDENTIFIED, CODE_VERSION, EndpointError, close_endpoint, socket};
 use crate::addr::KeyHash;
 use crate::identity::WardenKey;
 use crate::version::{Protocol, Versions};
@@ -26,11 +26,11 @@ pub struct WardenEndpoint {
     endpoint: Endpoint,
     local_addr: SocketAddr,
     /// The current socket, which is replaced when the local address changes.
-    socket: Lock<Arc<Roaming>>,
-    compass: Compass,
+    socket: Lock<Arc<RoamingSocket>>,
+    roaming_state: RoamingState,
     certificate: CertificateDer<'static>,
     private_key: rustls_pki_types::PrivateKeyDer<'static>,
-    allowed: Arc<ExactKeys>,
+    allowed: Arc<PinnedKeys>,
     options: Options,
     accepted: Mutex<mpsc::Receiver<Connection>>,
     _listener: Listener,
@@ -41,7 +41,7 @@ impl WardenEndpoint {
     /// a tokio runtime, which may be single-threaded.
     ///
     /// # Errors
-    /// [`EndpointError::NoPort`], [`EndpointError::Bind`] and [`EndpointError::Key`].
+    /// [`EndpointError::NoFreePort`], [`EndpointError::Bind`] and [`EndpointError::Key`].
     pub fn bind(
         key: &WardenKey,
         ip: IpAddr,
@@ -62,34 +62,34 @@ impl WardenEndpoint {
         ports: RangeInclusive<u16>,
         options: Options,
     ) -> Result<WardenEndpoint, EndpointError> {
-        let allowed = Arc::new(ExactKeys::new([]));
+        let allowed = Arc::new(PinnedKeys::new([]));
         let credentials = Credentials { chain: vec![key.certificate()], key: key.private_key() };
-        let offers = options.versions.offers(&[Protocol::Warden]);
+        let offers = options.versions.alpn_ids(&[Protocol::Warden]);
         let tls = tls::server(credentials, allowed.clone(), offers)?;
-        let server = config::server(tls, options.profile, options.profile.limits(), options.pulse)?;
+        let server = config::server(tls, options.profile, options.profile.limits(), options.liveness)?;
 
         // The key is random, so wardens that start at the same time try different UDP ports first.
         let [high, low, ..] = key.hash().0;
-        let socket = socket::bind_in(ip, ports, u16::from_be_bytes([high, low]))?;
+        let socket = socket::bind_in_range(ip, ports, u16::from_be_bytes([high, low]))?;
         let addr = socket.local_addr().unwrap_or(SocketAddr::new(ip, 0));
-        let unbound = |source| EndpointError::Bind { addr, source };
-        let compass = Compass::new();
-        let socket = Arc::new(Roaming::new(socket, compass.clone()).map_err(unbound)?);
+        let bind_error = |source| EndpointError::Bind { addr, source };
+        let roaming_state = RoamingState::new();
+        let socket = Arc::new(RoamingSocket::new(socket, roaming_state.clone()).map_err(bind_error)?);
         let mut settings = config::endpoint();
-        let ids = compass.clone();
-        settings.cid_generator(move || Box::new(ids.connection_ids()));
-        let (carrier, runtime) = (Arc::clone(&socket), Arc::new(options.tasks));
-        let endpoint = Endpoint::new_with_abstract_socket(settings, Some(server), carrier, runtime);
-        let endpoint = endpoint.map_err(unbound)?;
+        let id_source = roaming_state.clone();
+        settings.cid_generator(move || Box::new(id_source.connection_ids()));
+        let (quic_socket, runtime) = (Arc::clone(&socket), Arc::new(options.tasks));
+        let endpoint = Endpoint::new_with_abstract_socket(settings, Some(server), quic_socket, runtime);
+        let endpoint = endpoint.map_err(bind_error)?;
 
-        let (queue, accepted) = mpsc::channel(ACCEPTED_MAX);
+        let (queue, accepted) = mpsc::channel(ACCEPT_BACKLOG);
         let listener =
             Listener::spawn(endpoint.clone(), options.tasks, route(options.versions.clone(), queue));
         Ok(WardenEndpoint {
             endpoint,
             local_addr: addr,
             socket: Lock::new(socket),
-            compass,
+            roaming_state,
             certificate: key.certificate(),
             private_key: key.private_key(),
             allowed,
@@ -111,14 +111,14 @@ impl WardenEndpoint {
     ///
     /// # Errors
     /// [`EndpointError::Bind`], in which case nothing has changed.
-    pub fn follow_address(&self) -> Result<bool, EndpointError> {
+    pub fn handle_address_change(&self) -> Result<bool, EndpointError> {
         let socket = Arc::clone(&self.socket.lock().unwrap_or_else(PoisonError::into_inner));
-        let unknown = |source| EndpointError::Bind { addr: self.local_addr, source };
-        if socket.source().map_err(unknown)?.is_none_or(socket::is_of_this_machine) {
+        let bind_error = |source| EndpointError::Bind { addr: self.local_addr, source };
+        if socket.source().map_err(bind_error)?.is_none_or(socket::is_local_address) {
             return Ok(false);
         }
-        if socket.is_everywhere().map_err(unknown)? {
-            socket.let_kernel_choose();
+        if socket.is_wildcard().map_err(bind_error)? {
+            socket.let_kernel_choose_source();
             return Ok(true);
         }
         self.rebind().map(|()| true)
@@ -126,41 +126,41 @@ impl WardenEndpoint {
 
     pub(super) fn rebind(&self) -> Result<(), EndpointError> {
         let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
-        let moved = socket.moved().and_then(|moved| {
-            let moved = Arc::new(moved);
-            self.endpoint.rebind_abstract(Arc::clone(&moved) as _)?;
-            Ok(moved)
+        let new_socket = socket.rebind().and_then(|new_socket| {
+            let new_socket = Arc::new(new_socket);
+            self.endpoint.rebind_abstract(Arc::clone(&new_socket) as _)?;
+            Ok(new_socket)
         });
-        *socket = moved.map_err(|source| EndpointError::Bind { addr: self.local_addr, source })?;
+        *socket = new_socket.map_err(|source| EndpointError::Bind { addr: self.local_addr, source })?;
         Ok(())
     }
 
     /// Allows the peer of this outgoing connection to change its address. An endpoint follows at most one peer.
     pub fn follow(&self, connection: &Connection) {
         if let Peer::Warden(key) = *connection.peer() {
-            self.compass.paths().follow(key, connection.remote_address(), Instant::now());
+            self.roaming_state.paths().follow(key, connection.remote_address(), Instant::now());
         }
     }
 
     /// Adds `ip` as a candidate address for the peer of this connection. Outgoing datagrams are also sent there until
     /// the peer acknowledges one.
-    pub fn try_also(&self, connection: &Connection, ip: IpAddr) {
-        let known = connection.remote_address();
+    pub fn add_candidate_address(&self, connection: &Connection, ip: IpAddr) {
+        let quic_addr = connection.remote_address();
         if let Peer::Warden(key) = *connection.peer()
-            && known.ip() != ip
+            && quic_addr.ip() != ip
         {
-            let at = SocketAddr::new(ip, known.port());
-            self.compass.paths().try_also(key, known, at, Instant::now());
+            let candidate = SocketAddr::new(ip, quic_addr.port());
+            self.roaming_state.paths().add_candidate(key, quic_addr, candidate, Instant::now());
         }
     }
 
     /// Returns the send time of the newest packet that the peer has acknowledged, or `None` if there is none since
     /// either side changed its address. Call this periodically: it also makes the endpoint settle on the address that
     /// works.
-    pub fn answered(&self, connection: &Connection) -> Option<Instant> {
-        let sent = connection.answered()?;
+    pub fn check_acks(&self, connection: &Connection) -> Option<Instant> {
+        let sent = connection.last_acked_send_time()?;
         if let Peer::Warden(key) = *connection.peer() {
-            self.compass.paths().answered(key, sent);
+            self.roaming_state.paths().on_ack(key, sent);
         }
         Some(sent)
     }
@@ -168,7 +168,7 @@ impl WardenEndpoint {
     /// Returns the key hash that the peer must allow.
     #[must_use]
     pub fn key_hash(&self) -> KeyHash {
-        KeyHash::of_certificate(&self.certificate)
+        KeyHash::from_certificate(&self.certificate)
     }
 
     /// Starts accepting connections from the warden with this key.
@@ -188,10 +188,10 @@ impl WardenEndpoint {
     pub async fn connect(&self, addr: SocketAddr, key: KeyHash) -> Result<Connection, EndpointError> {
         let credentials =
             Credentials { chain: vec![self.certificate.clone()], key: self.private_key.clone_key() };
-        let offers = self.options.versions.offers(&[Protocol::Warden]);
-        let tls = tls::client(Some(credentials), Arc::new(ExactKeys::new([key])), offers)?;
+        let offers = self.options.versions.alpn_ids(&[Protocol::Warden]);
+        let tls = tls::client(Some(credentials), Arc::new(PinnedKeys::new([key])), offers)?;
         let client =
-            config::client(tls, self.options.profile, self.options.profile.limits(), self.options.pulse)?;
+            config::client(tls, self.options.profile, self.options.profile.limits(), self.options.liveness)?;
         let (connection, version) = dial(&self.endpoint, client, addr, &self.options.versions).await?;
         Ok(Connection::new(connection, Peer::Warden(key), version))
     }
@@ -203,19 +203,22 @@ impl WardenEndpoint {
 
     /// Closes all connections and waits up to a second for the peers to be notified.
     pub async fn close(&self) {
-        quiet(&self.endpoint).await;
+        close_endpoint(&self.endpoint).await;
     }
 }
 
 fn route(versions: Versions, queue: mpsc::Sender<Connection>) -> Arc<Route> {
     Arc::new(move |connection| {
-        let Some((_, version)) = dial::agreed(connection, &versions) else {
+        let Some((_, version)) = dial::negotiated(connection, &versions) else {
             return Err(Refusal { code: CODE_VERSION, reason: versions.to_string() });
         };
         let Some(certificate) = tls::end_entity(connection) else {
-            return Err(Refusal { code: CODE_UNIDENTIFIED, reason: "no client certificate was presented".into() });
+            return Err(Refusal {
+                code: CODE_UNIDENTIFIED,
+                reason: "no client certificate was presented".into(),
+            });
         };
-        let peer = Peer::Warden(KeyHash::of_certificate(&certificate));
+        let peer = Peer::Warden(KeyHash::from_certificate(&certificate));
         Ok(Destination { peer, version, queue: queue.clone() })
     })
 }

@@ -39,28 +39,28 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     ///
     /// # Errors
     /// See [`Reader::recv`].
-    pub async fn announced(&mut self) -> Result<Option<usize>, FrameError> {
+    pub async fn peek_frame_len(&mut self) -> Result<Option<usize>, FrameError> {
         while self.buffer.len() < LENGTHS_BYTES {
-            if !self.read_on(LENGTHS_BYTES).await? {
+            if !self.read_more(LENGTHS_BYTES).await? {
                 return Ok(None);
             }
         }
-        Ok(lengths(&self.buffer)?.map(|(header, tail)| LENGTHS_BYTES + header + tail))
+        Ok(parse_lengths(&self.buffer)?.map(|(header, tail)| LENGTHS_BYTES + header + tail))
     }
 
     async fn recv_raw(&mut self) -> Result<Option<(Bytes, Bytes)>, FrameError> {
-        let Some(needed) = self.announced().await? else { return Ok(None) };
+        let Some(needed) = self.peek_frame_len().await? else { return Ok(None) };
         while self.buffer.len() < needed {
-            self.read_on(needed).await?;
+            self.read_more(needed).await?;
         }
-        let Some((header, tail)) = lengths(&self.buffer)? else { return Ok(None) };
+        let Some((header, tail)) = parse_lengths(&self.buffer)? else { return Ok(None) };
         self.buffer.advance(LENGTHS_BYTES);
         let header = self.buffer.split_to(header).freeze();
         Ok(Some((header, self.buffer.split_to(tail).freeze())))
     }
 
     /// Reads more of a frame of `needed` bytes. Returns false if the stream ends before the frame's first byte.
-    async fn read_on(&mut self, needed: usize) -> Result<bool, FrameError> {
+    async fn read_more(&mut self, needed: usize) -> Result<bool, FrameError> {
         // Read ahead, so that one read can fetch several small frames.
         self.buffer.reserve((needed - self.buffer.len()).max(READ_AHEAD_BYTES));
         let read = self.stream.read_buf(&mut self.buffer).await.map_err(FrameError::Read)?;
@@ -82,7 +82,7 @@ impl Reader<quinn::RecvStream> {
 }
 
 /// Parses the header and tail lengths and checks their limits. Returns `None` until both have arrived.
-fn lengths(buffer: &[u8]) -> Result<Option<(usize, usize)>, FrameError> {
+fn parse_lengths(buffer: &[u8]) -> Result<Option<(usize, usize)>, FrameError> {
     let Some(&[h0, h1, h2, h3, t0, t1, t2, t3]) = buffer.first_chunk::<LENGTHS_BYTES>() else {
         return Ok(None);
     };

@@ -28,7 +28,7 @@ async fn read(bytes: &[u8]) -> Result<Option<(Note, Bytes)>, FrameError> {
 }
 
 #[tokio::test]
-async fn the_bytes_of_a_frame_never_change() {
+async fn the_frame_encoding_is_stable() {
     let mut frame = Vec::new();
     Writer::new(&mut frame).send(&note(), b"tail").await.unwrap();
     assert_eq!(frame, b"\x03\0\0\0\x04\0\0\0\x02hitail");
@@ -54,9 +54,9 @@ async fn frames_of_every_size_arrive_in_order() {
 }
 
 /// A writer that records the size of each write.
-struct Writes(Vec<usize>);
+struct WriteSizes(Vec<usize>);
 
-impl AsyncWrite for Writes {
+impl AsyncWrite for WriteSizes {
     fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.0.push(bytes.len());
         Poll::Ready(Ok(bytes.len()))
@@ -73,7 +73,7 @@ impl AsyncWrite for Writes {
 
 #[tokio::test]
 async fn a_small_frame_is_one_write_and_a_large_tail_is_not_copied() {
-    let mut writes = Writes(Vec::new());
+    let mut writes = WriteSizes(Vec::new());
     let mut writer = Writer::new(&mut writes);
     writer.send(&note(), &[9; 4096]).await.unwrap();
     writer.send(&note(), &[9; 100_000]).await.unwrap();
@@ -81,15 +81,15 @@ async fn a_small_frame_is_one_write_and_a_large_tail_is_not_copied() {
 }
 
 #[tokio::test]
-async fn room_can_be_made_before_a_frame_is_read() {
+async fn the_frame_length_is_available_before_the_frame_is_read() {
     let frame = b"\x03\0\0\0\x04\0\0\0\x02hitail";
     let mut reader = Reader::new(&frame[..]);
     for _ in 0..2 {
-        assert_eq!(reader.announced().await.unwrap(), Some(frame.len()));
+        assert_eq!(reader.peek_frame_len().await.unwrap(), Some(frame.len()));
     }
     assert_eq!(reader.recv().await.unwrap(), Some((note(), Bytes::from_static(b"tail"))));
-    assert_eq!(reader.announced().await.unwrap(), None);
-    assert!(matches!(Reader::new(&frame[..5]).announced().await, Err(FrameError::Truncated(5))));
+    assert_eq!(reader.peek_frame_len().await.unwrap(), None);
+    assert!(matches!(Reader::new(&frame[..5]).peek_frame_len().await, Err(FrameError::Truncated(5))));
 }
 
 #[tokio::test]
@@ -124,12 +124,12 @@ async fn a_send_after_a_dropped_send_is_refused() {
 }
 
 #[tokio::test]
-async fn limits_hold_in_both_directions() {
+async fn size_limits_apply_to_sender_and_receiver() {
     let (mut writer, mut reader) = pair();
     let long = vec![0; TAIL_BYTES_MAX + 1];
     assert!(matches!(writer.send(&note(), &long).await, Err(FrameError::TailTooLong(n)) if n == long.len()));
-    let wide = Note("x".repeat(HEADER_BYTES_MAX));
-    assert!(matches!(writer.send(&wide, b"").await, Err(FrameError::Message(WireError::TooLong))));
+    let oversized = Note("x".repeat(HEADER_BYTES_MAX));
+    assert!(matches!(writer.send(&oversized, b"").await, Err(FrameError::Message(WireError::TooLong))));
 
     writer.send(&note(), b"ok").await.unwrap();
     assert_eq!(reader.recv::<Note>().await.unwrap().unwrap().1, &b"ok"[..]);

@@ -31,18 +31,18 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     /// # Errors
     /// See [`FrameError`].
     pub async fn send<T: Serialize>(&mut self, message: &T, tail: &[u8]) -> Result<(), FrameError> {
-        self.begin(message, tail.len())?;
-        let joined = tail.len() <= TAIL_COPIED_BYTES_MAX;
-        if joined {
+        self.encode_header(message, tail.len())?;
+        let is_inline = tail.len() <= TAIL_COPIED_BYTES_MAX;
+        if is_inline {
             self.buffer.extend_from_slice(tail);
         }
         self.torn = true;
         self.stream.write_all(&self.buffer).await.map_err(FrameError::Write)?;
-        if !joined {
+        if !is_inline {
             self.stream.write_all(tail).await.map_err(FrameError::Write)?;
         }
         self.stream.flush().await.map_err(FrameError::Write)?;
-        self.end();
+        self.finish_frame();
         Ok(())
     }
 
@@ -55,11 +55,12 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     }
 
     /// Puts the lengths and the header into the buffer.
-    fn begin<T: Serialize>(&mut self, message: &T, tail_bytes: usize) -> Result<(), FrameError> {
+    fn encode_header<T: Serialize>(&mut self, message: &T, tail_bytes: usize) -> Result<(), FrameError> {
         if self.torn {
             return Err(FrameError::Torn);
         }
-        let tail_length = length(tail_bytes, TAIL_BYTES_MAX).ok_or(FrameError::TailTooLong(tail_bytes))?;
+        let tail_length =
+            checked_length(tail_bytes, TAIL_BYTES_MAX).ok_or(FrameError::TailTooLong(tail_bytes))?;
         self.buffer.clear();
         self.buffer.resize(LENGTHS_BYTES, 0);
         wire::encode(message, &mut self.buffer).map_err(FrameError::Message)?;
@@ -72,7 +73,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
 
     /// Marks the frame as sent and shrinks the buffer, so that one large frame does not pin memory for the life of the
     /// stream.
-    fn end(&mut self) {
+    fn finish_frame(&mut self) {
         self.torn = false;
         self.buffer.shrink_to(BUFFER_KEPT_BYTES);
     }
@@ -88,12 +89,12 @@ impl Writer<quinn::SendStream> {
         if tail.len() <= TAIL_COPIED_BYTES_MAX {
             return self.send(message, &tail).await;
         }
-        self.begin(message, tail.len())?;
+        self.encode_header(message, tail.len())?;
         let head = Bytes::copy_from_slice(&self.buffer);
         self.torn = true;
         let written = self.stream.write_all_chunks(&mut [head, tail]).await;
         written.map_err(|error| FrameError::Write(error.into()))?;
-        self.end();
+        self.finish_frame();
         Ok(())
     }
 
@@ -117,7 +118,7 @@ impl Writer<quinn::SendStream> {
     }
 }
 
-fn length(bytes: usize, bytes_max: usize) -> Option<u32> {
+fn checked_length(bytes: usize, bytes_max: usize) -> Option<u32> {
     u32::try_from(bytes).ok().filter(|_| bytes <= bytes_max)
 }
 

@@ -17,7 +17,7 @@ use crate::addr::{sha256, to_hex};
 
 /// A cluster's CA: the certificate, which every node knows, and the private key, which only some nodes hold.
 #[derive(Debug)]
-pub struct Authority {
+pub struct CertificateAuthority {
     certificate_pem: String,
     certificate: CertificateDer<'static>,
     key: KeyPair,
@@ -26,32 +26,32 @@ pub struct Authority {
 /// The first 128 bits of the SHA-256 of a CA certificate: long enough to resist second preimages, and short enough for
 /// a join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AuthorityPin(pub [u8; 16]);
+pub struct CaPin(pub [u8; 16]);
 
-impl AuthorityPin {
-    pub(crate) fn of_certificate(certificate: &CertificateDer<'_>) -> AuthorityPin {
+impl CaPin {
+    pub(crate) fn from_certificate(certificate: &CertificateDer<'_>) -> CaPin {
         let mut pin = [0; 16];
         pin.copy_from_slice(&sha256(certificate)[..16]);
-        AuthorityPin(pin)
+        CaPin(pin)
     }
 }
 
 /// Prints the hexadecimal form used in join tokens.
-impl fmt::Display for AuthorityPin {
+impl fmt::Display for CaPin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&to_hex(&self.0))
     }
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates the CA of a new cluster.
     ///
     /// # Errors
     /// [`IdentityError::Name`], [`IdentityError::Generate`] and [`IdentityError::Certificate`].
-    pub fn create(cluster_name: &str, now: SystemTime) -> Result<Authority, IdentityError> {
+    pub fn create(cluster_name: &str, now: SystemTime) -> Result<CertificateAuthority, IdentityError> {
         check_name(cluster_name)?;
         let key = generate()?;
-        let mut params = params(cluster_name, now, AUTHORITY_VALID);
+        let mut params = params(cluster_name, now, CA_VALIDITY);
         // Make the subject unique, so that a certificate from another cluster of the same name is reported as foreign
         // and not as badly signed.
         let key_id = to_hex(&sha256(&key.subject_public_key_info())[..8]);
@@ -59,18 +59,22 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).map_err(IdentityError::Certificate)?;
-        Ok(Authority { certificate_pem: certificate.pem(), certificate: certificate.der().clone(), key })
+        Ok(CertificateAuthority {
+            certificate_pem: certificate.pem(),
+            certificate: certificate.der().clone(),
+            key,
+        })
     }
 
-    /// Reads what [`Authority::save`] wrote.
+    /// Reads what [`CertificateAuthority::save`] wrote.
     ///
     /// # Errors
-    /// [`IdentityError::Read`], [`IdentityError::Exposed`], [`IdentityError::NoKey`] and
+    /// [`IdentityError::Read`], [`IdentityError::InsecureKeyFile`], [`IdentityError::NoKey`] and
     /// [`IdentityError::NoCertificate`].
-    pub fn load(dir: &Path) -> Result<Authority, IdentityError> {
-        let (certificate_pem, certificate) = file::read_certificate(dir, AUTHORITY_CERTIFICATE)?;
-        let key = file::read_key(dir, AUTHORITY_KEY)?;
-        Ok(Authority { certificate_pem, certificate, key })
+    pub fn load(dir: &Path) -> Result<CertificateAuthority, IdentityError> {
+        let (certificate_pem, certificate) = file::read_certificate(dir, CA_CERTIFICATE_FILE)?;
+        let key = file::read_key(dir, CA_KEY_FILE)?;
+        Ok(CertificateAuthority { certificate_pem, certificate, key })
     }
 
     /// Writes `ca.crt` and, readable for its owner only, `ca.key`.
@@ -78,16 +82,16 @@ impl Authority {
     /// # Errors
     /// [`IdentityError::Write`].
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
-        file::write(dir, AUTHORITY_KEY, &self.key.serialize_pem(), Access::Owner)?;
-        file::write(dir, AUTHORITY_CERTIFICATE, &self.certificate_pem, Access::Everyone)
+        file::write(dir, CA_KEY_FILE, &self.key.serialize_pem(), Access::Owner)?;
+        file::write(dir, CA_CERTIFICATE_FILE, &self.certificate_pem, Access::Everyone)
     }
 
-    /// Removes what [`Authority::save`] wrote, the key first.
+    /// Removes what [`CertificateAuthority::save`] wrote, the key first.
     ///
     /// # Errors
     /// [`IdentityError::Write`].
     pub fn remove(dir: &Path) -> Result<(), IdentityError> {
-        for path in [AUTHORITY_KEY, AUTHORITY_CERTIFICATE].map(|name| dir.join(name)) {
+        for path in [CA_KEY_FILE, CA_CERTIFICATE_FILE].map(|name| dir.join(name)) {
             match fs::remove_file(&path) {
                 Err(source) if source.kind() != io::ErrorKind::NotFound => {
                     return Err(IdentityError::Write { path, source });
@@ -107,7 +111,7 @@ impl Authority {
         check_name(name)?;
         let request = CertificateSigningRequestDer::from(request_der);
         let request = CertificateSigningRequestParams::from_der(&request).map_err(IdentityError::Request)?;
-        let mut params = params(name, now, NODE_VALID);
+        let mut params = params(name, now, NODE_VALIDITY);
         params.subject_alt_names =
             CertificateParams::new([name.to_owned()]).map_err(IdentityError::Certificate)?.subject_alt_names;
         params.is_ca = IsCa::ExplicitNoCa;
@@ -126,7 +130,7 @@ impl Authority {
     /// # Errors
     /// The errors of [`CertificateAuthority::sign`], and [`IdentityError::Generate`].
     pub fn issue(&self, name: &str, now: SystemTime) -> Result<NodeIdentity, IdentityError> {
-        let (key, request) = NodeIdentity::for_joiner()?;
+        let (key, request) = NodeIdentity::generate_key_and_request()?;
         let certificate_pem = self.sign(&request, name, now)?;
         JoinerKey::complete(key, certificate_pem, &self.certificate_pem)
     }
@@ -139,34 +143,34 @@ impl Authority {
 
     /// Returns the pin that identifies this CA in a join token.
     #[must_use]
-    pub fn pin(&self) -> AuthorityPin {
-        AuthorityPin::of_certificate(&self.certificate)
+    pub fn pin(&self) -> CaPin {
+        CaPin::from_certificate(&self.certificate)
     }
 }
 
-fn params(common_name: &str, now: SystemTime, valid: Duration) -> CertificateParams {
+fn params(common_name: &str, now: SystemTime, validity: Duration) -> CertificateParams {
     let mut subject = DistinguishedName::new();
     subject.push(DnType::CommonName, common_name);
     let mut params = CertificateParams::default();
     params.distinguished_name = subject;
     params.not_before = (now - CLOCK_SKEW_MAX).into();
-    params.not_after = (now + valid).into();
+    params.not_after = (now + validity).into();
     params.use_authority_key_identifier_extension = true;
     params
 }
 
-pub(super) const AUTHORITY_CERTIFICATE: &str = "ca.crt";
-const AUTHORITY_KEY: &str = "ca.key";
+pub(super) const CA_CERTIFICATE_FILE: &str = "ca.crt";
+const CA_KEY_FILE: &str = "ca.key";
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Validity period of a CA certificate.
-const AUTHORITY_VALID: Duration = Duration::from_secs(10 * 365 * DAY.as_secs());
+const CA_VALIDITY: Duration = Duration::from_secs(10 * 365 * DAY.as_secs());
 
 /// Validity period of a node certificate. It need not be short, because a removed node is refused by name whatever
 /// certificate it presents. It must be long, because a cluster that stays powered off until most certificates have
 /// expired cannot commit new ones.
-const NODE_VALID: Duration = Duration::from_secs(360 * DAY.as_secs());
+const NODE_VALIDITY: Duration = Duration::from_secs(360 * DAY.as_secs());
 
 /// How far a node's clock may lag behind the clock of the signing node.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);

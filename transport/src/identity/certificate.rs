@@ -19,7 +19,7 @@ pub(crate) struct NodeCertificate {
     /// Node name: the first DNS name in the certificate.
     pub(crate) name: String,
     /// Start and end of the validity period.
-    pub(crate) holds: (SystemTime, SystemTime),
+    pub(crate) valid_period: (SystemTime, SystemTime),
     /// Distinguished name of the issuer, in DER.
     issuer: Vec<u8>,
 }
@@ -27,14 +27,14 @@ pub(crate) struct NodeCertificate {
 impl NodeCertificate {
     /// Parses a node certificate.
     pub(crate) fn parse(certificate: &CertificateDer<'_>) -> Result<NodeCertificate, IdentityError> {
-        let (_, parsed) =
-            X509Certificate::from_der(certificate).map_err(|_| IdentityError::NotANode("not a valid X.509 certificate"))?;
+        let (_, parsed) = X509Certificate::from_der(certificate)
+            .map_err(|_| IdentityError::NotNodeCertificate("not a valid X.509 certificate"))?;
         if parsed.is_ca() {
-            return Err(IdentityError::NotANode("it is a CA certificate"));
+            return Err(IdentityError::NotNodeCertificate("it is a CA certificate"));
         }
         let names = parsed
             .subject_alternative_name()
-            .map_err(|_| IdentityError::NotANode("cannot parse the subject alternative names"))?
+            .map_err(|_| IdentityError::NotNodeCertificate("cannot parse the subject alternative names"))?
             .map(|extension| extension.value.general_names.as_slice())
             .unwrap_or_default();
         let name = names
@@ -43,34 +43,37 @@ impl NodeCertificate {
                 GeneralName::DNSName(name) => Some((*name).to_owned()),
                 _ => None,
             })
-            .ok_or(IdentityError::NotANode("it has no DNS name"))?;
+            .ok_or(IdentityError::NotNodeCertificate("it has no DNS name"))?;
         check_name(&name)?;
         let validity = parsed.validity();
-        let holds = (time(validity.not_before.timestamp()), time(validity.not_after.timestamp()));
+        let valid_period =
+            (from_unix_time(validity.not_before.timestamp()), from_unix_time(validity.not_after.timestamp()));
         let issuer = parsed.issuer().as_raw().to_vec();
-        Ok(NodeCertificate { id: NodeId::of_public_key(parsed.public_key().raw), name, holds, issuer })
+        Ok(NodeCertificate {
+            id: NodeId::from_public_key(parsed.public_key().raw),
+            name,
+            valid_period,
+            issuer,
+        })
     }
 
     /// Returns whether the issuer name matches one of these CAs (PEM certificates). CA names are unique, because they
     /// contain a hash of the CA's key.
-    pub(crate) fn is_from(&self, authorities_pem: &str) -> bool {
-        let names = |authority: &CertificateDer<'_>| {
-            X509Certificate::from_der(authority)
-                .is_ok_and(|(_, authority)| authority.subject().as_raw() == self.issuer)
+    pub(crate) fn is_issued_by(&self, ca_pem: &str) -> bool {
+        let is_issuer = |ca: &CertificateDer<'_>| {
+            X509Certificate::from_der(ca).is_ok_and(|(_, ca)| ca.subject().as_raw() == self.issuer)
         };
-        CertificateDer::pem_slice_iter(authorities_pem.as_bytes())
-            .flatten()
-            .any(|authority| names(&authority))
+        CertificateDer::pem_slice_iter(ca_pem.as_bytes()).flatten().any(|ca| is_issuer(&ca))
     }
 }
 
 /// Returns when a certificate expires. A certificate that cannot be parsed counts as expired.
-pub(super) fn end(certificate: &CertificateDer<'_>) -> SystemTime {
+pub(super) fn expiry_time(certificate: &CertificateDer<'_>) -> SystemTime {
     let parsed = X509Certificate::from_der(certificate);
-    time(parsed.map_or(0, |(_, parsed)| parsed.validity().not_after.timestamp()))
+    from_unix_time(parsed.map_or(0, |(_, parsed)| parsed.validity().not_after.timestamp()))
 }
 
 /// Converts a Unix timestamp; negative values are clamped to zero.
-fn time(unix_s: i64) -> SystemTime {
+fn from_unix_time(unix_s: i64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(unix_s).unwrap_or(0))
 }

@@ -30,16 +30,16 @@ fn replace(path: &Path, text: &str, access: Access) -> io::Result<()> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
-    let draft = path.with_extension("new");
+    let temp_path = path.with_extension("new");
     // A temporary file left by a crash may have different permissions.
-    match fs::remove_file(&draft) {
+    match fs::remove_file(&temp_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(access as u32).open(&draft)?;
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(access as u32).open(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(&draft, path)?;
+    fs::rename(&temp_path, path)?;
     // Sync the directory, so that the file survives a power failure once peers rely on it.
     path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
@@ -61,13 +61,13 @@ pub(super) fn read_certificate(
 /// Reads a private key, and fails if anyone but its owner has access to the file.
 pub(super) fn read_key(dir: &Path, name: &str) -> Result<KeyPair, IdentityError> {
     let path = dir.join(name);
-    let unreadable = |source| IdentityError::Read { path: path.clone(), source };
-    let file = File::open(&path).map_err(unreadable)?;
-    let mode = file.metadata().map_err(unreadable)?.permissions().mode() & 0o777;
+    let read_error = |source| IdentityError::Read { path: path.clone(), source };
+    let file = File::open(&path).map_err(read_error)?;
+    let mode = file.metadata().map_err(read_error)?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
-        return Err(IdentityError::Exposed { path, mode });
+        return Err(IdentityError::InsecureKeyFile { path, mode });
     }
-    let text = read(&file).map_err(unreadable)?;
+    let text = read(&file).map_err(read_error)?;
     KeyPair::from_pem(&text).map_err(|source| IdentityError::NoKey { path, source })
 }
 

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use rcgen::{KeyPair, PKCS_ED25519};
 
-pub use authority::{Authority, AuthorityPin};
+pub use authority::{CaPin, CertificateAuthority};
 pub use node::{JoinerKey, NodeIdentity};
 pub use token::{JoinToken, TokenError, TokenRecord, TokenStore};
 pub use warden::WardenKey;
@@ -36,7 +36,7 @@ pub enum IdentityError {
     Name(String),
     /// A certificate is malformed or is not a node certificate.
     #[error("invalid node certificate: {0}")]
-    NotANode(&'static str),
+    NotNodeCertificate(&'static str),
     /// The certificate does not match the private key.
     #[error("the certificate does not match the private key")]
     Mismatch,
@@ -60,7 +60,7 @@ pub enum IdentityError {
     },
     /// A private key file is accessible to users other than its owner.
     #[error("private key {} has mode {mode:03o}: run `chmod 600` on it, and replace it if it leaked", path.display())]
-    Exposed {
+    InsecureKeyFile {
         /// Path of the key file.
         path: PathBuf,
         /// Permission bits of the key file.
@@ -88,8 +88,8 @@ fn generate() -> Result<KeyPair, IdentityError> {
 /// Checks that a name is safe to use in a certificate, on a command line and in a table.
 fn check_name(name: &str) -> Result<(), IdentityError> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    let begins_well = name.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
-    if begins_well && name.len() <= NAME_BYTES_MAX && name.bytes().all(allowed) {
+    let has_valid_start = name.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
+    if has_valid_start && name.len() <= NAME_BYTES_MAX && name.bytes().all(allowed) {
         Ok(())
     } else {
         // Truncate the name: it may come from an untrusted peer and ends up in a message.

@@ -10,8 +10,8 @@ use super::*;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn authority() -> Authority {
-    Authority::create("lab", SystemTime::now()).unwrap()
+fn authority() -> CertificateAuthority {
+    CertificateAuthority::create("lab", SystemTime::now()).unwrap()
 }
 
 fn store_with_token() -> (TokenStore, JoinToken, SystemTime) {
@@ -21,20 +21,20 @@ fn store_with_token() -> (TokenStore, JoinToken, SystemTime) {
 }
 
 #[test]
-fn a_joiner_becomes_a_node_under_the_name_that_was_signed() {
+fn a_joining_node_gets_the_name_in_its_certificate() {
     let authority = authority();
-    let (key, request) = NodeIdentity::for_joiner().unwrap();
+    let (key, request) = NodeIdentity::generate_key_and_request().unwrap();
     let certificate = authority.sign(&request, "n2", SystemTime::now()).unwrap();
     let node = key.complete(certificate, authority.certificate_pem()).unwrap();
-    assert_eq!((node.name(), node.authorities()[0].0), ("n2", authority.pin()));
+    assert_eq!((node.name(), node.trusted_cas()[0].0), ("n2", authority.pin()));
     assert_ne!(node.id(), authority.issue("n2", SystemTime::now()).unwrap().id());
 }
 
 #[test]
 fn a_certificate_for_another_key_is_refused() {
     let authority = authority();
-    let (_, request) = NodeIdentity::for_joiner().unwrap();
-    let (other, _) = NodeIdentity::for_joiner().unwrap();
+    let (_, request) = NodeIdentity::generate_key_and_request().unwrap();
+    let (other, _) = NodeIdentity::generate_key_and_request().unwrap();
     let certificate = authority.sign(&request, "n2", SystemTime::now()).unwrap();
     let mixed = other.complete(certificate, authority.certificate_pem());
     assert!(matches!(mixed, Err(IdentityError::Mismatch)));
@@ -42,7 +42,7 @@ fn a_certificate_for_another_key_is_refused() {
 
 #[test]
 fn a_damaged_request_is_refused() {
-    let (_, mut request) = NodeIdentity::for_joiner().unwrap();
+    let (_, mut request) = NodeIdentity::generate_key_and_request().unwrap();
     // The last byte belongs to the signature, which proves that the joiner owns the key.
     *request.last_mut().unwrap() ^= 1;
     assert!(matches!(authority().sign(&request, "n2", SystemTime::now()), Err(IdentityError::Request(_))));
@@ -51,7 +51,7 @@ fn a_damaged_request_is_refused() {
 
 #[test]
 fn a_bad_name_is_refused() {
-    let (_, request) = NodeIdentity::for_joiner().unwrap();
+    let (_, request) = NodeIdentity::generate_key_and_request().unwrap();
     for name in ["", "-n", ".", "a b", "n\u{1b}[2J", "ü", &"n".repeat(64)] {
         let refused = authority().sign(&request, name, SystemTime::now());
         assert!(matches!(refused, Err(IdentityError::Name(_))), "{name:?}");
@@ -70,9 +70,9 @@ fn identities_are_read_back_and_keys_are_private() {
     node.save(dir.path()).unwrap();
     node.save(dir.path()).unwrap();
 
-    assert_eq!(Authority::load(dir.path()).unwrap().pin(), authority.pin());
+    assert_eq!(CertificateAuthority::load(dir.path()).unwrap().pin(), authority.pin());
     let read = NodeIdentity::load(dir.path()).unwrap();
-    assert_eq!((read.id(), read.name(), read.authorities()[0].0), (node.id(), "n1", authority.pin()));
+    assert_eq!((read.id(), read.name(), read.trusted_cas()[0].0), (node.id(), "n1", authority.pin()));
 
     let mut names: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().file_name()).collect();
     names.sort();
@@ -81,21 +81,24 @@ fn identities_are_read_back_and_keys_are_private() {
         assert_eq!(fs::metadata(dir.path().join(key)).unwrap().permissions().mode() & 0o777, 0o600);
     }
     fs::set_permissions(dir.path().join("node.key"), fs::Permissions::from_mode(0o640)).unwrap();
-    assert!(matches!(NodeIdentity::load(dir.path()), Err(IdentityError::Exposed { mode: 0o640, .. })));
+    assert!(matches!(
+        NodeIdentity::load(dir.path()),
+        Err(IdentityError::InsecureKeyFile { mode: 0o640, .. })
+    ));
 }
 
 #[test]
-fn a_missing_or_damaged_file_is_named() {
+fn a_missing_or_damaged_file_is_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let error = Authority::load(dir.path()).unwrap_err();
+    let error = CertificateAuthority::load(dir.path()).unwrap_err();
     assert!(error.to_string().contains("ca.crt"), "{error}");
     authority().save(dir.path()).unwrap();
     fs::write(dir.path().join("ca.key"), "nonsense").unwrap();
-    assert!(matches!(Authority::load(dir.path()), Err(IdentityError::NoKey { .. })));
+    assert!(matches!(CertificateAuthority::load(dir.path()), Err(IdentityError::NoKey { .. })));
 }
 
 #[test]
-fn a_token_is_read_back_from_its_text() {
+fn a_token_round_trips_through_its_string_form() {
     let (_, token, _) = store_with_token();
     let text = token.to_string();
     assert!(text.starts_with("HM1-") && text.len() == 78, "{text}");
@@ -106,7 +109,7 @@ fn a_token_is_read_back_from_its_text() {
 }
 
 #[test]
-fn a_token_is_good_once() {
+fn a_token_can_be_used_only_once() {
     let (mut store, token, now) = store_with_token();
     assert_eq!(store.redeem(&token, now), Ok(()));
     assert_eq!(store.redeem(&token, now), Err(TokenError::Used));
@@ -115,7 +118,7 @@ fn a_token_is_good_once() {
 }
 
 #[test]
-fn a_token_ends() {
+fn a_token_expires() {
     let (mut store, token, now) = store_with_token();
     assert_eq!(store.clone().redeem(&token, now + HOUR - Duration::from_secs(1)), Ok(()));
     assert_eq!(store.redeem(&token, now + HOUR), Err(TokenError::Expired));
@@ -134,10 +137,10 @@ fn a_token_with_another_secret_is_unknown_even_after_use() {
 }
 
 #[test]
-fn what_is_kept_of_a_token_does_not_tell_its_secret() {
+fn stored_token_records_do_not_contain_the_secret() {
     let (store, token, _) = store_with_token();
-    let kept = format!("{:?}", store.records().collect::<Vec<_>>());
-    assert!(!kept.contains(&format!("{:?}", token_secret(&token))), "{kept}");
+    let stored = format!("{:?}", store.records().collect::<Vec<_>>());
+    assert!(!stored.contains(&format!("{:?}", token_secret(&token))), "{stored}");
 }
 
 fn token_secret(token: &JoinToken) -> [u8; 16] {
@@ -145,7 +148,7 @@ fn token_secret(token: &JoinToken) -> [u8; 16] {
 }
 
 #[test]
-fn tokens_are_bounded_and_ended_ones_make_room() {
+fn the_token_count_is_limited_and_expired_tokens_are_evicted() {
     let (mut store, now, pin) = (TokenStore::default(), SystemTime::now(), authority().pin());
     while store.create(pin, HOUR, now).is_ok() {}
     assert_eq!(store.records().count(), 1024);

@@ -9,7 +9,7 @@ use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 
-use super::AuthorityPin;
+use super::CaPin;
 use crate::addr::{from_hex, to_hex};
 
 /// A single-use permission to join: `HM1-<id>-<CA pin>-<secret>`, all in hexadecimal.
@@ -19,7 +19,7 @@ use crate::addr::{from_hex, to_hex};
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
     id: [u8; 4],
-    pin: AuthorityPin,
+    pin: CaPin,
     secret: [u8; 16],
 }
 
@@ -82,19 +82,14 @@ impl TokenStore {
     ///
     /// # Errors
     /// [`TokenError::TooMany`] and [`TokenError::NoRandomness`].
-    pub fn create(
-        &mut self,
-        pin: AuthorityPin,
-        ttl: Duration,
-        now: SystemTime,
-    ) -> Result<JoinToken, TokenError> {
-        let now_s = seconds(now);
-        self.records.retain(|_, record| now_s < record.expires_s.saturating_add(KEPT_AFTER_END_S));
+    pub fn create(&mut self, pin: CaPin, ttl: Duration, now: SystemTime) -> Result<JoinToken, TokenError> {
+        let now_s = unix_seconds(now);
+        self.records.retain(|_, record| now_s < record.expires_s.saturating_add(EXPIRED_RETENTION_S));
         if self.records.len() >= TOKENS_MAX {
             return Err(TokenError::TooMany);
         }
         let mut token = JoinToken { id: random()?, pin, secret: random()? };
-        while self.records.contains_key(&token.id) || token.is_of_member() {
+        while self.records.contains_key(&token.id) || token.is_for_member() {
             token.id = random()?;
         }
         let mut tag = [0; 32];
@@ -115,7 +110,7 @@ impl TokenStore {
         if record.used {
             return Err(TokenError::Used);
         }
-        if seconds(now) >= record.expires_s {
+        if unix_seconds(now) >= record.expires_s {
             return Err(TokenError::Expired);
         }
         Ok(())
@@ -138,19 +133,19 @@ impl JoinToken {
     /// Returns the placeholder token that a member presents when its certificate has expired. It grants nothing: the
     /// node's key identifies it, and the cluster checks that it is still a member.
     #[must_use]
-    pub fn of_member(pin: AuthorityPin) -> JoinToken {
-        JoinToken { id: OF_MEMBER, pin, secret: [0; 16] }
+    pub fn for_member(pin: CaPin) -> JoinToken {
+        JoinToken { id: MEMBER_TOKEN_ID, pin, secret: [0; 16] }
     }
 
     /// Returns whether this is the placeholder token of an existing member.
     #[must_use]
-    pub fn is_of_member(&self) -> bool {
-        self.id == OF_MEMBER
+    pub fn is_for_member(&self) -> bool {
+        self.id == MEMBER_TOKEN_ID
     }
 
     /// Returns the pin of the CA that the joining node must find in the cluster.
     #[must_use]
-    pub fn pin(&self) -> AuthorityPin {
+    pub fn pin(&self) -> CaPin {
         self.pin
     }
 
@@ -188,13 +183,13 @@ impl FromStr for JoinToken {
             return Err(TokenError::Malformed);
         };
         match (from_hex(id), from_hex(pin), from_hex(secret)) {
-            (Some(id), Some(pin), Some(secret)) => Ok(JoinToken { id, pin: AuthorityPin(pin), secret }),
+            (Some(id), Some(pin), Some(secret)) => Ok(JoinToken { id, pin: CaPin(pin), secret }),
             _ => Err(TokenError::Malformed),
         }
     }
 }
 
-fn seconds(time: SystemTime) -> u64 {
+fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
@@ -208,10 +203,10 @@ fn random<const N: usize>() -> Result<[u8; N], TokenError> {
 const PREFIX: &str = "HM1";
 
 /// ID of the placeholder token for existing members. No issued token has it.
-const OF_MEMBER: [u8; 4] = [0; 4];
+const MEMBER_TOKEN_ID: [u8; 4] = [0; 4];
 
 /// Maximum number of token records per cluster.
 const TOKENS_MAX: usize = 1024;
 
 /// How long an expired token is remembered, so that its user gets "expired" and not "unknown".
-const KEPT_AFTER_END_S: u64 = 24 * 3600;
+const EXPIRED_RETENTION_S: u64 = 24 * 3600;

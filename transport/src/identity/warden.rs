@@ -29,7 +29,7 @@ impl WardenKey {
     /// Returns the key hash that the peer must allow.
     #[must_use]
     pub fn hash(&self) -> KeyHash {
-        KeyHash::of_certificate(&self.certificate)
+        KeyHash::from_certificate(&self.certificate)
     }
 
     pub(crate) fn certificate(&self) -> CertificateDer<'static> {

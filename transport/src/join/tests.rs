@@ -5,31 +5,31 @@ use std::net::{Ipv4Addr, UdpSocket};
 use proptest::prelude::*;
 
 use super::*;
-use crate::endpoint::{AgentEndpoint, Closed, Distrust, Joins, Peer};
-use crate::identity::AuthorityPin;
+use crate::endpoint::{AgentEndpoint, CertificateProblem, Closed, JoinListener, Peer};
+use crate::identity::CaPin;
 use crate::wire;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// The first node of a cluster, which holds the CA.
-struct Founder {
-    authority: Authority,
+struct FirstNode {
+    authority: CertificateAuthority,
     endpoint: AgentEndpoint,
-    joins: Joins,
+    joins: JoinListener,
     tokens: TokenStore,
 }
 
-impl Founder {
-    fn new() -> Founder {
-        Founder::with_versions(Versions::default())
+impl FirstNode {
+    fn new() -> FirstNode {
+        FirstNode::with_versions(Versions::default())
     }
 
-    fn with_versions(versions: Versions) -> Founder {
-        let authority = Authority::create("lab", SystemTime::now()).unwrap();
+    fn with_versions(versions: Versions) -> FirstNode {
+        let authority = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
         let identity = authority.issue("n1", SystemTime::now()).unwrap();
         let endpoint = AgentEndpoint::bind_with(&identity, loopback(), versions).unwrap();
-        let joins = endpoint.joins();
-        Founder { authority, endpoint, joins, tokens: TokenStore::default() }
+        let joins = endpoint.listen_for_joins();
+        FirstNode { authority, endpoint, joins, tokens: TokenStore::default() }
     }
 
     fn addr(&self) -> SocketAddr {
@@ -41,18 +41,24 @@ impl Founder {
     }
 
     /// Runs one join attempt, with `now` as the cluster's clock.
-    async fn serve(&mut self, token: &JoinToken, name: &str, now: SystemTime) -> Result<Joined, JoinError> {
+    async fn serve(
+        &mut self,
+        token: &JoinToken,
+        name: &str,
+        now: SystemTime,
+    ) -> Result<JoinOutcome, JoinError> {
         let addr = self.addr();
-        let Founder { authority, joins, tokens, .. } = self;
+        let FirstNode { authority, joins, tokens, .. } = self;
         let serving = async {
             let connection = joins.accept().await.unwrap();
             assert_eq!(*connection.peer(), Peer::Joiner);
             let peers = vec![addr.to_string()];
             let taken = |name: &str| name == "n1";
-            answer(connection, async |request| grant(&request, tokens, authority, taken, peers, now)).await
+            serve_request(connection, async |request| grant(&request, tokens, authority, taken, peers, now))
+                .await
         };
-        let (joined, answered) = soon(async { tokio::join!(join(addr, token, name), serving) }).await;
-        assert_eq!(joined.is_ok(), matches!(answered, Ok(JoinReply::Granted(_))));
+        let (joined, served) = with_timeout(async { tokio::join!(join(addr, token, name), serving) }).await;
+        assert_eq!(joined.is_ok(), matches!(served, Ok(JoinReply::Granted(_))));
         joined
     }
 }
@@ -61,19 +67,24 @@ fn loopback() -> SocketAddr {
     (Ipv4Addr::LOCALHOST, 0).into()
 }
 
-async fn soon<F: Future>(future: F) -> F::Output {
+async fn with_timeout<F: Future>(future: F) -> F::Output {
     timeout(Duration::from_secs(20), future).await.expect("the operation timed out")
 }
 
-async fn refused(founder: &mut Founder, token: &JoinToken, name: &str, now: SystemTime) -> JoinRefusal {
-    match founder.serve(token, name, now).await {
+async fn expect_refusal(
+    first_node: &mut FirstNode,
+    token: &JoinToken,
+    name: &str,
+    now: SystemTime,
+) -> JoinRefusal {
+    match first_node.serve(token, name, now).await {
         Err(JoinError::Refused(refusal)) => refusal,
         other => panic!("expected a refusal, got {other:?}"),
     }
 }
 
 #[test]
-fn the_bytes_of_the_messages_never_change() {
+fn the_join_message_encoding_is_stable() {
     let bytes = |message: &JoinReply| {
         let mut bytes = Vec::new();
         wire::encode(message, &mut bytes).unwrap();
@@ -105,76 +116,84 @@ proptest! {
 
 #[tokio::test]
 async fn a_joined_node_is_known_by_name_and_id() {
-    let mut founder = Founder::new();
-    let token = founder.token();
-    let joined = founder.serve(&token, "n2", SystemTime::now()).await.unwrap();
-    assert_eq!(joined.peers, [founder.addr().to_string()]);
+    let mut first_node = FirstNode::new();
+    let token = first_node.token();
+    let joined = first_node.serve(&token, "n2", SystemTime::now()).await.unwrap();
+    assert_eq!(joined.peers, [first_node.addr().to_string()]);
 
     let id = joined.identity.id();
     let second = AgentEndpoint::bind(&joined.identity, loopback()).unwrap();
-    let (dialled, accepted) =
-        soon(async { tokio::join!(second.connect(founder.addr(), None), founder.endpoint.accept()) }).await;
+    let (dialled, accepted) = with_timeout(async {
+        tokio::join!(second.connect(first_node.addr(), None), first_node.endpoint.accept())
+    })
+    .await;
     assert_eq!(*accepted.unwrap().peer(), Peer::Node { id, name: "n2".into() });
     assert!(matches!(dialled.unwrap().peer(), Peer::Node { name, .. } if name == "n1"));
 
-    let (back, _accepted) = soon(async {
-        tokio::join!(founder.endpoint.connect(second.local_addr(), Some(id)), second.accept())
+    let (back, _accepted) = with_timeout(async {
+        tokio::join!(first_node.endpoint.connect(second.local_addr(), Some(id)), second.accept())
     })
     .await;
     assert_eq!(*back.unwrap().peer(), Peer::Node { id, name: "n2".into() });
 }
 
 #[tokio::test]
-async fn a_token_lets_in_once_and_in_time() {
-    let mut founder = Founder::new();
-    let (token, now) = (founder.token(), SystemTime::now());
-    founder.serve(&token, "n2", now).await.unwrap();
-    let used = refused(&mut founder, &token, "n3", now).await;
+async fn a_used_or_expired_token_is_refused() {
+    let mut first_node = FirstNode::new();
+    let (token, now) = (first_node.token(), SystemTime::now());
+    first_node.serve(&token, "n2", now).await.unwrap();
+    let used = expect_refusal(&mut first_node, &token, "n3", now).await;
     assert_eq!(used, JoinRefusal::Token(TokenError::Used));
 
-    let token = founder.token();
-    let expired = refused(&mut founder, &token, "n3", now + 2 * HOUR).await;
+    let token = first_node.token();
+    let expired = expect_refusal(&mut first_node, &token, "n3", now + 2 * HOUR).await;
     assert_eq!(expired, JoinRefusal::Token(TokenError::Expired));
 }
 
 #[tokio::test]
-async fn a_token_that_was_not_made_here_does_not_let_in() {
-    let mut founder = Founder::new();
-    let pin = founder.authority.pin();
+async fn a_token_not_issued_by_the_cluster_is_refused() {
+    let mut first_node = FirstNode::new();
+    let pin = first_node.authority.pin();
     let stray = TokenStore::default().create(pin, HOUR, SystemTime::now()).unwrap();
-    let unknown = refused(&mut founder, &stray, "n2", SystemTime::now()).await;
+    let unknown = expect_refusal(&mut first_node, &stray, "n2", SystemTime::now()).await;
     assert_eq!(unknown, JoinRefusal::Token(TokenError::Unknown));
 }
 
 #[tokio::test]
-async fn a_bad_or_taken_name_does_not_cost_the_token() {
-    let mut founder = Founder::new();
-    let (token, now) = (founder.token(), SystemTime::now());
-    let bad = refused(&mut founder, &token, "n 2", now).await;
+async fn a_bad_or_taken_name_does_not_use_up_the_token() {
+    let mut first_node = FirstNode::new();
+    let (token, now) = (first_node.token(), SystemTime::now());
+    let bad = expect_refusal(&mut first_node, &token, "n 2", now).await;
     assert!(bad.to_string().contains("letters, digits"), "{bad}");
-    assert_eq!(refused(&mut founder, &token, "n1", now).await, JoinRefusal::NameTaken("n1".into()));
-    founder.serve(&token, "n2", now).await.unwrap();
+    assert_eq!(expect_refusal(&mut first_node, &token, "n1", now).await, JoinRefusal::NameTaken("n1".into()));
+    first_node.serve(&token, "n2", now).await.unwrap();
     // Without a valid token, a peer cannot learn which names are taken.
-    assert_eq!(refused(&mut founder, &token, "n1", now).await, JoinRefusal::Token(TokenError::Used));
+    assert_eq!(
+        expect_refusal(&mut first_node, &token, "n1", now).await,
+        JoinRefusal::Token(TokenError::Used)
+    );
 }
 
 #[tokio::test]
-async fn a_joiner_tells_its_secret_only_to_the_cluster_of_its_token() {
-    let mut impostor = Founder::new();
-    let other = TokenStore::default().create(AuthorityPin([7; 16]), HOUR, SystemTime::now()).unwrap();
+async fn the_token_secret_is_sent_only_to_the_pinned_cluster() {
+    let mut impostor = FirstNode::new();
+    let other = TokenStore::default().create(CaPin([7; 16]), HOUR, SystemTime::now()).unwrap();
     let error = join(impostor.addr(), &other, "n2").await.unwrap_err();
     assert!(
-        matches!(error, JoinError::Endpoint(EndpointError::WrongPeer { why: Distrust::Authority, .. })),
+        matches!(
+            error,
+            JoinError::Endpoint(EndpointError::WrongPeer { problem: CertificateProblem::UnknownCa, .. })
+        ),
         "{error:?}"
     );
     assert!(timeout(Duration::from_millis(50), impostor.joins.accept()).await.is_err());
 }
 
 #[tokio::test]
-async fn without_a_common_version_the_refusal_names_both() {
-    let mut founder = Founder::with_versions(Versions::announcing(3));
-    let token = founder.token();
-    let text = match join(founder.addr(), &token, "n2").await {
+async fn a_version_mismatch_error_lists_both_sides_versions() {
+    let mut first_node = FirstNode::with_versions(Versions::with_newest(3));
+    let token = first_node.token();
+    let text = match join(first_node.addr(), &token, "n2").await {
         Err(JoinError::Endpoint(error)) => error.to_string(),
         other => panic!("expected an endpoint error, got {other:?}"),
     };
@@ -182,10 +201,10 @@ async fn without_a_common_version_the_refusal_names_both() {
 }
 
 #[tokio::test]
-async fn a_node_without_the_authority_takes_no_joiners() {
-    let mut founder = Founder::new();
-    let token = founder.token();
-    let Founder { endpoint, joins, .. } = founder;
+async fn a_node_without_a_join_listener_refuses_joins() {
+    let mut first_node = FirstNode::new();
+    let token = first_node.token();
+    let FirstNode { endpoint, joins, .. } = first_node;
     drop(joins);
     let error = join(endpoint.local_addr(), &token, "n2").await.unwrap_err();
     assert!(matches!(error, JoinError::Endpoint(EndpointError::Busy { .. })), "{error:?}");
@@ -193,18 +212,18 @@ async fn a_node_without_the_authority_takes_no_joiners() {
 
 #[tokio::test]
 async fn the_eleventh_attempt_in_a_row_is_refused() {
-    let mut founder = Founder::new();
-    let stray = TokenStore::default().create(founder.authority.pin(), HOUR, SystemTime::now()).unwrap();
+    let mut first_node = FirstNode::new();
+    let stray = TokenStore::default().create(first_node.authority.pin(), HOUR, SystemTime::now()).unwrap();
     for _ in 0..10 {
-        refused(&mut founder, &stray, "n2", SystemTime::now()).await;
+        expect_refusal(&mut first_node, &stray, "n2", SystemTime::now()).await;
     }
-    let error = join(founder.addr(), &stray, "n2").await.unwrap_err();
+    let error = join(first_node.addr(), &stray, "n2").await.unwrap_err();
     assert!(error_text(&error).contains("too many join attempts"), "{error:?}");
 
     // Cluster members are not affected by the limit.
-    let identity = founder.authority.issue("n2", SystemTime::now()).unwrap();
+    let identity = first_node.authority.issue("n2", SystemTime::now()).unwrap();
     let second = AgentEndpoint::bind(&identity, loopback()).unwrap();
-    soon(second.connect(founder.addr(), None)).await.unwrap();
+    with_timeout(second.connect(first_node.addr(), None)).await.unwrap();
 }
 
 fn error_text(error: &JoinError) -> String {
@@ -212,22 +231,26 @@ fn error_text(error: &JoinError) -> String {
 }
 
 #[tokio::test]
-async fn garbage_on_the_port_harms_nobody() {
-    let mut founder = Founder::new();
-    let vandal = UdpSocket::bind(loopback()).unwrap();
+async fn garbage_datagrams_do_not_prevent_joining() {
+    let mut first_node = FirstNode::new();
+    let garbage_sender = UdpSocket::bind(loopback()).unwrap();
     for first in (0..=u8::MAX).cycle().take(2000) {
-        vandal.send_to(&[first, 0, 0, 0, 1, 8, 1, 2, 3, 4], founder.addr()).unwrap();
+        garbage_sender.send_to(&[first, 0, 0, 0, 1, 8, 1, 2, 3, 4], first_node.addr()).unwrap();
     }
-    let token = founder.token();
-    founder.serve(&token, "n2", SystemTime::now()).await.unwrap();
+    let token = first_node.token();
+    first_node.serve(&token, "n2", SystemTime::now()).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_joiner_that_says_nothing_is_dropped() {
-    let mut founder = Founder::new();
-    let silent = dial_to_join(founder.addr(), founder.authority.pin(), &Versions::default()).await.unwrap();
-    let connection = founder.joins.accept().await.unwrap();
-    let answered = soon(answer(connection, async |_| panic!("no request was sent, so `decide` must not run"))).await;
-    assert!(matches!(answered, Err(JoinError::Silent)));
-    assert!(matches!(soon(silent.connection.closed()).await, Closed::Peer { .. }));
+async fn a_joining_node_that_sends_no_request_is_dropped() {
+    let mut first_node = FirstNode::new();
+    let silent =
+        dial_to_join(first_node.addr(), first_node.authority.pin(), &Versions::default()).await.unwrap();
+    let connection = first_node.joins.accept().await.unwrap();
+    let served = with_timeout(serve_request(connection, async |_| {
+        panic!("no request was sent, so `decide` must not run")
+    }))
+    .await;
+    assert!(matches!(served, Err(JoinError::NoReply)));
+    assert!(matches!(with_timeout(silent.connection.closed()).await, Closed::Peer { .. }));
 }

@@ -20,32 +20,36 @@ pub const STRING_BYTES_MAX: usize = 64 * 1024;
 pub const ITEMS_MAX: usize = 65_536;
 
 /// A wrapper for any serde decoding helper that tracks the remaining nesting depth.
-pub(super) struct Within<T> {
+pub(super) struct Limited<T> {
     inner: T,
-    levels: u32,
+    remaining_depth: u32,
 }
 
 /// Returns the seed that decodes a whole message within the limits.
-pub(super) fn message<T: DeserializeOwned>() -> Within<PhantomData<T>> {
-    Within { inner: PhantomData, levels: NESTING_MAX }
+pub(super) fn message<T: DeserializeOwned>() -> Limited<PhantomData<T>> {
+    Limited { inner: PhantomData, remaining_depth: NESTING_MAX }
 }
 
-impl<T> Within<T> {
-    fn same<U>(&self, inner: U) -> Within<U> {
-        Within { inner, levels: self.levels }
+impl<T> Limited<T> {
+    fn same<U>(&self, inner: U) -> Limited<U> {
+        Limited { inner, remaining_depth: self.remaining_depth }
     }
 
-    fn below<U, E: Error>(&self, inner: U) -> Result<Within<U>, E> {
+    fn below<U, E: Error>(&self, inner: U) -> Result<Limited<U>, E> {
         let too_deep = || E::custom(format_args!("message is nested more than {NESTING_MAX} levels deep"));
-        Ok(Within { inner, levels: self.levels.checked_sub(1).ok_or_else(too_deep)? })
+        Ok(Limited { inner, remaining_depth: self.remaining_depth.checked_sub(1).ok_or_else(too_deep)? })
     }
 }
 
-fn short<E: Error>(length: usize, max: usize) -> Result<(), E> {
-    if length <= max { Ok(()) } else { Err(E::custom(format_args!("string or list has length {length}, at most {max} is allowed"))) }
+fn check_length<E: Error>(length: usize, max: usize) -> Result<(), E> {
+    if length <= max {
+        Ok(())
+    } else {
+        Err(E::custom(format_args!("string or list has length {length}, at most {max} is allowed")))
+    }
 }
 
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Within<S> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, decoder: D) -> Result<S::Value, D::Error> {
@@ -75,7 +79,7 @@ macro_rules! with_parts {
     (below $within:ident $visitor:ident) => { $within.below($visitor)? };
 }
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Within<D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<D> {
     type Error = D::Error;
 
     plain! {
@@ -110,7 +114,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Within<D> {
     }
 }
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for Within<V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for Limited<V> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -118,7 +122,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Within<V> {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
-        short(text.len(), STRING_BYTES_MAX)?;
+        check_length(text.len(), STRING_BYTES_MAX)?;
         self.inner.visit_str(text)
     }
 
@@ -141,13 +145,13 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Within<V> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<V::Value, A::Error> {
-        short(items.size_hint().unwrap_or(0), ITEMS_MAX)?;
+        check_length(items.size_hint().unwrap_or(0), ITEMS_MAX)?;
         let items = self.same(items);
         self.inner.visit_seq(items)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {
-        short(entries.size_hint().unwrap_or(0), ITEMS_MAX)?;
+        check_length(entries.size_hint().unwrap_or(0), ITEMS_MAX)?;
         let entries = self.same(entries);
         self.inner.visit_map(entries)
     }
@@ -158,7 +162,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Within<V> {
     }
 }
 
-impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Within<A> {
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Limited<A> {
     type Error = A::Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
@@ -171,7 +175,7 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Within<A> {
     }
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Within<A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Limited<A> {
     type Error = A::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
@@ -189,17 +193,17 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Within<A> {
     }
 }
 
-impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for Within<A> {
+impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for Limited<A> {
     type Error = A::Error;
-    type Variant = Within<A::Variant>;
+    type Variant = Limited<A::Variant>;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), A::Error> {
         let (name, content) = self.inner.variant_seed(seed)?;
-        Ok((name, Within { inner: content, levels: self.levels }))
+        Ok((name, Limited { inner: content, remaining_depth: self.remaining_depth }))
     }
 }
 
-impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Within<A> {
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Limited<A> {
     type Error = A::Error;
 
     fn unit_variant(self) -> Result<(), A::Error> {

@@ -19,9 +19,9 @@ pub fn serialize<S: Serializer>(bytes: &[u8], encoder: S) -> Result<S::Ok, S::Er
 /// # Errors
 /// Any error of the deserializer.
 pub fn deserialize<'de, D: Deserializer<'de>>(decoder: D) -> Result<Vec<u8>, D::Error> {
-    struct Bytes;
+    struct BytesVisitor;
 
-    impl Visitor<'_> for Bytes {
+    impl Visitor<'_> for BytesVisitor {
         type Value = Vec<u8>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -34,5 +34,5 @@ pub fn deserialize<'de, D: Deserializer<'de>>(decoder: D) -> Result<Vec<u8>, D::
     }
 
     // `deserialize_byte_buf` would allocate the declared length before checking that the bytes exist.
-    decoder.deserialize_bytes(Bytes)
+    decoder.deserialize_bytes(BytesVisitor)
 }

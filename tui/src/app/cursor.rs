@@ -42,7 +42,7 @@ impl<K: Clone + PartialEq> Cursor<K> {
     }
 
     /// Records the current index of the selected row, so that a neighbour is selected if the row disappears.
-    pub(crate) fn settle(&mut self, rows: &[K]) {
+    pub(crate) fn sync(&mut self, rows: &[K]) {
         if let Some(index) = self.index(rows) {
             self.index = index;
             self.key = rows.get(index).cloned();
@@ -55,14 +55,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_selection_follows_its_row_and_stays_near_when_the_row_goes() {
+    fn the_selection_follows_its_row_and_stays_near_when_the_row_is_removed() {
         let mut cursor = Cursor::default();
         assert_eq!(cursor.index(&[] as &[char]), None);
         cursor.step(&['a', 'b', 'c'], Step::By(1));
         assert_eq!(cursor.index(&['a', 'b', 'c']), Some(1));
-        assert_eq!(cursor.index(&['b', 'c', 'a']), Some(0), "the selection must follow its row after re-sorting");
-        cursor.settle(&['c', 'a', 'b']);
-        assert_eq!(cursor.index(&['c', 'a']), Some(1), "removing the selected last row must select the new last row");
+        assert_eq!(
+            cursor.index(&['b', 'c', 'a']),
+            Some(0),
+            "the selection must follow its row after re-sorting"
+        );
+        cursor.sync(&['c', 'a', 'b']);
+        assert_eq!(
+            cursor.index(&['c', 'a']),
+            Some(1),
+            "removing the selected last row must select the new last row"
+        );
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub(crate) struct UnknownField(String);
 impl Filter {
     /// Parses a filter typed by the user: conditions are separated by spaces, alternative values by commas.
     pub(crate) fn parse(text: &str) -> Result<Filter, UnknownField> {
-        let conditions = text.split_whitespace().map(condition).collect::<Result<_, _>>()?;
+        let conditions = text.split_whitespace().map(parse_condition).collect::<Result<_, _>>()?;
         Ok(Filter { text: text.trim().to_owned(), conditions })
     }
 
@@ -40,22 +40,24 @@ impl Filter {
     }
 
     /// Returns whether `process` meets all conditions.
-    pub(crate) fn admits(&self, process: &Process) -> bool {
+    pub(crate) fn matches(&self, process: &Process) -> bool {
         self.conditions.iter().all(|(field, values)| {
             values.split(',').any(|value| match field {
-                Field::Word => contains(&process.command, value) || process.pid.to_string() == value,
+                Field::Word => {
+                    contains_ignore_case(&process.command, value) || process.pid.to_string() == value
+                }
                 Field::Pid => process.pid.to_string() == value,
-                Field::Command => contains(&process.command, value),
+                Field::Command => contains_ignore_case(&process.command, value),
                 Field::User => process.user == value,
                 Field::Home => process.home == value,
                 Field::At => process.at == value,
-                Field::State => process.state.word() == value,
+                Field::State => process.state.label() == value,
             })
         })
     }
 }
 
-fn condition(word: &str) -> Result<(Field, String), UnknownField> {
+fn parse_condition(word: &str) -> Result<(Field, String), UnknownField> {
     let Some((name, values)) = word.split_once('=') else { return Ok((Field::Word, word.to_owned())) };
     let field = match name {
         "pid" => Field::Pid,
@@ -69,7 +71,7 @@ fn condition(word: &str) -> Result<(Field, String), UnknownField> {
     Ok((field, values.to_owned()))
 }
 
-fn contains(text: &str, part: &str) -> bool {
+fn contains_ignore_case(text: &str, part: &str) -> bool {
     text.to_lowercase().contains(&part.to_lowercase())
 }
 
@@ -96,12 +98,12 @@ mod tests {
             ("pid=41207", true),
             ("xz", false),
         ] {
-            assert_eq!(Filter::parse(text).unwrap().admits(&process), expected, "{text:?}");
+            assert_eq!(Filter::parse(text).unwrap().matches(&process), expected, "{text:?}");
         }
     }
 
     #[test]
-    fn an_unknown_field_is_named() {
+    fn the_error_names_the_unknown_field() {
         let error = Filter::parse("user=ana colour=red").unwrap_err();
         assert!(error.to_string().contains("`colour`"), "{error}");
     }

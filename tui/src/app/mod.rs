@@ -1,6 +1,6 @@
 //! The dashboard's state and how each event updates it. Uses no terminal, clock or connection.
 
-mod act;
+mod actions;
 mod cursor;
 pub(crate) mod dialog;
 mod filter;
@@ -23,7 +23,7 @@ const NOTICE_TIME: Duration = Duration::from_secs(10);
 const RATES_HZ: [f32; 5] = [0.2, 0.5, 1.0, 2.0, 4.0];
 
 /// Index into `RATES_HZ` of the initial rate, 2 Hz.
-const RATE_AT_START: usize = 3;
+const INITIAL_RATE_INDEX: usize = 3;
 
 /// The dashboard's whole state; only [`update`] changes it.
 #[derive(Debug)]
@@ -32,14 +32,14 @@ pub struct App {
     pub(crate) utc_offset_s: i32,
     pub(crate) view: Option<View>,
     /// The newest view received while the display is paused.
-    held_back: Option<View>,
+    pending_view: Option<View>,
     pub(crate) conversations: Vec<Conversation>,
     pub(crate) paused: bool,
     /// Why the agent is unreachable, if it is.
     pub(crate) unreachable: Option<String>,
     pub(crate) pane: Pane,
     /// Flows or events, whichever had the focus last; shown when only one of them fits.
-    pub(crate) lower: Pane,
+    pub(crate) lower_pane: Pane,
     pub(crate) zoomed: bool,
     pub(crate) sort: Sort,
     pub(crate) filter: Filter,
@@ -50,7 +50,7 @@ pub struct App {
     /// Scroll offsets of the flows and events panes, in rows; events count from the newest.
     pub(crate) flow_scroll: usize,
     pub(crate) event_scroll: usize,
-    rate: usize,
+    rate_index: usize,
     page_rows: usize,
     now: Duration,
 }
@@ -115,11 +115,11 @@ impl App {
             theme,
             utc_offset_s,
             view: None,
-            held_back: None,
+            pending_view: None,
             paused: false,
             unreachable: None,
             pane: Pane::Processes,
-            lower: Pane::Events,
+            lower_pane: Pane::Events,
             zoomed: false,
             sort: Sort::default(),
             filter: Filter::default(),
@@ -130,7 +130,7 @@ impl App {
             flow_scroll: 0,
             conversations: Vec::new(),
             event_scroll: 0,
-            rate: RATE_AT_START,
+            rate_index: INITIAL_RATE_INDEX,
             page_rows: 8,
             now: Duration::ZERO,
         }
@@ -138,13 +138,13 @@ impl App {
 
     /// Returns the maximum number of views to display per second.
     pub(crate) fn rate_hz(&self) -> f32 {
-        RATES_HZ[self.rate]
+        RATES_HZ[self.rate_index]
     }
 
     /// Returns the processes that match the filter, in the chosen sort order.
     pub(crate) fn processes(&self) -> Vec<&Process> {
         let all = self.view.iter().flat_map(|view| &view.processes);
-        let mut processes: Vec<&Process> = all.filter(|process| self.filter.admits(process)).collect();
+        let mut processes: Vec<&Process> = all.filter(|process| self.filter.matches(process)).collect();
         self.sort.apply(&mut processes);
         processes
     }
@@ -179,16 +179,16 @@ impl App {
 
     fn receive(&mut self, view: View) {
         if view.v != VIEW_VERSION {
-            let theirs = view.v;
+            let agent_version = view.v;
             self.unreachable = Some(format!(
-                "the agent sends view version {theirs}, this dashboard needs version {VIEW_VERSION}; \
+                "the agent sends view version {agent_version}, this dashboard needs version {VIEW_VERSION}; \
                  use the same release for both"
             ));
             return;
         }
         self.unreachable = None;
         if self.paused {
-            self.held_back = Some(view);
+            self.pending_view = Some(view);
         } else {
             self.show(view);
         }
@@ -205,25 +205,25 @@ impl App {
         self.event_scroll = self.event_scroll.min(view.events.len().saturating_sub(1));
         self.flow_scroll = self.flow_scroll.min(view.flows.len().saturating_sub(1));
         self.view = Some(view);
-        self.process.settle(&self.process_rows());
-        self.node.settle(&self.node_rows());
+        self.process.sync(&self.process_rows());
+        self.node.sync(&self.node_rows());
     }
 
     fn request_done(&mut self, request: &Request, result: Result<String, String>) {
-        if let (Request::Why { process: asked }, Some(Dialog::Why { process, answer, .. })) =
+        if let (Request::Why { process: requested }, Some(Dialog::Why { process, reply, .. })) =
             (request, self.dialog.as_mut())
-            && asked == process
+            && requested == process
         {
-            *answer = Some(result);
+            *reply = Some(result);
             return;
         }
         match result {
-            Ok(text) => self.tell(text),
+            Ok(text) => self.notify(text),
             Err(reason) => self.warn(format!("{request}: {reason}")),
         }
     }
 
-    fn tell(&mut self, text: String) {
+    fn notify(&mut self, text: String) {
         self.notice = Some(Notice { text, is_error: false, until: self.now + NOTICE_TIME });
     }
 

@@ -36,7 +36,7 @@ impl SortKey {
     }
 
     /// Returns the column's name as shown in the pane's title.
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn label(self) -> &'static str {
         match self {
             SortKey::Cpu => "cpu",
             SortKey::Memory => "rss",
@@ -60,7 +60,7 @@ impl Sort {
     pub(crate) fn apply(self, processes: &mut [&Process]) {
         processes.sort_by(|a, b| {
             let order = match self.by {
-                SortKey::Cpu => amount(b.cpu_percent, a.cpu_percent),
+                SortKey::Cpu => compare_percent(b.cpu_percent, a.cpu_percent),
                 SortKey::Memory => b.rss_bytes.cmp(&a.rss_bytes),
                 SortKey::Calls => b.calls_per_s.total_cmp(&a.calls_per_s),
                 SortKey::Moves => b.moves.cmp(&a.moves),
@@ -74,7 +74,7 @@ impl Sort {
 }
 
 /// Compares CPU usage in whole percent, as displayed, so that noise in the decimals does not swap rows.
-fn amount(a: Option<f32>, b: Option<f32>) -> Ordering {
+fn compare_percent(a: Option<f32>, b: Option<f32>) -> Ordering {
     a.unwrap_or(-1.0).round().total_cmp(&b.unwrap_or(-1.0).round())
 }
 
@@ -84,7 +84,7 @@ mod tests {
     use crate::sample;
 
     #[test]
-    fn rows_come_in_the_order_of_the_chosen_column() {
+    fn rows_are_sorted_by_the_chosen_column() {
         let mut small = sample::process(3, "b", "n1", "n1");
         let mut large = sample::process(2, "c", "n1", "n1");
         let mut unknown = sample::process(1, "a", "n1", "n1");

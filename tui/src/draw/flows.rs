@@ -7,29 +7,29 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
 use crate::app::{App, Pane};
-use crate::draw::layout::top;
+use crate::draw::layout::split_top;
 use crate::draw::table::{Cell, Column, table};
-use crate::draw::text::{bytes_rate, count, put, put_right};
-use crate::draw::{Frame, nothing};
+use crate::draw::text::{format_byte_rate, format_count, put, put_right};
+use crate::draw::{Frame, draw_placeholder};
 use crate::model::{Conversation, Flow, FlowKind, View};
 
 /// Widths of the matrix's sender column and of each receiver column.
-const FROM_COLUMN: u16 = 9;
-const TO_COLUMN: u16 = 10;
+const FROM_COLUMN_WIDTH: u16 = 9;
+const TO_COLUMN_WIDTH: u16 = 10;
 
 const COLUMNS: &[Column] = &[
     Column::up_to("FROM", 12, 0),
     Column::up_to("TO", 12, 0),
     Column::fixed("KIND", 5, 1),
-    Column::fixed("CALLS/s", 7, 0).right(),
-    Column::fixed("BYTES/s", 7, 0).right(),
+    Column::fixed("CALLS/s", 7, 0).align_right(),
+    Column::fixed("BYTES/s", 7, 0).align_right(),
 ];
 
 const PROGRAM_COLUMNS: &[Column] = &[
     Column::up_to("PROGRAM", 28, 0),
     Column::up_to("TALKS TO", 28, 0),
     Column::up_to("BY", 24, 1),
-    Column::fixed("BYTES/s", 7, 2).right(),
+    Column::fixed("BYTES/s", 7, 2).align_right(),
 ];
 
 /// Draws the flows pane.
@@ -37,33 +37,33 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
     let focused = app.pane == Pane::Flows;
     let frame = Frame { title: "3 Flows", note: "calls and bytes per second", focused, boxed };
     let inner = frame.draw(buffer, area, app);
-    let room = if app.view.as_ref().is_some_and(|view| !view.flows.is_empty()) {
+    let max_lines = if app.view.as_ref().is_some_and(|view| !view.flows.is_empty()) {
         inner.height / 2
     } else {
         inner.height
     };
-    let lines = u16::try_from(app.conversations.len() + 1).unwrap_or(u16::MAX).min(room);
+    let lines = u16::try_from(app.conversations.len() + 1).unwrap_or(u16::MAX).min(max_lines);
     if lines < 2 {
-        return nodes(buffer, inner, app, focused);
+        return draw_node_flows(buffer, inner, app, focused);
     }
-    if room == inner.height {
-        return programs(buffer, inner, app);
+    if max_lines == inner.height {
+        return draw_programs(buffer, inner, app);
     }
-    let (upper, lower) = top(inner, inner.height - lines);
-    nodes(buffer, upper, app, focused);
-    programs(buffer, lower, app);
+    let (upper, lower) = split_top(inner, inner.height - lines);
+    draw_node_flows(buffer, upper, app, focused);
+    draw_programs(buffer, lower, app);
 }
 
 /// Draws the table of connections between programs, highlighting those whose traffic crosses nodes.
-fn programs(buffer: &mut Buffer, area: Rect, app: &App) {
+fn draw_programs(buffer: &mut Buffer, area: Rect, app: &App) {
     let row = |conversation: &Conversation| {
         let Conversation { from, to, crosses_nodes, bytes_per_s, .. } = conversation;
         let style = if *crosses_nodes { app.theme.heading() } else { app.theme.plain() };
         [
             from.to_string(),
             to.to_string(),
-            conversation.means(),
-            bytes_per_s.map_or("?".to_owned(), bytes_rate),
+            conversation.kind_label(),
+            bytes_per_s.map_or("?".to_owned(), format_byte_rate),
         ]
         .map(|text| (text, style))
         .to_vec()
@@ -72,27 +72,27 @@ fn programs(buffer: &mut Buffer, area: Rect, app: &App) {
     table(buffer, area, PROGRAM_COLUMNS, &rows, None, false, app.theme);
 }
 
-fn nodes(buffer: &mut Buffer, inner: Rect, app: &App, focused: bool) {
+fn draw_node_flows(buffer: &mut Buffer, inner: Rect, app: &App, focused: bool) {
     let Some(view) = app.view.as_ref().filter(|view| !view.flows.is_empty()) else {
-        nothing(buffer, inner, app, "no traffic between nodes");
+        draw_placeholder(buffer, inner, app, "no traffic between nodes");
         return;
     };
-    let names = names(view);
+    let names = endpoint_names(view);
     let size = u16::try_from(names.len()).unwrap_or(u16::MAX);
     let matrix_lines = size.saturating_mul(2).saturating_add(1);
-    let matrix_fits = inner.width >= FROM_COLUMN.saturating_add(size.saturating_mul(TO_COLUMN))
+    let matrix_fits = inner.width >= FROM_COLUMN_WIDTH.saturating_add(size.saturating_mul(TO_COLUMN_WIDTH))
         && inner.height >= matrix_lines;
     if matrix_fits {
-        let (upper, lower) = top(inner, matrix_lines);
-        matrix(buffer, upper, app, view, &names);
-        callers(buffer, lower, app, view);
+        let (upper, lower) = split_top(inner, matrix_lines);
+        draw_matrix(buffer, upper, app, view, &names);
+        draw_top_callers(buffer, lower, app, view);
     } else {
-        list(buffer, inner, app, view, focused);
+        draw_list(buffer, inner, app, view, focused);
     }
 }
 
 /// Draws the largest flows on a single line.
-pub(super) fn line(buffer: &mut Buffer, area: Rect, app: &App) {
+pub(super) fn draw_summary_line(buffer: &mut Buffer, area: Rect, app: &App) {
     if area.is_empty() {
         return;
     }
@@ -104,27 +104,33 @@ pub(super) fn line(buffer: &mut Buffer, area: Rect, app: &App) {
     for flow in largest_first(view) {
         rest = put(buffer, rest, &format!("  {}>{} ", flow.from, flow.to), app.theme.plain());
         let amount = match flow.kind {
-            FlowKind::Pages => format!("pages {}/s", bytes_rate(flow.bytes_per_s)),
+            FlowKind::Pages => format!("pages {}/s", format_byte_rate(flow.bytes_per_s)),
             kind => {
-                format!("{} {}/s {}/s", kind.word(), count(flow.calls_per_s), bytes_rate(flow.bytes_per_s))
+                format!(
+                    "{} {}/s {}/s",
+                    kind.label(),
+                    format_count(flow.calls_per_s),
+                    format_byte_rate(flow.bytes_per_s)
+                )
             }
         };
         rest = put(buffer, rest, &amount, app.theme.plain());
     }
 }
 
-fn list(buffer: &mut Buffer, area: Rect, app: &App, view: &View, focused: bool) {
+fn draw_list(buffer: &mut Buffer, area: Rect, app: &App, view: &View, focused: bool) {
     let plain = app.theme.plain();
     let rows: Vec<Vec<Cell>> = largest_first(view)
         .into_iter()
         .map(|flow| {
-            let calls = if flow.kind == FlowKind::Pages { "-".to_owned() } else { count(flow.calls_per_s) };
+            let calls =
+                if flow.kind == FlowKind::Pages { "-".to_owned() } else { format_count(flow.calls_per_s) };
             vec![
                 (flow.from.clone(), plain),
                 (flow.to.clone(), plain),
-                (flow.kind.word().to_owned(), plain),
+                (flow.kind.label().to_owned(), plain),
                 (calls, plain),
-                (bytes_rate(flow.bytes_per_s), plain),
+                (format_byte_rate(flow.bytes_per_s), plain),
             ]
         })
         .collect();
@@ -133,38 +139,43 @@ fn list(buffer: &mut Buffer, area: Rect, app: &App, view: &View, focused: bool) 
 }
 
 /// Draws a row per sender and a column per receiver. A cell shows calls above bytes, and `+` if pages flow too.
-fn matrix(buffer: &mut Buffer, area: Rect, app: &App, view: &View, names: &[&str]) {
-    let (titles, body) = top(area, 1);
-    put(buffer, Rect { x: titles.x + 1, width: FROM_COLUMN - 1, ..titles }, "FROM\\TO", app.theme.heading());
-    for (to, place) in names.iter().zip(cells(titles)) {
-        put_right(buffer, place, to, app.theme.heading());
+fn draw_matrix(buffer: &mut Buffer, area: Rect, app: &App, view: &View, names: &[&str]) {
+    let (titles, body) = split_top(area, 1);
+    put(
+        buffer,
+        Rect { x: titles.x + 1, width: FROM_COLUMN_WIDTH - 1, ..titles },
+        "FROM\\TO",
+        app.theme.heading(),
+    );
+    for (to, cell) in names.iter().zip(cells(titles)) {
+        put_right(buffer, cell, to, app.theme.heading());
     }
     for (index, from) in names.iter().enumerate() {
-        let (_, rows) = top(body, u16::try_from(index * 2).unwrap_or(u16::MAX));
-        let (upper, lower) = top(rows, 1);
-        put(buffer, Rect { x: upper.x + 1, width: FROM_COLUMN - 1, ..upper }, from, app.theme.plain());
-        for ((to, calls_place), bytes_place) in names.iter().zip(cells(upper)).zip(cells(lower)) {
+        let (_, rows) = split_top(body, u16::try_from(index * 2).unwrap_or(u16::MAX));
+        let (upper, lower) = split_top(rows, 1);
+        put(buffer, Rect { x: upper.x + 1, width: FROM_COLUMN_WIDTH - 1, ..upper }, from, app.theme.plain());
+        for ((to, calls_area), bytes_area) in names.iter().zip(cells(upper)).zip(cells(lower)) {
             let between = || view.flows.iter().filter(|flow| flow.from == *from && flow.to == *to);
             if between().next().is_none() {
-                put_right(buffer, calls_place, "-", app.theme.plain());
+                put_right(buffer, calls_area, "-", app.theme.plain());
                 continue;
             }
             let calls: f32 = between().map(|flow| flow.calls_per_s).sum();
             let bytes: f32 = between().map(|flow| flow.bytes_per_s).sum();
             let pages = between().any(|flow| flow.kind == FlowKind::Pages);
             let calls_text =
-                if calls > 0.0 || !pages { format!("{}/s", count(calls)) } else { "pages".to_owned() };
+                if calls > 0.0 || !pages { format!("{}/s", format_count(calls)) } else { "pages".to_owned() };
             let sign = if pages && calls > 0.0 { "+" } else { "" };
             let style = if pages { app.theme.heading() } else { app.theme.plain() };
-            put_right(buffer, calls_place, &format!("{sign}{calls_text}"), style);
-            put_right(buffer, bytes_place, &format!("{}/s", bytes_rate(bytes)), style);
+            put_right(buffer, calls_area, &format!("{sign}{calls_text}"), style);
+            put_right(buffer, bytes_area, &format!("{}/s", format_byte_rate(bytes)), style);
         }
     }
 }
 
 /// Draws the processes that forward the most system calls.
-fn callers(buffer: &mut Buffer, area: Rect, app: &App, view: &View) {
-    let (title, body) = top(area, 2);
+fn draw_top_callers(buffer: &mut Buffer, area: Rect, app: &App, view: &View) {
+    let (title, body) = split_top(area, 2);
     let mut callers: Vec<_> = view.processes.iter().filter(|process| process.calls_per_s >= 1.0).collect();
     if callers.is_empty() || body.is_empty() {
         return;
@@ -174,7 +185,11 @@ fn callers(buffer: &mut Buffer, area: Rect, app: &App, view: &View) {
     put(buffer, title, "Most calls forwarded", app.theme.heading());
     for (line, process) in body.rows().zip(callers) {
         let line = Rect { x: line.x + 1, width: line.width.saturating_sub(1), ..line };
-        let figures = format!(" {}/s {}/s", count(process.calls_per_s), bytes_rate(process.call_bytes_per_s));
+        let figures = format!(
+            " {}/s {}/s",
+            format_count(process.calls_per_s),
+            format_byte_rate(process.call_bytes_per_s)
+        );
         let name = format!("{} {}", process.pid, process.command);
         let width = line.width.saturating_sub(u16::try_from(figures.len()).unwrap_or(u16::MAX));
         put(buffer, Rect { width, ..line }, &name, app.theme.plain());
@@ -183,21 +198,21 @@ fn callers(buffer: &mut Buffer, area: Rect, app: &App, view: &View) {
 }
 
 fn cells(line: Rect) -> impl Iterator<Item = Rect> {
-    let mut x = line.x.saturating_add(FROM_COLUMN);
+    let mut x = line.x.saturating_add(FROM_COLUMN_WIDTH);
     std::iter::from_fn(move || {
-        let cell = Rect { x, width: TO_COLUMN, ..line };
-        x = x.saturating_add(TO_COLUMN);
+        let cell = Rect { x, width: TO_COLUMN_WIDTH, ..line };
+        x = x.saturating_add(TO_COLUMN_WIDTH);
         Some(cell.intersection(line))
     })
 }
 
 /// Returns the nodes that send or receive any flow, in the order of the nodes pane, with unknown nodes last.
-fn names(view: &View) -> Vec<&str> {
-    let mut ends: BTreeSet<&str> =
+fn endpoint_names(view: &View) -> Vec<&str> {
+    let mut endpoints: BTreeSet<&str> =
         view.flows.iter().flat_map(|flow| [flow.from.as_str(), flow.to.as_str()]).collect();
     let mut names: Vec<&str> =
-        view.nodes.iter().map(|node| node.name.as_str()).filter(|name| ends.remove(name)).collect();
-    names.extend(ends);
+        view.nodes.iter().map(|node| node.name.as_str()).filter(|name| endpoints.remove(name)).collect();
+    names.extend(endpoints);
     names
 }
 

@@ -38,28 +38,28 @@ const FRAME_LINES: u16 = 3;
 /// fits; `zoomed` gives the focused pane all the space.
 pub(super) fn layout(area: Rect, focused: Pane, lower: Pane, zoomed: bool, nodes: u16) -> Layout {
     let boxed = area.width >= 60 && area.height >= 15;
-    let (header, rest) = top(area, 1);
-    let (rest, status) = bottom(rest, 1);
-    let (body, hints) = bottom(rest, u16::from(boxed));
+    let (header, rest) = split_top(area, 1);
+    let (rest, status) = split_bottom(rest, 1);
+    let (body, hints) = split_bottom(rest, u16::from(boxed));
     let parts = if zoomed || !boxed {
         vec![(Part::Pane(focused), body)]
     } else if area.width >= 140 && area.height >= 40 {
-        everything(body, nodes)
+        full_layout(body, nodes)
     } else if area.width >= 100 && area.height >= 24 {
-        side_by_side(body, nodes)
+        side_by_side_layout(body, nodes)
     } else {
-        stacked(body, lower, nodes)
+        stacked_layout(body, lower, nodes)
     };
-    let visible = parts.iter().any(|(part, place)| *part == Part::Pane(focused) && !place.is_empty());
+    let visible = parts.iter().any(|(part, rect)| *part == Part::Pane(focused) && !rect.is_empty());
     let parts = if visible { parts } else { vec![(Part::Pane(focused), body)] };
     Layout { header, parts, hints, status, boxed }
 }
 
-fn stacked(body: Rect, lower: Pane, nodes: u16) -> Vec<(Part, Rect)> {
-    let (node_area, rest) = top(body, (nodes + FRAME_LINES).clamp(4, (body.height / 3).max(4)));
+fn stacked_layout(body: Rect, lower: Pane, nodes: u16) -> Vec<(Part, Rect)> {
+    let (node_area, rest) = split_top(body, (nodes + FRAME_LINES).clamp(4, (body.height / 3).max(4)));
     let roomy = rest.height >= 12;
-    let (rest, lower_area) = bottom(rest, if roomy { (rest.height / 3).clamp(5, 14) } else { 0 });
-    let (processes, flow_line) = bottom(rest, u16::from(roomy));
+    let (rest, lower_area) = split_bottom(rest, if roomy { (rest.height / 3).clamp(5, 14) } else { 0 });
+    let (processes, flow_line) = split_bottom(rest, u16::from(roomy));
     vec![
         (Part::Pane(Pane::Nodes), node_area),
         (Part::Pane(Pane::Processes), processes),
@@ -68,11 +68,11 @@ fn stacked(body: Rect, lower: Pane, nodes: u16) -> Vec<(Part, Rect)> {
     ]
 }
 
-fn side_by_side(body: Rect, nodes: u16) -> Vec<(Part, Rect)> {
-    let (upper, rest) = top(body, (nodes + FRAME_LINES).clamp(6, (body.height / 3).max(6)));
-    let (processes, lower) = bottom(rest, (rest.height / 3).clamp(6, 16));
-    let (node_area, load) = left(upper, (body.width * 7 / 10).max(72));
-    let (events, flows) = left(lower, body.width * 11 / 20);
+fn side_by_side_layout(body: Rect, nodes: u16) -> Vec<(Part, Rect)> {
+    let (upper, rest) = split_top(body, (nodes + FRAME_LINES).clamp(6, (body.height / 3).max(6)));
+    let (processes, lower) = split_bottom(rest, (rest.height / 3).clamp(6, 16));
+    let (node_area, load) = split_left(upper, (body.width * 7 / 10).max(72));
+    let (events, flows) = split_left(lower, body.width * 11 / 20);
     vec![
         (Part::Pane(Pane::Nodes), node_area),
         (Part::Load, load),
@@ -82,13 +82,13 @@ fn side_by_side(body: Rect, nodes: u16) -> Vec<(Part, Rect)> {
     ]
 }
 
-fn everything(body: Rect, nodes: u16) -> Vec<(Part, Rect)> {
-    let (rest, details) = bottom(body, 6);
-    let (upper, rest) = top(rest, (nodes + FRAME_LINES).clamp(9, (body.height / 3).max(9)));
-    let (middle, lower) = bottom(rest, (rest.height / 3).clamp(9, 16));
-    let (node_area, load) = left(upper, body.width * 9 / 16);
-    let (processes, flows) = left(middle, body.width * 13 / 20);
-    let (moves, events) = left(lower, body.width * 3 / 10);
+fn full_layout(body: Rect, nodes: u16) -> Vec<(Part, Rect)> {
+    let (rest, details) = split_bottom(body, 6);
+    let (upper, rest) = split_top(rest, (nodes + FRAME_LINES).clamp(9, (body.height / 3).max(9)));
+    let (middle, lower) = split_bottom(rest, (rest.height / 3).clamp(9, 16));
+    let (node_area, load) = split_left(upper, body.width * 9 / 16);
+    let (processes, flows) = split_left(middle, body.width * 13 / 20);
+    let (moves, events) = split_left(lower, body.width * 3 / 10);
     vec![
         (Part::Pane(Pane::Nodes), node_area),
         (Part::Load, load),
@@ -101,18 +101,18 @@ fn everything(body: Rect, nodes: u16) -> Vec<(Part, Rect)> {
 }
 
 /// Splits `area` into its first `height` lines and the rest.
-pub(super) fn top(area: Rect, height: u16) -> (Rect, Rect) {
+pub(super) fn split_top(area: Rect, height: u16) -> (Rect, Rect) {
     let height = height.min(area.height);
     (Rect { height, ..area }, Rect { y: area.y + height, height: area.height - height, ..area })
 }
 
 /// Splits `area` into the rest and its last `height` lines.
-pub(super) fn bottom(area: Rect, height: u16) -> (Rect, Rect) {
-    top(area, area.height.saturating_sub(height))
+pub(super) fn split_bottom(area: Rect, height: u16) -> (Rect, Rect) {
+    split_top(area, area.height.saturating_sub(height))
 }
 
 /// Splits `area` into its first `width` columns and the rest.
-pub(super) fn left(area: Rect, width: u16) -> (Rect, Rect) {
+pub(super) fn split_left(area: Rect, width: u16) -> (Rect, Rect) {
     let width = width.min(area.width);
     (Rect { width, ..area }, Rect { x: area.x + width, width: area.width - width, ..area })
 }
@@ -123,11 +123,11 @@ mod tests {
 
     fn parts(width: u16, height: u16, focused: Pane) -> Vec<Part> {
         let layout = layout(Rect::new(0, 0, width, height), focused, Pane::Events, false, 3);
-        layout.parts.into_iter().filter(|(_, place)| !place.is_empty()).map(|(part, _)| part).collect()
+        layout.parts.into_iter().filter(|(_, rect)| !rect.is_empty()).map(|(part, _)| part).collect()
     }
 
     #[test]
-    fn each_size_shows_what_it_has_room_for() {
+    fn each_size_shows_the_parts_that_fit() {
         let [nodes, processes, flows, events] =
             [Pane::Nodes, Pane::Processes, Pane::Flows, Pane::Events].map(Part::Pane);
         let p = Pane::Processes;
@@ -151,15 +151,12 @@ mod tests {
                 for nodes in [0, 3, 64] {
                     let area = Rect::new(0, 0, width, height);
                     let layout = layout(area, Pane::Nodes, Pane::Flows, false, nodes);
-                    let mut all: Vec<Rect> = layout.parts.iter().map(|(_, place)| *place).collect();
+                    let mut all: Vec<Rect> = layout.parts.iter().map(|(_, rect)| *rect).collect();
                     all.extend([layout.header, layout.hints, layout.status]);
-                    for (index, place) in all.iter().enumerate() {
-                        assert_eq!(area.union(*place), area, "{width}x{height}");
+                    for (index, rect) in all.iter().enumerate() {
+                        assert_eq!(area.union(*rect), area, "{width}x{height}");
                         for other in &all[..index] {
-                            assert!(
-                                place.intersection(*other).is_empty(),
-                                "{place} {other} {width}x{height}"
-                            );
+                            assert!(rect.intersection(*other).is_empty(), "{rect} {other} {width}x{height}");
                         }
                     }
                 }

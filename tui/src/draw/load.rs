@@ -4,27 +4,27 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
 use crate::app::App;
-use crate::draw::text::{age, eighths, put};
-use crate::draw::{Frame, nothing};
+use crate::draw::text::{block_char, format_age, put};
+use crate::draw::{Frame, draw_placeholder};
 use crate::model::Node;
 
 /// Width of the node name column, including a space on each side.
-const NAME_COLUMN: u16 = 11;
+const NAME_COLUMN_WIDTH: u16 = 11;
 
 /// Draws the load pane.
 pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App) {
     let nodes = app.view.as_ref().map_or(&[][..], |view| &view.nodes);
     let longest = nodes.iter().map(|node| node.load_history.len()).max().unwrap_or(0);
-    let width = usize::from(area.width.saturating_sub(NAME_COLUMN + 3)).max(1);
+    let width = usize::from(area.width.saturating_sub(NAME_COLUMN_WIDTH + 3)).max(1);
     // Each column covers the smallest whole number of seconds that makes the entire history fit.
     let seconds_per_column = longest.div_ceil(width).max(1);
     let span = u64::try_from(seconds_per_column * width).unwrap_or(0) * 1_000;
-    let title = format!("CPU load, last {}", age(span));
+    let title = format!("CPU load, last {}", format_age(span));
     let frame = Frame { title: &title, note: "", focused: false, boxed: true };
     let inner = frame.draw(buffer, area, app);
     let rows = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
     if rows == 0 {
-        nothing(buffer, inner, app, "no known nodes");
+        draw_placeholder(buffer, inner, app, "no known nodes");
         return;
     }
     let height = (inner.height / rows).clamp(1, 4);
@@ -35,16 +35,16 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App) {
 }
 
 fn draw_strip(buffer: &mut Buffer, strip: Rect, node: &Node, width: usize, seconds: usize, app: &App) {
-    let name = Rect { x: strip.x + 1, y: strip.bottom() - 1, width: NAME_COLUMN - 2, height: 1 };
+    let name = Rect { x: strip.x + 1, y: strip.bottom() - 1, width: NAME_COLUMN_WIDTH - 2, height: 1 };
     put(buffer, name.intersection(strip), &node.name, app.theme.plain());
-    let columns = columns(&node.load_history, width, seconds);
-    let graph = Rect { x: strip.x.saturating_add(NAME_COLUMN), ..strip }.intersection(strip);
+    let columns = column_means(&node.load_history, width, seconds);
+    let graph = Rect { x: strip.x.saturating_add(NAME_COLUMN_WIDTH), ..strip }.intersection(strip);
     for (row, line) in graph.rows().enumerate() {
         // Number of the graph's rows below this one.
         let below = f32::from(strip.height) - 1.0 - row as f32;
         let draw = |share: &Option<f32>| match share {
             Some(share) if share * f32::from(strip.height) > below || below == 0.0 => {
-                eighths(share * f32::from(strip.height) - below)
+                block_char(share * f32::from(strip.height) - below)
             }
             _ => ' ',
         };
@@ -53,7 +53,7 @@ fn draw_strip(buffer: &mut Buffer, strip: Rect, node: &Node, width: usize, secon
 }
 
 /// Returns each column's mean load as a fraction from 0 to 1, newest on the right.
-fn columns(history: &[f32], width: usize, seconds: usize) -> Vec<Option<f32>> {
+fn column_means(history: &[f32], width: usize, seconds: usize) -> Vec<Option<f32>> {
     let newest_first = history.rchunks(seconds).take(width);
     let mean = |samples: &[f32]| samples.iter().sum::<f32>() / samples.len() as f32 / 100.0;
     let mut columns: Vec<Option<f32>> = newest_first.map(|samples| Some(mean(samples))).collect();
@@ -67,9 +67,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_means_and_end_with_now() {
-        assert_eq!(columns(&[0.0, 50.0, 100.0], 4, 1), [None, Some(0.0), Some(0.5), Some(1.0)]);
-        assert_eq!(columns(&[10.0, 50.0, 100.0], 2, 2), [Some(0.1), Some(0.75)]);
-        assert_eq!(columns(&[], 2, 1), [None, None]);
+    fn columns_are_means_with_the_newest_last() {
+        assert_eq!(column_means(&[0.0, 50.0, 100.0], 4, 1), [None, Some(0.0), Some(0.5), Some(1.0)]);
+        assert_eq!(column_means(&[10.0, 50.0, 100.0], 2, 2), [Some(0.1), Some(0.75)]);
+        assert_eq!(column_means(&[], 2, 1), [None, None]);
     }
 }

@@ -5,8 +5,8 @@ use ratatui::layout::Rect;
 
 use crate::app::{App, Pane};
 use crate::draw::table::{Cell, Column, table};
-use crate::draw::text::{age, bar, bytes, spark};
-use crate::draw::{Frame, nothing};
+use crate::draw::text::{bar, format_age, format_bytes, sparkline};
+use crate::draw::{Frame, draw_placeholder};
 use crate::model::{Node, NodeState, View};
 
 /// Width of a usage bar in a wide pane and in a narrow one.
@@ -14,7 +14,7 @@ const BAR_WIDE: usize = 14;
 const BAR_NARROW: usize = 8;
 
 /// Number of samples in a row's sparkline.
-const SPARK: usize = 8;
+const SPARKLINE_SAMPLES: usize = 8;
 
 /// Usage percentage from which a bar is drawn in the alarm style.
 const HIGH_PERCENT: f32 = 90.0;
@@ -25,7 +25,7 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
     let frame = Frame { title: "1 Nodes", note: "", focused, boxed };
     let inner = frame.draw(buffer, area, app);
     let Some(view) = app.view.as_ref().filter(|view| !view.nodes.is_empty()) else {
-        nothing(buffer, inner, app, "no known nodes");
+        draw_placeholder(buffer, inner, app, "no known nodes");
         return;
     };
     let bar = if inner.width >= 88 { BAR_WIDE } else { BAR_NARROW };
@@ -35,10 +35,10 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
         Column::up_to("STATE", 11, 0),
         Column::fixed("CPU", bar_column, 0),
         Column::fixed("MEM", bar_column, 2),
-        Column::up_to("USED/TOTAL", 10, 7).right(),
-        Column::fixed("GUESTS", 6, 3).right(),
-        Column::fixed("AWAY", 4, 4).right(),
-        Column::fixed("RTT ms", 6, 5).right(),
+        Column::up_to("USED/TOTAL", 10, 7).align_right(),
+        Column::fixed("GUESTS", 6, 3).align_right(),
+        Column::fixed("AWAY", 4, 4).align_right(),
+        Column::fixed("RTT ms", 6, 5).align_right(),
         Column::fixed("LOAD", 8, 6),
     ];
     let rows: Vec<Vec<Cell>> = view.nodes.iter().map(|node| row(node, view, bar, app)).collect();
@@ -46,13 +46,13 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
 }
 
 /// Returns the node's state with a marker, so that no state is shown by colour alone.
-pub(super) fn state(node: &Node, view: &View) -> String {
+pub(super) fn state_text(node: &Node, view: &View) -> String {
     match node.state {
-        NodeState::Ok => node.word().to_owned(),
-        NodeState::Suspect | NodeState::Unreached => format!("! {}", node.state.word()),
+        NodeState::Ok => node.label().to_owned(),
+        NodeState::Suspect | NodeState::Unreached => format!("! {}", node.state.label()),
         NodeState::Lost => match node.last_seen_unix_ms {
-            Some(seen) => format!("X lost {}", age(view.taken_at_unix_ms.saturating_sub(seen))),
-            None => format!("X {}", node.state.word()),
+            Some(seen) => format!("X lost {}", format_age(view.taken_at_unix_ms.saturating_sub(seen))),
+            None => format!("X {}", node.state.label()),
         },
     }
 }
@@ -66,7 +66,7 @@ pub(super) fn memory_percent(node: &Node) -> Option<f32> {
 
 fn row(node: &Node, view: &View, bar_width: usize, app: &App) -> Vec<Cell> {
     let theme = app.theme;
-    let share = |percent: Option<f32>| match percent.filter(|percent| percent.is_finite()) {
+    let usage_cell = |percent: Option<f32>| match percent.filter(|percent| percent.is_finite()) {
         None => ("-".to_owned(), theme.plain()),
         Some(percent) => {
             let style = if percent >= HIGH_PERCENT { theme.alarm() } else { theme.plain() };
@@ -74,19 +74,19 @@ fn row(node: &Node, view: &View, bar_width: usize, app: &App) -> Vec<Cell> {
         }
     };
     let used = match (node.mem_used_bytes, node.mem_total_bytes) {
-        (Some(used), Some(total)) => format!("{}/{}", bytes(used), bytes(total)),
+        (Some(used), Some(total)) => format!("{}/{}", format_bytes(used), format_bytes(total)),
         _ => "-".to_owned(),
     };
     let rtt = node.rtt_ms.map_or("-".to_owned(), |ms| format!("{ms:.1}"));
     vec![
         (node.name.clone(), theme.plain()),
-        (state(node, view), theme.node(node.state)),
-        share(node.cpu_percent),
-        share(memory_percent(node)),
+        (state_text(node, view), theme.node(node.state)),
+        usage_cell(node.cpu_percent),
+        usage_cell(memory_percent(node)),
         (used, theme.plain()),
         (node.guests.to_string(), theme.plain()),
         (node.away.to_string(), theme.plain()),
         (rtt, theme.plain()),
-        (spark(&node.load_history, SPARK), theme.graph()),
+        (sparkline(&node.load_history, SPARKLINE_SAMPLES), theme.graph()),
     ]
 }

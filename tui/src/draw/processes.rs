@@ -5,25 +5,25 @@ use ratatui::layout::Rect;
 
 use crate::app::{App, Pane};
 use crate::draw::table::{Cell, Column, table};
-use crate::draw::text::{bytes, bytes_rate, count, pause};
-use crate::draw::{Frame, nothing};
+use crate::draw::text::{format_byte_rate, format_bytes, format_count, format_pause};
+use crate::draw::{Frame, draw_placeholder};
 use crate::model::{Process, ProcessState, View};
 
 const COLUMNS: &[Column] = &[
-    Column::up_to("PID", 7, 0).right(),
+    Column::up_to("PID", 7, 0).align_right(),
     Column::rest("COMMAND", 12, 24),
     Column::up_to("USER", 8, 6),
     Column::up_to("HOME", 10, 5),
     Column::up_to("AT", 11, 0),
     Column::fixed("STATE", 10, 0),
-    Column::fixed("CPU%", 4, 1).right(),
-    Column::fixed("RSS", 4, 3).right(),
-    Column::fixed("CALLS/s", 7, 2).right(),
-    Column::fixed("PAUSE", 5, 4).right(),
-    Column::fixed("MOVES", 5, 7).right(),
-    Column::fixed("THR", 3, 8).right(),
-    Column::fixed("BYTES/s", 7, 9).right(),
-    Column::fixed("EPOCH", 5, 10).right(),
+    Column::fixed("CPU%", 4, 1).align_right(),
+    Column::fixed("RSS", 4, 3).align_right(),
+    Column::fixed("CALLS/s", 7, 2).align_right(),
+    Column::fixed("PAUSE", 5, 4).align_right(),
+    Column::fixed("MOVES", 5, 7).align_right(),
+    Column::fixed("THR", 3, 8).align_right(),
+    Column::fixed("BYTES/s", 7, 9).align_right(),
+    Column::fixed("EPOCH", 5, 10).align_right(),
 ];
 
 /// Draws the processes pane.
@@ -32,7 +32,7 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
     let processes = app.processes();
     let all = app.view.as_ref().map_or(0, |view| view.processes.len());
     let direction = if app.sort.reversed { " reversed" } else { "" };
-    let mut title = format!("2 Processes  sort:{}{direction}", app.sort.by.word());
+    let mut title = format!("2 Processes  sort:{}{direction}", app.sort.by.label());
     if !app.filter.text().is_empty() {
         title.push_str(&format!("  filter:{}", app.filter.text()));
     }
@@ -44,13 +44,15 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
             let rows: Vec<Vec<Cell>> = processes.iter().map(|process| row(process, view, app)).collect();
             table(buffer, inner, COLUMNS, &rows, app.selected_process_index(), focused, app.theme);
         }
-        _ if all > 0 => nothing(buffer, inner, app, "no process matches the filter; Esc shows them all"),
-        _ => nothing(buffer, inner, app, "no processes yet: start one with  homing run -- COMMAND"),
+        _ if all > 0 => {
+            draw_placeholder(buffer, inner, app, "no process matches the filter; Esc shows them all")
+        }
+        _ => draw_placeholder(buffer, inner, app, "no processes yet: start one with  homing run -- COMMAND"),
     }
 }
 
 /// Returns the node where the body runs, or `>` and the target node during a migration.
-pub(super) fn place(process: &Process, view: &View) -> String {
+pub(super) fn location_text(process: &Process, view: &View) -> String {
     match moving_to(process, view) {
         Some((to, _)) => format!(">{to}"),
         None => process.at.clone(),
@@ -58,10 +60,10 @@ pub(super) fn place(process: &Process, view: &View) -> String {
 }
 
 /// Returns the process's state, with the percentage sent during a migration.
-pub(super) fn state(process: &Process, view: &View) -> String {
+pub(super) fn state_text(process: &Process, view: &View) -> String {
     match moving_to(process, view) {
-        Some((_, Some(percent))) => format!("{} {percent}%", process.state.word()),
-        _ => process.state.word().to_owned(),
+        Some((_, Some(percent))) => format!("{} {percent}%", process.state.label()),
+        _ => process.state.label().to_owned(),
     }
 }
 
@@ -72,7 +74,7 @@ fn moving_to<'a>(process: &Process, view: &'a View) -> Option<(&'a str, Option<u
     let id = process.id();
     view.moves
         .iter()
-        .find(|under_way| under_way.process == id)
+        .find(|migration| migration.process == id)
         .map(|found| (found.to.as_str(), found.percent()))
 }
 
@@ -87,15 +89,15 @@ fn row(process: &Process, view: &View, app: &App) -> Vec<Cell> {
         (process.command.clone(), plain),
         (process.user.clone(), plain),
         (process.home.clone(), plain),
-        (place(process, view), state_style),
-        (state(process, view), state_style),
+        (location_text(process, view), state_style),
+        (state_text(process, view), state_style),
         or_dash(process.cpu_percent.map(|percent| format!("{percent:.0}"))),
-        or_dash(process.rss_bytes.map(bytes)),
-        or_dash(forwards.then(|| count(process.calls_per_s))),
-        or_dash(process.last_pause_us.map(pause)),
+        or_dash(process.rss_bytes.map(format_bytes)),
+        or_dash(forwards.then(|| format_count(process.calls_per_s))),
+        or_dash(process.last_pause_us.map(format_pause)),
         (process.moves.to_string(), plain),
         (process.threads.to_string(), plain),
-        or_dash(forwards.then(|| bytes_rate(process.call_bytes_per_s))),
+        or_dash(forwards.then(|| format_byte_rate(process.call_bytes_per_s))),
         (process.epoch.to_string(), plain),
     ]
 }

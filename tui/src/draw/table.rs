@@ -4,26 +4,26 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 
-use crate::draw::text::{columns, harmless, put, put_right};
+use crate::draw::text::{display_width, put, put_right, sanitize};
 use crate::theme::Theme;
 
 /// Spaces between two columns.
 const GAP: u16 = 1;
 
 /// Width of the selection marker and the space after it.
-const MARKER: u16 = 2;
+const MARKER_WIDTH: u16 = 2;
 
 /// Space between the last column and the border.
 const MARGIN: u16 = 1;
 
 /// Columns with at least this rank are optional: they are dropped before the flexible column shrinks.
-const EXTRA_RANK: u8 = 7;
+const OPTIONAL_RANK: u8 = 7;
 
 /// One column of a table.
 pub(super) struct Column {
     title: &'static str,
     width: Width,
-    right: bool,
+    align_right: bool,
     /// Drop order: the highest rank is dropped first, and rank 0 never.
     rank: u8,
 }
@@ -45,23 +45,23 @@ pub(super) type Cell = (String, Style);
 impl Column {
     /// Creates a column that is always `width` wide.
     pub(super) const fn fixed(title: &'static str, width: u16, rank: u8) -> Column {
-        Column { title, width: Width::Fixed(width), right: false, rank }
+        Column { title, width: Width::Fixed(width), align_right: false, rank }
     }
 
     /// Creates a column as wide as its longest cell, up to `max_width`.
-    pub(super) const fn up_to(title: &'static str, most: u16, rank: u8) -> Column {
-        Column { title, width: Width::UpTo(most), right: false, rank }
+    pub(super) const fn up_to(title: &'static str, max_width: u16, rank: u8) -> Column {
+        Column { title, width: Width::UpTo(max_width), align_right: false, rank }
     }
 
     /// Creates a column that takes all remaining space and is never dropped. It is at least `min_width` wide, and
     /// optional columns are dropped to give it `preferred`.
-    pub(super) const fn rest(title: &'static str, least: u16, wanted: u16) -> Column {
-        Column { title, width: Width::Rest(least, wanted), right: false, rank: 0 }
+    pub(super) const fn rest(title: &'static str, min_width: u16, preferred: u16) -> Column {
+        Column { title, width: Width::Rest(min_width, preferred), align_right: false, rank: 0 }
     }
 
     /// Right-aligns the column's cells, as suits numbers.
-    pub(super) const fn right(mut self) -> Column {
-        self.right = true;
+    pub(super) const fn align_right(mut self) -> Column {
+        self.align_right = true;
         self
     }
 }
@@ -76,7 +76,7 @@ pub(super) fn table(
     focused: bool,
     theme: Theme,
 ) {
-    let widths = widths(columns, rows, area.width.saturating_sub(MARKER + MARGIN));
+    let widths = widths(columns, rows, area.width.saturating_sub(MARKER_WIDTH + MARGIN));
     let titles: Vec<Cell> = columns.iter().map(|column| (column.title.to_owned(), theme.heading())).collect();
     draw_row(buffer, area, columns, &widths, &titles);
     let body = Rect { y: area.y.saturating_add(1), height: area.height.saturating_sub(1), ..area };
@@ -98,16 +98,16 @@ pub(super) fn first_row(rows: usize, height: usize, selected: usize) -> usize {
 }
 
 fn draw_row(buffer: &mut Buffer, line: Rect, columns: &[Column], widths: &[u16], cells: &[Cell]) {
-    let mut x = line.x.saturating_add(MARKER);
+    let mut x = line.x.saturating_add(MARKER_WIDTH);
     for ((column, &width), (text, style)) in columns.iter().zip(widths).zip(cells) {
         if width == 0 {
             continue;
         }
-        let place = Rect { x, width, ..line }.intersection(line);
-        if column.right {
-            put_right(buffer, place, text, *style);
+        let cell_area = Rect { x, width, ..line }.intersection(line);
+        if column.align_right {
+            put_right(buffer, cell_area, text, *style);
         } else {
-            put(buffer, place, text, *style);
+            put(buffer, cell_area, text, *style);
         }
         x = x.saturating_add(width + GAP);
     }
@@ -115,13 +115,13 @@ fn draw_row(buffer: &mut Buffer, line: Rect, columns: &[Column], widths: &[u16],
 
 /// Returns the width of each column, 0 for a hidden one.
 fn widths(table: &[Column], rows: &[Vec<Cell>], available: u16) -> Vec<u16> {
-    let mut widths: Vec<u16> = (0..table.len()).map(|index| wanted(table, rows, index)).collect();
-    drop_columns(table, &mut widths, available, EXTRA_RANK);
+    let mut widths: Vec<u16> = (0..table.len()).map(|index| preferred_width(table, rows, index)).collect();
+    drop_columns(table, &mut widths, available, OPTIONAL_RANK);
     let rest = table.iter().position(|column| matches!(column.width, Width::Rest(..)));
-    if let Some((rest, Width::Rest(least, _))) = rest.map(|rest| (rest, table[rest].width)) {
-        widths[rest] = least;
+    if let Some((rest, Width::Rest(min_width, _))) = rest.map(|rest| (rest, table[rest].width)) {
+        widths[rest] = min_width;
         drop_columns(table, &mut widths, available, 1);
-        widths[rest] += available.saturating_sub(total(&widths));
+        widths[rest] += available.saturating_sub(total_width(&widths));
     }
     drop_columns(table, &mut widths, available, 1);
     widths
@@ -129,26 +129,26 @@ fn widths(table: &[Column], rows: &[Vec<Cell>], available: u16) -> Vec<u16> {
 
 /// Drops columns of at least `from_rank`, highest rank first, until the rest fit.
 fn drop_columns(table: &[Column], widths: &mut [u16], available: u16, from_rank: u8) {
-    while total(widths) > available {
+    while total_width(widths) > available {
         let shown = (0..table.len()).filter(|&index| widths[index] > 0 && table[index].rank >= from_rank);
         let Some(least_important) = shown.max_by_key(|&index| table[index].rank) else { break };
         widths[least_important] = 0;
     }
 }
 
-fn wanted(table: &[Column], rows: &[Vec<Cell>], index: usize) -> u16 {
+fn preferred_width(table: &[Column], rows: &[Vec<Cell>], index: usize) -> u16 {
     match table[index].width {
         Width::Fixed(width) | Width::Rest(_, width) => width,
-        Width::UpTo(most) => {
+        Width::UpTo(max_width) => {
             let cells =
-                rows.iter().filter_map(|row| row.get(index)).map(|(text, _)| columns(&harmless(text)));
-            let longest = cells.max().unwrap_or(0).max(columns(table[index].title));
-            u16::try_from(longest).unwrap_or(u16::MAX).min(most)
+                rows.iter().filter_map(|row| row.get(index)).map(|(text, _)| display_width(&sanitize(text)));
+            let longest = cells.max().unwrap_or(0).max(display_width(table[index].title));
+            u16::try_from(longest).unwrap_or(u16::MAX).min(max_width)
         }
     }
 }
 
-fn total(widths: &[u16]) -> u16 {
+fn total_width(widths: &[u16]) -> u16 {
     let shown = widths.iter().filter(|&&width| width > 0);
     shown.fold(0, |sum: u16, &width| sum + width + GAP).saturating_sub(GAP)
 }
@@ -158,11 +158,11 @@ mod tests {
     use super::*;
 
     const COLUMNS: &[Column] = &[
-        Column::fixed("PID", 5, 0).right(),
+        Column::fixed("PID", 5, 0).align_right(),
         Column::rest("COMMAND", 6, 10),
         Column::up_to("AT", 8, 2),
         Column::fixed("RSS", 4, 1),
-        Column::fixed("EPOCH", 5, EXTRA_RANK),
+        Column::fixed("EPOCH", 5, OPTIONAL_RANK),
     ];
 
     fn rows() -> Vec<Vec<Cell>> {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_go_by_rank_and_the_rest_is_used() {
+    fn columns_are_dropped_by_rank_and_spare_space_is_used() {
         for (available, expected) in [
             (36, [5, 11, 7, 4, 5]),
             (35, [5, 10, 7, 4, 5]),
@@ -187,13 +187,19 @@ mod tests {
     }
 
     #[test]
-    fn the_selected_row_is_always_in_sight() {
+    fn the_selected_row_is_always_visible() {
         for rows in 0..30 {
             for height in 1..12 {
                 for selected in 0..rows {
                     let first = first_row(rows, height, selected);
-                    assert!((first..first + height).contains(&selected), "selected row {selected} of {rows} is not visible at height {height}");
-                    assert!(first == 0 || first + height <= rows, "there must be no empty lines while rows are hidden");
+                    assert!(
+                        (first..first + height).contains(&selected),
+                        "selected row {selected} of {rows} is not visible at height {height}"
+                    );
+                    assert!(
+                        first == 0 || first + height <= rows,
+                        "there must be no empty lines while rows are hidden"
+                    );
                 }
             }
         }

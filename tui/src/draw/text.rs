@@ -14,9 +14,9 @@ pub(super) fn put(buffer: &mut Buffer, area: Rect, text: &str, style: Style) -> 
     if row.is_empty() {
         return row;
     }
-    let text = harmless(text);
+    let text = sanitize(text);
     let width = usize::from(row.width);
-    let fits = columns(&text) <= width;
+    let fits = display_width(&text) <= width;
     let (mut end, _) = buffer.set_stringn(row.x, row.y, &text, if fits { width } else { width - 1 }, style);
     if !fits {
         (end, _) = buffer.set_stringn(end, row.y, "…", 1, style);
@@ -26,31 +26,31 @@ pub(super) fn put(buffer: &mut Buffer, area: Rect, text: &str, style: Style) -> 
 
 /// Writes text right-aligned into the first row of `area`.
 pub(super) fn put_right(buffer: &mut Buffer, area: Rect, text: &str, style: Style) {
-    let used = u16::try_from(columns(&harmless(text))).unwrap_or(u16::MAX).min(area.width);
+    let used = u16::try_from(display_width(&sanitize(text))).unwrap_or(u16::MAX).min(area.width);
     put(buffer, Rect { x: area.right() - used, width: used, ..area }, text, style);
 }
 
 /// Returns the display width of a text, in terminal columns.
-pub(super) fn columns(text: &str) -> usize {
+pub(super) fn display_width(text: &str) -> usize {
     Span::raw(text).width()
 }
 
 /// Returns the start of a text, [escaped](crate::escape::line).
-pub(super) fn harmless(text: &str) -> String {
+pub(super) fn sanitize(text: &str) -> String {
     let end = text.char_indices().nth(TEXT_CHARACTERS_MAX).map_or(text.len(), |(at, _)| at);
     crate::escape::line(&text[..end])
 }
 
 /// Wraps text at spaces into lines of at most `width` columns; a longer word gets its own line. Leading spaces of a
 /// paragraph indent its first line.
-pub(super) fn wrapped(text: &str, width: usize) -> Vec<String> {
+pub(super) fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines = Vec::new();
     for paragraph in text.lines() {
-        let paragraph = harmless(paragraph);
+        let paragraph = sanitize(paragraph);
         let words = paragraph.trim_start_matches(' ');
         let mut line = " ".repeat(paragraph.len() - words.len());
         for (index, word) in words.split(' ').enumerate() {
-            if index > 0 && columns(&line) + 1 + columns(word) > width {
+            if index > 0 && display_width(&line) + 1 + display_width(word) > width {
                 lines.push(std::mem::take(&mut line));
             } else if index > 0 {
                 line.push(' ');
@@ -63,22 +63,22 @@ pub(super) fn wrapped(text: &str, width: usize) -> Vec<String> {
 }
 
 /// Formats a byte count in at most four characters: `812`, `1.2K`, `690M`, `2.1G`.
-pub(super) fn bytes(amount: u64) -> String {
-    scaled(amount as f64, 1024.0, &["", "K", "M", "G", "T", "P", "E"])
+pub(super) fn format_bytes(amount: u64) -> String {
+    format_scaled(amount as f64, 1024.0, &["", "K", "M", "G", "T", "P", "E"])
 }
 
 /// Formats a rate in at most four characters: `18`, `2.1k`, `91k`.
-pub(super) fn count(amount: f32) -> String {
-    scaled(f64::from(amount), 1000.0, &["", "k", "M", "G", "T"])
+pub(super) fn format_count(amount: f32) -> String {
+    format_scaled(f64::from(amount), 1000.0, &["", "k", "M", "G", "T"])
 }
 
 /// Formats bytes per second like [`format_bytes`].
-pub(super) fn bytes_rate(amount: f32) -> String {
-    scaled(f64::from(amount), 1024.0, &["", "K", "M", "G", "T"])
+pub(super) fn format_byte_rate(amount: f32) -> String {
+    format_scaled(f64::from(amount), 1024.0, &["", "K", "M", "G", "T"])
 }
 
 /// Formats a pause given in microseconds: `850us`, `11ms`, `1.2s`.
-pub(super) fn pause(microseconds: u64) -> String {
+pub(super) fn format_pause(microseconds: u64) -> String {
     match microseconds {
         0..1_000 => format!("{microseconds}us"),
         1_000..10_000 => format!("{:.1}ms", microseconds as f64 / 1e3),
@@ -88,7 +88,7 @@ pub(super) fn pause(microseconds: u64) -> String {
 }
 
 /// Formats a duration given in milliseconds: `41s`, `2m03s`, `3h12m`.
-pub(super) fn age(milliseconds: u64) -> String {
+pub(super) fn format_age(milliseconds: u64) -> String {
     let seconds = milliseconds / 1_000;
     match seconds {
         0..60 => format!("{seconds}s"),
@@ -99,7 +99,7 @@ pub(super) fn age(milliseconds: u64) -> String {
 }
 
 /// Formats the time of day as `HH:MM:SS`, `utc_offset_s` seconds east of UTC.
-pub(super) fn clock(unix_ms: u64, utc_offset_s: i32) -> String {
+pub(super) fn format_time(unix_ms: u64, utc_offset_s: i32) -> String {
     let second_of_day =
         (i64::try_from(unix_ms / 1_000).unwrap_or(0) + i64::from(utc_offset_s)).rem_euclid(86_400);
     format!("{:02}:{:02}:{:02}", second_of_day / 3_600, second_of_day / 60 % 60, second_of_day % 60)
@@ -112,20 +112,20 @@ pub(super) fn bar(percent: f32, width: usize) -> String {
 }
 
 /// Renders percentages as a sparkline, newest on the right.
-pub(super) fn spark(samples: &[f32], width: usize) -> String {
+pub(super) fn sparkline(samples: &[f32], width: usize) -> String {
     let shown = &samples[samples.len().saturating_sub(width)..];
     let blank = std::iter::repeat_n(' ', width - shown.len());
-    blank.chain(shown.iter().map(|&sample| eighths(sample / 100.0))).collect()
+    blank.chain(shown.iter().map(|&sample| block_char(sample / 100.0))).collect()
 }
 
 /// Returns the block character for a fill fraction from 0 to 1. It is never blank, so that a sample of zero is visible.
-pub(super) fn eighths(share: f32) -> char {
+pub(super) fn block_char(fraction: f32) -> char {
     const LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let limits = [0.125, 0.25, 0.375, 0.5, 0.625, 0.75, 0.875];
-    LEVELS[limits.iter().take_while(|&&limit| share > limit).count()]
+    LEVELS[limits.iter().take_while(|&&limit| fraction > limit).count()]
 }
 
-fn scaled(amount: f64, step: f64, units: &[&str]) -> String {
+fn format_scaled(amount: f64, step: f64, units: &[&str]) -> String {
     let mut value = if amount.is_finite() { amount.max(0.0) } else { 0.0 };
     let mut unit = 0;
     // A value that would round to 1000 takes the next unit, to stay within four characters.
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_take_four_characters() {
+    fn numbers_take_at_most_four_characters() {
         for (amount, expected) in [
             (0, "0"),
             (812, "812"),
@@ -153,7 +153,7 @@ mod tests {
             (2_254_857_830, "2.1G"),
             (u64::MAX, "16E"),
         ] {
-            assert_eq!(bytes(amount), expected);
+            assert_eq!(format_bytes(amount), expected);
         }
         for (amount, expected) in [
             (0.4, "0"),
@@ -164,23 +164,23 @@ mod tests {
             (f32::NAN, "0"),
             (-3.0, "0"),
         ] {
-            assert_eq!(count(amount), expected);
+            assert_eq!(format_count(amount), expected);
         }
     }
 
     #[test]
     fn times_are_short() {
         assert_eq!(
-            [pause(850), pause(1_250), pause(11_400), pause(1_200_000)],
+            [format_pause(850), format_pause(1_250), format_pause(11_400), format_pause(1_200_000)],
             ["850us", "1.2ms", "11ms", "1.2s"]
         );
         assert_eq!(
-            [age(41_000), age(123_000), age(11_520_000), age(90_000_000)],
+            [format_age(41_000), format_age(123_000), format_age(11_520_000), format_age(90_000_000)],
             ["41s", "2m03s", "3h12m", "1d01h"]
         );
-        assert_eq!(clock(1_000, -3_600), "23:00:01");
-        assert_eq!(clock(86_399_000, 0), "23:59:59");
-        assert_eq!(clock(u64::MAX, i32::MAX).len(), 8);
+        assert_eq!(format_time(1_000, -3_600), "23:00:01");
+        assert_eq!(format_time(86_399_000, 0), "23:59:59");
+        assert_eq!(format_time(u64::MAX, i32::MAX).len(), 8);
     }
 
     #[test]
@@ -200,25 +200,25 @@ mod tests {
     }
 
     #[test]
-    fn what_acts_on_a_terminal_becomes_a_question_mark() {
-        assert_eq!(harmless("a\x1b[2J\u{9b}1m\u{202e}b\r\n\t\u{200b}"), "a?[2J?1m?b????");
-        assert_eq!(harmless("größe 日本 é"), "größe 日本 é");
+    fn control_characters_become_question_marks() {
+        assert_eq!(sanitize("a\x1b[2J\u{9b}1m\u{202e}b\r\n\t\u{200b}"), "a?[2J?1m?b????");
+        assert_eq!(sanitize("größe 日本 é"), "größe 日本 é");
     }
 
     #[test]
-    fn lines_break_at_blanks() {
-        assert_eq!(wrapped("one two three", 7), ["one two", "three"]);
-        assert_eq!(wrapped("one\n  two", 20), ["one", "  two"]);
-        assert_eq!(wrapped("unbreakable x", 4), ["unbreakable", "x"]);
+    fn lines_break_at_spaces() {
+        assert_eq!(wrap("one two three", 7), ["one two", "three"]);
+        assert_eq!(wrap("one\n  two", 20), ["one", "  two"]);
+        assert_eq!(wrap("unbreakable x", 4), ["unbreakable", "x"]);
     }
 
     #[test]
-    fn graphs_have_their_width() {
+    fn graphs_have_the_requested_width() {
         assert_eq!(bar(0.0, 4), "░░░░");
         assert_eq!(bar(50.0, 4), "██░░");
         assert_eq!(bar(f32::NAN, 2), "░░");
         assert_eq!(bar(1_000.0, 2), "██");
-        assert_eq!(spark(&[0.0, 50.0, 100.0], 4), " ▁▄█");
-        assert_eq!(spark(&[0.0, 50.0, 100.0], 2), "▄█");
+        assert_eq!(sparkline(&[0.0, 50.0, 100.0], 4), " ▁▄█");
+        assert_eq!(sparkline(&[0.0, 50.0, 100.0], 2), "▄█");
     }
 }

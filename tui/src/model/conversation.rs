@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Conversation {
     /// The writer of a pipe or the client of a port; for other connections, either end.
-    pub from: Talker,
+    pub from: ConversationEnd,
     /// The other end.
-    pub to: Talker,
+    pub to: ConversationEnd,
     /// Kind of connection: `pipe`, `unix`, `tcp`, the name of a port, or `calls` from a body to its deputy.
     pub by: String,
     /// Number of pipes or connections aggregated in this entry.
@@ -27,14 +27,14 @@ pub struct Conversation {
 impl Conversation {
     /// Returns the kind of connection as shown in tables.
     #[must_use]
-    pub fn means(&self) -> String {
+    pub fn kind_label(&self) -> String {
         if self.is_direct { format!("{}, direct", self.by) } else { self.by.clone() }
     }
 }
 
 /// The process at one end of a [`Conversation`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Talker {
+pub struct ConversationEnd {
     /// Home node of the process.
     pub home: String,
     /// PID on the home node.
@@ -46,7 +46,7 @@ pub struct Talker {
 }
 
 /// Formats the process like `sort alpha/812@bravo`.
-impl fmt::Display for Talker {
+impl fmt::Display for ConversationEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}/{}", self.command, self.home, self.pid)?;
         if self.at == self.home { Ok(()) } else { write!(f, "@{}", self.at) }

@@ -27,14 +27,14 @@ fn a_move_is_never_shown_as_complete() {
 }
 
 #[test]
-fn json_carries_the_version_and_lower_case_words() {
+fn json_has_the_version_and_lower_case_enum_values() {
     let view = View { moves: vec![moving(1, None)], ..View::default() };
     let json = serde_json::to_value(&view).unwrap();
     assert_eq!(json["v"], 1);
     assert_eq!(json["moves"][0]["process"]["pid"], 7);
-    assert_eq!(serde_json::to_value(NodeState::Suspect).unwrap(), NodeState::Suspect.word());
-    assert_eq!(serde_json::to_value(NodeState::Unreached).unwrap(), NodeState::Unreached.word());
-    assert_eq!(serde_json::to_value(ProcessState::Frozen).unwrap(), ProcessState::Frozen.word());
-    assert_eq!(serde_json::to_value(FlowKind::Pages).unwrap(), FlowKind::Pages.word());
+    assert_eq!(serde_json::to_value(NodeState::Suspect).unwrap(), NodeState::Suspect.label());
+    assert_eq!(serde_json::to_value(NodeState::Unreached).unwrap(), NodeState::Unreached.label());
+    assert_eq!(serde_json::to_value(ProcessState::Frozen).unwrap(), ProcessState::Frozen.label());
+    assert_eq!(serde_json::to_value(FlowKind::Pages).unwrap(), FlowKind::Pages.label());
     assert_eq!(serde_json::from_value::<View>(json).unwrap(), view);
 }

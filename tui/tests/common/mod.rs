@@ -16,7 +16,7 @@ const GIB: u64 = 1 << 30;
 const MIB: u64 = 1 << 20;
 
 /// Returns a view of four nodes with examples of most node states and of every process state and event level.
-pub(crate) fn busy() -> View {
+pub(crate) fn busy_view() -> View {
     View {
         cluster: "lab-7".into(),
         node: "alpha".into(),
@@ -117,14 +117,14 @@ pub(crate) fn busy() -> View {
 }
 
 /// Returns a dashboard that has received `view`.
-pub(crate) fn showing(view: View) -> App {
+pub(crate) fn app_with_view(view: View) -> App {
     let mut app = App::new(Theme::Default, 0);
     update(&mut app, Event::View(view));
     app
 }
 
 /// Renders the dashboard at the given size.
-pub(crate) fn picture(app: &App, width: u16, height: u16) -> Buffer {
+pub(crate) fn render(app: &App, width: u16, height: u16) -> Buffer {
     let mut buffer = Buffer::empty(Rect::new(0, 0, width, height));
     draw::frame(app, &mut buffer);
     buffer
@@ -152,7 +152,7 @@ pub(crate) fn text(buffer: &Buffer) -> String {
 }
 
 fn node(name: &str, state: NodeState, cpu: f32, mem: u64, guests: u32, away: u32, rtt: Option<f32>) -> Node {
-    let answers = state != NodeState::Lost;
+    let responds = state != NodeState::Lost;
     Node {
         name: name.into(),
         state,
@@ -165,7 +165,7 @@ fn node(name: &str, state: NodeState, cpu: f32, mem: u64, guests: u32, away: u32
         away,
         rtt_ms: rtt,
         last_seen_unix_ms: Some(NOW_MS),
-        load_history: (0..if answers { 90 } else { 20 })
+        load_history: (0..if responds { 90 } else { 20 })
             .map(|s| cpu * (0.5 + (s % 13) as f32 / 24.0))
             .collect(),
     }

@@ -13,61 +13,62 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Serve
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 
 use super::PEER;
-use crate::ground::{Bench, PATIENCE, Result};
+use crate::fixture::{Bench, Result, WAIT_TIMEOUT};
 
 /// The transport of a bulk transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Carrier {
+pub(crate) enum BulkTransport {
     Tcp,
     Tls,
 }
 
-impl Carrier {
-    pub(super) fn parse(name: &str) -> Result<Carrier> {
+impl BulkTransport {
+    pub(super) fn parse(name: &str) -> Result<BulkTransport> {
         match name {
-            "tcp" => Ok(Carrier::Tcp),
-            "tls" => Ok(Carrier::Tls),
+            "tcp" => Ok(BulkTransport::Tcp),
+            "tls" => Ok(BulkTransport::Tls),
             _ => Err(format!("unknown transport: {name}").into()),
         }
     }
 
     fn name(self) -> &'static str {
         match self {
-            Carrier::Tcp => "tcp",
-            Carrier::Tls => "tls",
+            BulkTransport::Tcp => "tcp",
+            BulkTransport::Tls => "tls",
         }
     }
 }
 
 /// Measures the throughput from `n1` to `n2` in MB/s between two new processes, until the last byte has arrived.
-pub(crate) fn bulk(bench: &Bench, carrier: Carrier, bytes: u64) -> Result<f64> {
+pub(crate) fn bulk(bench: &Bench, carrier: BulkTransport, bytes: u64) -> Result<f64> {
     let (from, to) = (bench.lab.node(1), bench.lab.node(2));
-    let sink = peer(to, &["sink", carrier.name(), &to.address().to_string()])?;
+    let sink = start_peer(to, &["sink", carrier.name(), &to.address().to_string()])?;
     let (addr, certificate) = {
-        let said = std::cell::Cell::new(String::new());
-        sink.wait_for_output(PATIENCE, |output| {
-            said.set(String::from_utf8_lossy(output).into_owned());
+        let sink_output = std::cell::Cell::new(String::new());
+        sink.wait_for_output(WAIT_TIMEOUT, |output| {
+            sink_output.set(String::from_utf8_lossy(output).into_owned());
             output.ends_with(b"\n")
         })?;
-        let said = said.into_inner();
-        let (addr, certificate) = said.trim().split_once(' ').ok_or("the sink did not print its address and certificate")?;
+        let sink_output = sink_output.into_inner();
+        let (addr, certificate) =
+            sink_output.trim().split_once(' ').ok_or("the sink did not print its address and certificate")?;
         (addr.to_owned(), certificate.to_owned())
     };
-    let source = peer(from, &["source", carrier.name(), &addr, &bytes.to_string(), &certificate])?;
-    let answer = source.finish(PATIENCE)?;
-    let seconds: f64 = answer.text().parse().map_err(|_| format!("{answer:?}"))?;
-    sink.finish(PATIENCE)?;
+    let source = start_peer(from, &["source", carrier.name(), &addr, &bytes.to_string(), &certificate])?;
+    let result = source.finish(WAIT_TIMEOUT)?;
+    let seconds: f64 = result.text().parse().map_err(|_| format!("{result:?}"))?;
+    sink.finish(WAIT_TIMEOUT)?;
     Ok(bytes as f64 / 1e6 / seconds)
 }
 
-fn peer(node: &LabNode, args: &[&str]) -> Result<cluster_tests::lab::Running> {
+fn start_peer(node: &LabNode, args: &[&str]) -> Result<cluster_tests::lab::RunningProgram> {
     let program = Program::new(std::env::current_exe()?).args(&[PEER]).args(args).user(User::Root);
     Ok(node.exec(&program)?)
 }
 
 /// Prints its address and certificate, receives one transfer, and acknowledges it with one byte.
-pub(super) fn sink(carrier: Carrier, ip: IpAddr) -> Result<()> {
-    let key = rcgen::generate_simple_self_signed([NAME.to_owned()])?;
+pub(super) fn sink(carrier: BulkTransport, ip: IpAddr) -> Result<()> {
+    let key = rcgen::generate_simple_self_signed([TLS_SERVER_NAME.to_owned()])?;
     let certificate = key.cert.der().clone();
     let listener = TcpListener::bind((ip, 0))?;
     let hex = certificate.iter().fold(String::new(), |mut hex, byte| {
@@ -77,24 +78,24 @@ pub(super) fn sink(carrier: Carrier, ip: IpAddr) -> Result<()> {
     println!("{} {hex}", listener.local_addr()?);
     let (stream, _) = listener.accept()?;
     match carrier {
-        Carrier::Tcp => swallow(stream),
-        Carrier::Tls => {
+        BulkTransport::Tcp => receive_bulk(stream),
+        BulkTransport::Tls => {
             let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.signing_key.serialize_der()));
             let config = ServerConfig::builder_with_provider(Arc::new(provider()))
                 .with_protocol_versions(&[&rustls::version::TLS13])?
                 .with_no_client_auth()
                 .with_single_cert(vec![certificate], key)?;
-            swallow(StreamOwned::new(ServerConnection::new(Arc::new(config))?, stream))
+            receive_bulk(StreamOwned::new(ServerConnection::new(Arc::new(config))?, stream))
         }
     }
 }
 
 /// Sends `bytes` bytes, waits for the acknowledgement, and prints the elapsed seconds.
-pub(super) fn source(carrier: Carrier, addr: SocketAddr, bytes: u64, certificate: &str) -> Result<()> {
+pub(super) fn source(carrier: BulkTransport, addr: SocketAddr, bytes: u64, certificate: &str) -> Result<()> {
     let stream = TcpStream::connect(addr)?;
     let seconds = match carrier {
-        Carrier::Tcp => pour(stream, bytes)?,
-        Carrier::Tls => {
+        BulkTransport::Tcp => send_bulk(stream, bytes)?,
+        BulkTransport::Tls => {
             let mut roots = RootCertStore::empty();
             let certificate: std::result::Result<Vec<u8>, _> = (0..certificate.len() / 2)
                 .map(|at| u8::from_str_radix(&certificate[2 * at..2 * at + 2], 16))
@@ -104,20 +105,20 @@ pub(super) fn source(carrier: Carrier, addr: SocketAddr, bytes: u64, certificate
                 .with_protocol_versions(&[&rustls::version::TLS13])?
                 .with_root_certificates(roots)
                 .with_no_client_auth();
-            let connection = ClientConnection::new(Arc::new(config), ServerName::try_from(NAME)?)?;
-            pour(StreamOwned::new(connection, stream), bytes)?
+            let connection = ClientConnection::new(Arc::new(config), ServerName::try_from(TLS_SERVER_NAME)?)?;
+            send_bulk(StreamOwned::new(connection, stream), bytes)?
         }
     };
     println!("{seconds}");
     Ok(())
 }
 
-pub(super) fn pour(mut stream: impl Read + Write, bytes: u64) -> Result<f64> {
+pub(super) fn send_bulk(mut stream: impl Read + Write, bytes: u64) -> Result<f64> {
     let buffer = vec![0x5a; BUFFER_BYTES];
     // Exclude the handshake from the measurement.
     stream.write_all(&bytes.to_le_bytes())?;
     stream.read_exact(&mut [0])?;
-    let began = Instant::now();
+    let started = Instant::now();
     let mut left = bytes;
     while left > 0 {
         let count = usize::try_from(left)?.min(buffer.len());
@@ -126,10 +127,10 @@ pub(super) fn pour(mut stream: impl Read + Write, bytes: u64) -> Result<f64> {
     }
     stream.flush()?;
     stream.read_exact(&mut [0])?;
-    Ok(began.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }
 
-pub(super) fn swallow(mut stream: impl Read + Write) -> Result<()> {
+pub(super) fn receive_bulk(mut stream: impl Read + Write) -> Result<()> {
     let mut bytes = [0; 8];
     stream.read_exact(&mut bytes)?;
     stream.write_all(&[1])?;
@@ -153,5 +154,5 @@ pub(super) fn provider() -> rustls::crypto::CryptoProvider {
     rustls::crypto::CryptoProvider { cipher_suites, ..ring::default_provider() }
 }
 
-pub(crate) const NAME: &str = "peer";
+pub(crate) const TLS_SERVER_NAME: &str = "peer";
 const BUFFER_BYTES: usize = 256 * 1024;

@@ -6,18 +6,20 @@ use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::Local;
-use crate::calls::Timed;
-use crate::ground::Result;
+use super::LocalPeer;
+use crate::calls::Latency;
+use crate::fixture::Result;
 
 /// Measures `count` round trips between two new processes.
-pub(crate) fn ping_pong(count: u32) -> Result<Timed> {
-    let mut echo = Local::start(&["echo"])?;
+pub(crate) fn ping_pong(count: u32) -> Result<Latency> {
+    let mut echo = LocalPeer::start(&["echo"])?;
     let addr = echo.line()?;
-    let answer = Local::start(&["ping", &addr, &count.to_string()])?.line()?;
-    let numbers: Vec<f64> = answer.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-    let [mean_us, p50_us, p99_us] = numbers[..] else { return Err(format!("unexpected output from the ping process: {answer}").into()) };
-    Ok(Timed { mean_us, p50_us, p99_us })
+    let output = LocalPeer::start(&["ping", &addr, &count.to_string()])?.line()?;
+    let numbers: Vec<f64> = output.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+    let [mean_us, p50_us, p99_us] = numbers[..] else {
+        return Err(format!("unexpected output from the ping process: {output}").into());
+    };
+    Ok(Latency { mean_us, p50_us, p99_us })
 }
 
 /// Prints its address and echoes the messages of one connection.
@@ -42,14 +44,14 @@ pub(super) fn ping(addr: SocketAddr, count: u32) -> Result<()> {
         stream.set_nodelay(true)?;
         let mut message = [7; MESSAGE_BYTES];
         let mut times = Vec::with_capacity(count as usize);
-        let began = Instant::now();
+        let started = Instant::now();
         for _ in 0..count {
             let before = Instant::now();
             stream.write_all(&message).await?;
             stream.read_exact(&mut message).await?;
             times.push(before.elapsed().as_secs_f64() * 1e6);
         }
-        let mean = began.elapsed().as_secs_f64() * 1e6 / f64::from(count);
+        let mean = started.elapsed().as_secs_f64() * 1e6 / f64::from(count);
         times.sort_by(f64::total_cmp);
         println!("{mean} {} {}", times[times.len() / 2], times[times.len() - 1 - times.len() / 100]);
         Ok(())

@@ -12,11 +12,11 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::bulk::{NAME, pour, provider, swallow};
-use crate::ground::Result;
+use super::bulk::{TLS_SERVER_NAME, provider, receive_bulk, send_bulk};
+use crate::fixture::Result;
 
 /// Runs the selected peer. Servers run forever; clients print one measurement.
-pub(super) fn play(args: &[&str]) -> Result<()> {
+pub(super) fn run_peer(args: &[&str]) -> Result<()> {
     match *args {
         ["answer", path] => serve(path, |mut client| {
             let mut message = MESSAGE;
@@ -27,11 +27,13 @@ pub(super) fn play(args: &[&str]) -> Result<()> {
         }),
         ["ask", path] => {
             let mut server = UnixStream::from(Port::to(path)?.0);
-            time(|| Ok(server.write_all(&MESSAGE).and_then(|()| server.read_exact(&mut { MESSAGE }))?))
+            time_round_trips(|| {
+                Ok(server.write_all(&MESSAGE).and_then(|()| server.read_exact(&mut { MESSAGE }))?)
+            })
         }
         ["oversleep", path] => serve(path, |mut client| {
             std::thread::sleep(Duration::from_secs(2));
-            for expected in 0..FLOOD {
+            for expected in 0..FLOOD_MESSAGES {
                 let mut number = [0; 4];
                 client.read_exact(&mut number)?;
                 assert_eq!(u32::from_le_bytes(number), expected);
@@ -39,43 +41,43 @@ pub(super) fn play(args: &[&str]) -> Result<()> {
             Ok(client.write_all(&[1])?)
         }),
         ["flood", path] => {
-            let (mut server, began) = (UnixStream::from(Port::to(path)?.0), Instant::now());
-            (0..FLOOD).try_for_each(|number| server.write_all(&number.to_le_bytes()))?;
+            let (mut server, started) = (UnixStream::from(Port::to(path)?.0), Instant::now());
+            (0..FLOOD_MESSAGES).try_for_each(|number| server.write_all(&number.to_le_bytes()))?;
             server
                 .read_exact(&mut [0])
-                .map(|()| println!("{}", began.elapsed().as_millis()))
+                .map(|()| println!("{}", started.elapsed().as_millis()))
                 .map_err(Into::into)
         }
-        ["sink", path] => UnixListener::bind(path)?.incoming().try_for_each(|client| swallow(client?)),
-        ["pour", path] => pour(UnixStream::connect(path)?, BULK_BYTES)
+        ["sink", path] => UnixListener::bind(path)?.incoming().try_for_each(|client| receive_bulk(client?)),
+        ["pour", path] => send_bulk(UnixStream::connect(path)?, BULK_BYTES)
             .map(|seconds| println!("{}", BULK_BYTES as f64 / 1e6 / seconds)),
         ["nats-answer", addr] => {
             let mut nats = Nats::subscribe(addr, "requests")?;
             println!("ready");
             loop {
-                nats.next("MSG").and_then(|()| nats.publish("replies"))?;
+                nats.skip_until("MSG").and_then(|()| nats.publish("replies"))?;
             }
         }
         ["nats-ask", addr] => {
             let mut nats = Nats::subscribe(addr, "replies")?;
-            time(|| nats.publish("requests replies").and_then(|()| nats.next("MSG")))
+            time_round_trips(|| nats.publish("requests replies").and_then(|()| nats.skip_until("MSG")))
         }
         _ => Err(format!("unknown peer: {args:?}").into()),
     }
 }
 
-fn serve(path: &str, talk: impl Fn(UnixStream) -> Result<()>) -> Result<()> {
+fn serve(path: &str, handle_client: impl Fn(UnixStream) -> Result<()>) -> Result<()> {
     let listener = Listener::at(path.as_ref())?;
     loop {
-        talk(listener.accept()?.0.into())?;
+        handle_client(listener.accept()?.0.into())?;
     }
 }
 
 /// Times many round trips and prints the median in microseconds.
-fn time(mut round_trip: impl FnMut() -> Result<()>) -> Result<()> {
+fn time_round_trips(mut round_trip: impl FnMut() -> Result<()>) -> Result<()> {
     let timed = |_| {
-        let began = Instant::now();
-        round_trip().map(|()| began.elapsed())
+        let started = Instant::now();
+        round_trip().map(|()| started.elapsed())
     };
     let mut times = (0..ROUND_TRIPS).map(timed).collect::<Result<Vec<_>>>()?;
     times.sort();
@@ -96,10 +98,11 @@ impl Nats {
         let config = ClientConfig::builder_with_provider(Arc::new(provider()))
             .with_protocol_versions(&[&rustls::version::TLS13])?;
         let config = config.with_root_certificates(roots).with_no_client_auth();
-        let mut tls = StreamOwned::new(ClientConnection::new(Arc::new(config), NAME.try_into()?)?, stream);
+        let mut tls =
+            StreamOwned::new(ClientConnection::new(Arc::new(config), TLS_SERVER_NAME.try_into()?)?, stream);
         write!(tls, "CONNECT {{\"verbose\":false}}\r\nSUB {subject} 1\r\nPING\r\n")?;
         let mut nats = Nats(BufReader::new(tls));
-        nats.next("PONG").map(|()| nats)
+        nats.skip_until("PONG").map(|()| nats)
     }
 
     fn publish(&mut self, subjects: &str) -> Result<()> {
@@ -108,10 +111,10 @@ impl Nats {
     }
 
     /// Skips lines, including message bodies, until one starts with `prefix`.
-    fn next(&mut self, word: &str) -> Result<()> {
+    fn skip_until(&mut self, prefix: &str) -> Result<()> {
         loop {
             match (&mut self.0).lines().next().ok_or("the NATS server closed the connection")?? {
-                line if line.starts_with(word) => return Ok(()),
+                line if line.starts_with(prefix) => return Ok(()),
                 line if line == "PING" => self.0.get_mut().write_all(b"PONG\r\n")?,
                 _ => {}
             }
@@ -122,5 +125,5 @@ impl Nats {
 pub(crate) const CERTIFICATE: &str = "/tmp/nats.pem";
 const MESSAGE: [u8; 64] = [b'x'; 64];
 const ROUND_TRIPS: usize = 5000;
-const FLOOD: u32 = 1_000_000;
+const FLOOD_MESSAGES: u32 = 1_000_000;
 const BULK_BYTES: u64 = 256 << 20;

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use cluster_tests::lab::{Ground, Lab, Limit, Program, Running, User, homing, tighten};
+use cluster_tests::lab::{Backend, Lab, Limit, Program, RunningProgram, User, homing, tighten};
 use serde_json::Value;
 
-use crate::ground::{PATIENCE, Result};
+use crate::fixture::{Result, WAIT_TIMEOUT};
 
 /// Whether a command is started natively or under homing.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Start {
+pub(super) enum StartMode {
     Native,
     /// Started with `homing run`.
     Managed,
@@ -23,7 +23,7 @@ pub(super) struct Containers {
 impl Containers {
     /// Starts the cluster. The CPU quota of each node is in thousandths of a core.
     pub(super) fn new(quota: Option<u32>) -> Result<Containers> {
-        let lab = Lab::new(Ground::Containers, NODES)?;
+        let lab = Lab::new(Backend::Containers, NODES)?;
         if let Some(thousandths) = quota {
             lab.nodes().iter().try_for_each(|node| tighten(node.init_pid(), Limit::Cpu(thousandths)))?;
         }
@@ -39,25 +39,25 @@ impl Containers {
     /// Starts a command, and returns it with its start time in milliseconds since 1970.
     ///
     /// Times are taken inside the container, because `docker exec` takes long and its time varies.
-    pub(super) fn start(&self, start: Start, command: &str) -> Result<(Running, f64)> {
+    pub(super) fn start(&self, start: StartMode, command: &str) -> Result<(RunningProgram, f64)> {
         let prefix = match start {
-            Start::Native => String::new(),
-            Start::Managed => format!("{} run --", homing()?.display()),
+            StartMode::Native => String::new(),
+            StartMode::Managed => format!("{} run --", homing()?.display()),
         };
         let script = format!("cd && echo $EPOCHREALTIME && {prefix} {command} >&2 && echo $EPOCHREALTIME");
         let running = self.lab.node(1).exec(&Program::new("bash").args(&["-c", &script]))?;
-        running.wait_for_output(PATIENCE, |output| output.contains(&b'\n'))?;
+        running.wait_for_output(WAIT_TIMEOUT, |output| output.contains(&b'\n'))?;
         let started_unix_ms = unix_ms(String::from_utf8(running.output())?.lines().next())?;
         Ok((running, started_unix_ms))
     }
 
     /// Runs a command that must succeed, and returns the milliseconds that it took.
-    pub(super) fn time_ms(&self, start: Start, command: &str) -> Result<f64> {
+    pub(super) fn time_ms(&self, start: StartMode, command: &str) -> Result<f64> {
         let (running, started_unix_ms) = self.start(start, command)?;
-        let finished = running.finish(RUN_MAX)?;
+        let finished = running.finish(RUN_TIMEOUT)?;
         if finished.code != 0 {
-            let errors = String::from_utf8_lossy(&finished.errors);
-            return Err(format!("{command} exited with {}: {errors}", finished.code).into());
+            let stderr = String::from_utf8_lossy(&finished.stderr);
+            return Err(format!("{command} exited with {}: {stderr}", finished.code).into());
         }
         Ok(unix_ms(finished.text().lines().nth(1))? - started_unix_ms)
     }
@@ -82,4 +82,4 @@ fn unix_ms(line: Option<&str>) -> Result<f64> {
 pub(super) const NODES: u8 = 4;
 
 /// Timeout of a command, long enough for the longest workload even if none of its workers migrates.
-const RUN_MAX: Duration = Duration::from_secs(900);
+const RUN_TIMEOUT: Duration = Duration::from_secs(900);

@@ -3,29 +3,29 @@
 use policy::balance::Peer;
 
 use super::super::machine::Stage;
-use super::{Event, WORK_LEFT_S, World, node_number};
+use super::{Event, WORK_EPSILON_S, World, node_number};
 
 impl<'a> World<'a> {
     pub(super) fn finish(&mut self, node: usize) {
         self.account(node);
-        let done = |job: &usize| self.jobs[*job].remaining_s <= WORK_LEFT_S;
+        let done = |job: &usize| self.jobs[*job].remaining_s <= WORK_EPSILON_S;
         let ended: Vec<usize> = self.machines[node].jobs.iter().copied().filter(done).collect();
         for job in ended {
             if let Stage::Copying(to) = self.jobs[job].stage {
-                self.transfer_over(job, node, to);
+                self.finish_transfer(job, node, to);
                 self.reschedule(to);
             }
-            self.leave(job);
+            self.remove_from_node(job);
             self.jobs[job].stage = Stage::Done;
             self.jobs[job].finished_s = self.now_s;
             self.unfinished -= 1;
-            self.meet(job);
+            self.update_peers(job);
         }
         self.reschedule(node);
     }
 
     /// Updates the peer locations and slowdowns of a job and its peer after the job arrives or finishes.
-    pub(super) fn meet(&mut self, job: usize) {
+    pub(super) fn update_peers(&mut self, job: usize) {
         let runs = |stage| matches!(stage, Stage::Running | Stage::Copying(_) | Stage::Frozen(_));
         if let Some((peer, messages_per_cpu_s)) = self.workload.jobs[job].peer {
             for (one, other) in [(job, peer), (peer, job)] {
@@ -44,7 +44,7 @@ impl<'a> World<'a> {
     }
 
     pub(super) fn slowdown(&self, job: usize) -> f64 {
-        self.ties(job).slowdown_at(node_number(self.jobs[job].node), &self.distance)
+        self.ties(job).network_slowdown_at(node_number(self.jobs[job].node), &self.distance)
     }
 
     /// Credits the jobs on a node with the CPU time that they received since the last call.
@@ -58,12 +58,12 @@ impl<'a> World<'a> {
         if machine.overcommitted() {
             machine.overcommit_s += elapsed_s;
         }
-        let got_s = machine.rate() * elapsed_s;
+        let progress_s = machine.rate() * elapsed_s;
         for job in &machine.jobs {
             let job = &mut self.jobs[*job];
-            let got_s = got_s / job.slowdown;
-            job.remaining_s -= got_s;
-            job.age_s += got_s;
+            let progress_s = progress_s / job.slowdown;
+            job.remaining_s -= progress_s;
+            job.age_s += progress_s;
         }
     }
 

@@ -7,22 +7,22 @@ use std::time::{Duration, Instant};
 
 use super::super::stream::Stream;
 use super::super::{LabError, Ticks, process};
-use super::{run_error, shell_code};
+use super::{run_error, shell_exit_code};
 
 /// A program that was started on a node.
 #[derive(Debug)]
-pub struct Running {
+pub struct RunningProgram {
     pub(super) program: String,
     /// The `nsenter` or `docker exec` process, which exits with the program's status.
     pub(super) child: Child,
     pub(super) stdin: Option<ChildStdin>,
     pub(super) output: Stream,
-    pub(super) errors: Stream,
+    pub(super) stderr: Stream,
     pub(super) pid: u32,
     pub(super) outer_pid: u32,
 }
 
-impl Running {
+impl RunningProgram {
     /// Returns the program's PID on the node.
     #[must_use]
     pub fn pid(&self) -> u32 {
@@ -37,8 +37,8 @@ impl Running {
 
     /// Returns the program's main process, in the form in which [`RunningProgram::child`] returns its children.
     #[must_use]
-    pub fn whole(&self) -> Part {
-        Part { pid: self.pid, outer_pid: self.outer_pid }
+    pub fn main_process(&self) -> LabProcess {
+        LabProcess { pid: self.pid, outer_pid: self.outer_pid }
     }
 
     /// Takes the program's standard input; dropping it closes the pipe.
@@ -66,41 +66,43 @@ impl Running {
     /// Waits until the program has a child that runs `program`, and returns that child.
     ///
     /// # Errors
-    /// Returns [`LabError::Late`] if no such child appears in time.
-    pub fn child(&self, program: &str, patience: Duration) -> Result<Part, LabError> {
-        self.whole().child(program, patience).ok_or_else(|| self.late("started the expected child", patience))
+    /// Returns [`LabError::Timeout`] if no such child appears in time.
+    pub fn child(&self, program: &str, timeout: Duration) -> Result<LabProcess, LabError> {
+        self.main_process()
+            .child(program, timeout)
+            .ok_or_else(|| self.timeout_error("started the expected child", timeout))
     }
 
     /// Returns the program's standard output so far.
     #[must_use]
     pub fn output_so_far(&self) -> Vec<u8> {
-        self.output.so_far()
+        self.output.contents()
     }
 
     /// Waits until the program's output so far satisfies `condition`.
     ///
     /// # Errors
-    /// Returns [`LabError::Late`] on timeout.
+    /// Returns [`LabError::Timeout`] on timeout.
     pub fn wait_for_output(
         &self,
-        patience: Duration,
+        timeout: Duration,
         condition: impl Fn(&[u8]) -> bool,
     ) -> Result<(), LabError> {
-        let satisfied = self.output.wait(patience, condition);
-        satisfied.then_some(()).ok_or_else(|| self.late("written the expected output", patience))
+        let satisfied = self.output.wait(timeout, condition);
+        satisfied.then_some(()).ok_or_else(|| self.timeout_error("written the expected output", timeout))
     }
 
     /// Returns the program's standard output so far.
     #[must_use]
     pub fn output(&self) -> Vec<u8> {
-        self.output.so_far()
+        self.output.contents()
     }
 
     /// Returns whether the program has exited.
     ///
     /// # Errors
     /// Returns [`LabError::Run`] if the program's status cannot be queried.
-    pub fn has_ended(&mut self) -> Result<bool, LabError> {
+    pub fn has_exited(&mut self) -> Result<bool, LabError> {
         let status = self.child.try_wait();
         status.map(|status| status.is_some()).map_err(|source| run_error(&self.program, source))
     }
@@ -108,31 +110,35 @@ impl Running {
     /// Closes the program's standard input and waits for it to exit.
     ///
     /// # Errors
-    /// Returns [`LabError::Late`] after `timeout`, and kills the program.
-    pub fn finish(mut self, patience: Duration) -> Result<Finished, LabError> {
+    /// Returns [`LabError::Timeout`] after `timeout`, and kills the program.
+    pub fn finish(mut self, timeout: Duration) -> Result<ProgramOutput, LabError> {
         drop(self.stdin.take());
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         // The pipes close when the program exits, unless it left children behind that hold them open.
-        let closed = self.output.wait_end(deadline) && self.errors.wait_end(deadline);
+        let closed = self.output.wait_for_eof(deadline) && self.stderr.wait_for_eof(deadline);
         let status = loop {
             match self.child.try_wait().map_err(|source| run_error(&self.program, source))? {
                 Some(status) => break status,
-                None if Instant::now() >= deadline => return Err(self.late("exited", patience)),
+                None if Instant::now() >= deadline => return Err(self.timeout_error("exited", timeout)),
                 None => thread::sleep(POLL_INTERVAL),
             }
         };
         if !closed {
-            return Err(self.late("closed its output", patience));
+            return Err(self.timeout_error("closed its output", timeout));
         }
-        Ok(Finished { code: shell_code(status), output: self.output.take(), errors: self.errors.take() })
+        Ok(ProgramOutput {
+            code: shell_exit_code(status),
+            output: self.output.take(),
+            stderr: self.stderr.take(),
+        })
     }
 
-    pub(super) fn late(&self, what: &'static str, patience: Duration) -> LabError {
-        LabError::Late { program: self.program.clone(), what, patience }
+    pub(super) fn timeout_error(&self, expected_event: &'static str, timeout: Duration) -> LabError {
+        LabError::Timeout { program: self.program.clone(), expected_event, timeout }
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningProgram {
     fn drop(&mut self) {
         if matches!(self.child.try_wait(), Ok(None)) {
             process::kill(self.outer_pid);
@@ -144,14 +150,14 @@ impl Drop for Running {
 
 /// One process of a program that was started on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Part {
+pub struct LabProcess {
     /// PID on the node.
     pub pid: u32,
     /// PID on the host, in this process's PID namespace.
     pub outer_pid: u32,
 }
 
-impl Part {
+impl LabProcess {
     /// Returns the CPU time of this process and its descendants; zero once it has exited.
     #[must_use]
     pub fn ticks(&self) -> Ticks {
@@ -160,14 +166,14 @@ impl Part {
 
     /// Waits until this process has a child that runs `program`; returns `None` on timeout.
     #[must_use]
-    pub fn child(&self, program: &str, patience: Duration) -> Option<Part> {
-        let deadline = Instant::now() + patience;
+    pub fn child(&self, program: &str, timeout: Duration) -> Option<LabProcess> {
+        let deadline = Instant::now() + timeout;
         loop {
             let outer_pid = process::child(self.outer_pid, program);
-            if let Some(part) =
-                outer_pid.and_then(|outer| Some(Part { pid: process::inner_pid(outer)?, outer_pid: outer }))
+            if let Some(process_ids) = outer_pid
+                .and_then(|outer| Some(LabProcess { pid: process::inner_pid(outer)?, outer_pid: outer }))
             {
-                return Some(part);
+                return Some(process_ids);
             }
             if Instant::now() > deadline {
                 return None;
@@ -178,23 +184,23 @@ impl Part {
 
     /// Returns whether the process has exited, even if it has not been reaped yet.
     #[must_use]
-    pub fn has_ended(&self) -> bool {
-        process::has_ended(self.outer_pid)
+    pub fn has_exited(&self) -> bool {
+        process::has_exited(self.outer_pid)
     }
 }
 
 /// The exit code and output of a finished program.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finished {
+pub struct ProgramOutput {
     /// The exit code, or 128 plus the signal number if a signal killed the program.
     pub code: i32,
     /// Complete standard output.
     pub output: Vec<u8>,
     /// Complete standard error.
-    pub errors: Vec<u8>,
+    pub stderr: Vec<u8>,
 }
 
-impl Finished {
+impl ProgramOutput {
     /// Returns the standard output as text, with surrounding whitespace trimmed.
     #[must_use]
     pub fn text(&self) -> String {

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::lab::exec::shell_code;
+use crate::lab::exec::shell_exit_code;
 
 /// A request to run a program in an emulated machine.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Order {
+pub struct ExecRequest {
     /// UID and GID to run as.
     pub id: u32,
     /// The program and its arguments.
@@ -31,7 +31,7 @@ pub struct Order {
 pub fn serve(port: u16) -> io::Result<()> {
     for caller in TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?.incoming() {
         // Errors are ignored, since a caller that has disconnected needs no reply.
-        thread::spawn(|| caller.and_then(carry_out));
+        thread::spawn(|| caller.and_then(execute));
     }
     Ok(())
 }
@@ -40,29 +40,29 @@ pub fn serve(port: u16) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the machine is unreachable or the connection breaks.
-pub fn call(address: SocketAddr, order: &Order) -> io::Result<i32> {
+pub fn call(address: SocketAddr, request: &ExecRequest) -> io::Result<i32> {
     let mut machine = TcpStream::connect(address)?;
     machine.set_nodelay(true)?;
-    let mut line = serde_json::to_vec(order)?;
+    let mut line = serde_json::to_vec(request)?;
     line.push(b'\n');
     machine.write_all(&line)?;
-    let mut answers = BufReader::new(machine.try_clone()?);
-    thread::spawn(move || pass_on(io::stdin(), INPUT, &Mutex::new(machine)));
+    let mut replies = BufReader::new(machine.try_clone()?);
+    thread::spawn(move || forward(io::stdin(), STDIN_FRAME, &Mutex::new(machine)));
     loop {
-        match receive(&mut answers)? {
-            (OUTPUT, bytes) => io::stdout().write_all(&bytes).and_then(|()| io::stdout().flush())?,
-            (ERRORS, bytes) => io::stderr().write_all(&bytes)?,
+        match receive(&mut replies)? {
+            (STDOUT_FRAME, bytes) => io::stdout().write_all(&bytes).and_then(|()| io::stdout().flush())?,
+            (STDERR_FRAME, bytes) => io::stderr().write_all(&bytes)?,
             (_, code) => return Ok(code.first_chunk().map_or(-1, |code| i32::from_le_bytes(*code))),
         }
     }
 }
 
-fn carry_out(caller: TcpStream) -> io::Result<()> {
+fn execute(caller: TcpStream) -> io::Result<()> {
     caller.set_nodelay(true)?;
     let mut reader = BufReader::new(caller.try_clone()?);
     let mut line = String::new();
     reader.read_line(&mut line)?;
-    let Order { id, args } = serde_json::from_str(&line)?;
+    let ExecRequest { id, args } = serde_json::from_str(&line)?;
     let (program, args) = args.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let mut command = Command::new(program);
     command.args(args).uid(id).gid(id).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -70,32 +70,32 @@ fn carry_out(caller: TcpStream) -> io::Result<()> {
     let mut child = match command.spawn() {
         Ok(child) => child,
         Err(error) => {
-            send(&caller, ERRORS, format!("{program}: {error}\n").as_bytes())?;
-            return send(&caller, ENDED, &NOT_STARTED.to_le_bytes());
+            send(&caller, STDERR_FRAME, format!("{program}: {error}\n").as_bytes())?;
+            return send(&caller, EXIT_FRAME, &NOT_STARTED.to_le_bytes());
         }
     };
-    let (input, output, errors) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let (input, output, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let child = Arc::new(Mutex::new(child));
-    let fed = Arc::clone(&child);
+    let child_handle = Arc::clone(&child);
     thread::spawn(move || {
         feed(reader, input);
         // If the child has exited already, this cannot kill another process by mistake.
-        let _ = fed.lock().expect("the mutex is not poisoned").kill();
+        let _ = child_handle.lock().expect("the mutex is not poisoned").kill();
     });
     thread::scope(|scope| {
-        scope.spawn(|| errors.map(|errors| pass_on(errors, ERRORS, &caller)));
-        output.map(|output| pass_on(output, OUTPUT, &caller))
+        scope.spawn(|| stderr.map(|stderr| forward(stderr, STDERR_FRAME, &caller)));
+        output.map(|output| forward(output, STDOUT_FRAME, &caller))
     });
-    send(&caller, ENDED, &wait(&child)?.to_le_bytes())
+    send(&caller, EXIT_FRAME, &wait(&child)?.to_le_bytes())
 }
 
 /// Forwards the caller's input frames to the program; returns when the caller disconnects.
 fn feed(mut caller: impl Read, mut input: Option<impl Write>) {
     while let Ok((_, bytes)) = receive(&mut caller) {
         // The program may have closed its input or exited.
-        let is_over =
+        let is_closed =
             bytes.is_empty() || input.as_mut().is_some_and(|input| input.write_all(&bytes).is_err());
-        if is_over {
+        if is_closed {
             input = None;
         }
     }
@@ -107,14 +107,14 @@ fn wait(child: &Mutex<Child>) -> io::Result<i32> {
         // Poll instead of blocking, because the thread that kills the child needs the lock too.
         let status = child.lock().expect("the mutex is not poisoned").try_wait()?;
         match status {
-            Some(status) => return Ok(shell_code(status)),
+            Some(status) => return Ok(shell_exit_code(status)),
             None => thread::sleep(POLL_INTERVAL),
         }
     }
 }
 
 /// Sends everything read from `from` as frames, followed by an empty frame at end of file.
-fn pass_on(mut from: impl Read, kind: u8, to: &Mutex<TcpStream>) -> io::Result<()> {
+fn forward(mut from: impl Read, kind: u8, to: &Mutex<TcpStream>) -> io::Result<()> {
     let mut buffer = vec![0; FRAME_BYTES];
     loop {
         let count = from.read(&mut buffer)?;
@@ -140,10 +140,10 @@ fn receive(from: &mut impl Read) -> io::Result<(u8, Vec<u8>)> {
     Ok((kind[0], bytes))
 }
 
-const INPUT: u8 = 0;
-const OUTPUT: u8 = 1;
-const ERRORS: u8 = 2;
-const ENDED: u8 = 3;
+const STDIN_FRAME: u8 = 0;
+const STDOUT_FRAME: u8 = 1;
+const STDERR_FRAME: u8 = 2;
+const EXIT_FRAME: u8 = 3;
 
 /// Exit code for a program that cannot be started, the same as a shell's "command not found".
 const NOT_STARTED: i32 = 127;

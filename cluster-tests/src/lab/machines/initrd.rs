@@ -21,7 +21,7 @@ pub(super) fn pack(kernel: &Path, spec: &NodeSpec, directory: &Path) -> Result<P
         fs::remove_dir_all(&files).map_err(LabError::Directory)?;
     }
     fs::create_dir_all(&boot).map_err(LabError::Directory)?;
-    root::lay_out(&files)?;
+    root::populate(&files)?;
     let write = || -> io::Result<()> {
         fs::write(files.join("init"), include_str!("start.sh"))?;
         fs::set_permissions(files.join("init"), Permissions::from_mode(0o755))?;
@@ -39,11 +39,11 @@ pub(super) fn pack(kernel: &Path, spec: &NodeSpec, directory: &Path) -> Result<P
     write().map_err(LabError::Directory)?;
     let mut archive = Command::new("sh");
     archive.args(["-c", "find . | cpio --quiet --create --format=newc >../initrd"]).current_dir(&files);
-    let archived = archive.status().map_err(|source| LabError::Run { program: "cpio".into(), source })?;
-    let packed = directory.join("initrd");
-    match archived.success() {
-        true => fs::remove_dir_all(&files).map(|()| packed).map_err(LabError::Directory),
-        false => Err(LabError::Machine { node: spec.name.clone(), reason: format!("cpio: {archived}") }),
+    let status = archive.status().map_err(|source| LabError::Run { program: "cpio".into(), source })?;
+    let initrd = directory.join("initrd");
+    match status.success() {
+        true => fs::remove_dir_all(&files).map(|()| initrd).map_err(LabError::Directory),
+        false => Err(LabError::Machine { node: spec.name.clone(), reason: format!("cpio: {status}") }),
     }
 }
 

@@ -44,14 +44,15 @@ impl Kernel {
     /// # Errors
     /// Returns [`LabError::Kernel`] with the package manager's error output.
     pub(super) fn fetch(self) -> Result<PathBuf, LabError> {
-        let kept = Path::new(CACHE).join(self.package());
-        let is_whole = || fs::read_to_string(kept.join(LIST)).is_ok_and(|list| list == modules_list());
-        if is_whole() {
-            return Ok(kept);
+        let cached = Path::new(CACHE).join(self.package());
+        let is_complete =
+            || fs::read_to_string(cached.join(MODULE_LIST_FILE)).is_ok_and(|list| list == modules_list());
+        if is_complete() {
+            return Ok(cached);
         }
         let failed = |reason| LabError::Kernel { package: self.package(), reason };
         // Remove any cache entry from an older version of these tests that needed fewer modules.
-        let _ = fs::remove_dir_all(&kept);
+        let _ = fs::remove_dir_all(&cached);
         fs::create_dir_all(CACHE).map_err(|error| failed(format!("{CACHE}: {error}")))?;
         let unpacked = TempDir::new_in(CACHE).map_err(|error| failed(error.to_string()))?;
         // The package lists may be missing or out of date.
@@ -59,52 +60,53 @@ impl Kernel {
             run(Command::new("apt-get").args(["update", "-q"]))?;
             download(self.package(), unpacked.path())
         });
-        downloaded.and_then(|()| keep(unpacked.path())).map_err(failed)?;
-        match fs::rename(unpacked.path().join(KEPT), &kept) {
+        downloaded.and_then(|()| extract_boot_files(unpacked.path())).map_err(failed)?;
+        match fs::rename(unpacked.path().join(EXTRACTED_DIR), &cached) {
             // Another test has filled the cache first.
-            Err(_) if is_whole() => Ok(kept),
-            renamed => renamed.map(|()| kept).map_err(|error| failed(error.to_string())),
+            Err(_) if is_complete() => Ok(cached),
+            renamed => renamed.map(|()| cached).map_err(|error| failed(error.to_string())),
         }
     }
 }
 
 /// Downloads the kernel package that `package` depends on and unpacks it into `directory`.
 fn download(package: &str, directory: &Path) -> Result<(), String> {
-    let needed = run(Command::new("apt-cache").args(["depends", package]))?;
-    let needed = needed.lines().find_map(|line| line.trim().strip_prefix("Depends: ")).map(str::to_owned);
-    let needed = needed.ok_or_else(|| format!("unknown package {package}"))?;
-    run(Command::new("apt-get").args(["download", "-q", &needed]).current_dir(directory))?;
+    let dependency = run(Command::new("apt-cache").args(["depends", package]))?;
+    let dependency =
+        dependency.lines().find_map(|line| line.trim().strip_prefix("Depends: ")).map(str::to_owned);
+    let dependency = dependency.ok_or_else(|| format!("unknown package {package}"))?;
+    run(Command::new("apt-get").args(["download", "-q", &dependency]).current_dir(directory))?;
     let archive = files(directory)?.into_iter().find(|path| path.extension().is_some_and(|end| end == "deb"));
-    let archive = archive.ok_or_else(|| format!("{needed} was not downloaded"))?;
+    let archive = archive.ok_or_else(|| format!("{dependency} was not downloaded"))?;
     run(Command::new("dpkg").arg("-x").arg(archive).arg(directory)).map(drop)
 }
 
 /// Copies the kernel and the required modules from an unpacked package into its subdirectory [`EXTRACTED_DIR`].
-fn keep(package: &Path) -> Result<(), String> {
-    let kept = package.join(KEPT);
+fn extract_boot_files(package: &Path) -> Result<(), String> {
+    let extracted = package.join(EXTRACTED_DIR);
     let failed = |error: io::Error| error.to_string();
-    fs::create_dir(&kept).map_err(failed)?;
+    fs::create_dir(&extracted).map_err(failed)?;
     let is_kernel = |path: &PathBuf| {
         path.file_name().is_some_and(|name| name.display().to_string().starts_with("vmlinuz"))
     };
     let kernel = files(&package.join("boot"))?.into_iter().rfind(is_kernel);
     let kernel = kernel.ok_or("the package has no kernel")?;
-    fs::copy(kernel, kept.join("vmlinuz")).map_err(failed)?;
+    fs::copy(kernel, extracted.join("vmlinuz")).map_err(failed)?;
     let modules = run(Command::new("find").arg(package.join("lib/modules")).args(["-name", "*.ko*"]))?;
     for module in MODULES {
         let file = modules.lines().find(|path| path.contains(&format!("/{module}.ko")));
-        let at = kept.join(module).with_extension("ko");
+        let destination = extracted.join(module).with_extension("ko");
         match file {
             Some(file) if file.ends_with(".xz") => {
                 let unpacked = Command::new("xz").args(["-dc", file]).output().map_err(failed)?;
-                fs::write(at, unpacked.stdout).map_err(failed)?;
+                fs::write(destination, unpacked.stdout).map_err(failed)?;
             }
-            Some(file) => drop(fs::copy(file, at).map_err(failed)?),
+            Some(file) => drop(fs::copy(file, destination).map_err(failed)?),
             // Built into this kernel.
             None => {}
         }
     }
-    fs::write(kept.join(LIST), modules_list()).map_err(failed)
+    fs::write(extracted.join(MODULE_LIST_FILE), modules_list()).map_err(failed)
 }
 
 fn files(directory: &Path) -> Result<Vec<PathBuf>, String> {
@@ -146,9 +148,9 @@ pub(super) const MODULES: [&str; 14] = [
 ];
 
 /// File in a cached kernel's directory that lists the modules it was prepared with.
-const LIST: &str = "modules";
+const MODULE_LIST_FILE: &str = "modules";
 
 /// Directory in which kernels are cached between test runs.
 const CACHE: &str = "/var/cache/homing-lab";
 
-const KEPT: &str = "kept";
+const EXTRACTED_DIR: &str = "kept";

@@ -16,11 +16,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use node_agent::dev::node::Node;
-use node_agent::dev::spec::{CommandSpec, NodeSpec, Walls};
+use node_agent::dev::spec::{CommandSpec, Isolation, NodeSpec};
 use node_agent::dev::switch::Switch;
 
-use super::{LabError, homing, programs};
-pub use channel::{Order, call, serve};
+use super::{LabError, homing, programs_dir};
+pub use channel::{ExecRequest, call, serve};
 pub use kernel::Kernel;
 
 /// Configuration of an emulated machine.
@@ -29,7 +29,7 @@ pub struct Machine {
     /// The kernel to boot.
     pub kernel: Kernel,
     /// The CPU model, which determines the instructions that programs can use.
-    pub processor: Processor,
+    pub cpu: CpuModel,
     /// Whether the vDSO is enabled, which lets programs read clocks without a system call.
     pub has_vdso: bool,
     /// Whether systemd is its first process. It loads units from [`UNITS`] only.
@@ -39,14 +39,14 @@ pub struct Machine {
 impl Machine {
     /// Returns a machine with this kernel, a Haswell CPU and a vDSO.
     #[must_use]
-    pub fn with(kernel: Kernel) -> Machine {
-        Machine { kernel, processor: Processor::Haswell, has_vdso: true, has_systemd: false }
+    pub fn with_kernel(kernel: Kernel) -> Machine {
+        Machine { kernel, cpu: CpuModel::Haswell, has_vdso: true, has_systemd: false }
     }
 }
 
 /// An emulated CPU model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Processor {
+pub enum CpuModel {
     /// Intel, 2013, with AVX2.
     Haswell,
     /// AMD, 2017, with AVX2.
@@ -55,31 +55,31 @@ pub enum Processor {
     Plain,
 }
 
-impl Processor {
+impl CpuModel {
     /// All CPU models.
-    pub const ALL: [Processor; 3] = [Processor::Haswell, Processor::Epyc, Processor::Plain];
+    pub const ALL: [CpuModel; 3] = [CpuModel::Haswell, CpuModel::Epyc, CpuModel::Plain];
 
     /// Returns QEMU's name for the model.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Processor::Haswell => "Haswell-noTSX",
-            Processor::Epyc => "EPYC",
-            Processor::Plain => "qemu64",
+            CpuModel::Haswell => "Haswell-noTSX",
+            CpuModel::Epyc => "EPYC",
+            CpuModel::Plain => "qemu64",
         }
     }
 }
 
 /// The lab's handle to a running emulated machine.
 #[derive(Debug)]
-pub(super) struct Emulated {
+pub(super) struct EmulatedMachine {
     address: SocketAddr,
     shell: PathBuf,
     /// Directory shared between host and machine, which contains [`super::exec::PID_DIRECTORY`].
     shared: PathBuf,
 }
 
-impl Emulated {
+impl EmulatedMachine {
     /// Boots `machine` as the node described by `spec`, using `directory` for its files on the host.
     ///
     /// The returned [`Node`] owns the emulator process.
@@ -88,26 +88,26 @@ impl Emulated {
         spec: NodeSpec,
         switch: &Switch,
         directory: &Path,
-    ) -> Result<(Node, Emulated), LabError> {
-        let (programs, shared) = (programs()?, directory.join("shared"));
-        let told = shared.join(super::exec::PID_DIRECTORY.trim_start_matches('/'));
-        let for_all = Permissions::from_mode(0o1777);
-        fs::create_dir_all(&told)
-            .and_then(|()| fs::set_permissions(&told, for_all))
+    ) -> Result<(Node, EmulatedMachine), LabError> {
+        let (programs, shared) = (programs_dir()?, directory.join("shared"));
+        let pid_directory = shared.join(super::exec::PID_DIRECTORY.trim_start_matches('/'));
+        let world_writable = Permissions::from_mode(0o1777);
+        fs::create_dir_all(&pid_directory)
+            .and_then(|()| fs::set_permissions(&pid_directory, world_writable))
             .map_err(LabError::Directory)?;
         let kernel = machine.kernel.fetch()?;
         let address = (spec.address.ip, PORT).into();
-        let emulated = Emulated { address, shell: programs.join("lab-shell"), shared };
+        let emulated = EmulatedMachine { address, shell: programs.join("lab-shell"), shared };
         let serve = [emulated.shell.display().to_string(), "serve".to_owned(), PORT.to_string()];
         let log = "/var/log/lab-shell.log".into();
         let command = Some(CommandSpec { args: serve.into(), env: Vec::new(), log });
-        let inner = NodeSpec { walls: Walls::Container, root: None, command, ..spec.clone() };
+        let inner = NodeSpec { walls: Isolation::Container, root: None, command, ..spec.clone() };
         initrd::pack(&kernel, &inner, directory)?;
 
         // The newer kernel restricts `/proc/PID/mem` as Linux 7.1 does by default.
-        let forcing = if machine.kernel == Kernel::Linux61 { "always" } else { "ptrace" };
+        let force_override = if machine.kernel == Kernel::Linux61 { "always" } else { "ptrace" };
         let kernel_line = format!(
-            "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable proc_mem.force_override={forcing} vdso={} UNITS={} NAME={} HOMING={} PROGRAMS={} SHARED={}",
+            "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable proc_mem.force_override={force_override} vdso={} UNITS={} NAME={} HOMING={} PROGRAMS={} SHARED={}",
             u8::from(machine.has_vdso),
             if machine.has_systemd { UNITS } else { "" },
             spec.name,
@@ -119,31 +119,32 @@ impl Emulated {
             ("DIRECTORY", directory.display().to_string()),
             ("KERNEL", kernel.join("vmlinuz").display().to_string()),
             ("KERNEL_LINE", kernel_line),
-            ("PROCESSOR", machine.processor.name().to_owned()),
+            ("PROCESSOR", machine.cpu.name().to_owned()),
             ("MEMORY", MEMORY.to_owned()),
             ("HARDWARE_ADDRESS", format!("52:54:00:00:00:{:02x}", spec.address.ip.octets()[3])),
         ];
         let console = directory.join("console");
-        let around = CommandSpec {
+        let outer = CommandSpec {
             args: ["sh", "-c", include_str!("emulate.sh")].map(str::to_owned).into(),
             env: env.map(|(name, value)| (name.to_owned(), value)).into(),
             log: console.clone(),
         };
-        let around = NodeSpec {
-            walls: Walls::Namespaces { clock_ahead_s: 0 },
+        let outer = NodeSpec {
+            walls: Isolation::Namespaces { clock_ahead_s: 0 },
             root: None,
             binds: Vec::new(),
             files: Vec::new(),
             name_port: None,
-            command: Some(around),
+            command: Some(outer),
             ..spec
         };
-        let failed = |source| LabError::Node { name: around.name.clone(), source: Box::new(source) };
-        let node = Node::start(&homing()?, &around, switch).map_err(failed)?;
-        emulated.wait(&node).map_err(|why| {
-            let said = fs::read(&console).unwrap_or_default();
-            let reason = format!("{why}; console output: {}", String::from_utf8_lossy(&said).trim());
-            LabError::Machine { node: around.name.clone(), reason }
+        let failed = |source| LabError::Node { name: outer.name.clone(), source: Box::new(source) };
+        let node = Node::start(&homing()?, &outer, switch).map_err(failed)?;
+        emulated.wait_until_booted(&node).map_err(|why| {
+            let console_output = fs::read(&console).unwrap_or_default();
+            let reason =
+                format!("{why}; console output: {}", String::from_utf8_lossy(&console_output).trim());
+            LabError::Machine { node: outer.name.clone(), reason }
         })?;
         Ok((node, emulated))
     }
@@ -156,19 +157,19 @@ impl Emulated {
     }
 
     /// Maps a path in the machine to a host path; only files in the shared directory exist there.
-    pub(super) fn outside(&self, path: &str) -> PathBuf {
+    pub(super) fn host_path(&self, path: &str) -> PathBuf {
         self.shared.join(path.trim_start_matches('/'))
     }
 
     /// Waits until the machine accepts connections.
-    fn wait(&self, node: &Node) -> Result<(), String> {
-        let deadline = Instant::now() + BOOT_PATIENCE;
-        while TcpStream::connect_timeout(&self.address, ANSWER_PATIENCE).is_err() {
-            if let Some(code) = node.command_ended(POLL_INTERVAL) {
+    fn wait_until_booted(&self, node: &Node) -> Result<(), String> {
+        let deadline = Instant::now() + BOOT_TIMEOUT;
+        while TcpStream::connect_timeout(&self.address, CONNECT_TIMEOUT).is_err() {
+            if let Some(code) = node.wait_for_command(POLL_INTERVAL) {
                 return Err(format!("the emulator exited with {code}"));
             }
             if Instant::now() > deadline {
-                return Err(format!("boot did not finish within {BOOT_PATIENCE:?}"));
+                return Err(format!("boot did not finish within {BOOT_TIMEOUT:?}"));
             }
         }
         Ok(())
@@ -185,6 +186,6 @@ const PORT: u16 = 7000;
 const MEMORY: &str = "1G";
 
 /// Generous, because an emulated CPU has a tenth of the host's speed and may share a core with others.
-const BOOT_PATIENCE: Duration = Duration::from_secs(180);
-const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

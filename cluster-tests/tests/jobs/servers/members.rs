@@ -4,55 +4,55 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::support::Chance;
+use cluster_tests::support::Rng;
 
-use super::stage::{Stage, ask};
+use super::scenario::{FaultScenario, run_homing};
 
 /// Repeatedly replaces a random server, except the first, which is the only one that can admit nodes.
-pub(super) fn replace_servers(stage: &Stage<'_>, mut chance: Chance) {
+pub(super) fn replace_servers(scenario: &FaultScenario<'_>, mut rng: Rng) {
     loop {
-        thread::sleep(REST);
-        if !stage.goes_on() {
+        thread::sleep(REPLACE_INTERVAL);
+        if !scenario.is_running() {
             return;
         }
-        let number = 2 + chance.below(stage.lab.nodes().len() - 1);
+        let number = 2 + rng.below(scenario.lab.nodes().len() - 1);
         // Skip this round if another fault thread has locked the node.
-        if let Some(taken) = stage.take(number) {
-            replace(stage, number);
-            drop(taken);
-            stage.replaced.fetch_add(1, Ordering::Relaxed);
+        if let Some(guard) = scenario.try_lock_node(number) {
+            replace(scenario, number);
+            drop(guard);
+            scenario.replaced.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
 /// Revokes a node and rejoins it. Any reply can be lost, so each retry starts from the first step.
-fn replace(stage: &Stage<'_>, number: usize) {
-    let (first, node) = (stage.lab.node(1), stage.lab.node(number));
+fn replace(scenario: &FaultScenario<'_>, number: usize) {
+    let (first, node) = (scenario.lab.node(1), scenario.lab.node(number));
     let listen = format!("{}:7749", node.address());
-    let deadline = Instant::now() + REPLACED_MAX;
+    let deadline = Instant::now() + REPLACE_TIMEOUT;
     loop {
-        let mut why = String::new();
-        let mut is_done = |on, args: &[&str], fine: &[i32]| {
-            let done = ask(on, args);
-            why = format!("{args:?}: {done:?}");
-            done.filter(|done| fine.contains(&done.code))
+        let mut last_result = String::new();
+        let mut try_command = |target, args: &[&str], accepted_codes: &[i32]| {
+            let finished = run_homing(target, args);
+            last_result = format!("{args:?}: {finished:?}");
+            finished.filter(|finished| accepted_codes.contains(&finished.code))
         };
         // Revoke first: an earlier attempt may have admitted the node without the node learning of it.
-        if is_done(first, &["node", "revoke", "--now", node.name()], &[0, NOT_FOUND]).is_some() {
-            stage.kill_agent(number);
+        if try_command(first, &["node", "revoke", "--now", node.name()], &[0, NOT_FOUND]).is_some() {
+            scenario.kill_agent(number);
             // Retry, because job parent processes may still be writing there.
             node.run(&["sh", "-c", "until rm -rf /var/lib/homing; do :; done"]).unwrap();
-            if let Some(line) = is_done(first, &["token", "create", "--role", "server"], &[0]) {
+            if let Some(line) = try_command(first, &["token", "create", "--role", "server"], &[0]) {
                 let line = line.text();
-                let own = ["--name", node.name(), "--listen", &listen];
-                let join: Vec<&str> = line.split_whitespace().skip(1).chain(own).collect();
-                if is_done(node, &join, &[0]).is_some() {
+                let node_args = ["--name", node.name(), "--listen", &listen];
+                let join: Vec<&str> = line.split_whitespace().skip(1).chain(node_args).collect();
+                if try_command(node, &join, &[0]).is_some() {
                     return node.start_agent().unwrap();
                 }
             }
         }
-        assert!(Instant::now() < deadline, "cannot replace {}: {why}", node.name());
-        thread::sleep(AGAIN_AFTER);
+        assert!(Instant::now() < deadline, "cannot replace {}: {last_result}", node.name());
+        thread::sleep(RETRY_DELAY);
     }
 }
 
@@ -60,9 +60,9 @@ fn replace(stage: &Stage<'_>, number: usize) {
 const NOT_FOUND: i32 = 3;
 
 /// Pause between two replacements.
-const REST: Duration = Duration::from_secs(7);
+const REPLACE_INTERVAL: Duration = Duration::from_secs(7);
 
 /// Timeout for a replacement, including the time until the faults stop.
-const REPLACED_MAX: Duration = Duration::from_secs(150);
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(150);
 
-const AGAIN_AFTER: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use cluster_tests::history::Action;
 use cluster_tests::lab::User;
-use cluster_tests::support::Chance;
+use cluster_tests::support::Rng;
 
-use super::FIRST;
-use super::stage::{Answer, Order, Record, Stage};
+use super::FIRST_JOB;
+use super::scenario::{ClientReply, ClientRequest, FaultScenario, Record};
 
 /// A client's request about a name. Jobs are identified by their IDs.
 #[derive(Clone, Debug)]
-pub(super) enum Wish {
+pub(super) enum NameRequest {
     /// Submits a job with this tag under the name.
     Take { tag: String },
     /// Holds or resumes the job.
@@ -24,94 +24,95 @@ pub(super) enum Wish {
     /// Cancels the job, which frees the name.
     Cancel { job: u64 },
     /// Queries which job has the name.
-    Look,
+    Query,
 }
 
 /// The effect of a request on a name, according to the reply.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Deed {
+pub(super) enum NameEffect {
     /// The name was free and now belongs to this job.
     Took(u64),
     /// A submission was refused because this job had the name.
-    Was(u64),
+    TakenBy(u64),
     /// The job was held (true) or resumed (false).
     Held(u64, bool),
     /// The job was cancelled.
     Cancelled(u64),
     /// The job had already finished.
-    WasOver(u64),
+    AlreadyFinished(u64),
     /// A query returned this owner.
-    Seen(Owner),
+    Observed(Owner),
 }
 
 /// The job that has a name, and whether it is held.
 pub(super) type Owner = Option<(u64, bool)>;
 
-impl Action for Deed {
+impl Action for NameEffect {
     type State = Owner;
 
     fn apply(&self, owner: &Owner) -> Option<Owner> {
         let job = owner.map(|(job, _)| job);
         match *self {
-            Deed::Took(new) => job.is_none().then_some(Some((new, false))),
-            Deed::Was(by) => (job == Some(by)).then_some(*owner),
-            Deed::Held(its, held) => (job == Some(its)).then_some(Some((its, held))),
-            Deed::Cancelled(its) => (job == Some(its)).then_some(None),
-            Deed::WasOver(its) => (job != Some(its)).then_some(*owner),
-            Deed::Seen(seen) => (*owner == seen).then_some(seen),
+            NameEffect::Took(new) => job.is_none().then_some(Some((new, false))),
+            NameEffect::TakenBy(owner_id) => (job == Some(owner_id)).then_some(*owner),
+            NameEffect::Held(id, held) => (job == Some(id)).then_some(Some((id, held))),
+            NameEffect::Cancelled(id) => (job == Some(id)).then_some(None),
+            NameEffect::AlreadyFinished(id) => (job != Some(id)).then_some(*owner),
+            NameEffect::Observed(seen) => (*owner == seen).then_some(seen),
         }
     }
 
-    fn only_reads(&self) -> bool {
-        matches!(self, Deed::Was(_) | Deed::WasOver(_) | Deed::Seen(_))
+    fn is_read_only(&self) -> bool {
+        matches!(self, NameEffect::TakenBy(_) | NameEffect::AlreadyFinished(_) | NameEffect::Observed(_))
     }
 }
 
 /// Runs one client, which sends random requests about random names to random servers, and returns its history.
-pub(super) fn use_them(stage: &Stage<'_>, client: usize, mut chance: Chance) -> Vec<Record> {
+pub(super) fn run_name_client(scenario: &FaultScenario<'_>, client: usize, mut rng: Rng) -> Vec<Record> {
     let mut records = Vec::new();
     // For each name, the job that was last seen to have it.
-    let mut known: BTreeMap<String, u64> = BTreeMap::new();
-    while stage.goes_on() {
+    let mut last_owners: BTreeMap<String, u64> = BTreeMap::new();
+    while scenario.is_running() {
         thread::sleep(PAUSE);
-        let name = format!("name-{}-{}", stage.minute(), chance.below(NAMES));
-        let wish = match (chance.below(8), known.get(&name)) {
-            (0, _) => Wish::Look,
-            (1 | 2, Some(&job)) => Wish::Hold { job, held: chance.below(2) == 0 },
-            (3 | 4, Some(&job)) => Wish::Cancel { job },
-            _ if stage.has_room() => Wish::Take { tag: format!("{client}-{}", records.len()) },
-            _ => Wish::Look,
+        let name = format!("name-{}-{}", scenario.minute(), rng.below(NAMES));
+        let request = match (rng.below(8), last_owners.get(&name)) {
+            (0, _) => NameRequest::Query,
+            (1 | 2, Some(&job)) => NameRequest::Hold { job, held: rng.below(2) == 0 },
+            (3 | 4, Some(&job)) => NameRequest::Cancel { job },
+            _ if scenario.may_submit() => NameRequest::Take { tag: format!("{client}-{}", records.len()) },
+            _ => NameRequest::Query,
         };
-        let record = ask(stage, &name, &wish, &mut chance);
-        if let Some(Deed::Took(job) | Deed::Was(job) | Deed::Seen(Some((job, _)))) =
-            deed(&wish, &record.answer)
+        let record = send_request(scenario, &name, &request, &mut rng);
+        if let Some(NameEffect::Took(job) | NameEffect::TakenBy(job) | NameEffect::Observed(Some((job, _)))) =
+            effect_of(&request, &record.reply)
         {
-            known.insert(name, job);
+            last_owners.insert(name, job);
         }
         records.push(record);
     }
     records
 }
 
-fn ask(stage: &Stage<'_>, name: &str, wish: &Wish, chance: &mut Chance) -> Record {
-    let (order, first) = (Order::Name { name: name.to_owned(), wish: wish.clone() }, FIRST.to_string());
+fn send_request(scenario: &FaultScenario<'_>, name: &str, request: &NameRequest, rng: &mut Rng) -> Record {
+    let (client_request, first) =
+        (ClientRequest::Name { name: name.to_owned(), request: request.clone() }, FIRST_JOB.to_string());
     let number;
-    let args: &[&str] = match wish {
-        Wish::Take { tag } => {
+    let args: &[&str] = match request {
+        NameRequest::Take { tag } => {
             &["submit", "--name", name, "--after", &first, "--cpus", "0", "--", "true", tag]
         }
-        Wish::Hold { job, held } => {
+        NameRequest::Hold { job, held } => {
             number = job.to_string();
             &[if *held { "hold" } else { "resume" }, &number]
         }
-        Wish::Cancel { job } => {
+        NameRequest::Cancel { job } => {
             number = job.to_string();
             &["cancel", &number]
         }
-        Wish::Look => &["jobs", name, "--json"],
+        NameRequest::Query => &["jobs", name, "--json"],
     };
     // Names are per user, so all competing clients run as the same user.
-    stage.ask(User::Worker, order, args, chance)
+    scenario.send_request(User::Worker, client_request, args, rng)
 }
 
 /// Interprets a reply as an effect on the name, if it implies one. The effect of a submission that got no reply is
@@ -119,29 +120,37 @@ fn ask(stage: &Stage<'_>, name: &str, wish: &Wish, chance: &mut Chance) -> Recor
 ///
 /// # Panics
 /// If the reply is unexpected.
-pub(super) fn deed(wish: &Wish, answer: &Answer) -> Option<Deed> {
-    match (wish, answer) {
-        (Wish::Take { .. }, Answer::Done(job)) => Some(Deed::Took(job.parse().unwrap())),
-        (Wish::Hold { job, held }, Answer::Done(_) | Answer::Unknown) => Some(Deed::Held(*job, *held)),
-        (Wish::Cancel { job }, Answer::Done(_) | Answer::Unknown) => Some(Deed::Cancelled(*job)),
-        (Wish::Look, Answer::Done(listed)) => {
+pub(super) fn effect_of(request: &NameRequest, reply: &ClientReply) -> Option<NameEffect> {
+    match (request, reply) {
+        (NameRequest::Take { .. }, ClientReply::Done(job)) => Some(NameEffect::Took(job.parse().unwrap())),
+        (NameRequest::Hold { job, held }, ClientReply::Done(_) | ClientReply::Unknown) => {
+            Some(NameEffect::Held(*job, *held))
+        }
+        (NameRequest::Cancel { job }, ClientReply::Done(_) | ClientReply::Unknown) => {
+            Some(NameEffect::Cancelled(*job))
+        }
+        (NameRequest::Query, ClientReply::Done(listed)) => {
             let listed: serde_json::Value = serde_json::from_str(listed).unwrap();
-            Some(Deed::Seen(owner(&listed["jobs"][0])))
+            Some(NameEffect::Observed(owner(&listed["jobs"][0])))
         }
-        (Wish::Take { .. } | Wish::Look, Answer::Unknown) => None,
-        (Wish::Take { .. }, Answer::Refused(why)) if why.contains(" is named ") => {
-            let by = why.split("your job ").nth(1).and_then(|rest| rest.split(' ').next());
-            Some(Deed::Was(by.unwrap().parse().unwrap()))
+        (NameRequest::Take { .. } | NameRequest::Query, ClientReply::Unknown) => None,
+        (NameRequest::Take { .. }, ClientReply::Refused(reason)) if reason.contains(" is named ") => {
+            let owner_id = reason.split("your job ").nth(1).and_then(|rest| rest.split(' ').next());
+            Some(NameEffect::TakenBy(owner_id.unwrap().parse().unwrap()))
         }
-        (Wish::Hold { job, .. } | Wish::Cancel { job }, Answer::Refused(why)) if why.contains(" has already finished") => {
-            Some(Deed::WasOver(*job))
+        (NameRequest::Hold { job, .. } | NameRequest::Cancel { job }, ClientReply::Refused(reason))
+            if reason.contains(" has already finished") =>
+        {
+            Some(NameEffect::AlreadyFinished(*job))
         }
-        (Wish::Look, Answer::Refused(why)) if why.contains("none of your jobs has this name") => {
-            Some(Deed::Seen(None))
+        (NameRequest::Query, ClientReply::Refused(reason))
+            if reason.contains("none of your jobs has this name") =>
+        {
+            Some(NameEffect::Observed(None))
         }
         // This server has not learned of the job yet.
-        (_, Answer::Refused(why)) if why.contains("no job has this number") => None,
-        (wish, Answer::Refused(why)) => panic!("{wish:?}: {why}"),
+        (_, ClientReply::Refused(reason)) if reason.contains("no job has this number") => None,
+        (request, ClientReply::Refused(reason)) => panic!("{request:?}: {reason}"),
     }
 }
 

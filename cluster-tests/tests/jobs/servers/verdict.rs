@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use cluster_tests::history::{Action, End, Operation, explain};
+use cluster_tests::history::{Action, Completion, Operation, check_linearizable};
 use cluster_tests::lab::{Lab, LabNode};
 use cluster_tests::support::wait_for;
 
-use super::names::{Deed, Wish, deed, owner};
-use super::stage::{Answer, Order, Record, ask};
-use super::work::RUNS;
+use super::names::{NameEffect, NameRequest, effect_of, owner};
+use super::scenario::{ClientReply, ClientRequest, Record, run_homing};
+use super::work::RUN_LOG;
 
 /// A job's JSON row, as listed by a server.
 type Row = serde_json::Value;
@@ -17,29 +17,31 @@ type Row = serde_json::Value;
 ///
 /// # Errors
 /// Returns a description of the first inconsistency.
-pub(super) fn judge(lab: &Lab, records: &[Record], now: u64) -> Result<(), String> {
+pub(super) fn check_consistency(lab: &Lab, records: &[Record], now: u64) -> Result<(), String> {
     let mut rows = Vec::new();
     wait_for("all jobs to finish", || {
-        rows = listed(lab.node(1));
+        rows = list_jobs(lab.node(1));
         !rows.is_empty() && rows.iter().all(|row| !is_work(row) || !row["code"].is_null())
     });
-    let story = |rows: &[Row]| -> Vec<_> {
+    let summarize = |rows: &[Row]| -> Vec<_> {
         rows.iter().map(|row| ["id", "command", "state"].map(|key| row[key].clone())).collect()
     };
     for node in lab.nodes() {
-        wait_for("all servers to list the same queue", || story(&listed(node)) == story(&rows));
+        wait_for("all servers to list the same queue", || summarize(&list_jobs(node)) == summarize(&rows));
     }
-    let tags = submitted_once(records, &rows)?;
-    let lost = ran_once(lab, records, &rows, &tags)?;
-    numbers_go_up(records, &tags)?;
-    let names = names_have_one_owner(records, &rows, &tags, now)?;
-    let count = |is_it: fn(&Answer) -> bool| records.iter().filter(|record| is_it(&record.answer)).count();
+    let tags = check_submitted_once(records, &rows)?;
+    let lost = check_ran_once(lab, records, &rows, &tags)?;
+    check_ids_are_sequential(records, &tags)?;
+    let names = check_names_are_linearizable(records, &rows, &tags, now)?;
+    let count = |predicate: fn(&ClientReply) -> bool| {
+        records.iter().filter(|record| predicate(&record.reply)).count()
+    };
     println!(
         "{} operations: {} acknowledged, {} refused, {} unknown; {} jobs, {lost} lost with their homes; {names} names",
         records.len(),
-        count(|answer| matches!(answer, Answer::Done(_))),
-        count(|answer| matches!(answer, Answer::Refused(_))),
-        count(|answer| *answer == Answer::Unknown),
+        count(|reply| matches!(reply, ClientReply::Done(_))),
+        count(|reply| matches!(reply, ClientReply::Refused(_))),
+        count(|reply| *reply == ClientReply::Unknown),
         rows.len(),
     );
     Ok(())
@@ -47,13 +49,13 @@ pub(super) fn judge(lab: &Lab, records: &[Record], now: u64) -> Result<(), Strin
 
 /// Checks that each acknowledged submission created exactly one job with the reported ID, and each with an unknown
 /// outcome at most one. Returns the job IDs by tag.
-fn submitted_once(records: &[Record], rows: &[Row]) -> Result<BTreeMap<String, u64>, String> {
+fn check_submitted_once(records: &[Record], rows: &[Row]) -> Result<BTreeMap<String, u64>, String> {
     let mut tags = BTreeMap::new();
     // Skip the first job, which was submitted before the clients started.
     for row in &rows[1..] {
         let tag =
             row["command"].as_str().and_then(|command| command.split(' ').next_back()).unwrap_or_default();
-        if let Some(other) = tags.insert(tag.to_owned(), number(row)) {
+        if let Some(other) = tags.insert(tag.to_owned(), job_id(row)) {
             return Err(format!("submission {tag} created two jobs: {other} and {row}"));
         }
     }
@@ -61,21 +63,25 @@ fn submitted_once(records: &[Record], rows: &[Row]) -> Result<BTreeMap<String, u
     for record in records {
         let Some(tag) = tag(record) else { continue };
         let job = unclaimed.remove(tag);
-        let is_right = match &record.answer {
-            Answer::Done(told) => job.is_some_and(|job| job.to_string() == *told),
-            Answer::Refused(_) => job.is_none(),
-            Answer::Unknown => true,
+        let is_consistent = match &record.reply {
+            ClientReply::Done(reported_id) => job.is_some_and(|job| job.to_string() == *reported_id),
+            ClientReply::Refused(_) => job.is_none(),
+            ClientReply::Unknown => true,
         };
-        if !is_right {
+        if !is_consistent {
             return Err(format!("the cluster has job {job:?}, which contradicts {record:?}"));
         }
     }
-    if unclaimed.is_empty() { Ok(tags) } else { Err(format!("no client submitted these jobs: {unclaimed:?}")) }
+    if unclaimed.is_empty() {
+        Ok(tags)
+    } else {
+        Err(format!("no client submitted these jobs: {unclaimed:?}"))
+    }
 }
 
 /// Checks that each attempt ran exactly once and that the attempts of a job did not overlap. Returns the number of jobs
 /// lost with their homes.
-fn ran_once(
+fn check_ran_once(
     lab: &Lab,
     records: &[Record],
     rows: &[Row],
@@ -83,28 +89,28 @@ fn ran_once(
 ) -> Result<usize, String> {
     let mut runs: BTreeMap<u64, Vec<(u64, String, String)>> = BTreeMap::new();
     for node in lab.nodes() {
-        let text = String::from_utf8(node.read_file(RUNS).unwrap()).unwrap();
+        let text = String::from_utf8(node.read_file(RUN_LOG).unwrap()).unwrap();
         for line in text.lines() {
-            let [job, attempt, what, time] = line.split(' ').collect::<Vec<_>>()[..] else {
+            let [job, attempt, event, time] = line.split(' ').collect::<Vec<_>>()[..] else {
                 return Err(format!("malformed log line at {}: {line}", node.name()));
             };
-            let run = (time.parse().unwrap(), attempt.to_owned(), what.to_owned());
+            let run = (time.parse().unwrap(), attempt.to_owned(), event.to_owned());
             runs.entry(job.parse().unwrap()).or_default().push(run);
         }
     }
     let mut lost = 0;
     for record in records {
-        let Order::Work { tag, fails } = &record.order else { continue };
+        let ClientRequest::Work { tag, fails } = &record.request else { continue };
         let Some(job) = tags.get(tag) else { continue };
-        let row = rows.iter().find(|row| number(row) == *job).unwrap();
+        let row = rows.iter().find(|row| job_id(row) == *job).unwrap();
         let mut seen = runs.remove(job).unwrap_or_default();
         seen.sort();
         let seen: Vec<String> =
-            seen.into_iter().map(|(_, attempt, what)| format!("{attempt} {what}")).collect();
+            seen.into_iter().map(|(_, attempt, event)| format!("{attempt} {event}")).collect();
         let attempts =
             (0..=*fails).flat_map(|attempt| [format!("{attempt} begun"), format!("{attempt} ended")]);
         let expected: Vec<String> = attempts.collect();
-        let is_right = match row["state"].as_str() {
+        let is_consistent = match row["state"].as_str() {
             Some("done") => seen == expected,
             // The job's home left the cluster. The job is not rerun, and may have stopped at any point.
             Some("lost") => {
@@ -113,7 +119,7 @@ fn ran_once(
             }
             _ => false,
         };
-        if !is_right {
+        if !is_consistent {
             return Err(format!("the logged attempts {seen:?} contradict the job {row}"));
         }
     }
@@ -121,58 +127,61 @@ fn ran_once(
 }
 
 /// Checks that job IDs have no gaps, and that a job submitted after another was acknowledged has a greater ID.
-fn numbers_go_up(records: &[Record], tags: &BTreeMap<String, u64>) -> Result<(), String> {
+fn check_ids_are_sequential(records: &[Record], tags: &BTreeMap<String, u64>) -> Result<(), String> {
     let submissions = records.iter().filter_map(|record| Some((record, *tags.get(tag(record)?)?)));
-    let numbers = submissions.map(|(record, job)| operation(record, Number(job)));
-    explain(&super::FIRST, &numbers.collect::<Vec<_>>()).map_err(|why| format!("job IDs are not linearizable: {why}"))
+    let numbers = submissions.map(|(record, job)| operation(record, AssignId(job)));
+    check_linearizable(&super::FIRST_JOB, &numbers.collect::<Vec<_>>())
+        .map_err(|reason| format!("job IDs are not linearizable: {reason}"))
 }
 
 /// Checks that the history of each name is linearizable and ends in the current state. Returns the number of names.
-fn names_have_one_owner(
+fn check_names_are_linearizable(
     records: &[Record],
     rows: &[Row],
     tags: &BTreeMap<String, u64>,
     now: u64,
 ) -> Result<usize, String> {
-    let mut names: BTreeMap<&str, Vec<Operation<Deed>>> = BTreeMap::new();
+    let mut names: BTreeMap<&str, Vec<Operation<NameEffect>>> = BTreeMap::new();
     for record in records {
-        let Order::Name { name, wish } = &record.order else { continue };
-        let found = match (wish, &record.answer) {
-            (Wish::Take { tag }, Answer::Unknown) => tags.get(tag).map(|job| Deed::Took(*job)),
-            _ => deed(wish, &record.answer),
+        let ClientRequest::Name { name, request } = &record.request else { continue };
+        let found = match (request, &record.reply) {
+            (NameRequest::Take { tag }, ClientReply::Unknown) => {
+                tags.get(tag).map(|job| NameEffect::Took(*job))
+            }
+            _ => effect_of(request, &record.reply),
         };
-        names.entry(name).or_default().extend(found.map(|deed| operation(record, deed)));
+        names.entry(name).or_default().extend(found.map(|effect| operation(record, effect)));
     }
     for (name, operations) in &mut names {
         let last = rows.iter().filter(|row| row["name"] == **name).find_map(owner);
-        let action = Deed::Seen(last);
+        let action = NameEffect::Observed(last);
         operations.push(Operation {
             action,
-            begun: now,
-            end: End::At(now),
+            started: now,
+            end: Completion::At(now),
             server: u64::MAX,
-            is_look: false,
+            is_local_read: false,
         });
-        explain(&None, operations).map_err(|why| format!("{name}: {why}"))?;
+        check_linearizable(&None, operations).map_err(|reason| format!("{name}: {reason}"))?;
     }
     Ok(names.len())
 }
 
 fn operation<A>(record: &Record, action: A) -> Operation<A> {
-    let end = match (&record.answer, tag(record)) {
-        (Answer::Unknown, Some(_)) => End::Sometime,
-        (Answer::Unknown, None) => End::Perhaps,
-        _ => End::At(record.ended),
+    let end = match (&record.reply, tag(record)) {
+        (ClientReply::Unknown, Some(_)) => Completion::UnknownTime,
+        (ClientReply::Unknown, None) => Completion::Indeterminate,
+        _ => Completion::At(record.ended),
     };
-    let is_look = matches!(record.order, Order::Name { wish: Wish::Look, .. });
-    Operation { action, begun: record.begun, end, server: record.server, is_look }
+    let is_local_read = matches!(record.request, ClientRequest::Name { request: NameRequest::Query, .. });
+    Operation { action, started: record.begun, end, server: record.server, is_local_read }
 }
 
 /// The assignment of an ID to a job.
 #[derive(Debug)]
-struct Number(u64);
+struct AssignId(u64);
 
-impl Action for Number {
+impl Action for AssignId {
     /// The last ID that was assigned.
     type State = u64;
 
@@ -180,22 +189,25 @@ impl Action for Number {
         (self.0 == last + 1).then_some(self.0)
     }
 
-    fn only_reads(&self) -> bool {
+    fn is_read_only(&self) -> bool {
         false
     }
 }
 
 /// Returns the tag of a submission, or `None` for other requests.
 fn tag(record: &Record) -> Option<&String> {
-    match &record.order {
-        Order::Work { tag, .. } | Order::Name { wish: Wish::Take { tag }, .. } => Some(tag),
-        Order::Name { .. } => None,
+    match &record.request {
+        ClientRequest::Work { tag, .. } | ClientRequest::Name { request: NameRequest::Take { tag }, .. } => {
+            Some(tag)
+        }
+        ClientRequest::Name { .. } => None,
     }
 }
 
 /// Returns all jobs that a server lists, or none if it cannot reply now.
-fn listed(node: &LabNode) -> Vec<Row> {
-    let listed = ask(node, &["jobs", "--all", "--json"]).map(|listed| listed.output).unwrap_or_default();
+fn list_jobs(node: &LabNode) -> Vec<Row> {
+    let listed =
+        run_homing(node, &["jobs", "--all", "--json"]).map(|listed| listed.output).unwrap_or_default();
     let mut listed: Row = serde_json::from_slice(&listed).unwrap_or_default();
     assert!(listed["more"].as_u64().unwrap_or(0) == 0, "the server's job list is truncated");
     serde_json::from_value(listed["jobs"].take()).unwrap_or_default()
@@ -205,6 +217,6 @@ fn is_work(row: &Row) -> bool {
     row["command"].as_str().is_some_and(|command| command.starts_with("bash"))
 }
 
-fn number(row: &Row) -> u64 {
+fn job_id(row: &Row) -> u64 {
     row["id"].as_str().unwrap().parse().unwrap()
 }

@@ -4,35 +4,35 @@ use std::thread;
 use std::time::Duration;
 
 use cluster_tests::lab::{Lab, User};
-use cluster_tests::support::Chance;
+use cluster_tests::support::Rng;
 
-use super::stage::{Order, Record, Stage};
+use super::scenario::{ClientRequest, FaultScenario, Record};
 
 /// Installs the job script and its empty log file at every node.
 pub(super) fn prepare(lab: &Lab) {
     for node in lab.nodes() {
         node.write_file(TASK, SCRIPT.as_bytes()).unwrap();
-        node.write_file(RUNS, b"").unwrap();
+        node.write_file(RUN_LOG, b"").unwrap();
     }
 }
 
 /// Runs one client, which submits jobs to random servers, and returns its history.
-pub(super) fn submit(stage: &Stage<'_>, client: usize, mut chance: Chance) -> Vec<Record> {
+pub(super) fn submit(scenario: &FaultScenario<'_>, client: usize, mut rng: Rng) -> Vec<Record> {
     let mut records = Vec::new();
-    while stage.goes_on() {
+    while scenario.is_running() {
         thread::sleep(PAUSE);
-        if !stage.has_room() {
+        if !scenario.may_submit() {
             continue;
         }
-        let (tag, fails) = (format!("{client}-{}", records.len()), u32::from(chance.below(6) == 0));
-        let home: &[&str] = if chance.below(4) == 0 { &[] } else { &["--home", "any"] };
-        let (order, fails) = (Order::Work { tag: tag.clone(), fails }, fails.to_string());
+        let (tag, fails) = (format!("{client}-{}", records.len()), u32::from(rng.below(6) == 0));
+        let home: &[&str] = if rng.below(4) == 0 { &[] } else { &["--home", "any"] };
+        let (request, fails) = (ClientRequest::Work { tag: tag.clone(), fails }, fails.to_string());
         let program: &[&str] = &["--retries", "2", "--", "bash", TASK, &fails, &tag];
-        records.push(stage.ask(
-            User::ORDINARY[client % 2],
-            order,
+        records.push(scenario.send_request(
+            User::UNPRIVILEGED[client % 2],
+            request,
             &[&["submit"], home, program].concat(),
-            &mut chance,
+            &mut rng,
         ));
     }
     records
@@ -51,7 +51,7 @@ say ended
 const TASK: &str = "/tmp/task";
 
 /// Log file whose lines hold the job ID, the attempt, `begun` or `ended`, and a timestamp in microseconds.
-pub(super) const RUNS: &str = "/tmp/runs";
+pub(super) const RUN_LOG: &str = "/tmp/runs";
 
 /// Pause between two requests of one client.
 const PAUSE: Duration = Duration::from_millis(200);

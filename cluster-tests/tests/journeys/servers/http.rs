@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::thread;
 use std::time::Duration;
 
-use cluster_tests::check::{Served, Talk};
+use cluster_tests::check::{ClientSession, ClientStats};
 use cluster_tests::lab::LabNode;
 
 use super::inputs;
@@ -19,24 +19,26 @@ pub(crate) fn files() -> Vec<(String, Vec<u8>)> {
 }
 
 /// Sends requests in a loop on one connection, which must stay open.
-pub(crate) fn talk_on_one_connection(talk: &mut Talk) -> Result<(), String> {
-    let mut connection = connect(talk)?;
-    while talk.goes_on() {
-        let (number, client) = (talk.requests(), talk.number);
-        talk.ask(|| ask(&mut connection, client, number, "keep-alive"))?;
+pub(crate) fn run_keep_alive_client(session: &mut ClientSession) -> Result<(), String> {
+    let mut connection = connect(session)?;
+    while session.should_continue() {
+        let (number, client) = (session.requests(), session.number);
+        session.request(|| fetch_and_verify(&mut connection, client, number, "keep-alive"))?;
         thread::sleep(PAUSE);
     }
     Ok(())
 }
 
 /// Sends requests in a loop, each on a new connection.
-pub(crate) fn talk(talk: &mut Talk) -> Result<(), String> {
-    while talk.goes_on() {
-        let (number, client) = (talk.requests(), talk.number);
-        let mut connection = connect(talk)?;
-        talk.ask(|| ask(&mut connection, client, number, "close"))?;
+pub(crate) fn run_reconnecting_client(session: &mut ClientSession) -> Result<(), String> {
+    while session.should_continue() {
+        let (number, client) = (session.requests(), session.number);
+        let mut connection = connect(session)?;
+        session.request(|| fetch_and_verify(&mut connection, client, number, "close"))?;
         let mut rest = Vec::new();
-        connection.read_to_end(&mut rest).map_err(|error| format!("cannot read to the end of the response: {error}"))?;
+        connection
+            .read_to_end(&mut rest)
+            .map_err(|error| format!("cannot read to the end of the response: {error}"))?;
         if !rest.is_empty() {
             return Err(format!("{} extra bytes after the response", rest.len()));
         }
@@ -46,21 +48,21 @@ pub(crate) fn talk(talk: &mut Talk) -> Result<(), String> {
 }
 
 /// Checks that nginx logged each request exactly once.
-pub(crate) fn nginx_was_asked_once(home: &LabNode, served: &[Served]) -> Result<(), String> {
-    was_asked_once(home, NGINX_LOG, served)
+pub(crate) fn check_nginx_log(home: &LabNode, served: &[ClientStats]) -> Result<(), String> {
+    check_logged_once(home, NGINX_LOG, served)
 }
 
 /// Checks that Python's HTTP server logged each request exactly once.
-pub(crate) fn python_was_asked_once(home: &LabNode, served: &[Served]) -> Result<(), String> {
-    was_asked_once(home, PYTHON_LOG, served)
+pub(crate) fn check_python_log(home: &LabNode, served: &[ClientStats]) -> Result<(), String> {
+    check_logged_once(home, PYTHON_LOG, served)
 }
 
-fn was_asked_once(home: &LabNode, log: &str, served: &[Served]) -> Result<(), String> {
+fn check_logged_once(home: &LabNode, log: &str, served: &[ClientStats]) -> Result<(), String> {
     let log = home.read_file(log).map_err(|error| error.to_string())?;
     let log = String::from_utf8_lossy(&log);
     let mut seen = HashMap::new();
-    for asked in log.lines().filter_map(|line| line.split_once('?')?.1.split([' ', '"']).next()) {
-        *seen.entry(asked.to_owned()).or_insert(0) += 1;
+    for logged_query in log.lines().filter_map(|line| line.split_once('?')?.1.split([' ', '"']).next()) {
+        *seen.entry(logged_query.to_owned()).or_insert(0) += 1;
     }
     for (client, served) in served.iter().enumerate() {
         for number in 0..served.requests {
@@ -75,15 +77,15 @@ fn was_asked_once(home: &LabNode, log: &str, served: &[Served]) -> Result<(), St
     if seen.is_empty() { Ok(()) } else { Err(format!("the log has requests that no client sent: {seen:?}")) }
 }
 
-fn connect(talk: &Talk) -> Result<BufReader<TcpStream>, String> {
-    let connection = TcpStream::connect_timeout(&talk.server, PATIENCE).and_then(|connection| {
-        connection.set_read_timeout(Some(PATIENCE))?;
+fn connect(session: &ClientSession) -> Result<BufReader<TcpStream>, String> {
+    let connection = TcpStream::connect_timeout(&session.server, TIMEOUT).and_then(|connection| {
+        connection.set_read_timeout(Some(TIMEOUT))?;
         connection.set_nodelay(true).map(|()| connection)
     });
     connection.map(BufReader::new).map_err(|error| format!("cannot connect: {error}"))
 }
 
-fn ask(
+fn fetch_and_verify(
     server: &mut BufReader<TcpStream>,
     client: usize,
     number: u64,
@@ -95,23 +97,24 @@ fn ask(
     let request = format!(
         "GET /{name}?{query} HTTP/1.1\r\nHost: n1\r\nAccept-Encoding: gzip\r\nConnection: {connection}\r\n\r\n"
     );
-    let answered = |error: io::Error| format!("{name}: {error}");
-    server.get_mut().write_all(request.as_bytes()).map_err(answered)?;
-    let (status, headers) = head(server).map_err(answered)?;
+    let describe_error = |error: io::Error| format!("{name}: {error}");
+    server.get_mut().write_all(request.as_bytes()).map_err(describe_error)?;
+    let (status, headers) = read_head(server).map_err(describe_error)?;
     if status.split(' ').nth(1) != Some("200") {
         return Err(format!("{name}: {status:?}"));
     }
     let header = |name: &str| headers.get(name).map(String::as_str);
     let body = match (header("content-length"), header("transfer-encoding")) {
-        (Some(length), None) => {
-            sized(server, length.parse().map_err(|_| format!("{name}: invalid Content-Length {length:?}"))?)
-        }
-        (None, Some("chunked")) => chunked(server),
+        (Some(length), None) => read_sized_body(
+            server,
+            length.parse().map_err(|_| format!("{name}: invalid Content-Length {length:?}"))?,
+        ),
+        (None, Some("chunked")) => read_chunked_body(server),
         _ => return Err(format!("{name}: the response has no body length: {headers:?}")),
     };
-    let mut body = body.map_err(answered)?;
+    let mut body = body.map_err(describe_error)?;
     if header("content-encoding") == Some("gzip") {
-        body = unzip(&body).map_err(answered)?;
+        body = unzip(&body).map_err(describe_error)?;
     }
     if body == *content {
         return Ok(());
@@ -121,7 +124,7 @@ fn ask(
 }
 
 /// Reads a response's status line and its headers, which are converted to lower case.
-fn head(server: &mut impl BufRead) -> io::Result<(String, HashMap<String, String>)> {
+fn read_head(server: &mut impl BufRead) -> io::Result<(String, HashMap<String, String>)> {
     let (mut status, mut headers) = (String::new(), HashMap::new());
     server.read_line(&mut status)?;
     loop {
@@ -134,19 +137,19 @@ fn head(server: &mut impl BufRead) -> io::Result<(String, HashMap<String, String
     }
 }
 
-fn sized(server: &mut impl BufRead, length: usize) -> io::Result<Vec<u8>> {
+fn read_sized_body(server: &mut impl BufRead, length: usize) -> io::Result<Vec<u8>> {
     let mut body = vec![0; length];
     server.read_exact(&mut body).map(|()| body)
 }
 
-fn chunked(server: &mut impl BufRead) -> io::Result<Vec<u8>> {
+fn read_chunked_body(server: &mut impl BufRead) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
     loop {
         let mut line = String::new();
         server.read_line(&mut line)?;
         let length = usize::from_str_radix(line.trim_end(), 16).map_err(io::Error::other)?;
-        body.extend(sized(server, length)?);
-        if sized(server, 2)? != b"\r\n" {
+        body.extend(read_sized_body(server, length)?);
+        if read_sized_body(server, 2)? != b"\r\n" {
             return Err(io::ErrorKind::InvalidData.into());
         }
         if length == 0 {
@@ -195,4 +198,4 @@ pub(crate) const NGINX_HTTP: &str = "\
 
 /// Pause between two requests, which leaves CPU time for other processes.
 const PAUSE: Duration = Duration::from_millis(2);
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);

@@ -11,18 +11,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use migration::procfs::{self, user_of};
-use migration::sys::openings::Opening;
+use migration::sys::fanotify::OpenRequest;
 use migration::sys::{Errno, lease};
 
-use super::{FileId, identity, notify_warden};
-use crate::deputy::guard::{Guard, Rule};
+use super::{FileId, file_id, notify_warden};
+use crate::deputy::guard::{OpenGuard, OpenRule};
 
 /// The files with a lease. Dropping this releases the leases and then unblocks the waiting processes.
 #[derive(Debug, Default)]
-pub(super) struct Leased {
+pub(super) struct LeasedFiles {
     table: Table,
     /// Missing while the table is empty, and where the kernel grants no fanotify group.
-    guard: Option<Guard>,
+    guard: Option<OpenGuard>,
 }
 
 /// The leases by file. Never hold the lock while opening a file or locking the guard's queue, because the guard's
@@ -34,24 +34,26 @@ struct Table(Arc<Mutex<HashMap<FileId, Lease>>>);
 struct Lease {
     file: Arc<File>,
     /// The lease was released because a writer had waited until its deadline.
-    is_given_up: bool,
+    has_timed_out: bool,
 }
 
-impl Leased {
+impl LeasedFiles {
     /// Leases a file for a family of this user.
     ///
     /// # Errors
     /// Fails in the same cases as [`lease::take`].
     pub(super) fn add(&mut self, user: u32, id: FileId, file: File) -> Result<(), Errno> {
         if self.guard.is_none() {
-            match Guard::begin(user, Writers(self.table.clone())) {
+            match OpenGuard::start(user, BlockWriters(self.table.clone())) {
                 Ok(guard) => self.guard = Some(guard),
                 Err(error) if self.is_empty() => tracing::warn!(%error, "mapped files have no guard"),
                 Err(_) => {}
             }
         }
         if self.guard.as_ref().is_none_or(|guard| guard.watch(&file).is_err()) {
-            tracing::debug!("cannot watch a leased file with fanotify; opening it for writing with O_NONBLOCK will fail");
+            tracing::debug!(
+                "cannot watch a leased file with fanotify; opening it for writing with O_NONBLOCK will fail"
+            );
         }
         let mut table = self.table.lock();
         if let Err(errno) = lease::take(file.as_fd()) {
@@ -59,7 +61,7 @@ impl Leased {
             self.guard.take_if(|_| table.is_empty());
             return Err(errno);
         }
-        table.insert(id, Lease { file: Arc::new(file), is_given_up: false });
+        table.insert(id, Lease { file: Arc::new(file), has_timed_out: false });
         Ok(())
     }
 
@@ -80,7 +82,7 @@ impl Leased {
             self.guard.iter().for_each(|guard| guard.unwatch(file));
         }
         if let Some(guard) = &self.guard {
-            guard.release(|opening| opened(opening).is_some_and(|id| released.contains_key(&id)));
+            guard.release(|opening| opened_file_id(opening).is_some_and(|id| released.contains_key(&id)));
         }
         if self.is_empty() {
             self.guard = None;
@@ -88,13 +90,13 @@ impl Leased {
     }
 
     /// Returns whether a writer is waiting or has waited.
-    pub(super) fn is_wanted(&self) -> bool {
-        self.guard.as_ref().is_some_and(Guard::is_wanted)
+    pub(super) fn has_waiters(&self) -> bool {
+        self.guard.as_ref().is_some_and(OpenGuard::has_waiters)
             || self.table.lock().values().any(|lease| !lease::is_intact(lease.file.as_fd()))
     }
 }
 
-impl Drop for Leased {
+impl Drop for LeasedFiles {
     fn drop(&mut self) {
         // The guard's thread shares the table and may briefly outlive this value.
         self.table.lock().drain().for_each(|(_, lease)| lease::release(lease.file.as_fd()));
@@ -107,20 +109,21 @@ impl Table {
     }
 }
 
-struct Writers(Table);
+struct BlockWriters(Table);
 
-impl Rule for Writers {
+impl OpenRule for BlockWriters {
     /// The kernel's default for `lease-break-time`.
-    const OWN_WAIT: Option<Duration> = Some(Duration::from_secs(45));
+    const OWNER_TIMEOUT: Option<Duration> = Some(Duration::from_secs(45));
 
     /// The fanotify event does not include the open mode. But the kernel has already counted a writer, so renewing the
     /// lease fails. A reader that arrives while a writer is waiting is treated as a writer too.
     ///
     /// Deputies of any family are let through to block on the lease. A recall can interrupt them there but not in
     /// fanotify, where two families that open each other's files would deadlock.
-    fn holds(&mut self, opening: &Opening) -> bool {
+    fn should_block(&mut self, opening: &OpenRequest) -> bool {
         let table = self.0.lock();
-        let lease = opened(opening).and_then(|id| table.get(&id)).filter(|lease| !lease.is_given_up);
+        let lease =
+            opened_file_id(opening).and_then(|id| table.get(&id)).filter(|lease| !lease.has_timed_out);
         lease.is_some_and(|lease| lease::take(lease.file.as_fd()).is_err()) && !is_traced_by_root(opening.pid)
     }
 
@@ -128,11 +131,11 @@ impl Rule for Writers {
         notify_warden();
     }
 
-    fn give_up(&mut self, opening: &Opening) {
+    fn on_timeout(&mut self, opening: &OpenRequest) {
         let mut table = self.0.lock();
-        if let Some(lease) = opened(opening).and_then(|id| table.get_mut(&id)) {
+        if let Some(lease) = opened_file_id(opening).and_then(|id| table.get_mut(&id)) {
             lease::release(lease.file.as_fd());
-            lease.is_given_up = true;
+            lease.has_timed_out = true;
         }
     }
 }
@@ -143,8 +146,8 @@ fn is_traced_by_root(pid: u32) -> bool {
     tracer.is_some_and(|tracer| user_of(tracer).is_ok_and(|user| user == 0))
 }
 
-fn opened(opening: &Opening) -> Option<FileId> {
-    opening.file().metadata().ok().map(|file| identity(&file))
+fn opened_file_id(opening: &OpenRequest) -> Option<FileId> {
+    opening.file().metadata().ok().map(|file| file_id(&file))
 }
 
 #[cfg(test)]
@@ -153,16 +156,16 @@ mod tests {
 
     #[test]
     fn the_guard_lasts_only_as_long_as_a_lease() {
-        let (mut leased, user) = (Leased::default(), rustix::process::geteuid().as_raw());
+        let (mut leased, user) = (LeasedFiles::default(), rustix::process::geteuid().as_raw());
         let (writer, path) = tempfile::NamedTempFile::new().unwrap().into_parts();
-        let id = identity(&writer.metadata().unwrap());
+        let id = file_id(&writer.metadata().unwrap());
         assert_eq!(leased.add(user, id, File::open(&path).unwrap()), Err(Errno(libc::EAGAIN)));
         assert!(leased.guard.is_none());
 
         drop(writer);
         leased.add(user, id, File::open(&path).unwrap()).unwrap();
         leased.retain(|_| true);
-        assert_eq!(leased.guard.is_some(), migration::sys::openings::group().is_ok());
+        assert_eq!(leased.guard.is_some(), migration::sys::fanotify::create_group().is_ok());
         leased.retain(|_| false);
         assert!(leased.guard.is_none());
     }

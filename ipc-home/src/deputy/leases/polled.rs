@@ -12,22 +12,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::Duration;
 
-use migration::pinned::Pinned;
+use migration::pinned::PinnedFile;
 
-use super::{FileId, identity, notify_warden};
+use super::{FileId, file_id, notify_warden};
 
-const INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The files that are polled. The thread starts with the first one, and ends when this is dropped.
 #[derive(Debug, Default)]
-pub(super) struct Polled(Option<Arc<Table>>);
+pub(super) struct PolledFiles(Option<Arc<Table>>);
 
 #[derive(Debug, Default)]
 struct Table(Mutex<HashMap<FileId, Arc<Entry>>>);
 
 #[derive(Debug)]
 struct Entry {
-    inode: Pinned,
+    inode: PinnedFile,
     version: Version,
     has_changed: AtomicBool,
 }
@@ -35,18 +35,18 @@ struct Entry {
 /// Size and modification time. Not the change time: a file that is merely replaced or renamed keeps its content.
 type Version = (u64, i64, i64);
 
-impl Polled {
+impl PolledFiles {
     /// Starts polling a file whose current state is `metadata`.
     ///
     /// # Errors
     /// EAGAIN if the thread cannot be started.
-    pub(super) fn add(&mut self, inode: Pinned, seen: &Metadata) -> io::Result<()> {
+    pub(super) fn add(&mut self, inode: PinnedFile, metadata: &Metadata) -> io::Result<()> {
         let table = match self.0.take() {
             Some(table) => table,
             None => start()?,
         };
-        let entry = Entry { inode, version: version(seen), has_changed: AtomicBool::new(false) };
-        self.0.insert(table).lock().insert(identity(seen), Arc::new(entry));
+        let entry = Entry { inode, version: version(metadata), has_changed: AtomicBool::new(false) };
+        self.0.insert(table).lock().insert(file_id(metadata), Arc::new(entry));
         Ok(())
     }
 
@@ -95,7 +95,7 @@ fn poll(table: &Weak<Table>) {
                 notify_warden();
             }
         }
-        thread::sleep(INTERVAL);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 

@@ -5,19 +5,19 @@ use std::io::{self, PipeWriter, Write, pipe};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
-use migration::pinned::Pinned;
+use migration::pinned::PinnedFile;
 use migration::procfs::user_of;
-use migration::sys::openings::Opening;
+use migration::sys::fanotify::OpenRequest;
 use rustix::io::ioctl_fionbio;
 
 use super::SharedMemory;
 use crate::deputy::Leases;
-use crate::deputy::guard::{Guard, Rule};
+use crate::deputy::guard::{OpenGuard, OpenRule};
 use crate::deputy::leases::may_lease;
 
 /// The reason why named shared memory cannot migrate to a guest.
 #[derive(Debug, thiserror::Error)]
-pub enum Unprotected {
+pub enum ProtectError {
     /// A confined family never comes home, so processes that open the object would never get its content.
     #[error(
         "it is confined and can write shared memory that has a name, whose content other processes \
@@ -28,7 +28,9 @@ pub enum Unprotected {
     #[error("its shared memory is another user's file, which is open for writing")]
     WrittenByOthers,
     /// Setting up fanotify failed.
-    #[error("its shared memory has a name, and processes that open it cannot be blocked while it is away: {0}")]
+    #[error(
+        "its shared memory has a name, and processes that open it cannot be blocked while it is away: {0}"
+    )]
     Kernel(#[from] io::Error),
 }
 
@@ -36,9 +38,9 @@ pub enum Unprotected {
 #[derive(Debug)]
 pub(super) struct Openers {
     /// Missing while no memory is guarded. The pipe stays, since the warden listens to it.
-    guard: Option<Guard>,
+    guard: Option<OpenGuard>,
     /// Readable when a process has been blocked.
-    news: OwnedFd,
+    waiter_ready: OwnedFd,
     notify: PipeWriter,
 }
 
@@ -52,32 +54,33 @@ impl SharedMemory {
         pid: u32,
         leases: &mut Leases,
         is_confined: bool,
-    ) -> Result<(), Unprotected> {
-        let numbers: Vec<u64> = self.memories.keys().copied().collect();
-        numbers.into_iter().try_for_each(|number| self.protect(number, pid, leases, is_confined))
+    ) -> Result<(), ProtectError> {
+        let ids: Vec<u64> = self.objects.keys().copied().collect();
+        ids.into_iter().try_for_each(|id| self.protect(id, pid, leases, is_confined))
     }
 
     /// Protects one object. If no process can write it, it is monitored like any mapped file and readers are not
     /// blocked. Otherwise every open is blocked.
     pub(super) fn protect(
         &mut self,
-        number: u64,
+        id: u64,
         pid: u32,
         leases: &mut Leases,
         is_confined: bool,
-    ) -> Result<(), Unprotected> {
-        let Some(memory) = self.memories.get_mut(&number).filter(|memory| memory.has_name()) else {
+    ) -> Result<(), ProtectError> {
+        let Some(memory) = self.objects.get_mut(&id).filter(|memory| memory.has_name()) else {
             return Ok(());
         };
-        let own = || Pinned::descriptor(std::process::id(), memory.file.as_raw_fd().unsigned_abs().into());
-        if memory.is_guarded || !memory.is_writable && leases.take(pid, own()) {
+        let pin_file =
+            || PinnedFile::from_descriptor(std::process::id(), memory.file.as_raw_fd().unsigned_abs().into());
+        if memory.is_guarded || !memory.is_writable && leases.try_monitor(pid, pin_file()) {
             return Ok(());
         }
         let user = user_of(pid)?;
         if is_confined {
-            return Err(Unprotected::Confined);
+            return Err(ProtectError::Confined);
         } else if !memory.is_writable && !may_lease(user, &memory.file.metadata()?) {
-            return Err(Unprotected::WrittenByOthers);
+            return Err(ProtectError::WrittenByOthers);
         }
         let openers = match self.openers.take() {
             Some(openers) => openers,
@@ -91,7 +94,7 @@ impl SharedMemory {
     /// Gives the fanotify group back if no guarded memory is left.
     pub(super) fn release_unused_guard(&mut self) {
         if let Some(openers) = &mut self.openers
-            && !self.memories.values().any(|memory| memory.is_guarded)
+            && !self.objects.values().any(|memory| memory.is_guarded)
         {
             openers.guard = None;
         }
@@ -99,46 +102,46 @@ impl SharedMemory {
 
     /// Readable when a process opens guarded memory; `None` if there never was any.
     #[must_use]
-    pub fn news(&self) -> Option<&OwnedFd> {
-        self.openers.as_ref().map(|openers| &openers.news)
+    pub fn waiter_ready(&self) -> Option<&OwnedFd> {
+        self.openers.as_ref().map(|openers| &openers.waiter_ready)
     }
 
     /// Unblocks the family's own processes, and returns whether another process is waiting for the family to come home.
     #[must_use]
-    pub fn is_wanted(&self, family: &[u32]) -> bool {
+    pub fn needs_recall(&self, family: &[u32]) -> bool {
         self.openers.as_ref().and_then(|openers| openers.guard.as_ref()).is_some_and(|guard| {
             guard.release(|opening| family.contains(&opening.pid));
-            guard.is_wanted()
+            guard.has_waiters()
         })
     }
 }
 
 impl Openers {
     fn new() -> io::Result<Openers> {
-        let (news, notify) = pipe()?;
-        ioctl_fionbio(&news, true)?;
+        let (waiter_ready, notify) = pipe()?;
+        ioctl_fionbio(&waiter_ready, true)?;
         ioctl_fionbio(&notify, true)?;
-        Ok(Openers { guard: None, news: news.into(), notify })
+        Ok(Openers { guard: None, waiter_ready: waiter_ready.into(), notify })
     }
 
     fn watch(&mut self, user: u32, file: &File) -> io::Result<()> {
         if let Some(guard) = &self.guard {
             return guard.watch(file);
         }
-        let guard = Guard::begin(user, Everybody(self.notify.try_clone()?))?;
+        let guard = OpenGuard::start(user, BlockAll(self.notify.try_clone()?))?;
         guard.watch(file)?;
         self.guard = Some(guard);
         Ok(())
     }
 }
 
-struct Everybody(PipeWriter);
+struct BlockAll(PipeWriter);
 
-impl Rule for Everybody {
+impl OpenRule for BlockAll {
     /// No timeout, because the user's own programs would then read stale content.
-    const OWN_WAIT: Option<Duration> = None;
+    const OWNER_TIMEOUT: Option<Duration> = None;
 
-    fn holds(&mut self, _: &Opening) -> bool {
+    fn should_block(&mut self, _: &OpenRequest) -> bool {
         true
     }
 
@@ -147,5 +150,5 @@ impl Rule for Everybody {
         let _ = self.0.write(&[0]);
     }
 
-    fn give_up(&mut self, _: &Opening) {}
+    fn on_timeout(&mut self, _: &OpenRequest) {}
 }

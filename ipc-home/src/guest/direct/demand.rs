@@ -5,22 +5,22 @@ use std::time::{Duration, Instant};
 
 use super::transfer::direction;
 use super::usage::descriptor;
-use crate::guest::state::Waiting;
-use crate::ways::protocol::Descriptor;
+use crate::channels::protocol::Descriptor;
+use crate::guest::state::PendingCall;
 
 /// Counts the forwarded reads and writes per descriptor in the current second.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
     calls: HashMap<Descriptor, u32>,
-    until: Option<Instant>,
+    window_end: Option<Instant>,
 }
 
 impl Demand {
     /// Counts a forwarded call. Returns its descriptor when the count reaches the threshold, and each time it doubles.
-    pub(super) fn count(&mut self, pid: u32, call: &Waiting) -> Option<Descriptor> {
+    pub(super) fn count(&mut self, pid: u32, call: &PendingCall) -> Option<Descriptor> {
         direction(call.nr)?;
-        if self.until.is_none_or(|until| call.began >= until) {
-            self.until = Some(call.began + Duration::from_secs(1));
+        if self.window_end.is_none_or(|window_end| call.started_at >= window_end) {
+            self.window_end = Some(call.started_at + Duration::from_secs(1));
             self.calls.clear();
         }
         let descriptor = descriptor(pid, call.args[0]);
@@ -36,25 +36,25 @@ const CALLS_MIN: u32 = 32;
 
 #[cfg(test)]
 mod tests {
-    use migration::travel::image::Rest;
+    use migration::travel::image::RemainingTimeout;
 
     use super::*;
-    use crate::guest::state::Kind;
+    use crate::guest::state::PendingKind;
 
     #[test]
     fn a_descriptor_is_busy_at_its_32nd_call_within_a_second() {
         let start = Instant::now();
-        let read_at = |ms| Waiting {
+        let read_at = |ms| PendingCall {
             notification: 0,
             nr: libc::SYS_read.try_into().unwrap(),
             args: [3, 0, 0, 0, 0, 0],
-            kind: Kind::Mirrored,
-            began: start + Duration::from_millis(ms),
+            kind: PendingKind::Mirrored,
+            started_at: start + Duration::from_millis(ms),
             file: None,
-            is_again: false,
-            is_open: false,
-            rest: Rest::default(),
-            moved: 0,
+            is_restarted: false,
+            is_unresolved: false,
+            remaining_timeout: RemainingTimeout::default(),
+            transferred: 0,
         };
         for (last_ms, is_busy) in [(999, true), (1000, false)] {
             let mut demand = Demand::default();

@@ -3,71 +3,92 @@
 
 use std::time::Instant;
 
-use super::question::{Entry, Reply};
-use super::usage::{Usage, descriptor, ways_of};
+use super::home_query::{PollEntry, QueryReply};
+use super::usage::{ChannelUse, channels_of, descriptor};
 use super::{Outcome, Progress};
-use crate::guest::memory::View;
+use crate::channels::protocol::{ChannelId, Descriptor, Watch};
+use crate::channels::{Channels, DirectChannel, Phase};
+use crate::guest::memory::MemoryView;
 use crate::guest::{Guest, low_i32, low_u32};
 use crate::syscall::marshal::Memory;
-use crate::ways::protocol::{Descriptor, Watch, WayId};
-use crate::ways::{Phase, Way, Ways};
 
 pub(super) struct Poll {
-    pub(super) ways: Vec<WayId>,
+    pub(super) channels: Vec<ChannelId>,
     /// The descriptors to poll at home. An epoll instance is polled as one descriptor, which is readable while it has
     /// events.
-    pub(super) at_home: Vec<Entry>,
+    pub(super) at_home: Vec<PollEntry>,
     /// Address of the program's buffer for the events.
     pub(super) addr: u64,
-    pub(super) form: Form,
+    pub(super) kind: PollKind,
 }
 
-pub(super) enum Form {
+pub(super) enum PollKind {
     /// A `poll`: the program's entries, each with its channel if it has one.
-    Array(Vec<(Entry, Option<WayId>)>),
+    Array(Vec<(PollEntry, Option<ChannelId>)>),
     /// An `epoll_wait`: the epoll instance and the maximum number of events.
     Epoll(Descriptor, usize),
 }
 
 impl Poll {
-    pub(super) fn of_array(ways: &Ways, pid: u32, args: &[u64; 6], memory: &impl Memory) -> Option<Usage> {
+    pub(super) fn from_poll_args(
+        channels: &Channels,
+        pid: u32,
+        args: &[u64; 6],
+        memory: &impl Memory,
+    ) -> Option<ChannelUse> {
         let mut raw = vec![[0; 8]; Some(low_u32(args[1]) as usize).filter(|count| *count <= ENTRIES_MAX)?];
         memory.read(args[0], raw.as_flattened_mut()).ok()?;
-        let with_way = |entry: Entry| (entry, ways.of(Descriptor { pid, fd: entry.fd }).map(|(id, _)| id));
-        let entries: Vec<_> = raw.into_iter().map(Entry::from_bytes).map(with_way).collect();
-        let at_home: Vec<Entry> =
-            entries.iter().filter(|(_, way)| way.is_none()).map(|(entry, _)| *entry).collect();
-        let named: Vec<WayId> = entries.iter().filter_map(|(_, way)| *way).collect();
-        let behind_epolls = ways_of(ways, pid, |fd| at_home.iter().any(|entry| entry.fd == fd));
-        if named.is_empty() || !behind_epolls.is_empty() {
-            return Some(Usage::Other([named, behind_epolls].concat()));
+        let with_channel =
+            |entry: PollEntry| (entry, channels.find(Descriptor { pid, fd: entry.fd }).map(|(id, _)| id));
+        let entries: Vec<_> = raw.into_iter().map(PollEntry::from_bytes).map(with_channel).collect();
+        let at_home: Vec<PollEntry> =
+            entries.iter().filter(|(_, channel)| channel.is_none()).map(|(entry, _)| *entry).collect();
+        let polled_channels: Vec<ChannelId> = entries.iter().filter_map(|(_, channel)| *channel).collect();
+        let behind_epolls = channels_of(channels, pid, |fd| at_home.iter().any(|entry| entry.fd == fd));
+        if polled_channels.is_empty() || !behind_epolls.is_empty() {
+            return Some(ChannelUse::Other([polled_channels, behind_epolls].concat()));
         }
-        Some(Usage::Poll(Poll { ways: named, at_home, addr: args[0], form: Form::Array(entries) }))
+        Some(ChannelUse::Poll(Poll {
+            channels: polled_channels,
+            at_home,
+            addr: args[0],
+            kind: PollKind::Array(entries),
+        }))
     }
 
-    pub(super) fn of_epoll(ways: &Ways, pid: u32, args: &[u64; 6]) -> Option<Usage> {
-        let (epoll, room) = (descriptor(pid, args[0]), low_u32(args[2]) as usize);
-        let ways: Vec<WayId> =
-            ways.iter().filter(|(_, way)| way.end.epolls.contains(&epoll)).map(|(id, _)| id).collect();
-        let at_home = vec![Entry { fd: epoll.fd, events: libc::POLLIN.cast_unsigned() }];
-        let is_usual = !ways.is_empty() && (1..=EVENTS_MAX).contains(&room);
-        is_usual.then_some(Usage::Poll(Poll { ways, at_home, addr: args[1], form: Form::Epoll(epoll, room) }))
+    pub(super) fn from_epoll_args(channels: &Channels, pid: u32, args: &[u64; 6]) -> Option<ChannelUse> {
+        let (epoll, max_events) = (descriptor(pid, args[0]), low_u32(args[2]) as usize);
+        let channels: Vec<ChannelId> = channels
+            .iter()
+            .filter(|(_, channel)| channel.end.epolls.contains(&epoll))
+            .map(|(id, _)| id)
+            .collect();
+        let at_home = vec![PollEntry { fd: epoll.fd, events: libc::POLLIN.cast_unsigned() }];
+        let is_supported = !channels.is_empty() && (1..=EVENTS_MAX).contains(&max_events);
+        is_supported.then_some(ChannelUse::Poll(Poll {
+            channels,
+            at_home,
+            addr: args[1],
+            kind: PollKind::Epoll(epoll, max_events),
+        }))
     }
 
     /// Returns the requested events for each channel.
-    fn wanted<'a>(&self, ways: &'a Ways) -> Vec<(&'a Way, u16)> {
-        match &self.form {
-            Form::Array(entries) => {
-                entries.iter().filter_map(|(entry, id)| Some((ways.get((*id)?)?, entry.events))).collect()
+    fn wanted<'a>(&self, channels: &'a Channels) -> Vec<(&'a DirectChannel, u16)> {
+        match &self.kind {
+            PollKind::Array(entries) => {
+                entries.iter().filter_map(|(entry, id)| Some((channels.get((*id)?)?, entry.events))).collect()
             }
-            Form::Epoll(epoll, _) => watches(ways, *epoll).map(|(way, watch)| (way, watch.events)).collect(),
+            PollKind::Epoll(epoll, _) => {
+                watches(channels, *epoll).map(|(channel, watch)| (channel, watch.events)).collect()
+            }
         }
     }
 }
 
-fn watches(ways: &Ways, epoll: Descriptor) -> impl Iterator<Item = (&Way, &Watch)> {
-    ways.iter().flat_map(move |(_, way)| {
-        way.watches.iter().filter(move |watch| watch.epoll == epoll).map(move |watch| (way, watch))
+fn watches(channels: &Channels, epoll: Descriptor) -> impl Iterator<Item = (&DirectChannel, &Watch)> {
+    channels.iter().flat_map(move |(_, channel)| {
+        channel.watches.iter().filter(move |watch| watch.epoll == epoll).map(move |watch| (channel, watch))
     })
 }
 
@@ -79,83 +100,96 @@ impl Guest {
         deadline: Option<Instant>,
         progress: &mut Progress,
     ) -> Outcome {
-        let ways = &mut self.direct.ways;
-        let wanted = poll.wanted(ways);
-        let is_ready = wanted.iter().any(|(way, events)| way.ready(*events) != 0);
+        let channels = &mut self.direct.channels;
+        let wanted = poll.wanted(channels);
+        let is_ready = wanted.iter().any(|(channel, events)| channel.ready(*events) != 0);
         let full: Vec<_> = wanted
             .iter()
-            .filter(|(way, events)| way.lacks_room(*events))
-            .map(|(way, _)| way.partner.key)
+            .filter(|(channel, events)| channel.is_write_blocked(*events))
+            .map(|(channel, _)| channel.partner.key)
             .collect();
-        let is_settled = poll
-            .ways
+        let is_stable = poll
+            .channels
             .iter()
-            .filter_map(|id| ways.get(*id))
-            .all(|way| matches!(way.phase, Phase::Open | Phase::Stalled));
-        let is_known = is_settled && {
-            let probes =
-                progress.probes.get_or_insert_with(|| full.into_iter().map(|key| ways.probe(key)).collect());
-            ways.are_answered(probes)
+            .filter_map(|id| channels.get(*id))
+            .all(|channel| matches!(channel.phase, Phase::Open | Phase::Stalled));
+        let is_state_current = is_stable && {
+            let probes = progress
+                .probes
+                .get_or_insert_with(|| full.into_iter().map(|key| channels.probe(key)).collect());
+            channels.are_acknowledged(probes)
         };
-        if !is_known && progress.taken_events().is_none() {
-            self.withdraw(tid, progress);
+        if !is_state_current && progress.consumed_events().is_none() {
+            self.cancel_query(tid, progress);
             return Outcome::Pending;
         }
-        let is_over = is_ready || deadline.is_some_and(|deadline| deadline <= Instant::now());
-        match self.consult_home(tid, poll, (is_ready, is_over), progress) {
-            Ok(reply) => self.end_poll(tid, poll, &reply),
+        let should_return = is_ready || deadline.is_some_and(|deadline| deadline <= Instant::now());
+        match self.query_home(tid, poll, (is_ready, should_return), progress) {
+            Ok(reply) => self.complete_poll(tid, poll, &reply),
             Err(Outcome::Sleeps(due)) => Outcome::Sleeps(due.into_iter().chain(deadline).min()),
             Err(outcome) => outcome,
         }
     }
 
     /// Writes the events of the channels and of home to the program's buffer.
-    fn end_poll(&mut self, tid: u32, poll: &Poll, home: &Reply) -> Outcome {
-        let (ways, mut count, mut bytes) = (&self.direct.ways, home.count, Vec::new());
+    fn complete_poll(&mut self, tid: u32, poll: &Poll, home: &QueryReply) -> Outcome {
+        let (channels, mut count, mut bytes) = (&self.direct.channels, home.count, Vec::new());
         let Some(thread) = self.threads.get_mut(&tid) else { return Outcome::Pending };
-        let Some(view) = self.processes.get(&thread.pid).map(View::of) else { return Outcome::Pending };
+        let Some(view) = self.processes.get(&thread.pid).map(MemoryView::new) else {
+            return Outcome::Pending;
+        };
         let mut addr = poll.addr;
-        match &poll.form {
-            Form::Array(entries) => {
+        match &poll.kind {
+            PollKind::Array(entries) => {
                 let mut at_home = home.events.iter().copied();
                 for (entry, id) in entries {
-                    let here = id.and_then(|id| ways.get(id)).map(|way| way.ready(entry.events));
-                    count += usize::from(here.is_some_and(|events| events != 0));
-                    bytes.extend(entry.to_bytes(here.or_else(|| at_home.next()).unwrap_or(0)));
+                    let local_events =
+                        id.and_then(|id| channels.get(id)).map(|channel| channel.ready(entry.events));
+                    count += usize::from(local_events.is_some_and(|events| events != 0));
+                    bytes.extend(entry.to_bytes(local_events.or_else(|| at_home.next()).unwrap_or(0)));
                 }
             }
-            Form::Epoll(epoll, room) => {
-                let all = watches(ways, *epoll).map(|(way, watch)| (watch, way.ready(watch.events)));
+            PollKind::Epoll(epoll, max_events) => {
+                let all =
+                    watches(channels, *epoll).map(|(channel, watch)| (watch, channel.ready(watch.events)));
                 let mut ready: Vec<_> = all.filter(|(_, events)| *events != 0).collect();
                 // Round-robin, as the kernel does when not all events fit.
-                ready.sort_by_key(|(watch, _)| (watch.fd <= thread.sight.last_fd, watch.fd));
+                ready.sort_by_key(|(watch, _)| (watch.fd <= thread.poll_cache.last_fd, watch.fd));
                 addr += (count * EVENT_BYTES) as u64;
-                for (watch, events) in ready.into_iter().take(room.saturating_sub(count)) {
+                for (watch, events) in ready.into_iter().take(max_events.saturating_sub(count)) {
                     bytes.extend(u32::from(events).to_le_bytes().into_iter().chain(watch.data.to_le_bytes()));
-                    (thread.sight.last_fd, count) = (watch.fd, count + 1);
+                    (thread.poll_cache.last_fd, count) = (watch.fd, count + 1);
                 }
             }
         }
-        match (view.store(addr, &bytes), home.taken()) {
+        match (view.store(addr, &bytes), home.consumed_events()) {
             (Ok(()), _) => Outcome::Done((count as u64).cast_signed()),
             (Err(_), Some(taken)) => Outcome::Done(taken),
-            (Err(_), None) => view.missing().map_or(Outcome::Home(poll.ways.clone()), Outcome::Missing),
+            (Err(_), None) => {
+                view.missing_page().map_or(Outcome::Home(poll.channels.clone()), Outcome::Missing)
+            }
         }
     }
 }
 
 /// An `epoll_ctl` call on a direct channel.
-pub(super) struct Control {
-    pub(super) way: WayId,
+pub(super) struct EpollControl {
+    pub(super) channel: ChannelId,
     operation: i32,
     watch: Watch,
 }
 
-impl Control {
-    pub(super) fn of(ways: &Ways, pid: u32, args: &[u64; 6], memory: &impl Memory) -> Option<Control> {
+impl EpollControl {
+    pub(super) fn from_args(
+        channels: &Channels,
+        pid: u32,
+        args: &[u64; 6],
+        memory: &impl Memory,
+    ) -> Option<EpollControl> {
         let (epoll, operation, watched) =
             (descriptor(pid, args[0]), low_i32(args[1]), descriptor(pid, args[2]));
-        let (way, _) = ways.of(watched).filter(|(_, way)| way.end.epolls.contains(&epoll))?;
+        let (channel, _) =
+            channels.find(watched).filter(|(_, channel)| channel.end.epolls.contains(&epoll))?;
         let mut event = [0; EVENT_BYTES];
         match operation {
             libc::EPOLL_CTL_ADD | libc::EPOLL_CTL_MOD => memory.read(args[3], &mut event).ok()?,
@@ -163,32 +197,32 @@ impl Control {
             _ => return None,
         }
         let events = u16::try_from(u32::from_le_bytes(*event.first_chunk()?)).ok()?;
-        Some(Control {
-            way,
+        Some(EpollControl {
+            channel,
             operation,
             watch: Watch { epoll, fd: watched.fd, events, data: u64::from_le_bytes(*event.last_chunk()?) },
         })
     }
 
-    pub(super) fn attempt(&self, ways: &mut Ways, progress: &mut Progress) -> Outcome {
-        let way = ways
-            .get(self.way)
-            .filter(|way| matches!(way.phase, Phase::Open | Phase::Stalled) && !way.awaits_watches);
-        let Some(way) = way else { return Outcome::Pending };
+    pub(super) fn attempt(&self, channels: &mut Channels, progress: &mut Progress) -> Outcome {
+        let channel = channels.get(self.channel).filter(|channel| {
+            matches!(channel.phase, Phase::Open | Phase::Stalled) && !channel.awaits_watches
+        });
+        let Some(channel) = channel else { return Outcome::Pending };
         if progress.has_changed_watches {
             return Outcome::Done(0);
         }
-        let (mut watches, is_open) = (way.watches.clone(), way.phase == Phase::Open);
-        let known =
+        let (mut watches, is_open) = (channel.watches.clone(), channel.phase == Phase::Open);
+        let position =
             watches.iter().position(|watch| (watch.epoll, watch.fd) == (self.watch.epoll, self.watch.fd));
-        match (self.operation, known) {
+        match (self.operation, position) {
             (libc::EPOLL_CTL_ADD, None) => watches.push(self.watch),
             (libc::EPOLL_CTL_ADD, Some(_)) => return Outcome::Done(-i64::from(libc::EEXIST)),
             (_, None) => return Outcome::Done(-i64::from(libc::ENOENT)),
             (libc::EPOLL_CTL_MOD, Some(at)) => watches[at] = self.watch,
             (_, Some(at)) => drop(watches.remove(at)),
         }
-        ways.set_watches(self.way, watches);
+        channels.set_watches(self.channel, watches);
         progress.has_changed_watches = true;
         if is_open { Outcome::Done(0) } else { Outcome::Pending }
     }

@@ -3,15 +3,15 @@
 
 use libc::{MSG_CMSG_CLOEXEC, MSG_DONTWAIT, MSG_NOSIGNAL, MSG_PEEK, MSG_TRUNC};
 
-use super::usage::{descriptor, words};
+use super::usage::{descriptor, read_words};
 use super::{Outcome, Progress};
+use crate::channels::protocol::ChannelId;
+use crate::channels::queue::Capacity;
+use crate::channels::{Channels, Phase};
 use crate::guest::low_i32;
-use crate::guest::memory::View;
+use crate::guest::memory::MemoryView;
 use crate::syscall::marshal::vector::{self, Segment};
 use crate::syscall::marshal::{Fault, Memory};
-use crate::ways::protocol::WayId;
-use crate::ways::queue::Capacity;
-use crate::ways::{Phase, Ways};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Direction {
@@ -37,14 +37,14 @@ pub(super) struct Buffers {
 }
 
 impl Buffers {
-    pub(super) fn of((nr, args): (u32, &[u64; 6]), memory: &impl Memory) -> Option<Buffers> {
+    pub(super) fn from_args((nr, args): (u32, &[u64; 6]), memory: &impl Memory) -> Option<Buffers> {
         let plain = || vec![Segment { addr: args[1], len: args[2] }];
         let (segments, flags, header) = match i64::from(nr) {
             libc::SYS_read | libc::SYS_write => (plain(), None, None),
             libc::SYS_readv | libc::SYS_writev => (vector::read(memory, args[1], args[2]).ok()?, None, None),
             libc::SYS_recvfrom | libc::SYS_sendto if args[4] == 0 => (plain(), Some(args[3]), None),
             nr @ (libc::SYS_recvmsg | libc::SYS_sendmsg) => {
-                let [name, name_bytes, entries, count, _, control_bytes, _] = words(memory, args[1])?;
+                let [name, name_bytes, entries, count, _, control_bytes, _] = read_words(memory, args[1])?;
                 if nr == libc::SYS_sendmsg && (name != 0 || control_bytes != 0) {
                     return None;
                 }
@@ -67,31 +67,31 @@ impl Buffers {
     /// Splits `bytes` bytes after offset `skip` into pieces. Yields each piece's address in the body and its range
     /// within those bytes.
     fn pieces(&self, skip: u64, bytes: usize) -> impl Iterator<Item = (u64, std::ops::Range<usize>)> {
-        vector::cut(&self.segments, skip, bytes as u64).into_iter().scan(0, |end, Segment { addr, len }| {
-            let start = std::mem::replace(end, *end + size(len));
+        vector::slice(&self.segments, skip, bytes as u64).into_iter().scan(0, |end, Segment { addr, len }| {
+            let start = std::mem::replace(end, *end + to_usize(len));
             Some((addr, start..*end))
         })
     }
 }
 
 pub(super) struct Transfer {
-    pub(super) way: WayId,
+    pub(super) channel: ChannelId,
     direction: Direction,
     buffers: Buffers,
     blocks: bool,
 }
 
 impl Transfer {
-    pub(super) fn of(
-        ways: &Ways,
+    pub(super) fn from_args(
+        channels: &Channels,
         pid: u32,
         (nr, args): (u32, &[u64; 6]),
         memory: &impl Memory,
     ) -> Option<Transfer> {
         let (direction, descriptor) = (direction(nr)?, descriptor(pid, args[0]));
-        let (id, way) = ways.of(descriptor)?;
-        let buffers = Buffers::of((nr, args), memory)?;
-        let capacity = if direction == Direction::In { way.end.inbound } else { way.end.outbound };
+        let (id, channel) = channels.find(descriptor)?;
+        let buffers = Buffers::from_args((nr, args), memory)?;
+        let capacity = if direction == Direction::In { channel.end.inbound } else { channel.end.outbound };
         let (flags, bytes_max) = match (capacity, direction) {
             (Capacity::Pipe(_), _) if buffers.flags.is_none() => (0, BYTES_MAX),
             (Capacity::None | Capacity::Pipe(_), _) => return None,
@@ -100,30 +100,30 @@ impl Transfer {
             (Capacity::Stream(_), Direction::Out) => (0, BYTES_MAX),
             (Capacity::Packets(size), Direction::Out) => (0, size as u64 / 2),
         };
-        let is_usual = !buffers.has(!(flags | MSG_DONTWAIT | MSG_NOSIGNAL))
+        let is_supported = !buffers.has(!(flags | MSG_DONTWAIT | MSG_NOSIGNAL))
             && (1..=bytes_max).contains(&buffers.total());
-        let blocks = way.blocks(descriptor) && !buffers.has(MSG_DONTWAIT);
-        is_usual.then_some(Transfer { way: id, direction, buffers, blocks })
+        let blocks = channel.blocks(descriptor) && !buffers.has(MSG_DONTWAIT);
+        is_supported.then_some(Transfer { channel: id, direction, buffers, blocks })
     }
 
     /// Tries the transfer. `moved` counts the bytes that a write has already transferred.
     pub(super) fn attempt(
         &self,
-        ways: &mut Ways,
-        view: &View<'_>,
+        channels: &mut Channels,
+        view: &MemoryView<'_>,
         moved: &mut u64,
         progress: &mut Progress,
     ) -> Outcome {
-        let tried = match (ways.get(self.way).map(|way| way.phase), self.direction) {
-            (Some(Phase::Open), Direction::In) => self.read(ways, view),
-            (Some(Phase::Open), Direction::Out) => self.write(ways, view, moved, progress),
-            (Some(Phase::Stalled), _) => Ok(self.stuck(*moved)),
+        let tried = match (channels.get(self.channel).map(|channel| channel.phase), self.direction) {
+            (Some(Phase::Open), Direction::In) => self.read(channels, view),
+            (Some(Phase::Open), Direction::Out) => self.write(channels, view, moved, progress),
+            (Some(Phase::Stalled), _) => Ok(self.would_block(*moved)),
             _ => Ok(Outcome::Pending),
         };
-        tried.unwrap_or_else(|_| Outcome::Home(vec![self.way]))
+        tried.unwrap_or_else(|_| Outcome::Home(vec![self.channel]))
     }
 
-    fn stuck(&self, moved: u64) -> Outcome {
+    fn would_block(&self, moved: u64) -> Outcome {
         match moved {
             _ if self.blocks => Outcome::Sleeps(None),
             0 => Outcome::Done(-i64::from(libc::EAGAIN)),
@@ -131,60 +131,62 @@ impl Transfer {
         }
     }
 
-    fn read(&self, ways: &mut Ways, view: &View<'_>) -> Result<Outcome, Fault> {
-        let Some((way, front)) = ways.get(self.way).and_then(|way| Some((way, way.inbound.front()?))) else {
-            return Ok(self.stuck(0));
+    fn read(&self, channels: &mut Channels, view: &MemoryView<'_>) -> Result<Outcome, Fault> {
+        let Some((channel, front)) =
+            channels.get(self.channel).and_then(|channel| Some((channel, channel.inbound.front()?)))
+        else {
+            return Ok(self.would_block(0));
         };
-        let bytes = front.len().min(size(self.buffers.total()));
+        let bytes = front.len().min(to_usize(self.buffers.total()));
         self.buffers.pieces(0, bytes).try_for_each(|(addr, piece)| view.store(addr, &front[piece]))?;
         if let Some((header, name)) = self.buffers.header {
             if name.addr != 0 {
-                let sender = &way.end.sender;
-                view.store(name.addr, &sender[..sender.len().min(size(name.len))])?;
-                view.store(header + NAME_BYTES_AT, &sender.len().to_le_bytes()[..4])?;
+                let sender = &channel.end.sender;
+                view.store(name.addr, &sender[..sender.len().min(to_usize(name.len))])?;
+                view.store(header + NAMELEN_OFFSET, &sender.len().to_le_bytes()[..4])?;
             }
-            let is_cut = bytes < front.len() && matches!(way.end.inbound, Capacity::Packets(_));
+            let is_truncated = bytes < front.len() && matches!(channel.end.inbound, Capacity::Packets(_));
             let flags =
-                self.buffers.flags.unwrap_or(0) & MSG_CMSG_CLOEXEC | if is_cut { MSG_TRUNC } else { 0 };
-            view.store(header + CONTROL_BYTES_AT, &[&[0; 8][..], &flags.to_le_bytes()].concat())?;
+                self.buffers.flags.unwrap_or(0) & MSG_CMSG_CLOEXEC | if is_truncated { MSG_TRUNC } else { 0 };
+            view.store(header + CONTROLLEN_OFFSET, &[&[0; 8][..], &flags.to_le_bytes()].concat())?;
         }
         let result = if self.buffers.has(MSG_TRUNC) { front.len() } else { bytes };
         if !self.buffers.has(MSG_PEEK) {
-            ways.consume(self.way, bytes);
+            channels.consume(self.channel, bytes);
         }
         Ok(Outcome::Done((result as u64).cast_signed()))
     }
 
     fn write(
         &self,
-        ways: &mut Ways,
-        view: &View<'_>,
+        channels: &mut Channels,
+        view: &MemoryView<'_>,
         moved: &mut u64,
         progress: &mut Progress,
     ) -> Result<Outcome, Fault> {
-        let Some(way) = ways.get(self.way) else { return Ok(Outcome::Pending) };
-        let wanted = size(self.buffers.total().saturating_sub(*moved));
-        let (key, taken) = (way.partner.key, way.outbound.takes(wanted));
-        if taken < wanted && !self.blocks && !way.outbound.unread().is_empty() {
-            progress.probes.get_or_insert_with(|| vec![ways.probe(key)]);
+        let Some(channel) = channels.get(self.channel) else { return Ok(Outcome::Pending) };
+        let wanted = to_usize(self.buffers.total().saturating_sub(*moved));
+        let (key, accepted) = (channel.partner.key, channel.outbound.accepted_len(wanted));
+        if accepted < wanted && !self.blocks && !channel.outbound.unread().is_empty() {
+            progress.probes.get_or_insert_with(|| vec![channels.probe(key)]);
         }
-        progress.barrier.get_or_insert_with(|| ways.barrier(Some(key)));
-        if !progress.barrier.iter().chain(&progress.probes).all(|probes| ways.are_answered(probes)) {
+        progress.barrier.get_or_insert_with(|| channels.barrier(Some(key)));
+        if !progress.barrier.iter().chain(&progress.probes).all(|probes| channels.are_acknowledged(probes)) {
             return Ok(Outcome::Pending);
         }
-        if taken > 0 {
-            let mut bytes = vec![0; taken];
+        if accepted > 0 {
+            let mut bytes = vec![0; accepted];
             self.buffers
-                .pieces(*moved, taken)
+                .pieces(*moved, accepted)
                 .try_for_each(|(addr, piece)| view.read(addr, &mut bytes[piece]))?;
-            ways.write(self.way, bytes);
-            *moved += taken as u64;
+            channels.write(self.channel, bytes);
+            *moved += accepted as u64;
         }
-        Ok(if taken == wanted { Outcome::Done(moved.cast_signed()) } else { self.stuck(*moved) })
+        Ok(if accepted == wanted { Outcome::Done(moved.cast_signed()) } else { self.would_block(*moved) })
     }
 }
 
-fn size(bytes: u64) -> usize {
+fn to_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
@@ -192,5 +194,5 @@ fn size(bytes: u64) -> usize {
 const BYTES_MAX: u64 = 1 << 30;
 
 // Offsets of `msg_namelen` and `msg_controllen` in a `msghdr`. `msg_flags` follows the latter.
-const NAME_BYTES_AT: u64 = 8;
-const CONTROL_BYTES_AT: u64 = 40;
+const NAMELEN_OFFSET: u64 = 8;
+const CONTROLLEN_OFFSET: u64 = 40;

@@ -86,18 +86,18 @@ pub(super) const ADD_X: Instruction = Instruction { code: 0x0c, jt: 0, jf: 0, k:
 pub(super) const OR_X: Instruction = Instruction { code: 0x4c, jt: 0, jf: 0, k: 0 };
 
 /// Clears every bit of the accumulator that is not in `mask`.
-pub(super) const fn keep(mask: u32) -> Instruction {
+pub(super) const fn and_mask(mask: u32) -> Instruction {
     Instruction { code: AND_K, jt: 0, jf: 0, k: mask }
 }
 
 /// Placeholder for a leaf of [`range_search`]. [`resolve_exits`] turns it into a jump past the whole tree.
-pub(super) const LEAVE: Instruction = skip(u32::MAX);
+pub(super) const EXIT_TREE: Instruction = skip(u32::MAX);
 
 /// Patches every [`EXIT_TREE`] to jump to the first instruction after `code`.
-pub(super) fn land(mut code: Vec<Instruction>) -> Vec<Instruction> {
+pub(super) fn resolve_exits(mut code: Vec<Instruction>) -> Vec<Instruction> {
     let end = length(&code);
     for (at, instruction) in (0..).zip(&mut code) {
-        if *instruction == LEAVE {
+        if *instruction == EXIT_TREE {
             *instruction = skip(end - at - 1);
         }
     }
@@ -106,7 +106,7 @@ pub(super) fn land(mut code: Vec<Instruction>) -> Vec<Instruction> {
 
 /// Generates a binary search for the run that contains the accumulator. Each run is given as its first number and the
 /// input for `leaf`. The last run is unbounded.
-pub(super) fn by_range<T: Copy>(
+pub(super) fn range_search<T: Copy>(
     runs: &[(u32, T)],
     leaf: impl Fn(T) -> Vec<Instruction> + Copy,
 ) -> Vec<Instruction> {
@@ -114,13 +114,13 @@ pub(super) fn by_range<T: Copy>(
         return leaf(*only);
     }
     let (lower, upper) = runs.split_at(runs.len() / 2);
-    let below = by_range(lower, leaf);
+    let below = range_search(lower, leaf);
     let mut code = match u8::try_from(below.len()) {
         Ok(count) => vec![Instruction { code: JGE_K, jt: count, jf: 0, k: upper[0].0 }],
         Err(_) => vec![skip_if_below(upper[0].0, 1), skip(length(&below))],
     };
     code.extend(below);
-    code.extend(by_range(upper, leaf));
+    code.extend(range_search(upper, leaf));
     code
 }
 

@@ -6,10 +6,10 @@
 use std::ops::Range;
 
 use super::bpf::{
-    ADD_X, Instruction, LEAVE, OR_X, TO_X, keep, land, load, recall, remember, return_value, shift_left,
-    shift_right, skip_if_below, skip_if_equal, skip_unless_below, skip_unless_equal,
+    ADD_X, EXIT_TREE, Instruction, OR_X, TO_X, and_mask, load, recall, remember, resolve_exits, return_value,
+    shift_left, shift_right, skip_if_below, skip_if_equal, skip_unless_below, skip_unless_equal,
 };
-use super::{OFFSET_NR, RET_ALLOW, RET_TRACE, low_half};
+use super::{OFFSET_NR, RET_ALLOW, RET_TRACE, arg_low_half_offset};
 
 /// A further filter for a running body, whose first filter does not cover these ranges.
 #[must_use]
@@ -25,8 +25,8 @@ pub(super) fn rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
     if ranges.is_empty() {
         return Vec::new();
     }
-    let mut code = vec![skip_if_equal(MPROTECT, 1), LEAVE];
-    code.extend([load(low_half(2)), keep(WRITE), skip_unless_equal(0, 1), LEAVE]);
+    let mut code = vec![skip_if_equal(MPROTECT, 1), EXIT_TREE];
+    code.extend([load(arg_low_half_offset(2)), and_mask(WRITE), skip_unless_equal(0, 1), EXIT_TREE]);
     code.extend(in_units(0));
     code.push(remember(FIRST));
     code.extend(in_units(1));
@@ -44,7 +44,7 @@ pub(super) fn rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
             TRACE,
         ]);
     }
-    let mut code = land(code);
+    let mut code = resolve_exits(code);
     code.push(load(OFFSET_NR));
     code
 }
@@ -52,12 +52,12 @@ pub(super) fn rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
 /// Loads an argument in units. One beyond 47 bits does not fit, and is left to the warden.
 fn in_units(arg: usize) -> [Instruction; 8] {
     [
-        load(low_half(arg) + 4),
+        load(arg_low_half_offset(arg) + 4),
         skip_if_below(UNITS >> (32 - UNIT_BITS), 1),
         TRACE,
         shift_left(32 - UNIT_BITS),
         TO_X,
-        load(low_half(arg)),
+        load(arg_low_half_offset(arg)),
         shift_right(UNIT_BITS),
         OR_X,
     ]

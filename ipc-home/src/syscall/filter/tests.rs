@@ -27,15 +27,15 @@ fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
         }
         _ => panic!("filter read offset {offset}, but must not depend on the instruction pointer"),
     };
-    let (mut a, mut at, mut read_more) = (0, 0, false);
+    let (mut a, mut at, mut reads_args) = (0, 0, false);
     let (mut x, mut scratch) = (0, [0; 16]);
     loop {
         let Instruction { code: operation, jt, jf, k } = code[at];
         at += 1;
-        let branch = |holds: bool| usize::from(if holds { jt } else { jf });
+        let branch = |is_true: bool| usize::from(if is_true { jt } else { jf });
         match operation {
             LD_W_ABS => {
-                read_more |= k > OFFSET_ARCH;
+                reads_args |= k > OFFSET_ARCH;
                 a = word(k);
             }
             JA => at += k as usize,
@@ -49,7 +49,7 @@ fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
             _ if operation == TO_X.code => x = a,
             _ if operation == ADD_X.code => a += x,
             _ if operation == OR_X.code => a |= x,
-            RET_K => return (k, read_more),
+            RET_K => return (k, reads_args),
             _ => panic!("unknown operation {operation:#x}"),
         }
     }
@@ -57,7 +57,7 @@ fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
 
 fn expected(nr: u32, args: &[u64; 6]) -> u32 {
     let class = row(nr).map_or(Class::Refuse(libc::ENOSYS), |row| row.class);
-    match gate(class).test(args) {
+    match filter_rule(class).evaluate(args) {
         Trap::Allow => RET_ALLOW,
         Trap::Notify => RET_USER_NOTIF,
         Trap::Trace => RET_TRACE | nr,
@@ -89,8 +89,8 @@ fn fault_f46_every_number_gets_the_action_of_its_row() {
 fn calls_allowed_by_number_read_nothing_else() {
     let code = filter();
     for row in calls() {
-        let (action, read_more) = run(&code, &call(row.nr, [0; 6]));
-        assert_eq!(row.class == Class::Local, action == RET_ALLOW && !read_more, "{}", row.name);
+        let (action, reads_args) = run(&code, &call(row.nr, [0; 6]));
+        assert_eq!(row.class == Class::Local, action == RET_ALLOW && !reads_args, "{}", row.name);
     }
 }
 
@@ -101,12 +101,12 @@ fn four_calls_depend_on_arguments() {
     let anonymous = [0, 4096, 3, 0x22, u64::MAX, 0];
     let shared_anonymous = [0, 4096, 3, 0x21, u64::MAX, 0];
     let huge = [0, 4096, 3, 0x4_0022, u64::MAX, 0];
-    let of_a_file = [0, 4096, 1, 0x2, 3, 0];
+    let file_backed = [0, 4096, 1, 0x2, 3, 0];
     assert_eq!(action(9, anonymous), RET_ALLOW);
     assert_eq!(action(9, shared_anonymous), RET_TRACE | 9);
     assert_eq!(action(9, huge), RET_TRACE | 9);
     assert_eq!(action(9, [4096, 4096, 3, 0x32, u64::MAX, 0]), RET_TRACE | 9, "MAP_FIXED");
-    assert_eq!(action(9, of_a_file), RET_TRACE | 9);
+    assert_eq!(action(9, file_backed), RET_TRACE | 9);
     assert_eq!(action(230, [1, 1, 0, 0, 0, 0]), RET_ALLOW);
     assert_eq!(action(230, [1, 0, 0, 0, 0, 0]), RET_USER_NOTIF);
     assert_eq!(action(98, [u64::MAX, 0, 0, 0, 0, 0]), RET_USER_NOTIF);
@@ -143,14 +143,14 @@ fn classify_agrees_with_the_filter() {
             let (action, _) = run(&code, &call(row.nr, args));
             match classify(row.nr, &args) {
                 // The call is traced so that its result can be adjusted at syscall exit.
-                Class::Local if row.class == Class::Special(Special::Usage) => {
+                Class::Local if row.class == Class::Special(Special::Rusage) => {
                     assert_eq!(action, RET_TRACE | row.nr)
                 }
                 Class::Local => {
                     // The warden either handles the local options of prctl and mbind itself or lets the call continue.
-                    let own = row.class == Class::Special(Special::Prctl)
-                        || row.class == Class::Special(Special::Policy) && action == RET_USER_NOTIF;
-                    assert!(own || action == RET_ALLOW, "{}", row.name);
+                    let handled_by_warden = row.class == Class::Special(Special::Prctl)
+                        || row.class == Class::Special(Special::MemPolicy) && action == RET_USER_NOTIF;
+                    assert!(handled_by_warden || action == RET_ALLOW, "{}", row.name);
                 }
                 Class::Home | Class::ComesHome(_) | Class::Refuse(_) => {
                     assert_eq!(action, RET_USER_NOTIF, "{}", row.name)
@@ -162,7 +162,7 @@ fn classify_agrees_with_the_filter() {
 }
 
 #[test]
-fn another_architecture_and_x32_kill() {
+fn foreign_architecture_and_x32_calls_kill_the_process() {
     let code = filter();
     for nr in [0, 11, 59, 202] {
         assert_eq!(run(&code, &Call { nr, arch: 0x4000_0003, args: [0; 6] }).0, RET_KILL_PROCESS);

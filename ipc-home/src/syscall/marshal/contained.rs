@@ -6,26 +6,26 @@
 
 use std::ops::Range;
 
-use super::home::Placed;
-use super::unusable::is_unusable;
+use super::home::PlacedCall;
+use super::unusable::is_invalid_address;
 use super::vector::IOVECS_MAX;
 use crate::syscall::classify::arguments;
 use crate::syscall::vocabulary::{Arg, Len, Row};
 
 /// A call whose pointers have been verified to stay inside its slot.
 #[derive(Debug)]
-pub struct Contained<'p> {
-    placed: &'p mut Placed,
+pub struct ContainedCall<'p> {
+    placed: &'p mut PlacedCall,
     slot: Range<u64>,
 }
 
-impl<'p> Contained<'p> {
+impl<'p> ContainedCall<'p> {
     /// Checks every pointer of a call. Returns `None` if one points outside the slot.
     #[must_use]
-    pub fn check(nr: u32, placed: &'p mut Placed, slot: Range<u64>) -> Option<Contained<'p>> {
+    pub fn check(nr: u32, placed: &'p mut PlacedCall, slot: Range<u64>) -> Option<ContainedCall<'p>> {
         let kinds = arguments(nr, &placed.args)?;
-        let contained = Contained { placed, slot };
-        let all = kinds.into_iter().enumerate().all(|(i, kind)| contained.argument(i, kind));
+        let contained = ContainedCall { placed, slot };
+        let all = kinds.into_iter().enumerate().all(|(i, kind)| contained.is_argument_contained(i, kind));
         all.then_some(contained)
     }
 
@@ -60,20 +60,20 @@ impl<'p> Contained<'p> {
     /// Returns whether a send call specifies a destination address in argument `i`. Without one, it sends to the
     /// socket's peer.
     #[must_use]
-    pub fn names_somebody(&self, row: &Row, i: usize) -> bool {
+    pub fn has_destination(&self, row: &Row, i: usize) -> bool {
         let args = &self.placed.args;
         let messages = match row.args[i] {
             Arg::MsgIn => 1,
             Arg::MsgsIn(messages) => args[messages] & u64::from(u32::MAX),
             _ => return args[i] != 0,
         };
-        (0..messages).any(|index| self.word(args[i].wrapping_add(index * ARRAY_STRIDE)) != Some(0))
+        (0..messages).any(|index| self.read_u64(args[i].wrapping_add(index * ARRAY_STRIDE)) != Some(0))
     }
 
-    fn argument(&self, i: usize, kind: Arg) -> bool {
+    fn is_argument_contained(&self, i: usize, kind: Arg) -> bool {
         let args = &self.placed.args;
         let (addr, count) = (args[i], |i: usize| args[i] & u64::from(u32::MAX));
-        if addr == 0 || is_unusable(addr) {
+        if addr == 0 || is_invalid_address(addr) {
             return true;
         }
         match kind {
@@ -81,25 +81,28 @@ impl<'p> Contained<'p> {
             // Memory that the kernel only reads is harmless anywhere, as long as no check relies on its content.
             Arg::Path
             | Arg::Text
-            | Arg::Cut(_)
+            | Arg::Truncated(_)
             | Arg::Strings
             | Arg::In(_)
             | Arg::IovIn(_)
             | Arg::Mask
-            | Arg::SigsetPair => self.holds(addr, 0),
+            | Arg::SigsetPair => self.is_range_contained(addr, 0),
             Arg::Out(len) | Arg::InOut(len) | Arg::Always(len) => {
-                self.length(addr, len).is_some_and(|len| self.holds(addr, len))
+                self.length(addr, len).is_some_and(|len| self.is_range_contained(addr, len))
             }
             // No confined program may make these calls, so the pointers inside are not followed.
             Arg::Interfaces | Arg::Ethtool => false,
-            Arg::Timeout | Arg::Remaining => self.holds(addr, TIMESPEC_BYTES),
-            Arg::IovOut(entries) => self.vector(addr, args[entries]),
-            Arg::MsgIn => self.holds(addr, HEADER_BYTES),
-            Arg::MsgsIn(messages) => self.holds(addr, count(messages).saturating_mul(ARRAY_STRIDE)),
-            Arg::MsgOut => self.message(addr),
+            Arg::Timeout | Arg::Remaining => self.is_range_contained(addr, TIMESPEC_BYTES),
+            Arg::IovOut(entries) => self.is_vector_contained(addr, args[entries]),
+            Arg::MsgIn => self.is_range_contained(addr, HEADER_BYTES),
+            Arg::MsgsIn(messages) => {
+                self.is_range_contained(addr, count(messages).saturating_mul(ARRAY_STRIDE))
+            }
+            Arg::MsgOut => self.is_message_contained(addr),
             Arg::MsgsOut(messages) => {
-                self.holds(addr, count(messages).saturating_mul(ARRAY_STRIDE))
-                    && (0..count(messages)).all(|index| self.message(addr + index * ARRAY_STRIDE))
+                self.is_range_contained(addr, count(messages).saturating_mul(ARRAY_STRIDE))
+                    && (0..count(messages))
+                        .all(|index| self.is_message_contained(addr + index * ARRAY_STRIDE))
             }
         }
     }
@@ -112,40 +115,42 @@ impl<'p> Contained<'p> {
             Len::Bytes(bytes) | Len::BytesUnless(bytes, ..) => bytes.into(),
             Len::Arg(i) => args[i],
             Len::Items(i, size) => low(i) * u64::from(size),
-            Len::UpTo(i) | Len::Processors(i) => low(i),
+            Len::UpTo(i) | Len::CpuSet(i) => low(i),
             Len::Bits(i) => low(i).div_ceil(64) * 8,
-            Len::Deref(i) => self.half(args[i])?,
-            Len::Mail(i) => args[i].saturating_add(LONG_BYTES),
-            Len::SchedAttr => self.half(addr)?,
+            Len::Deref(i) => self.read_u32(args[i])?,
+            Len::MsgBuf(i) => args[i].saturating_add(LONG_BYTES),
+            Len::SchedAttr => self.read_u32(addr)?,
             Len::MountId(i) => 4 << (args[i] & 1),
-            Len::Handle => self.half(addr)? + LONG_BYTES,
+            Len::Handle => self.read_u32(addr)? + LONG_BYTES,
         })
     }
 
     /// Checks a `struct msghdr` for receiving, including its address, iovecs and control messages.
-    fn message(&self, header: u64) -> bool {
-        let word = |at| self.word(header.wrapping_add(at));
+    fn is_message_contained(&self, header: u64) -> bool {
+        let word = |at| self.read_u64(header.wrapping_add(at));
         let buffer = |addr: Option<u64>, len: Option<u64>| match (addr, len) {
             (Some(0), Some(_)) => true,
-            (Some(addr), Some(len)) => self.holds(addr, len),
+            (Some(addr), Some(len)) => self.is_range_contained(addr, len),
             _ => false,
         };
-        self.holds(header, HEADER_BYTES)
-            && buffer(word(0), self.half(header.wrapping_add(8)))
+        self.is_range_contained(header, HEADER_BYTES)
+            && buffer(word(0), self.read_u32(header.wrapping_add(8)))
             && buffer(word(32), word(40))
-            && word(16).zip(word(24)).is_some_and(|(vector, count)| self.vector(vector, count))
+            && word(16).zip(word(24)).is_some_and(|(vector, count)| self.is_vector_contained(vector, count))
     }
 
-    fn vector(&self, addr: u64, count: u64) -> bool {
+    fn is_vector_contained(&self, addr: u64, count: u64) -> bool {
         let entry = |index: u64| {
             let at = addr.wrapping_add(index * IOVEC_BYTES);
-            self.word(at).zip(self.word(at.wrapping_add(8))).is_some_and(|(addr, len)| self.holds(addr, len))
+            self.read_u64(at)
+                .zip(self.read_u64(at.wrapping_add(8)))
+                .is_some_and(|(addr, len)| self.is_range_contained(addr, len))
         };
         count <= IOVECS_MAX && (0..count).all(entry)
     }
 
-    fn holds(&self, addr: u64, len: u64) -> bool {
-        is_unusable(addr)
+    fn is_range_contained(&self, addr: u64, len: u64) -> bool {
+        is_invalid_address(addr)
             || self.slot.start <= addr && addr.checked_add(len).is_some_and(|end| end <= self.slot.end)
     }
 
@@ -155,12 +160,12 @@ impl<'p> Contained<'p> {
         self.placed.bytes.get(offset..)
     }
 
-    fn word(&self, addr: u64) -> Option<u64> {
+    fn read_u64(&self, addr: u64) -> Option<u64> {
         self.image(addr)?.first_chunk().map(|word| u64::from_le_bytes(*word))
     }
 
-    fn half(&self, addr: u64) -> Option<u64> {
-        self.image(addr)?.first_chunk().map(|half| u32::from_le_bytes(*half).into())
+    fn read_u32(&self, addr: u64) -> Option<u64> {
+        self.image(addr)?.first_chunk().map(|bytes| u32::from_le_bytes(*bytes).into())
     }
 }
 

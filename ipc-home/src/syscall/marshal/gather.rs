@@ -1,12 +1,12 @@
 //! Gathers a call at the guest, in one pass that marshals each argument according to its kind.
 
-use super::layout::{Layout, Spot};
-use super::memory::{Fault, Memory, Watched};
+use super::layout::{Layout, SlotPosition};
+use super::memory::{Fault, Memory, TrackedMemory};
 use super::message;
-use super::request::{Place, Request, When};
+use super::request::{OutputCondition, PointerSite, Request};
 use super::scatter::Scatter;
 use super::split::Split;
-use crate::syscall::classify::{arguments, classify, travels};
+use crate::syscall::classify::{arguments, classify, is_forwardable};
 use crate::syscall::commands::is_guessed;
 use crate::syscall::vocabulary::{Arg, Class, Len};
 use crate::syscall::{describe, name};
@@ -33,7 +33,7 @@ pub enum Inexact {
     /// The argument with this index does not fit in the slot.
     TooLarge(usize),
     /// Only part of this argument's memory is accessible, and only the kernel knows how much of it the call would use.
-    EndsEarly(usize),
+    PartlyAccessible(usize),
     /// The operand of a command is guessed from its number.
     Guessed,
 }
@@ -44,7 +44,7 @@ impl Inexact {
     pub fn describe(self, nr: u32, args: &[u64; 6]) -> String {
         match self {
             Inexact::TooLarge(i) => format!("{} with too much data in argument {}", name(nr), i + 1),
-            Inexact::EndsEarly(i) => {
+            Inexact::PartlyAccessible(i) => {
                 format!("{} with a partly inaccessible buffer in argument {}", name(nr), i + 1)
             }
             Inexact::Guessed => describe(nr, args),
@@ -85,7 +85,7 @@ impl GatherError {
     /// Returns whether the error is a limitation of forwarding, meaning that the call might have succeeded natively at
     /// home.
     #[must_use]
-    pub fn is_ours(self) -> bool {
+    pub fn is_forwarding_limit(self) -> bool {
         match self {
             GatherError::NotForwarded
             | GatherError::MessageTooLong
@@ -127,23 +127,23 @@ pub fn gather(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Result<Plan, Ga
 pub fn gather_piece(nr: u32, args: &[u64; 6], from: u64, memory: &impl Memory) -> Result<Plan, GatherError> {
     match classify(nr, args) {
         Class::ComesHome(errno) | Class::Refuse(errno) => return Err(GatherError::Refused(errno)),
-        class if !travels(class) => return Err(GatherError::NotForwarded),
+        class if !is_forwardable(class) => return Err(GatherError::NotForwarded),
         _ => {}
     }
     let kinds = arguments(nr, args).ok_or(GatherError::NotForwarded)?;
-    let memory = Watched::new(memory);
+    let memory = TrackedMemory::new(memory);
     let mut gather = Gather::new(nr, args, from, &memory);
     let mut inexact = is_guessed(nr, args).then_some(Inexact::Guessed);
     for (i, kind) in kinds.into_iter().enumerate() {
         memory.is_output.set(matches!(kind, Arg::Out(len) if !matches!(len, Len::Deref(_))));
         let before = (gather.layout.mark(), gather.args, gather.handled, gather.split);
         if let Err(error) = gather.argument(i, kind) {
-            inexact = inexact.or(error.is_ours().then_some(Inexact::TooLarge(i)));
-            gather.layout.go_back(before.0);
+            inexact = inexact.or(error.is_forwarding_limit().then_some(Inexact::TooLarge(i)));
+            gather.layout.roll_back(before.0);
             (gather.args, gather.handled, gather.split) = (before.1, before.2, before.3);
-            gather.spoil(i, classify(nr, args), error)?;
+            gather.omit_argument(i, classify(nr, args), error)?;
         }
-        inexact = inexact.or(memory.has_met_an_edge().then_some(Inexact::EndsEarly(i)));
+        inexact = inexact.or(memory.had_partial_access().then_some(Inexact::PartlyAccessible(i)));
     }
     let plan = gather.layout.finish(gather.nr, gather.args, gather.split)?;
     Ok(Plan { inexact, ..plan })
@@ -156,7 +156,7 @@ pub(super) struct Gather<'m, M> {
     pub(super) memory: &'m M,
     pub(super) layout: Layout,
     /// The arguments that the program passed.
-    pub(super) given: &'m [u64; 6],
+    pub(super) original_args: &'m [u64; 6],
     /// The arguments that home passes to its kernel.
     pub(super) args: [u64; 6],
     /// Marks length arguments that were already handled together with their buffer.
@@ -165,9 +165,18 @@ pub(super) struct Gather<'m, M> {
 }
 
 impl<'m, M: Memory> Gather<'m, M> {
-    fn new(nr: u32, given: &'m [u64; 6], from: u64, memory: &'m M) -> Self {
-        let args = *given;
-        Gather { nr, from, memory, layout: Layout::default(), given, args, handled: [false; 6], split: None }
+    fn new(nr: u32, original_args: &'m [u64; 6], from: u64, memory: &'m M) -> Self {
+        let args = *original_args;
+        Gather {
+            nr,
+            from,
+            memory,
+            layout: Layout::default(),
+            original_args,
+            args,
+            handled: [false; 6],
+            split: None,
+        }
     }
 
     fn argument(&mut self, i: usize, kind: Arg) -> Result<(), GatherError> {
@@ -177,24 +186,24 @@ impl<'m, M: Memory> Gather<'m, M> {
         if let Arg::Out(Len::Deref(cell)) | Arg::InOut(Len::Deref(cell)) = kind {
             return self.value_result(i, cell, matches!(kind, Arg::InOut(_)));
         }
-        let addr = self.given[i];
+        let addr = self.original_args[i];
         if addr == 0 {
             return Ok(());
         }
         match kind {
             Arg::Val | Arg::Fd | Arg::Millis | Arg::ByCommand => {}
             Arg::Path | Arg::Text => self.string(i, addr)?,
-            Arg::Cut(len) => self.cut_string(i, addr, len as usize)?,
+            Arg::Truncated(len) => self.truncated_string(i, addr, len as usize)?,
             Arg::Strings => self.strings(i, addr)?,
             Arg::In(len) => self.input(i, addr, len)?,
             Arg::Mask => self.input(i, addr, Len::Bytes(8))?,
             Arg::Out(len) => self.output(i, addr, len)?,
             // The kernel writes the remaining timeout back only if it received a message.
             Arg::InOut(len) if i64::from(self.nr) == libc::SYS_recvmmsg => {
-                self.in_out(i, addr, len, When::Beyond(0))?;
+                self.in_out(i, addr, len, OutputCondition::ResultAbove(0))?;
             }
-            Arg::InOut(len) => self.in_out(i, addr, len, When::Success)?,
-            Arg::Always(len) => self.in_out(i, addr, len, When::Always)?,
+            Arg::InOut(len) => self.in_out(i, addr, len, OutputCondition::Success)?,
+            Arg::Always(len) => self.in_out(i, addr, len, OutputCondition::Always)?,
             Arg::Timeout => self.timeout(i, addr)?,
             Arg::Remaining => self.remaining(i, addr)?,
             Arg::SigsetPair => self.sigset_pair(i, addr)?,
@@ -212,21 +221,24 @@ impl<'m, M: Memory> Gather<'m, M> {
     }
 
     /// Appends bytes to the image and points argument `i` to them.
-    pub(super) fn put(&mut self, i: usize, bytes: &[u8]) -> Result<Spot, GatherError> {
-        let spot = Spot::Image(self.layout.put(bytes)?);
-        self.point(i, spot);
-        Ok(spot)
+    pub(super) fn put(&mut self, i: usize, bytes: &[u8]) -> Result<SlotPosition, GatherError> {
+        let position = SlotPosition::Image(self.layout.put(bytes)?);
+        self.point(i, position);
+        Ok(position)
     }
 
     /// Points argument `i` to a position in the slot.
-    pub(super) fn point(&mut self, i: usize, spot: Spot) {
+    pub(super) fn point(&mut self, i: usize, position: SlotPosition) {
         self.args[i] = 0;
-        self.layout.point(Place::Arg(u8::try_from(i).expect("a system call has at most six arguments")), spot);
+        self.layout.point(
+            PointerSite::Arg(u8::try_from(i).expect("a system call has at most six arguments")),
+            position,
+        );
     }
 
     /// Returns argument `i` as a non-negative `int` count.
     pub(super) fn count(&self, i: usize) -> Result<u64, GatherError> {
-        let low = self.given[i] & u64::from(u32::MAX);
+        let low = self.original_args[i] & u64::from(u32::MAX);
         if low > i32::MAX.unsigned_abs().into() { Err(GatherError::Invalid) } else { Ok(low) }
     }
 }

@@ -4,12 +4,12 @@
 //! own memory, as the program itself could. It cannot make the warden access anything outside the slot, allocate more
 //! than the slot's size, or execute a call that the table does not allow in the deputy.
 
-use super::request::{Anchor, FIXUPS_MAX, Filled, OUTPUTS_MAX, Output, Place, Request};
-use crate::syscall::classify::{classify, travels};
+use super::request::{Anchor, FIXUPS_MAX, OUTPUTS_MAX, Output, OutputLength, PointerSite, Request};
+use crate::syscall::classify::{classify, is_forwardable};
 
 /// A validated request that is ready to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Placed {
+pub struct PlacedCall {
     /// The arguments of the call.
     pub args: [u64; 6],
     /// Bytes to write at the start of the slot.
@@ -71,9 +71,9 @@ pub enum Refusal {
 ///
 /// # Errors
 /// Returns [`Refusal`], without side effects, if gathering could not have produced the request.
-pub fn place(request: Request, image: &[u8], slot_base: u64, slot_len: u32) -> Result<Placed, Refusal> {
+pub fn place(request: Request, image: &[u8], slot_base: u64, slot_len: u32) -> Result<PlacedCall, Refusal> {
     let Request { nr, mut args, fixups, slot_bytes, outputs, anchor } = request;
-    if !travels(classify(nr, &args)) {
+    if !is_forwardable(classify(nr, &args)) {
         return Err(Refusal::NotForwarded { nr });
     }
     if slot_bytes > slot_len || slot_base.checked_add(u64::from(slot_len)).is_none() {
@@ -93,8 +93,8 @@ pub fn place(request: Request, image: &[u8], slot_base: u64, slot_len: u32) -> R
         }
         let pointer = slot_base + u64::from(fixup.target);
         match fixup.place {
-            Place::Arg(arg) => *args.get_mut(usize::from(arg)).ok_or(outside)? = pointer,
-            Place::Cell(offset) => {
+            PointerSite::Arg(arg) => *args.get_mut(usize::from(arg)).ok_or(outside)? = pointer,
+            PointerSite::Cell(offset) => {
                 let cell = bytes
                     .get_mut(offset as usize..)
                     .and_then(|tail| tail.first_chunk_mut())
@@ -111,10 +111,10 @@ pub fn place(request: Request, image: &[u8], slot_base: u64, slot_len: u32) -> R
     if anchor.as_ref().is_some_and(outside) {
         return Err(Refusal::AnchorOutside);
     }
-    Ok(Placed { args, bytes, outputs, anchor })
+    Ok(PlacedCall { args, bytes, outputs, anchor })
 }
 
-impl Placed {
+impl PlacedCall {
     /// Returns how many bytes of the slot the call uses.
     pub(super) fn used_bytes(&self) -> usize {
         let ends = self.outputs.iter().map(|output| (output.offset + output.capacity) as usize);
@@ -135,11 +135,11 @@ impl Placed {
         mut read: impl FnMut(u32, &mut [u8]) -> Result<(), E>,
     ) -> Result<Vec<u8>, E> {
         let mut reply = Vec::new();
-        for output in self.outputs.iter().filter(|output| output.when.holds(result)) {
+        for output in self.outputs.iter().filter(|output| output.when.is_met(result)) {
             let filled = match output.filled {
-                Filled::Whole => output.capacity,
-                Filled::Result { unit, plus } => by_result(result, unit, plus),
-                Filled::Cell { offset } => {
+                OutputLength::Whole => output.capacity,
+                OutputLength::Result { unit, plus } => length_from_result(result, unit, plus),
+                OutputLength::Cell { offset } => {
                     let mut cell = [0; 4];
                     read(offset, &mut cell)?;
                     u32::from_le_bytes(cell)
@@ -162,8 +162,8 @@ fn check_outputs(outputs: &[Output], slot_bytes: u32) -> Result<(), Refusal> {
     for (index, output) in outputs.iter().enumerate() {
         let inside = |offset: u32, len| offset.checked_add(len).is_some_and(|end| end <= slot_bytes);
         let cell_inside = match output.filled {
-            Filled::Cell { offset } => inside(offset, 4),
-            Filled::Whole | Filled::Result { .. } => true,
+            OutputLength::Cell { offset } => inside(offset, 4),
+            OutputLength::Whole | OutputLength::Result { .. } => true,
         };
         sum = sum.saturating_add(output.capacity);
         if !inside(output.offset, output.capacity) || !cell_inside || sum > slot_bytes {
@@ -173,7 +173,7 @@ fn check_outputs(outputs: &[Output], slot_bytes: u32) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn by_result(result: i64, unit: u32, plus: u32) -> u32 {
+fn length_from_result(result: i64, unit: u32, plus: u32) -> u32 {
     let items = u32::try_from(result.max(0)).unwrap_or(u32::MAX);
     items.saturating_mul(unit).saturating_add(plus)
 }

@@ -2,11 +2,11 @@
 
 use super::PAYLOAD_BYTES;
 use super::gather::{Gather, GatherError};
-use super::layout::Spot;
+use super::layout::SlotPosition;
 use super::length::to_usize;
 use super::memory::{Fault, Memory, read_bytes, read_u32, read_u64};
-use super::request::{Filled, Place, When};
-use super::unusable::unusable;
+use super::request::{OutputCondition, OutputLength, PointerSite};
+use super::unusable::invalid_address;
 use super::vector::{self, Segment};
 
 impl<M: Memory> Gather<'_, M> {
@@ -14,20 +14,21 @@ impl<M: Memory> Gather<'_, M> {
     pub(super) fn interfaces(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
         let length = read_u32(self.memory, addr)?;
         let array = read_u64(self.memory, addr.wrapping_add(IFC_BUF.into()))?;
-        let room = if length.cast_signed() < 0 || array == 0 { 0 } else { length };
-        if room > PAYLOAD_BYTES {
+        let capacity = if length.cast_signed() < 0 || array == 0 { 0 } else { length };
+        if capacity > PAYLOAD_BYTES {
             return Err(GatherError::TooMany);
         }
-        let header = self.layout.put(&[length.into(), unusable(array, 1)].map(u64::to_le_bytes).concat())?;
-        self.point(i, Spot::Image(header));
-        let to = vec![Segment { addr: array, len: room.into() }];
-        if room > 0 && vector::room(self.memory, &to)? > 0 {
-            let filled = Filled::Cell { offset: header };
-            let spot = vector::reserve(&mut self.layout, to, filled, When::Success)?.0;
-            self.layout.point(Place::Cell(header + IFC_BUF), spot);
+        let header =
+            self.layout.put(&[length.into(), invalid_address(array, 1)].map(u64::to_le_bytes).concat())?;
+        self.point(i, SlotPosition::Image(header));
+        let to = vec![Segment { addr: array, len: capacity.into() }];
+        if capacity > 0 && vector::writable_len(self.memory, &to)? > 0 {
+            let filled = OutputLength::Cell { offset: header };
+            let position = vector::reserve(&mut self.layout, to, filled, OutputCondition::Success)?.0;
+            self.layout.point(PointerSite::Cell(header + IFC_BUF), position);
         }
         let cell = vec![Segment { addr, len: 4 }];
-        self.layout.output(Spot::Image(header), cell, Filled::Whole, When::Success);
+        self.layout.output(SlotPosition::Image(header), cell, OutputLength::Whole, OutputCondition::Success);
         Ok(())
     }
 
@@ -48,14 +49,15 @@ impl<M: Memory> Gather<'_, M> {
             _ => return Err(GatherError::NotForwarded),
         };
         let to = vec![Segment { addr: data, len }];
-        if vector::room(self.memory, &to)? < len {
+        if vector::writable_len(self.memory, &to)? < len {
             return Err(Fault { addr: data }.into());
         }
         let header = self.layout.put(&request)?;
-        let spot = Spot::Image(self.layout.put(&read_bytes(self.memory, data, to_usize(len)?)?)?);
-        self.point(i, Spot::Image(header));
-        self.layout.point(Place::Cell(header + IFR_DATA), spot);
-        self.layout.output(spot, to, Filled::Whole, When::Success);
+        let position =
+            SlotPosition::Image(self.layout.put(&read_bytes(self.memory, data, to_usize(len)?)?)?);
+        self.point(i, SlotPosition::Image(header));
+        self.layout.point(PointerSite::Cell(header + IFR_DATA), position);
+        self.layout.output(position, to, OutputLength::Whole, OutputCondition::Success);
         Ok(())
     }
 }

@@ -12,8 +12,8 @@ impl<M: Memory> Gather<'_, M> {
         let bytes = match len {
             Len::Bytes(bytes) => u64::from(bytes),
             Len::Arg(count) => {
-                let asked = self.given[count];
-                let window = self.window(asked).unwrap_or(Window { skip: 0, len: asked });
+                let requested = self.original_args[count];
+                let window = self.window(requested).unwrap_or(Window { skip: 0, len: requested });
                 if window.len > u64::from(PAYLOAD_BYTES) {
                     return Err(GatherError::TooLarge);
                 }
@@ -22,25 +22,30 @@ impl<M: Memory> Gather<'_, M> {
             }
             Len::Items(count, size) => self.count(count)? * u64::from(size),
             Len::UpTo(count) => self.count(count)?.min(PAYLOAD_BYTES.into()),
-            Len::Processors(count) => (self.given[count] & u64::from(u32::MAX)).min(PROCESSORS_MAX / 8),
+            Len::CpuSet(count) => (self.original_args[count] & u64::from(u32::MAX)).min(CPUS_MAX / 8),
             Len::Bits(count) => {
                 let bits = self.count(count)?.min(FDS_MAX);
                 self.args[count] = bits;
                 bits.div_ceil(64) * 8
             }
-            Len::Mail(count) => {
-                let body = i64::try_from(self.given[count]).map_err(|_| GatherError::Invalid)?;
-                u64::from(LONG_BYTES) + body.unsigned_abs()
+            Len::MsgBuf(count) => {
+                let text_len = i64::try_from(self.original_args[count]).map_err(|_| GatherError::Invalid)?;
+                u64::from(LONG_BYTES) + text_len.unsigned_abs()
             }
             Len::Handle => {
-                u64::from(LONG_BYTES) + u64::from(read_u32(self.memory, self.given[i])?.min(HANDLE_BYTES))
+                u64::from(LONG_BYTES)
+                    + u64::from(read_u32(self.memory, self.original_args[i])?.min(HANDLE_BYTES))
             }
-            Len::SchedAttr => {
-                read_u32(self.memory, self.given[i])?.clamp(SCHED_ATTR_BYTES.0, SCHED_ATTR_BYTES.1).into()
-            }
-            Len::MountId(flags) => 4 << (self.given[flags] & 1),
+            Len::SchedAttr => read_u32(self.memory, self.original_args[i])?
+                .clamp(SCHED_ATTR_BYTES.0, SCHED_ATTR_BYTES.1)
+                .into(),
+            Len::MountId(flags) => 4 << (self.original_args[flags] & 1),
             Len::BytesUnless(bytes, arg, value) => {
-                if self.given[arg] & u64::from(u32::MAX) == u64::from(value) { 0 } else { u64::from(bytes) }
+                if self.original_args[arg] & u64::from(u32::MAX) == u64::from(value) {
+                    0
+                } else {
+                    u64::from(bytes)
+                }
             }
             Len::Deref(_) => return Err(GatherError::NotForwarded),
         };
@@ -48,16 +53,16 @@ impl<M: Memory> Gather<'_, M> {
     }
 
     /// Returns the part of the `requested` bytes that this piece transfers, or `None` if the call cannot be split.
-    pub(super) fn window(&mut self, asked: u64) -> Option<Window> {
-        let (kind, position) = split::rule(self.nr, self.given)?;
-        let total = asked.min(split::TRANSFER_MAX);
+    pub(super) fn window(&mut self, requested: u64) -> Option<Window> {
+        let (kind, position) = split::rule(self.nr, self.original_args)?;
+        let total = requested.min(split::TRANSFER_MAX);
         let from = self.from.min(total);
         let piece = (total - from).min(u64::from(PAYLOAD_BYTES));
         if piece < total {
             self.split = Some(Split { total, from, piece, kind });
         }
         if let Some(position) = position {
-            self.args[position] = split::position(self.given[position], from);
+            self.args[position] = split::position(self.original_args[position], from);
         }
         Some(Window { skip: from, len: piece })
     }
@@ -75,7 +80,7 @@ pub(super) fn to_usize(bytes: u64) -> Result<usize, GatherError> {
 }
 
 /// The largest number of CPUs that the kernel can be configured for.
-const PROCESSORS_MAX: u64 = 8192;
+const CPUS_MAX: u64 = 8192;
 
 /// Maximum size of the opaque part of a file handle (the kernel's `MAX_HANDLE_SZ`).
 const HANDLE_BYTES: u32 = 128;

@@ -20,10 +20,10 @@ pub trait Memory {
     ///
     /// # Errors
     /// [`Fault`] if a page in the range must be fetched first.
-    fn room(&self, addr: u64, len: u64) -> Result<u64, Fault>;
+    fn writable_len(&self, addr: u64, len: u64) -> Result<u64, Fault>;
 
     /// Returns whether the last access failed only because a page must be fetched first.
-    fn waits(&self) -> bool {
+    fn is_waiting_for_page(&self) -> bool {
         false
     }
 }
@@ -37,48 +37,48 @@ pub struct Fault {
 }
 
 /// A wrapper that records whether an access started in readable memory but could not be completed.
-pub(super) struct Watched<'m, M> {
+pub(super) struct TrackedMemory<'m, M> {
     memory: &'m M,
-    has_met_an_edge: Cell<bool>,
+    had_partial_access: Cell<bool>,
     /// Whether the kernel only writes the current argument. Read-only memory then counts as inaccessible.
     pub(super) is_output: Cell<bool>,
 }
 
-impl<'m, M: Memory> Watched<'m, M> {
+impl<'m, M: Memory> TrackedMemory<'m, M> {
     pub(super) fn new(memory: &'m M) -> Self {
-        Watched { memory, has_met_an_edge: Cell::new(false), is_output: Cell::new(false) }
+        TrackedMemory { memory, had_partial_access: Cell::new(false), is_output: Cell::new(false) }
     }
 
-    pub(super) fn has_met_an_edge(&self) -> bool {
-        self.has_met_an_edge.get()
+    pub(super) fn had_partial_access(&self) -> bool {
+        self.had_partial_access.get()
     }
 
-    fn fell_short(&self, addr: u64) {
+    fn note_short_access(&self, addr: u64) {
         if self.memory.read(addr, &mut [0]).is_ok() {
-            self.has_met_an_edge.set(true);
+            self.had_partial_access.set(true);
         }
     }
 }
 
-impl<M: Memory> Memory for Watched<'_, M> {
+impl<M: Memory> Memory for TrackedMemory<'_, M> {
     fn read(&self, addr: u64, buf: &mut [u8]) -> Result<(), Fault> {
-        self.memory.read(addr, buf).inspect_err(|_| self.fell_short(addr))
+        self.memory.read(addr, buf).inspect_err(|_| self.note_short_access(addr))
     }
 
     fn write(&self, addr: u64, data: &[u8]) -> Result<(), Fault> {
         self.memory.write(addr, data)
     }
 
-    fn room(&self, addr: u64, len: u64) -> Result<u64, Fault> {
-        let room = self.memory.room(addr, len)?;
-        if room < len && (room > 0 || !self.is_output.get()) {
-            self.fell_short(addr);
+    fn writable_len(&self, addr: u64, len: u64) -> Result<u64, Fault> {
+        let writable = self.memory.writable_len(addr, len)?;
+        if writable < len && (writable > 0 || !self.is_output.get()) {
+            self.note_short_access(addr);
         }
-        Ok(room)
+        Ok(writable)
     }
 
-    fn waits(&self) -> bool {
-        self.memory.waits()
+    fn is_waiting_for_page(&self) -> bool {
+        self.memory.is_waiting_for_page()
     }
 }
 
@@ -113,9 +113,9 @@ pub(super) fn read_string(memory: &impl Memory, addr: u64, max: usize) -> Result
     let mut buf = [0; STRING_CHUNK_BYTES];
     while text.len() < max {
         let at = addr.checked_add(text.len() as u64).ok_or(Fault { addr })?;
-        let behind_border =
+        let offset_in_chunk =
             usize::try_from(at % STRING_CHUNK_BYTES as u64).expect("a remainder is smaller than its divisor");
-        let chunk = &mut buf[..(STRING_CHUNK_BYTES - behind_border).min(max - text.len())];
+        let chunk = &mut buf[..(STRING_CHUNK_BYTES - offset_in_chunk).min(max - text.len())];
         memory.read(at, chunk)?;
         if let Some(end) = chunk.iter().position(|&byte| byte == 0) {
             text.extend_from_slice(&chunk[..end]);

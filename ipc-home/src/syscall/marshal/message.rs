@@ -4,11 +4,11 @@
 
 use super::PAYLOAD_BYTES;
 use super::gather::{Gather, GatherError};
-use super::layout::Spot;
+use super::layout::SlotPosition;
 use super::memory::{Memory, read_bytes};
-use super::padding::Records;
-use super::request::{Filled, Place, When};
-use super::unusable::{Part, unusable};
+use super::padding::RecordKind;
+use super::request::{OutputCondition, OutputLength, PointerSite};
+use super::unusable::{PayloadAccess, invalid_address};
 use super::vector::{self, Segment};
 
 /// Gathers the message of a `sendmsg`.
@@ -19,22 +19,29 @@ pub(super) fn send<M: Memory>(gather: &mut Gather<'_, M>, i: usize, addr: u64) -
         message.control = Segment { addr: 0, len: 0 };
     }
     let window = gather.window(vector::total(&message.payload)).ok_or(GatherError::NotForwarded)?;
-    message.payload = vector::cut(&message.payload, window.skip, window.len);
+    message.payload = vector::slice(&message.payload, window.skip, window.len);
     let header = gather.layout.put(&[0; HEADER_BYTES])?;
-    gather.point(i, Spot::Image(header));
-    lay_to_send(gather, header, &message)
+    gather.point(i, SlotPosition::Image(header));
+    lay_out_send(gather, header, &message)
 }
 
 /// Gathers the message of a `recvmsg`.
 pub(super) fn receive<M: Memory>(gather: &mut Gather<'_, M>, i: usize, addr: u64) -> Result<(), GatherError> {
     let message = Message::read(gather.memory, addr)?;
-    let waits_for_all = gather.given[FLAGS] & MSG_WAITALL != 0;
+    let waits_for_all = gather.original_args[FLAGS_ARG] & MSG_WAITALL != 0;
     if waits_for_all && vector::total(&message.payload) > u64::from(PAYLOAD_BYTES) {
         return Err(GatherError::NotForwarded);
     }
     let header = gather.layout.put(&[0; HEADER_BYTES])?;
-    gather.point(i, Spot::Image(header));
-    lay_to_receive(gather, header, addr, &message, Filled::Result { unit: 1, plus: 0 }, When::Success)
+    gather.point(i, SlotPosition::Image(header));
+    lay_out_receive(
+        gather,
+        header,
+        addr,
+        &message,
+        OutputLength::Result { unit: 1, plus: 0 },
+        OutputCondition::Success,
+    )
 }
 
 /// Gathers as many messages of a `sendmmsg` as fit in the slot. This is allowed because the kernel may also send fewer
@@ -45,17 +52,17 @@ pub(super) fn send_many<M: Memory>(
     addr: u64,
     count: usize,
 ) -> Result<(), GatherError> {
-    let messages = fitting(gather, addr, count)?;
+    let messages = read_fitting_messages(gather, addr, count)?;
     if messages.first().is_some_and(|first| vector::total(&first.payload) > u64::from(PAYLOAD_BYTES)) {
         return Err(GatherError::MessageTooLong);
     }
     let array = gather.layout.put(&vec![0; messages.len() * ARRAY_STRIDE as usize])?;
     for ((index, message), header) in (0..).zip(&messages).zip((array..).step_by(ARRAY_STRIDE as usize)) {
-        lay_to_send(gather, header, message)?;
-        output_length(gather, header, message, When::Beyond(index));
+        lay_out_send(gather, header, message)?;
+        output_length(gather, header, message, OutputCondition::ResultAbove(index));
     }
     gather.args[count] = messages.len() as u64;
-    gather.point(i, Spot::Image(array));
+    gather.point(i, SlotPosition::Image(array));
     Ok(())
 }
 
@@ -67,15 +74,16 @@ pub(super) fn receive_many<M: Memory>(
     addr: u64,
     count: usize,
 ) -> Result<(), GatherError> {
-    let messages = fitting(gather, addr, count)?;
+    let messages = read_fitting_messages(gather, addr, count)?;
     let array = gather.layout.put(&vec![0; messages.len() * ARRAY_STRIDE as usize])?;
     for ((index, message), header) in (0..).zip(&messages).zip((array..).step_by(ARRAY_STRIDE as usize)) {
-        let (filled, when) = (Filled::Cell { offset: header + LENGTH_OFFSET }, When::Beyond(index));
-        lay_to_receive(gather, header, message.addr, message, filled, when)?;
+        let (filled, when) =
+            (OutputLength::Cell { offset: header + LENGTH_OFFSET }, OutputCondition::ResultAbove(index));
+        lay_out_receive(gather, header, message.addr, message, filled, when)?;
         output_length(gather, header, message, when);
     }
     gather.args[count] = messages.len() as u64;
-    gather.point(i, Spot::Image(array));
+    gather.point(i, SlotPosition::Image(array));
     Ok(())
 }
 
@@ -121,15 +129,19 @@ impl Message {
 }
 
 /// Reads as many leading messages of an array as fit in one slot, but at least one.
-fn fitting<M: Memory>(gather: &Gather<'_, M>, addr: u64, count: usize) -> Result<Vec<Message>, GatherError> {
+fn read_fitting_messages<M: Memory>(
+    gather: &Gather<'_, M>,
+    addr: u64,
+    count: usize,
+) -> Result<Vec<Message>, GatherError> {
     let mut messages = Vec::new();
     let mut bytes = 0u64;
-    let wanted = gather.given[count] & u64::from(u32::MAX);
+    let wanted = gather.original_args[count] & u64::from(u32::MAX);
     for index in 0..wanted.min(vector::IOVECS_MAX) {
         let message = match Message::read(gather.memory, addr.wrapping_add(index * u64::from(ARRAY_STRIDE))) {
             Ok(message) => message,
             // Like the kernel, handle the messages before the bad one. The program retries the rest.
-            Err(_) if index > 0 && !gather.memory.waits() => break,
+            Err(_) if index > 0 && !gather.memory.is_waiting_for_page() => break,
             Err(error) => return Err(error),
         };
         bytes = bytes.saturating_add(message.bytes());
@@ -141,7 +153,7 @@ fn fitting<M: Memory>(gather: &Gather<'_, M>, addr: u64, count: usize) -> Result
     Ok(messages)
 }
 
-fn lay_to_send<M: Memory>(
+fn lay_out_send<M: Memory>(
     gather: &mut Gather<'_, M>,
     header: u32,
     message: &Message,
@@ -151,60 +163,60 @@ fn lay_to_send<M: Memory>(
     }
     for (part, offset) in [(message.name, 0), (message.control, CONTROL_OFFSET)] {
         if part.addr != 0 {
-            let (spot, usable) = vector::put(&mut gather.layout, gather.memory, &[part])?;
-            point(gather, header + offset, part, (usable == part.len).then_some(spot));
+            let (position, usable) = vector::put(&mut gather.layout, gather.memory, &[part])?;
+            point(gather, header + offset, part, (usable == part.len).then_some(position));
         }
     }
     let (payload, usable) = vector::put(&mut gather.layout, gather.memory, &message.payload)?;
-    finish_header(gather, header, message, payload, Part::of(&message.payload, usable))
+    finish_header(gather, header, message, payload, PayloadAccess::from_segments(&message.payload, usable))
 }
 
-fn lay_to_receive<M: Memory>(
+fn lay_out_receive<M: Memory>(
     gather: &mut Gather<'_, M>,
     header: u32,
     addr: u64,
     message: &Message,
-    filled: Filled,
-    when: When,
+    filled: OutputLength,
+    when: OutputCondition,
 ) -> Result<(), GatherError> {
     let name = (message.name, 0, NAME_LEN_OFFSET);
     let control = Segment { len: message.control.len.min(CONTROL_BYTES), ..message.control };
     for (part, offset, len_offset) in [name, (control, CONTROL_OFFSET, CONTROL_LEN_OFFSET)] {
         if part.addr != 0 {
-            let filled = Filled::Cell { offset: header + len_offset };
-            let is_usable = part.len == 0 || vector::room(gather.memory, &[part])? > 0;
-            let mut spot = None;
+            let filled = OutputLength::Cell { offset: header + len_offset };
+            let is_usable = part.len == 0 || vector::writable_len(gather.memory, &[part])? > 0;
+            let mut position = None;
             if is_usable {
-                let (room, sink) = vector::reserve(&mut gather.layout, vec![part], filled, when)?;
+                let (reserved, sink) = vector::reserve(&mut gather.layout, vec![part], filled, when)?;
                 if offset == CONTROL_OFFSET {
-                    sink.consists_of(Records::Control);
+                    sink.set_record_kind(RecordKind::Control);
                 }
-                spot = Some(room);
+                position = Some(reserved);
             }
-            point(gather, header + offset, part, spot);
+            point(gather, header + offset, part, position);
         }
     }
     let len = vector::total(&message.payload).min(u64::from(PAYLOAD_BYTES));
-    let segments = vector::cut(&message.payload, 0, len);
-    let part = Part::of(&segments, vector::room(gather.memory, &segments)?);
-    let payload = match part.broken {
-        Some(_) => gather.room_for(segments, part.usable)?,
-        None => gather.payload_to_fill(segments, filled, when)?.0,
+    let segments = vector::slice(&message.payload, 0, len);
+    let part = PayloadAccess::from_segments(&segments, vector::writable_len(gather.memory, &segments)?);
+    let payload = match part.inaccessible {
+        Some(_) => gather.reserve_payload(segments, part.usable)?,
+        None => gather.reserve_receive_buffer(segments, filled, when)?.0,
     };
     // The kernel writes the lengths and the flags back, and leaves the pointers alone.
     for (offset, bytes) in [(NAME_LEN_OFFSET, 4), (CONTROL_LEN_OFFSET, 12)] {
         let to = vec![Segment { addr: addr.wrapping_add(offset.into()), len: bytes }];
-        gather.layout.output(Spot::Image(header + offset), to, Filled::Whole, when);
+        gather.layout.output(SlotPosition::Image(header + offset), to, OutputLength::Whole, when);
     }
     let received = Message { control, payload: Vec::new(), ..*message };
     finish_header(gather, header, &received, payload, part)
 }
 
 /// Points a header field to its buffer, or to an invalid address if the program's buffer is inaccessible.
-fn point<M: Memory>(gather: &mut Gather<'_, M>, cell: u32, part: Segment, spot: Option<Spot>) {
-    match spot {
-        Some(spot) => gather.layout.point(Place::Cell(cell), spot),
-        None => gather.layout.patch(cell, &unusable(part.addr, part.len).to_le_bytes()),
+fn point<M: Memory>(gather: &mut Gather<'_, M>, cell: u32, part: Segment, position: Option<SlotPosition>) {
+    match position {
+        Some(position) => gather.layout.point(PointerSite::Cell(cell), position),
+        None => gather.layout.patch(cell, &invalid_address(part.addr, part.len).to_le_bytes()),
     }
 }
 
@@ -212,11 +224,11 @@ fn finish_header<M: Memory>(
     gather: &mut Gather<'_, M>,
     header: u32,
     message: &Message,
-    payload: Spot,
-    part: Part,
+    payload: SlotPosition,
+    part: PayloadAccess,
 ) -> Result<(), GatherError> {
-    let (entries, number) = vector::put_entries(&mut gather.layout, payload, &[part.usable], part)?;
-    gather.layout.point(Place::Cell(header + VECTOR_OFFSET), entries);
+    let (entries, number) = vector::put_iovecs(&mut gather.layout, payload, &[part.usable], part)?;
+    gather.layout.point(PointerSite::Cell(header + VECTOR_OFFSET), entries);
     for (offset, value) in [
         (NAME_LEN_OFFSET, message.name.len),
         (VECTOR_LEN_OFFSET, number),
@@ -228,9 +240,14 @@ fn finish_header<M: Memory>(
     Ok(())
 }
 
-fn output_length<M: Memory>(gather: &mut Gather<'_, M>, header: u32, message: &Message, when: When) {
+fn output_length<M: Memory>(
+    gather: &mut Gather<'_, M>,
+    header: u32,
+    message: &Message,
+    when: OutputCondition,
+) {
     let to = vec![Segment { addr: message.addr.wrapping_add(LENGTH_OFFSET.into()), len: 4 }];
-    gather.layout.output(Spot::Image(header + LENGTH_OFFSET), to, Filled::Whole, when);
+    gather.layout.output(SlotPosition::Image(header + LENGTH_OFFSET), to, OutputLength::Whole, when);
 }
 
 // Offsets in struct msghdr. struct mmsghdr adds a length field after it.
@@ -254,5 +271,5 @@ const CONTROL_BYTES: u64 = 64 * 1024;
 const OVERHEAD_BYTES: u64 = 256;
 
 /// Index of the flags argument of `recvmsg`.
-const FLAGS: usize = 2;
+const FLAGS_ARG: usize = 2;
 const MSG_WAITALL: u64 = 0x100;

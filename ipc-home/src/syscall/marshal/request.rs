@@ -60,14 +60,14 @@ impl Anchor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fixup {
     /// The pointer to set.
-    pub place: Place,
+    pub place: PointerSite,
     /// Offset in the slot to point to, at most `slot_bytes`.
     pub target: u32,
 }
 
 /// Where a pointer is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Place {
+pub enum PointerSite {
     /// In the argument with this index, 0 to 5.
     Arg(u8),
     /// In the eight bytes at this offset of the image.
@@ -82,14 +82,14 @@ pub struct Output {
     /// Size of the program's buffer in bytes.
     pub capacity: u32,
     /// How to determine the number of bytes that the kernel wrote.
-    pub filled: Filled,
+    pub filled: OutputLength,
     /// The condition under which the output is sent.
-    pub when: When,
+    pub when: OutputCondition,
 }
 
 /// How to determine the length of an output. The length is capped at the output's capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Filled {
+pub enum OutputLength {
     /// The kernel fills the whole buffer.
     Whole,
     /// The length is the call's result times `unit`, plus `plus`.
@@ -108,7 +108,7 @@ pub enum Filled {
 
 /// The condition under which an output is sent back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum When {
+pub enum OutputCondition {
     /// If the call succeeded.
     Success,
     /// If a signal interrupted a sleep. A sleep that will be restarted unchanged has written nothing.
@@ -116,18 +116,18 @@ pub enum When {
     /// Regardless of the result.
     Always,
     /// If the result is greater than this index, meaning that this message of a batch was handled.
-    Beyond(u32),
+    ResultAbove(u32),
 }
 
-impl When {
+impl OutputCondition {
     /// Returns whether the condition is met by a raw result, which may be one of the kernel's restart codes.
     #[must_use]
-    pub fn holds(self, result: i64) -> bool {
+    pub fn is_met(self, result: i64) -> bool {
         match self {
-            When::Success => result >= 0,
-            When::Interrupted => INTERRUPTED.contains(&result),
-            When::Always => true,
-            When::Beyond(count) => result > i64::from(count),
+            OutputCondition::Success => result >= 0,
+            OutputCondition::Interrupted => INTERRUPTED.contains(&result),
+            OutputCondition::Always => true,
+            OutputCondition::ResultAbove(count) => result > i64::from(count),
         }
     }
 }

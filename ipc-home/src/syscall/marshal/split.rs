@@ -44,7 +44,7 @@ pub enum FileKind {
 
 /// The next step after a piece has completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum NextStep {
     /// The call is finished, with this result.
     Done(i64),
     /// Gather the piece that starts at this byte offset.
@@ -57,21 +57,21 @@ impl Split {
     /// A read continues only if the next piece cannot block, because a native read would have returned the available
     /// data.
     #[must_use]
-    pub fn next(&self, result: i64, file: FileKind) -> Next {
+    pub fn next(&self, result: i64, file: FileKind) -> NextStep {
         let Ok(moved) = u64::try_from(result) else {
             // As in the kernel, a partial transfer is reported instead of the error that ended it.
-            return Next::Done(if self.from == 0 { result } else { signed(self.from) });
+            return NextStep::Done(if self.from == 0 { result } else { signed(self.from) });
         };
         let done = self.from.saturating_add(moved);
-        let goes_on = match self.kind {
+        let may_continue = match self.kind {
             SplitKind::Read => file == FileKind::Regular,
             SplitKind::Write => true,
             SplitKind::Send | SplitKind::ReceiveAll => file == FileKind::Stream,
         };
-        if goes_on && moved == self.piece && done < self.total {
-            Next::Piece(done)
+        if may_continue && moved == self.piece && done < self.total {
+            NextStep::Piece(done)
         } else {
-            Next::Done(signed(done))
+            NextStep::Done(signed(done))
         }
     }
 }

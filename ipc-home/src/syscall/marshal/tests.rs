@@ -65,9 +65,9 @@ impl Memory for Body {
         Ok(())
     }
 
-    fn room(&self, addr: u64, len: u64) -> Result<u64, Fault> {
-        let room = (BODY_BASE + BODY_BYTES as u64).saturating_sub(addr);
-        Ok(if self.writable && addr >= BODY_BASE { len.min(room) } else { 0 })
+    fn writable_len(&self, addr: u64, len: u64) -> Result<u64, Fault> {
+        let available = (BODY_BASE + BODY_BYTES as u64).saturating_sub(addr);
+        Ok(if self.writable && addr >= BODY_BASE { len.min(available) } else { 0 })
     }
 }
 
@@ -83,7 +83,8 @@ const STALE: u8 = 0xee;
 impl Slot {
     fn range(addr: u64, len: usize) -> std::ops::Range<usize> {
         let start =
-            usize::try_from(addr.checked_sub(SLOT_BASE).expect("the pointer must not be below the slot")).unwrap();
+            usize::try_from(addr.checked_sub(SLOT_BASE).expect("the pointer must not be below the slot"))
+                .unwrap();
         assert!(
             start + len <= SLOT_BYTES as usize,
             "the kernel accesses {len} bytes at offset {start}, outside the slot"

@@ -2,9 +2,9 @@
 
 use super::SLOT_BYTES;
 use super::gather::{Gather, GatherError};
-use super::layout::Spot;
+use super::layout::SlotPosition;
 use super::memory::{Memory, read_bytes, read_string, read_u64};
-use super::request::{FIXUPS_MAX, Place};
+use super::request::{FIXUPS_MAX, PointerSite};
 
 impl<M: Memory> Gather<'_, M> {
     /// Gathers a string of at most `PATH_MAX` bytes.
@@ -18,7 +18,7 @@ impl<M: Memory> Gather<'_, M> {
     }
 
     /// Gathers a string of which the kernel reads at most `len` bytes.
-    pub(super) fn cut_string(&mut self, i: usize, addr: u64, len: usize) -> Result<(), GatherError> {
+    pub(super) fn truncated_string(&mut self, i: usize, addr: u64, len: usize) -> Result<(), GatherError> {
         let text = match read_string(self.memory, addr, len)? {
             Some(text) => text,
             None => read_bytes(self.memory, addr, len)?,
@@ -46,9 +46,9 @@ impl<M: Memory> Gather<'_, M> {
         let array = self.layout.put(&vec![0; 8 * (strings.len() + 1)])?;
         for (cell, text) in (array..).step_by(8).zip(&strings) {
             let offset = self.layout.put(text)?;
-            self.layout.point(Place::Cell(cell), Spot::Image(offset));
+            self.layout.point(PointerSite::Cell(cell), SlotPosition::Image(offset));
         }
-        self.point(i, Spot::Image(array));
+        self.point(i, SlotPosition::Image(array));
         Ok(())
     }
 

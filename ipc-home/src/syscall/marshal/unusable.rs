@@ -6,9 +6,9 @@
 //! `EFAULT` is translated into the appropriate error.
 
 use super::gather::{Gather, GatherError};
-use super::layout::Spot;
+use super::layout::SlotPosition;
 use super::memory::{Fault, Memory};
-use super::request::{Filled, When};
+use super::request::{OutputCondition, OutputLength};
 use super::split;
 use super::vector::{self, Segment};
 use crate::syscall::at_home::{Pieces, at_home};
@@ -18,90 +18,101 @@ use crate::syscall::vocabulary::{Class, Special};
 ///
 /// The kernel rejects addresses beyond user space up front, but unmapped addresses only when it accesses them. The
 /// substitute preserves that difference.
-pub(super) fn unusable(addr: u64, len: u64) -> u64 {
+pub(super) fn invalid_address(addr: u64, len: u64) -> u64 {
     match addr {
         0 => 0,
-        _ if is_beyond(addr, len) => BEYOND,
-        _ => HOLE,
+        _ if is_beyond_user_space(addr, len) => NON_USER_ADDR,
+        _ => UNMAPPED_ADDR,
     }
 }
 
 /// Returns whether the range extends beyond the user address space.
-pub(super) fn is_beyond(addr: u64, len: u64) -> bool {
+pub(super) fn is_beyond_user_space(addr: u64, len: u64) -> bool {
     addr.checked_add(len).is_none_or(|end| end > USER_END)
 }
 
 /// Returns whether `addr` is one of the substitutes from `invalid_address`, which no process can map.
-pub(super) fn is_unusable(addr: u64) -> bool {
-    [BEYOND, HOLE].contains(&addr)
+pub(super) fn is_invalid_address(addr: u64) -> bool {
+    [NON_USER_ADDR, UNMAPPED_ADDR].contains(&addr)
 }
 
 impl<M: Memory> Gather<'_, M> {
     /// Replaces argument `i`, which could not be gathered, with an invalid address so that the call can proceed.
-    pub(super) fn spoil(&mut self, i: usize, class: Class, error: GatherError) -> Result<(), GatherError> {
+    pub(super) fn omit_argument(
+        &mut self,
+        i: usize,
+        class: Class,
+        error: GatherError,
+    ) -> Result<(), GatherError> {
         // `execve` fails here at once, because its reply is not scattered and so `EFAULT` could not be translated.
         let is_certain = matches!(error, GatherError::Refused(_) | GatherError::NotForwarded);
-        if is_certain || self.memory.waits() || class == Class::Special(Special::Exec) {
+        if is_certain || self.memory.is_waiting_for_page() || class == Class::Special(Special::Exec) {
             return Err(error);
         }
-        let addr = self.given[i];
-        self.args[i] = unusable(addr, 1);
+        let addr = self.original_args[i];
+        self.args[i] = invalid_address(addr, 1);
         if self.memory.read(addr, &mut [0]).is_ok() {
-            self.layout.spoil(error.errno());
+            self.layout.set_fault_errno(error.errno());
         }
         Ok(())
     }
 
     /// Returns whether the kernel will reject a transfer because its buffer extends beyond user space.
-    pub(super) fn asks_beyond(&self, addr: u64, count: usize) -> bool {
-        let asked = self.given[count];
+    pub(super) fn exceeds_user_space(&self, addr: u64, count: usize) -> bool {
+        let requested = self.original_args[count];
         match at_home(self.nr).map(|call| call.pieces) {
             None | Some(Pieces::Whole) => false,
             // For socket calls the kernel caps the length before it checks the range.
-            Some(Pieces::Sends | Pieces::Receives) => is_beyond(addr, asked.min(split::TRANSFER_MAX)),
-            Some(_) => is_beyond(addr, asked),
+            Some(Pieces::Sends | Pieces::Receives) => {
+                is_beyond_user_space(addr, requested.min(split::TRANSFER_MAX))
+            }
+            Some(_) => is_beyond_user_space(addr, requested),
         }
     }
 
     /// Disables splitting for a partly inaccessible payload, because the kernel must see its full length.
-    pub(super) fn in_one_piece(&mut self, part: Part) -> Part {
-        let (Some(split), Some(broken)) = (&mut self.split, part.broken) else { return part };
+    pub(super) fn unsplit_if_partial(&mut self, part: PayloadAccess) -> PayloadAccess {
+        let (Some(split), Some(inaccessible)) = (&mut self.split, part.inaccessible) else { return part };
         let rest = split.total - split.from - split.piece;
         split.piece += rest;
-        Part { broken: Some(Segment { len: broken.len + rest, ..broken }), ..part }
+        PayloadAccess { inaccessible: Some(Segment { len: inaccessible.len + rest, ..inaccessible }), ..part }
     }
 
     /// Reserves space for a payload that the kernel writes. If the buffer is partly inaccessible, the whole accessible
     /// part is always sent back, because a call that faults may already have written to it.
-    pub(super) fn room_for(&mut self, to: Vec<Segment>, usable: u64) -> Result<Spot, GatherError> {
+    pub(super) fn reserve_payload(
+        &mut self,
+        to: Vec<Segment>,
+        usable: u64,
+    ) -> Result<SlotPosition, GatherError> {
         if usable == vector::total(&to) {
-            let filled = Filled::Result { unit: 1, plus: 0 };
-            return Ok(vector::reserve(&mut self.layout, to, filled, When::Success)?.0);
+            let filled = OutputLength::Result { unit: 1, plus: 0 };
+            return Ok(vector::reserve(&mut self.layout, to, filled, OutputCondition::Success)?.0);
         }
-        let to = vector::cut(&to, 0, usable);
-        let (spot, readable) = vector::put(&mut self.layout, self.memory, &to)?;
+        let to = vector::slice(&to, 0, usable);
+        let (position, readable) = vector::put(&mut self.layout, self.memory, &to)?;
         if let Some(first) = to.first().filter(|_| readable < usable) {
             // Another thread has changed the mapping since it was checked, or the kernel does not report guard pages.
             return Err(Fault { addr: first.addr }.into());
         }
-        self.layout.output(spot, to, Filled::Whole, When::Always);
-        Ok(spot)
+        self.layout.output(position, to, OutputLength::Whole, OutputCondition::Always);
+        Ok(position)
     }
 
     /// Forwards a payload of which only a prefix is accessible, by switching to the vectored form of the call. Only
     /// iovecs can describe both parts to the kernel, which then transfers the prefix. Returns false if the call has no
     /// vectored form or the payload is not partial.
-    pub(super) fn takes_part(
+    pub(super) fn forward_partial(
         &mut self,
         i: usize,
         count: usize,
-        payload: Spot,
-        part: Part,
+        payload: SlotPosition,
+        part: PayloadAccess,
     ) -> Result<bool, GatherError> {
-        let is_part = part.usable > 0 && part.broken.is_some();
-        let Some(vectored) = vectored(self.nr).filter(|_| is_part) else { return Ok(false) };
-        let part = self.in_one_piece(part);
-        let (entries, number) = vector::put_entries(&mut self.layout, payload, &[part.usable], part)?;
+        let is_partial = part.usable > 0 && part.inaccessible.is_some();
+        let Some(vectored) = vectored(self.nr).filter(|_| is_partial) else { return Ok(false) };
+        let part = self.unsplit_if_partial(part);
+        let (entries, number) = vector::put_iovecs(&mut self.layout, payload, &[part.usable], part)?;
         self.nr = u32::try_from(vectored).map_err(|_| GatherError::NotForwarded)?;
         self.args[count] = number;
         self.point(i, entries);
@@ -111,17 +122,17 @@ impl<M: Memory> Gather<'_, M> {
 
 /// The length of a payload's accessible prefix, and the inaccessible remainder if there is one.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Part {
+pub(super) struct PayloadAccess {
     pub(super) usable: u64,
-    pub(super) broken: Option<Segment>,
+    pub(super) inaccessible: Option<Segment>,
 }
 
-impl Part {
+impl PayloadAccess {
     /// Splits `segments` after the first `usable` bytes.
-    pub(super) fn of(segments: &[Segment], usable: u64) -> Part {
-        let rest = vector::cut(segments, usable, u64::MAX);
-        let broken = rest.first().map(|first| Segment { addr: first.addr, len: vector::total(&rest) });
-        Part { usable, broken }
+    pub(super) fn from_segments(segments: &[Segment], usable: u64) -> PayloadAccess {
+        let rest = vector::slice(segments, usable, u64::MAX);
+        let inaccessible = rest.first().map(|first| Segment { addr: first.addr, len: vector::total(&rest) });
+        PayloadAccess { usable, inaccessible }
     }
 }
 
@@ -131,7 +142,7 @@ pub(super) fn read_usable(memory: &impl Memory, addr: u64, buf: &mut [u8]) -> Re
         return Ok(buf.len());
     }
     let mut done = 0;
-    while done < buf.len() && !memory.waits() {
+    while done < buf.len() && !memory.is_waiting_for_page() {
         let Some(at) = addr.checked_add(done as u64) else { break };
         let in_page = usize::try_from(PAGE - at % PAGE).map_err(|_| Fault { addr })?;
         let end = (done + in_page).min(buf.len());
@@ -140,7 +151,7 @@ pub(super) fn read_usable(memory: &impl Memory, addr: u64, buf: &mut [u8]) -> Re
         }
         done = end;
     }
-    if memory.waits() { Err(Fault { addr }) } else { Ok(done) }
+    if memory.is_waiting_for_page() { Err(Fault { addr }) } else { Ok(done) }
 }
 
 /// Returns the vectored equivalent of a call, such as `readv` for `read`.
@@ -159,8 +170,8 @@ const VECTORED: [(i64, i64); 4] = [
 
 /// The kernel's `TASK_SIZE_MAX`.
 const USER_END: u64 = 0x7fff_ffff_f000;
-const BEYOND: u64 = 1 << 63;
+const NON_USER_ADDR: u64 = 1 << 63;
 
 /// An address below `vm.mmap_min_addr`, which is therefore never mapped.
-const HOLE: u64 = 0x2000;
+const UNMAPPED_ADDR: u64 = 0x2000;
 const PAGE: u64 = 4096;

@@ -1,10 +1,10 @@
 //! Marshals value-result arguments: buffers whose length is passed by pointer, such as a socket address.
 
 use super::gather::{Gather, GatherError};
-use super::layout::Spot;
+use super::layout::SlotPosition;
 use super::memory::{Memory, read_u32};
-use super::request::{Filled, When};
-use super::unusable::unusable;
+use super::request::{OutputCondition, OutputLength};
+use super::unusable::invalid_address;
 use super::vector::{self, Segment};
 
 impl<M: Memory> Gather<'_, M> {
@@ -12,51 +12,51 @@ impl<M: Memory> Gather<'_, M> {
     ///
     /// The length field is read once and capped to fit the slot, so home's kernel never sees a larger capacity.
     pub(super) fn value_result(&mut self, i: usize, cell: usize, reads: bool) -> Result<(), GatherError> {
-        let (addr, cell_addr) = (self.given[i], self.given[cell]);
+        let (addr, cell_addr) = (self.original_args[i], self.original_args[cell]);
         self.handled[cell] = true;
         let read = read_u32(self.memory, cell_addr);
-        let is_writable = vector::room(self.memory, &[Segment { addr: cell_addr, len: 4 }])? == 4;
-        let room = match read {
-            Ok(room) if is_writable => room,
-            Err(fault) if self.memory.waits() => return Err(fault.into()),
+        let is_writable = vector::writable_len(self.memory, &[Segment { addr: cell_addr, len: 4 }])? == 4;
+        let capacity = match read {
+            Ok(capacity) if is_writable => capacity,
+            Err(fault) if self.memory.is_waiting_for_page() => return Err(fault.into()),
             _ => {
-                (self.args[i], self.args[cell]) = (unusable(addr, 1), unusable(cell_addr, 4));
+                (self.args[i], self.args[cell]) = (invalid_address(addr, 1), invalid_address(cell_addr, 4));
                 return Ok(());
             }
         };
-        let is_negative = room > i32::MAX.unsigned_abs();
-        let mut told = if is_negative { room } else { room.min(VALUE_BYTES) };
-        let mut to = Segment { addr, len: if is_negative { 0 } else { told.into() } };
+        let is_negative = capacity > i32::MAX.unsigned_abs();
+        let mut passed_len = if is_negative { capacity } else { capacity.min(VALUE_BYTES) };
+        let mut to = Segment { addr, len: if is_negative { 0 } else { passed_len.into() } };
         let mut value = None;
         if addr != 0 {
-            let writable = vector::room(self.memory, &[to])?;
+            let writable = vector::writable_len(self.memory, &[to])?;
             if reads {
                 // The value may be shorter than the declared capacity, and the program's buffer may be too.
                 to.len = writable;
-                let (spot, read) = vector::put(&mut self.layout, self.memory, &[to])?;
+                let (position, read) = vector::put(&mut self.layout, self.memory, &[to])?;
                 to.len = read;
-                value = Some(spot);
+                value = Some(position);
             } else if writable > 0 || to.len == 0 {
-                value = Some(self.layout.reserve(if is_negative { 0 } else { told })?);
+                value = Some(self.layout.reserve(if is_negative { 0 } else { passed_len })?);
             }
-            let is_lost = !is_negative && told > 0 && (value.is_none() || to.len == 0);
-            if is_lost {
+            let is_inaccessible = !is_negative && passed_len > 0 && (value.is_none() || to.len == 0);
+            if is_inaccessible {
                 value = None;
             } else if !is_negative && reads {
-                told = u32::try_from(to.len).unwrap_or(told);
+                passed_len = u32::try_from(to.len).unwrap_or(passed_len);
             }
         }
-        let offset = self.layout.put(&told.to_le_bytes())?;
-        self.point(cell, Spot::Image(offset));
+        let offset = self.layout.put(&passed_len.to_le_bytes())?;
+        self.point(cell, SlotPosition::Image(offset));
         let length = vec![Segment { addr: cell_addr, len: 4 }];
         // The kernel may store the value's length and then fail because the buffer is too small.
-        self.layout.output(Spot::Image(offset), length, Filled::Whole, When::Always);
-        let Some(spot) = value else {
-            self.args[i] = unusable(addr, 1);
+        self.layout.output(SlotPosition::Image(offset), length, OutputLength::Whole, OutputCondition::Always);
+        let Some(position) = value else {
+            self.args[i] = invalid_address(addr, 1);
             return Ok(());
         };
-        self.point(i, spot);
-        self.layout.output(spot, vec![to], Filled::Cell { offset }, When::Success);
+        self.point(i, position);
+        self.layout.output(position, vec![to], OutputLength::Cell { offset }, OutputCondition::Success);
         Ok(())
     }
 }

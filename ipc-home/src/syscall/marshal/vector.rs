@@ -5,11 +5,11 @@
 //! either way.
 
 use super::gather::{Gather, GatherError};
-use super::layout::{Layout, Spot};
+use super::layout::{Layout, SlotPosition};
 use super::memory::{Fault, Memory, read_bytes};
-use super::request::{Filled, Place, When};
+use super::request::{OutputCondition, OutputLength, PointerSite};
 use super::scatter::Sink;
-use super::unusable::{Part, is_beyond, read_usable, unusable};
+use super::unusable::{PayloadAccess, invalid_address, is_beyond_user_space, read_usable};
 
 /// A contiguous range of the body's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub(crate) fn read(memory: &impl Memory, addr: u64, count: u64) -> Result<Vec<Se
         return Err(GatherError::Invalid);
     }
     // The kernel validates all entries before it transfers anything.
-    match segments.iter().find(|segment| is_beyond(segment.addr, segment.len)) {
+    match segments.iter().find(|segment| is_beyond_user_space(segment.addr, segment.len)) {
         Some(segment) => Err(Fault { addr: segment.addr }.into()),
         None => Ok(segments),
     }
@@ -48,7 +48,7 @@ pub(crate) fn total(segments: &[Segment]) -> u64 {
 }
 
 /// Returns the segments that cover at most `take` bytes after the first `skip` bytes.
-pub(crate) fn cut(segments: &[Segment], mut skip: u64, mut take: u64) -> Vec<Segment> {
+pub(crate) fn slice(segments: &[Segment], mut skip: u64, mut take: u64) -> Vec<Segment> {
     let mut part = Vec::new();
     for segment in segments {
         let skipped = skip.min(segment.len);
@@ -68,7 +68,7 @@ pub(super) fn put(
     layout: &mut Layout,
     memory: &impl Memory,
     segments: &[Segment],
-) -> Result<(Spot, u64), GatherError> {
+) -> Result<(SlotPosition, u64), GatherError> {
     let len = usize::try_from(total(segments)).map_err(|_| GatherError::TooLarge)?;
     if len > super::SLOT_BYTES as usize {
         return Err(GatherError::TooLarge);
@@ -83,16 +83,16 @@ pub(super) fn put(
             break;
         }
     }
-    Ok((Spot::Image(layout.put(&bytes[..done])?), done as u64))
+    Ok((SlotPosition::Image(layout.put(&bytes[..done])?), done as u64))
 }
 
 /// Returns how many bytes of the segments are writable, up to the first that is not.
-pub(super) fn room(memory: &impl Memory, segments: &[Segment]) -> Result<u64, GatherError> {
+pub(super) fn writable_len(memory: &impl Memory, segments: &[Segment]) -> Result<u64, GatherError> {
     let mut sum = 0;
     for segment in segments {
-        let room = if segment.len == 0 { 0 } else { memory.room(segment.addr, segment.len)? };
-        sum += room;
-        if room < segment.len {
+        let writable = if segment.len == 0 { 0 } else { memory.writable_len(segment.addr, segment.len)? };
+        sum += writable;
+        if writable < segment.len {
             break;
         }
     }
@@ -103,36 +103,36 @@ pub(super) fn room(memory: &impl Memory, segments: &[Segment]) -> Result<u64, Ga
 pub(super) fn reserve(
     layout: &mut Layout,
     segments: Vec<Segment>,
-    filled: Filled,
-    when: When,
-) -> Result<(Spot, &mut Sink), GatherError> {
+    filled: OutputLength,
+    when: OutputCondition,
+) -> Result<(SlotPosition, &mut Sink), GatherError> {
     let len = u32::try_from(total(&segments)).map_err(|_| GatherError::TooLarge)?;
-    let spot = layout.reserve(len)?;
-    Ok((spot, layout.output(spot, segments, filled, when)))
+    let position = layout.reserve(len)?;
+    Ok((position, layout.output(position, segments, filled, when)))
 }
 
 impl<M: Memory> Gather<'_, M> {
     /// Reserves space for received data. With MSG_TRUNC a TCP socket discards the bytes but still counts them (see
     /// tcp(7)), so the space is prefilled with the program's current buffer content.
-    pub(super) fn payload_to_fill(
+    pub(super) fn reserve_receive_buffer(
         &mut self,
         segments: Vec<Segment>,
-        filled: Filled,
-        when: When,
-    ) -> Result<(Spot, &mut Sink), GatherError> {
+        filled: OutputLength,
+        when: OutputCondition,
+    ) -> Result<(SlotPosition, &mut Sink), GatherError> {
         let flags = match i64::from(self.nr) {
-            libc::SYS_recvmsg => self.given[2],
-            libc::SYS_recvfrom | libc::SYS_recvmmsg => self.given[3],
+            libc::SYS_recvmsg => self.original_args[2],
+            libc::SYS_recvfrom | libc::SYS_recvmmsg => self.original_args[3],
             _ => 0,
         };
         if flags & libc::MSG_TRUNC as u64 != 0 {
             let mark = self.layout.mark();
-            let (spot, usable) = put(&mut self.layout, self.memory, &segments)?;
+            let (position, usable) = put(&mut self.layout, self.memory, &segments)?;
             if usable == total(&segments) {
-                return Ok((spot, self.layout.output(spot, segments, filled, when)));
+                return Ok((position, self.layout.output(position, segments, filled, when)));
             }
             // The buffer is not fully readable, so it cannot be prefilled.
-            self.layout.go_back(mark);
+            self.layout.roll_back(mark);
         }
         reserve(&mut self.layout, segments, filled, when)
     }
@@ -140,12 +140,12 @@ impl<M: Memory> Gather<'_, M> {
 
 /// Appends the iovec array for home's kernel: one entry for each of `lengths`, plus one for any inaccessible remainder.
 /// Returns its position and the number of entries.
-pub(super) fn put_entries(
+pub(super) fn put_iovecs(
     layout: &mut Layout,
-    payload: Spot,
+    payload: SlotPosition,
     lengths: &[u64],
-    Part { usable, broken }: Part,
-) -> Result<(Spot, u64), GatherError> {
+    PayloadAccess { usable, inaccessible }: PayloadAccess,
+) -> Result<(SlotPosition, u64), GatherError> {
     let mut entries = Vec::new();
     let mut starts = Vec::new();
     let mut start = 0;
@@ -155,16 +155,16 @@ pub(super) fn put_entries(
         starts.push(start);
         start += length;
     }
-    if let Some(Segment { addr, len }) = broken {
-        entries.extend([unusable(addr, len), len]);
+    if let Some(Segment { addr, len }) = inaccessible {
+        entries.extend([invalid_address(addr, len), len]);
     }
     let bytes: Vec<u8> = entries.iter().flat_map(|word| word.to_le_bytes()).collect();
     let offset = layout.put(&bytes)?;
     for (cell, start) in (offset..).step_by(IOVEC_BYTES).zip(starts) {
         let start = u32::try_from(start).map_err(|_| GatherError::TooLarge)?;
-        layout.point(Place::Cell(cell), payload.behind(start));
+        layout.point(PointerSite::Cell(cell), payload.advanced_by(start));
     }
-    Ok((Spot::Image(offset), entries.len() as u64 / 2))
+    Ok((SlotPosition::Image(offset), entries.len() as u64 / 2))
 }
 
 /// Maximum number of entries in an iovec array (the kernel's `UIO_MAXIOV`).

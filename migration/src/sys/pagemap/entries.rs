@@ -12,59 +12,59 @@ use crate::sys::{Errno, uffd};
 /// Scans the range by reading its entries. Written pages are found first and write-protected afterwards, so a write in
 /// between affects only pages that are reported anyway.
 pub(super) fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Vec<Region>, Errno> {
-    let known = WRITTEN | FILE | PRESENT | SWAPPED | ZERO;
-    if (query.mask | query.any_of | query.returned) & !known != 0 {
+    let supported = WRITTEN | FILE | PRESENT | SWAPPED | ZERO;
+    if (query.mask | query.any_of | query.returned) & !supported != 0 {
         return Err(Errno(libc::EINVAL));
     }
-    let mut found: Vec<Region> = Vec::new();
-    let mut entries = vec![0; ENTRIES_AT_ONCE * ENTRY_BYTES];
+    let mut regions: Vec<Region> = Vec::new();
+    let mut entries = vec![0; ENTRIES_PER_READ * ENTRY_BYTES];
     let mut at = start;
     while at < end {
-        let wanted = usize::try_from((end - at) / PAGE).unwrap_or(usize::MAX).min(ENTRIES_AT_ONCE);
+        let wanted = usize::try_from((end - at) / PAGE).unwrap_or(usize::MAX).min(ENTRIES_PER_READ);
         let part = &mut entries[..wanted * ENTRY_BYTES];
         pagemap.read_exact_at(part, at / PAGE * ENTRY_BYTES as u64)?;
         for entry in part.chunks_exact(ENTRY_BYTES) {
             let entry = u64::from_le_bytes(entry.try_into().unwrap_or_default());
             let categories = categories(entry, zero_frame());
             if query.matches(categories) {
-                add(&mut found, at, categories & query.returned);
+                push_page(&mut regions, at, categories & query.returned);
             }
             at += PAGE;
         }
     }
     if let Some(uffd) = query.protect {
-        protect(uffd, &found)?;
+        protect(uffd, &regions)?;
     }
-    Ok(found)
+    Ok(regions)
 }
 
-fn protect(uffd: BorrowedFd<'_>, found: &[Region]) -> Result<(), Errno> {
-    found.iter().try_for_each(|run| uffd::protect(uffd, run.start, run.end - run.start, true))
+fn protect(uffd: BorrowedFd<'_>, regions: &[Region]) -> Result<(), Errno> {
+    regions.iter().try_for_each(|run| uffd::protect(uffd, run.start, run.end - run.start, true))
 }
 
-fn add(found: &mut Vec<Region>, page: u64, categories: u64) {
-    match found.last_mut() {
+fn push_page(regions: &mut Vec<Region>, page: u64, categories: u64) {
+    match regions.last_mut() {
         Some(last) if last.end == page && last.categories == categories => last.end += PAGE,
-        _ => found.push(Region { start: page, end: page + PAGE, categories }),
+        _ => regions.push(Region { start: page, end: page + PAGE, categories }),
     }
 }
 
 fn categories(entry: u64, zero_frame: u64) -> u64 {
     let has = |bit: u32, category: u64| if entry & 1 << bit != 0 { category } else { 0 };
-    let is_zero = entry & 1 << 63 != 0 && zero_frame != 0 && entry & FRAME == zero_frame;
+    let is_zero = entry & 1 << 63 != 0 && zero_frame != 0 && entry & FRAME_MASK == zero_frame;
     let written = if entry & 1 << 57 == 0 { WRITTEN } else { 0 };
     has(63, PRESENT) | has(62, SWAPPED) | has(61, FILE) | written | if is_zero { ZERO } else { 0 }
 }
 
 /// Returns the frame number of the kernel's shared zero page, or 0 if this process may not read frame numbers.
 fn zero_frame() -> u64 {
-    static FRAME_OF_ZERO: OnceLock<u64> = OnceLock::new();
-    *FRAME_OF_ZERO.get_or_init(|| frame_of_unwritten().unwrap_or(0))
+    static ZERO_FRAME: OnceLock<u64> = OnceLock::new();
+    *ZERO_FRAME.get_or_init(|| probe_zero_frame().unwrap_or(0))
 }
 
 /// Finds the zero page's frame by reading from a fresh read-only mapping. Heap memory would not do: it may have been
 /// written, and its frame, once reused by a program, would be mistaken for zeros.
-fn frame_of_unwritten() -> Option<u64> {
+fn probe_zero_frame() -> Option<u64> {
     let (size, flags) = (PAGE_BYTES, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
     // SAFETY: a new mapping at an address of the kernel's choice touches no other memory.
     let page = unsafe { libc::mmap(std::ptr::null_mut(), size, libc::PROT_READ, flags, -1, 0) };
@@ -79,43 +79,43 @@ fn frame_of_unwritten() -> Option<u64> {
     // SAFETY: nothing else refers to the mapping.
     unsafe { libc::munmap(page, size) };
     let entry = u64::from_le_bytes(entry);
-    (read.is_ok() && entry & 1 << 63 != 0).then_some(entry & FRAME)
+    (read.is_ok() && entry & 1 << 63 != 0).then_some(entry & FRAME_MASK)
 }
 
 const PAGE: u64 = 4096;
 const PAGE_BYTES: usize = 4096;
 const ENTRY_BYTES: usize = 8;
 /// Number of entries per read, which covers 256 MiB of memory.
-const ENTRIES_AT_ONCE: usize = 1 << 16;
-const FRAME: u64 = (1 << 55) - 1;
+const ENTRIES_PER_READ: usize = 1 << 16;
+const FRAME_MASK: u64 = (1 << 55) - 1;
 
 #[cfg(test)]
 mod tests {
-    use super::super::scan_anew;
+    use super::super::scan_with_ioctl;
     use super::*;
 
     #[test]
-    fn both_ways_see_the_same_pages() {
+    fn the_fallback_matches_pagemap_scan() {
         if !crate::sys::kernel::tracks_writes() {
             return;
         }
-        let mut room = vec![0u8; 1 << 20];
+        let mut memory = vec![0u8; 1 << 20];
         for page in [3, 4, 5, 9, 200] {
-            room[page * 4096 + 7] = 1;
+            memory[page * 4096 + 7] = 1;
         }
-        std::hint::black_box(room[100 * 4096]);
-        let start = (room.as_ptr() as u64).next_multiple_of(PAGE);
+        std::hint::black_box(memory[100 * 4096]);
+        let start = (memory.as_ptr() as u64).next_multiple_of(PAGE);
         let own = File::open("/proc/self/pagemap").unwrap();
         let content = Query { inverted: ZERO, mask: ZERO, any_of: PRESENT | SWAPPED, ..Query::default() };
         let all = Query { any_of: PRESENT, returned: PRESENT | FILE | ZERO, ..Query::default() };
         for query in [content, all] {
-            let (entries, anew) = (
+            let (entries, from_ioctl) = (
                 scan(&own, start, start + 250 * PAGE, query).unwrap(),
-                scan_anew::<1>(&own, start, start + 250 * PAGE, query).unwrap(),
+                scan_with_ioctl::<1>(&own, start, start + 250 * PAGE, query).unwrap(),
             );
-            assert_eq!(entries, anew);
+            assert_eq!(entries, from_ioctl);
             assert!(!entries.is_empty());
         }
-        drop(room);
+        drop(memory);
     }
 }

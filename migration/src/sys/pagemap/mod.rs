@@ -29,20 +29,20 @@ const GUARD: u64 = 1 << 8;
 
 /// Returns the category bit for guard pages, or 0 if the kernel does not report them.
 #[must_use]
-pub fn guard() -> u64 {
-    static KNOWN: OnceLock<bool> = OnceLock::new();
-    let is_known = *KNOWN.get_or_init(|| {
-        let here = &raw const KNOWN as u64 & !0xfff;
+pub fn guard_category() -> u64 {
+    static IS_SUPPORTED: OnceLock<bool> = OnceLock::new();
+    let is_supported = *IS_SUPPORTED.get_or_init(|| {
+        let here = &raw const IS_SUPPORTED as u64 & !0xfff;
         let probe = Query { any_of: GUARD, ..Query::default() };
         File::open("/proc/self/pagemap").is_ok_and(|own| scan(&own, here, here + 0x1000, probe).is_ok())
     });
-    if is_known && kernel::tracks_writes() { GUARD } else { 0 }
+    if is_supported && kernel::tracks_writes() { GUARD } else { 0 }
 }
 
 /// Returns the query changed to exclude guard pages.
 #[must_use]
 pub fn without_guards(query: Query<'_>) -> Query<'_> {
-    let guard = guard();
+    let guard = guard_category();
     Query { inverted: query.inverted | guard, mask: query.mask | guard, ..query }
 }
 
@@ -104,7 +104,7 @@ struct ScanArg {
 /// The kernel's error, also for an untracked range; see [`Query::protect`].
 pub fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Vec<Region>, Errno> {
     if kernel::tracks_writes() {
-        scan_anew::<REGIONS_PER_CALL>(pagemap, start, end, query)
+        scan_with_ioctl::<REGIONS_PER_CALL>(pagemap, start, end, query)
     } else {
         entries::scan(pagemap, start, end, query)
     }
@@ -114,10 +114,10 @@ pub fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Ve
 #[must_use]
 pub fn first_guard(pagemap: &File, start: u64, end: u64) -> Option<u64> {
     let query = Query { mask: GUARD, returned: GUARD, ..Query::default() };
-    Some(scan_anew::<1>(pagemap, start, end, query).ok()?.first()?.start)
+    Some(scan_with_ioctl::<1>(pagemap, start, end, query).ok()?.first()?.start)
 }
 
-fn scan_anew<const REGIONS: usize>(
+fn scan_with_ioctl<const REGIONS: usize>(
     pagemap: &File,
     start: u64,
     end: u64,

@@ -30,16 +30,16 @@
 //! The wardens' actual messages also carry the image. The home warden is driven by the placement state machine
 //! (`ipc_home::residence`, which also explains the design), and the guest warden by [`GuestHandoff`].
 
-mod keeper;
+mod guest_side;
 
 use serde::{Deserialize, Serialize};
 use transport::Epoch;
 
-pub use keeper::{Action, Event, Keeper, State};
+pub use guest_side::{Action, Event, GuestHandoff, State};
 
 /// A place where a family can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Seat {
+pub enum Location {
     /// The family's home node.
     Home,
     /// A guest warden.
@@ -57,7 +57,7 @@ pub struct Digest(pub u64);
 
 /// A request from home to a location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Ask {
+pub enum HandoffRequest {
     /// Prepare to receive a family that may run here in this epoch.
     Prepare(Epoch),
     /// Pre-copy memory to the destination while the family runs.
@@ -71,7 +71,7 @@ pub enum Ask {
     /// Home has committed this epoch: run the family.
     Start(Epoch),
     /// The migration was aborted: continue to run the family here, in a new epoch.
-    GoOn {
+    Resume {
         /// The epoch in which the aborted migration started.
         former: Epoch,
         /// The new epoch.
@@ -83,7 +83,7 @@ pub enum Ask {
 
 /// A reply from a location to home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Answer {
+pub enum HandoffReply {
     /// The location is ready to receive the family.
     Prepared(Epoch),
     /// Pre-copy has finished: the remaining pages change as fast as they can be sent.
@@ -95,57 +95,60 @@ pub enum Answer {
     /// The family is fully restored.
     Accepted(Epoch, Digest),
     /// The family is running.
-    Runs(Epoch),
+    Running(Epoch),
     /// The request failed. Earlier requests remain in effect.
-    Failed(Ask),
+    Failed(HandoffRequest),
 }
 
-impl Ask {
+impl HandoffRequest {
     /// Returns the name of the request, for logs and tests.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Ask::Prepare(_) => "prepare",
-            Ask::Copy(_) => "copy",
-            Ask::Stop(_) => "stop",
-            Ask::Take(_) => "take",
-            Ask::Accept(..) => "accept",
-            Ask::Start(_) => "start",
-            Ask::GoOn { .. } => "go on",
-            Ask::Discard(_) => "discard",
+            HandoffRequest::Prepare(_) => "prepare",
+            HandoffRequest::Copy(_) => "copy",
+            HandoffRequest::Stop(_) => "stop",
+            HandoffRequest::Take(_) => "take",
+            HandoffRequest::Accept(..) => "accept",
+            HandoffRequest::Start(_) => "start",
+            HandoffRequest::Resume { .. } => "go on",
+            HandoffRequest::Discard(_) => "discard",
         }
     }
 
     /// Returns whether `reply` is a success or failure reply to this request.
     #[must_use]
-    pub fn is_answered_by(self, answer: Answer) -> bool {
-        match (self, answer) {
-            (Ask::Prepare(asked), Answer::Prepared(epoch))
-            | (Ask::Copy(asked), Answer::Copied(epoch))
-            | (Ask::Stop(asked), Answer::Stopped(epoch))
-            | (Ask::Take(asked), Answer::Taken(epoch, _))
-            | (Ask::Start(asked) | Ask::GoOn { epoch: asked, .. }, Answer::Runs(epoch)) => asked == epoch,
-            (Ask::Accept(asked, expected), Answer::Accepted(epoch, digest)) => {
-                (asked, expected) == (epoch, digest)
+    pub fn is_answered_by(self, reply: HandoffReply) -> bool {
+        match (self, reply) {
+            (HandoffRequest::Prepare(requested), HandoffReply::Prepared(epoch))
+            | (HandoffRequest::Copy(requested), HandoffReply::Copied(epoch))
+            | (HandoffRequest::Stop(requested), HandoffReply::Stopped(epoch))
+            | (HandoffRequest::Take(requested), HandoffReply::Taken(epoch, _))
+            | (
+                HandoffRequest::Start(requested) | HandoffRequest::Resume { epoch: requested, .. },
+                HandoffReply::Running(epoch),
+            ) => requested == epoch,
+            (HandoffRequest::Accept(requested, expected), HandoffReply::Accepted(epoch, digest)) => {
+                (requested, expected) == (epoch, digest)
             }
-            (asked, Answer::Failed(ask)) => asked == ask,
+            (requested, HandoffReply::Failed(failed)) => requested == failed,
             _ => false,
         }
     }
 }
 
-impl Answer {
+impl HandoffReply {
     /// Returns the name of the reply, for logs and tests.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Answer::Prepared(_) => "prepared",
-            Answer::Copied(_) => "copied",
-            Answer::Stopped(_) => "stopped",
-            Answer::Taken(..) => "taken",
-            Answer::Accepted(..) => "accepted",
-            Answer::Runs(_) => "runs",
-            Answer::Failed(_) => "failed",
+            HandoffReply::Prepared(_) => "prepared",
+            HandoffReply::Copied(_) => "copied",
+            HandoffReply::Stopped(_) => "stopped",
+            HandoffReply::Taken(..) => "taken",
+            HandoffReply::Accepted(..) => "accepted",
+            HandoffReply::Running(_) => "runs",
+            HandoffReply::Failed(_) => "failed",
         }
     }
 }

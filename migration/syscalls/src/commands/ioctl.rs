@@ -9,7 +9,7 @@ use crate::vocabulary::{Arg, Len};
 /// Returns `None` for a command that encodes neither, and for ioctl families whose structures contain pointers, which
 /// home's kernel would follow in the deputy's memory. Output buffers are copied in both directions, so bytes that the
 /// kernel does not write are preserved.
-pub(super) fn by_encoding(code: u32) -> Option<Arg> {
+pub(super) fn operand_from_encoding(code: u32) -> Option<Arg> {
     let direction = code >> 30;
     let size = code >> 16 & 0x3fff;
     let family = (code >> 8 & 0xff) as u8;
@@ -17,15 +17,15 @@ pub(super) fn by_encoding(code: u32) -> Option<Arg> {
         return None;
     }
     match direction {
-        NONE => None,
-        READS_USER => Some(Arg::In(Len::Bytes(size))),
+        IOC_NONE => None,
+        IOC_WRITE => Some(Arg::In(Len::Bytes(size))),
         _ => Some(Arg::InOut(Len::Bytes(size))),
     }
 }
 
 /// Returns whether the command number is known to describe its operand fully. Other commands may encode a wrong size,
 /// as `TUNSETIFF` does, or contain pointers.
-pub(super) fn is_as_encoded(code: u32) -> bool {
+pub(super) fn has_reliable_encoding(code: u32) -> bool {
     let [number, family, ..] = code.to_le_bytes();
     // Terminals, but not TUN; timestamps of sockets; BLKGETSIZE64; RNDGETENTCNT; FS_IOC_FSGETXATTR and FS_IOC_FSSETXATTR.
     matches!(
@@ -34,8 +34,8 @@ pub(super) fn is_as_encoded(code: u32) -> bool {
     )
 }
 
-const NONE: u32 = 0;
-const READS_USER: u32 = 1;
+const IOC_NONE: u32 = 0;
+const IOC_WRITE: u32 = 1;
 
 /// Devices with pointers inside their structures: btrfs, autofs, DRM, V4L, sound, USB, KVM, userfaultfd, NVMe,
 /// device mapper, SCSI, loop, watch queues, InfiniBand and vhost.

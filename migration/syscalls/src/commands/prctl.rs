@@ -11,7 +11,7 @@ commands! { COMMANDS:
     8          PR_SET_KEEPCAPS          Home => World, Val;
     13         PR_GET_TIMING            Home => World, Val;
     14         PR_SET_TIMING            Home => World, Val;
-    15         PR_SET_NAME              Special(Mirror) => Open, Cut(16);
+    15         PR_SET_NAME              Special(Mirror) => Open, Truncated(16);
     16         PR_GET_NAME              Home => Open, Out(Bytes(16));
     21         PR_GET_SECCOMP           Home => Open, Val;
     22         PR_SET_SECCOMP           ComesHome(EINVAL), Val;

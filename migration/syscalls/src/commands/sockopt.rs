@@ -17,7 +17,7 @@ struct SocketOption {
 /// affect anything.
 #[must_use]
 pub fn reach(args: &[u64; 6]) -> Reach {
-    let wanted = (super::low(args[1]), super::low(args[2]));
+    let wanted = (super::low_32_bits(args[1]), super::low_32_bits(args[2]));
     let found = OPTIONS.binary_search_by_key(&wanted, |option| (option.level, option.code));
     found.map_or(Reach::World, |at| OPTIONS[at].reach)
 }
@@ -25,7 +25,7 @@ pub fn reach(args: &[u64; 6]) -> Reach {
 /// Returns whether this is a listed option whose value contains pointers that the kernel follows.
 #[must_use]
 pub fn has_pointers(args: &[u64; 6]) -> bool {
-    let wanted = (super::low(args[1]), super::low(args[2]));
+    let wanted = (super::low_32_bits(args[1]), super::low_32_bits(args[2]));
     OPTIONS.iter().any(|option| (option.level, option.code) == wanted && option.reach == Reach::World)
 }
 
@@ -131,9 +131,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_options_that_keep_to_their_socket_are_open() {
-        let of = |level, code| reach(&[0, level, code, 0, 0, 0]);
-        let [linger, zero_copy, nonsense] = [of(1, 13), of(6, 35), of(4242, 4242)];
+    fn only_options_limited_to_their_socket_have_reach_open() {
+        let reach_for = |level, code| reach(&[0, level, code, 0, 0, 0]);
+        let [linger, zero_copy, nonsense] = [reach_for(1, 13), reach_for(6, 35), reach_for(4242, 4242)];
         assert_eq!((linger, zero_copy, nonsense), (Reach::Open, Reach::World, Reach::World));
     }
 }

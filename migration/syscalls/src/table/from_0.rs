@@ -4,15 +4,15 @@
 use super::rows;
 
 rows! {
-      0 read             Home => Open, ByFile(Leaks), Once, Reads, [Fd, Out(Arg(2)), Val];
-      1 write            Home => Open, ByFile(Ends), Once, Writes, [Fd, In(Arg(2)), Val];
+      0 read             Home => Open, ByFile(Eintr), Once, Reads, [Fd, Out(Arg(2)), Val];
+      1 write            Home => Open, ByFile(Partial), Once, Writes, [Fd, In(Arg(2)), Val];
       2 open             Home => File(As(1)), Never, Once, Whole, [Path, Val, Val];
       3 close            Home => Open, Never, Once, Whole, [Fd];
-      4 stat             Home => Look(Followed), Never, Again, Whole, [Path, Out(Bytes(144))];
+      4 stat             Home => Inspect(Follow), Never, Again, Whole, [Path, Out(Bytes(144))];
       5 fstat            Home => Open, Never, Again, Whole, [Fd, Out(Bytes(144))];
-      6 lstat            Home => Look(Itself), Never, Again, Whole, [Path, Out(Bytes(144))];
-      7 poll             Home => Open, Fails(GoesOn), Again, Whole, [InOut(Items(1, 8)), Val, Millis],
-            resumes Within("poll");
+      6 lstat            Home => Inspect(NoFollow), Never, Again, Whole, [Path, Out(Bytes(144))];
+      7 poll             Home => Open, Fails(Resumes), Again, Whole, [InOut(Items(1, 8)), Val, Millis],
+            resumes InWchan("poll");
       8 lseek            Home => Open, Never, Once, Whole, [Fd, Val, Val];
       9 mmap             Special(Mmap), [Val, Val, Val, Val, Fd, Val];
      10 mprotect         Local;
@@ -21,14 +21,14 @@ rows! {
      13 rt_sigaction     Special(SigAction);
      14 rt_sigprocmask   Special(SigMask);
      15 rt_sigreturn     Special(SigReturn);
-     16 ioctl            Special(Ioctl) => PerCommand, ByFile(Untried), Once, Whole, [Fd, Val, ByCommand];
+     16 ioctl            Special(Ioctl) => PerCommand, ByFile(Untested), Once, Whole, [Fd, Val, ByCommand];
      17 pread64          Home => Open, Never, Again, ReadsAt(3), [Fd, Out(Arg(2)), Val, Val];
      18 pwrite64         Home => Open, Never, Once, WritesAt(3), [Fd, In(Arg(2)), Val, Val];
-     19 readv            Home => Open, ByFile(Ends), Once, Reads, [Fd, IovOut(2), Val];
-     20 writev           Home => Open, ByFile(Ends), Once, Writes, [Fd, IovIn(2), Val];
-     21 access           Home => Look(Followed), Never, Again, Whole, [Path, Val];
+     19 readv            Home => Open, ByFile(Partial), Once, Reads, [Fd, IovOut(2), Val];
+     20 writev           Home => Open, ByFile(Partial), Once, Writes, [Fd, IovIn(2), Val];
+     21 access           Home => Inspect(Follow), Never, Again, Whole, [Path, Val];
      22 pipe             Home => Open, Never, Once, Whole, [Out(Bytes(8))];
-     23 select           Home => Open, Fails(GoesOn), Again, Whole,
+     23 select           Home => Open, Fails(Resumes), Again, Whole,
             [Val, InOut(Bits(0)), InOut(Bits(0)), InOut(Bits(0)), Timeout];
      24 sched_yield      Local;
      25 mremap           Special(Mremap);
@@ -40,21 +40,21 @@ rows! {
      31 shmctl           ComesHome(ENOSYS);
      32 dup              Home => Open, Never, Once, Whole, [Fd];
      33 dup2             Home => Open, Never, Once, Whole, [Fd, Val];
-     34 pause            Special(SigSuspend) => Open, Fails(GoesOn), Again, Whole, [];
-     35 nanosleep        Home => Open, Fails(GoesOn), Again, Whole, [In(Bytes(16)), Remaining], resumes Elsewhere;
+     34 pause            Special(SigSuspend) => Open, Fails(Resumes), Again, Whole, [];
+     35 nanosleep        Home => Open, Fails(Resumes), Again, Whole, [In(Bytes(16)), Remaining], resumes OtherWchan;
      36 getitimer        Home => Open, Never, Again, Whole, [Val, Out(Bytes(32))];
      37 alarm            Home => Open, Never, Once, Whole, [Val];
      38 setitimer        Home => Open, Never, Once, Whole, [Val, In(Bytes(32)), Out(Bytes(32))];
      39 getpid           Local;
      40 sendfile         Home => Open, Never, Once, Whole, [Fd, Fd, Always(Bytes(8)), Val];
      41 socket           Home => Network, Never, Once, Whole, [Val, Val, Val];
-     42 connect          Home => World, ByFile(Ends), Once, Whole, [Fd, In(Items(2, 1)), Val];
-     43 accept           Home => Open, ByFile(Leaks), Once, Whole, [Fd, Out(Deref(2)), InOut(Bytes(4))];
-     44 sendto           Home => Peer(4), ByFile(Ends), Once, Sends, [Fd, In(Arg(2)), Val, Val, In(Items(5, 1)), Val];
-     45 recvfrom         Home => Open, ByFile(Ends), Once, Receives,
+     42 connect          Home => World, ByFile(Partial), Once, Whole, [Fd, In(Items(2, 1)), Val];
+     43 accept           Home => Open, ByFile(Eintr), Once, Whole, [Fd, Out(Deref(2)), InOut(Bytes(4))];
+     44 sendto           Home => Peer(4), ByFile(Partial), Once, Sends, [Fd, In(Arg(2)), Val, Val, In(Items(5, 1)), Val];
+     45 recvfrom         Home => Open, ByFile(Partial), Once, Receives,
             [Fd, Out(Arg(2)), Val, Val, Out(Deref(5)), InOut(Bytes(4))];
-     46 sendmsg          Home => Peer(1), ByFile(Ends), Once, Sends, [Fd, MsgIn, Val];
-     47 recvmsg          Home => Open, ByFile(Ends), Once, Whole, [Fd, MsgOut, Val];
+     46 sendmsg          Home => Peer(1), ByFile(Partial), Once, Sends, [Fd, MsgIn, Val];
+     47 recvmsg          Home => Open, ByFile(Partial), Once, Whole, [Fd, MsgOut, Val];
      48 shutdown         Home => Open, Never, Once, Whole, [Fd, Val];
      49 bind             Home => World, Never, Once, Whole, [Fd, In(Items(2, 1)), Val];
      50 listen           Home => World, Never, Once, Whole, [Fd, Val];
@@ -68,35 +68,35 @@ rows! {
      58 vfork            Special(Clone(Fixed(CLONE_VM | CLONE_VFORK)));
      59 execve           Special(Exec) => World, Never, Once, Whole, [Path, Strings, Strings];
      60 exit             Special(Exit) => Open, Never, Once, Whole, [Val];
-     61 wait4            Home => Open, Restarts(GoesOn), Once, Whole, [Val, InOut(Bytes(4)), Val, InOut(Bytes(144))];
+     61 wait4            Home => Open, Restarts(Resumes), Once, Whole, [Val, InOut(Bytes(4)), Val, InOut(Bytes(144))];
      62 kill             Home => Signal(0), Never, Once, Whole, [Val, Val];
      63 uname            Home => Open, Never, Again, Whole, [Out(Bytes(390))];
      64 semget           Home => World, Never, Once, Whole, [Val, Val, Val];
-     65 semop            Home => World, Fails(Ends), Once, Whole, [Val, In(Items(2, 6)), Val];
+     65 semop            Home => World, Fails(Partial), Once, Whole, [Val, In(Items(2, 6)), Val];
      66 semctl           Special(SemControl) => PerCommand, Never, Once, Whole, [Val, Val, Val, ByCommand];
      67 shmdt            ComesHome(ENOSYS);
      68 msgget           Home => World, Never, Once, Whole, [Val, Val];
-     69 msgsnd           Home => World, Fails(Untried), Once, Whole, [Val, In(Mail(2)), Val, Val];
-     70 msgrcv           Home => World, Fails(Untried), Once, Whole, [Val, Out(Mail(2)), Val, Val, Val];
+     69 msgsnd           Home => World, Fails(Untested), Once, Whole, [Val, In(MsgBuf(2)), Val, Val];
+     70 msgrcv           Home => World, Fails(Untested), Once, Whole, [Val, Out(MsgBuf(2)), Val, Val, Val];
      71 msgctl           Special(MsgControl) => PerCommand, Never, Once, Whole, [Val, Val, ByCommand];
-     72 fcntl            Special(Fcntl) => PerCommand, Restarts(Untried), Once, Whole, [Fd, Val, ByCommand];
-     73 flock            Home => Open, Restarts(GoesOn), Once, Whole, [Fd, Val];
+     72 fcntl            Special(Fcntl) => PerCommand, Restarts(Untested), Once, Whole, [Fd, Val, ByCommand];
+     73 flock            Home => Open, Restarts(Resumes), Once, Whole, [Fd, Val];
      74 fsync            Home => Open, Never, Once, Whole, [Fd];
      75 fdatasync        Home => Open, Never, Once, Whole, [Fd];
-     76 truncate         Home => Change(Followed), Never, Once, Whole, [Path, Val];
+     76 truncate         Home => Change(Follow), Never, Once, Whole, [Path, Val];
      77 ftruncate        Home => Open, Never, Once, Whole, [Fd, Val];
      78 getdents         Home => Open, Never, Once, Whole, [Fd, Out(Items(2, 1)), Val];
      79 getcwd           Home => Open, Never, Again, Whole, [Out(Arg(1)), Val];
-     80 chdir            Home => Look(Followed), Never, Once, Whole, [Path];
+     80 chdir            Home => Inspect(Follow), Never, Once, Whole, [Path];
      81 fchdir           Home => Open, Never, Once, Whole, [Fd];
      82 rename           Home => Rename, Never, Once, Whole, [Path, Path];
-     83 mkdir            Home => Change(Itself), Never, Once, Whole, [Path, Val];
-     84 rmdir            Home => Change(Itself), Never, Once, Whole, [Path];
+     83 mkdir            Home => Change(NoFollow), Never, Once, Whole, [Path, Val];
+     84 rmdir            Home => Change(NoFollow), Never, Once, Whole, [Path];
      85 creat            Home => File(Creat), Never, Once, Whole, [Path, Val];
      86 link             Home => World, Never, Once, Whole, [Path, Path];
-     87 unlink           Home => Change(Itself), Never, Once, Whole, [Path];
+     87 unlink           Home => Change(NoFollow), Never, Once, Whole, [Path];
      88 symlink          Home => World, Never, Once, Whole, [Path, Path];
-     89 readlink         Home => Look(Itself), Never, Again, Whole, [Path, Out(Items(2, 1)), Val];
+     89 readlink         Home => Inspect(NoFollow), Never, Again, Whole, [Path, Out(Items(2, 1)), Val];
      90 chmod            Home => World, Never, Once, Whole, [Path, Val];
      91 fchmod           Home => World, Never, Once, Whole, [Fd, Val];
      92 chown            Home => World, Never, Once, Whole, [Path, Val, Val];
@@ -105,6 +105,6 @@ rows! {
      95 umask            Home => Open, Never, Once, Whole, [Val];
      96 gettimeofday     Local;
      97 getrlimit        Home => Open, Never, Again, Whole, [Val, Out(Bytes(16))];
-     98 getrusage        Special(Usage) => Open, Never, Again, Whole, [Val, Out(Bytes(144))];
+     98 getrusage        Special(Rusage) => Open, Never, Again, Whole, [Val, Out(Bytes(144))];
      99 sysinfo          Home => Open, Never, Again, Whole, [Out(Bytes(112))];
 }

@@ -6,8 +6,8 @@ use super::rows;
 rows! {
     200 tkill            Home => Signal(0), Never, Once, Whole, [Val, Val];
     201 time             Local;
-    202 futex            Local, resumes OrEnds("futex", 1, 0x7f);
-    203 sched_setaffinity Home => Process(0), Never, Once, Whole, [Val, Val, In(Processors(1))];
+    202 futex            Local, resumes Abortable("futex", 1, 0x7f);
+    203 sched_setaffinity Home => Process(0), Never, Once, Whole, [Val, Val, In(CpuSet(1))];
     204 sched_getaffinity Home => Process(0), Never, Again, Whole, [Val, Val, Out(Arg(1))];
     205 set_thread_area  Refuse(ENOSYS);
     206 io_setup         ComesHome(ENOSYS);
@@ -24,7 +24,7 @@ rows! {
     217 getdents64       Home => Open, Never, Once, Whole, [Fd, Out(Items(2, 1)), Val];
     218 set_tid_address  Local;
     219 restart_syscall  Local;
-    220 semtimedop       Home => World, Fails(Ends), Once, Whole, [Val, In(Items(2, 6)), Val, In(Bytes(16))];
+    220 semtimedop       Home => World, Fails(Partial), Once, Whole, [Val, In(Items(2, 6)), Val, In(Bytes(16))];
     221 fadvise64        Home => Open, Never, Once, Whole, [Fd, Val, Val, Val];
     222 timer_create     Home => Open, Never, Once, Whole, [Val, In(Bytes(64)), Always(Bytes(4))];
     223 timer_settime    Home => Open, Never, Once, Whole, [Val, Val, In(Bytes(32)), Out(Bytes(32))];
@@ -34,26 +34,26 @@ rows! {
     227 clock_settime    Home => World, Never, Once, Whole, [Val, In(Bytes(16))];
     228 clock_gettime    Special(Clock);
     229 clock_getres     Local;
-    230 clock_nanosleep  Special(Sleep) => Open, Fails(GoesOn), Again, Whole, [Val, Val, In(Bytes(16)), Remaining],
-            resumes Elsewhere;
+    230 clock_nanosleep  Special(Sleep) => Open, Fails(Resumes), Again, Whole, [Val, Val, In(Bytes(16)), Remaining],
+            resumes OtherWchan;
     231 exit_group       Special(ExitGroup) => Open, Never, Once, Whole, [Val];
-    232 epoll_wait       Home => Open, Fails(Leaks), Once, Whole, [Fd, Out(Items(2, 12)), Val, Millis];
+    232 epoll_wait       Home => Open, Fails(Eintr), Once, Whole, [Fd, Out(Items(2, 12)), Val, Millis];
     233 epoll_ctl        Home => Open, Never, Once, Whole, [Fd, Val, Fd, In(BytesUnless(12, 1, 2))];
     234 tgkill           Home => Signal(0), Never, Once, Whole, [Val, Val, Val];
     235 utimes           Home => World, Never, Once, Whole, [Path, In(Bytes(32))];
     236 vserver          Refuse(ENOSYS);
-    237 mbind            Special(Policy);
+    237 mbind            Special(MemPolicy);
     238 set_mempolicy    Home => Open, Never, Once, Whole, [Val, In(Bits(2)), Val];
     239 get_mempolicy    Home => Open, Never, Again, Whole, [Out(Bytes(4)), Out(Bits(2)), Val, Val, Val];
     240 mq_open          Home => World, Never, Once, Whole, [Text, Val, Val, In(Bytes(64))];
     241 mq_unlink        Home => World, Never, Once, Whole, [Text];
-    242 mq_timedsend     Home => Open, ByFile(Untried), Once, Whole, [Fd, In(Arg(2)), Val, Val, In(Bytes(16))];
-    243 mq_timedreceive  Home => Open, ByFile(Untried), Once, Whole,
+    242 mq_timedsend     Home => Open, ByFile(Untested), Once, Whole, [Fd, In(Arg(2)), Val, Val, In(Bytes(16))];
+    243 mq_timedreceive  Home => Open, ByFile(Untested), Once, Whole,
             [Fd, Out(Arg(2)), Val, Out(Bytes(4)), In(Bytes(16))];
     244 mq_notify        Home => Open, Never, Once, Whole, [Fd, In(Bytes(64))];
     245 mq_getsetattr    Home => Open, Never, Once, Whole, [Fd, In(Bytes(64)), Out(Bytes(64))];
     246 kexec_load       ComesHome(EPERM);
-    247 waitid           Home => Open, Restarts(GoesOn), Once, Whole,
+    247 waitid           Home => Open, Restarts(Resumes), Once, Whole,
             [Val, Val, Always(Bytes(28)), Val, InOut(Bytes(144))];
     248 add_key          Home => World, Never, Once, Whole, [Text, Text, In(Arg(3)), Val, Val];
     249 request_key      Home => World, Never, Once, Whole, [Text, Text, Text, Val];
@@ -65,39 +65,39 @@ rows! {
     255 inotify_rm_watch Home => Open, Never, Once, Whole, [Fd, Val];
     256 migrate_pages    ComesHome(ENOSYS);
     257 openat           Home => File(As(2)), Never, Once, Whole, [Fd, Path, Val, Val];
-    258 mkdirat          Home => Change(Itself), Never, Once, Whole, [Fd, Path, Val];
+    258 mkdirat          Home => Change(NoFollow), Never, Once, Whole, [Fd, Path, Val];
     259 mknodat          Home => World, Never, Once, Whole, [Fd, Path, Val, Val];
     260 fchownat         Home => World, Never, Once, Whole, [Fd, Path, Val, Val, Val];
     261 futimesat        Home => World, Never, Once, Whole, [Fd, Path, In(Bytes(32))];
-    262 newfstatat       Home => Look(By(3)), Never, Again, Whole, [Fd, Path, Out(Bytes(144)), Val];
-    263 unlinkat         Home => Change(Itself), Never, Once, Whole, [Fd, Path, Val];
+    262 newfstatat       Home => Inspect(ByFlag(3)), Never, Again, Whole, [Fd, Path, Out(Bytes(144)), Val];
+    263 unlinkat         Home => Change(NoFollow), Never, Once, Whole, [Fd, Path, Val];
     264 renameat         Home => Rename, Never, Once, Whole, [Fd, Path, Fd, Path];
     265 linkat           Home => World, Never, Once, Whole, [Fd, Path, Fd, Path, Val];
     266 symlinkat        Home => World, Never, Once, Whole, [Path, Fd, Path];
-    267 readlinkat       Home => Look(Itself), Never, Again, Whole, [Fd, Path, Out(Items(3, 1)), Val];
+    267 readlinkat       Home => Inspect(NoFollow), Never, Again, Whole, [Fd, Path, Out(Items(3, 1)), Val];
     268 fchmodat         Home => World, Never, Once, Whole, [Fd, Path, Val];
-    269 faccessat        Home => Look(Followed), Never, Again, Whole, [Fd, Path, Val];
-    270 pselect6         Home => Open, Fails(GoesOn), Again, Whole,
+    269 faccessat        Home => Inspect(Follow), Never, Again, Whole, [Fd, Path, Val];
+    270 pselect6         Home => Open, Fails(Resumes), Again, Whole,
             [Val, InOut(Bits(0)), InOut(Bits(0)), InOut(Bits(0)), Timeout, SigsetPair];
-    271 ppoll            Home => Open, Fails(GoesOn), Again, Whole, [InOut(Items(1, 8)), Val, Timeout, Mask, Val];
+    271 ppoll            Home => Open, Fails(Resumes), Again, Whole, [InOut(Items(1, 8)), Val, Timeout, Mask, Val];
     272 unshare          ComesHome(EPERM);
     273 set_robust_list  Local;
     274 get_robust_list  Local;
-    275 splice           Home => Open, ByFile(Untried), Once, Whole,
+    275 splice           Home => Open, ByFile(Untested), Once, Whole,
             [Fd, InOut(Bytes(8)), Fd, InOut(Bytes(8)), Val, Val];
-    276 tee              Home => Open, ByFile(Untried), Once, Whole, [Fd, Fd, Val, Val];
+    276 tee              Home => Open, ByFile(Untested), Once, Whole, [Fd, Fd, Val, Val];
     277 sync_file_range  Home => Open, Never, Once, Whole, [Fd, Val, Val, Val];
     278 vmsplice         ComesHome(ENOSYS);
     279 move_pages       ComesHome(ENOSYS);
     280 utimensat        Home => World, Never, Once, Whole, [Fd, Path, In(Bytes(32)), Val];
-    281 epoll_pwait      Home => Open, Fails(Leaks), Once, Whole, [Fd, Out(Items(2, 12)), Val, Millis, Mask, Val];
+    281 epoll_pwait      Home => Open, Fails(Eintr), Once, Whole, [Fd, Out(Items(2, 12)), Val, Millis, Mask, Val];
     282 signalfd         Home => Open, Never, Once, Whole, [Fd, In(Bytes(8)), Val];
     283 timerfd_create   Home => Open, Never, Once, Whole, [Val, Val];
     284 eventfd          Home => Open, Never, Once, Whole, [Val];
     285 fallocate        Home => Open, Never, Once, Whole, [Fd, Val, Val, Val];
     286 timerfd_settime  Home => Open, Never, Once, Whole, [Fd, Val, In(Bytes(32)), Out(Bytes(32))];
     287 timerfd_gettime  Home => Open, Never, Again, Whole, [Fd, Out(Bytes(32))];
-    288 accept4          Home => Open, ByFile(Leaks), Once, Whole, [Fd, Out(Deref(2)), InOut(Bytes(4)), Val];
+    288 accept4          Home => Open, ByFile(Eintr), Once, Whole, [Fd, Out(Deref(2)), InOut(Bytes(4)), Val];
     289 signalfd4        Home => Open, Never, Once, Whole, [Fd, In(Bytes(8)), Val, Val];
     290 eventfd2         Home => Open, Never, Once, Whole, [Val, Val];
     291 epoll_create1    Home => Open, Never, Once, Whole, [Val];
@@ -108,5 +108,5 @@ rows! {
     296 pwritev          Home => Open, Never, Once, WritesAt(3), [Fd, IovIn(2), Val, Val, Val];
     297 rt_tgsigqueueinfo Home => Signal(0), Never, Once, Whole, [Val, Val, Val, In(Bytes(128))];
     298 perf_event_open  ComesHome(ENOSYS);
-    299 recvmmsg         Home => Open, ByFile(Ends), Once, Whole, [Fd, MsgsOut(2), Val, Val, InOut(Bytes(16))];
+    299 recvmmsg         Home => Open, ByFile(Partial), Once, Whole, [Fd, MsgsOut(2), Val, Val, InOut(Bytes(16))];
 }

@@ -11,11 +11,11 @@ rows! {
     304 open_by_handle_at Home => World, Never, Once, Whole, [Fd, In(Handle), Val];
     305 clock_adjtime    Home => World, Never, Once, Whole, [Val, InOut(Bytes(208))];
     306 syncfs           Home => Open, Never, Once, Whole, [Fd];
-    307 sendmmsg         Home => Peer(1), ByFile(Ends), Once, Whole, [Fd, MsgsIn(2), Val, Val];
+    307 sendmmsg         Home => Peer(1), ByFile(Partial), Once, Whole, [Fd, MsgsIn(2), Val, Val];
     308 setns            ComesHome(EPERM);
     309 getcpu           Local;
-    310 process_vm_readv Special(Exchange);
-    311 process_vm_writev Special(Exchange);
+    310 process_vm_readv Special(ProcessVm);
+    311 process_vm_writev Special(ProcessVm);
     312 kcmp             Home => World, Never, Again, Whole, [Val, Val, Val, Val, Val];
     313 finit_module     Home => World, Never, Once, Whole, [Fd, Text, Val];
     314 sched_setattr    Home => Process(0), Never, Once, Whole, [Val, In(SchedAttr), Val];
@@ -29,14 +29,14 @@ rows! {
     322 execveat         Special(Exec) => World, Never, Once, Whole, [Fd, Path, Strings, Strings, Val];
     323 userfaultfd      ComesHome(ENOSYS);
     324 membarrier       Local;
-    325 mlock2           Special(Lock);
+    325 mlock2           Special(MemLock);
     326 copy_file_range  Home => Open, Never, Once, Whole, [Fd, InOut(Bytes(8)), Fd, InOut(Bytes(8)), Val, Val];
-    327 preadv2          Home => Open, ByFile(Ends), Once, ReadsAt(3), [Fd, IovOut(2), Val, Val, Val, Val];
-    328 pwritev2         Home => Open, ByFile(Ends), Once, WritesAt(3), [Fd, IovIn(2), Val, Val, Val, Val];
+    327 preadv2          Home => Open, ByFile(Partial), Once, ReadsAt(3), [Fd, IovOut(2), Val, Val, Val, Val];
+    328 pwritev2         Home => Open, ByFile(Partial), Once, WritesAt(3), [Fd, IovIn(2), Val, Val, Val, Val];
     329 pkey_mprotect    ComesHome(ENOSYS);
     330 pkey_alloc       Refuse(ENOSPC);
     331 pkey_free        ComesHome(ENOSYS);
-    332 statx            Home => Look(By(2)), Never, Again, Whole, [Fd, Path, Val, Val, Out(Bytes(256))];
+    332 statx            Home => Inspect(ByFlag(2)), Never, Again, Whole, [Fd, Path, Val, Val, Out(Bytes(256))];
     333 io_pgetevents    ComesHome(ENOSYS);
     334 rseq             Local;
     335 uretprobe        Refuse(ENOSYS);
@@ -56,9 +56,9 @@ rows! {
     436 close_range      Home => Open, Never, Once, Whole, [Val, Val, Val];
     437 openat2          Home => World, Never, Once, Whole, [Fd, Path, In(Arg(3)), Val];
     438 pidfd_getfd      Home => World, Never, Once, Whole, [Fd, Val, Val];
-    439 faccessat2       Home => Look(By(3)), Never, Again, Whole, [Fd, Path, Val, Val];
+    439 faccessat2       Home => Inspect(ByFlag(3)), Never, Again, Whole, [Fd, Path, Val, Val];
     440 process_madvise  ComesHome(ENOSYS);
-    441 epoll_pwait2     Home => Open, Fails(Leaks), Once, Whole,
+    441 epoll_pwait2     Home => Open, Fails(Eintr), Once, Whole,
             [Fd, Out(Items(2, 12)), Val, In(Bytes(16)), Mask, Val];
     442 mount_setattr    Home => World, Never, Once, Whole, [Fd, Path, Val, In(Arg(4)), Val];
     443 quotactl_fd      ComesHome(ENOSYS);

@@ -6,7 +6,7 @@ use crate::vocabulary::Special;
 const HEADER: &str = "/usr/include/x86_64-linux-gnu/asm/unistd_64.h";
 
 #[test]
-fn numbers_and_names_are_the_kernel_headers() {
+fn numbers_and_names_match_the_kernel_headers() {
     let Ok(header) = std::fs::read_to_string(HEADER) else {
         eprintln!("ignored: {HEADER} is not installed");
         return;
@@ -43,7 +43,7 @@ fn names_are_unique() {
 }
 
 #[test]
-fn what_opens_the_guest_host_is_never_local() {
+fn calls_that_expose_the_guest_node_are_never_local() {
     let locals: Vec<_> = calls().filter(|row| row.class == Class::Local).map(|row| row.name).collect();
     for name in
         ["openat", "socket", "connect", "kill", "mount", "execve", "bpf", "unshare", "read", "uname", "ioctl"]
@@ -54,7 +54,7 @@ fn what_opens_the_guest_host_is_never_local() {
 }
 
 #[test]
-fn the_calls_of_the_design_stand_as_it_says() {
+fn representative_calls_have_the_expected_class() {
     let class = |nr| row(nr).unwrap().class;
     assert_eq!(class(0), Class::Home);
     assert_eq!(class(9), Class::Special(Special::Mmap));

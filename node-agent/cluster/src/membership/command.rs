@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use transport::NodeId;
 
-use super::rotation::Step;
+use super::rotation::RotationStep;
 use super::{NODES_MAX, Node, TOKENS_MAX, Token};
 
 /// A command that changes the membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// The first command of a cluster, which adds its first server and any other known nodes.
-    Found {
+    Bootstrap {
         /// The initial nodes by ID, with the names from their certificates.
         nodes: Vec<(NodeId, Node)>,
         /// Join tokens that were created before the Raft log existed.
@@ -41,7 +41,7 @@ pub enum Command {
         name: String,
     },
     /// Sets the address at which a node's agent listens.
-    Listen {
+    SetAddress {
         /// Node ID.
         id: NodeId,
         /// IP address and UDP port.
@@ -58,13 +58,13 @@ pub enum Command {
         authority_pem: String,
     },
     /// Confirms that a node has completed a step of a CA rotation.
-    Follow {
+    ConfirmRotationStep {
         /// Node ID.
         id: NodeId,
         /// Number of the rotation.
         number: u32,
         /// The completed step.
-        step: Step,
+        step: RotationStep,
     },
     /// Demotes a Raft server. It stays in the cluster until the others no longer need its vote and is removed then,
     /// because it could not hand over if it were cut off immediately.
@@ -79,7 +79,7 @@ pub enum Command {
 pub enum Refused {
     /// The cluster already has its first server.
     #[error("the cluster is already initialized")]
-    Founded,
+    AlreadyBootstrapped,
     /// The node is not a member of the cluster.
     #[error("no such node belongs to the cluster")]
     UnknownNode,
@@ -88,7 +88,7 @@ pub enum Refused {
     NameTaken(String),
     /// The node was removed, or its number collides with another node's.
     #[error("this key belongs to a removed node, or its node number is taken; join again to get a new key")]
-    Gone,
+    KeyNotUsable,
     /// The join token is unknown.
     #[error("there is no such join token")]
     UnknownToken,

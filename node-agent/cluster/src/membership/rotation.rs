@@ -19,13 +19,13 @@ pub struct Rotation {
     /// PEM certificate of the new CA.
     pub authority_pem: String,
     /// The step that every node must complete now.
-    pub step: Step,
-    followed: BTreeSet<NodeId>,
+    pub step: RotationStep,
+    confirmed: BTreeSet<NodeId>,
 }
 
 /// A step of a CA rotation that every node must complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Step {
+pub enum RotationStep {
     /// Trust the new CA in addition to the old one.
     Trust,
     /// Present a certificate from the new CA.
@@ -36,15 +36,15 @@ pub enum Step {
 
 impl Rotation {
     /// Starts the rotation that follows `last`, which must be complete.
-    pub(super) fn after(last: Option<Rotation>, authority_pem: String) -> Rotation {
+    pub(super) fn start(last: Option<Rotation>, authority_pem: String) -> Rotation {
         let (number, former_pem) = last.map_or((1, None), |last| (last.number + 1, Some(last.authority_pem)));
-        Rotation { number, former_pem, authority_pem, step: Step::Trust, followed: BTreeSet::new() }
+        Rotation { number, former_pem, authority_pem, step: RotationStep::Trust, confirmed: BTreeSet::new() }
     }
 
     /// Returns whether the rotation has reached its last step, so that nothing remains to wait for.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.step == Step::Forget
+    pub fn is_complete(&self) -> bool {
+        self.step == RotationStep::Forget
     }
 
     /// Returns the PEM certificates of the CAs that nodes must currently trust. `first_pem` is that of the cluster's
@@ -52,33 +52,33 @@ impl Rotation {
     #[must_use]
     pub fn trusted_pem(&self, first_pem: &str) -> String {
         match self.step {
-            Step::Trust | Step::Show => {
+            RotationStep::Trust | RotationStep::Show => {
                 self.former_pem.as_deref().unwrap_or(first_pem).to_owned() + &self.authority_pem
             }
-            Step::Forget => self.authority_pem.clone(),
+            RotationStep::Forget => self.authority_pem.clone(),
         }
     }
 
     /// Returns whether a node has confirmed the current step.
     #[must_use]
-    pub fn has_followed(&self, id: NodeId) -> bool {
-        self.followed.contains(&id)
+    pub fn has_confirmed(&self, id: NodeId) -> bool {
+        self.confirmed.contains(&id)
     }
 
     /// Records that a node has completed a step. Late and duplicate confirmations have no effect.
-    pub(super) fn follow(&mut self, id: NodeId, number: u32, step: Step) {
-        if (self.number, self.step) == (number, step) && !self.is_over() {
-            self.followed.insert(id);
+    pub(super) fn confirm(&mut self, id: NodeId, number: u32, step: RotationStep) {
+        if (self.number, self.step) == (number, step) && !self.is_complete() {
+            self.confirmed.insert(id);
         }
     }
 
     /// Advances to the next step if all `nodes` have confirmed the current one. Returns whether it did.
-    pub(super) fn go_on<'a>(&mut self, mut nodes: impl Iterator<Item = &'a NodeId>) -> bool {
-        if self.is_over() || nodes.any(|id| !self.followed.contains(id)) {
+    pub(super) fn advance<'a>(&mut self, mut nodes: impl Iterator<Item = &'a NodeId>) -> bool {
+        if self.is_complete() || nodes.any(|id| !self.confirmed.contains(id)) {
             return false;
         }
-        self.followed.clear();
-        self.step = if self.step == Step::Trust { Step::Show } else { Step::Forget };
+        self.confirmed.clear();
+        self.step = if self.step == RotationStep::Trust { RotationStep::Show } else { RotationStep::Forget };
         true
     }
 }

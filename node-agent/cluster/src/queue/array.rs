@@ -11,14 +11,14 @@ pub struct Array {
     first: u32,
     last: u32,
     step: u32,
-    at_once: Option<u32>,
+    max_concurrent: Option<u32>,
 }
 
 impl Array {
     /// Creates an array with the indices 0 to `count` - 1.
     #[must_use]
-    pub fn of(count: u32, at_once: Option<u32>) -> Option<Array> {
-        Array { first: 0, last: count.checked_sub(1)?, step: 1, at_once }.checked().ok()
+    pub fn with_count(count: u32, max_concurrent: Option<u32>) -> Option<Array> {
+        Array { first: 0, last: count.checked_sub(1)?, step: 1, max_concurrent }.validated().ok()
     }
 
     /// Returns the index of the first task.
@@ -47,18 +47,21 @@ impl Array {
 
     /// Returns the maximum number of tasks that may run concurrently.
     #[must_use]
-    pub fn at_once(&self) -> Option<u32> {
-        self.at_once
+    pub fn max_concurrent(&self) -> Option<u32> {
+        self.max_concurrent
     }
 
-    pub(super) fn checked(self) -> Result<Array, String> {
+    pub(super) fn validated(self) -> Result<Array, String> {
         if self.step == 0 {
             return Err("the step of an array must be at least 1".into());
         }
         if self.first > self.last {
-            return Err(format!("an array range must be ascending, not from {} to {}", self.first, self.last));
+            return Err(format!(
+                "an array range must be ascending, not from {} to {}",
+                self.first, self.last
+            ));
         }
-        if self.at_once == Some(0) {
+        if self.max_concurrent == Some(0) {
             return Err("at least 1 task must be allowed to run at once".into());
         }
         if (self.last - self.first) / self.step >= ARRAY_TASKS_MAX {
@@ -73,33 +76,34 @@ impl FromStr for Array {
 
     fn from_str(text: &str) -> Result<Array, String> {
         let parse = || {
-            let (range, at_once) = match text.split_once('%') {
-                Some((range, at_once)) => (range, Some(number(at_once)?)),
+            let (range, max_concurrent) = match text.split_once('%') {
+                Some((range, max_concurrent)) => (range, Some(parse_number(max_concurrent)?)),
                 None => (text, None),
             };
             let (range, step) = match range.split_once(':') {
-                Some((range, step)) => (range, number(step)?),
+                Some((range, step)) => (range, parse_number(step)?),
                 None => (range, 1),
             };
             let Some((first, last)) = range.split_once('-') else {
-                return Some((list(range).filter(|_| step == 1)?, at_once));
+                return Some((parse_list(range).filter(|_| step == 1)?, max_concurrent));
             };
-            Some((Ok((number(first)?, number(last)?, step)), at_once))
+            Some((Ok((parse_number(first)?, parse_number(last)?, step)), max_concurrent))
         };
-        let (range, at_once) = parse()
-            .ok_or_else(|| format!("`{text}` is not a valid array such as 5, 1,2,3, 0-99, 0-99%8 or 0-90:10"))?;
+        let (range, max_concurrent) = parse().ok_or_else(|| {
+            format!("`{text}` is not a valid array such as 5, 1,2,3, 0-99, 0-99%8 or 0-90:10")
+        })?;
         let (first, last, step) = range?;
-        Array { first, last, step, at_once }.checked()
+        Array { first, last, step, max_concurrent }.validated()
     }
 }
 
 /// Parses comma-separated indices into first, last and step. The outer `None` means that the text is not such a list.
-fn list(text: &str) -> Option<Result<(u32, u32, u32), String>> {
-    let indices = text.split(',').map(number).collect::<Option<Vec<u32>>>()?;
+fn parse_list(text: &str) -> Option<Result<(u32, u32, u32), String>> {
+    let indices = text.split(',').map(parse_number).collect::<Option<Vec<u32>>>()?;
     let (first, last) = (*indices.first()?, *indices.last()?);
     let step = indices.get(1).map_or(1, |second| second.saturating_sub(first));
-    let is_even = indices.windows(2).all(|pair| pair[0].checked_add(step) == Some(pair[1]));
-    Some(if is_even && step > 0 {
+    let is_evenly_spaced = indices.windows(2).all(|pair| pair[0].checked_add(step) == Some(pair[1]));
+    Some(if is_evenly_spaced && step > 0 {
         Ok((first, last, step))
     } else {
         Err(format!(
@@ -114,13 +118,13 @@ impl fmt::Display for Array {
         if self.step != 1 {
             write!(f, ":{}", self.step)?;
         }
-        self.at_once.iter().try_for_each(|count| write!(f, "%{count}"))
+        self.max_concurrent.iter().try_for_each(|count| write!(f, "%{count}"))
     }
 }
 
-fn number(digits: &str) -> Option<u32> {
-    let plain = !digits.is_empty() && digits.bytes().all(|digit| digit.is_ascii_digit());
-    plain.then(|| digits.parse().ok()).flatten()
+fn parse_number(digits: &str) -> Option<u32> {
+    let is_numeric = !digits.is_empty() && digits.bytes().all(|digit| digit.is_ascii_digit());
+    is_numeric.then(|| digits.parse().ok()).flatten()
 }
 
 /// Maximum number of tasks in one array.
@@ -131,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arrays_are_written_as_slurm_does() {
+    fn arrays_use_slurm_syntax() {
         for (text, count) in [("0-99%8", 100), ("0-99", 100), ("5-5", 1), ("0-90:10", 10), ("1-10:4%2", 3)] {
             let array: Array = text.parse().unwrap();
             assert_eq!((array.count(), array.to_string().as_str()), (count, text));

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use transport::NodeId;
 
-use super::job::{End, Owner, TaskId};
+use super::job::{AttemptEnd, Owner, TaskId};
 use super::spec::Spec;
 use super::{BYTES_PER_UID_MAX, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX};
 
@@ -44,7 +44,7 @@ pub enum Command {
         /// The task's home node.
         node: NodeId,
         /// The exit code, signal or other result.
-        end: End,
+        end: AttemptEnd,
         /// Time of the report.
         at_unix_ms: u64,
     },
@@ -119,7 +119,7 @@ pub enum Refused {
     },
     /// The job belongs to another user.
     #[error("job {job} belongs to another user")]
-    NotYours {
+    NotOwner {
         /// Job number.
         job: u64,
     },
@@ -148,10 +148,10 @@ pub enum Refused {
     },
     /// The job description is invalid.
     #[error("{0}")]
-    Senseless(String),
+    InvalidSpec(String),
     /// A job that this one depends on has failed.
     #[error("job {job}, which it is to wait for, {how}")]
-    AfterFailed {
+    DependencyFailed {
         /// Number of the failed job.
         job: u64,
         /// Description of the failure.
@@ -159,13 +159,13 @@ pub enum Refused {
     },
     /// The job has already finished.
     #[error("job {job} has already finished")]
-    IsOver {
+    AlreadyFinished {
         /// Job number.
         job: u64,
     },
     /// All tasks of the job have already been started.
     #[error("job {job} has no waiting tasks: it has been started")]
-    NothingWaits {
+    NoWaitingTasks {
         /// Job number.
         job: u64,
     },

@@ -4,7 +4,7 @@
 //! release must reach the same result. A device is therefore stored as a resource limit that the kernel does not have.
 //! A home that does not know the number skips it, and keeps the output as if no path were given.
 
-use super::{Bytes, ResourceLimit, Setting, Spec};
+use super::{Bytes, ExecEnvironment, ResourceLimit, Spec};
 
 /// The devices that tasks can share. The index is stored, so entries are only appended.
 pub const SHARED_DEVICES: [&str; 3] = ["/dev/null", "/dev/stdout", "/dev/stderr"];
@@ -18,7 +18,7 @@ impl Spec {
         if self.array.is_none() {
             return;
         }
-        let Setting { stdout, stderr, limits, .. } = &mut self.setting;
+        let ExecEnvironment { stdout, stderr, limits, .. } = &mut self.setting;
         for (path, resource) in [stdout, stderr].into_iter().zip(RESOURCES) {
             let found =
                 (0..).zip(SHARED_DEVICES).find(|(_, device)| path.as_deref() == Some(device.as_bytes()));
@@ -32,7 +32,7 @@ impl Spec {
     /// Returns the paths for standard output and standard error, including stored devices.
     #[must_use]
     pub fn outputs(&self) -> [Option<Bytes>; 2] {
-        let Setting { stdout, stderr, limits, .. } = &self.setting;
+        let ExecEnvironment { stdout, stderr, limits, .. } = &self.setting;
         let device = |resource: u32| {
             let index = limits.iter().find(|limit| limit.resource == resource)?.hard?;
             Some(SHARED_DEVICES.get(usize::try_from(index).ok()?)?.as_bytes().to_vec())
@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn stored_devices_pass_the_replicated_check() {
         let mut spec = Spec::new(vec![b"true".to_vec()], b"/".to_vec(), Home::Any);
-        spec.array = Array::of(3, None);
+        spec.array = Array::with_count(3, None);
         let outputs = [Some(b"/dev/null".to_vec()), Some(b"/dev/stdout".to_vec())];
         [spec.setting.stdout, spec.setting.stderr] = outputs.clone();
         assert!(spec.check().is_err(), "older releases refuse this form");

@@ -12,7 +12,7 @@ use super::spec::Spec;
 
 mod end;
 
-pub use end::{CANCELLED_CODE, End, TIME_LIMIT_CODE};
+pub use end::{AttemptEnd, CANCELLED_CODE, TIME_LIMIT_CODE};
 
 /// Credentials of the submitting user, as reported by the kernel of the submitting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,15 +52,15 @@ pub struct Job {
     /// Unfinished jobs that this job depends on.
     pub waits_for: BTreeSet<u64>,
     /// Time at which the last task ended.
-    pub over_at_unix_ms: Option<u64>,
+    pub finished_at_unix_ms: Option<u64>,
     /// Tasks that have left their initial state. All others are waiting for their first attempt.
     pub(super) tasks: BTreeMap<u32, Task>,
     /// Index of the first task that was never started, if any. Later tasks may have been cancelled individually.
-    pub(super) next: Option<u32>,
+    pub(super) next_unstarted: Option<u32>,
     /// The common result and end time of all tasks that were never started.
-    pub(super) rest: Option<(End, u64)>,
+    pub(super) unstarted_end: Option<(AttemptEnd, u64)>,
     /// Indices of the tasks that wait for a retry.
-    pub(super) again: BTreeSet<u32>,
+    pub(super) retry_queue: BTreeSet<u32>,
     pub(super) active_count: u32,
     pub(super) ended_count: u32,
     pub(super) failed_count: u32,
@@ -80,7 +80,7 @@ pub struct Task {
     /// The reason for cancellation, if the task is being cancelled.
     pub cancel: Option<String>,
     /// Result of the previous attempt.
-    pub last_end: Option<End>,
+    pub last_end: Option<AttemptEnd>,
     /// The node at which the previous attempt ran.
     pub node_before: Option<NodeId>,
 }
@@ -104,7 +104,7 @@ pub enum State {
         /// The node at which the task ran, if it ran.
         node: Option<NodeId>,
         /// Result of the task.
-        end: End,
+        end: AttemptEnd,
         /// Time at which the task ended.
         at_unix_ms: u64,
     },
@@ -113,19 +113,19 @@ pub enum State {
 impl Job {
     /// Returns the key that orders jobs in the queue: by priority, then by age.
     #[must_use]
-    pub fn place(&self) -> (Reverse<u8>, u64) {
+    pub fn sort_key(&self) -> (Reverse<u8>, u64) {
         (Reverse(self.spec.priority), self.id)
     }
 
     /// Returns the number of tasks.
     #[must_use]
-    pub fn count(&self) -> u32 {
-        self.spec.count()
+    pub fn task_count(&self) -> u32 {
+        self.spec.task_count()
     }
 
     /// Returns whether the job has a task with this index.
     #[must_use]
-    pub fn has(&self, index: u32) -> bool {
+    pub fn has_task(&self, index: u32) -> bool {
         self.spec.array.map_or(index == 0, |array| array.contains(index))
     }
 
@@ -140,21 +140,21 @@ impl Job {
 
     /// Returns the result of a task, if it has ended.
     #[must_use]
-    pub fn end_of(&self, index: u32) -> Option<&End> {
+    pub fn end_of(&self, index: u32) -> Option<&AttemptEnd> {
         match self.tasks.get(&index) {
             Some(task) => task.state.end(),
-            None => self.rest.as_ref().map(|(end, _)| end),
+            None => self.unstarted_end.as_ref().map(|(end, _)| end),
         }
     }
 
     /// Returns a task if it has left its initial state.
     #[must_use]
-    pub fn touched(&self, index: u32) -> Option<&Task> {
+    pub fn stored_task(&self, index: u32) -> Option<&Task> {
         self.tasks.get(&index)
     }
 
     /// Iterates in index order over the tasks that have left their initial state.
-    pub fn all_touched(&self) -> impl Iterator<Item = (u32, &Task)> {
+    pub fn stored_tasks(&self) -> impl Iterator<Item = (u32, &Task)> {
         self.tasks.iter().map(|(index, task)| (*index, task))
     }
 
@@ -179,38 +179,39 @@ impl Job {
     /// Returns the number of waiting tasks.
     #[must_use]
     pub fn waiting_count(&self) -> u32 {
-        self.count() - self.active_count - self.ended_count
+        self.task_count() - self.active_count - self.ended_count
     }
 
     /// Returns whether all tasks have ended.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.ended_count == self.count()
+    pub fn is_finished(&self) -> bool {
+        self.ended_count == self.task_count()
     }
 
     /// Returns an upper bound for the job's current size in the replicated state.
     pub(super) fn bytes(&self) -> usize {
-        JOB_BYTES + self.spec_bytes + self.tasks.len() * task_bytes(self.count())
+        JOB_BYTES + self.spec_bytes + self.tasks.len() * task_bytes(self.task_count())
     }
 
     /// Returns an upper bound for the job's size once all its tasks have run.
     pub(super) fn bytes_max(&self) -> usize {
-        bytes_max(self.spec_bytes, self.count())
+        bytes_max(self.spec_bytes, self.task_count())
     }
 
     /// Returns how many tasks may start now under the array's concurrency limit.
     #[must_use]
-    pub fn startable(&self) -> u32 {
-        let at_once = self.spec.array.and_then(|array| array.at_once()).unwrap_or(u32::MAX);
-        at_once.saturating_sub(self.active_count).min(self.waiting_count())
+    pub fn startable_count(&self) -> u32 {
+        let max_concurrent = self.spec.array.and_then(|array| array.max_concurrent()).unwrap_or(u32::MAX);
+        max_concurrent.saturating_sub(self.active_count).min(self.waiting_count())
     }
 
     /// Iterates over the waiting tasks in start order, with the number of their next attempt.
     pub fn waiting(&self) -> impl Iterator<Item = (TaskId, u32)> {
-        let again = self.again.iter().copied();
-        let follow = |index: &u32| self.spec.array.and_then(|array| array.next(*index));
-        let fresh = std::iter::successors(self.next, follow).filter(|index| !self.tasks.contains_key(index));
-        again.chain(fresh).map(|index| {
+        let retry_queue = self.retry_queue.iter().copied();
+        let next_index = |index: &u32| self.spec.array.and_then(|array| array.next(*index));
+        let fresh = std::iter::successors(self.next_unstarted, next_index)
+            .filter(|index| !self.tasks.contains_key(index));
+        retry_queue.chain(fresh).map(|index| {
             let attempt = self.tasks.get(&index).map_or(0, |task| task.attempt);
             (TaskId { job: self.id, index }, attempt)
         })
@@ -218,10 +219,10 @@ impl Job {
 
     /// Returns the result of a finished job: that of its first failed task, or else status 0.
     #[must_use]
-    pub fn end(&self) -> Option<&End> {
-        let rest = || self.rest.iter().map(|(end, _)| end);
-        let ends = || self.tasks.values().filter_map(|task| task.state.end()).chain(rest());
-        self.is_over().then(|| ends().find(|end| !end.is_success()).or_else(|| ends().next())).flatten()
+    pub fn end(&self) -> Option<&AttemptEnd> {
+        let unstarted_end = || self.unstarted_end.iter().map(|(end, _)| end);
+        let ends = || self.tasks.values().filter_map(|task| task.state.end()).chain(unstarted_end());
+        self.is_finished().then(|| ends().find(|end| !end.is_success()).or_else(|| ends().next())).flatten()
     }
 }
 
@@ -252,7 +253,7 @@ impl State {
 
     /// Returns the result, if the task has ended.
     #[must_use]
-    pub fn end(&self) -> Option<&End> {
+    pub fn end(&self) -> Option<&AttemptEnd> {
         match self {
             State::Ended { end, .. } => Some(end),
             _ => None,
@@ -261,12 +262,12 @@ impl State {
 
     /// Returns the one-word name of the state.
     #[must_use]
-    pub fn word(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
             State::Waiting => "waiting",
             State::Running { pid: None, .. } => "starting",
             State::Running { .. } => "running",
-            State::Ended { end, .. } => end.word(),
+            State::Ended { end, .. } => end.name(),
         }
     }
 }

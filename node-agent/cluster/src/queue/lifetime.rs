@@ -6,24 +6,25 @@ use std::sync::Arc;
 use transport::wire;
 
 use super::command::{Refused, Reply, Submission};
-use super::job::{End, Job, bytes_max};
+use super::job::{AttemptEnd, Job, bytes_max};
 use super::{
-    BYTES_MAX, BYTES_PER_UID_MAX, JOBS_MAX, OVER_PER_UID_MAX, QUEUED_PER_UID_MAX, Queue, SPEC_BYTES_MAX, User,
+    BYTES_MAX, BYTES_PER_UID_MAX, FINISHED_PER_UID_MAX, JOBS_MAX, QUEUED_PER_UID_MAX, Queue, SPEC_BYTES_MAX,
+    UserAccount,
 };
 
 impl Queue {
     pub(super) fn submit(&mut self, submission: Submission) -> Result<Reply, Refused> {
         let spec_bytes = self.check(&submission)?;
-        self.forget(submission.owner.uid, bytes_max(spec_bytes, submission.spec.count()));
+        self.evict_finished(submission.owner.uid, bytes_max(spec_bytes, submission.spec.task_count()));
         let Submission { owner, origin, spec, at_unix_ms } = submission;
-        self.last += 1;
-        let id = self.last;
+        self.last_job_id += 1;
+        let id = self.last_job_id;
         let live = |after: &u64| self.live.contains(after);
         let waits_for: BTreeSet<u64> = spec.after.iter().map(|after| after.job).filter(live).collect();
         for after in &waits_for {
-            self.waiting_for.entry(*after).or_default().insert(id);
+            self.dependents.entry(*after).or_default().insert(id);
         }
-        let next = Some(spec.array.map_or(0, |array| array.first()));
+        let next_unstarted = Some(spec.array.map_or(0, |array| array.first()));
         let job = Job {
             id,
             owner,
@@ -32,11 +33,11 @@ impl Queue {
             at_unix_ms,
             held: false,
             waits_for,
-            over_at_unix_ms: None,
+            finished_at_unix_ms: None,
             tasks: BTreeMap::new(),
-            next,
-            rest: None,
-            again: BTreeSet::new(),
+            next_unstarted,
+            unstarted_end: None,
+            retry_queue: BTreeSet::new(),
             active_count: 0,
             ended_count: 0,
             failed_count: 0,
@@ -57,7 +58,7 @@ impl Queue {
     fn check(&self, submission: &Submission) -> Result<usize, Refused> {
         let Submission { owner, spec, .. } = submission;
         // Truncate the reason: refusals are stored for a while, and may quote part of the submission.
-        spec.check().map_err(|why| Refused::Senseless(why.chars().take(REASON_CHARS_MAX).collect()))?;
+        spec.check().map_err(|why| Refused::InvalidSpec(why.chars().take(REASON_CHARS_MAX).collect()))?;
         let (spec_bytes, needed) = submission.bytes_needed()?;
         let user = self.users.get(&owner.uid);
         if self.live.len() >= JOBS_MAX {
@@ -67,8 +68,9 @@ impl Queue {
         if live_bytes + needed > BYTES_MAX {
             return Err(Refused::Full);
         }
-        let is_full =
-            |user: &User| user.live >= QUEUED_PER_UID_MAX || user.live_bytes + needed > BYTES_PER_UID_MAX;
+        let is_full = |user: &UserAccount| {
+            user.live >= QUEUED_PER_UID_MAX || user.live_bytes + needed > BYTES_PER_UID_MAX
+        };
         if user.is_some_and(is_full) {
             return Err(Refused::TooMany);
         }
@@ -78,11 +80,11 @@ impl Queue {
             return Err(Refused::NameTaken { name: name.clone(), job });
         }
         for after in &spec.after {
-            let job = self.own(after.job, owner.uid)?;
+            let job = self.owned_job(after.job, owner.uid)?;
             if !after.any_end
                 && let Some(end) = job.end().filter(|end| !end.is_success())
             {
-                return Err(Refused::AfterFailed { job: job.id, how: failed(job, end) });
+                return Err(Refused::DependencyFailed { job: job.id, how: describe_failure(job, end) });
             }
         }
         Ok(spec_bytes)
@@ -90,36 +92,36 @@ impl Queue {
 
     /// Updates a job after one of its tasks has ended. If the job has finished, its dependents are released or
     /// cancelled.
-    pub(super) fn settle(&mut self, id: u64, at_unix_ms: u64) {
-        let mut looked_at = vec![id];
-        while let Some(id) = looked_at.pop() {
-            let Some(job) = self.job_mut(id).filter(|job| job.is_over()) else { continue };
-            if job.over_at_unix_ms.is_some() {
+    pub(super) fn finish_if_done(&mut self, id: u64, at_unix_ms: u64) {
+        let mut to_check = vec![id];
+        while let Some(id) = to_check.pop() {
+            let Some(job) = self.job_mut(id).filter(|job| job.is_finished()) else { continue };
+            if job.finished_at_unix_ms.is_some() {
                 continue;
             }
-            job.over_at_unix_ms = Some(at_unix_ms);
-            let bad_end = job.end().filter(|end| !end.is_success()).map(|end| failed(job, end));
+            job.finished_at_unix_ms = Some(at_unix_ms);
+            let failure = job.end().filter(|end| !end.is_success()).map(|end| describe_failure(job, end));
             let (uid, name, live_bytes, bytes) =
                 (job.owner.uid, job.spec.name.clone(), job.bytes_max(), job.bytes());
             self.live.remove(&id);
             if let Some(user) = self.users.get_mut(&uid) {
                 user.live -= 1;
                 user.live_bytes = user.live_bytes.saturating_sub(live_bytes);
-                user.over_bytes += bytes;
-                user.over.insert((at_unix_ms, id));
+                user.finished_bytes += bytes;
+                user.finished.insert((at_unix_ms, id));
                 if let Some(name) = &name {
                     user.names.remove(name);
                 }
             }
-            for waiting in self.waiting_for.remove(&id).unwrap_or_default() {
+            for waiting in self.dependents.remove(&id).unwrap_or_default() {
                 let Some(dependent) = self.job_mut(waiting) else { continue };
                 dependent.waits_for.remove(&id);
                 let needs_success =
                     dependent.spec.after.iter().any(|after| after.job == id && !after.any_end);
-                if let Some(how) = bad_end.as_ref().filter(|_| needs_success) {
+                if let Some(how) = failure.as_ref().filter(|_| needs_success) {
                     let reason = format!("job {id}, which it waits for, {how}");
                     self.cancel_waiting(waiting, &reason, at_unix_ms);
-                    looked_at.push(waiting);
+                    to_check.push(waiting);
                 }
             }
         }
@@ -128,19 +130,19 @@ impl Queue {
     /// Cancels all waiting tasks of a job.
     pub(super) fn cancel_waiting(&mut self, id: u64, reason: &str, at_unix_ms: u64) {
         let Some(job) = self.job_mut(id) else { return };
-        let end = End::Cancelled { reason: reason.into() }.shortened(job.count());
-        for index in std::mem::take(&mut job.again) {
+        let end = AttemptEnd::Cancelled { reason: reason.into() }.shortened(job.task_count());
+        for index in std::mem::take(&mut job.retry_queue) {
             job.end_task(index, end.clone(), at_unix_ms);
         }
-        let fresh = job.waiting_count();
-        if fresh > 0 {
-            job.rest = Some((end, at_unix_ms));
-            job.next = None;
-            job.ended_count += fresh;
-            job.failed_count += fresh;
+        let unstarted = job.waiting_count();
+        if unstarted > 0 {
+            job.unstarted_end = Some((end, at_unix_ms));
+            job.next_unstarted = None;
+            job.ended_count += unstarted;
+            job.failed_count += unstarted;
         }
         for after in std::mem::take(&mut job.waits_for) {
-            if let Some(waiting) = self.waiting_for.get_mut(&after) {
+            if let Some(waiting) = self.dependents.get_mut(&after) {
                 waiting.remove(&id);
             }
         }
@@ -148,30 +150,30 @@ impl Queue {
 
     /// Frees capacity for a new job by evicting finished jobs: first the same user's oldest, then the oldest of all
     /// users.
-    fn forget(&mut self, uid: u32, new_bytes: usize) {
+    fn evict_finished(&mut self, uid: u32, new_bytes: usize) {
         while let Some(user) = self.users.get(&uid)
-            && (user.over.len() >= OVER_PER_UID_MAX
-                || user.live_bytes + user.over_bytes + new_bytes > BYTES_PER_UID_MAX)
-            && !user.over.is_empty()
+            && (user.finished.len() >= FINISHED_PER_UID_MAX
+                || user.live_bytes + user.finished_bytes + new_bytes > BYTES_PER_UID_MAX)
+            && !user.finished.is_empty()
         {
-            self.forget_oldest(uid);
+            self.evict_oldest(uid);
         }
-        let bytes = |user: &User| user.live_bytes + user.over_bytes;
+        let bytes = |user: &UserAccount| user.live_bytes + user.finished_bytes;
         while (self.jobs.len() >= JOBS_MAX
             || self.users.values().map(bytes).sum::<usize>() + new_bytes > BYTES_MAX)
             && let Some((_, uid)) =
-                self.users.iter().filter_map(|(uid, user)| Some((*user.over.first()?, *uid))).min()
+                self.users.iter().filter_map(|(uid, user)| Some((*user.finished.first()?, *uid))).min()
         {
-            self.forget_oldest(uid);
+            self.evict_oldest(uid);
         }
     }
 
     /// Evicts the user's job that finished earliest.
-    fn forget_oldest(&mut self, uid: u32) {
+    fn evict_oldest(&mut self, uid: u32) {
         let Some(user) = self.users.get_mut(&uid) else { return };
-        if let Some((_, id)) = user.over.pop_first() {
+        if let Some((_, id)) = user.finished.pop_first() {
             let bytes = self.jobs.remove(&id).map_or(0, |job| job.bytes());
-            user.over_bytes = user.over_bytes.saturating_sub(bytes);
+            user.finished_bytes = user.finished_bytes.saturating_sub(bytes);
         }
     }
 }
@@ -185,16 +187,16 @@ impl Submission {
         {
             return Err(Refused::TooLong { bytes: bytes.len() });
         }
-        Ok((bytes.len(), bytes_max(bytes.len(), self.spec.count())))
+        Ok((bytes.len(), bytes_max(bytes.len(), self.spec.task_count())))
     }
 }
 
 /// Describes how a job failed, as a phrase that follows the job's number.
-fn failed(job: &Job, end: &End) -> String {
-    match (job.failed_count(), job.count()) {
+fn describe_failure(job: &Job, end: &AttemptEnd) -> String {
+    match (job.failed_count(), job.task_count()) {
         (_, 1) => match end {
-            End::Cancelled { reason } => format!("was cancelled ({reason})"),
-            End::Lost { reason } => format!("was lost ({reason})"),
+            AttemptEnd::Cancelled { reason } => format!("was cancelled ({reason})"),
+            AttemptEnd::Lost { reason } => format!("was lost ({reason})"),
             end => format!("has failed ({end})"),
         },
         (failed, count) => format!("has failed ({failed} of {count} tasks)"),

@@ -40,10 +40,10 @@ mod tests;
 pub use array::{ARRAY_TASKS_MAX, Array};
 pub use command::{Command, Refused, Reply, Submission};
 pub use device::SHARED_DEVICES;
-pub use job::{CANCELLED_CODE, End, Job, Owner, State, TIME_LIMIT_CODE, Task, TaskId};
-pub use share::{Room, leaves_enough};
+pub use job::{AttemptEnd, CANCELLED_CODE, Job, Owner, State, TIME_LIMIT_CODE, Task, TaskId};
+pub use share::{QueueUsage, respects_reserve};
 pub use spec::check_name;
-pub use spec::{After, Bytes, Home, ProgramSpec, ResourceLimit, Restart, Setting, Spec};
+pub use spec::{Bytes, Dependency, ExecEnvironment, Home, ProgramSpec, ResourceLimit, Restart, Spec};
 
 /// All jobs that are stored in the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,19 +53,19 @@ pub struct Queue {
     #[serde(with = "shared")]
     jobs: BTreeMap<u64, Arc<Job>>,
     /// Number of the most recently submitted job.
-    last: u64,
+    last_job_id: u64,
     /// Numbers of the unfinished jobs.
     live: BTreeSet<u64>,
     /// The running tasks.
     active: BTreeSet<TaskId>,
     /// For each job, the jobs that depend on it.
-    waiting_for: BTreeMap<u64, BTreeSet<u64>>,
-    users: BTreeMap<u32, User>,
+    dependents: BTreeMap<u64, BTreeSet<u64>>,
+    users: BTreeMap<u32, UserAccount>,
 }
 
 /// Accounting of one user's jobs in the queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct User {
+struct UserAccount {
     /// Number of unfinished jobs.
     live: usize,
     /// Numbers of the unfinished jobs by name.
@@ -73,9 +73,9 @@ struct User {
     /// Size reserved for the unfinished jobs.
     live_bytes: usize,
     /// Finished jobs, as (end time, job number).
-    over: BTreeSet<(u64, u64)>,
+    finished: BTreeSet<(u64, u64)>,
     /// Total size of the finished jobs that are still stored.
-    over_bytes: usize,
+    finished_bytes: usize,
 }
 
 impl Queue {
@@ -86,14 +86,14 @@ impl Queue {
     pub fn apply(&mut self, command: Command) -> Result<Reply, Refused> {
         match command {
             Command::Submit(submission) => self.submit(*submission),
-            Command::Take { task, attempt, node, at_unix_ms } => self.take(task, attempt, node, at_unix_ms),
-            Command::Started { task, attempt, node, pid } => self.started(task, attempt, node, pid),
+            Command::Take { task, attempt, node, at_unix_ms } => self.claim(task, attempt, node, at_unix_ms),
+            Command::Started { task, attempt, node, pid } => self.on_started(task, attempt, node, pid),
             Command::Ended { task, attempt, node, end, at_unix_ms } => {
-                self.ended(task, attempt, node, end, at_unix_ms)
+                self.on_ended(task, attempt, node, end, at_unix_ms)
             }
-            Command::Hold { job, by } => self.set_held(job, by, true),
-            Command::Resume { job, by } => self.set_held(job, by, false),
-            Command::Cancel { job, index, by, at_unix_ms } => self.cancel(job, index, by, at_unix_ms),
+            Command::Hold { job, by: uid } => self.set_held(job, uid, true),
+            Command::Resume { job, by: uid } => self.set_held(job, uid, false),
+            Command::Cancel { job, index, by: uid, at_unix_ms } => self.cancel(job, index, uid, at_unix_ms),
         }
     }
 
@@ -115,16 +115,16 @@ impl Queue {
 
     /// Returns the latest job of user `uid` with this name. An unfinished job takes precedence.
     #[must_use]
-    pub fn named(&self, name: &str, uid: u32) -> Option<&Arc<Job>> {
-        let is_it = |job: &&Arc<Job>| job.spec.name.as_deref() == Some(name) && job.owner.uid == uid;
+    pub fn by_name(&self, name: &str, uid: u32) -> Option<&Arc<Job>> {
+        let is_match = |job: &&Arc<Job>| job.spec.name.as_deref() == Some(name) && job.owner.uid == uid;
         let live = self.users.get(&uid).and_then(|user| self.job(*user.names.get(name)?));
-        live.or_else(|| self.jobs().rev().find(is_it))
+        live.or_else(|| self.jobs().rev().find(is_match))
     }
 
     /// Returns whether this job number was ever issued. If the job is no longer stored, it finished long ago.
     #[must_use]
-    pub fn has_given(&self, id: u64) -> bool {
-        (1..=self.last).contains(&id)
+    pub fn was_issued(&self, id: u64) -> bool {
+        (1..=self.last_job_id).contains(&id)
     }
 
     /// Iterates over the running tasks, with their jobs.
@@ -143,20 +143,20 @@ impl Queue {
         let mut ready: Vec<(&Arc<Job>, u32)> = self
             .live()
             .filter(|job| !job.held && job.waits_for.is_empty())
-            .filter_map(|job| Some((job, job.startable())).filter(|(_, count)| *count > 0))
+            .filter_map(|job| Some((job, job.startable_count())).filter(|(_, count)| *count > 0))
             .collect();
-        ready.sort_by_key(|(job, _)| job.place());
+        ready.sort_by_key(|(job, _)| job.sort_key());
         ready
     }
 
     /// Returns whether `node`, called `name`, may propose a command: it must concern a job that the node submitted,
     /// runs or may run.
     #[must_use]
-    pub fn is_business_of(&self, node: NodeId, name: &str, command: &Command) -> bool {
+    pub fn may_propose(&self, node: NodeId, name: &str, command: &Command) -> bool {
         match command {
             Command::Submit(submission) => submission.origin == node,
             Command::Take { task, node: home, .. } => {
-                *home == node && self.job(task.job).is_none_or(|job| job.spec.may_have_as_home(name))
+                *home == node && self.job(task.job).is_none_or(|job| job.spec.allows_home(name))
             }
             Command::Started { node: home, .. } | Command::Ended { node: home, .. } => *home == node,
             Command::Hold { job, .. } | Command::Resume { job, .. } | Command::Cancel { job, .. } => {
@@ -167,21 +167,21 @@ impl Queue {
         }
     }
 
-    fn own(&self, id: u64, by: u32) -> Result<&Arc<Job>, Refused> {
+    fn owned_job(&self, id: u64, uid: u32) -> Result<&Arc<Job>, Refused> {
         let job = self.job(id).ok_or(Refused::NoSuchJob { job: id })?;
-        if by != 0 && by != job.owner.uid {
-            return Err(Refused::NotYours { job: id });
+        if uid != 0 && uid != job.owner.uid {
+            return Err(Refused::NotOwner { job: id });
         }
         Ok(job)
     }
 
-    fn set_held(&mut self, id: u64, by: u32, held: bool) -> Result<Reply, Refused> {
-        let job = self.own(id, by)?;
-        if job.is_over() {
-            return Err(Refused::IsOver { job: id });
+    fn set_held(&mut self, id: u64, uid: u32, held: bool) -> Result<Reply, Refused> {
+        let job = self.owned_job(id, uid)?;
+        if job.is_finished() {
+            return Err(Refused::AlreadyFinished { job: id });
         }
         if held && job.waiting_count() == 0 {
-            return Err(Refused::NothingWaits { job: id });
+            return Err(Refused::NoWaitingTasks { job: id });
         }
         if let Some(job) = self.job_mut(id) {
             job.held = held;
@@ -201,7 +201,7 @@ pub const QUEUED_PER_UID_MAX: usize = 10_000;
 pub const JOBS_MAX: usize = 50_000;
 
 /// Maximum number of stored finished jobs of one user, enough to wait for every job that the user can have queued.
-pub const OVER_PER_UID_MAX: usize = QUEUED_PER_UID_MAX;
+pub const FINISHED_PER_UID_MAX: usize = QUEUED_PER_UID_MAX;
 
 /// Maximum encoded size of one job description.
 pub const SPEC_BYTES_MAX: usize = 256 * 1024;
@@ -213,7 +213,7 @@ pub const BYTES_PER_UID_MAX: usize = 32 * 1024 * 1024;
 pub const BYTES_MAX: usize = 48 * 1024 * 1024;
 
 /// Maximum number of jobs that one job may depend on.
-pub const AFTER_MAX: usize = 64;
+pub const DEPENDENCIES_MAX: usize = 64;
 
 /// Maximum number of retries of a failed or lost task.
 pub const RETRIES_MAX: u32 = 1000;
@@ -225,4 +225,4 @@ pub const NAME_BYTES_MAX: usize = 64;
 pub const PRIORITY_MAX: u8 = 100;
 
 /// The default job priority.
-pub const PRIORITY: u8 = 50;
+pub const DEFAULT_PRIORITY: u8 = 50;

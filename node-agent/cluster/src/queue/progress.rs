@@ -3,30 +3,35 @@
 use transport::NodeId;
 
 use super::command::{Refused, Reply};
-use super::job::{End, Job, State, Task, TaskId};
+use super::job::{AttemptEnd, Job, State, Task, TaskId};
 use super::spec::Restart;
 use super::{Queue, RETRIES_MAX};
 
 impl Queue {
     /// Lets a home claim a task. Repeating the claim succeeds, because the home may have restarted or missed the reply.
-    pub(super) fn take(
+    pub(super) fn claim(
         &mut self,
         id: TaskId,
         attempt: u32,
         node: NodeId,
         at_unix_ms: u64,
     ) -> Result<Reply, Refused> {
-        let job = self.with_task(id)?;
+        let job = self.job_with_task(id)?;
         let task = job.tasks.get(&id.index);
         if task.is_some_and(|task| task.attempt == attempt && task.state.node() == Some(node)) {
             return Ok(Reply::Done);
         }
-        let is_next = job.again.contains(&id.index) || task.is_none() && job.next.is_some();
-        let now = task.map_or(0, |task| task.attempt);
-        if !is_next || now != attempt || job.held || !job.waits_for.is_empty() || job.startable() == 0 {
-            return Err(stale(job, id, attempt));
+        let is_next = job.retry_queue.contains(&id.index) || task.is_none() && job.next_unstarted.is_some();
+        let current_attempt = task.map_or(0, |task| task.attempt);
+        if !is_next
+            || current_attempt != attempt
+            || job.held
+            || !job.waits_for.is_empty()
+            || job.startable_count() == 0
+        {
+            return Err(stale_error(job, id, attempt));
         }
-        job.again.remove(&id.index);
+        job.retry_queue.remove(&id.index);
         job.tasks.entry(id.index).or_insert_with(Task::fresh).state =
             State::Running { node, pid: None, at_unix_ms };
         job.active_count += 1;
@@ -35,74 +40,74 @@ impl Queue {
         Ok(Reply::Done)
     }
 
-    pub(super) fn started(
+    pub(super) fn on_started(
         &mut self,
         id: TaskId,
         attempt: u32,
         node: NodeId,
-        started: u32,
+        started_pid: u32,
     ) -> Result<Reply, Refused> {
-        let job = self.with_task(id)?;
+        let job = self.job_with_task(id)?;
         match job.tasks.get_mut(&id.index).filter(|task| task.attempt == attempt).map(|task| &mut task.state)
         {
             Some(State::Running { node: home, pid, .. }) if *home == node => {
-                *pid = Some(started);
+                *pid = Some(started_pid);
                 Ok(Reply::Done)
             }
-            _ => Err(stale(job, id, attempt)),
+            _ => Err(stale_error(job, id, attempt)),
         }
     }
 
-    pub(super) fn ended(
+    pub(super) fn on_ended(
         &mut self,
         id: TaskId,
         attempt: u32,
         node: NodeId,
-        end: End,
+        end: AttemptEnd,
         at_unix_ms: u64,
     ) -> Result<Reply, Refused> {
-        let job = self.with_task(id)?;
-        let is_there = |task: &Task| task.attempt == attempt && task.state.node() == Some(node);
-        let Some(task) = job.tasks.get(&id.index).filter(|task| is_there(task)) else {
-            return Err(stale(job, id, attempt));
+        let job = self.job_with_task(id)?;
+        let is_running_there = |task: &Task| task.attempt == attempt && task.state.node() == Some(node);
+        let Some(task) = job.tasks.get(&id.index).filter(|task| is_running_there(task)) else {
+            return Err(stale_error(job, id, attempt));
         };
-        let again = job.is_tried_again(task, &end);
-        let end = end.shortened(job.count());
-        self.finish(id, end, again, at_unix_ms);
+        let will_retry = job.will_retry(task, &end);
+        let end = end.shortened(job.task_count());
+        self.finish(id, end, will_retry, at_unix_ms);
         Ok(Reply::Done)
     }
 
     /// Marks the tasks of a permanently removed node as lost. They are not restarted, because they may still be running
     /// there.
     pub(crate) fn lose_node(&mut self, node: NodeId) {
-        let there: Vec<(TaskId, u64)> = self
+        let tasks_on_node: Vec<(TaskId, u64)> = self
             .active()
             .filter_map(|(id, _, task)| match task.state {
                 State::Running { node: home, at_unix_ms, .. } if home == node => Some((id, at_unix_ms)),
                 _ => None,
             })
             .collect();
-        for (id, since_unix_ms) in there {
-            let end = End::Lost { reason: "its home node has left the cluster".into() };
+        for (id, since_unix_ms) in tasks_on_node {
+            let end = AttemptEnd::Lost { reason: "its home node has left the cluster".into() };
             self.finish(id, end, false, since_unix_ms);
         }
     }
 
     /// Ends the current attempt of a running task, and queues a retry if `will_retry` is set.
-    fn finish(&mut self, id: TaskId, end: End, again: bool, at_unix_ms: u64) {
+    fn finish(&mut self, id: TaskId, end: AttemptEnd, will_retry: bool, at_unix_ms: u64) {
         let Some(job) = self.job_mut(id.job) else { return };
         let Some(task) = job.tasks.get_mut(&id.index) else { return };
         job.active_count -= 1;
-        if again {
+        if will_retry {
             task.attempt += 1;
-            task.losses += u32::from(matches!(end, End::Lost { .. }));
+            task.losses += u32::from(matches!(end, AttemptEnd::Lost { .. }));
             task.node_before = task.state.node();
             task.state = State::Waiting;
             task.last_end = Some(end);
-            job.again.insert(id.index);
+            job.retry_queue.insert(id.index);
         } else {
             let end = match &task.cancel {
-                Some(reason) if !end.is_success() => End::Cancelled { reason: reason.clone() },
+                Some(reason) if !end.is_success() => AttemptEnd::Cancelled { reason: reason.clone() },
                 _ => end,
             };
             job.ended_count += 1;
@@ -111,24 +116,24 @@ impl Queue {
             task.last_end = None;
         }
         self.active.remove(&id);
-        self.settle(id.job, at_unix_ms);
+        self.finish_if_done(id.job, at_unix_ms);
     }
 
     pub(super) fn cancel(
         &mut self,
         id: u64,
         index: Option<u32>,
-        by: u32,
+        uid: u32,
         at_unix_ms: u64,
     ) -> Result<Reply, Refused> {
-        let job = self.own(id, by)?;
-        if let Some(index) = index.filter(|index| !job.has(*index)) {
+        let job = self.owned_job(id, uid)?;
+        if let Some(index) = index.filter(|index| !job.has_task(*index)) {
             return Err(Refused::NoSuchTask { job: id, index });
         }
-        if job.is_over() || index.is_some_and(|index| job.end_of(index).is_some()) {
-            return Err(Refused::IsOver { job: id });
+        if job.is_finished() || index.is_some_and(|index| job.end_of(index).is_some()) {
+            return Err(Refused::AlreadyFinished { job: id });
         }
-        let reason = format!("by {}", if by == job.owner.uid { "its owner" } else { "root" });
+        let reason = format!("by {}", if uid == job.owner.uid { "its owner" } else { "root" });
         let Some(job) = self.job_mut(id) else { return Err(Refused::NoSuchJob { job: id }) };
         let active = job.tasks.iter_mut().filter(|(_, task)| task.state.node().is_some());
         for (_, task) in active.filter(|(at, _)| index.is_none_or(|index| index == **at)) {
@@ -137,19 +142,19 @@ impl Queue {
         match index {
             None => self.cancel_waiting(id, &reason, at_unix_ms),
             Some(index) if job.tasks.get(&index).is_none_or(|task| task.state == State::Waiting) => {
-                job.again.remove(&index);
-                job.end_task(index, End::Cancelled { reason }, at_unix_ms);
+                job.retry_queue.remove(&index);
+                job.end_task(index, AttemptEnd::Cancelled { reason }, at_unix_ms);
                 job.advance();
             }
             Some(_) => {}
         }
-        self.settle(id, at_unix_ms);
+        self.finish_if_done(id, at_unix_ms);
         Ok(Reply::Done)
     }
 
-    fn with_task(&mut self, id: TaskId) -> Result<&mut Job, Refused> {
+    fn job_with_task(&mut self, id: TaskId) -> Result<&mut Job, Refused> {
         let job = self.job_mut(id.job).ok_or(Refused::NoSuchJob { job: id.job })?;
-        if !job.has(id.index) {
+        if !job.has_task(id.index) {
             return Err(Refused::NoSuchTask { job: id.job, index: id.index });
         }
         Ok(job)
@@ -158,7 +163,7 @@ impl Queue {
 
 impl Job {
     /// Ends a waiting task.
-    pub(super) fn end_task(&mut self, index: u32, end: End, at_unix_ms: u64) {
+    pub(super) fn end_task(&mut self, index: u32, end: AttemptEnd, at_unix_ms: u64) {
         self.ended_count += 1;
         self.failed_count += u32::from(!end.is_success());
         let task = self.tasks.entry(index).or_insert_with(Task::fresh);
@@ -168,11 +173,11 @@ impl Job {
 
     /// Returns whether another attempt follows if the current one ends this way.
     #[must_use]
-    pub fn is_tried_again(&self, task: &Task, end: &End) -> bool {
+    pub fn will_retry(&self, task: &Task, end: &AttemptEnd) -> bool {
         match end {
             _ if task.cancel.is_some() => false,
-            End::Exit(0) | End::Cancelled { .. } => false,
-            End::Lost { .. } => self.spec.restart == Restart::Always && task.losses < RETRIES_MAX,
+            AttemptEnd::Exit(0) | AttemptEnd::Cancelled { .. } => false,
+            AttemptEnd::Lost { .. } => self.spec.restart == Restart::Always && task.losses < RETRIES_MAX,
             _ => task.attempt - task.losses < self.spec.retries,
         }
     }
@@ -180,16 +185,16 @@ impl Job {
     /// Advances to the next task that was never started, if the current one has been started or cancelled.
     fn advance(&mut self) {
         let array = self.spec.array;
-        while let Some(index) = self.next.filter(|index| self.tasks.contains_key(index)) {
-            self.next = array.and_then(|array| array.next(index));
+        while let Some(index) = self.next_unstarted.filter(|index| self.tasks.contains_key(index)) {
+            self.next_unstarted = array.and_then(|array| array.next(index));
         }
     }
 }
 
-fn stale(job: &Job, task: TaskId, attempt: u32) -> Refused {
+fn stale_error(job: &Job, task: TaskId, attempt: u32) -> Refused {
     let state = match job.tasks.get(&task.index) {
-        Some(known) => format!("{} in attempt {}", known.state.word(), known.attempt),
-        None if job.rest.is_some() => "cancelled".into(),
+        Some(stored) => format!("{} in attempt {}", stored.state.name(), stored.attempt),
+        None if job.unstarted_end.is_some() => "cancelled".into(),
         None => "waiting".into(),
     };
     Refused::Stale { task, attempt, state }

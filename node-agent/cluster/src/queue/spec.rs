@@ -5,7 +5,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::array::Array;
-use super::{AFTER_MAX, NAME_BYTES_MAX, PRIORITY, PRIORITY_MAX, RETRIES_MAX};
+use super::{DEFAULT_PRIORITY, DEPENDENCIES_MAX, NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
 
 /// A path, argument or environment string, as raw bytes.
 pub type Bytes = Vec<u8>;
@@ -22,7 +22,7 @@ pub struct Spec {
     /// Priority from 0 to [`PRIORITY_MAX`]. Higher priorities start first.
     pub priority: u8,
     /// Jobs that must finish before this one starts.
-    pub after: Vec<After>,
+    pub after: Vec<Dependency>,
     /// Number of cores that one task keeps busy; 0 for a task that mostly waits.
     pub cpus: u32,
     /// Memory that one task needs; 0 if unknown.
@@ -40,12 +40,12 @@ pub struct Spec {
     /// Restart policy for lost tasks.
     pub restart: Restart,
     /// Working directory, environment, standard streams and limits.
-    pub setting: Setting,
+    pub setting: ExecEnvironment,
 }
 
 /// The execution environment in which a job's program starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Setting {
+pub struct ExecEnvironment {
     /// The working directory.
     pub dir: Bytes,
     /// File to use as standard input; `/dev/null` if unset.
@@ -73,7 +73,7 @@ pub enum ProgramSpec {
 
 /// A dependency on a job that must finish first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct After {
+pub struct Dependency {
     /// Number of the job to wait for.
     pub job: u64,
     /// Whether to start even if that job failed. Otherwise its failure cancels the waiting job.
@@ -124,26 +124,26 @@ pub struct ResourceLimit {
 
 /// The resource number under which a task's memory limit is stored. `Spec` is replicated and stored, so it cannot gain a
 /// field, and every release skips resource numbers that the kernel does not have.
-const TREE_MEMORY: u32 = 1 << 16;
+const TREE_MEMORY_RESOURCE: u32 = 1 << 16;
 
 impl Spec {
     /// Returns the number of tasks in the job.
     #[must_use]
-    pub fn count(&self) -> u32 {
+    pub fn task_count(&self) -> u32 {
         self.array.map_or(1, |array| array.count())
     }
 
     /// Returns the memory that all processes of one task may use together, if that is limited.
     #[must_use]
     pub fn memory_limit_bytes(&self) -> Option<u64> {
-        self.setting.limits.iter().find(|limit| limit.resource == TREE_MEMORY)?.hard
+        self.setting.limits.iter().find(|limit| limit.resource == TREE_MEMORY_RESOURCE)?.hard
     }
 
     /// Sets the limit that [`Spec::memory_limit_bytes`] returns.
     pub fn limit_memory(&mut self, bytes: u64) {
-        self.setting.limits.retain(|limit| limit.resource != TREE_MEMORY);
+        self.setting.limits.retain(|limit| limit.resource != TREE_MEMORY_RESOURCE);
         self.setting.limits.push(ResourceLimit {
-            resource: TREE_MEMORY,
+            resource: TREE_MEMORY_RESOURCE,
             soft: Some(bytes),
             hard: Some(bytes),
         });
@@ -156,7 +156,7 @@ impl Spec {
             name: None,
             program: ProgramSpec::Command(command),
             array: None,
-            priority: PRIORITY,
+            priority: DEFAULT_PRIORITY,
             after: Vec::new(),
             cpus: 1,
             memory_bytes: 0,
@@ -166,7 +166,7 @@ impl Spec {
             time_limit_ms: None,
             retries: 0,
             restart: Restart::Never,
-            setting: Setting::of(dir),
+            setting: ExecEnvironment::in_dir(dir),
         }
     }
 
@@ -180,8 +180,11 @@ impl Spec {
         if self.priority > PRIORITY_MAX {
             return Err(format!("the priority must be 0 to {PRIORITY_MAX}, not {}", self.priority));
         }
-        if self.after.len() > AFTER_MAX {
-            return Err(format!("a job can depend on at most {AFTER_MAX} other jobs, not {}", self.after.len()));
+        if self.after.len() > DEPENDENCIES_MAX {
+            return Err(format!(
+                "a job can depend on at most {DEPENDENCIES_MAX} other jobs, not {}",
+                self.after.len()
+            ));
         }
         if self.time_limit_ms == Some(0) {
             return Err("a time limit must be greater than 0".into());
@@ -196,7 +199,7 @@ impl Spec {
             return Err(format!("node {node} is both allowed and excluded"));
         }
         if let Home::Node(home) = &self.home
-            && !self.may_be_at(home)
+            && !self.allows_node(home)
         {
             return Err(format!("the job's home {home} is not among the nodes that it may use"));
         }
@@ -208,20 +211,20 @@ impl Spec {
 
     /// Returns whether the job may run on this node.
     #[must_use]
-    pub fn may_be_at(&self, node: &str) -> bool {
-        let named = |list: &[String]| list.iter().any(|name| name == node);
-        (self.nodes.is_empty() || named(&self.nodes)) && !named(&self.not_nodes)
+    pub fn allows_node(&self, node: &str) -> bool {
+        let is_listed = |list: &[String]| list.iter().any(|name| name == node);
+        (self.nodes.is_empty() || is_listed(&self.nodes)) && !is_listed(&self.not_nodes)
     }
 
     /// Returns whether the job may have this node as its home.
     #[must_use]
-    pub fn may_have_as_home(&self, node: &str) -> bool {
-        self.may_be_at(node) && !matches!(&self.home, Home::Node(home) if home != node)
+    pub fn allows_home(&self, node: &str) -> bool {
+        self.allows_node(node) && !matches!(&self.home, Home::Node(home) if home != node)
     }
 
     fn check_program(&self) -> Result<(), String> {
         if let Some(array) = self.array {
-            array.checked()?;
+            array.validated()?;
         }
         match &self.program {
             ProgramSpec::Command(command) if command.first().is_none_or(Vec::is_empty) => {
@@ -239,18 +242,21 @@ impl Spec {
     }
 
     fn check_texts(&self) -> Result<(), String> {
-        let (ProgramSpec::Command(words) | ProgramSpec::Lines(words)) = &self.program;
-        let Setting { dir, stdin, stdout, stderr, env, .. } = &self.setting;
+        let (ProgramSpec::Command(argv) | ProgramSpec::Lines(argv)) = &self.program;
+        let ExecEnvironment { dir, stdin, stdout, stderr, env, .. } = &self.setting;
         let files = [Some(dir), stdin.as_ref(), stdout.as_ref(), stderr.as_ref()];
         let variables = env.iter().flat_map(|(key, value)| [key, value]);
-        if words.iter().chain(files.into_iter().flatten()).chain(variables).any(|text| text.contains(&0)) {
+        if argv.iter().chain(files.into_iter().flatten()).chain(variables).any(|text| text.contains(&0)) {
             return Err("arguments, paths and environment variables must not contain a NUL byte".into());
         }
         if let Some((key, _)) = env.iter().find(|(key, _)| key.is_empty() || key.contains(&b'=')) {
-            return Err(format!("`{}` is not a valid environment variable name", String::from_utf8_lossy(key)));
+            return Err(format!(
+                "`{}` is not a valid environment variable name",
+                String::from_utf8_lossy(key)
+            ));
         }
-        let shared = |path: &&Bytes| !path.windows(2).any(|two| two == b"%a");
-        if self.array.is_some() && [stdout, stderr].into_iter().flatten().any(|path| shared(&path)) {
+        let is_shared = |path: &&Bytes| !path.windows(2).any(|two| two == b"%a");
+        if self.array.is_some() && [stdout, stderr].into_iter().flatten().any(|path| is_shared(&path)) {
             return Err(
                 "the tasks of an array would write over each other's output: put %a into the file name"
                     .into(),
@@ -260,11 +266,11 @@ impl Spec {
     }
 }
 
-impl Setting {
+impl ExecEnvironment {
     /// Creates an environment in `dir` with no input, no variables, and output that homing stores.
     #[must_use]
-    pub fn of(dir: Bytes) -> Setting {
-        Setting {
+    pub fn in_dir(dir: Bytes) -> ExecEnvironment {
+        ExecEnvironment {
             dir,
             stdin: None,
             stdout: None,
@@ -281,10 +287,10 @@ impl Setting {
 /// # Errors
 /// Returns a message that describes the valid names.
 pub fn check_name(name: &str) -> Result<(), String> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '+');
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '+');
     if name.starts_with(|c: char| c.is_ascii_alphabetic())
         && name.len() <= NAME_BYTES_MAX
-        && name.chars().all(plain)
+        && name.chars().all(is_name_char)
     {
         return Ok(());
     }

@@ -18,8 +18,8 @@ fn spec() -> Spec {
     Spec::new(vec![b"/bin/true".to_vec()], b"/".to_vec(), Home::Any)
 }
 
-fn root() -> Setting {
-    Setting::of(b"/".to_vec())
+fn root() -> ExecEnvironment {
+    ExecEnvironment::in_dir(b"/".to_vec())
 }
 
 fn submit(queue: &mut Queue, spec: Spec) -> Result<u64, Refused> {
@@ -34,7 +34,7 @@ fn take(queue: &mut Queue, job: u64, index: u32, attempt: u32) -> Result<Reply, 
     queue.apply(Command::Take { task, attempt, node: NODES[0], at_unix_ms: 2 })
 }
 
-fn end(queue: &mut Queue, job: u64, index: u32, attempt: u32, end: End) -> Result<Reply, Refused> {
+fn end(queue: &mut Queue, job: u64, index: u32, attempt: u32, end: AttemptEnd) -> Result<Reply, Refused> {
     let task = TaskId { job, index };
     queue.apply(Command::Ended { task, attempt, node: NODES[0], end, at_unix_ms: 3 })
 }
@@ -52,69 +52,76 @@ fn a_job_runs_once_and_its_status_stays() {
     let task = TaskId { job, index: 0 };
     let elsewhere = Command::Take { task, attempt: 0, node: NODES[1], at_unix_ms: 2 };
     assert!(matches!(queue.apply(elsewhere), Err(Refused::Stale { .. })));
-    let not_home = Command::Ended { task, attempt: 0, node: NODES[1], end: End::Exit(0), at_unix_ms: 2 };
+    let not_home =
+        Command::Ended { task, attempt: 0, node: NODES[1], end: AttemptEnd::Exit(0), at_unix_ms: 2 };
     assert!(matches!(queue.apply(not_home), Err(Refused::Stale { .. })));
-    end(&mut queue, job, 0, 0, End::Exit(3)).unwrap();
-    assert!(matches!(end(&mut queue, job, 0, 0, End::Exit(0)), Err(Refused::Stale { .. })));
-    assert_eq!(queue.job(job).unwrap().end(), Some(&End::Exit(3)));
+    end(&mut queue, job, 0, 0, AttemptEnd::Exit(3)).unwrap();
+    assert!(matches!(end(&mut queue, job, 0, 0, AttemptEnd::Exit(0)), Err(Refused::Stale { .. })));
+    assert_eq!(queue.job(job).unwrap().end(), Some(&AttemptEnd::Exit(3)));
     assert!(matches!(take(&mut queue, job, 0, 0), Err(Refused::Stale { .. })));
 }
 
 #[test]
-fn what_fails_is_tried_again_as_often_as_asked() {
+fn a_failed_task_is_retried_as_often_as_requested() {
     let mut queue = Queue::default();
     let job = submit(&mut queue, Spec { retries: 2, ..spec() }).unwrap();
     for attempt in 0..3 {
         assert_eq!(queue.ready().len(), 1);
         take(&mut queue, job, 0, attempt).unwrap();
-        end(&mut queue, job, 0, attempt, End::Exit(1)).unwrap();
+        end(&mut queue, job, 0, attempt, AttemptEnd::Exit(1)).unwrap();
         assert!(matches!(take(&mut queue, job, 0, attempt), Err(Refused::Stale { .. })));
     }
     assert!(queue.ready().is_empty());
-    assert_eq!(queue.job(job).unwrap().end(), Some(&End::Exit(1)));
+    assert_eq!(queue.job(job).unwrap().end(), Some(&AttemptEnd::Exit(1)));
 }
 
 #[test]
-fn what_is_lost_is_run_again_only_if_the_user_wants_it() {
-    let lost = || End::Lost { reason: "its home was restarted".into() };
+fn a_lost_task_is_restarted_only_with_restart_always() {
+    let lost = || AttemptEnd::Lost { reason: "its home was restarted".into() };
     let mut queue = Queue::default();
     let job = submit(&mut queue, Spec { retries: 9, ..spec() }).unwrap();
     take(&mut queue, job, 0, 0).unwrap();
     end(&mut queue, job, 0, 0, lost()).unwrap();
-    assert_eq!(queue.job(job).unwrap().end().map(End::code), Some(75));
+    assert_eq!(queue.job(job).unwrap().end().map(AttemptEnd::code), Some(75));
     let job = submit(&mut queue, Spec { restart: Restart::Always, ..spec() }).unwrap();
     for attempt in 0..5 {
         take(&mut queue, job, 0, attempt).unwrap();
         end(&mut queue, job, 0, attempt, lost()).unwrap();
     }
     take(&mut queue, job, 0, 5).unwrap();
-    end(&mut queue, job, 0, 5, End::Exit(1)).unwrap();
-    assert_eq!(queue.job(job).unwrap().end(), Some(&End::Exit(1)), "lost attempts do not count as retries");
+    end(&mut queue, job, 0, 5, AttemptEnd::Exit(1)).unwrap();
+    assert_eq!(
+        queue.job(job).unwrap().end(),
+        Some(&AttemptEnd::Exit(1)),
+        "lost attempts do not count as retries"
+    );
 }
 
 #[test]
-fn who_waits_for_a_job_starts_or_is_cancelled_with_it() {
+fn dependents_start_or_are_cancelled_when_a_job_ends() {
     let mut queue = Queue::default();
     let first = submit(&mut queue, spec()).unwrap();
-    let after = |job, any_end| Spec { after: vec![After { job, any_end }], ..spec() };
+    let after = |job, any_end| Spec { after: vec![Dependency { job, any_end }], ..spec() };
     let second = submit(&mut queue, after(first, false)).unwrap();
     let third = submit(&mut queue, after(second, false)).unwrap();
     let anyway = submit(&mut queue, after(second, true)).unwrap();
     assert_eq!(queue.ready().iter().map(|(job, _)| job.id).collect::<Vec<_>>(), [first]);
     assert!(matches!(take(&mut queue, second, 0, 0), Err(Refused::Stale { .. })));
     take(&mut queue, first, 0, 0).unwrap();
-    end(&mut queue, first, 0, 0, End::Signal(9)).unwrap();
+    end(&mut queue, first, 0, 0, AttemptEnd::Signal(9)).unwrap();
     for job in [second, third] {
-        let Some(End::Cancelled { reason }) = queue.job(job).unwrap().end() else { panic!("{queue:?}") };
+        let Some(AttemptEnd::Cancelled { reason }) = queue.job(job).unwrap().end() else {
+            panic!("{queue:?}")
+        };
         assert!(reason.contains("which it waits for"), "{reason}");
     }
     assert_eq!(queue.ready().iter().map(|(job, _)| job.id).collect::<Vec<_>>(), [anyway]);
-    assert!(matches!(submit(&mut queue, after(first, false)), Err(Refused::AfterFailed { .. })));
+    assert!(matches!(submit(&mut queue, after(first, false)), Err(Refused::DependencyFailed { .. })));
     assert!(matches!(submit(&mut queue, after(99, true)), Err(Refused::NoSuchJob { .. })));
 }
 
 #[test]
-fn an_array_keeps_to_its_limit() {
+fn an_array_respects_its_concurrency_limit() {
     let mut queue = Queue::default();
     let job = submit(&mut queue, Spec { array: Some("2-20:2%3".parse().unwrap()), ..spec() }).unwrap();
     let mut seen = BTreeSet::new();
@@ -129,32 +136,32 @@ fn an_array_keeps_to_its_limit() {
         assert!(blocked.is_none_or(|index| take(&mut queue, job, index, 0).is_err()) || now.len() < 3);
         for index in now {
             assert!(seen.insert(index));
-            end(&mut queue, job, index, 0, End::Exit(0)).unwrap();
+            end(&mut queue, job, index, 0, AttemptEnd::Exit(0)).unwrap();
         }
     }
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), (1..=10).map(|n| 2 * n).collect::<Vec<_>>());
-    assert!(queue.job(job).unwrap().is_over());
+    assert!(queue.job(job).unwrap().is_finished());
 }
 
 #[test]
-fn what_runs_is_asked_to_end_and_what_waits_is_ended() {
+fn cancel_flags_running_tasks_and_ends_waiting_ones() {
     let mut queue = Queue::default();
     let job = submit(&mut queue, Spec { array: Some("0-9".parse().unwrap()), ..spec() }).unwrap();
     take(&mut queue, job, 0, 0).unwrap();
     cancel(&mut queue, job, Some(4)).unwrap();
-    assert!(matches!(cancel(&mut queue, job, Some(4)), Err(Refused::IsOver { .. })));
+    assert!(matches!(cancel(&mut queue, job, Some(4)), Err(Refused::AlreadyFinished { .. })));
     assert!(matches!(take(&mut queue, job, 4, 0), Err(Refused::Stale { .. })));
     cancel(&mut queue, job, None).unwrap();
     let known = queue.job(job).unwrap();
     assert_eq!((known.active_count(), known.ended_count(), known.waiting().count()), (1, 9, 0));
-    assert!(known.touched(0).unwrap().cancel.is_some() && !known.is_over());
-    end(&mut queue, job, 0, 0, End::Signal(15)).unwrap();
-    assert!(matches!(queue.job(job).unwrap().end_of(0), Some(End::Cancelled { .. })));
-    assert!(queue.job(job).unwrap().is_over());
+    assert!(known.stored_task(0).unwrap().cancel.is_some() && !known.is_finished());
+    end(&mut queue, job, 0, 0, AttemptEnd::Signal(15)).unwrap();
+    assert!(matches!(queue.job(job).unwrap().end_of(0), Some(AttemptEnd::Cancelled { .. })));
+    assert!(queue.job(job).unwrap().is_finished());
 }
 
 #[test]
-fn only_its_owner_and_root_touch_a_job() {
+fn only_the_owner_and_root_may_change_a_job() {
     let mut queue = Queue::default();
     let job = submit(&mut queue, spec()).unwrap();
     for by in [7, ANA, 0] {
@@ -166,10 +173,10 @@ fn only_its_owner_and_root_touch_a_job() {
     }
     assert_eq!(
         queue.apply(Command::Cancel { job, index: None, by: 7, at_unix_ms: 4 }),
-        Err(Refused::NotYours { job })
+        Err(Refused::NotOwner { job })
     );
     take(&mut queue, job, 0, 0).unwrap();
-    assert_eq!(queue.apply(Command::Hold { job, by: ANA }), Err(Refused::NothingWaits { job }));
+    assert_eq!(queue.apply(Command::Hold { job, by: ANA }), Err(Refused::NoWaitingTasks { job }));
 }
 
 #[test]
@@ -181,12 +188,12 @@ fn a_name_is_free_again_when_its_job_is_over() {
     assert_eq!(taken, Refused::NameTaken { name: "render".into(), job });
     cancel(&mut queue, job, None).unwrap();
     let next = submit(&mut queue, named()).unwrap();
-    assert_eq!(queue.named("render", ANA).unwrap().id, next);
-    assert!(queue.named("render", 7).is_none());
+    assert_eq!(queue.by_name("render", ANA).unwrap().id, next);
+    assert!(queue.by_name("render", 7).is_none());
 }
 
 #[test]
-fn senseless_jobs_are_refused() {
+fn invalid_jobs_are_refused() {
     let array = || Some("0-9".parse().unwrap());
     let bad = [
         Spec { name: Some("7".into()), ..spec() },
@@ -199,26 +206,34 @@ fn senseless_jobs_are_refused() {
         Spec { retries: RETRIES_MAX + 1, ..spec() },
         Spec { nodes: vec!["n1".into()], not_nodes: vec!["n1".into()], ..spec() },
         Spec { home: Home::Node("n1".into()), not_nodes: vec!["n1".into()], ..spec() },
-        Spec { setting: Setting::of(b"relative".to_vec()), ..spec() },
-        Spec { array: array(), setting: Setting { stdout: Some(b"/tmp/out".to_vec()), ..root() }, ..spec() },
-        Spec { setting: Setting { env: vec![(b"A=B".to_vec(), vec![])], ..root() }, ..spec() },
-        Spec { after: vec![After { job: 1, any_end: true }; AFTER_MAX + 1], ..spec() },
+        Spec { setting: ExecEnvironment::in_dir(b"relative".to_vec()), ..spec() },
+        Spec {
+            array: array(),
+            setting: ExecEnvironment { stdout: Some(b"/tmp/out".to_vec()), ..root() },
+            ..spec()
+        },
+        Spec { setting: ExecEnvironment { env: vec![(b"A=B".to_vec(), vec![])], ..root() }, ..spec() },
+        Spec { after: vec![Dependency { job: 1, any_end: true }; DEPENDENCIES_MAX + 1], ..spec() },
     ];
     for bad in bad {
         let mut queue = Queue::default();
-        assert!(matches!(submit(&mut queue, bad.clone()), Err(Refused::Senseless(_))), "{bad:?}");
+        assert!(matches!(submit(&mut queue, bad.clone()), Err(Refused::InvalidSpec(_))), "{bad:?}");
         assert_eq!(queue, Queue::default());
     }
     assert!(spec().check().is_ok());
     assert!(
-        Spec { array: array(), setting: Setting { stdout: Some(b"out.%a".to_vec()), ..root() }, ..spec() }
-            .check()
-            .is_ok()
+        Spec {
+            array: array(),
+            setting: ExecEnvironment { stdout: Some(b"out.%a".to_vec()), ..root() },
+            ..spec()
+        }
+        .check()
+        .is_ok()
     );
 }
 
 #[test]
-fn the_limits_hold() {
+fn size_and_count_limits_are_enforced() {
     let mut queue = Queue::default();
     let long = Spec { program: ProgramSpec::Command(vec![vec![b'x'; SPEC_BYTES_MAX + 1]]), ..spec() };
     assert!(matches!(submit(&mut queue, long), Err(Refused::TooLong { .. })));
@@ -228,7 +243,10 @@ fn the_limits_hold() {
     assert_eq!(submit(&mut queue, spec()), Err(Refused::TooMany));
     let mut other = submission(spec());
     other.owner.uid = 7;
-    assert!(queue.apply(Command::Submit(Box::new(other))).is_ok(), "one user's limit must not block another user");
+    assert!(
+        queue.apply(Command::Submit(Box::new(other))).is_ok(),
+        "one user's limit must not block another user"
+    );
 }
 
 #[test]
@@ -256,19 +274,19 @@ fn no_user_fills_the_memory_of_all_nodes() {
 }
 
 #[test]
-fn a_node_takes_nothing_whose_user_wants_it_elsewhere() {
+fn a_node_may_not_claim_a_task_that_excludes_it() {
     let mut queue = Queue::default();
     let at_n1 = submit(&mut queue, Spec { home: Home::Node("n1".into()), ..spec() }).unwrap();
     let not_at_n2 = submit(&mut queue, Spec { not_nodes: vec!["n2".into()], ..spec() }).unwrap();
     for job in [at_n1, not_at_n2] {
         let take = |node| Command::Take { task: TaskId { job, index: 0 }, attempt: 0, node, at_unix_ms: 2 };
-        assert!(queue.is_business_of(NODES[0], "n1", &take(NODES[0])));
-        assert!(!queue.is_business_of(NODES[1], "n2", &take(NODES[1])));
+        assert!(queue.may_propose(NODES[0], "n1", &take(NODES[0])));
+        assert!(!queue.may_propose(NODES[1], "n2", &take(NODES[1])));
     }
 }
 
 #[test]
-fn all_users_together_leave_room_for_a_snapshot() {
+fn the_total_queue_size_fits_in_a_snapshot() {
     let mut queue = Queue::default();
     let long = Spec { program: ProgramSpec::Command(vec![vec![b'x'; SPEC_BYTES_MAX - 1000]]), ..spec() };
     let submit_as = |queue: &mut Queue, uid: u32| {
@@ -277,7 +295,7 @@ fn all_users_together_leave_room_for_a_snapshot() {
         queue.apply(Command::Submit(Box::new(submission)))
     };
     while submit_as(&mut queue, 1).is_ok() {}
-    (1..=queue.last)
+    (1..=queue.last_job_id)
         .for_each(|job| drop(queue.apply(Command::Cancel { job, index: None, by: 0, at_unix_ms: 4 })));
     while submit_as(&mut queue, 2).is_ok() {}
     while submit_as(&mut queue, 3).is_ok() {}
@@ -287,13 +305,13 @@ fn all_users_together_leave_room_for_a_snapshot() {
 }
 
 #[test]
-fn a_long_chain_of_jobs_is_cancelled_in_few_words() {
+fn a_long_dependency_chain_gets_a_short_cancel_reason() {
     let mut queue = Queue::default();
     let first = submit(&mut queue, spec()).unwrap();
     let mut last = first;
     for _ in 0..1000 {
-        last =
-            submit(&mut queue, Spec { after: vec![After { job: last, any_end: false }], ..spec() }).unwrap();
+        last = submit(&mut queue, Spec { after: vec![Dependency { job: last, any_end: false }], ..spec() })
+            .unwrap();
     }
     cancel(&mut queue, first, None).unwrap();
     let reason = queue.job(last).unwrap().end().unwrap().to_string();
@@ -301,38 +319,38 @@ fn a_long_chain_of_jobs_is_cancelled_in_few_words() {
 }
 
 #[test]
-fn what_is_over_is_forgotten_when_there_is_too_much_of_it() {
+fn finished_jobs_are_evicted_at_the_limit() {
     let mut queue = Queue::default();
-    for _ in 0..OVER_PER_UID_MAX + 10 {
+    for _ in 0..FINISHED_PER_UID_MAX + 10 {
         let job = submit(&mut queue, spec()).unwrap();
         cancel(&mut queue, job, None).unwrap();
     }
-    assert_eq!(queue.jobs().count(), OVER_PER_UID_MAX);
-    assert!(queue.job(1).is_none() && queue.has_given(1) && !queue.has_given(99_999));
+    assert_eq!(queue.jobs().count(), FINISHED_PER_UID_MAX);
+    assert!(queue.job(1).is_none() && queue.was_issued(1) && !queue.was_issued(99_999));
 }
 
 #[test]
-fn what_is_remembered_of_a_job_takes_no_more_than_was_reckoned() {
+fn a_stored_job_is_no_larger_than_its_estimate() {
     for count in [1, 90, 1200] {
         let mut queue = Queue::default();
-        let array = Array::of(count, None);
+        let array = Array::with_count(count, None);
         let job = submit(&mut queue, Spec { array, retries: 1, ..spec() }).unwrap();
-        let reckoned = queue.job(job).unwrap().bytes_max();
+        let estimate = queue.job(job).unwrap().bytes_max();
         for attempt in 0..2 {
             for index in 0..count {
                 take(&mut queue, job, index, attempt).unwrap();
                 let reason = "no such file ".repeat(100);
-                end(&mut queue, job, index, attempt, End::NotStarted { code: 127, reason }).unwrap();
+                end(&mut queue, job, index, attempt, AttemptEnd::NotStarted { code: 127, reason }).unwrap();
             }
             let mut bytes = Vec::new();
             transport::wire::encode(queue.job(job).unwrap().as_ref(), &mut bytes).unwrap();
-            assert!(bytes.len() <= reckoned, "{count}: {} of {reckoned}", bytes.len());
+            assert!(bytes.len() <= estimate, "{count}: {} of {estimate}", bytes.len());
         }
     }
 }
 
 #[test]
-fn a_node_that_is_gone_loses_what_it_ran_and_nobody_runs_it_again() {
+fn tasks_of_a_removed_node_are_lost_and_not_restarted() {
     let mut queue = Queue::default();
     let always = Spec { restart: Restart::Always, retries: 1, ..spec() };
     let jobs = [spec(), always].map(|spec| submit(&mut queue, spec).unwrap());
@@ -342,7 +360,7 @@ fn a_node_that_is_gone_loses_what_it_ran_and_nobody_runs_it_again() {
     queue.lose_node(NODES[1]);
     assert_eq!(queue.active().count(), 2);
     queue.lose_node(NODES[0]);
-    assert!(jobs.iter().all(|job| queue.job(*job).unwrap().end().map(End::code) == Some(75)));
+    assert!(jobs.iter().all(|job| queue.job(*job).unwrap().end().map(AttemptEnd::code) == Some(75)));
     assert!(queue.ready().is_empty());
 }
 
@@ -353,11 +371,11 @@ fn commands() -> impl Strategy<Value = Command> {
     let task = (1_u64..8, 0_u32..4).prop_map(|(job, index)| TaskId { job, index });
     let array = prop::sample::select(vec!["0-3", "0-3%1", "0-3%2", "1-3:2"]);
     let end = prop::sample::select(vec![
-        End::Exit(0),
-        End::Exit(1),
-        End::Signal(9),
-        End::TimeLimit,
-        End::Lost { reason: String::new() },
+        AttemptEnd::Exit(0),
+        AttemptEnd::Exit(1),
+        AttemptEnd::Signal(9),
+        AttemptEnd::TimeLimit,
+        AttemptEnd::Lost { reason: String::new() },
     ]);
     let after = prop::collection::vec((1_u64..8, any::<bool>()), 0..2);
     let spec = (prop::option::of(array), 0_u32..2, after, any::<bool>(), 0_u8..3).prop_map(
@@ -366,7 +384,7 @@ fn commands() -> impl Strategy<Value = Command> {
             retries,
             restart: if priority == 0 { Restart::Always } else { Restart::Never },
             priority,
-            after: after.into_iter().map(|(job, any_end)| After { job, any_end }).collect(),
+            after: after.into_iter().map(|(job, any_end)| Dependency { job, any_end }).collect(),
             name: named.then(|| "same".into()),
             ..self::spec()
         },
@@ -398,7 +416,7 @@ fn states(queue: &Queue) -> BTreeMap<TaskId, (u32, State)> {
         let first = job.spec.array.map_or(0, |array| array.first());
         let next = |index: &u32| job.spec.array.and_then(|array| array.next(*index));
         for index in std::iter::successors(Some(first), next) {
-            let state = match (job.touched(index), job.end_of(index)) {
+            let state = match (job.stored_task(index), job.end_of(index)) {
                 (Some(task), _) => (task.attempt, task.state.clone()),
                 (None, Some(end)) => (0, State::Ended { node: None, end: end.clone(), at_unix_ms: 0 }),
                 (None, None) => (0, State::Waiting),
@@ -426,24 +444,31 @@ fn is_legal(before: &(u32, State), now: &(u32, State)) -> bool {
 fn check(queue: &Queue) {
     let states = states(queue);
     for job in queue.jobs() {
-        let of = |is_it: fn(&State) -> bool| {
+        let count_states = |predicate: fn(&State) -> bool| {
             let all = states.iter().filter(|(id, _)| id.job == job.id);
-            u32::try_from(all.filter(|(_, (_, state))| is_it(state)).count()).unwrap()
+            u32::try_from(all.filter(|(_, (_, state))| predicate(state)).count()).unwrap()
         };
-        let active = of(|state| state.node().is_some());
+        let active = count_states(|state| state.node().is_some());
         assert_eq!(job.active_count(), active);
-        assert_eq!(job.ended_count(), of(|state| state.end().is_some()));
-        assert_eq!(job.failed_count(), of(|state| state.end().is_some_and(|end| !end.is_success())));
-        assert!(job.spec.array.and_then(|array| array.at_once()).is_none_or(|most| active <= most));
+        assert_eq!(job.ended_count(), count_states(|state| state.end().is_some()));
+        assert_eq!(
+            job.failed_count(),
+            count_states(|state| state.end().is_some_and(|end| !end.is_success()))
+        );
+        assert!(job.spec.array.and_then(|array| array.max_concurrent()).is_none_or(|limit| active <= limit));
         let waiting: BTreeSet<u32> = job.waiting().map(|(task, _)| task.index).collect();
         let expected = states.iter().filter(|(id, (_, state))| id.job == job.id && *state == State::Waiting);
-        assert_eq!(waiting, expected.map(|(id, _)| id.index).collect(), "each waiting task is listed exactly once");
+        assert_eq!(
+            waiting,
+            expected.map(|(id, _)| id.index).collect(),
+            "each waiting task is listed exactly once"
+        );
         assert_eq!(job.waiting().count(), waiting.len());
-        assert_eq!(job.is_over(), !queue.live.contains(&job.id));
-        assert_eq!(job.is_over(), job.over_at_unix_ms.is_some());
+        assert_eq!(job.is_finished(), !queue.live.contains(&job.id));
+        assert_eq!(job.is_finished(), job.finished_at_unix_ms.is_some());
         assert!(job.waits_for.iter().all(|after| queue.live.contains(after)));
         for after in &job.waits_for {
-            assert!(queue.waiting_for[after].contains(&job.id));
+            assert!(queue.dependents[after].contains(&job.id));
         }
         if let Some(name) = &job.spec.name {
             let same = |other: &&Arc<Job>| {
@@ -462,12 +487,12 @@ proptest! {
 
     #[test]
     fn no_history_loses_a_job_or_runs_it_twice(history in prop::collection::vec(commands(), 1..120)) {
-        let (mut queue, mut twin) = (Queue::default(), Queue::default());
+        let (mut queue, mut replica) = (Queue::default(), Queue::default());
         let mut acknowledged = BTreeSet::new();
         for command in history {
             let before = queue.clone();
             let result = queue.apply(command.clone());
-            prop_assert_eq!(&result, &twin.apply(command), "the queue must be deterministic");
+            prop_assert_eq!(&result, &replica.apply(command), "the queue must be deterministic");
             let (old, new) = (states(&before), states(&queue));
             for (id, state) in &new {
                 let was = old.get(id);

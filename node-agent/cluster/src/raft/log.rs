@@ -5,9 +5,9 @@ use std::cell::Cell;
 use raft::eraftpb::Entry;
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
-use super::convert::{conf_in, entry_in, hard_in, snapshot_in};
+use super::convert::{conf_to_raft, entry_to_raft, hard_state_to_raft, snapshot_to_raft};
 use super::eraftpb;
-use crate::rows::{Batch, Conf, Hard, Saved, Snapshot};
+use crate::raft_types::{Batch, Snapshot, StoredHardState, StoredLog, VoterConfig};
 
 /// In-memory copy of the Raft log and of the hard state.
 #[derive(Debug)]
@@ -15,54 +15,54 @@ pub(super) struct Log {
     entries: Vec<Entry>,
     /// Index and term of the entry that precedes the first stored entry.
     start: (u64, u64),
-    pub(super) hard: Hard,
+    pub(super) hard_state: StoredHardState,
     /// Voter configuration at the index of the on-disk snapshot, which is where the log resumes after a restart.
-    conf: Conf,
+    conf: VoterConfig,
     /// Snapshot to send to a Raft server that needs entries which have been compacted away.
-    fresh: Option<Snapshot>,
+    cached_snapshot: Option<Snapshot>,
     /// Set when a lagging Raft server needs a snapshot and `cached_snapshot` is missing or too old for it.
-    wanted: Cell<bool>,
+    snapshot_requested: Cell<bool>,
 }
 
 impl Log {
-    pub(super) fn new(saved: &Saved) -> Log {
+    pub(super) fn new(saved: &StoredLog) -> Log {
         Log {
-            entries: saved.entries.iter().map(entry_in).collect(),
+            entries: saved.entries.iter().map(entry_to_raft).collect(),
             start: saved.start,
-            hard: saved.hard.clone(),
+            hard_state: saved.hard_state.clone(),
             conf: saved.snapshot.as_ref().map(|snapshot| snapshot.conf.clone()).unwrap_or_default(),
-            fresh: None,
-            wanted: Cell::new(false),
+            cached_snapshot: None,
+            snapshot_requested: Cell::new(false),
         }
     }
 
     /// Applies a batch that was written to disk to the in-memory log.
-    pub(super) fn take(&mut self, batch: &Batch) {
+    pub(super) fn apply_batch(&mut self, batch: &Batch) {
         if batch.clear {
             self.entries.clear();
         }
         if let Some(start) = batch.start {
             self.start = start;
             self.entries.retain(|entry| entry.index > start.0);
-            self.fresh = None;
+            self.cached_snapshot = None;
         }
         if let Some(first) = batch.append.first() {
             self.entries.retain(|entry| entry.index < first.index);
-            self.entries.extend(batch.append.iter().map(entry_in));
+            self.entries.extend(batch.append.iter().map(entry_to_raft));
         }
-        if let Some(hard) = &batch.hard {
-            self.hard = hard.clone();
+        if let Some(hard) = &batch.hard_state {
+            self.hard_state = hard.clone();
         }
     }
 
     /// Returns whether the raft crate is waiting for [`Log::set_snapshot`], and clears that flag.
-    pub(super) fn wants_snapshot(&self) -> bool {
-        self.wanted.take()
+    pub(super) fn take_snapshot_request(&self) -> bool {
+        self.snapshot_requested.take()
     }
 
     /// Caches a snapshot to send to lagging Raft servers.
-    pub(super) fn offer(&mut self, snapshot: Snapshot) {
-        self.fresh = Some(snapshot);
+    pub(super) fn set_snapshot(&mut self, snapshot: Snapshot) {
+        self.cached_snapshot = Some(snapshot);
     }
 
     /// Returns the index of the entry that precedes the first stored entry.
@@ -74,19 +74,22 @@ impl Log {
         self.entries.last().map_or(self.start.0, |entry| entry.index)
     }
 
-    fn at(&self, index: u64) -> Option<&Entry> {
-        let place = index.checked_sub(self.start.0 + 1)?;
-        self.entries.get(usize::try_from(place).ok()?)
+    fn entry_at(&self, index: u64) -> Option<&Entry> {
+        let offset = index.checked_sub(self.start.0 + 1)?;
+        self.entries.get(usize::try_from(offset).ok()?)
     }
 
     pub(super) fn term_at(&self, index: u64) -> Option<u64> {
-        if index == self.start.0 { Some(self.start.1) } else { self.at(index).map(|entry| entry.term) }
+        if index == self.start.0 { Some(self.start.1) } else { self.entry_at(index).map(|entry| entry.term) }
     }
 }
 
 impl Storage for Log {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState { hard_state: hard_in(&self.hard), conf_state: conf_in(&self.conf) })
+        Ok(RaftState {
+            hard_state: hard_state_to_raft(&self.hard_state),
+            conf_state: conf_to_raft(&self.conf),
+        })
     }
 
     fn entries(
@@ -102,7 +105,7 @@ impl Storage for Log {
         if high > self.last() + 1 {
             return Err(StorageError::Unavailable.into());
         }
-        let mut entries: Vec<Entry> = (low..high).filter_map(|index| self.at(index).cloned()).collect();
+        let mut entries: Vec<Entry> = (low..high).filter_map(|index| self.entry_at(index).cloned()).collect();
         raft::util::limit_size(&mut entries, max_size.into());
         Ok(entries)
     }
@@ -124,14 +127,14 @@ impl Storage for Log {
 
     /// Returns a snapshot for server `to`. It must list `to` as a voter or learner, or that server ignores it.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<eraftpb::Snapshot> {
-        match &self.fresh {
+        match &self.cached_snapshot {
             Some(snapshot)
-                if snapshot.index >= request_index.max(self.start.0) && snapshot.conf.names(to) =>
+                if snapshot.index >= request_index.max(self.start.0) && snapshot.conf.contains(to) =>
             {
-                Ok(snapshot_in(snapshot))
+                Ok(snapshot_to_raft(snapshot))
             }
             _ => {
-                self.wanted.set(true);
+                self.snapshot_requested.set(true);
                 // This is the only error that the raft crate accepts here without panicking; it retries later.
                 Err(StorageError::SnapshotTemporarilyUnavailable.into())
             }

@@ -5,17 +5,17 @@ use std::fmt::{Arguments, Write};
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
 pub(super) fn logger() -> Logger {
-    Logger::root(ToTracing, slog::o!())
+    Logger::root(TracingDrain, slog::o!())
 }
 
-struct ToTracing;
+struct TracingDrain;
 
-impl Drain for ToTracing {
+impl Drain for TracingDrain {
     type Ok = ();
     type Err = Never;
 
     fn log(&self, record: &Record<'_>, _: &OwnedKVList) -> Result<(), Never> {
-        let mut text = Line(record.msg().to_string());
+        let mut text = LogLine(record.msg().to_string());
         // If a key-value pair cannot be formatted, log the part of the line that was.
         let _ = record.kv().serialize(record, &mut text);
         match record.level() {
@@ -29,9 +29,9 @@ impl Drain for ToTracing {
     }
 }
 
-struct Line(String);
+struct LogLine(String);
 
-impl Serializer for Line {
+impl Serializer for LogLine {
     fn emit_arguments(&mut self, key: Key, value: &Arguments<'_>) -> slog::Result {
         write!(self.0, ", {key} {value}").map_err(slog::Error::from)
     }

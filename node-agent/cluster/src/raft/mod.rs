@@ -28,72 +28,81 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{self, ConfChange, ConfChangeV2, EntryType, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
 
-use super::membership::{NODES_MAX, Role, log_number};
+use super::membership::{NODES_MAX, Role, raft_id};
+use super::raft_types::{Batch, Disk, Message, Snapshot, StoredLog, VoterConfig};
 use super::request::Proposal;
-use super::rows::{Batch, Conf, Disk, Message, Saved, Snapshot};
 use super::state::State;
-use convert::{conf_out, entry_out, hard_out, message_in, snapshot_out};
+use convert::{conf_from_raft, entry_from_raft, hard_state_from_raft, message_to_raft, snapshot_from_raft};
 use log::Log;
 use logger::logger;
-use whole::check;
+use snapshot::validate_log;
 
 mod convert;
 mod log;
 mod logger;
-mod out;
+mod output;
 mod plan;
+mod snapshot;
 mod voters;
-mod whole;
 
-pub use out::{Agreed, Broken, Out, Pace};
-pub use voters::{CLOSE_ENTRIES, Status};
-pub use whole::{decode, founded};
+pub use output::{CommittedEntry, ElectionTimeout, FatalError, RaftOutput};
+pub use snapshot::{bootstrap_batch, decode};
+pub use voters::{CAUGHT_UP_LAG_MAX, Status};
 
 /// The Raft state machine of one server.
-pub struct Core {
+pub struct RaftCore {
     id: u64,
     node: RawNode<Log>,
     state: State,
     /// Voter configuration as of the last applied entry.
-    conf: Conf,
+    conf: VoterConfig,
     /// Index of the on-disk snapshot, or of a later snapshot that was skipped because it was too large.
-    snapshot_at: u64,
+    snapshot_index: u64,
     ticks: u64,
     /// Tick of the last message from each peer that has sent one since this server started.
-    heard: BTreeMap<u64, u64>,
-    broken: Option<Broken>,
+    last_message_tick: BTreeMap<u64, u64>,
+    fatal_error: Option<FatalError>,
 }
 
-impl Core {
+impl RaftCore {
     /// Resumes Raft from a stored log. `id` must never have been used by another server, even one removed long ago.
     ///
     /// # Errors
     /// [`FatalError`] if the stored log is inconsistent or its snapshot cannot be decoded.
-    pub fn open(id: u64, saved: &Saved, pace: Pace) -> Result<Core, Broken> {
+    pub fn open(id: u64, saved: &StoredLog, timeout: ElectionTimeout) -> Result<RaftCore, FatalError> {
         let (applied, state, conf) = match &saved.snapshot {
-            None => (0, State::default(), Conf::default()),
+            None => (0, State::default(), VoterConfig::default()),
             Some(Snapshot { index, conf, state, .. }) => (*index, decode(*index, state)?, conf.clone()),
         };
-        check(saved).map_err(Broken::Damaged)?;
+        validate_log(saved).map_err(FatalError::Corrupt)?;
         let config = Config {
             id,
             applied,
-            election_tick: pace.election_ticks,
-            min_election_tick: pace.election_ticks,
-            max_election_tick: pace.election_ticks_max,
+            election_tick: timeout.election_ticks,
+            min_election_tick: timeout.election_ticks,
+            max_election_tick: timeout.election_ticks_max,
             heartbeat_tick: HEARTBEAT_TICKS,
             pre_vote: true,
             check_quorum: true,
             max_size_per_msg: MESSAGE_ENTRIES_BYTES,
             max_inflight_msgs: MESSAGES_IN_FLIGHT,
             max_uncommitted_size: UNCOMMITTED_BYTES,
-            max_committed_size_per_ready: APPLIED_AT_ONCE_BYTES,
+            max_committed_size_per_ready: APPLY_BATCH_BYTES_MAX,
             ..Config::default()
         };
         let node = RawNode::new(&config, Log::new(saved), &logger())
-            .map_err(|error| Broken::Damaged(error.to_string()))?;
-        let heard = BTreeMap::new();
-        Ok(Core { id, node, state, conf, snapshot_at: applied, ticks: 0, heard, broken: None })
+            .map_err(|error| FatalError::Corrupt(error.to_string()))?;
+        let last_message_tick = BTreeMap::new();
+        Ok(RaftCore {
+            id,
+            node,
+            state,
+            conf,
+            snapshot_index: applied,
+            ticks: 0,
+            last_message_tick,
+            fatal_error: None,
+        })
     }
 
     /// Returns the replicated state, as far as this server has applied the log.
@@ -104,7 +113,7 @@ impl Core {
 
     /// Returns whether this server is the leader.
     #[must_use]
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
@@ -118,13 +127,13 @@ impl Core {
     pub fn tick(&mut self) {
         self.ticks += 1;
         self.node.tick();
-        if self.leads() && self.ticks.is_multiple_of(STEP_TICKS) {
-            self.arrange();
+        if self.is_leader() && self.ticks.is_multiple_of(RECONFIGURE_INTERVAL_TICKS) {
+            self.reconfigure_voters();
         }
     }
 
     /// Starts an election immediately if this server is the only voter, instead of waiting for the election timeout.
-    pub fn hurry(&mut self) {
+    pub fn campaign_if_sole_voter(&mut self) {
         if self.conf.voters == [self.id] && self.conf.voters_outgoing.is_empty() {
             // This fails while entries remain to be applied; the normal election timeout then takes over.
             let _ = self.node.campaign();
@@ -133,38 +142,41 @@ impl Core {
 
     /// Handles a Raft message from another server.
     pub fn step(&mut self, message: &Message) {
-        if message.to != self.id || message.entries.len() > ENTRIES_MAX {
+        if message.to != self.id || message.entries.len() > MESSAGE_ENTRIES_MAX {
             return;
         }
-        if self.leads() && self.node.raft.prs().get(self.id).is_none() {
+        if self.is_leader() && self.node.raft.prs().get(self.id).is_none() {
             // This leader has committed its own removal. The raft crate would panic on a reply now; the others will
             // elect a new leader.
             return;
         }
-        if !self.is_heard(message.from) {
+        if !self.accepts_messages_from(message.from) {
             return;
         }
-        let Some(made) = message_in(message) else { return };
+        let Some(raft_message) = message_to_raft(message) else { return };
         // Only the leader may propose configuration changes, so drop forwarded ones.
-        let normal = |entry: &eraftpb::Entry| entry.get_entry_type() == EntryType::EntryNormal;
-        if made.get_msg_type() == MessageType::MsgPropose && !made.get_entries().iter().all(normal) {
+        let is_normal = |entry: &eraftpb::Entry| entry.get_entry_type() == EntryType::EntryNormal;
+        if raft_message.get_msg_type() == MessageType::MsgPropose
+            && !raft_message.get_entries().iter().all(is_normal)
+        {
             return;
         }
-        if self.heard.len() < NODES_MAX || self.heard.contains_key(&message.from) {
-            self.heard.insert(message.from, self.ticks);
+        if self.last_message_tick.len() < NODES_MAX || self.last_message_tick.contains_key(&message.from) {
+            self.last_message_tick.insert(message.from, self.ticks);
         }
         // A message that is invalid in the current state is dropped, as if it had been lost.
-        let _ = self.node.step(made);
+        let _ = self.node.step(raft_message);
     }
 
     /// Returns whether Raft messages from `from` are accepted. They are if the sender is in the voter configuration
     /// (even if about to be removed), has the server role, or is unknown and was never removed: it may have joined
     /// recently, and may even be the leader.
-    fn is_heard(&self, from: u64) -> bool {
+    fn accepts_messages_from(&self, from: u64) -> bool {
         let membership = &self.state.membership;
-        let node = || membership.nodes().iter().find(|(id, _)| log_number(**id) == from);
-        let is_gone = || membership.gone().iter().any(|id| log_number(*id) == from);
-        self.conf.names(from) || node().map_or_else(|| !is_gone(), |(_, node)| node.role == Role::Server)
+        let node = || membership.nodes().iter().find(|(id, _)| raft_id(**id) == from);
+        let is_removed = || membership.removed().iter().any(|id| raft_id(*id) == from);
+        self.conf.contains(from)
+            || node().map_or_else(|| !is_removed(), |(_, node)| node.role == Role::Server)
     }
 
     /// Submits a proposal. Returns false if it was dropped because there is no leader or too much is uncommitted.
@@ -175,13 +187,13 @@ impl Core {
     }
 
     /// Reports that a message to server `id` could not be delivered.
-    pub fn unreachable(&mut self, id: u64) {
+    pub fn report_unreachable(&mut self, id: u64) {
         self.node.report_unreachable(id);
     }
 
     /// Reports whether a snapshot was delivered to server `id`.
-    pub fn snapshot_sent(&mut self, id: u64, arrived: bool) {
-        let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+    pub fn snapshot_sent(&mut self, id: u64, delivered: bool) {
+        let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.node.report_snapshot(id, status);
     }
 
@@ -190,102 +202,102 @@ impl Core {
     ///
     /// # Errors
     /// [`FatalError`]; every later call returns the same error.
-    pub fn ready(&mut self, disk: &mut dyn Disk) -> Result<Out, Broken> {
-        if let Some(broken) = &self.broken {
-            return Err(broken.clone());
+    pub fn process_ready(&mut self, disk: &mut dyn Disk) -> Result<RaftOutput, FatalError> {
+        if let Some(fatal_error) = &self.fatal_error {
+            return Err(fatal_error.clone());
         }
-        let result = self.work(disk);
-        if let Err(broken) = &result {
-            self.broken = Some(broken.clone());
+        let result = self.drain_ready(disk);
+        if let Err(fatal_error) = &result {
+            self.fatal_error = Some(fatal_error.clone());
         }
         result
     }
 
-    fn work(&mut self, disk: &mut dyn Disk) -> Result<Out, Broken> {
-        let mut out = Out::default();
+    fn drain_ready(&mut self, disk: &mut dyn Disk) -> Result<RaftOutput, FatalError> {
+        let mut out = RaftOutput::default();
         while self.node.has_ready() {
             let mut ready = self.node.ready();
             let mut batch = Batch::default();
-            out.send(&ready.take_messages());
+            out.add_messages(&ready.take_messages());
             if !ready.snapshot().is_empty() {
-                self.install(&snapshot_out(ready.snapshot()), &mut batch)?;
-                out.replaced = true;
-                out.agreed.clear();
+                self.install(&snapshot_from_raft(ready.snapshot()), &mut batch)?;
+                out.snapshot_installed = true;
+                out.committed.clear();
             }
             self.apply(ready.take_committed_entries(), &mut out)?;
-            batch.append = ready.entries().iter().map(entry_out).collect();
+            batch.append = ready.entries().iter().map(entry_from_raft).collect();
             // A new commit index alone need not be persisted, because it is learned again. It is written with any other
             // change, so that a server that acknowledges the end of a joint configuration cannot forget its start.
-            let hard = ready.hs().map(hard_out);
-            if let Some(hard) = hard {
-                self.node.mut_store().hard = hard;
+            let hard_state = ready.hs().map(hard_state_from_raft);
+            if let Some(hard_state) = hard_state {
+                self.node.mut_store().hard_state = hard_state;
             }
             if ready.must_sync() || !batch.is_empty() {
-                batch.hard = Some(self.node.store().hard.clone());
+                batch.hard_state = Some(self.node.store().hard_state.clone());
                 self.write(&batch, disk)?;
             }
-            out.send(&ready.take_persisted_messages());
-            let mut light = self.node.advance_append(ready);
-            if let Some(commit) = light.commit_index() {
-                self.node.mut_store().hard.commit = commit;
+            out.add_messages(&ready.take_persisted_messages());
+            let mut light_ready = self.node.advance_append(ready);
+            if let Some(commit) = light_ready.commit_index() {
+                self.node.mut_store().hard_state.commit = commit;
             }
-            out.send(&light.take_messages());
-            self.apply(light.take_committed_entries(), &mut out)?;
+            out.add_messages(&light_ready.take_messages());
+            self.apply(light_ready.take_committed_entries(), &mut out)?;
             self.node.advance_apply_to(self.state.applied());
         }
         self.compact(disk)?;
-        if self.node.store().wants_snapshot()
+        if self.node.store().take_snapshot_request()
             && let Some(snapshot) = self.snapshot()?
         {
-            self.node.mut_store().offer(snapshot);
+            self.node.mut_store().set_snapshot(snapshot);
         }
         Ok(out)
     }
 
-    fn write(&mut self, batch: &Batch, disk: &mut dyn Disk) -> Result<(), Broken> {
-        disk.write(batch).map_err(Broken::Disk)?;
-        self.node.mut_store().take(batch);
+    fn write(&mut self, batch: &Batch, disk: &mut dyn Disk) -> Result<(), FatalError> {
+        disk.write(batch).map_err(FatalError::Disk)?;
+        self.node.mut_store().apply_batch(batch);
         Ok(())
     }
 
-    fn apply(&mut self, entries: Vec<eraftpb::Entry>, out: &mut Out) -> Result<(), Broken> {
+    fn apply(&mut self, entries: Vec<eraftpb::Entry>, out: &mut RaftOutput) -> Result<(), FatalError> {
         for entry in entries {
             let index = entry.index;
-            let language = |reason: String| Broken::Language { index, reason };
+            let undecodable = |reason: String| FatalError::Undecodable { index, reason };
             // Match on the type first: the entry that ends a joint configuration has no data either.
             match entry.get_entry_type() {
-                EntryType::EntryNormal if entry.data.is_empty() => self.pass(index, out),
+                EntryType::EntryNormal if entry.data.is_empty() => self.skip_entry(index, out),
                 EntryType::EntryNormal => {
-                    let proposal: Proposal =
-                        transport::wire::decode(&entry.data).map_err(|error| language(error.to_string()))?;
+                    let proposal: Proposal = transport::wire::decode(&entry.data)
+                        .map_err(|error| undecodable(error.to_string()))?;
                     let outcome = self.state.apply(index, proposal.clone());
                     let outcome = Some((proposal.request, outcome));
-                    out.agreed.push(Agreed { index, proposal: Some(proposal), outcome });
+                    out.committed.push(CommittedEntry { index, proposal: Some(proposal), outcome });
                 }
                 EntryType::EntryConfChange => {
-                    let change: ConfChange = parse(&entry.data).map_err(language)?;
+                    let change: ConfChange = parse(&entry.data).map_err(undecodable)?;
                     let conf = self.node.apply_conf_change(&change);
-                    self.conf = conf_out(&conf.map_err(|error| language(error.to_string()))?);
-                    self.pass(index, out);
+                    self.conf = conf_from_raft(&conf.map_err(|error| undecodable(error.to_string()))?);
+                    self.skip_entry(index, out);
                 }
                 EntryType::EntryConfChangeV2 => {
-                    let change: ConfChangeV2 = parse(&entry.data).map_err(language)?;
+                    let change: ConfChangeV2 = parse(&entry.data).map_err(undecodable)?;
                     let conf = self.node.apply_conf_change(&change);
-                    self.conf = conf_out(&conf.map_err(|error| language(error.to_string()))?);
-                    self.pass(index, out);
+                    self.conf = conf_from_raft(&conf.map_err(|error| undecodable(error.to_string()))?);
+                    self.skip_entry(index, out);
                 }
             }
         }
         Ok(())
     }
 
-    fn pass(&mut self, index: u64, out: &mut Out) {
+    fn skip_entry(&mut self, index: u64, out: &mut RaftOutput) {
         self.state.skip_to(index);
-        out.agreed.push(Agreed { index, proposal: None, outcome: None });
+        out.committed.push(CommittedEntry { index, proposal: None, outcome: None });
     }
 }
 
-impl std::fmt::Debug for Core {
+impl std::fmt::Debug for RaftCore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Core({:?})", self.status())
     }
@@ -304,13 +316,13 @@ const ELECTION_TICKS: usize = 10;
 const HEARTBEAT_TICKS: usize = 2;
 
 /// Interval at which the leader checks whether the voter configuration must change, in ticks.
-const STEP_TICKS: u64 = 5;
+const RECONFIGURE_INTERVAL_TICKS: u64 = 5;
 
 /// Maximum total size of the entries in one message, in bytes. A single larger entry is still sent.
 const MESSAGE_ENTRIES_BYTES: u64 = 256 * 1024;
 
 /// Maximum number of entries accepted in one message.
-const ENTRIES_MAX: usize = 65_536;
+const MESSAGE_ENTRIES_MAX: usize = 65_536;
 
 /// Maximum number of unacknowledged append messages to one server.
 const MESSAGES_IN_FLIGHT: usize = 64;
@@ -318,4 +330,4 @@ const MESSAGES_IN_FLIGHT: usize = 64;
 /// Maximum total size of uncommitted proposals, in bytes. Further proposals are rejected.
 const UNCOMMITTED_BYTES: u64 = 16 * 1024 * 1024;
 
-const APPLIED_AT_ONCE_BYTES: u64 = 4 * 1024 * 1024;
+const APPLY_BATCH_BYTES_MAX: u64 = 4 * 1024 * 1024;

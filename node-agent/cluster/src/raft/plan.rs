@@ -3,15 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::rows::Conf;
+use crate::raft_types::VoterConfig;
 
 /// The leader's view of the Raft servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Picture {
+pub(super) struct LeaderView {
     /// Raft ID of the leader.
     pub(super) me: u64,
     /// Current voters and learners.
-    pub(super) conf: Conf,
+    pub(super) conf: VoterConfig,
     /// Raft IDs of the members that have the server role.
     pub(super) servers: BTreeSet<u64>,
     /// Servers that have replicated nearly all of the log.
@@ -24,11 +24,11 @@ pub(super) struct Picture {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Leave the current joint configuration.
-    Leave,
+    LeaveJoint,
     /// Apply these changes atomically.
     Change(Vec<Change>),
     /// Transfer leadership to this server.
-    Yield(u64),
+    TransferLeadership(u64),
 }
 
 /// A change to the Raft role of one server.
@@ -47,13 +47,13 @@ pub(super) enum Change {
 /// One, three or five servers vote, as many as are available: an even number would tolerate no more failures and make
 /// each commit more expensive. A new server starts as a learner and becomes a voter once it has caught up. A voter that
 /// has been silent for a long time is replaced by a learner.
-pub(super) fn next_step(picture: &Picture) -> Option<Step> {
-    let Picture { me, conf, servers, caught_up, alive } = picture;
+pub(super) fn next_step(view: &LeaderView) -> Option<Step> {
+    let LeaderView { me, conf, servers, caught_up, alive } = view;
     if !conf.voters_outgoing.is_empty() {
         // The leader that entered the joint configuration may be gone, and the raft crate then never leaves it.
-        return Some(Step::Leave);
+        return Some(Step::LeaveJoint);
     }
-    if let Some(newcomer) = servers.iter().find(|server| !conf.names(**server)) {
+    if let Some(newcomer) = servers.iter().find(|server| !conf.contains(**server)) {
         return Some(Step::Change(vec![Change::Learner(*newcomer)]));
     }
     let rank = |id: &u64| match (conf.voters.contains(id), alive.contains(id)) {
@@ -63,31 +63,32 @@ pub(super) fn next_step(picture: &Picture) -> Option<Step> {
         (true, false) => 3,
         (false, false) => 4,
     };
-    let fit =
+    let is_eligible =
         |id: &u64| id == me || conf.voters.contains(id) || (caught_up.contains(id) && alive.contains(id));
-    let mut candidates: Vec<u64> = servers.iter().copied().filter(fit).collect();
+    let mut candidates: Vec<u64> = servers.iter().copied().filter(is_eligible).collect();
     candidates.sort_by_key(|id| (rank(id), !caught_up.contains(id), *id));
-    let wanted = match servers.len().min(candidates.len()) {
+    let voter_count = match servers.len().min(candidates.len()) {
         0 => return None,
         1 | 2 => 1,
         3 | 4 => 3,
         _ => VOTERS_MAX,
     };
-    let chosen: BTreeSet<u64> = candidates.into_iter().take(wanted).collect();
-    let heir =
+    let chosen: BTreeSet<u64> = candidates.into_iter().take(voter_count).collect();
+    let successor =
         chosen.iter().find(|id| conf.voters.contains(id) && caught_up.contains(id) && alive.contains(id));
-    let leaves = !chosen.contains(me);
-    if leaves && let Some(heir) = heir {
-        return Some(Step::Yield(*heir));
+    let leader_retires = !chosen.contains(me);
+    if leader_retires && let Some(successor) = successor {
+        return Some(Step::TransferLeadership(*successor));
     }
-    let gone = |id: &&u64| !servers.contains(id);
+    let is_removed = |id: &&u64| !servers.contains(id);
     let mut changes: Vec<Change> = Vec::new();
     changes.extend(chosen.iter().filter(|id| !conf.voters.contains(id)).map(|id| Change::Voter(*id)));
     // The leader stays a voter until leadership is transferred: once it has applied its own removal, it cannot announce
     // the commit.
-    let retired = conf.voters.iter().filter(|id| !chosen.contains(id) && (!leaves || *id != me));
-    changes.extend(retired.map(|id| if gone(&id) { Change::Remove(*id) } else { Change::Learner(*id) }));
-    changes.extend(conf.learners.iter().filter(gone).map(|id| Change::Remove(*id)));
+    let retired = conf.voters.iter().filter(|id| !chosen.contains(id) && (!leader_retires || *id != me));
+    changes
+        .extend(retired.map(|id| if is_removed(&id) { Change::Remove(*id) } else { Change::Learner(*id) }));
+    changes.extend(conf.learners.iter().filter(is_removed).map(|id| Change::Remove(*id)));
     (!changes.is_empty()).then_some(Step::Change(changes))
 }
 
@@ -104,18 +105,19 @@ mod tests {
         servers: &[u64],
         lagging: &[u64],
         dead: &[u64],
-        want: Option<Step>,
+        expected: Option<Step>,
     ) {
-        let conf = Conf { voters: voters.to_vec(), learners: learners.to_vec(), ..Conf::default() };
+        let conf =
+            VoterConfig { voters: voters.to_vec(), learners: learners.to_vec(), ..VoterConfig::default() };
         let all = || voters.iter().chain(learners).copied();
-        let picture = Picture {
+        let view = LeaderView {
             me: voters[0],
             conf,
             servers: servers.iter().copied().collect(),
             caught_up: all().filter(|id| !lagging.contains(id)).collect(),
             alive: all().filter(|id| !dead.contains(id)).collect(),
         };
-        assert_eq!(next_step(&picture), want, "{picture:?}");
+        assert_eq!(next_step(&view), expected, "{view:?}");
     }
 
     fn change(changes: &[Change]) -> Option<Step> {
@@ -123,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomers_follow_first_and_vote_by_threes_and_fives() {
+    fn new_servers_start_as_learners_and_voter_count_stays_odd() {
         use Change::{Learner, Voter};
         check(&[1], &[], &[1], &[], &[], None);
         check(&[1], &[], &[1, 2], &[], &[], change(&[Learner(2)]));
@@ -136,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_voter_gives_its_vote_to_a_server_that_follows() {
+    fn dead_voter_is_replaced_by_a_learner() {
         use Change::{Learner, Remove, Voter};
         check(&[1, 2, 3], &[4], &[1, 2, 3, 4], &[], &[3], change(&[Voter(4), Learner(3)]));
         check(&[1, 2, 3], &[4], &[1, 2, 3, 4], &[4], &[3], None);
@@ -145,23 +147,23 @@ mod tests {
     }
 
     #[test]
-    fn two_servers_stand_no_failure_so_that_one_decides() {
+    fn two_servers_have_a_single_voter() {
         use Change::{Learner, Remove};
         check(&[1, 2, 3], &[], &[1, 2], &[], &[], change(&[Learner(2), Remove(3)]));
         check(&[1, 2, 3], &[4, 5], &[1, 2, 3, 4], &[], &[], change(&[Remove(5)]));
     }
 
     #[test]
-    fn a_leader_that_was_removed_lets_another_lead() {
-        check(&[1, 2, 3], &[], &[2, 3], &[], &[], Some(Step::Yield(2)));
+    fn removed_leader_transfers_leadership() {
+        check(&[1, 2, 3], &[], &[2, 3], &[], &[], Some(Step::TransferLeadership(2)));
         check(&[1], &[2], &[2], &[], &[], change(&[Change::Voter(2)]));
     }
 
     #[test]
-    fn a_change_that_is_under_way_is_ended_first() {
-        let conf = Conf { voters: vec![1, 2, 3], voters_outgoing: vec![1], ..Conf::default() };
+    fn joint_configuration_is_left_first() {
+        let conf = VoterConfig { voters: vec![1, 2, 3], voters_outgoing: vec![1], ..VoterConfig::default() };
         let all: BTreeSet<u64> = [1, 2, 3, 4].into();
-        let picture = Picture { me: 1, conf, servers: all.clone(), caught_up: all.clone(), alive: all };
-        assert_eq!(next_step(&picture), Some(Step::Leave));
+        let view = LeaderView { me: 1, conf, servers: all.clone(), caught_up: all.clone(), alive: all };
+        assert_eq!(next_step(&view), Some(Step::LeaveJoint));
     }
 }

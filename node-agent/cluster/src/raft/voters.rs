@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft::eraftpb::ConfChangeV2;
 use raft::{ProgressState, StateRole};
 
-use super::Core;
-use super::convert::changes_in;
-use super::plan::{Picture, Step, next_step};
-use crate::membership::log_number;
-use crate::rows::Conf;
+use super::RaftCore;
+use super::convert::changes_to_raft;
+use super::plan::{LeaderView, Step, next_step};
+use crate::membership::raft_id;
+use crate::raft_types::VoterConfig;
 
 /// Raft status of one server.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -29,22 +29,24 @@ pub struct Status {
     /// Index of the first entry that has not been compacted away.
     pub first: u64,
     /// Current voters and learners.
-    pub conf: Conf,
+    pub conf: VoterConfig,
     /// Last log index replicated to each server. Empty unless this server is the leader.
     pub matched: BTreeMap<u64, u64>,
     /// This server and those from which it has recently received a message. Complete only on the leader.
     pub alive: BTreeSet<u64>,
 }
 
-impl Core {
+impl RaftCore {
     /// Takes one step towards making the voters match the replicated membership. Only the leader calls this.
-    pub(super) fn arrange(&mut self) {
-        let result = match next_step(&self.picture()) {
+    pub(super) fn reconfigure_voters(&mut self) {
+        let result = match next_step(&self.leader_view()) {
             None => return,
-            Some(Step::Leave) => self.node.propose_conf_change(Vec::new(), ConfChangeV2::default()),
-            Some(Step::Change(changes)) => self.node.propose_conf_change(Vec::new(), changes_in(&changes)),
-            Some(Step::Yield(heir)) => {
-                self.node.transfer_leader(heir);
+            Some(Step::LeaveJoint) => self.node.propose_conf_change(Vec::new(), ConfChangeV2::default()),
+            Some(Step::Change(changes)) => {
+                self.node.propose_conf_change(Vec::new(), changes_to_raft(&changes))
+            }
+            Some(Step::TransferLeadership(successor)) => {
+                self.node.transfer_leader(successor);
                 Ok(())
             }
         };
@@ -53,18 +55,18 @@ impl Core {
         }
     }
 
-    fn picture(&self) -> Picture {
+    fn leader_view(&self) -> LeaderView {
         let status = self.status();
-        let servers = self.state.membership.servers().map(|(id, _)| log_number(id)).collect();
+        let servers = self.state.membership.servers().map(|(id, _)| raft_id(id)).collect();
         let progress = self.node.raft.prs().iter();
         let last = self.node.store().last();
         let caught_up = progress
             .filter(|(id, progress)| {
-                let close = progress.matched + CLOSE_ENTRIES >= last;
-                **id == self.id || (close && progress.state == ProgressState::Replicate)
+                let is_caught_up = progress.matched + CAUGHT_UP_LAG_MAX >= last;
+                **id == self.id || (is_caught_up && progress.state == ProgressState::Replicate)
             })
             .map(|(id, _)| *id);
-        Picture {
+        LeaderView {
             me: self.id,
             conf: status.conf,
             servers,
@@ -83,11 +85,11 @@ impl Core {
             StateRole::Follower if self.conf.voters.contains(&self.id) => "follower",
             StateRole::Follower => "learner",
         };
-        let leads = self.leads();
-        let matched = raft.prs().iter().filter(|_| leads).map(|(id, progress)| (*id, progress.matched));
-        let recent = |tick: &u64| self.ticks - tick < SILENT_TICKS;
+        let is_leader = self.is_leader();
+        let matched = raft.prs().iter().filter(|_| is_leader).map(|(id, progress)| (*id, progress.matched));
+        let recent = |tick: &u64| self.ticks - tick < VOTER_TIMEOUT_TICKS;
         let mut alive: BTreeSet<u64> =
-            self.heard.iter().filter(|(_, tick)| recent(tick)).map(|(id, _)| *id).collect();
+            self.last_message_tick.iter().filter(|(_, tick)| recent(tick)).map(|(id, _)| *id).collect();
         alive.insert(self.id);
         Status {
             id: self.id,
@@ -105,7 +107,7 @@ impl Core {
 }
 
 /// Ticks of silence after which a voter is replaced by a learner (30 seconds).
-const SILENT_TICKS: u64 = 300;
+const VOTER_TIMEOUT_TICKS: u64 = 300;
 
 /// Maximum number of entries by which a learner may lag and still be promoted to voter.
-pub const CLOSE_ENTRIES: u64 = 100;
+pub const CAUGHT_UP_LAG_MAX: u64 = 100;

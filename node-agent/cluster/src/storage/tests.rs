@@ -1,57 +1,66 @@
 use super::*;
-use crate::rows::{Conf, EntryKind, Snapshot};
+use crate::raft_types::{EntryKind, Snapshot, VoterConfig};
 
 fn entry(index: u64, term: u64) -> Entry {
     Entry { kind: EntryKind::Normal, term, index, data: vec![7; 100] }
 }
 
-fn first() -> Batch {
-    let conf = Conf { voters: vec![1], ..Conf::default() };
+fn initial_batch() -> Batch {
+    let conf = VoterConfig { voters: vec![1], ..VoterConfig::default() };
     Batch {
         snapshot: Some(Snapshot { index: 1, term: 1, conf, state: vec![1, 2, 3] }),
         start: Some((1, 1)),
-        hard: Some(Hard { term: 1, vote: 0, commit: 1 }),
+        hard_state: Some(StoredHardState { term: 1, vote: 0, commit: 1 }),
         ..Batch::default()
     }
 }
 
 #[test]
-fn the_disk_keeps_what_the_plain_model_keeps() {
+fn storage_matches_the_in_memory_model() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
-    let (mut model, mut disk) = (Saved::nothing(), Storage::create(&path, &first()).unwrap());
-    model.write(&first());
+    let (mut model, mut disk) = (StoredLog::empty(), Storage::create(&path, &initial_batch()).unwrap());
+    model.write(&initial_batch());
     let batches = [
         Batch { append: (2..=9).map(|index| entry(index, 1)).collect(), ..Batch::default() },
         Batch { append: (5..=6).map(|index| entry(index, 2)).collect(), ..Batch::default() },
-        Batch { start: Some((3, 1)), hard: Some(Hard { term: 2, vote: 9, commit: 5 }), ..Batch::default() },
+        Batch {
+            start: Some((3, 1)),
+            hard_state: Some(StoredHardState { term: 2, vote: 9, commit: 5 }),
+            ..Batch::default()
+        },
         Batch {
             clear: true,
             start: Some((20, 3)),
-            snapshot: Some(Snapshot { index: 20, term: 3, conf: Conf::default(), state: vec![0; 2 << 20] }),
+            snapshot: Some(Snapshot {
+                index: 20,
+                term: 3,
+                conf: VoterConfig::default(),
+                state: vec![0; 2 << 20],
+            }),
             append: vec![entry(21, 3)],
-            hard: None,
+            hard_state: None,
         },
     ];
     for batch in batches {
         model.write(&batch);
         disk.write(&batch).unwrap();
         drop(disk);
-        let (again, saved) = Storage::open(&path).unwrap();
-        disk = again;
+        let (reopened, saved) = Storage::open(&path).unwrap();
+        disk = reopened;
         assert_eq!(saved, model);
     }
 }
 
 /// After a failed write the page cache holds data that never reached the disk, so a new agent must not read from it.
 #[test]
-fn a_log_is_read_from_the_disk() {
+fn open_bypasses_the_page_cache() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
     let state = vec![7; 4 << 20];
-    let snapshot = Snapshot { index: 1, term: 1, conf: Conf::default(), state };
-    drop(Storage::create(&path, &Batch { snapshot: Some(snapshot), ..first() }).unwrap());
-    let from_disk = |read: &dyn Fn()| {
+    let snapshot = Snapshot { index: 1, term: 1, conf: VoterConfig::default(), state };
+    drop(Storage::create(&path, &Batch { snapshot: Some(snapshot), ..initial_batch() }).unwrap());
+    let bytes_read_from_disk = |read: &dyn Fn()| {
         let count = || {
             let text = std::fs::read_to_string("/proc/thread-self/io").unwrap();
             let line = text.lines().find_map(|line| line.strip_prefix("read_bytes: ")).unwrap().to_owned();
@@ -61,37 +70,37 @@ fn a_log_is_read_from_the_disk() {
         read();
         count() - before
     };
-    let has_disk = from_disk(&|| {
-        forget_what_was_not_written(&path).unwrap();
+    let has_disk = bytes_read_from_disk(&|| {
+        drop_page_cache(&path).unwrap();
         std::fs::read(&path).unwrap();
     }) > 0;
-    let read = from_disk(&|| drop(Storage::open(&path).unwrap()));
+    let read = bytes_read_from_disk(&|| drop(Storage::open(&path).unwrap()));
     // An in-memory file system has no disk to read from.
     assert!(!has_disk || read >= 4 << 20, "only {read} bytes were read from disk");
 }
 
 #[test]
-fn a_lost_log_is_no_empty_log() {
+fn missing_log_is_not_treated_as_empty() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
-    assert!(matches!(Storage::open(&path), Err(StorageError::Gone { .. })));
-    drop(Storage::create(&path, &first()).unwrap());
-    assert!(matches!(Storage::create(&path, &first()), Err(StorageError::Exists { .. })));
+    assert!(matches!(Storage::open(&path), Err(StorageError::Missing { .. })));
+    drop(Storage::create(&path, &initial_batch()).unwrap());
+    assert!(matches!(Storage::create(&path, &initial_batch()), Err(StorageError::Exists { .. })));
 }
 
 #[test]
-fn a_damaged_log_is_refused_and_a_torn_end_is_cut() {
+fn truncated_or_overwritten_log_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
-    let mut disk = Storage::create(&path, &first()).unwrap();
+    let mut disk = Storage::create(&path, &initial_batch()).unwrap();
     for index in 2..50 {
         disk.write(&Batch { append: vec![entry(index, 1)], ..Batch::default() }).unwrap();
     }
     drop(disk);
-    let whole = std::fs::read(&path).unwrap();
-    std::fs::write(&path, &whole[..whole.len() / 3]).unwrap();
+    let contents = std::fs::read(&path).unwrap();
+    std::fs::write(&path, &contents[..contents.len() / 3]).unwrap();
     assert!(matches!(Storage::open(&path), Err(StorageError::Unusable { .. })));
-    std::fs::write(&path, vec![0xff; whole.len()]).unwrap();
+    std::fs::write(&path, vec![0xff; contents.len()]).unwrap();
     assert!(matches!(Storage::open(&path), Err(StorageError::Unusable { .. })));
 }
 
@@ -100,7 +109,7 @@ fn a_damaged_log_is_refused_and_a_torn_end_is_cut() {
 fn fault_f35_a_flipped_bit() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
-    let mut disk = Storage::create(&path, &first()).unwrap();
+    let mut disk = Storage::create(&path, &initial_batch()).unwrap();
     for index in 2..200 {
         disk.write(&Batch { append: vec![entry(index, 1)], ..Batch::default() }).unwrap();
     }
@@ -109,18 +118,18 @@ fn fault_f35_a_flipped_bit() {
     drop(disk);
     let closed = std::fs::read(&path).unwrap();
     let (_, saved) = Storage::open(&path).unwrap();
-    let times = if std::env::var_os("HOMING_FULL").is_some() { 10_000 } else { 200 };
+    let iterations = if std::env::var_os("HOMING_FULL").is_some() { 10_000 } else { 200 };
     let (mut random, mut refused) = (policy::balance::Random::new(35), 0);
-    for turn in 0..times {
-        let mut damaged = if turn % 2 == 0 { crashed.clone() } else { closed.clone() };
-        let at = random.below(damaged.len());
-        damaged[at] ^= 1 << random.below(8);
+    for iteration in 0..iterations {
+        let mut damaged = if iteration % 2 == 0 { crashed.clone() } else { closed.clone() };
+        let offset = random.below(damaged.len());
+        damaged[offset] ^= 1 << random.below(8);
         std::fs::write(&path, &damaged).unwrap();
         match Storage::open(&path) {
-            Ok((_, read)) => assert_eq!(read, saved, "byte {at}"),
+            Ok((_, read)) => assert_eq!(read, saved, "byte {offset}"),
             Err(StorageError::Unusable { .. }) => refused += 1,
-            Err(error) => panic!("byte {at}: {error}"),
+            Err(error) => panic!("byte {offset}: {error}"),
         }
     }
-    println!("{refused} of {times} corrupted logs were rejected, the others read back unchanged");
+    println!("{refused} of {iterations} corrupted logs were rejected, the others read back unchanged");
 }

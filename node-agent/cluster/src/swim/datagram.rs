@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use transport::wire::{self, WireError};
 
-use super::start::Start;
+use super::member_id::MemberId;
 
 /// The first two bytes of a datagram, which distinguish it from a [gossip](policy::gossip) datagram.
 pub const VERSION: u16 = 0x7301;
@@ -26,8 +26,8 @@ pub const VERSION: u16 = 0x7301;
 /// A SWIM message with piggybacked membership updates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Datagram {
-    pub(super) header: Header<Start>,
-    pub(super) updates: Vec<Member<Start>>,
+    pub(super) header: Header<MemberId>,
+    pub(super) updates: Vec<Member<MemberId>>,
 }
 
 /// Error encoding or decoding a SWIM datagram.
@@ -47,13 +47,13 @@ pub enum DatagramError {
     Length,
     /// The message kind or member state has an unknown code.
     #[error("unknown message kind or member state {0}")]
-    Number(u8),
+    UnknownCode(u8),
 }
 
 impl Datagram {
     /// Returns whether `bytes` start with the SWIM version prefix.
     #[must_use]
-    pub fn is_meant_by(bytes: &[u8]) -> bool {
+    pub fn has_version_prefix(bytes: &[u8]) -> bool {
         bytes.starts_with(&VERSION.to_le_bytes())
     }
 
@@ -66,7 +66,7 @@ impl Datagram {
             return Err(DatagramError::TooLong(bytes.len()));
         }
         let mut rest = bytes.strip_prefix(&VERSION.to_le_bytes()).ok_or(DatagramError::Version)?;
-        let header = Layout.decode_header(&mut rest)?;
+        let header = WireCodec.decode_header(&mut rest)?;
         let mut updates = Vec::new();
         if has_updates(&header.message) {
             let count = rest.try_get_u16().map_err(|_| DatagramError::Length)?;
@@ -74,7 +74,7 @@ impl Datagram {
                 return Err(DatagramError::Length);
             }
             while !rest.is_empty() {
-                updates.push(Layout.decode_member(&mut rest)?);
+                updates.push(WireCodec.decode_member(&mut rest)?);
             }
         }
         if rest.is_empty() { Ok(Datagram { header, updates }) } else { Err(DatagramError::Length) }
@@ -86,10 +86,10 @@ impl Datagram {
     /// [`DatagramError::TooLong`] if it has too many updates.
     pub fn encode(&self) -> Result<Vec<u8>, DatagramError> {
         let mut bytes = Vec::from(VERSION.to_le_bytes());
-        Layout.encode_header(&self.header, &mut bytes)?;
+        WireCodec.encode_header(&self.header, &mut bytes)?;
         if has_updates(&self.header.message) {
             bytes.put_u16(u16::try_from(self.updates.len()).map_err(|_| DatagramError::Length)?);
-            self.updates.iter().try_for_each(|update| Layout.encode_member(update, &mut bytes))?;
+            self.updates.iter().try_for_each(|update| WireCodec.encode_member(update, &mut bytes))?;
         }
         if bytes.len() > MESSAGE_BYTES { Err(DatagramError::TooLong(bytes.len())) } else { Ok(bytes) }
     }
@@ -102,72 +102,76 @@ impl Datagram {
 }
 
 /// Returns whether this kind of message carries piggybacked membership updates.
-fn has_updates(message: &Message<Start>) -> bool {
+fn has_updates(message: &Message<MemberId>) -> bool {
     !matches!(message, Message::Announce | Message::TurnUndead | Message::Broadcast)
 }
 
 /// The codec with which `foca` encodes and decodes the parts of its messages.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Layout;
+pub(super) struct WireCodec;
 
-impl Codec<Start> for Layout {
+impl Codec<MemberId> for WireCodec {
     type Error = DatagramError;
 
-    fn encode_header(&mut self, header: &Header<Start>, buffer: impl BufMut) -> Result<(), DatagramError> {
-        let nobody = Start::default();
-        let (kind, about, probe) = match header.message {
-            Message::Ping(probe) => (1, nobody, probe),
-            Message::Ack(probe) => (2, nobody, probe),
+    fn encode_header(&mut self, header: &Header<MemberId>, buffer: impl BufMut) -> Result<(), DatagramError> {
+        let no_member = MemberId::default();
+        let (kind, subject, probe) = match header.message {
+            Message::Ping(probe) => (1, no_member, probe),
+            Message::Ack(probe) => (2, no_member, probe),
             Message::PingReq { target, probe_number } => (3, target, probe_number),
             Message::IndirectPing { origin, probe_number } => (4, origin, probe_number),
             Message::IndirectAck { target, probe_number } => (5, target, probe_number),
             Message::ForwardedAck { origin, probe_number } => (6, origin, probe_number),
-            Message::Announce => (7, nobody, 0),
-            Message::Feed => (8, nobody, 0),
-            Message::Gossip => (9, nobody, 0),
-            Message::TurnUndead => (10, nobody, 0),
+            Message::Announce => (7, no_member, 0),
+            Message::Feed => (8, no_member, 0),
+            Message::Gossip => (9, no_member, 0),
+            Message::TurnUndead => (10, no_member, 0),
             // Custom broadcasts are not used: SWIM only spreads membership updates here.
-            Message::Broadcast => return Err(DatagramError::Number(0)),
+            Message::Broadcast => return Err(DatagramError::UnknownCode(0)),
         };
         let (sender, receiver, refutations) = (header.src, header.dst, header.src_incarnation);
-        put(&Head { sender, refutations, receiver, kind, about, probe }, HEAD_BYTES, buffer)
+        encode_part(&WireHeader { sender, refutations, receiver, kind, subject, probe }, HEADER_BYTES, buffer)
     }
 
-    fn decode_header(&mut self, buffer: impl Buf) -> Result<Header<Start>, DatagramError> {
-        let head: Head = take::<HEAD_BYTES, _>(buffer)?;
-        let (about, probe_number) = (head.about, head.probe);
+    fn decode_header(&mut self, buffer: impl Buf) -> Result<Header<MemberId>, DatagramError> {
+        let head: WireHeader = decode_part::<HEADER_BYTES, _>(buffer)?;
+        let (subject, probe_number) = (head.subject, head.probe);
         let message = match head.kind {
             1 => Message::Ping(probe_number),
             2 => Message::Ack(probe_number),
-            3 => Message::PingReq { target: about, probe_number },
-            4 => Message::IndirectPing { origin: about, probe_number },
-            5 => Message::IndirectAck { target: about, probe_number },
-            6 => Message::ForwardedAck { origin: about, probe_number },
+            3 => Message::PingReq { target: subject, probe_number },
+            4 => Message::IndirectPing { origin: subject, probe_number },
+            5 => Message::IndirectAck { target: subject, probe_number },
+            6 => Message::ForwardedAck { origin: subject, probe_number },
             7 => Message::Announce,
             8 => Message::Feed,
             9 => Message::Gossip,
             10 => Message::TurnUndead,
-            unknown => return Err(DatagramError::Number(unknown)),
+            unknown => return Err(DatagramError::UnknownCode(unknown)),
         };
         Ok(Header { src: head.sender, src_incarnation: head.refutations, dst: head.receiver, message })
     }
 
-    fn encode_member(&mut self, member: &Member<Start>, buffer: impl BufMut) -> Result<(), DatagramError> {
+    fn encode_member(&mut self, member: &Member<MemberId>, buffer: impl BufMut) -> Result<(), DatagramError> {
         let state = match member.state() {
             State::Alive => 1,
             State::Suspect => 2,
             State::Down => 3,
         };
-        put(&Update { start: *member.id(), refutations: member.incarnation(), state }, UPDATE_BYTES, buffer)
+        encode_part(
+            &WireUpdate { start: *member.id(), refutations: member.incarnation(), state },
+            UPDATE_BYTES,
+            buffer,
+        )
     }
 
-    fn decode_member(&mut self, buffer: impl Buf) -> Result<Member<Start>, DatagramError> {
-        let update: Update = take::<UPDATE_BYTES, _>(buffer)?;
+    fn decode_member(&mut self, buffer: impl Buf) -> Result<Member<MemberId>, DatagramError> {
+        let update: WireUpdate = decode_part::<UPDATE_BYTES, _>(buffer)?;
         let state = match update.state {
             1 => State::Alive,
             2 => State::Suspect,
             3 => State::Down,
-            unknown => return Err(DatagramError::Number(unknown)),
+            unknown => return Err(DatagramError::UnknownCode(unknown)),
         };
         Ok(Member::new(update.start, update.refutations, state))
     }
@@ -175,27 +179,27 @@ impl Codec<Start> for Layout {
 
 /// Fixed-size header that follows the version in every datagram.
 #[derive(Serialize, Deserialize)]
-struct Head {
-    sender: Start,
+struct WireHeader {
+    sender: MemberId,
     /// Number of times the sender has refuted a suspicion (SWIM's incarnation number).
     refutations: u16,
-    receiver: Start,
+    receiver: MemberId,
     kind: u8,
     /// Target or origin of an indirect probe.
-    about: Start,
+    subject: MemberId,
     probe: ProbeNumber,
 }
 
 /// A membership update about one node.
 #[derive(Serialize, Deserialize)]
-struct Update {
-    start: Start,
+struct WireUpdate {
+    start: MemberId,
     refutations: u16,
     state: u8,
 }
 
 /// Appends an encoded part to `buffer`. Fails without writing if it does not fit.
-fn put<T: Serialize>(part: &T, length: usize, mut buffer: impl BufMut) -> Result<(), DatagramError> {
+fn encode_part<T: Serialize>(part: &T, length: usize, mut buffer: impl BufMut) -> Result<(), DatagramError> {
     let mut bytes = Vec::with_capacity(length);
     wire::encode_fixed(part, &mut bytes).map_err(DatagramError::Wire)?;
     if buffer.remaining_mut() < bytes.len() {
@@ -206,13 +210,13 @@ fn put<T: Serialize>(part: &T, length: usize, mut buffer: impl BufMut) -> Result
 }
 
 /// Decodes a part of `LENGTH` bytes from the front of `buffer`.
-fn take<const LENGTH: usize, T: DeserializeOwned>(mut buffer: impl Buf) -> Result<T, DatagramError> {
+fn decode_part<const LENGTH: usize, T: DeserializeOwned>(mut buffer: impl Buf) -> Result<T, DatagramError> {
     let mut bytes = [0; LENGTH];
     buffer.try_copy_to_slice(&mut bytes).map_err(|_| DatagramError::Length)?;
     wire::decode_fixed(&bytes).map_err(DatagramError::Wire)
 }
 
-const HEAD_BYTES: usize = 28;
+const HEADER_BYTES: usize = 28;
 const UPDATE_BYTES: usize = 11;
 
 /// Maximum number of bytes that `foca` may write: the datagram size minus the version.
@@ -223,8 +227,8 @@ mod tests {
     use super::*;
     use policy::gossip;
 
-    fn datagram(message: Message<Start>, updates: usize) -> Datagram {
-        let start = |node| Start { node: NodeNumber(node), incarnation: 2 };
+    fn datagram(message: Message<MemberId>, updates: usize) -> Datagram {
+        let start = |node| MemberId { node: NodeNumber(node), incarnation: 2 };
         let header = Header { src: start(1), src_incarnation: 3, dst: start(4), message };
         Datagram { header, updates: vec![Member::new(start(5), 6, State::Suspect); updates] }
     }
@@ -238,9 +242,9 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_never_change() {
-        let about = Start { node: NodeNumber(7), incarnation: 8 };
-        let bytes = datagram(Message::PingReq { target: about, probe_number: 9 }, 1).encode().unwrap();
+    fn wire_format_is_stable() {
+        let subject = MemberId { node: NodeNumber(7), incarnation: 8 };
+        let bytes = datagram(Message::PingReq { target: subject, probe_number: 9 }, 1).encode().unwrap();
         let head =
             [1, 0x73, 1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 4, 0, 0, 0, 2, 0, 0, 0, 3, 7, 0, 0, 0, 8, 0, 0, 0, 9];
         assert_eq!(bytes[..30], head);
@@ -248,30 +252,30 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_such_datagram_is_refused() {
+    fn malformed_datagrams_are_rejected() {
         let good = datagram(Message::Ping(1), 2).encode().unwrap();
-        let refused = |bytes: &[u8]| Datagram::decode(bytes).unwrap_err();
-        assert!(matches!(refused(&good[..good.len() - 1]), DatagramError::Length));
-        assert!(matches!(refused(&[good.clone(), vec![0]].concat()), DatagramError::Length));
-        assert!(matches!(refused(&good[..30]), DatagramError::Length));
-        assert!(matches!(refused(&good[..9]), DatagramError::Length));
-        assert!(matches!(refused(&[0; 1163]), DatagramError::TooLong(1163)));
-        assert!(matches!(refused(&[0; 40]), DatagramError::Version));
-        for (place, number) in [(20, 0), (20, 11), (42, 4)] {
+        let decode_error = |bytes: &[u8]| Datagram::decode(bytes).unwrap_err();
+        assert!(matches!(decode_error(&good[..good.len() - 1]), DatagramError::Length));
+        assert!(matches!(decode_error(&[good.clone(), vec![0]].concat()), DatagramError::Length));
+        assert!(matches!(decode_error(&good[..30]), DatagramError::Length));
+        assert!(matches!(decode_error(&good[..9]), DatagramError::Length));
+        assert!(matches!(decode_error(&[0; 1163]), DatagramError::TooLong(1163)));
+        assert!(matches!(decode_error(&[0; 40]), DatagramError::Version));
+        for (offset, number) in [(20, 0), (20, 11), (42, 4)] {
             let mut other = good.clone();
-            other[place] = number;
-            assert!(matches!(refused(&other), DatagramError::Number(told) if told == number));
+            other[offset] = number;
+            assert!(matches!(decode_error(&other), DatagramError::UnknownCode(code) if code == number));
         }
         let announce = datagram(Message::Announce, 0).encode().unwrap();
-        assert!(matches!(refused(&[announce, vec![0, 0]].concat()), DatagramError::Length));
+        assert!(matches!(decode_error(&[announce, vec![0, 0]].concat()), DatagramError::Length));
     }
 
     /// Agents that only know the gossip protocol drop SWIM datagrams, and current agents can distinguish the two.
     #[test]
-    fn nobody_takes_it_for_gossip() {
+    fn datagram_is_not_mistaken_for_gossip() {
         for updates in [0, 1, 50, 102] {
             let bytes = datagram(Message::Feed, updates).encode().unwrap();
-            assert!(Datagram::is_meant_by(&bytes) && gossip::Message::decode(&bytes).is_err());
+            assert!(Datagram::has_version_prefix(&bytes) && gossip::Message::decode(&bytes).is_err());
         }
     }
 }

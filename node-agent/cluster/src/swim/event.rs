@@ -41,9 +41,9 @@ pub enum Action {
 
 /// Liveness of a node according to SWIM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Liveness {
     /// At least one node can reach the node.
-    Lives,
+    Alive,
     /// A direct probe and the indirect probes failed. The node has some time to refute the suspicion.
     Suspect,
     /// The node did not refute the suspicion in time.

@@ -7,24 +7,24 @@ use fuzzing::{codec, target};
 use policy::balance::NodeNumber;
 use policy::gossip::MESSAGE_BYTES;
 
-use super::{Action, Datagram, Event, Start, Swim};
+use super::{Action, Datagram, Event, MemberId, Swim};
 
-fn start(node: u32) -> Start {
-    Start { node: NodeNumber(node), incarnation: 1000 }
+fn member_id(node: u32) -> MemberId {
+    MemberId { node: NodeNumber(node), incarnation: 1000 }
 }
 
-fn datagram(message: Message<Start>) -> Datagram {
+fn datagram(message: Message<MemberId>) -> Datagram {
     let updates = match message {
         Message::Announce | Message::TurnUndead => Vec::new(),
-        _ => vec![Member::new(start(3), 1, State::Suspect), Member::new(start(1), 0, State::Alive)],
+        _ => vec![Member::new(member_id(3), 1, State::Suspect), Member::new(member_id(1), 0, State::Alive)],
     };
-    Datagram { header: Header { src: start(2), src_incarnation: 1, dst: start(1), message }, updates }
+    Datagram { header: Header { src: member_id(2), src_incarnation: 1, dst: member_id(1), message }, updates }
 }
 
 /// Feeds node 1 a valid datagram about nodes 2 and 3, then `hostile`, then only ticks.
-fn hear(hostile: Datagram) {
+fn feed_detector(hostile: Datagram) {
     let members = [1, 2, 3, 4].map(NodeNumber);
-    let mut swim = Swim::new(start(1), Duration::ZERO, 1);
+    let mut swim = Swim::new(member_id(1), Duration::ZERO, 1);
     let mut actions = swim.step(Event::Members(&members));
     for datagram in [datagram(Message::Gossip), hostile] {
         actions.extend(swim.step(Event::Received { now: Duration::ZERO, datagram }));
@@ -45,16 +45,16 @@ fn hear(hostile: Datagram) {
 }
 
 #[test]
-fn datagrams_about_who_lives() {
+fn fuzz_swim_datagrams() {
     let valid = || {
-        let (about, probe_number) = (start(3), 7);
+        let (subject, probe_number) = (member_id(3), 7);
         let messages = [
             ("ping", Message::Ping(probe_number)),
             ("ack", Message::Ack(probe_number)),
-            ("ping-req", Message::PingReq { target: about, probe_number }),
-            ("indirect-ping", Message::IndirectPing { origin: about, probe_number }),
-            ("indirect-ack", Message::IndirectAck { target: about, probe_number }),
-            ("forwarded-ack", Message::ForwardedAck { origin: about, probe_number }),
+            ("ping-req", Message::PingReq { target: subject, probe_number }),
+            ("indirect-ping", Message::IndirectPing { origin: subject, probe_number }),
+            ("indirect-ack", Message::IndirectAck { target: subject, probe_number }),
+            ("forwarded-ack", Message::ForwardedAck { origin: subject, probe_number }),
             ("announce", Message::Announce),
             ("feed", Message::Feed),
             ("gossip", Message::Gossip),
@@ -63,9 +63,9 @@ fn datagrams_about_who_lives() {
         messages.map(|(name, message)| (name, datagram(message).encode().unwrap())).to_vec()
     };
     let mut read = codec(Datagram::decode, Datagram::encode);
-    target!("watch").valid(valid).length_max(2 * MESSAGE_BYTES).run(|input| {
+    target!("watch").valid_inputs(valid).length_max(2 * MESSAGE_BYTES).run(|input| {
         if let Ok(datagram) = Datagram::decode(input) {
-            hear(datagram);
+            feed_detector(datagram);
         }
         read(input)
     });

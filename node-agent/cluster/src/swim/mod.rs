@@ -21,10 +21,10 @@
 
 mod datagram;
 mod event;
-mod numbers;
-mod start;
+mod member_id;
+mod params;
 
-pub use event::{Action, Event, Verdict};
+pub use event::{Action, Event, Liveness};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
@@ -32,125 +32,127 @@ use std::time::Duration;
 use foca::{AccumulatingRuntime, Foca, Member, Message, NoCustomBroadcast, OwnedNotification, State, Timer};
 use policy::balance::{NodeNumber, Random};
 
-use datagram::Layout;
+use datagram::WireCodec;
 pub use datagram::{Datagram, DatagramError, VERSION};
-use numbers::{PERIOD, config, suspicion};
-pub use start::Start;
+pub use member_id::MemberId;
+use params::{PROBE_PERIOD, config, suspicion_timeout};
 
 /// The SWIM failure detector of one node.
 pub struct Swim {
-    foca: Foca<Start, Layout, Random, NoCustomBroadcast>,
+    foca: Foca<MemberId, WireCodec, Random, NoCustomBroadcast>,
     random: Random,
     /// The other members, sorted.
     members: Vec<NodeNumber>,
     /// Datagrams, timers and notifications that `foca` has queued.
-    wanted: AccumulatingRuntime<Start>,
+    runtime: AccumulatingRuntime<MemberId>,
     alarms: BTreeMap<(Duration, u64), Alarm>,
-    alarms_set: u64,
+    alarm_sequence: u64,
     /// Virtual time. It follows the node's clock, but skips periods in which the node was paused.
     clock: Duration,
     last_now: Duration,
     /// Virtual time at which the last datagram was received.
-    last_heard: Duration,
+    last_received: Duration,
     /// Timers deferred until the next datagram arrives, because this node may itself be the one that is cut off.
-    put_off: Vec<Timer<Start>>,
+    deferred_timers: Vec<Timer<MemberId>>,
 }
 
 #[derive(Clone, Debug)]
 enum Alarm {
-    Foca(Timer<Start>),
+    Foca(Timer<MemberId>),
     /// Time to announce this node to a member that is not known to be alive.
-    Knock,
+    Announce,
 }
 
 impl Swim {
     /// Creates a failure detector that knows no members yet.
     #[must_use]
-    pub fn new(me: Start, now: Duration, seed: u64) -> Swim {
+    pub fn new(me: MemberId, now: Duration, seed: u64) -> Swim {
         let mut random = Random::new(seed);
-        let foca = Foca::new(me, config(0), Random::new(random.bits()), Layout);
+        let foca = Foca::new(me, config(0), Random::new(random.next_bits()), WireCodec);
         let mut swim = Swim {
             foca,
             members: Vec::new(),
-            wanted: AccumulatingRuntime::new(),
+            runtime: AccumulatingRuntime::new(),
             alarms: BTreeMap::new(),
-            alarms_set: 0,
+            alarm_sequence: 0,
             clock: now,
             last_now: now,
-            last_heard: now,
-            put_off: Vec::new(),
+            last_received: now,
+            deferred_timers: Vec::new(),
             random,
         };
         // Start at a random phase, so that nodes that start together do not all send at once.
-        let first = PERIOD.mul_f64(swim.random.unit());
-        swim.set(Alarm::Knock, first);
+        let first = PROBE_PERIOD.mul_f64(swim.random.next_fraction());
+        swim.set_alarm(Alarm::Announce, first);
         swim
     }
 
     /// Returns the liveness of another node, or `None` if SWIM has no record of it, as for an agent of an older
     /// version.
     #[must_use]
-    pub fn verdict(&self, node: NodeNumber) -> Option<Verdict> {
-        Some(match self.known(node)?.state() {
-            State::Alive => Verdict::Lives,
-            State::Suspect => Verdict::Suspect,
-            State::Down => Verdict::Dead,
+    pub fn liveness(&self, node: NodeNumber) -> Option<Liveness> {
+        Some(match self.find_member(node)?.state() {
+            State::Alive => Liveness::Alive,
+            State::Suspect => Liveness::Suspect,
+            State::Down => Liveness::Dead,
         })
     }
 
     /// Returns the time at which the caller must send the next tick.
     #[must_use]
     pub fn next_due(&self) -> Duration {
-        let next = self.alarms.keys().next().map_or(self.clock + PERIOD, |(due, _)| *due);
+        let next = self.alarms.keys().next().map_or(self.clock + PROBE_PERIOD, |(due, _)| *due);
         self.last_now + next.saturating_sub(self.clock)
     }
 
     /// Handles an event and returns the resulting actions. This is the only method that changes the state.
     pub fn step(&mut self, event: Event<'_>) -> Vec<Action> {
         match event {
-            Event::Members(members) => self.belong(members),
+            Event::Members(members) => self.set_members(members),
             Event::Tick { now } => {
-                self.pass(now);
+                self.advance_clock(now);
                 while let Some(alarm) = self.alarms.first_entry().filter(|alarm| alarm.key().0 <= self.clock)
                 {
                     match alarm.remove() {
                         Alarm::Foca(
                             timer @ (Timer::ProbeRandomMember(_) | Timer::ChangeSuspectToDown { .. }),
-                        ) if self.is_alone() => self.put_off.push(timer),
-                        Alarm::Foca(timer) => note(self.foca.handle_timer(timer, &mut self.wanted)),
-                        Alarm::Knock => self.knock(),
+                        ) if self.is_isolated() => self.deferred_timers.push(timer),
+                        Alarm::Foca(timer) => {
+                            log_foca_error(self.foca.handle_timer(timer, &mut self.runtime))
+                        }
+                        Alarm::Announce => self.announce_to_missing_member(),
                     }
-                    self.take_alarms();
+                    self.schedule_foca_timers();
                 }
             }
             Event::Received { now, datagram } => {
-                self.pass(now);
-                self.received(datagram);
+                self.advance_clock(now);
+                self.handle_datagram(datagram);
             }
         }
-        self.take_alarms();
-        self.actions()
+        self.schedule_foca_timers();
+        self.drain_actions()
     }
 
-    fn known(&self, node: NodeNumber) -> Option<&Member<Start>> {
+    fn find_member(&self, node: NodeNumber) -> Option<&Member<MemberId>> {
         self.foca.iter_membership_state().find(|member| member.id().node == node)
     }
 
     /// Advances the virtual clock, but never past the next timer: a node that was paused has received nothing in that
     /// time and must not suspect its peers because of it.
-    fn pass(&mut self, now: Duration) {
-        let passed = now.saturating_sub(self.last_now);
-        self.last_now += passed;
+    fn advance_clock(&mut self, now: Duration) {
+        let elapsed = now.saturating_sub(self.last_now);
+        self.last_now += elapsed;
         let due = self.alarms.keys().next().map_or(Duration::MAX, |(due, _)| *due);
-        self.clock = (self.clock + passed).min(due.max(self.clock));
+        self.clock = (self.clock + elapsed).min(due.max(self.clock));
     }
 
     /// Returns whether this node has received nothing for so long that it is probably cut off itself.
-    fn is_alone(&self) -> bool {
-        self.clock.saturating_sub(self.last_heard) >= ALONE_AFTER
+    fn is_isolated(&self) -> bool {
+        self.clock.saturating_sub(self.last_received) >= ISOLATION_TIMEOUT
     }
 
-    fn belong(&mut self, members: &[NodeNumber]) {
+    fn set_members(&mut self, members: &[NodeNumber]) {
         let me = self.foca.identity().node;
         let mut members: Vec<NodeNumber> = members.iter().copied().filter(|node| *node != me).collect();
         members.sort_unstable();
@@ -158,23 +160,24 @@ impl Swim {
             return;
         }
         self.members = members;
-        let gone = |member: &&Member<Start>| self.members.binary_search(&member.id().node).is_err();
-        let gone: Vec<Member<Start>> = self.foca.iter_membership_state().filter(gone).cloned().collect();
-        for member in gone {
+        let removed = |member: &&Member<MemberId>| self.members.binary_search(&member.id().node).is_err();
+        let removed: Vec<Member<MemberId>> =
+            self.foca.iter_membership_state().filter(removed).cloned().collect();
+        for member in removed {
             // `foca` can only forget members that are down.
             let dead = Member::new(*member.id(), member.incarnation(), State::Down);
-            note(self.foca.apply_many(std::iter::once(dead), false, &mut self.wanted));
-            note(self.foca.handle_timer(Timer::RemoveDown(*member.id()), &mut self.wanted));
+            log_foca_error(self.foca.apply_many(std::iter::once(dead), false, &mut self.runtime));
+            log_foca_error(self.foca.handle_timer(Timer::RemoveDown(*member.id()), &mut self.runtime));
         }
-        note(self.foca.set_config(config(self.members.len())));
+        log_foca_error(self.foca.set_config(config(self.members.len())));
     }
 
     /// Announces this node to a random member that is not known to be alive: a new node, a restarted one, or one on the
     /// other side of a healed network partition.
-    fn knock(&mut self) {
-        self.set(Alarm::Knock, PERIOD);
+    fn announce_to_missing_member(&mut self) {
+        self.set_alarm(Alarm::Announce, PROBE_PERIOD);
         let living = self.foca.iter_members().map(|member| member.id().node);
-        let mut living: Vec<NodeNumber> = living.filter(|_| !self.is_alone()).collect();
+        let mut living: Vec<NodeNumber> = living.filter(|_| !self.is_isolated()).collect();
         living.sort_unstable();
         let others = self.members.iter().filter(|node| living.binary_search(node).is_err());
         let others: Vec<NodeNumber> = others.copied().collect();
@@ -182,61 +185,69 @@ impl Swim {
             return;
         }
         let node = others[self.random.below(others.len())];
-        let start = self.known(node).map_or(Start { node, incarnation: 0 }, |member| *member.id());
-        note(self.foca.announce(start, &mut self.wanted));
+        let member_id =
+            self.find_member(node).map_or(MemberId { node, incarnation: 0 }, |member| *member.id());
+        log_foca_error(self.foca.announce(member_id, &mut self.runtime));
     }
 
-    fn received(&mut self, mut datagram: Datagram) {
+    fn handle_datagram(&mut self, mut datagram: Datagram) {
         if self.members.binary_search(&datagram.sender()).is_err() {
             return;
         }
-        self.last_heard = self.clock;
-        for timer in std::mem::take(&mut self.put_off) {
-            let is_verdict = matches!(timer, Timer::ChangeSuspectToDown { .. });
-            let after = if is_verdict { suspicion(self.members.len()) } else { PERIOD };
-            self.set(Alarm::Foca(timer), after);
+        self.last_received = self.clock;
+        for timer in std::mem::take(&mut self.deferred_timers) {
+            let is_suspicion_timeout = matches!(timer, Timer::ChangeSuspectToDown { .. });
+            let after =
+                if is_suspicion_timeout { suspicion_timeout(self.members.len()) } else { PROBE_PERIOD };
+            self.set_alarm(Alarm::Foca(timer), after);
         }
         let me = *self.foca.identity();
-        let named = datagram.updates.iter().map(|update| *update.id()).chain([datagram.header.dst]);
-        if let Some(former) = named.filter(|start| start.incarnation != 0).find(|start| start.is_after(me)) {
+        let mentioned_ids = datagram.updates.iter().map(|update| *update.id()).chain([datagram.header.dst]);
+        if let Some(former) = mentioned_ids
+            .filter(|member_id| member_id.incarnation != 0)
+            .find(|member_id| member_id.is_after(me))
+        {
             // The clock went back between two agent starts, and peers still know the earlier start's higher
             // incarnation.
-            note(self.foca.change_identity(former.next(), &mut self.wanted));
+            log_foca_error(self.foca.change_identity(former.next(), &mut self.runtime));
         }
         let me = *self.foca.identity();
         if me.is_after(datagram.header.dst) && datagram.header.message != Message::Announce {
             // The sender still addresses this node's previous incarnation, which will never reply.
-            note(self.foca.announce(datagram.header.src, &mut self.wanted));
+            log_foca_error(self.foca.announce(datagram.header.src, &mut self.runtime));
         }
         datagram.updates.retain(|update| {
-            let start = update.id();
-            *start == me || start.node != me.node && self.members.binary_search(&start.node).is_ok()
+            let member_id = update.id();
+            *member_id == me
+                || member_id.node != me.node && self.members.binary_search(&member_id.node).is_ok()
         });
         match datagram.encode() {
-            Ok(bytes) => note(self.foca.handle_data(&bytes[size_of_val(&VERSION)..], &mut self.wanted)),
+            Ok(bytes) => {
+                log_foca_error(self.foca.handle_data(&bytes[size_of_val(&VERSION)..], &mut self.runtime))
+            }
             Err(error) => tracing::debug!("cannot re-encode a received SWIM datagram: {error}"),
         }
     }
 
-    fn set(&mut self, alarm: Alarm, after: Duration) {
-        self.alarms_set += 1;
-        self.alarms.insert((self.clock + after, self.alarms_set), alarm);
+    fn set_alarm(&mut self, alarm: Alarm, after: Duration) {
+        self.alarm_sequence += 1;
+        self.alarms.insert((self.clock + after, self.alarm_sequence), alarm);
     }
 
-    fn take_alarms(&mut self) {
-        while let Some((after, timer)) = self.wanted.to_schedule() {
-            self.set(Alarm::Foca(timer), after);
+    fn schedule_foca_timers(&mut self) {
+        while let Some((after, timer)) = self.runtime.to_schedule() {
+            self.set_alarm(Alarm::Foca(timer), after);
         }
     }
 
-    fn actions(&mut self) -> Vec<Action> {
+    fn drain_actions(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
-        while let Some((to, content)) = self.wanted.to_send() {
+        while let Some((to, content)) = self.runtime.to_send() {
             actions.push(Action::Send { to: to.node, bytes: [&VERSION.to_le_bytes(), &*content].concat() });
         }
-        while let Some(notification) = self.wanted.to_notify() {
-            if let OwnedNotification::MemberDown(start) = notification {
-                actions.push(Action::Died(start.node));
+        while let Some(notification) = self.runtime.to_notify() {
+            if let OwnedNotification::MemberDown(member_id) = notification {
+                actions.push(Action::Died(member_id.node));
             }
         }
         actions
@@ -250,14 +261,14 @@ impl fmt::Debug for Swim {
 }
 
 /// Logs a `foca` error at debug level. Peers may send invalid data, so such errors are not fatal.
-fn note(result: Result<(), foca::Error>) {
+fn log_foca_error(result: Result<(), foca::Error>) {
     if let Err(error) = result {
         tracing::debug!("SWIM failure detector: {error}");
     }
 }
 
 /// Time without any datagram after which this node considers itself cut off: three missed acks.
-const ALONE_AFTER: Duration = Duration::from_secs(3);
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[cfg(test)]
 mod fuzz;

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::{FILE_BYTES, FIRST_KEPT, Stream, numbers};
+use super::{FILE_BYTES, FIRST_KEPT_EXTENSION, Stream, file_numbers};
 
 /// One file of an attempt's output.
 #[derive(Debug)]
@@ -22,13 +22,13 @@ pub(crate) struct Segment {
 impl Segment {
     /// Lists the output files in the record directory `dir`, each stream's in order.
     pub(crate) fn all(dir: &Path) -> Vec<Segment> {
-        let of_stream = |stream: Stream| {
-            numbers(dir, stream).into_iter().filter_map(move |number| {
+        let stream_segments = |stream: Stream| {
+            file_numbers(dir, stream).into_iter().filter_map(move |number| {
                 let modified = stream.file(dir, number).metadata().ok()?.modified().ok()?;
                 Some(Segment { dir: dir.to_owned(), stream, number, modified })
             })
         };
-        Stream::ALL.into_iter().flat_map(of_stream).collect()
+        Stream::ALL.into_iter().flat_map(stream_segments).collect()
     }
 
     /// Discards the file's current content. Returns the disk space freed.
@@ -56,6 +56,6 @@ impl Segment {
         // A killed agent may have left this temporary link behind.
         let _ = fs::remove_file(&new);
         symlink(offset.to_string(), &new)?;
-        fs::rename(new, self.stream.file(&self.dir, FIRST_KEPT))
+        fs::rename(new, self.stream.file(&self.dir, FIRST_KEPT_EXTENSION))
     }
 }

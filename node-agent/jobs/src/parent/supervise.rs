@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use cluster::queue::End;
-use machine::losses::Inbox;
+use cluster::queue::AttemptEnd;
+use machine::losses::LossInbox;
 use rustix::io::Errno;
 use rustix::process::{Signal, WaitOptions, WaitStatus, wait};
 use tokio::signal::unix;
@@ -11,29 +11,29 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::record::{Record, Started};
-use crate::tree::{self, GRACE};
+use crate::record::{Record, StartedProcess};
+use crate::tree::{self, GRACE_PERIOD};
 
 /// Watches the program and all its descendants.
 pub(super) struct Supervisor {
-    started: Started,
+    started: StartedProcess,
     record: Record,
-    program_end: oneshot::Receiver<End>,
+    program_end: oneshot::Receiver<AttemptEnd>,
     /// The reaper task, which finishes when the parent has no children left.
     reaper: JoinHandle<()>,
 }
 
 /// The reason why the whole process tree must be terminated.
-enum Stop {
+enum StopReason {
     /// The parent detected the reason itself: the time limit or a lost descendant.
-    For(End),
+    Detected(AttemptEnd),
     /// The agent is terminating the tree, but may die before it finishes.
-    Unwanted,
+    Requested,
 }
 
 impl Supervisor {
     /// Starts reaping. `exits` receives SIGCHLD.
-    pub(super) fn new(started: Started, record: Record, exits: unix::Signal) -> Supervisor {
+    pub(super) fn new(started: StartedProcess, record: Record, exits: unix::Signal) -> Supervisor {
         let (sender, program_end) = oneshot::channel();
         let reaper = tokio::spawn(reap(started.pid, sender, exits));
         Supervisor { started, record, program_end, reaper }
@@ -44,12 +44,12 @@ impl Supervisor {
     pub(super) async fn wait_for_program(
         &mut self,
         ends_at: Option<Instant>,
-        losses: Inbox,
+        losses: LossInbox,
         mut signals: mpsc::Receiver<Signal>,
-    ) -> End {
+    ) -> AttemptEnd {
         let mut exit = None;
         let stop = loop {
-            let poll_at = Instant::now() + POLL;
+            let poll_at = Instant::now() + POLL_INTERVAL;
             tokio::select! {
                 end = &mut self.program_end => exit = Some(end),
                 Some(signal) = signals.recv() => tree::signal(&self.started, signal).await,
@@ -61,16 +61,16 @@ impl Supervisor {
             }
         };
         match stop {
-            Some(Stop::For(end)) => {
-                tree::end(&self.started).await;
+            Some(StopReason::Detected(end)) => {
+                tree::terminate(&self.started).await;
                 return end;
             }
-            Some(Stop::Unwanted) => {
+            Some(StopReason::Requested) => {
                 if let Some(end) = self.record.imposed_end() {
                     tree::kill_after(&self.started, Duration::ZERO).await;
                     return end;
                 }
-                tree::kill_after(&self.started, GRACE).await;
+                tree::kill_after(&self.started, GRACE_PERIOD).await;
             }
             None => {}
         }
@@ -78,7 +78,9 @@ impl Supervisor {
             Some(exit) => exit,
             None => (&mut self.program_end).await,
         };
-        exit.unwrap_or_else(|_| End::Lost { reason: "the job's parent could not wait for the program".into() })
+        exit.unwrap_or_else(|_| AttemptEnd::Lost {
+            reason: "the job's parent could not wait for the program".into(),
+        })
     }
 
     /// Returns whether any descendant still exists.
@@ -88,31 +90,31 @@ impl Supervisor {
 
     /// Waits for the processes that outlive the program, and kills them if the job is cancelled.
     pub(super) async fn wait_for_leftovers(mut self) {
-        while timeout(POLL, &mut self.reaper).await.is_err() {
-            if self.record.is_unwanted() {
-                tree::kill_after(&self.started, GRACE).await;
+        while timeout(POLL_INTERVAL, &mut self.reaper).await.is_err() {
+            if self.record.is_stop_requested() {
+                tree::kill_after(&self.started, GRACE_PERIOD).await;
             }
         }
     }
 
-    fn reason_to_stop(&self, ends_at: Option<Instant>, losses: &Inbox) -> Option<Stop> {
-        if self.record.is_unwanted() {
-            return Some(Stop::Unwanted);
+    fn reason_to_stop(&self, ends_at: Option<Instant>, losses: &LossInbox) -> Option<StopReason> {
+        if self.record.is_stop_requested() {
+            return Some(StopReason::Requested);
         }
-        let lost = losses.first().map(|reason| End::Lost { reason });
+        let lost = losses.first_reason().map(|reason| AttemptEnd::Lost { reason });
         let is_late = ends_at.is_some_and(|ends_at| Instant::now() >= ends_at);
-        lost.or(is_late.then_some(End::TimeLimit)).map(Stop::For)
+        lost.or(is_late.then_some(AttemptEnd::TimeLimit)).map(StopReason::Detected)
     }
 }
 
-async fn reap(program: u32, program_end: oneshot::Sender<End>, mut exits: unix::Signal) {
+async fn reap(program: u32, program_end: oneshot::Sender<AttemptEnd>, mut exits: unix::Signal) {
     let mut program_end = Some(program_end);
     loop {
         match wait(WaitOptions::NOHANG) {
             Ok(Some((pid, status))) => {
                 if let Some(sender) = program_end.take_if(|_| pid.as_raw_pid().unsigned_abs() == program) {
                     // The receiver lives as long as the parent.
-                    let _ = sender.send(end_of(status));
+                    let _ = sender.send(end_from_status(status));
                 }
                 // Yield, so that a job that constantly creates orphans cannot starve the parent's other work.
                 tokio::task::coop::consume_budget().await;
@@ -126,13 +128,15 @@ async fn reap(program: u32, program_end: oneshot::Sender<End>, mut exits: unix::
     }
 }
 
-fn end_of(status: WaitStatus) -> End {
+fn end_from_status(status: WaitStatus) -> AttemptEnd {
     match (status.exit_status(), status.terminating_signal()) {
-        (Some(code), _) => End::Exit(u8::try_from(code & 0xff).unwrap_or(u8::MAX)),
-        (None, Some(signal)) => End::Signal(signal),
-        (None, None) => End::Lost { reason: format!("the program ended with the unknown wait status {status:?}") },
+        (Some(code), _) => AttemptEnd::Exit(u8::try_from(code & 0xff).unwrap_or(u8::MAX)),
+        (None, Some(signal)) => AttemptEnd::Signal(signal),
+        (None, None) => {
+            AttemptEnd::Lost { reason: format!("the program ended with the unknown wait status {status:?}") }
+        }
     }
 }
 
 /// Interval at which the record and the inbox are checked.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -23,16 +23,16 @@ pub(super) fn redirect(launch: &Launch, out: &OwnedFd, err: &OwnedFd) -> Result<
     // As in a shell, `/dev/stdout` and `/dev/stderr` name the streams as they are set up so far.
     dup2_stdout(out).and_then(|()| dup2_stderr(err)).map_err(failed)?;
     let stdin = as_path(setting.stdin.as_deref().unwrap_or(b"/dev/null"));
-    let input = File::open(stdin).map_err(|error| cannot("read", stdin, &error))?;
+    let input = File::open(stdin).map_err(|error| file_failure("read", stdin, &error))?;
     dup2_stdin(&input).map_err(failed)?;
     let (stdout, stderr) = (setting.stdout.as_deref().map(as_path), setting.stderr.as_deref().map(as_path));
     // Nobody reads the pipe of a stream that has a file, so a name for standard error must lead to that file.
-    let stdout = stdout.map(|path| stderr.filter(|_| leads_to(path, err)).unwrap_or(path));
+    let stdout = stdout.map(|path| stderr.filter(|_| is_same_file(path, err)).unwrap_or(path));
     let stdout = stdout.map(|path| open_output(path, launch, &input)).transpose()?;
     stdout.iter().try_for_each(dup2_stdout).map_err(failed)?;
     let Some(path) = stderr else { return Ok(()) };
     // Share the descriptor: two opens of one file would have separate offsets and overwrite each other.
-    let stderr = match stdout.filter(|stdout| leads_to(path, stdout)) {
+    let stderr = match stdout.filter(|stdout| is_same_file(path, stdout)) {
         Some(stdout) => stdout,
         None => open_output(path, launch, &input)?,
     };
@@ -41,13 +41,13 @@ pub(super) fn redirect(launch: &Launch, out: &OwnedFd, err: &OwnedFd) -> Result<
 
 /// Opens an output file. The first attempt that gets this far truncates it, and later attempts continue at its end.
 fn open_output(path: &Path, launch: &Launch, input: &File) -> Result<File, Failure> {
-    if leads_to(path, input) && path.is_file() {
-        return Err(cannot("write", path, &"it is also the job's standard input, which would be lost"));
+    if is_same_file(path, input) && path.is_file() {
+        return Err(file_failure("write", path, &"it is also the job's standard input, which would be lost"));
     }
     let submitted = UNIX_EPOCH + Duration::from_millis(launch.submitted_unix_ms);
-    let is_of_this_job =
+    let is_written_by_job =
         |file: fs::Metadata| file.is_file() && file.modified().is_ok_and(|at| at >= submitted);
-    let continues = launch.attempt > 0 && fs::metadata(path).is_ok_and(is_of_this_job);
+    let continues = launch.attempt > 0 && fs::metadata(path).is_ok_and(is_written_by_job);
     let open = || -> io::Result<File> {
         let mut file = File::options().write(true).create(true).truncate(!continues).open(path)?;
         // Avoid `O_APPEND`, which would keep a program from seeking back to rewrite a header.
@@ -56,15 +56,15 @@ fn open_output(path: &Path, launch: &Launch, input: &File) -> Result<File, Failu
         }
         Ok(file)
     };
-    open().map_err(|error| cannot("write", path, &error))
+    open().map_err(|error| file_failure("write", path, &error))
 }
 
-fn leads_to(path: &Path, file: impl AsFd) -> bool {
+fn is_same_file(path: &Path, file: impl AsFd) -> bool {
     let identity = |status: rustix::io::Result<Stat>| status.ok().map(|found| (found.st_dev, found.st_ino));
     identity(stat(path)).is_some_and(|named| Some(named) == identity(fstat(file)))
 }
 
-fn cannot(verb: &str, path: &Path, why: &impl std::fmt::Display) -> Failure {
+fn file_failure(verb: &str, path: &Path, why: &impl std::fmt::Display) -> Failure {
     Failure::new(ExitCode::NotStarted, format!("cannot {verb} {}", path.display()), why)
 }
 

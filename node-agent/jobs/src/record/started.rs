@@ -1,12 +1,12 @@
 //! Identifies the process that runs the program of an attempt.
 
-use machine::mark::Mark;
+use machine::mark::RunMark;
 use machine::proc;
 use serde::{Deserialize, Serialize};
 
 /// The identity of the process that runs the program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Started {
+pub struct StartedProcess {
     /// Process ID.
     pub pid: u32,
     /// Start time, which distinguishes the process from a later one with the same PID.
@@ -21,12 +21,12 @@ pub struct Started {
     pub owner: Option<u32>,
 }
 
-impl Started {
+impl StartedProcess {
     /// Captures the identity of a process.
     #[must_use]
-    pub fn of(process: &proc::Process) -> Started {
+    pub fn from_process(process: &proc::Process) -> StartedProcess {
         let proc::Process { pid, start_ticks, .. } = *process;
-        Started { pid, start_ticks, boot_id: proc::boot_id(), subreaper: None, owner: None }
+        StartedProcess { pid, start_ticks, boot_id: proc::boot_id(), subreaper: None, owner: None }
     }
 
     /// Returns the process if it is still alive.
@@ -38,7 +38,7 @@ impl Started {
 
     /// Returns the mark that the program and its descendants carry.
     #[must_use]
-    pub fn mark(&self) -> Mark {
-        Mark::new(self.pid, self.start_ticks)
+    pub fn mark(&self) -> RunMark {
+        RunMark::new(self.pid, self.start_ticks)
     }
 }

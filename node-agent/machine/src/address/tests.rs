@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn a_place_is_an_address_or_a_host_name() {
+fn host_port_parses_addresses_and_host_names() {
     let cases = [
         ("10.0.0.1", "10.0.0.1", 7749),
         ("10.0.0.1:9", "10.0.0.1", 9),
@@ -17,12 +17,12 @@ fn a_place_is_an_address_or_a_host_name() {
     for bad in ["", "alpha:", "alpha:0", "alpha:x", "a b", "a/b", ":7749", "fd00::1::2", &"a".repeat(300)] {
         assert!(HostPort::parse(bad).is_err(), "{bad}");
     }
-    let here = HostPort::parse("localhost:9").unwrap().resolve().unwrap();
-    assert!(here.iter().all(|addr| addr.ip().is_loopback() && addr.port() == 9), "{here:?}");
+    let resolved = HostPort::parse("localhost:9").unwrap().resolve().unwrap();
+    assert!(resolved.iter().all(|addr| addr.ip().is_loopback() && addr.port() == 9), "{resolved:?}");
 }
 
 #[test]
-fn an_address_is_tried_before_it_is_told() {
+fn an_address_is_checked_before_it_is_advertised() {
     let free = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     assert!(check_listen(free, None).is_ok());
     assert!(check_listen(free, Some(free.ip())).is_ok(), "nodes on one machine can use a loopback address");
@@ -36,9 +36,9 @@ fn an_address_is_tried_before_it_is_told() {
 }
 
 #[test]
-fn a_port_that_became_a_part_of_the_address_is_seen() {
-    let has = ["10.0.0.1", "fd00:9::1"].map(|ip| ip.parse().unwrap());
-    let hint = |ip: &str| hint(ip.parse().unwrap(), &has);
+fn hint_detects_a_port_parsed_as_part_of_an_ipv6_address() {
+    let local_ips = ["10.0.0.1", "fd00:9::1"].map(|ip| ip.parse().unwrap());
+    let hint = |ip: &str| hint(ip.parse().unwrap(), &local_ips);
     assert_eq!(hint("fd00:9::1:7749"), "; if 7749 is meant as the port, write [fd00:9::1]:7749");
     assert_eq!(hint("10.0.0.2"), "; it has 10.0.0.1, fd00:9::1");
 }

@@ -5,21 +5,21 @@ use std::str::FromStr;
 
 /// The UDP port range of a node's wardens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ports(pub RangeInclusive<u16>);
+pub struct UdpPortRange(pub RangeInclusive<u16>);
 
-impl FromStr for Ports {
+impl FromStr for UdpPortRange {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Ports, String> {
+    fn from_str(text: &str) -> Result<UdpPortRange, String> {
         let parsed = text.split_once('-').and_then(|(first, last)| {
             let range = first.parse::<u16>().ok()?..=last.parse::<u16>().ok()?;
-            (!range.is_empty() && *range.start() > 0).then_some(Ports(range))
+            (!range.is_empty() && *range.start() > 0).then_some(UdpPortRange(range))
         });
         parsed.ok_or_else(|| format!("`{text}` is not a port range such as 7750-8749"))
     }
 }
 
-impl std::fmt::Display for Ports {
+impl std::fmt::Display for UdpPortRange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}-{}", self.0.start(), self.0.end())
     }

@@ -12,10 +12,10 @@ use migration::sys::accounts::login_groups;
 #[must_use]
 pub fn user_name(uid: u32) -> String {
     // Cache the names, because this is called for every process and job.
-    static KNOWN: Mutex<Option<(Instant, HashMap<u32, String>)>> = Mutex::new(None);
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    let fresh = known.take().filter(|(read_at, _)| read_at.elapsed() < PASSWD_KEPT);
-    let (_, names) = known.insert(fresh.unwrap_or_else(|| (Instant::now(), user_names())));
+    static CACHE: Mutex<Option<(Instant, HashMap<u32, String>)>> = Mutex::new(None);
+    let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let fresh = cache.take().filter(|(read_at, _)| read_at.elapsed() < PASSWD_CACHE_TTL);
+    let (_, names) = cache.insert(fresh.unwrap_or_else(|| (Instant::now(), user_names())));
     names.get(&uid).cloned().unwrap_or_else(|| uid.to_string())
 }
 
@@ -35,21 +35,21 @@ pub fn user_names() -> HashMap<u32, String> {
 /// Returns the uid of the local user with this name, if there is one.
 #[must_use]
 pub fn user_id(name: &str) -> Option<u32> {
-    account(|fields| fields[0] == name && !name.is_empty())?.get(2)?.parse().ok()
+    find_passwd_entry(|fields| fields[0] == name && !name.is_empty())?.get(2)?.parse().ok()
 }
 
 /// Returns the user's home directory, if the user exists on this machine.
 #[must_use]
 pub fn home_directory(uid: u32) -> Option<PathBuf> {
-    let user = account(|fields| fields.get(2).is_some_and(|id| id.parse() == Ok(uid)))?;
+    let user = find_passwd_entry(|fields| fields.get(2).is_some_and(|id| id.parse() == Ok(uid)))?;
     user.get(5).map(PathBuf::from)
 }
 
 /// Returns the fields of the first `/etc/passwd` entry that matches.
-fn account(is_it: impl Fn(&[&str]) -> bool) -> Option<Vec<String>> {
+fn find_passwd_entry(is_match: impl Fn(&[&str]) -> bool) -> Option<Vec<String>> {
     let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let mut users = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    users.find(|fields| is_it(fields)).map(|fields| fields.into_iter().map(str::to_owned).collect())
+    users.find(|fields| is_match(fields)).map(|fields| fields.into_iter().map(str::to_owned).collect())
 }
 
 /// Returns whether a user belongs to a local group, as the primary or a supplementary group.
@@ -62,28 +62,28 @@ pub fn is_in_group(uid: u32, group: &str) -> bool {
 /// Filters `gids` to the groups that a user may have on this machine. A locally known group is allowed only to its
 /// members, because some groups, such as `disk`, are equivalent to root.
 #[must_use]
-pub fn groups_here(uid: u32, gids: &[u32]) -> Vec<u32> {
+pub fn allowed_groups(uid: u32, gids: &[u32]) -> Vec<u32> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let (passwd, groups) = (read("/etc/passwd"), read("/etc/group"));
-    gids.iter().copied().filter(|gid| may_have(uid, *gid, &passwd, &groups)).collect()
+    gids.iter().copied().filter(|gid| is_group_allowed(uid, *gid, &passwd, &groups)).collect()
 }
 
 /// Returns the groups that a user has after logging in, also those from LDAP or another source of nsswitch.conf(5). It may wait
 /// for a directory server, so an event loop must not call it.
 #[must_use]
 pub fn groups_of(uid: u32) -> Vec<u32> {
-    static KNOWN: Mutex<BTreeMap<u32, (Instant, Vec<u32>)>> = Mutex::new(BTreeMap::new());
-    let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    known().retain(|_, (read_at, _)| read_at.elapsed() < PASSWD_KEPT);
-    if let Some((_, groups)) = known().get(&uid) {
+    static CACHE: Mutex<BTreeMap<u32, (Instant, Vec<u32>)>> = Mutex::new(BTreeMap::new());
+    let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    cache().retain(|_, (read_at, _)| read_at.elapsed() < PASSWD_CACHE_TTL);
+    if let Some((_, groups)) = cache().get(&uid) {
         return groups.clone();
     }
     let groups = login_groups(uid).unwrap_or_default();
-    known().insert(uid, (Instant::now(), groups.clone()));
+    cache().insert(uid, (Instant::now(), groups.clone()));
     groups
 }
 
-fn may_have(uid: u32, gid: u32, passwd: &str, groups: &str) -> bool {
+fn is_group_allowed(uid: u32, gid: u32, passwd: &str, groups: &str) -> bool {
     let named = groups.lines().filter_map(|line| {
         let mut fields = line.split(':');
         let name = fields.next()?;
@@ -108,14 +108,14 @@ fn is_member(uid: u32, group: &str, passwd: &str, groups: &str) -> bool {
 }
 
 /// Lifetime of the user name cache. A newly added user is resolved after this time.
-const PASSWD_KEPT: Duration = Duration::from_secs(10);
+const PASSWD_CACHE_TTL: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn members_of_a_group_are_found_by_either_file() {
+    fn group_membership_comes_from_passwd_or_group() {
         let passwd =
             "root:x:0:0::/root:/bin/sh\nana:x:1000:1000:Ana:/home/ana:/bin/sh\nli:x:1001:990::/:/bin/sh\n";
         let is_in = |uid, groups: &str| is_member(uid, "homing", passwd, groups);
@@ -138,10 +138,12 @@ mod tests {
     }
 
     #[test]
-    fn a_group_of_this_machine_is_for_its_members() {
+    fn a_local_group_is_allowed_only_to_its_members() {
         let passwd = "ana:x:1000:1000:Ana:/home/ana:/bin/sh\n";
-        let may = |gid| may_have(1000, gid, passwd, "root:x:0:\ndisk:x:6:bo\nvideo:x:44:ana\nana:x:1000:\n");
-        assert!(may(1000) && may(44) && may(7000));
-        assert!(!may(0) && !may(6) && !may_have(1000, 0, "", ""));
+        let is_allowed = |gid| {
+            is_group_allowed(1000, gid, passwd, "root:x:0:\ndisk:x:6:bo\nvideo:x:44:ana\nana:x:1000:\n")
+        };
+        assert!(is_allowed(1000) && is_allowed(44) && is_allowed(7000));
+        assert!(!is_allowed(0) && !is_allowed(6) && !is_group_allowed(1000, 0, "", ""));
     }
 }

@@ -5,24 +5,24 @@
 
 use migration::procfs;
 
-use super::{field, short};
+use super::{field, read_small_file};
 
 /// Anonymous and shared memory of a process at home, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Memory {
+pub struct ProcessMemory {
     /// Proportional set size: a page that `n` processes map counts `1/n`.
     pub proportional_bytes: u64,
     /// Dirty pages that another process maps too: shared memory, and private memory that relatives have shared since `fork`.
     pub shared_bytes: u64,
 }
 
-impl Memory {
+impl ProcessMemory {
     /// Measures a process at home.
     #[must_use]
-    pub fn of(pid: u32) -> Option<Memory> {
-        let text = short(&format!("/proc/{pid}/smaps_rollup"))?;
+    pub fn measure(pid: u32) -> Option<ProcessMemory> {
+        let text = read_small_file(&format!("/proc/{pid}/smaps_rollup"))?;
         let bytes = |name| field(&text, name).map(|kib| kib.saturating_mul(1024));
-        Some(Memory {
+        Some(ProcessMemory {
             proportional_bytes: bytes("Pss_Anon:")? + bytes("Pss_Shmem:")?,
             shared_bytes: bytes("Shared_Dirty:")?,
         })
@@ -30,14 +30,14 @@ impl Memory {
 
     /// Returns the proportional set size of a body at its guest.
     #[must_use]
-    pub fn of_body(pid: u32) -> Option<u64> {
-        Some(without_fetched(&procfs::text(format!("/proc/{pid}/smaps")).ok()?))
+    pub fn body_pss_bytes(pid: u32) -> Option<u64> {
+        Some(pss_without_file_mappings(&procfs::read_text(format!("/proc/{pid}/smaps")).ok()?))
     }
 }
 
 /// Sums the PSS of all mappings except a body's file mappings. Those are anonymous memory whose missing pages are
 /// fetched from home, which `smaps` flags as `um`.
-fn without_fetched(smaps: &str) -> u64 {
+fn pss_without_file_mappings(smaps: &str) -> u64 {
     let (mut total_kib, mut mapping_kib) = (0_u64, 0);
     for line in smaps.lines() {
         if let Some(kib) = field(line, "Pss:") {

@@ -9,13 +9,13 @@ fn a_hostile_name_does_not_shift_the_fields() {
     assert_eq!((process.cpu_ticks, process.threads, process.start_ticks), (110, 3, 12345));
     assert_eq!(process.parent, 1);
     assert_eq!((process.rss_bytes, process.uids), (12 * 1024, [1000, 1001, 1002]));
-    assert!(!process.belongs_to(1000) && !process.zombie && !process.kernel);
+    assert!(!process.belongs_to(1000) && !process.zombie && !process.has_no_memory);
     assert_eq!(process.privilege(), Some("it runs with the privileges of another user"));
     assert_eq!(parse(7, "7 (a", status), None);
 }
 
 #[test]
-fn a_process_whose_name_is_no_text_is_there_too() {
+fn a_process_with_a_non_utf8_name_is_read() {
     use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt;
 
@@ -35,23 +35,23 @@ fn a_process_whose_name_is_no_text_is_there_too() {
 }
 
 #[test]
-fn this_process_is_there_and_a_wrong_pid_is_not() {
+fn the_own_process_is_found_and_an_invalid_pid_is_not() {
     let own = process(std::process::id()).unwrap();
-    assert!(own.rss_bytes > 0 && own.threads > 0 && !own.kernel);
+    assert!(own.rss_bytes > 0 && own.threads > 0 && !own.has_no_memory);
     assert!(command_line(&own).contains("machine"));
     assert!(processes().iter().any(|process| process.pid == own.pid));
     assert_eq!(network_namespace(own.pid).unwrap(), network_namespace(0).unwrap());
     assert_eq!(process(u32::MAX), None);
     let own = process(std::process::id()).unwrap();
-    assert!(lives(own.pid, own.start_ticks));
-    assert!(!lives(own.pid, own.start_ticks + 1) && !lives(u32::MAX, own.start_ticks));
+    assert!(is_alive(own.pid, own.start_ticks));
+    assert!(!is_alive(own.pid, own.start_ticks + 1) && !is_alive(u32::MAX, own.start_ticks));
     assert!(age(own.start_ticks).unwrap() < Duration::from_secs(3600));
     assert_eq!(age(u64::MAX / 20), None);
 }
 
 #[test]
-fn the_machine_is_known() {
-    let cpu = cpu();
+fn machine_information_is_read() {
+    let cpu = cpu_features();
     assert!(cpu.flags.iter().any(|flag| flag == "sse2") && cpu.xsave_bytes >= 512);
     assert!(memory_free_bytes() > 0 && !boot_id().is_empty());
     assert_eq!(user_name(0), "root");

@@ -24,7 +24,7 @@ impl Credentials {
     /// # Errors
     /// When the process is gone.
     pub fn of_process(pid: u32) -> io::Result<Credentials> {
-        let status = procfs::text(format!("/proc/{pid}/status"))?;
+        let status = procfs::read_text(format!("/proc/{pid}/status"))?;
         let ids = |key: &str| -> Option<Vec<u32>> {
             let line = status.lines().find_map(|line| line.strip_prefix(key))?;
             line.split_whitespace().map(|id| id.parse().ok()).collect()
@@ -51,7 +51,7 @@ impl Credentials {
     ///
     /// # Panics
     /// Panics if the previous IDs cannot be restored.
-    pub fn apply<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    pub fn run_as<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         if self.uid == geteuid().as_raw() {
             return work();
         }
@@ -61,7 +61,7 @@ impl Credentials {
         }
         let (uid, gid, groups) = (geteuid(), getegid(), getgroups()?);
         set_thread_groups(&self.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
-        let _restore = Restore { uid, gid, groups };
+        let _restore = RestoreIds { uid, gid, groups };
         set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
         set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
         work()
@@ -69,19 +69,19 @@ impl Credentials {
 }
 
 /// Guard that restores the thread's previous IDs on drop.
-struct Restore {
+struct RestoreIds {
     uid: Uid,
     gid: Gid,
     groups: Vec<Gid>,
 }
 
-impl Drop for Restore {
+impl Drop for RestoreIds {
     fn drop(&mut self) {
         set_thread_res_uid(None, self.uid, None)
             .and_then(|()| set_thread_res_gid(None, self.gid, None))
             .and_then(|()| set_thread_groups(&self.groups))
             .expect("a thread can always return to its saved IDs");
         // The ID change has reset the dumpable flag to fs.suid_dumpable. The call fails only for an invalid argument.
-        let _ = confine::not_dumpable();
+        let _ = confine::set_not_dumpable();
     }
 }

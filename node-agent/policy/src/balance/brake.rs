@@ -7,13 +7,13 @@ use super::tunables::Tunables;
 
 /// Times of the recent migrations away from this node.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Brake {
+pub struct ChurnBrake {
     moves: VecDeque<Duration>,
 }
 
-impl Brake {
+impl ChurnBrake {
     /// Records a migration away from this node.
-    pub fn note(&mut self, now: Duration) {
+    pub fn record_migration(&mut self, now: Duration) {
         if self.moves.len() == MOVES_MAX {
             self.moves.pop_front();
         }
@@ -23,7 +23,7 @@ impl Brake {
     /// Returns the number of migrations away from this node within the brake window. The number is gossiped to other
     /// nodes.
     #[must_use]
-    pub fn recent(&self, now: Duration, tunables: &Tunables) -> u8 {
+    pub fn recent_count(&self, now: Duration, tunables: &Tunables) -> u8 {
         let recent = self.moves.iter().filter(|at| now.saturating_sub(**at) < tunables.brake_window).count();
         u8::try_from(recent).unwrap_or(u8::MAX)
     }
@@ -31,7 +31,7 @@ impl Brake {
     /// Returns the minimum benefit for a migration, in seconds, given the recent migration counts of the other nodes.
     #[must_use]
     pub fn benefit_min_s(&self, now: Duration, others: impl Iterator<Item = u8>, tunables: &Tunables) -> f64 {
-        let own = (f64::from(self.recent(now, tunables)), 1.0);
+        let own = (f64::from(self.recent_count(now, tunables)), 1.0);
         let (moves, nodes) = others.fold(own, |sum, moves| (sum.0 + f64::from(moves), sum.1 + 1.0));
         let per_s = moves / nodes / tunables.brake_window.as_secs_f64();
         if per_s > tunables.brake_above_per_s { 2.0 * tunables.benefit_min_s } else { tunables.benefit_min_s }
@@ -46,10 +46,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_moves_of_many_nodes_ask_for_twice_the_gain() {
-        let (mut brake, tunables) = (Brake::default(), Tunables::default());
+    fn high_cluster_wide_churn_doubles_the_required_benefit() {
+        let (mut brake, tunables) = (ChurnBrake::default(), Tunables::default());
         for second in 0..20 {
-            brake.note(Duration::from_secs(second));
+            brake.record_migration(Duration::from_secs(second));
         }
         let needed = |now_s, others: &[u8]| {
             brake.benefit_min_s(Duration::from_secs(now_s), others.iter().copied(), &tunables)

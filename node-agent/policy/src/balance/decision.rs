@@ -24,14 +24,14 @@ pub enum Cause {
 impl Cause {
     /// Returns whether the migration is optional load balancing, as opposed to an eviction or a recall.
     #[must_use]
-    pub fn is_load(self) -> bool {
+    pub fn is_load_balancing(self) -> bool {
         matches!(self, Cause::Benefit | Cause::Memory | Cause::Start)
     }
 }
 
 /// A node's load at the time of a decision.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Side {
+pub struct LoadSummary {
     /// The node's number.
     pub node: NodeNumber,
     /// CPU demand, in cores.
@@ -41,17 +41,17 @@ pub struct Side {
     /// Fraction of the memory that is in use or reserved.
     pub memory_share: f64,
     /// Seconds that one CPU-second of reference work takes on the node.
-    pub stretch: f64,
+    pub slowdown: f64,
 }
 
-impl From<&NodeLoad> for Side {
-    fn from(load: &NodeLoad) -> Side {
-        Side {
+impl From<&NodeLoad> for LoadSummary {
+    fn from(load: &NodeLoad) -> LoadSummary {
+        LoadSummary {
             node: load.node,
             demand: load.demand(),
             cores: load.cores(),
             memory_share: load.memory_share(),
-            stretch: load.stretch(),
+            slowdown: load.slowdown(),
         }
     }
 }
@@ -84,13 +84,13 @@ pub struct Estimate {
 impl Estimate {
     /// Returns whether the benefit exceeds the threshold.
     #[must_use]
-    pub fn worth_it(&self) -> bool {
+    pub fn is_worthwhile(&self) -> bool {
         self.benefit_s > self.threshold_s
     }
 
     /// Returns the benefit per second of cost, by which candidate migrations are ranked.
     #[must_use]
-    pub fn merit(&self) -> f64 {
+    pub fn benefit_per_cost(&self) -> f64 {
         self.benefit_s / self.cost_s.max(COST_MIN_S)
     }
 }
@@ -100,13 +100,13 @@ const COST_MIN_S: f64 = 0.02;
 
 /// Outcome of a balancing decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum DecisionOutcome {
     /// The process migrates, or the new program starts on the target.
-    Go,
+    Migrate,
     /// The process stays, because no better node is known.
     Stay,
     /// The target's agent refused, based on its own load.
-    Refused(super::desk::Refusal),
+    Refused(super::reservations::Refusal),
 }
 
 /// A balancing decision about one process.
@@ -117,64 +117,71 @@ pub struct Decision {
     /// Reason why a migration was considered.
     pub cause: Cause,
     /// Load of the node on which the process runs.
-    pub here: Side,
+    pub source: LoadSummary,
     /// Load of the target, as known to the source.
-    pub there: Side,
+    pub target: LoadSummary,
     /// Load that the target itself reported, if it was asked.
-    pub truth: Option<Side>,
+    pub actual_target: Option<LoadSummary>,
     /// The source's estimate.
-    pub claimed: Estimate,
+    pub source_estimate: Estimate,
     /// The target's estimate, if it accepted.
-    pub confirmed: Option<Estimate>,
+    pub target_estimate: Option<Estimate>,
     /// The outcome.
-    pub verdict: Verdict,
+    pub outcome: DecisionOutcome,
 }
 
 impl Decision {
     /// Returns a one-line description with the figures of both nodes. `name` maps a node number to its name.
     #[must_use]
-    pub fn told(&self, name: impl Fn(NodeNumber) -> String) -> String {
-        let there = self.truth.as_ref().unwrap_or(&self.there);
-        let (here_name, there_name) = (name(self.here.node), name(there.node));
+    pub fn describe(&self, name: impl Fn(NodeNumber) -> String) -> String {
+        let target = self.actual_target.as_ref().unwrap_or(&self.target);
+        let (source_name, target_name) = (name(self.source.node), name(target.node));
         let numbers = match self.cause {
             Cause::Memory => {
-                let [here, there] = [&self.here, there].map(|side| 100.0 * side.memory_share);
-                format!("memory {here:.0} % full at {here_name}, {there:.0} % with it at {there_name}")
+                let [source, target] = [&self.source, target].map(|side| 100.0 * side.memory_share);
+                format!("memory {source:.0} % full at {source_name}, {target:.0} % with it at {target_name}")
             }
             cause => {
                 let without = if cause == Cause::Start { " without it" } else { "" };
-                let (here, there) = (self.here.load(), there.load());
-                format!("load {here} cores at {here_name}{without}, {there} cores with it at {there_name}")
+                let (source, target) = (self.source.format_load(), target.format_load());
+                format!(
+                    "load {source} cores at {source_name}{without}, {target} cores with it at {target_name}"
+                )
             }
         };
-        let Estimate { benefit_s, threshold_s, .. } = self.claimed;
-        let confirmed = self.confirmed.map_or(String::new(), |confirmed| {
-            format!(" as estimated by {here_name}, {:.1} s as estimated by {there_name}", confirmed.benefit_s)
+        let Estimate { benefit_s, threshold_s, .. } = self.source_estimate;
+        let target_estimate = self.target_estimate.map_or(String::new(), |target_estimate| {
+            format!(
+                " as estimated by {source_name}, {:.1} s as estimated by {target_name}",
+                target_estimate.benefit_s
+            )
         });
         let gain = match self.cause {
-            Cause::Benefit => format!("saves {benefit_s:.1} s{confirmed}, threshold {threshold_s:.1} s"),
+            Cause::Benefit => {
+                format!("saves {benefit_s:.1} s{target_estimate}, threshold {threshold_s:.1} s")
+            }
             Cause::Memory => "the node is low on memory".to_owned(),
             Cause::Owner => "the owner is using the machine".to_owned(),
             Cause::Drain => "the node is being drained".to_owned(),
             Cause::Recall => "recalled by its home node".to_owned(),
             Cause::Start => {
-                let Estimate { here_s, there_s, .. } = self.confirmed.unwrap_or(self.claimed);
+                let Estimate { here_s, there_s, .. } = self.target_estimate.unwrap_or(self.source_estimate);
                 format!(
                     "it has just started; each CPU-second costs it and other processes {here_s:.1} s here, {there_s:.1} s there"
                 )
             }
         };
-        match self.verdict {
-            Verdict::Go => format!("{numbers}; {gain}"),
-            Verdict::Stay => format!("{numbers}; stays: {gain}"),
-            Verdict::Refused(refusal) => format!("{numbers}; {there_name} refuses: {refusal}"),
+        match self.outcome {
+            DecisionOutcome::Migrate => format!("{numbers}; {gain}"),
+            DecisionOutcome::Stay => format!("{numbers}; stays: {gain}"),
+            DecisionOutcome::Refused(refusal) => format!("{numbers}; {target_name} refuses: {refusal}"),
         }
     }
 }
 
-impl Side {
+impl LoadSummary {
     /// Formats demand and core count, for example `3.0 on 2`.
-    fn load(&self) -> String {
+    fn format_load(&self) -> String {
         // Show decimals only if the core count is fractional.
         format!("{:.1} on {}", self.demand, (self.cores * 100.0).round() / 100.0)
     }
@@ -185,29 +192,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_decision_is_told_in_one_line_with_the_numbers_of_both_sides() {
+    fn description_is_one_line_with_figures_of_both_nodes() {
         let node = |number| NodeLoad::new(NodeNumber(number), 2.0, 1.0, 1000.0).unwrap();
-        let load = |number, demand| Side::from(&node(number).loaded(demand, 100.0).unwrap());
+        let load = |number, demand| LoadSummary::from(&node(number).with_load(demand, 100.0).unwrap());
         let estimate = |benefit_s| Estimate { benefit_s, threshold_s: 0.56, ..Estimate::default() };
         let decision = Decision {
             process: 7,
             cause: Cause::Benefit,
-            here: load(1, 6.0),
-            there: load(2, 0.0),
-            truth: Some(load(2, 1.5)),
-            claimed: estimate(35.12),
-            confirmed: Some(estimate(34.0)),
-            verdict: Verdict::Go,
+            source: load(1, 6.0),
+            target: load(2, 0.0),
+            actual_target: Some(load(2, 1.5)),
+            source_estimate: estimate(35.12),
+            target_estimate: Some(estimate(34.0)),
+            outcome: DecisionOutcome::Migrate,
         };
         let name = |number: NodeNumber| format!("n{}", number.0);
         assert_eq!(
-            decision.told(name),
+            decision.describe(name),
             "load 6.0 on 2 cores at n1, 1.5 on 2 cores with it at n2; saves 35.1 s as estimated by \
              n1, 34.0 s as estimated by n2, threshold 0.6 s"
         );
-        let refused = Decision { verdict: Verdict::Refused(super::super::desk::Refusal::NoSlot), ..decision };
-        assert!(refused.told(name).ends_with("; n2 refuses: too many migrations are arriving at once"));
+        let refused = Decision {
+            outcome: DecisionOutcome::Refused(super::super::reservations::Refusal::NoSlot),
+            ..decision
+        };
+        assert!(refused.describe(name).ends_with("; n2 refuses: too many migrations are arriving at once"));
         let memory = Decision { cause: Cause::Memory, ..decision };
-        assert_eq!(memory.told(name), "memory 10 % full at n1, 10 % with it at n2; the node is low on memory");
+        assert_eq!(
+            memory.describe(name),
+            "memory 10 % full at n1, 10 % with it at n2; the node is low on memory"
+        );
     }
 }

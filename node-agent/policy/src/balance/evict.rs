@@ -9,14 +9,14 @@
 
 use std::time::Duration;
 
+use super::affinity::{Affinity, Distance};
 use super::decision::Cause;
 use super::load::{NodeLoad, NodeNumber};
-use super::ties::{Distance, Ties};
 use super::tunables::Tunables;
 
 /// A body that must leave the node.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Leaving<'a> {
+pub struct Evictee<'a> {
     /// Caller-assigned ID of the body.
     pub number: u64,
     /// CPU demand, in cores.
@@ -24,7 +24,7 @@ pub struct Leaving<'a> {
     /// Memory size, in MiB.
     pub mem_mib: f64,
     /// The body's home and communication peers.
-    pub ties: Ties<'a>,
+    pub affinity: Affinity<'a>,
 }
 
 /// An input to the eviction state machine.
@@ -33,12 +33,12 @@ pub enum Event<'a> {
     /// Periodic update with the current bodies and nodes.
     Tick {
         /// The bodies on this node that must leave.
-        here: &'a [Leaving<'a>],
+        bodies: &'a [Evictee<'a>],
         /// Loads of the other nodes, including the bodies' homes.
         nodes: &'a [NodeLoad],
     },
     /// The body with this ID has left the node.
-    Gone(u64),
+    Departed(u64),
     /// The migration of the body with this ID failed.
     Failed(u64),
 }
@@ -67,9 +67,9 @@ pub struct Eviction {
     cause: Cause,
     node: NodeNumber,
     throttled: bool,
-    on_their_way: Vec<u64>,
+    migrating: Vec<u64>,
     /// Bodies whose last migration failed, and which are sent straight home next.
-    homesick: Vec<u64>,
+    retry_at_home: Vec<u64>,
     frozen: Vec<u64>,
     empty: bool,
 }
@@ -79,31 +79,31 @@ impl Eviction {
     #[must_use]
     pub fn new(node: NodeNumber, cause: Cause) -> Eviction {
         let lists = (Vec::new(), Vec::new(), Vec::new());
-        let (on_their_way, homesick, frozen) = lists;
-        Eviction { cause, node, throttled: false, on_their_way, homesick, frozen, empty: false }
+        let (migrating, retry_at_home, frozen) = lists;
+        Eviction { cause, node, throttled: false, migrating, retry_at_home, frozen, empty: false }
     }
 
     /// Returns the IDs of the bodies that are currently migrating.
     #[must_use]
-    pub fn on_their_way(&self) -> &[u64] {
-        &self.on_their_way
+    pub fn migrating(&self) -> &[u64] {
+        &self.migrating
     }
 
     /// Handles an event and returns the resulting actions. This is the only method that changes the state.
     pub fn step(&mut self, event: Event<'_>, distance: &impl Distance, tunables: &Tunables) -> Vec<Action> {
         match event {
-            Event::Tick { here, nodes } => self.tick(here, nodes, distance, tunables),
-            Event::Gone(number) => {
-                self.on_their_way.retain(|one| *one != number);
+            Event::Tick { bodies, nodes } => self.tick(bodies, nodes, distance, tunables),
+            Event::Departed(number) => {
+                self.migrating.retain(|id| *id != number);
                 Vec::new()
             }
             Event::Failed(number) => {
-                self.on_their_way.retain(|one| *one != number);
-                let known = self.homesick.len();
-                self.homesick.retain(|one| *one != number);
+                self.migrating.retain(|id| *id != number);
+                let previous_len = self.retry_at_home.len();
+                self.retry_at_home.retain(|id| *id != number);
                 // If the migration home failed too, try the other nodes again.
-                if self.homesick.len() == known && known < BODIES_MAX {
-                    self.homesick.push(number);
+                if self.retry_at_home.len() == previous_len && previous_len < BODIES_MAX {
+                    self.retry_at_home.push(number);
                 }
                 Vec::new()
             }
@@ -112,7 +112,7 @@ impl Eviction {
 
     fn tick(
         &mut self,
-        here: &[Leaving<'_>],
+        bodies: &[Evictee<'_>],
         nodes: &[NodeLoad],
         distance: &impl Distance,
         tunables: &Tunables,
@@ -122,20 +122,20 @@ impl Eviction {
             self.throttled = true;
             actions.push(Action::Throttle);
         }
-        let waiting = |body: &&Leaving<'_>| !self.on_their_way.contains(&body.number);
-        let mut waiting: Vec<&Leaving<'_>> = here.iter().filter(waiting).collect();
+        let waiting = |body: &&Evictee<'_>| !self.migrating.contains(&body.number);
+        let mut waiting: Vec<&Evictee<'_>> = bodies.iter().filter(waiting).collect();
         waiting.sort_by(|a, b| a.mem_mib.total_cmp(&b.mem_mib).then(a.number.cmp(&b.number)));
         // Add each body sent in this step to its target's load.
         let mut nodes = nodes.to_vec();
         for body in waiting {
-            if self.on_their_way.len() >= STREAMS {
+            if self.migrating.len() >= CONCURRENT_EVICTIONS_MAX {
                 break;
             }
-            if let Some(place) = self.target(body, &nodes, distance, tunables) {
-                nodes[place] = nodes[place].with(body.demand, body.mem_mib);
-                self.on_their_way.push(body.number);
-                self.frozen.retain(|one| *one != body.number);
-                actions.push(Action::Move { number: body.number, to: nodes[place].node });
+            if let Some(index) = self.choose_target(body, &nodes, distance, tunables) {
+                nodes[index] = nodes[index].plus_load(body.demand, body.mem_mib);
+                self.migrating.push(body.number);
+                self.frozen.retain(|id| *id != body.number);
+                actions.push(Action::Move { number: body.number, to: nodes[index].node });
             } else if self.cause == Cause::Owner
                 && !self.frozen.contains(&body.number)
                 && self.frozen.len() < BODIES_MAX
@@ -144,7 +144,7 @@ impl Eviction {
                 actions.push(Action::Freeze(body.number));
             }
         }
-        let empty = here.is_empty() && self.on_their_way.is_empty();
+        let empty = bodies.is_empty() && self.migrating.is_empty();
         if empty && !self.empty {
             actions.push(Action::Empty);
         }
@@ -154,32 +154,32 @@ impl Eviction {
 
     /// Returns the index of the fastest node with capacity for `body`, or else of its home, which always accepts its
     /// own processes.
-    fn target(
+    fn choose_target(
         &self,
-        body: &Leaving<'_>,
+        body: &Evictee<'_>,
         nodes: &[NodeLoad],
         distance: &impl Distance,
         tunables: &Tunables,
     ) -> Option<usize> {
-        let home = nodes.iter().position(|node| node.node == body.ties.home && node.node != self.node);
-        if self.homesick.contains(&body.number) && home.is_some() {
+        let home = nodes.iter().position(|node| node.node == body.affinity.home && node.node != self.node);
+        if self.retry_at_home.contains(&body.number) && home.is_some() {
             return home;
         }
         let seconds = |node: &NodeLoad| {
-            let after = node.with(body.demand, body.mem_mib);
-            after.stretch() * body.ties.slowdown_at(node.node, distance)
+            let after = node.plus_load(body.demand, body.mem_mib);
+            after.slowdown() * body.affinity.network_slowdown_at(node.node, distance)
         };
         let fits = |node: &NodeLoad| {
-            let share = node.with(body.demand, body.mem_mib).memory_share();
-            node.node != self.node && node.doors.open() && share <= tunables.memory_hard
+            let share = node.plus_load(body.demand, body.mem_mib).memory_share();
+            node.node != self.node && node.admission.is_open() && share <= tunables.memory_hard
         };
         let best = nodes.iter().enumerate().filter(|(_, node)| fits(node));
-        best.min_by(|a, b| seconds(a.1).total_cmp(&seconds(b.1))).map(|(place, _)| place).or(home)
+        best.min_by(|a, b| seconds(a.1).total_cmp(&seconds(b.1))).map(|(index, _)| index).or(home)
     }
 }
 
 /// Maximum number of bodies that migrate concurrently.
-pub const STREAMS: usize = 4;
+pub const CONCURRENT_EVICTIONS_MAX: usize = 4;
 
 /// Time within which the owner gets the CPUs back after being detected.
 pub const THROTTLED_WITHIN: Duration = Duration::from_secs(1);

@@ -16,7 +16,7 @@ impl fmt::Display for NodeNumber {
 
 /// Conditions that close a node to incoming processes, regardless of its load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Doors {
+pub struct AdmissionState {
     /// The node is being drained.
     pub draining: bool,
     /// The node's owner is using the machine.
@@ -25,20 +25,20 @@ pub struct Doors {
     pub blocked: bool,
 }
 
-impl Doors {
+impl AdmissionState {
     /// Returns whether the node accepts processes from other nodes.
     #[must_use]
-    pub fn open(self) -> bool {
+    pub fn is_open(self) -> bool {
         !self.draining && !self.owner_active && !self.blocked
     }
 }
 
 /// Error for a load figure that is out of range.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-#[error("invalid {what}: {value}")]
-pub struct BadInput {
+#[error("invalid {figure}: {value}")]
+pub struct InvalidLoad {
     /// Name of the figure.
-    pub what: &'static str,
+    pub figure: &'static str,
     /// The invalid value.
     pub value: f64,
 }
@@ -49,7 +49,7 @@ pub struct NodeLoad {
     /// The node's number.
     pub node: NodeNumber,
     /// Whether the node accepts incoming processes.
-    pub doors: Doors,
+    pub admission: AdmissionState,
     cores: f64,
     speed: f64,
     demand: f64,
@@ -62,24 +62,29 @@ impl NodeLoad {
     ///
     /// # Errors
     /// Fails if a figure is not finite or not positive.
-    pub fn new(node: NodeNumber, cores: f64, speed: f64, mem_total_mib: f64) -> Result<NodeLoad, BadInput> {
-        for (what, value) in [("core count", cores), ("speed", speed), ("memory", mem_total_mib)] {
+    pub fn new(
+        node: NodeNumber,
+        cores: f64,
+        speed: f64,
+        mem_total_mib: f64,
+    ) -> Result<NodeLoad, InvalidLoad> {
+        for (figure, value) in [("core count", cores), ("speed", speed), ("memory", mem_total_mib)] {
             if !value.is_finite() || value <= 0.0 {
-                return Err(BadInput { what, value });
+                return Err(InvalidLoad { figure, value });
             }
         }
-        let doors = Doors::default();
-        Ok(NodeLoad { node, doors, cores, speed, demand: 0.0, mem_total_mib, mem_used_mib: 0.0 })
+        let admission = AdmissionState::default();
+        Ok(NodeLoad { node, admission, cores, speed, demand: 0.0, mem_total_mib, mem_used_mib: 0.0 })
     }
 
     /// Returns a copy with the given load, which includes reservations.
     ///
     /// # Errors
     /// Fails if a figure is not finite or is negative.
-    pub fn loaded(self, demand: f64, mem_used_mib: f64) -> Result<NodeLoad, BadInput> {
-        for (what, value) in [("demand", demand), ("used memory", mem_used_mib)] {
+    pub fn with_load(self, demand: f64, mem_used_mib: f64) -> Result<NodeLoad, InvalidLoad> {
+        for (figure, value) in [("demand", demand), ("used memory", mem_used_mib)] {
             if !value.is_finite() || value < 0.0 {
-                return Err(BadInput { what, value });
+                return Err(InvalidLoad { figure, value });
             }
         }
         Ok(NodeLoad { demand, mem_used_mib, ..self })
@@ -87,21 +92,21 @@ impl NodeLoad {
 
     /// Returns a copy with the given admission state.
     #[must_use]
-    pub fn with_doors(self, doors: Doors) -> NodeLoad {
-        NodeLoad { doors, ..self }
+    pub fn with_admission(self, admission: AdmissionState) -> NodeLoad {
+        NodeLoad { admission, ..self }
     }
 
     /// Returns a copy with the speed of `other` if the two differ by less than the measurement error, so that noise
     /// causes no migration.
     #[must_use]
-    pub fn beside(self, other: &NodeLoad) -> NodeLoad {
+    pub fn snap_speed_to(self, other: &NodeLoad) -> NodeLoad {
         let is_alike = (self.speed / other.speed).ln().abs() < SPEED_ERROR;
         NodeLoad { speed: if is_alike { other.speed } else { self.speed }, ..self }
     }
 
     /// Returns a copy with the given demand and memory added. Negative values subtract.
     #[must_use]
-    pub fn with(self, demand: f64, mem_mib: f64) -> NodeLoad {
+    pub fn plus_load(self, demand: f64, mem_mib: f64) -> NodeLoad {
         NodeLoad {
             demand: (self.demand + demand).max(0.0),
             mem_used_mib: (self.mem_used_mib + mem_mib).max(0.0),
@@ -147,40 +152,40 @@ impl NodeLoad {
 
     /// Returns the seconds that one CPU-second of reference work takes on this node.
     #[must_use]
-    pub fn stretch(&self) -> f64 {
-        (self.demand / self.cores).max(1.0) / (self.speed * theta(self.memory_share()))
+    pub fn slowdown(&self) -> f64 {
+        (self.demand / self.cores).max(1.0) / (self.speed * swap_speed_factor(self.memory_share()))
     }
 
     /// Returns the total delay that a new process would cause the node's processes, in seconds per second.
     #[must_use]
     pub fn delay_of_arrival(&self, demand: f64, mem_mib: f64) -> f64 {
-        self.demand * (self.with(demand, mem_mib).stretch() / self.stretch() - 1.0)
+        self.demand * (self.plus_load(demand, mem_mib).slowdown() / self.slowdown() - 1.0)
     }
 
     /// Returns the total time that the remaining processes would gain if one left, in seconds per second.
     #[must_use]
     pub fn relief_of_departure(&self, demand: f64, mem_mib: f64) -> f64 {
-        let after = self.with(-demand, -mem_mib);
-        (after.demand * (self.stretch() / after.stretch() - 1.0)).min(RELIEF_MAX)
+        let after = self.plus_load(-demand, -mem_mib);
+        (after.demand * (self.slowdown() / after.slowdown() - 1.0)).min(RELIEF_MAX)
     }
 }
 
 /// Returns the fraction of its speed that a node keeps at the given memory usage: 1 until memory is almost full, then
 /// falling as it swaps.
 #[must_use]
-pub fn theta(memory_share: f64) -> f64 {
-    let over = memory_share - THETA_KNEE;
-    if over <= 0.0 { 1.0 } else { (1.0 / (1.0 + THETA_SLOPE * over)).max(THETA_MIN) }
+pub fn swap_speed_factor(memory_share: f64) -> f64 {
+    let over = memory_share - SWAP_KNEE;
+    if over <= 0.0 { 1.0 } else { (1.0 / (1.0 + SWAP_SLOPE * over)).max(SWAP_SPEED_FACTOR_MIN) }
 }
 
 /// Memory usage above which a node slows down.
-const THETA_KNEE: f64 = 0.97;
+const SWAP_KNEE: f64 = 0.97;
 
 /// Steepness of the slowdown: 10 % above the knee, a node has a quarter of its speed.
-const THETA_SLOPE: f64 = 30.0;
+const SWAP_SLOPE: f64 = 30.0;
 
 /// Fraction of its speed that a thrashing node keeps.
-const THETA_MIN: f64 = 0.03;
+const SWAP_SPEED_FACTOR_MIN: f64 = 0.03;
 
 /// Relative difference up to which the measured speeds of two nodes count as equal.
 const SPEED_ERROR: f64 = 0.15;
@@ -193,27 +198,30 @@ mod tests {
     use super::*;
 
     fn node(demand: f64, used_mib: f64) -> NodeLoad {
-        NodeLoad::new(NodeNumber(1), 4.0, 2.0, 1000.0).unwrap().loaded(demand, used_mib).unwrap()
+        NodeLoad::new(NodeNumber(1), 4.0, 2.0, 1000.0).unwrap().with_load(demand, used_mib).unwrap()
     }
 
     #[test]
-    fn work_takes_longer_when_processors_or_memory_are_short() {
-        assert_eq!(node(0.0, 0.0).stretch(), 0.5);
-        assert_eq!(node(4.0, 970.0).stretch(), 0.5);
-        assert_eq!(node(6.0, 0.0).stretch(), 0.75);
-        assert!((node(4.0, 1070.0).stretch() - 0.5 * 4.0).abs() < 1e-9);
-        assert!((node(4.0, 1e6).stretch() - 0.5 / 0.03).abs() < 1e-9);
+    fn slowdown_rises_when_cpu_or_memory_is_short() {
+        assert_eq!(node(0.0, 0.0).slowdown(), 0.5);
+        assert_eq!(node(4.0, 970.0).slowdown(), 0.5);
+        assert_eq!(node(6.0, 0.0).slowdown(), 0.75);
+        assert!((node(4.0, 1070.0).slowdown() - 0.5 * 4.0).abs() < 1e-9);
+        assert!((node(4.0, 1e6).slowdown() - 0.5 / 0.03).abs() < 1e-9);
     }
 
     #[test]
-    fn machines_that_are_nearly_as_fast_are_as_fast() {
+    fn nearly_equal_speeds_count_as_equal() {
         let fast = |speed| NodeLoad::new(NodeNumber(1), 4.0, speed, 1000.0).unwrap();
-        let beside = |speed, other| fast(speed).beside(&fast(other)).speed();
-        assert_eq!([beside(1.1, 1.0), beside(0.9, 1.0), beside(1.2, 1.0)], [1.0, 1.0, 1.2]);
+        let snap_speed_to = |speed, other| fast(speed).snap_speed_to(&fast(other)).speed();
+        assert_eq!(
+            [snap_speed_to(1.1, 1.0), snap_speed_to(0.9, 1.0), snap_speed_to(1.2, 1.0)],
+            [1.0, 1.0, 1.2]
+        );
     }
 
     #[test]
-    fn an_arrival_delays_others_only_where_something_is_short() {
+    fn arrival_delays_others_only_on_a_saturated_node() {
         assert_eq!(node(3.0, 0.0).delay_of_arrival(1.0, 10.0), 0.0);
         assert!((node(4.0, 0.0).delay_of_arrival(1.0, 10.0) - 1.0).abs() < 1e-9);
         assert_eq!(node(4.0, 0.0).relief_of_departure(1.0, 10.0), 0.0);

@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
+use super::affinity::{Affinity, Distance};
 use super::decision::{Cause, Estimate};
-use super::desk::{Claim, Desk, Refusal};
-use super::journey::Journey;
 use super::load::{NodeLoad, NodeNumber};
-use super::ties::{Distance, Ties};
+use super::migration_history::MigrationHistory;
+use super::reservations::{Refusal, ReservationRequest, Reservations};
 use super::tunables::Tunables;
 
 /// A process on this node that is a candidate for migration.
@@ -27,9 +27,9 @@ pub struct Process<'a> {
     /// Rate at which the process dirties memory, in MiB/s.
     pub dirty_mib_s: f64,
     /// The process's home and communication peers.
-    pub ties: Ties<'a>,
+    pub affinity: Affinity<'a>,
     /// The process's recent migrations.
-    pub journey: &'a Journey,
+    pub history: &'a MigrationHistory,
     /// False if the process is pinned, frozen, already migrating, or cannot migrate.
     pub movable: bool,
 }
@@ -42,18 +42,18 @@ pub struct Proposal {
     /// Reason for the migration.
     pub cause: Cause,
     /// Load of the target, as known to this node.
-    pub there: NodeLoad,
+    pub target: NodeLoad,
     /// Estimated benefit and cost.
     pub estimate: Estimate,
 }
 
 /// Inputs to the ranking other than the local node and its processes.
 #[derive(Debug)]
-pub struct Surroundings<'a, D> {
+pub struct RankContext<'a, D> {
     /// Loads of the other nodes with the most recent gossip entries.
     pub window: &'a [NodeLoad],
     /// Loads of the processes' homes and of their peers' nodes, whether or not they are in `window`.
-    pub known: &'a [NodeLoad],
+    pub affine_nodes: &'a [NodeLoad],
     /// Round-trip times between nodes.
     pub distance: &'a D,
     /// Current time.
@@ -68,36 +68,39 @@ pub struct Surroundings<'a, D> {
 #[must_use]
 pub fn estimate(
     process: &Process<'_>,
-    here: &NodeLoad,
-    there: &NodeLoad,
+    source: &NodeLoad,
+    target: &NodeLoad,
     distance: &impl Distance,
     benefit_min_s: f64,
     tunables: &Tunables,
 ) -> Estimate {
     let Process { demand, mem_mib, .. } = *process;
     let remaining_s = remaining_s(process.age_s, tunables);
-    let after = there.with(demand, mem_mib);
-    let here_s = remaining_s * here.stretch() * process.ties.slowdown_at(here.node, distance);
-    let there_s = remaining_s * after.stretch() * process.ties.slowdown_at(there.node, distance);
-    let relief = here.relief_of_departure(demand, mem_mib);
-    let delay = there.delay_of_arrival(demand, mem_mib);
+    let after = target.plus_load(demand, mem_mib);
+    let source_s =
+        remaining_s * source.slowdown() * process.affinity.network_slowdown_at(source.node, distance);
+    let target_s =
+        remaining_s * after.slowdown() * process.affinity.network_slowdown_at(target.node, distance);
+    let relief = source.relief_of_departure(demand, mem_mib);
+    let delay = target.delay_of_arrival(demand, mem_mib);
     // A process dominated by forwarded calls returns home whenever that is better for itself, whatever it costs the
     // processes there.
-    let homeward = there.node == process.ties.home && process.ties.lives_by_calls(here.node, distance);
-    let weight = if homeward { 0.0 } else { 1.0 };
-    let others_s = tunables.lambda * (here_s * relief - weight * there_s * delay);
+    let is_return_home =
+        target.node == process.affinity.home && process.affinity.is_call_bound(source.node, distance);
+    let weight = if is_return_home { 0.0 } else { 1.0 };
+    let others_s = tunables.others_weight * (source_s * relief - weight * target_s * delay);
     let scarcity = (after.demand() / after.cores()).min(1.0);
-    let price_s = weight * tunables.price * remaining_s * scarcity * scarcity * scarcity;
+    let price_s = weight * tunables.scarcity_penalty * remaining_s * scarcity * scarcity * scarcity;
     let (freeze_s, transfer_s, cost_s) = cost(process, tunables);
-    let discount = |node: &NodeLoad| node.speed().powf(1.0 - tunables.eta);
-    let benefit_s = here_s * discount(here) - there_s * discount(there) - price_s - freeze_s + others_s;
+    let discount = |node: &NodeLoad| node.speed().powf(1.0 - tunables.speed_discount);
+    let benefit_s = source_s * discount(source) - target_s * discount(target) - price_s - freeze_s + others_s;
     // Margin for the measurement error in the run times on the source.
-    let error_s = tunables.error * here_s * (1.0 + tunables.lambda * relief);
+    let error_s = tunables.load_error_margin * source_s * (1.0 + tunables.others_weight * relief);
     let threshold_s = benefit_min_s + tunables.cost_factor * cost_s + error_s;
     Estimate {
         remaining_s,
-        here_s,
-        there_s,
+        here_s: source_s,
+        there_s: target_s,
         others_s,
         price_s,
         freeze_s,
@@ -122,7 +125,7 @@ fn cost(process: &Process<'_>, tunables: &Tunables) -> (f64, f64, f64) {
     let bandwidth = tunables.bandwidth_mib_s;
     let round_s = mem_mib / bandwidth;
     let transfer_s = PRE_COPY_FACTOR * round_s;
-    if dirty_mib_s < PRE_COPY_BELOW * bandwidth {
+    if dirty_mib_s < PRE_COPY_DIRTY_RATIO_MAX * bandwidth {
         let freeze_s = tunables.freeze_s + (dirty_mib_s * round_s).min(mem_mib) / bandwidth;
         (freeze_s, transfer_s, freeze_s + tunables.transfer_weight * transfer_s)
     } else {
@@ -135,73 +138,75 @@ fn cost(process: &Process<'_>, tunables: &Tunables) -> (f64, f64, f64) {
 /// `processes`.
 #[must_use]
 pub fn rank<D: Distance>(
-    here: &NodeLoad,
+    source: &NodeLoad,
     processes: &[Process<'_>],
-    around: &Surroundings<'_, D>,
+    context: &RankContext<'_, D>,
 ) -> Vec<Proposal> {
-    let tunables = around.tunables;
-    let open = |node: &NodeLoad| node.doors.open() && node.node != here.node;
+    let tunables = context.tunables;
+    let open = |node: &NodeLoad| node.admission.is_open() && node.node != source.node;
     // Lower bound on the time that any node in the window needs for one CPU-second.
-    let discounted = |node: &NodeLoad| node.stretch() * node.speed().powf(1.0 - tunables.eta);
-    let window_best = around.window.iter().filter(|node| open(node)).map(discounted);
+    let discounted = |node: &NodeLoad| node.slowdown() * node.speed().powf(1.0 - tunables.speed_discount);
+    let window_best = context.window.iter().filter(|node| open(node)).map(discounted);
     let window_best = window_best.fold(f64::INFINITY, f64::min);
-    let mut proposals = Vec::with_capacity(tunables.tries + 1);
+    let mut proposals = Vec::with_capacity(tunables.max_attempts + 1);
     for process in processes {
         let eligible = process.movable
             && process.age_s >= tunables.age_min_s
-            && process.journey.may_leave(Cause::Benefit, around.now, tunables);
+            && process.history.may_leave(Cause::Benefit, context.now, tunables);
         if !eligible {
             continue;
         }
-        let known: Vec<&NodeLoad> = process
-            .ties
+        let affine_nodes: Vec<&NodeLoad> = process
+            .affinity
             .nodes()
-            .filter_map(|number| around.known.iter().find(|node| node.node == number))
+            .filter_map(|number| context.affine_nodes.iter().find(|node| node.node == number))
             .collect();
-        for there in &known {
-            if open(there) || (there.node == process.ties.home && there.node != here.node) {
-                consider(process, here, there, around, &mut proposals);
+        for target in &affine_nodes {
+            if open(target) || (target.node == process.affinity.home && target.node != source.node) {
+                add_if_worthwhile(process, source, target, context, &mut proposals);
             }
         }
-        let at_most = remaining_s(process.age_s, tunables)
-            * (here.stretch()
-                * process.ties.slowdown_at(here.node, around.distance)
-                * (here.speed().powf(1.0 - tunables.eta)
-                    + tunables.lambda * here.relief_of_departure(process.demand, process.mem_mib))
+        let benefit_upper_bound_s = remaining_s(process.age_s, tunables)
+            * (source.slowdown()
+                * process.affinity.network_slowdown_at(source.node, context.distance)
+                * (source.speed().powf(1.0 - tunables.speed_discount)
+                    + tunables.others_weight * source.relief_of_departure(process.demand, process.mem_mib))
                 - window_best);
-        if at_most <= around.benefit_min_s {
+        if benefit_upper_bound_s <= context.benefit_min_s {
             continue;
         }
-        for there in around.window.iter().filter(|node| open(node)) {
-            if !known.iter().any(|node| node.node == there.node) {
-                consider(process, here, there, around, &mut proposals);
+        for target in context.window.iter().filter(|node| open(node)) {
+            if !affine_nodes.iter().any(|node| node.node == target.node) {
+                add_if_worthwhile(process, source, target, context, &mut proposals);
             }
         }
     }
     proposals
 }
 
-fn consider<D: Distance>(
+fn add_if_worthwhile<D: Distance>(
     process: &Process<'_>,
-    here: &NodeLoad,
-    there: &NodeLoad,
-    around: &Surroundings<'_, D>,
+    source: &NodeLoad,
+    target: &NodeLoad,
+    context: &RankContext<'_, D>,
     proposals: &mut Vec<Proposal>,
 ) {
-    let tunables = around.tunables;
-    let fits = there.with(0.0, process.mem_mib).memory_share() <= tunables.memory_hard;
-    if !fits || !process.journey.may_go_to(there.node, Cause::Benefit, around.now, tunables) {
+    let tunables = context.tunables;
+    let fits = target.plus_load(0.0, process.mem_mib).memory_share() <= tunables.memory_hard;
+    if !fits || !process.history.may_go_to(target.node, Cause::Benefit, context.now, tunables) {
         return;
     }
-    let estimate = estimate(process, here, there, around.distance, around.benefit_min_s, tunables);
-    if !estimate.worth_it() {
+    let estimate = estimate(process, source, target, context.distance, context.benefit_min_s, tunables);
+    if !estimate.is_worthwhile() {
         return;
     }
-    let place = proposals.partition_point(|better: &Proposal| better.estimate.merit() >= estimate.merit());
-    if place < tunables.tries {
-        let proposal = Proposal { process: process.number, cause: Cause::Benefit, there: *there, estimate };
-        proposals.insert(place, proposal);
-        proposals.truncate(tunables.tries);
+    let index = proposals.partition_point(|better: &Proposal| {
+        better.estimate.benefit_per_cost() >= estimate.benefit_per_cost()
+    });
+    if index < tunables.max_attempts {
+        let proposal = Proposal { process: process.number, cause: Cause::Benefit, target: *target, estimate };
+        proposals.insert(index, proposal);
+        proposals.truncate(tunables.max_attempts);
     }
 }
 
@@ -211,20 +216,20 @@ fn consider<D: Distance>(
 /// # Errors
 /// Returns the reason if the target refuses.
 #[expect(clippy::too_many_arguments, reason = "needs the figures of both nodes")]
-pub fn answer(
-    desk: &mut Desk,
-    claim: &Claim,
-    truth: &NodeLoad,
+pub fn admit(
+    reservations: &mut Reservations,
+    request: &ReservationRequest,
+    actual_load: &NodeLoad,
     process: &Process<'_>,
-    here: &NodeLoad,
+    source: &NodeLoad,
     distance: &impl Distance,
     benefit_min_s: f64,
     tunables: &Tunables,
 ) -> Result<Estimate, Refusal> {
     let mut confirmed = Estimate::default();
-    desk.admit(claim, truth, tunables.memory_hard, tunables, |now| {
-        confirmed = estimate(process, here, now, distance, benefit_min_s, tunables);
-        confirmed.worth_it()
+    reservations.admit(request, actual_load, tunables.memory_hard, tunables, |reserved_load| {
+        confirmed = estimate(process, source, reserved_load, distance, benefit_min_s, tunables);
+        confirmed.is_worthwhile()
     })?;
     Ok(confirmed)
 }
@@ -232,14 +237,14 @@ pub fn answer(
 /// Returns whether a process should stay and let its peer migrate instead, so that the two never swap nodes. The one
 /// with less memory migrates; on a tie, the one with the larger ID.
 #[must_use]
-pub fn yields_to_peer(mine: (f64, u64), peer: (f64, u64), peer_on_its_way: bool) -> bool {
-    peer_on_its_way || mine.0 > peer.0 || (mine.0 == peer.0 && mine.1 < peer.1)
+pub fn yields_to_peer(own: (f64, u64), peer: (f64, u64), peer_is_migrating: bool) -> bool {
+    peer_is_migrating || own.0 > peer.0 || (own.0 == peer.0 && own.1 < peer.1)
 }
 
 /// Returns the nodes that are always candidates for these processes: their homes and the nodes of their peers.
 #[must_use]
-pub fn tied_nodes(processes: &[Process<'_>]) -> Vec<NodeNumber> {
-    let mut nodes: Vec<_> = processes.iter().flat_map(|process| process.ties.nodes()).collect();
+pub fn affine_node_numbers(processes: &[Process<'_>]) -> Vec<NodeNumber> {
+    let mut nodes: Vec<_> = processes.iter().flat_map(|process| process.affinity.nodes()).collect();
     nodes.sort_unstable();
     nodes.dedup();
     nodes
@@ -249,4 +254,4 @@ pub fn tied_nodes(processes: &[Process<'_>]) -> Vec<NodeNumber> {
 const PRE_COPY_FACTOR: f64 = 1.15;
 
 /// Pre-copy converges if the dirty rate is below this fraction of the bandwidth.
-const PRE_COPY_BELOW: f64 = 0.5;
+const PRE_COPY_DIRTY_RATIO_MAX: f64 = 0.5;

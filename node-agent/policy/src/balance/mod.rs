@@ -50,30 +50,30 @@
 //! | I14 | A syscall-heavy program ends up at home, unless home is overloaded. |
 //! | I16 | On simulated nodes, programs run nearly as fast as on one shared machine. |
 
+pub mod affinity;
 pub mod brake;
 pub mod decision;
-pub mod desk;
 pub mod evict;
-pub mod journey;
 pub mod load;
+pub mod memory_relief;
 pub mod migration;
+pub mod migration_history;
 pub mod owner;
 pub mod payback;
 pub mod placement;
 pub mod profile;
 pub mod random;
 pub mod reference;
+pub mod reservations;
 pub mod search;
-pub mod sends;
-pub mod ties;
+pub mod sent_load;
 pub mod tunables;
-pub mod usher;
 
 #[cfg(test)]
 mod invariants;
 
-pub use decision::{Cause, Decision, Verdict};
-pub use load::{BadInput, Doors, NodeLoad, NodeNumber};
+pub use affinity::{Affinity, Distance, Peer, UniformDistance};
+pub use decision::{Cause, Decision, DecisionOutcome};
+pub use load::{AdmissionState, InvalidLoad, NodeLoad, NodeNumber};
 pub use random::Random;
-pub use ties::{Distance, Peer, SameDistance, Ties};
 pub use tunables::Tunables;

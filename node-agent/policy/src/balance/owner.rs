@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// Signs of owner activity that the agent has observed.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Signs {
+pub struct OwnerActivity {
     /// Time since the last input on a console or terminal, if there was any.
     pub idle: Option<Duration>,
     /// CPU used by the processes of the configured users, in cores.
@@ -22,45 +22,46 @@ pub struct Signs {
     /// Whether the owner explicitly reclaimed the machine.
     pub reclaim: bool,
     /// Whether guest processes are still being evicted for the owner.
-    pub leave: bool,
+    pub evicting: bool,
 }
 
 /// Tracks whether the owner is active.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Owner {
+pub struct OwnerDetector {
     busy_since: Option<Duration>,
-    last_sign: Option<Duration>,
+    last_activity: Option<Duration>,
 }
 
-impl Owner {
+impl OwnerDetector {
     /// Updates the state from `activity`, and returns whether the owner is active.
-    pub fn step(&mut self, signs: Signs, now: Duration) -> bool {
-        self.busy_since = (signs.demand > DEMAND).then(|| self.busy_since.unwrap_or(now));
-        let busy = self.busy_since.is_some_and(|since| now.saturating_sub(since) >= SUSTAINED);
+    pub fn step(&mut self, activity: OwnerActivity, now: Duration) -> bool {
+        self.busy_since = (activity.demand > ACTIVE_DEMAND_MIN).then(|| self.busy_since.unwrap_or(now));
+        let busy = self.busy_since.is_some_and(|since| now.saturating_sub(since) >= BUSY_DURATION_MIN);
         // The last input may predate the origin of the monotonic clock.
-        let input = signs.idle.filter(|idle| *idle < REOPEN).map(|idle| now.saturating_sub(idle));
-        if busy || signs.reclaim {
-            self.last_sign = Some(now);
-        } else if input > self.last_sign {
-            self.last_sign = input;
+        let input =
+            activity.idle.filter(|idle| *idle < REOPEN_AFTER_IDLE).map(|idle| now.saturating_sub(idle));
+        if busy || activity.reclaim {
+            self.last_activity = Some(now);
+        } else if input > self.last_activity {
+            self.last_activity = input;
         }
-        let patience = if signs.leave { LEAVE_MAX } else { REOPEN };
-        self.last_sign.is_some_and(|last| now.saturating_sub(last) < patience)
+        let timeout = if activity.evicting { EVICTION_TIMEOUT } else { REOPEN_AFTER_IDLE };
+        self.last_activity.is_some_and(|last| now.saturating_sub(last) < timeout)
     }
 }
 
 /// Minimum CPU use, in cores, that counts as owner activity rather than background work.
-const DEMAND: f64 = 0.3;
+const ACTIVE_DEMAND_MIN: f64 = 0.3;
 
 /// Time for which the owner's processes must be busy to count as activity.
-const SUSTAINED: Duration = Duration::from_secs(10);
+const BUSY_DURATION_MIN: Duration = Duration::from_secs(10);
 
 /// Inactivity after which a node accepts guest processes again. Owners who have just left often return (a finding of
 /// Sprite).
-const REOPEN: Duration = Duration::from_secs(60);
+const REOPEN_AFTER_IDLE: Duration = Duration::from_secs(60);
 
 /// Inactivity after which the eviction is abandoned and the remaining guest processes may stay.
-pub const LEAVE_MAX: Duration = Duration::from_secs(600);
+pub const EVICTION_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[cfg(test)]
 mod tests {
@@ -71,40 +72,43 @@ mod tests {
     }
 
     #[test]
-    fn input_and_sustained_load_show_the_owner() {
-        let mut owner = Owner::default();
-        let idle = |idle| Signs { idle: Some(seconds(idle)), ..Signs::default() };
+    fn input_or_sustained_load_marks_the_owner_active() {
+        let mut owner = OwnerDetector::default();
+        let idle = |idle| OwnerActivity { idle: Some(seconds(idle)), ..OwnerActivity::default() };
         assert!(!owner.step(idle(3600), seconds(4000)));
         assert!(owner.step(idle(0), seconds(4001)));
         assert!(owner.step(idle(59), seconds(4060)));
         assert!(!owner.step(idle(60), seconds(4061)));
-        let busy = Signs { demand: 0.5, ..Signs::default() };
+        let busy = OwnerActivity { demand: 0.5, ..OwnerActivity::default() };
         assert!(!owner.step(busy, seconds(5000)));
         assert!(!owner.step(busy, seconds(5009)));
         assert!(owner.step(busy, seconds(5010)));
-        assert!(!owner.step(Signs::default(), seconds(5071)));
+        assert!(!owner.step(OwnerActivity::default(), seconds(5071)));
         assert!(!owner.step(busy, seconds(5072)), "the busy period must start over");
     }
 
     #[test]
-    fn an_owner_who_left_before_the_start_is_away() {
-        assert!(!Owner::default().step(Signs { idle: Some(seconds(3600)), ..Signs::default() }, seconds(1)));
+    fn input_long_before_startup_is_ignored() {
+        assert!(
+            !OwnerDetector::default()
+                .step(OwnerActivity { idle: Some(seconds(3600)), ..OwnerActivity::default() }, seconds(1))
+        );
     }
 
     #[test]
-    fn reclaim_holds_until_it_is_quiet() {
-        let mut owner = Owner::default();
-        assert!(owner.step(Signs { reclaim: true, ..Signs::default() }, seconds(1)));
-        assert!(owner.step(Signs::default(), seconds(60)));
-        assert!(!owner.step(Signs::default(), seconds(61)));
+    fn reclaim_expires_after_a_minute_of_inactivity() {
+        let mut owner = OwnerDetector::default();
+        assert!(owner.step(OwnerActivity { reclaim: true, ..OwnerActivity::default() }, seconds(1)));
+        assert!(owner.step(OwnerActivity::default(), seconds(60)));
+        assert!(!owner.step(OwnerActivity::default(), seconds(61)));
     }
 
     #[test]
-    fn guests_are_waited_for_but_not_for_ever() {
-        let mut owner = Owner::default();
-        let leave = Signs { leave: true, ..Signs::default() };
-        assert!(owner.step(Signs { reclaim: true, ..leave }, seconds(1)));
-        assert!(owner.step(leave, seconds(600)));
-        assert!(!owner.step(leave, seconds(601)));
+    fn eviction_extends_reclaim_up_to_a_timeout() {
+        let mut owner = OwnerDetector::default();
+        let evicting = OwnerActivity { evicting: true, ..OwnerActivity::default() };
+        assert!(owner.step(OwnerActivity { reclaim: true, ..evicting }, seconds(1)));
+        assert!(owner.step(evicting, seconds(600)));
+        assert!(!owner.step(evicting, seconds(601)));
     }
 }

@@ -11,7 +11,7 @@ pub struct Candidate {
     /// CPU-seconds used so far.
     pub age_s: f64,
     /// CPU-seconds demanded so far, whether the process ran or waited for a core.
-    pub wanted_s: f64,
+    pub demanded_s: f64,
     /// Resident memory, in MiB.
     pub mem_mib: f64,
     /// Calls that would be forwarded, per CPU-second.
@@ -25,14 +25,14 @@ pub struct Candidate {
 pub fn repays(candidate: &Candidate, earlier_s: &[f64], tunables: &Tunables) -> bool {
     let remaining_s = remaining_s(candidate, earlier_s);
     let mem_mib = candidate.mem_mib;
-    let memory_s =
-        SMALL_MIB_S * mem_mib.min(SMALL_MIB) + (mem_mib - SMALL_MIB).max(0.0) / tunables.bandwidth_mib_s;
-    let calls_s = CALL_S * candidate.calls_per_cpu_s * remaining_s;
-    remaining_s >= FACTOR * (FIXED_S + memory_s + calls_s)
+    let memory_s = SCATTERED_COST_S_PER_MIB * mem_mib.min(SCATTERED_MIB)
+        + (mem_mib - SCATTERED_MIB).max(0.0) / tunables.bandwidth_mib_s;
+    let calls_s = CALL_COST_S * candidate.calls_per_cpu_s * remaining_s;
+    remaining_s >= PAYBACK_FACTOR * (FIXED_COST_S + memory_s + calls_s)
 }
 
 fn remaining_s(candidate: &Candidate, earlier_s: &[f64]) -> f64 {
-    let Candidate { age_s, wanted_s, .. } = *candidate;
+    let Candidate { age_s, demanded_s, .. } = *candidate;
     let mut longer: Vec<f64> = earlier_s.iter().copied().filter(|run_s| *run_s > age_s).collect();
     longer.sort_by(f64::total_cmp);
     match longer.get(longer.len() / 2) {
@@ -40,66 +40,69 @@ fn remaining_s(candidate: &Candidate, earlier_s: &[f64]) -> f64 {
         // Run lengths are sampled, so each run was a little longer than recorded.
         None if earlier_s.iter().any(|run_s| 2.0 * run_s > age_s) => age_s,
         // On an overloaded node processes accumulate little CPU time, so part of their waiting counts as age.
-        None => age_s.max(wanted_s / WANTED_PER_AGE),
+        None => age_s.max(demanded_s / DEMAND_PER_AGE),
     }
 }
 
 /// CPU-seconds that home spends on executing one forwarded call.
-pub const CALL_S: f64 = 50e-6;
+pub const CALL_COST_S: f64 = 50e-6;
 
 /// CPU-seconds of demand that count as one CPU-second of age.
-pub const WANTED_PER_AGE: f64 = 4.0;
+pub const DEMAND_PER_AGE: f64 = 4.0;
 
 /// CPU-seconds that any migration costs home.
-const FIXED_S: f64 = 0.02;
+const FIXED_COST_S: f64 = 0.02;
 
-/// CPU-seconds per MiB for the first [`SMALL_MIB`], which are mostly scattered pages of programs and libraries.
-const SMALL_MIB_S: f64 = 0.005;
+/// CPU-seconds per MiB for the first [`SCATTERED_MIB`], which are mostly scattered pages of programs and libraries.
+const SCATTERED_COST_S_PER_MIB: f64 = 0.005;
 
-const SMALL_MIB: f64 = 32.0;
+const SCATTERED_MIB: f64 = 32.0;
 
 /// Minimum ratio of the remaining work to the cost of the migration.
-const FACTOR: f64 = 3.0;
+const PAYBACK_FACTOR: f64 = 3.0;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const COMPILER: Candidate =
-        Candidate { age_s: 0.05, wanted_s: 1.0, mem_mib: 30.0, calls_per_cpu_s: 500.0 };
+        Candidate { age_s: 0.05, demanded_s: 1.0, mem_mib: 30.0, calls_per_cpu_s: 500.0 };
 
-    fn goes(candidate: Candidate, earlier_s: &[f64]) -> bool {
+    fn migrates(candidate: Candidate, earlier_s: &[f64]) -> bool {
         repays(&candidate, earlier_s, &Tunables::default())
     }
 
     #[test]
     fn earlier_runs_decide_for_a_young_process() {
-        assert!(goes(COMPILER, &[5.0, 6.0, 4.0]));
-        assert!(!goes(COMPILER, &[0.2, 0.1, 0.3]));
+        assert!(migrates(COMPILER, &[5.0, 6.0, 4.0]));
+        assert!(!migrates(COMPILER, &[0.2, 0.1, 0.3]));
         assert!(
-            !goes(Candidate { wanted_s: 60.0, ..COMPILER }, &[0.04, 0.03, 0.04]),
+            !migrates(Candidate { demanded_s: 60.0, ..COMPILER }, &[0.04, 0.03, 0.04]),
             "time spent waiting must not outweigh short earlier runs"
         );
-        assert!(!goes(Candidate { age_s: 4.8, ..COMPILER }, &[5.0, 5.1, 4.9]), "a process that is about to exit must stay");
+        assert!(
+            !migrates(Candidate { age_s: 4.8, ..COMPILER }, &[5.0, 5.1, 4.9]),
+            "a process that is about to exit must stay"
+        );
     }
 
     #[test]
     fn a_process_that_outlives_the_short_runs_is_one_of_the_long_ones() {
         let mixed = [0.1, 0.2, 0.1, 0.2, 6.0];
-        assert!(!goes(COMPILER, &mixed));
-        assert!(goes(Candidate { age_s: 0.25, ..COMPILER }, &mixed));
-        assert!(goes(Candidate { age_s: 2.0, ..COMPILER }, &mixed[..4]));
+        assert!(!migrates(COMPILER, &mixed));
+        assert!(migrates(Candidate { age_s: 0.25, ..COMPILER }, &mixed));
+        assert!(migrates(Candidate { age_s: 2.0, ..COMPILER }, &mixed[..4]));
     }
 
     #[test]
-    fn an_unknown_process_leaves_the_sooner_the_smaller_it_is() {
-        assert!(goes(Candidate { mem_mib: 4.0, ..COMPILER }, &[]));
-        assert!(!goes(COMPILER, &[]));
-        assert!(goes(Candidate { wanted_s: 4.0, ..COMPILER }, &[]));
+    fn unknown_process_migrates_sooner_if_it_is_small() {
+        assert!(migrates(Candidate { mem_mib: 4.0, ..COMPILER }, &[]));
+        assert!(!migrates(COMPILER, &[]));
+        assert!(migrates(Candidate { demanded_s: 4.0, ..COMPILER }, &[]));
     }
 
     #[test]
     fn a_process_whose_calls_would_keep_home_busy_stays() {
-        assert!(!goes(Candidate { age_s: 100.0, calls_per_cpu_s: 10_000.0, ..COMPILER }, &[]));
+        assert!(!migrates(Candidate { age_s: 100.0, calls_per_cpu_s: 10_000.0, ..COMPILER }, &[]));
     }
 }

@@ -4,11 +4,11 @@
 //! calls, plus the delay to the processes already there. Asking the target for its actual load, and letting it refuse,
 //! gains more than any refinement of this formula could.
 
-use super::decision::{Cause, Decision, Estimate, Side, Verdict};
-use super::desk::{Claim, Desk, Refusal};
+use super::affinity::{Affinity, Distance};
+use super::decision::{Cause, Decision, DecisionOutcome, Estimate, LoadSummary};
 use super::load::NodeLoad;
 use super::random::Random;
-use super::ties::{Distance, Ties};
+use super::reservations::{Refusal, ReservationRequest, Reservations};
 use super::tunables::Tunables;
 
 /// A program about to start.
@@ -19,28 +19,32 @@ pub struct Program<'a> {
     /// Expected memory in MiB, from the program's profile or else a default.
     pub mem_mib: f64,
     /// The program's home and communication peers, as far as they are known.
-    pub ties: Ties<'a>,
+    pub affinity: Affinity<'a>,
 }
 
 /// A candidate node for a new program.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Offer {
+pub struct PlacementOption {
     /// Load of the node as known here, without the program.
     pub node: NodeLoad,
     /// Cost of running the program on that node.
     pub cost: f64,
     /// Cost of running the program at home.
-    pub at_home: f64,
+    pub home_cost: f64,
 }
 
 /// Returns the cost of running the program on `node`, in seconds per CPU-second.
 #[must_use]
 pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &impl Distance, tunables: &Tunables) -> f64 {
-    let after = node.with(program.demand, program.mem_mib);
-    let others = OTHERS_WEIGHT * node.delay_of_arrival(program.demand, program.mem_mib).min(OTHERS_MAX);
-    let crowded = (after.memory_share() - tunables.memory_soft).max(0.0) * MEMORY_WEIGHT;
-    let start = if node.node == program.ties.home { 0.0 } else { tunables.start_s / tunables.start_scale_s };
-    after.stretch() * (program.ties.slowdown_at(node.node, distance) + others) + crowded + start
+    let after = node.plus_load(program.demand, program.mem_mib);
+    let others_delay =
+        OTHERS_DELAY_WEIGHT * node.delay_of_arrival(program.demand, program.mem_mib).min(OTHERS_DELAY_MAX);
+    let memory_penalty = (after.memory_share() - tunables.memory_soft).max(0.0) * MEMORY_WEIGHT;
+    let startup_cost =
+        if node.node == program.affinity.home { 0.0 } else { tunables.start_s / tunables.assumed_lifetime_s };
+    after.slowdown() * (program.affinity.network_slowdown_at(node.node, distance) + others_delay)
+        + memory_penalty
+        + startup_cost
 }
 
 /// Returns up to [`Tunables::max_attempts`] nodes to ask, best first. If there are none, the program starts at home.
@@ -55,46 +59,46 @@ pub fn rank(
     distance: &impl Distance,
     random: &mut Random,
     tunables: &Tunables,
-) -> Vec<Offer> {
-    let at_home = cost(program, home, distance, tunables);
-    let mut offers: Vec<Offer> = Vec::with_capacity(tunables.tries + 1);
+) -> Vec<PlacementOption> {
+    let home_cost = cost(program, home, distance, tunables);
+    let mut offers: Vec<PlacementOption> = Vec::with_capacity(tunables.max_attempts + 1);
     let mut ties_seen = 0;
     for node in candidates {
-        let usable = node.doors.open() && node.node != home.node;
-        let share = node.with(0.0, program.mem_mib).memory_share();
+        let usable = node.admission.is_open() && node.node != home.node;
+        let share = node.plus_load(0.0, program.mem_mib).memory_share();
         if !usable || share > tunables.memory_hard {
             continue;
         }
         let cost = cost(program, node, distance, tunables);
-        if cost >= tunables.remote_below * at_home {
+        if cost >= tunables.remote_cost_ratio_max * home_cost {
             continue;
         }
-        let offer = Offer { node: *node, cost, at_home };
-        let place = offers.partition_point(|better| better.cost <= cost);
-        if place < tunables.tries {
-            offers.insert(place, offer);
-            offers.truncate(tunables.tries);
+        let offer = PlacementOption { node: *node, cost, home_cost };
+        let index = offers.partition_point(|better| better.cost <= cost);
+        if index < tunables.max_attempts {
+            offers.insert(index, offer);
+            offers.truncate(tunables.max_attempts);
         }
     }
     // Reservoir-sample the nodes within 1 % of the best, so that each is equally likely to be asked first.
     if let Some(best) = offers.first().map(|best| best.cost) {
         let mut chosen = None;
-        for node in candidates.iter().filter(|node| node.doors.open() && node.node != home.node) {
-            if node.with(0.0, program.mem_mib).memory_share() > tunables.memory_hard {
+        for node in candidates.iter().filter(|node| node.admission.is_open() && node.node != home.node) {
+            if node.plus_load(0.0, program.mem_mib).memory_share() > tunables.memory_hard {
                 continue;
             }
             let cost = cost(program, node, distance, tunables);
-            if cost <= best * AS_GOOD && cost < tunables.remote_below * at_home {
+            if cost <= best * TIE_RATIO && cost < tunables.remote_cost_ratio_max * home_cost {
                 ties_seen += 1;
                 if random.below(ties_seen) == 0 {
-                    chosen = Some(Offer { node: *node, cost, at_home });
+                    chosen = Some(PlacementOption { node: *node, cost, home_cost });
                 }
             }
         }
         if let Some(chosen) = chosen {
             offers.retain(|offer| offer.node.node != chosen.node.node);
             offers.insert(0, chosen);
-            offers.truncate(tunables.tries);
+            offers.truncate(tunables.max_attempts);
         }
     }
     offers
@@ -105,86 +109,91 @@ pub fn rank(
 ///
 /// # Errors
 /// Returns the reason if the target refuses.
-pub fn answer(
-    desk: &mut Desk,
-    claim: &Claim,
-    truth: &NodeLoad,
+pub fn admit(
+    reservations: &mut Reservations,
+    request: &ReservationRequest,
+    actual_load: &NodeLoad,
     cost_max: f64,
     program: &Program<'_>,
     distance: &impl Distance,
     tunables: &Tunables,
 ) -> Result<(), Refusal> {
-    desk.admit(claim, truth, tunables.memory_hard, tunables, |now| {
-        cost(program, now, distance, tunables) <= cost_max
+    reservations.admit(request, actual_load, tunables.memory_hard, tunables, |reserved_load| {
+        cost(program, reserved_load, distance, tunables) <= cost_max
     })
 }
 
 /// Returns the highest acceptable cost for a program that costs `home_cost` at home and must gain `benefit_min_s` by
 /// leaving.
 #[must_use]
-pub fn cost_max(at_home: f64, benefit_min_s: f64) -> f64 {
-    (ACCEPT_BELOW_HOME * at_home).min(at_home - benefit_min_s)
+pub fn cost_max(home_cost: f64, benefit_min_s: f64) -> f64 {
+    (HOME_COST_RATIO_MAX * home_cost).min(home_cost - benefit_min_s)
 }
 
 /// Returns the benefit per CPU-second of starting on another node, given the costs of home and of that node.
 #[must_use]
-pub fn estimate(at_home: f64, there: f64) -> Estimate {
+pub fn estimate(home_cost: f64, target_cost: f64) -> Estimate {
     Estimate {
         remaining_s: 1.0,
-        here_s: at_home,
-        there_s: there,
-        benefit_s: at_home - there,
+        here_s: home_cost,
+        there_s: target_cost,
+        benefit_s: home_cost - target_cost,
         ..Estimate::default()
     }
 }
 
 /// Returns the placement as a [`Decision`] for `homing events`, with home as the source.
 #[must_use]
-pub fn decision(process: u64, home: &NodeLoad, offer: Option<&Offer>, verdict: Verdict) -> Decision {
-    let there = offer.map_or(home, |offer| &offer.node);
-    let claimed = offer.map_or_else(Estimate::default, |offer| estimate(offer.at_home, offer.cost));
+pub fn decision(
+    process: u64,
+    home: &NodeLoad,
+    offer: Option<&PlacementOption>,
+    outcome: DecisionOutcome,
+) -> Decision {
+    let target = offer.map_or(home, |offer| &offer.node);
+    let source_estimate = offer.map_or_else(Estimate::default, |offer| estimate(offer.home_cost, offer.cost));
     Decision {
         process,
         cause: Cause::Benefit,
-        here: Side::from(home),
-        there: Side::from(there),
-        truth: None,
-        claimed,
-        confirmed: None,
-        verdict,
+        source: LoadSummary::from(home),
+        target: LoadSummary::from(target),
+        actual_target: None,
+        source_estimate,
+        target_estimate: None,
+        outcome,
     }
 }
 
 /// Upper bound on the delay to other processes that counts, because the new program may exit at once.
-const OTHERS_MAX: f64 = 3.0;
+const OTHERS_DELAY_MAX: f64 = 3.0;
 
 /// Weight of the delay to other processes, relative to the program's own time. Most new programs are short, but most of
 /// those already running are long, and a second matters less to them. Tuned on the reference workload: a higher weight
 /// raises the mean slowdown, a lower one delays long programs.
-const OTHERS_WEIGHT: f64 = 0.4;
+const OTHERS_DELAY_WEIGHT: f64 = 0.4;
 
 /// Cost per unit of memory usage above [`Tunables::memory_soft`].
 const MEMORY_WEIGHT: f64 = 50.0;
 
 /// Nodes whose cost is at most this multiple of the best cost count as tied.
-const AS_GOOD: f64 = 1.01;
+const TIE_RATIO: f64 = 1.01;
 
 /// A target accepts a program only if it costs at most this fraction of its cost at home.
-const ACCEPT_BELOW_HOME: f64 = 0.97;
+const HOME_COST_RATIO_MAX: f64 = 0.97;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::balance::{NodeNumber, SameDistance};
+    use crate::balance::{NodeNumber, UniformDistance};
 
     fn node(number: u32, demand: f64) -> NodeLoad {
-        NodeLoad::new(NodeNumber(number), 4.0, 1.0, 8192.0).unwrap().loaded(demand, 100.0).unwrap()
+        NodeLoad::new(NodeNumber(number), 4.0, 1.0, 8192.0).unwrap().with_load(demand, 100.0).unwrap()
     }
 
-    fn asked(home_demand: f64, calls_per_cpu_s: f64, candidates: &[NodeLoad]) -> Vec<u32> {
-        let ties = Ties { home: NodeNumber(0), calls_per_cpu_s, peers: &[] };
-        let program = Program { demand: 1.0, mem_mib: 256.0, ties };
-        let (distance, mut random) = (SameDistance(100e-6), Random::new(1));
+    fn ranked_nodes(home_demand: f64, calls_per_cpu_s: f64, candidates: &[NodeLoad]) -> Vec<u32> {
+        let affinity = Affinity { home: NodeNumber(0), calls_per_cpu_s, peers: &[] };
+        let program = Program { demand: 1.0, mem_mib: 256.0, affinity };
+        let (distance, mut random) = (UniformDistance(100e-6), Random::new(1));
         let offers =
             rank(&program, &node(0, home_demand), candidates, &distance, &mut random, &Tunables::default());
         offers.iter().map(|offer| offer.node.node.0).collect()
@@ -192,20 +201,25 @@ mod tests {
 
     #[test]
     fn a_program_leaves_only_a_home_that_is_busy() {
-        assert!(asked(3.0, 0.0, &[node(1, 0.0)]).is_empty());
-        assert_eq!(asked(8.0, 0.0, &[node(1, 6.0), node(2, 0.0)]), [2, 1]);
+        assert!(ranked_nodes(3.0, 0.0, &[node(1, 0.0)]).is_empty());
+        assert_eq!(ranked_nodes(8.0, 0.0, &[node(1, 6.0), node(2, 0.0)]), [2, 1]);
     }
 
     #[test]
-    fn a_program_that_calls_home_all_the_time_stays_there() {
-        assert!(asked(4.0, 20_000.0, &[node(1, 0.0)]).is_empty());
-        assert_eq!(asked(12.0, 20_000.0, &[node(1, 0.0)]), [1], "a heavily overloaded home must be worse than forwarding calls");
+    fn syscall_heavy_program_stays_at_home() {
+        assert!(ranked_nodes(4.0, 20_000.0, &[node(1, 0.0)]).is_empty());
+        assert_eq!(
+            ranked_nodes(12.0, 20_000.0, &[node(1, 0.0)]),
+            [1],
+            "a heavily overloaded home must be worse than forwarding calls"
+        );
     }
 
     #[test]
     fn closed_and_full_nodes_are_not_asked() {
-        let closed = node(1, 0.0).with_doors(crate::balance::Doors { draining: true, ..Default::default() });
-        let full = node(2, 0.0).loaded(0.0, 7200.0).unwrap();
-        assert!(asked(8.0, 0.0, &[closed, full]).is_empty());
+        let closed = node(1, 0.0)
+            .with_admission(crate::balance::AdmissionState { draining: true, ..Default::default() });
+        let full = node(2, 0.0).with_load(0.0, 7200.0).unwrap();
+        assert!(ranked_nodes(8.0, 0.0, &[closed, full]).is_empty());
     }
 }

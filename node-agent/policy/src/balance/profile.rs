@@ -17,7 +17,7 @@ pub struct Run {
 
 /// Predicted resource usage of the next run.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Expectation {
+pub struct Prediction {
     /// Median rate of forwarded calls in recent runs, per CPU-second.
     pub calls_per_cpu_s: f64,
     /// 75th percentile of the peak memory in recent runs, in MiB.
@@ -43,7 +43,7 @@ pub struct Profiles {
 
 impl Profiles {
     /// Records a finished run of the program `key`. A run with invalid figures is ignored.
-    pub fn note(&mut self, key: &str, run: Run) {
+    pub fn record_run(&mut self, key: &str, run: Run) {
         let figures = [run.cpu_s, run.calls_per_cpu_s, run.mem_mib];
         if key.len() > KEY_BYTES_MAX || figures.iter().any(|figure| !figure.is_finite() || *figure < 0.0) {
             return;
@@ -55,10 +55,10 @@ impl Profiles {
         let profile = self.programs.entry(key.to_owned()).or_default();
         profile.used = self.clock;
         profile.runs += 1;
-        profile.lifetimes.resize(LIFETIMES, 0);
+        profile.lifetimes.resize(LIFETIME_BUCKETS, 0);
         let bucket = &mut profile.lifetimes[bucket(run.cpu_s)];
         *bucket = bucket.saturating_add(1);
-        if profile.recent.len() == RECENT {
+        if profile.recent.len() == RECENT_RUNS_MAX {
             profile.recent.remove(0);
         }
         profile.recent.push(run);
@@ -66,7 +66,7 @@ impl Profiles {
 
     /// Predicts the next run of a program. Returns `None` until enough runs are known.
     #[must_use]
-    pub fn expect(&self, key: &str) -> Option<Expectation> {
+    pub fn predict(&self, key: &str) -> Option<Prediction> {
         let profile = self.programs.get(key).filter(|profile| profile.runs >= RUNS_MIN)?;
         // A short run shows only the program's startup, not its steady state.
         let runs = || profile.recent.iter().filter(|run| run.cpu_s >= TYPICAL_AFTER_S);
@@ -75,7 +75,7 @@ impl Profiles {
         calls.sort_by(f64::total_cmp);
         memory.sort_by(f64::total_cmp);
         let calls_per_cpu_s = *calls.get(calls.len() / 2)?;
-        Some(Expectation { calls_per_cpu_s, mem_mib: *memory.get(memory.len() * 3 / 4)? })
+        Some(Prediction { calls_per_cpu_s, mem_mib: *memory.get(memory.len() * 3 / 4)? })
     }
 
     /// Returns the CPU-seconds of this program's recent runs, or nothing until enough of them are known.
@@ -101,8 +101,8 @@ impl Profiles {
 
 fn bucket(cpu_s: f64) -> usize {
     let mut bucket = 0;
-    let mut bound_s = LIFETIME_FIRST_S;
-    while cpu_s >= bound_s && bucket + 1 < LIFETIMES {
+    let mut bound_s = FIRST_BUCKET_END_S;
+    while cpu_s >= bound_s && bucket + 1 < LIFETIME_BUCKETS {
         bound_s *= 2.0;
         bucket += 1;
     }
@@ -116,13 +116,13 @@ const RUNS_MIN: u64 = 3;
 const TYPICAL_AFTER_S: f64 = 0.5;
 
 /// Number of recent runs kept per program; older runs do not affect the prediction.
-const RECENT: usize = 20;
+const RECENT_RUNS_MAX: usize = 20;
 
 /// Number of buckets in the run length histogram.
-const LIFETIMES: usize = 24;
+const LIFETIME_BUCKETS: usize = 24;
 
 /// Upper bound of the first histogram bucket, in CPU-seconds.
-const LIFETIME_FIRST_S: f64 = 0.0625;
+const FIRST_BUCKET_END_S: f64 = 0.0625;
 
 /// Maximum number of profiles. The least recently run program is evicted first.
 pub const PROGRAMS_MAX: usize = 4096;
@@ -135,27 +135,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_profile_is_believed_from_the_third_run_on() {
+    fn profile_is_used_after_three_runs() {
         let mut profiles = Profiles::default();
         for mem_mib in [100.0, 200.0, 300.0, 400.0] {
-            let known = profiles.expect("cc").is_some();
-            assert_eq!(known, mem_mib > 300.0);
-            profiles.note("cc", Run { cpu_s: 3.0, calls_per_cpu_s: 10.0 * mem_mib, mem_mib });
+            let has_prediction = profiles.predict("cc").is_some();
+            assert_eq!(has_prediction, mem_mib > 300.0);
+            profiles.record_run("cc", Run { cpu_s: 3.0, calls_per_cpu_s: 10.0 * mem_mib, mem_mib });
         }
-        assert_eq!(profiles.expect("cc"), Some(Expectation { calls_per_cpu_s: 3000.0, mem_mib: 400.0 }));
+        assert_eq!(profiles.predict("cc"), Some(Prediction { calls_per_cpu_s: 3000.0, mem_mib: 400.0 }));
         assert_eq!(profiles.lifetimes("cc").iter().sum::<u32>(), 4);
         assert_eq!(profiles.lifetimes("cc")[6], 4, "all runs belong in the bucket from 2 to 4 s");
     }
 
     #[test]
-    fn a_program_that_changes_is_believed_to_be_what_it_was_lately() {
+    fn prediction_follows_recent_runs() {
         let mut profiles = Profiles::default();
         for run in 0..40 {
             let calls_per_cpu_s = if run < 20 { 9000.0 } else { 1.0 };
-            profiles.note("cc", Run { cpu_s: 1e9, calls_per_cpu_s, mem_mib: 1.0 });
+            profiles.record_run("cc", Run { cpu_s: 1e9, calls_per_cpu_s, mem_mib: 1.0 });
         }
-        assert_eq!(profiles.expect("cc").unwrap().calls_per_cpu_s, 1.0);
-        profiles.note("cc", Run { cpu_s: f64::NAN, calls_per_cpu_s: 1.0, mem_mib: 1.0 });
+        assert_eq!(profiles.predict("cc").unwrap().calls_per_cpu_s, 1.0);
+        profiles.record_run("cc", Run { cpu_s: f64::NAN, calls_per_cpu_s: 1.0, mem_mib: 1.0 });
         assert_eq!(profiles.lifetimes("cc").iter().sum::<u32>(), 40);
     }
 
@@ -163,7 +163,7 @@ mod tests {
     fn the_store_is_bounded() {
         let mut profiles = Profiles::default();
         for program in 0..PROGRAMS_MAX + 10 {
-            profiles.note(&program.to_string(), Run { cpu_s: 1.0, calls_per_cpu_s: 1.0, mem_mib: 1.0 });
+            profiles.record_run(&program.to_string(), Run { cpu_s: 1.0, calls_per_cpu_s: 1.0, mem_mib: 1.0 });
         }
         assert_eq!(profiles.programs.len(), PROGRAMS_MAX);
         assert!(profiles.lifetimes("0").is_empty());
@@ -173,7 +173,7 @@ mod tests {
     fn the_last_twenty_runs_count() {
         let mut profiles = Profiles::default();
         for run in 1..=21 {
-            profiles.note("cc", Run { cpu_s: f64::from(run), calls_per_cpu_s: 1.0, mem_mib: 1.0 });
+            profiles.record_run("cc", Run { cpu_s: f64::from(run), calls_per_cpu_s: 1.0, mem_mib: 1.0 });
         }
         assert_eq!(profiles.recent_cpu_s("cc"), (2..=21).map(f64::from).collect::<Vec<_>>());
     }

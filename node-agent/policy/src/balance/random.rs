@@ -14,7 +14,7 @@ impl Random {
     }
 
     /// Returns the next 64 random bits.
-    pub fn bits(&mut self) -> u64 {
+    pub fn next_bits(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -23,9 +23,9 @@ impl Random {
     }
 
     /// Returns a uniformly distributed number in [0, 1).
-    pub fn unit(&mut self) -> f64 {
+    pub fn next_fraction(&mut self) -> f64 {
         #[expect(clippy::cast_precision_loss, reason = "53 bits fit exactly in an f64")]
-        let bits = (self.bits() >> 11) as f64;
+        let bits = (self.next_bits() >> 11) as f64;
         bits / (1_u64 << 53) as f64
     }
 
@@ -35,15 +35,15 @@ impl Random {
     /// Panics if `bound` is 0.
     pub fn below(&mut self, bound: usize) -> usize {
         assert!(bound > 0, "bound must be positive");
-        let wide = u128::from(self.bits()) * bound as u128;
+        let wide = u128::from(self.next_bits()) * bound as u128;
         usize::try_from(wide >> 64).unwrap_or(0)
     }
 
     /// Moves `count` elements, chosen uniformly at random, to the front of `items`.
-    pub fn draw<T>(&mut self, all: &mut [T], count: usize) {
-        for place in 0..count.min(all.len()) {
-            let other = place + self.below(all.len() - place);
-            all.swap(place, other);
+    pub fn partial_shuffle<T>(&mut self, items: &mut [T], count: usize) {
+        for index in 0..count.min(items.len()) {
+            let other = index + self.below(items.len() - index);
+            items.swap(index, other);
         }
     }
 }
@@ -53,16 +53,16 @@ impl rand_core::TryRng for Random {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        Ok((self.bits() >> 32) as u32)
+        Ok((self.next_bits() >> 32) as u32)
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(self.bits())
+        Ok(self.next_bits())
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
         for chunk in bytes.chunks_mut(8) {
-            chunk.copy_from_slice(&self.bits().to_le_bytes()[..chunk.len()]);
+            chunk.copy_from_slice(&self.next_bits().to_le_bytes()[..chunk.len()]);
         }
         Ok(())
     }
@@ -73,32 +73,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_makes_the_same_numbers() {
+    fn same_seed_gives_the_same_sequence() {
         let numbers = |seed| {
             let mut random = Random::new(seed);
-            (0..8).map(|_| random.bits()).collect::<Vec<_>>()
+            (0..8).map(|_| random.next_bits()).collect::<Vec<_>>()
         };
         assert_eq!(numbers(7), numbers(7));
         assert_ne!(numbers(7), numbers(8));
     }
 
     #[test]
-    fn every_number_below_a_bound_is_as_likely() {
+    fn output_is_uniform() {
         let mut random = Random::new(1);
         let mut counts = [0_u32; 7];
         for _ in 0..70_000 {
             counts[random.below(7)] += 1;
         }
         assert!(counts.iter().all(|count| (9_500..10_500).contains(count)), "{counts:?}");
-        let mean = (0..10_000).map(|_| random.unit()).sum::<f64>() / 10_000.0;
+        let mean = (0..10_000).map(|_| random.next_fraction()).sum::<f64>() / 10_000.0;
         assert!((0.49..0.51).contains(&mean), "{mean}");
     }
 
     #[test]
     fn elements_are_drawn_without_repetition() {
-        let mut all = [0, 1, 2, 3, 4];
-        Random::new(3).draw(&mut all, 9);
-        all.sort_unstable();
-        assert_eq!(all, [0, 1, 2, 3, 4]);
+        let mut items = [0, 1, 2, 3, 4];
+        Random::new(3).partial_shuffle(&mut items, 9);
+        items.sort_unstable();
+        assert_eq!(items, [0, 1, 2, 3, 4]);
     }
 }

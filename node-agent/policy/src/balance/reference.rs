@@ -5,24 +5,24 @@ use std::time::Duration;
 /// A benchmark that resembles real programs: arithmetic in which each step loads a word whose address depends on the
 /// previous step.
 #[derive(Clone, Debug)]
-pub struct Sample {
+pub struct Benchmark {
     memory: Vec<u64>,
 }
 
-impl Default for Sample {
-    fn default() -> Sample {
-        Sample { memory: (0..MEMORY_WORDS).map(|word| word.wrapping_mul(ODD)).collect() }
+impl Default for Benchmark {
+    fn default() -> Benchmark {
+        Benchmark { memory: (0..MEMORY_WORDS).map(|word| word.wrapping_mul(MIX_MULTIPLIER)).collect() }
     }
 }
 
-impl Sample {
+impl Benchmark {
     /// Runs the benchmark once. The result is meaningless; it only keeps the work from being optimized away.
     pub fn run(&mut self) -> u64 {
-        let mut value = ODD;
-        for _ in 0..STEPS {
-            let place = usize::try_from(value >> 47).unwrap_or(0) % self.memory.len();
-            value = (value ^ self.memory[place]).wrapping_mul(ODD).rotate_left(23);
-            self.memory[place] = value;
+        let mut value = MIX_MULTIPLIER;
+        for _ in 0..BENCHMARK_STEPS {
+            let index = usize::try_from(value >> 47).unwrap_or(0) % self.memory.len();
+            value = (value ^ self.memory[index]).wrapping_mul(MIX_MULTIPLIER).rotate_left(23);
+            self.memory[index] = value;
         }
         value
     }
@@ -32,37 +32,37 @@ impl Sample {
 /// machines get the same speed.
 #[must_use]
 pub fn speed(time: Duration) -> f64 {
-    let speed = REFERENCE.as_secs_f64() / time.as_secs_f64().max(f64::EPSILON);
-    ((speed.ln() / STEP).round() * STEP).exp().clamp(SPEED.0, SPEED.1)
+    let speed = REFERENCE_TIME.as_secs_f64() / time.as_secs_f64().max(f64::EPSILON);
+    ((speed.ln() / SPEED_LOG_STEP).round() * SPEED_LOG_STEP).exp().clamp(SPEED_RANGE.0, SPEED_RANGE.1)
 }
 
 /// Benchmark time on a CPU of speed 1, which is a 2.6 GHz server CPU from 2023.
-const REFERENCE: Duration = Duration::from_micros(700);
+const REFERENCE_TIME: Duration = Duration::from_micros(700);
 
 /// Range to which measured speeds are clamped.
-pub const SPEED: (f64, f64) = (0.05, 20.0);
+pub const SPEED_RANGE: (f64, f64) = (0.05, 20.0);
 
 /// Rounding step for speeds, as the logarithm of the ratio between adjacent speeds.
-const STEP: f64 = 0.1;
+const SPEED_LOG_STEP: f64 = 0.1;
 
-const STEPS: u32 = 100_000;
+const BENCHMARK_STEPS: u32 = 100_000;
 
 /// Working set of 1 MiB: larger than the L1 cache, smaller than the last-level cache.
 const MEMORY_WORDS: u64 = 1 << 17;
 
 /// An odd multiplier with well-mixed bits: the golden ratio in 64 bits.
-const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
+const MIX_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_reference_has_speed_one_and_alike_machines_the_same() {
+    fn reference_has_speed_one_and_similar_times_round_alike() {
         let speed = |micros| speed(Duration::from_micros(micros));
         assert_eq!([speed(700), speed(680), speed(720)], [1.0; 3]);
         assert_eq!(speed(7_000), speed(6_800));
         assert!((speed(7_000) - 0.1).abs() < 0.005 && (speed(350) - 2.0).abs() < 0.1);
-        assert_eq!([speed(0), speed(1_000_000)], [SPEED.1, SPEED.0]);
+        assert_eq!([speed(0), speed(1_000_000)], [SPEED_RANGE.1, SPEED_RANGE.0]);
     }
 }

@@ -9,9 +9,9 @@ use super::placement;
 
 /// The candidate nodes still to be asked, best first. `T` is the caller's node identifier.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Search<T> {
-    rest: Vec<Candidate<T>>,
-    asks_left: usize,
+pub struct TargetSearch<T> {
+    candidates: Vec<Candidate<T>>,
+    attempts_left: usize,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -19,57 +19,58 @@ struct Candidate<T> {
     node: T,
     estimate: Estimate,
     /// Whether the estimate is based on a load that the node has just reported itself.
-    is_true: bool,
+    is_confirmed: bool,
 }
 
 /// The next node to ask, and the benefit that it must offer.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Question<T> {
+pub struct TargetQuery<T> {
     /// The node to ask.
     pub node: T,
     /// Home's estimate of the benefit on that node.
-    pub claimed: Estimate,
+    pub source_estimate: Estimate,
     /// Minimum benefit according to the node's own figures, in seconds per CPU-second.
     pub benefit_min_s: f64,
 }
 
-impl<T> Search<T> {
+impl<T> TargetSearch<T> {
     /// Creates a search over `nodes`, which are sorted best first, that makes at most `max_attempts` requests.
-    pub fn new(nodes: impl IntoIterator<Item = (T, Estimate)>, tries: usize) -> Search<T> {
-        let candidate = |(node, estimate)| Candidate { node, estimate, is_true: false };
-        Search { rest: nodes.into_iter().map(candidate).collect(), asks_left: tries }
+    pub fn new(nodes: impl IntoIterator<Item = (T, Estimate)>, max_attempts: usize) -> TargetSearch<T> {
+        let candidate = |(node, estimate)| Candidate { node, estimate, is_confirmed: false };
+        TargetSearch { candidates: nodes.into_iter().map(candidate).collect(), attempts_left: max_attempts }
     }
 
     /// Returns the next request to make, or `None` if the program stays at home.
-    pub fn ask(&mut self) -> Option<Question<T>> {
-        if self.rest.is_empty() || self.asks_left == 0 {
+    pub fn next_query(&mut self) -> Option<TargetQuery<T>> {
+        if self.candidates.is_empty() || self.attempts_left == 0 {
             return None;
         }
-        self.asks_left -= 1;
-        let answered = || self.rest.iter().position(|candidate| candidate.is_true);
+        self.attempts_left -= 1;
+        let first_confirmed = || self.candidates.iter().position(|candidate| candidate.is_confirmed);
         // Spend the last attempt on a node whose load is confirmed, if there is one.
-        let first = if self.asks_left == 0 { answered().unwrap_or(0) } else { 0 };
-        let Candidate { node, estimate: claimed, is_true } = self.rest.remove(first);
-        let next_s = self.rest.first().map_or(claimed.here_s, |next| next.estimate.there_s);
-        let there_max_s = GOOD_ENOUGH * next_s.max(claimed.there_s);
+        let first = if self.attempts_left == 0 { first_confirmed().unwrap_or(0) } else { 0 };
+        let Candidate { node, estimate: source_estimate, is_confirmed } = self.candidates.remove(first);
+        let next_s = self.candidates.first().map_or(source_estimate.here_s, |next| next.estimate.there_s);
+        let cost_max_s = GOOD_ENOUGH_RATIO * next_s.max(source_estimate.there_s);
         // A confirmed best node, or the last one asked, only has to be better than home.
-        let is_last = is_true || self.asks_left == 0;
-        let benefit_min_s = if is_last { 0.0 } else { (claimed.here_s - there_max_s).max(0.0) };
-        Some(Question { node, claimed, benefit_min_s })
+        let is_last = is_confirmed || self.attempts_left == 0;
+        let benefit_min_s = if is_last { 0.0 } else { (source_estimate.here_s - cost_max_s).max(0.0) };
+        Some(TargetQuery { node, source_estimate, benefit_min_s })
     }
 
     /// Records that a node refused, with the estimate at its actual load. No node is asked more than twice.
-    pub fn refused(&mut self, question: Question<T>, truth: Estimate) {
-        let is_better_than_home = truth.there_s <= placement::cost_max(truth.here_s, 0.0);
-        if question.benefit_min_s > 0.0 && is_better_than_home {
-            let place = self.rest.partition_point(|better| better.estimate.there_s < truth.there_s);
-            self.rest.insert(place, Candidate { node: question.node, estimate: truth, is_true: true });
+    pub fn record_refusal(&mut self, query: TargetQuery<T>, actual: Estimate) {
+        let is_better_than_home = actual.there_s <= placement::cost_max(actual.here_s, 0.0);
+        if query.benefit_min_s > 0.0 && is_better_than_home {
+            let index = self.candidates.partition_point(|better| better.estimate.there_s < actual.there_s);
+            self.candidates
+                .insert(index, Candidate { node: query.node, estimate: actual, is_confirmed: true });
         }
     }
 }
 
 /// A node whose cost is at most this multiple of the next candidate's is accepted without another request.
-const GOOD_ENOUGH: f64 = 1.05;
+const GOOD_ENOUGH_RATIO: f64 = 1.05;
 
 #[cfg(test)]
 mod tests {
@@ -78,47 +79,55 @@ mod tests {
 
     /// Searches until a node accepts, and returns it and the number of requests. `actual_costs` has each node's cost;
     /// home's is 4 s per CPU-second.
-    fn taken(known: &[(usize, f64)], truth: &[f64], tries: usize) -> (Option<usize>, usize) {
-        let nodes = known.iter().map(|(node, there_s)| (*node, estimate(4.0, *there_s)));
-        let (mut search, mut asked) = (Search::new(nodes, tries), 0);
-        while let Some(question) = search.ask() {
-            asked += 1;
-            let there_s = truth[question.node];
-            if there_s <= placement::cost_max(4.0, question.benefit_min_s) {
-                return (Some(question.node), asked);
+    fn run_search(
+        assumed_costs: &[(usize, f64)],
+        actual_costs: &[f64],
+        max_attempts: usize,
+    ) -> (Option<usize>, usize) {
+        let nodes = assumed_costs.iter().map(|(node, there_s)| (*node, estimate(4.0, *there_s)));
+        let (mut search, mut requests) = (TargetSearch::new(nodes, max_attempts), 0);
+        while let Some(query) = search.next_query() {
+            requests += 1;
+            let there_s = actual_costs[query.node];
+            if there_s <= placement::cost_max(4.0, query.benefit_min_s) {
+                return (Some(query.node), requests);
             }
-            search.refused(question, estimate(4.0, there_s));
+            search.record_refusal(query, estimate(4.0, there_s));
         }
-        (None, asked)
+        (None, requests)
     }
 
     #[test]
-    fn a_node_that_is_as_good_as_home_believed_takes_it_at_once() {
-        assert_eq!(taken(&[(0, 1.0), (1, 2.0)], &[1.04, 1.0], 16), (Some(0), 1));
+    fn node_that_matches_its_estimate_accepts_immediately() {
+        assert_eq!(run_search(&[(0, 1.0), (1, 2.0)], &[1.04, 1.0], 16), (Some(0), 1));
         assert_eq!(
-            taken(&[(0, 1.0), (1, 2.0)], &[1.9, 1.0], 16),
+            run_search(&[(0, 1.0), (1, 2.0)], &[1.9, 1.0], 16),
             (Some(0), 1),
             "the first node must accept if the next looks no better"
         );
     }
 
     #[test]
-    fn old_news_leads_to_the_best_node_all_the_same() {
-        assert_eq!(taken(&[(0, 1.0), (1, 1.1), (2, 1.2)], &[3.0, 2.0, 1.2], 16), (Some(2), 3));
-        let all_are_busier = taken(&[(0, 1.0), (1, 1.1), (2, 1.2)], &[3.0, 2.0, 2.5], 16);
+    fn stale_loads_still_lead_to_the_best_node() {
+        assert_eq!(run_search(&[(0, 1.0), (1, 1.1), (2, 1.2)], &[3.0, 2.0, 1.2], 16), (Some(2), 3));
+        let all_are_busier = run_search(&[(0, 1.0), (1, 1.1), (2, 1.2)], &[3.0, 2.0, 2.5], 16);
         assert_eq!(all_are_busier, (Some(1), 4), "each node must be asked once, and the best one again");
     }
 
     #[test]
-    fn the_last_question_is_for_the_best_that_has_answered() {
-        let known = [(0, 1.0), (1, 1.1), (2, 1.2), (3, 1.3)];
-        assert_eq!(taken(&known, &[3.0, 2.0, 5.0, 1.3], 3), (Some(1), 3));
-        assert_eq!(taken(&known, &[3.0, 2.0, 5.0, 1.3], 1), (Some(0), 1), "with one attempt, the first candidate must be used");
+    fn last_attempt_goes_to_the_best_confirmed_node() {
+        let assumed_costs = [(0, 1.0), (1, 1.1), (2, 1.2), (3, 1.3)];
+        assert_eq!(run_search(&assumed_costs, &[3.0, 2.0, 5.0, 1.3], 3), (Some(1), 3));
+        assert_eq!(
+            run_search(&assumed_costs, &[3.0, 2.0, 5.0, 1.3], 1),
+            (Some(0), 1),
+            "with one attempt, the first candidate must be used"
+        );
     }
 
     #[test]
-    fn who_is_no_better_than_home_is_not_asked_again() {
-        assert_eq!(taken(&[(0, 1.0), (1, 1.1)], &[5.0, 3.95], 16), (None, 2));
-        assert_eq!(taken(&[], &[], 16), (None, 0));
+    fn node_no_better_than_home_is_not_asked_again() {
+        assert_eq!(run_search(&[(0, 1.0), (1, 1.1)], &[5.0, 3.95], 16), (None, 2));
+        assert_eq!(run_search(&[], &[], 16), (None, 0));
     }
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tunables {
     /// How far the gain from a faster CPU alone is discounted: at 0 it counts fully, at 1 not at all. Tuned.
-    pub eta: f64,
+    pub speed_discount: f64,
     /// Penalty for taking a node's last free core, as a fraction of the work moved there. Tuned.
-    pub price: f64,
+    pub scarcity_penalty: f64,
     /// Weight of the delay that a process causes other processes, relative to its own time. Tuned.
-    pub lambda: f64,
+    pub others_weight: f64,
     /// Fixed part of the benefit that a migration must exceed, in seconds.
     pub benefit_min_s: f64,
     /// Multiple of a migration's cost that is added to the required benefit.
@@ -20,7 +20,7 @@ pub struct Tunables {
     /// Margin for load measurement error that is added to the required benefit, as a fraction of the time that the
     /// process and those it delays need on the source. Without it, overloaded nodes exchange processes forever. In the
     /// simulator, all values up to the default perform alike.
-    pub error: f64,
+    pub load_error_margin: f64,
     /// Fixed part of the freeze time, in seconds. The default of 50 ms is a generous bound on lab results.
     pub freeze_s: f64,
     /// Fraction of the transfer time that counts as cost; the program keeps running during pre-copy.
@@ -37,24 +37,24 @@ pub struct Tunables {
     /// Interval between two balancing passes over a node's processes. Tuned.
     pub tick: Duration,
     /// Minimum time that a process stays on a node after migrating there. Tuned.
-    pub residency: Duration,
+    pub min_residency: Duration,
     /// Time for which a process does not return to a node that it left, except for a reason stronger than CPU load.
     /// Tuned.
-    pub no_return: Duration,
+    pub no_return_period: Duration,
     /// Number of the most recent gossip entries that a decision considers. Tuned.
     pub window: usize,
     /// Maximum number of concurrent large migrations away from a small node. Tuned.
     pub out_slots: usize,
     /// Time after which an unused reservation expires.
-    pub reservation: Duration,
+    pub reservation_timeout: Duration,
     /// Maximum number of requests to targets before a program starts at home or a process stays.
-    pub tries: usize,
+    pub max_attempts: usize,
     /// Time to start a program on another node, in seconds. Agents replace the default with their measurements.
     pub start_s: f64,
     /// Assumed lifetime of a new program, over which the startup time is amortized, in seconds.
-    pub start_scale_s: f64,
+    pub assumed_lifetime_s: f64,
     /// A program starts on another node only if that costs less than this fraction of the cost at home.
-    pub remote_below: f64,
+    pub remote_cost_ratio_max: f64,
     /// Memory assumed for a program without a profile, in MiB.
     pub memory_guess_mib: f64,
     /// Memory usage, as a fraction, above which placement avoids a node.
@@ -62,13 +62,13 @@ pub struct Tunables {
     /// Memory usage, as a fraction, that no incoming process may push a node above.
     pub memory_hard: f64,
     /// Memory usage, as a fraction, above which a node migrates processes away.
-    pub memory_usher: f64,
+    pub memory_evict_above: f64,
     /// Maximum memory usage of a target, as a fraction, after it accepts a process that was evicted for memory.
-    pub memory_ushered: f64,
+    pub memory_target_max: f64,
     /// Number of failed migrations after which a process is not migrated for `backoff`.
     pub failures_max: u8,
     /// Time for which a process is not migrated after repeated failures or a refusal.
-    pub sticky: Duration,
+    pub backoff: Duration,
     /// Migrations per second and node above which all nodes require twice the benefit.
     pub brake_above_per_s: f64,
     /// Window over which migrations are counted for `brake_above_per_s`.
@@ -78,12 +78,12 @@ pub struct Tunables {
 impl Default for Tunables {
     fn default() -> Tunables {
         Tunables {
-            eta: 0.5,
-            price: 1.0,
-            lambda: 1.0,
+            speed_discount: 0.5,
+            scarcity_penalty: 1.0,
+            others_weight: 1.0,
             benefit_min_s: 0.5,
             cost_factor: 1.0,
-            error: 0.07,
+            load_error_margin: 0.07,
             freeze_s: 0.05,
             transfer_weight: 0.25,
             bandwidth_mib_s: 1000.0,
@@ -91,22 +91,22 @@ impl Default for Tunables {
             remaining_s: (0.2, 600.0),
             lifetime_alpha: 1.0,
             tick: Duration::from_millis(500),
-            residency: Duration::from_secs(5),
-            no_return: Duration::from_secs(60),
+            min_residency: Duration::from_secs(5),
+            no_return_period: Duration::from_secs(60),
             window: 128,
             out_slots: 2,
-            reservation: Duration::from_secs(5),
-            tries: 16,
+            reservation_timeout: Duration::from_secs(5),
+            max_attempts: 16,
             start_s: 0.02,
-            start_scale_s: 0.5,
-            remote_below: 0.95,
+            assumed_lifetime_s: 0.5,
+            remote_cost_ratio_max: 0.95,
             memory_guess_mib: 256.0,
             memory_soft: 0.85,
             memory_hard: 0.9,
-            memory_usher: 0.97,
-            memory_ushered: 0.85,
+            memory_evict_above: 0.97,
+            memory_target_max: 0.85,
             failures_max: 5,
-            sticky: Duration::from_secs(300),
+            backoff: Duration::from_secs(300),
             brake_above_per_s: 0.5,
             brake_window: Duration::from_secs(30),
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::balance::{BadInput, Doors, NodeLoad, NodeNumber};
+use crate::balance::{AdmissionState, InvalidLoad, NodeLoad, NodeNumber};
 
 /// Bit flags for the state of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,13 +24,13 @@ impl Flags {
 
     /// Returns whether all bits of `other` are set.
     #[must_use]
-    pub fn has(self, other: Flags) -> bool {
+    pub fn contains(self, other: Flags) -> bool {
         self.0 & other.0 == other.0
     }
 
     /// Returns the union of both sets of flags.
     #[must_use]
-    pub fn and(self, other: Flags) -> Flags {
+    pub fn union(self, other: Flags) -> Flags {
         Flags(self.0 | other.0)
     }
 }
@@ -73,22 +73,22 @@ pub struct LoadEntry {
 impl LoadEntry {
     /// Converts a load to its wire format.
     #[must_use]
-    pub fn of(load: &NodeLoad) -> LoadEntry {
-        let doors = load.doors;
+    pub fn from_load(load: &NodeLoad) -> LoadEntry {
+        let admission = load.admission;
         let flags = [
-            (doors.draining, Flags::DRAINING),
-            (doors.owner_active, Flags::OWNER_ACTIVE),
-            (doors.blocked, Flags::BLOCKED),
+            (admission.draining, Flags::DRAINING),
+            (admission.owner_active, Flags::OWNER_ACTIVE),
+            (admission.blocked, Flags::BLOCKED),
         ];
-        let set = flags.iter().filter(|(set, _)| *set).fold(Flags::default(), |all, one| all.and(one.1));
+        let set = flags.iter().filter(|(set, _)| *set).fold(Flags::default(), |all, one| all.union(one.1));
         let free_mib = (load.mem_total_mib() - load.mem_used_mib()).max(0.0);
         LoadEntry {
             node: load.node.0,
-            cores_x64: short(load.cores() * 64.0).max(1),
-            speed_permille: short(load.speed() * 1000.0).max(1),
-            demand_x16: short(load.demand() * 16.0),
-            mem_total_mib: long(load.mem_total_mib()).max(1),
-            mem_free_mib: long(free_mib),
+            cores_x64: round_to_u16(load.cores() * 64.0).max(1),
+            speed_permille: round_to_u16(load.speed() * 1000.0).max(1),
+            demand_x16: round_to_u16(load.demand() * 16.0),
+            mem_total_mib: round_to_u32(load.mem_total_mib()).max(1),
+            mem_free_mib: round_to_u32(free_mib),
             flags: set,
             ..LoadEntry::default()
         }
@@ -98,16 +98,16 @@ impl LoadEntry {
     ///
     /// # Errors
     /// Fails if the sender reported an invalid figure.
-    pub fn load(&self) -> Result<NodeLoad, BadInput> {
-        let doors = Doors {
-            draining: self.flags.has(Flags::DRAINING),
-            owner_active: self.flags.has(Flags::OWNER_ACTIVE),
-            blocked: self.flags.has(Flags::BLOCKED) || self.flags.has(Flags::QUARANTINED),
+    pub fn load(&self) -> Result<NodeLoad, InvalidLoad> {
+        let admission = AdmissionState {
+            draining: self.flags.contains(Flags::DRAINING),
+            owner_active: self.flags.contains(Flags::OWNER_ACTIVE),
+            blocked: self.flags.contains(Flags::BLOCKED) || self.flags.contains(Flags::QUARANTINED),
         };
         let (cores, speed) = (f64::from(self.cores_x64) / 64.0, f64::from(self.speed_permille) / 1000.0);
         let used_mib = f64::from(self.mem_total_mib.saturating_sub(self.mem_free_mib));
         let node = NodeLoad::new(NodeNumber(self.node), cores, speed, f64::from(self.mem_total_mib))?;
-        node.with_doors(doors).loaded(f64::from(self.demand_x16) / 16.0, used_mib)
+        node.with_admission(admission).with_load(f64::from(self.demand_x16) / 16.0, used_mib)
     }
 
     /// Returns the age of the entry when it was sent.
@@ -119,13 +119,13 @@ impl LoadEntry {
 
 /// Rounds to the nearest `u16`, saturating.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "`as` saturates")]
-fn short(value: f64) -> u16 {
+fn round_to_u16(value: f64) -> u16 {
     value.round() as u16
 }
 
 /// Rounds to the nearest `u32`, saturating.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "`as` saturates")]
-fn long(value: f64) -> u32 {
+fn round_to_u32(value: f64) -> u32 {
     value.round() as u32
 }
 
@@ -134,24 +134,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_comes_back_as_it_was_sent() {
-        let doors = Doors { owner_active: true, ..Doors::default() };
-        let node = NodeLoad::new(NodeNumber(7), 2.5, 1.25, 8000.0).unwrap().with_doors(doors);
-        let load = node.loaded(3.25, 1000.0).unwrap();
-        assert_eq!(LoadEntry::of(&load).load().unwrap(), load);
+    fn load_round_trips() {
+        let admission = AdmissionState { owner_active: true, ..AdmissionState::default() };
+        let node = NodeLoad::new(NodeNumber(7), 2.5, 1.25, 8000.0).unwrap().with_admission(admission);
+        let load = node.with_load(3.25, 1000.0).unwrap();
+        assert_eq!(LoadEntry::from_load(&load).load().unwrap(), load);
     }
 
     #[test]
-    fn what_does_not_fit_is_the_most_that_does() {
+    fn out_of_range_values_saturate() {
         let node = NodeLoad::new(NodeNumber(7), 1.0, 1.0, 1000.0).unwrap();
-        let entry = LoadEntry::of(&node.loaded(1e9, 5000.0).unwrap());
+        let entry = LoadEntry::from_load(&node.with_load(1e9, 5000.0).unwrap());
         assert_eq!((entry.demand_x16, entry.mem_free_mib), (u16::MAX, 0));
     }
 
     #[test]
-    fn an_impossible_node_is_refused() {
+    fn invalid_entry_is_rejected() {
         assert!(LoadEntry::default().load().is_err());
         let entry = LoadEntry { cores_x64: 64, speed_permille: 0, mem_total_mib: 9, ..LoadEntry::default() };
-        assert_eq!(entry.load().unwrap_err().what, "speed");
+        assert_eq!(entry.load().unwrap_err().figure, "speed");
     }
 }

@@ -37,7 +37,7 @@ pub struct Message {
     /// Incarnation of the sender's agent, which increases with each start.
     pub incarnation: u32,
     /// Sequence number of the message.
-    pub number: u32,
+    pub sequence: u32,
     /// Reserved flags; none are defined yet.
     pub flags: u8,
     /// The sender's own entry, followed by the most recent entries that it knows.
@@ -85,7 +85,7 @@ impl Message {
 
     /// Returns the encoded length, in bytes.
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub fn encoded_len(&self) -> usize {
         HEADER_BYTES + LENGTH_BYTES * 2 + self.entries.len() * ENTRY_BYTES + self.updates.len()
     }
 }
@@ -105,7 +105,7 @@ mod tests {
             cluster: u32::MAX,
             sender: 7,
             incarnation: 1,
-            number: 2,
+            sequence: 2,
             flags: 0,
             entries: vec![entry; entries],
             updates: vec![255; updates],
@@ -116,15 +116,15 @@ mod tests {
     fn i11_a_datagram_has_at_most_1162_bytes() {
         let longest = message(ENTRIES_MAX, UPDATE_BYTES_MAX);
         let bytes = longest.encode().unwrap();
-        assert_eq!((bytes.len(), longest.bytes()), (1162, 1162));
+        assert_eq!((bytes.len(), longest.encoded_len()), (1162, 1162));
         assert_eq!(Message::decode(&bytes).unwrap(), longest);
-        assert_eq!(message(0, 0).encode().unwrap().len(), message(0, 0).bytes());
+        assert_eq!(message(0, 0).encode().unwrap().len(), message(0, 0).encoded_len());
         assert!(matches!(message(ENTRIES_MAX + 1, 103).encode(), Err(MessageError::TooLong(1194))));
         assert!(matches!(message(ENTRIES_MAX, 104).encode(), Err(MessageError::TooLong(1163))));
     }
 
     #[test]
-    fn what_is_no_message_is_refused() {
+    fn malformed_messages_are_rejected() {
         let good = message(1, 3).encode().unwrap();
         assert!(matches!(Message::decode(&good[..good.len() - 1]), Err(MessageError::Wire(_))));
         assert!(matches!(Message::decode(&[good.clone(), vec![0]].concat()), Err(MessageError::Wire(_))));
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_an_entry_never_change() {
+    fn entry_wire_format_is_stable() {
         let entry =
             LoadEntry { node: 1, incarnation: 2, age_10ms: 3, cores_x64: 256, ..LoadEntry::default() };
         let mut bytes = Vec::new();

@@ -36,9 +36,9 @@ pub struct Settings {
     /// Number of peers to which each round is sent.
     pub fan_out: usize,
     /// Size of the active view. If there is at most one more peer than this, the view holds all of them.
-    pub view: usize,
+    pub view_size: usize,
     /// Interval at which one peer of the active view is replaced.
-    pub replace: Duration,
+    pub replace_interval: Duration,
 }
 
 impl Default for Settings {
@@ -47,8 +47,8 @@ impl Default for Settings {
             cluster: 0,
             interval: Duration::from_secs(1),
             fan_out: 3,
-            view: 24,
-            replace: Duration::from_secs(30),
+            view_size: 24,
+            replace_interval: Duration::from_secs(30),
         }
     }
 }
@@ -80,7 +80,7 @@ pub enum Event<'a> {
         message: &'a Message,
     },
     /// A node reported its load in reply to a direct request.
-    Answered {
+    LoadReported {
         /// Current time.
         now: Duration,
         /// The reported load.
@@ -112,7 +112,7 @@ pub struct Gossip {
     settings: Settings,
     me: NodeNumber,
     incarnation: u32,
-    number: u32,
+    sequence: u32,
     random: Random,
     table: Table,
     view: Vec<NodeNumber>,
@@ -129,7 +129,7 @@ impl Gossip {
             settings,
             me,
             incarnation,
-            number: 0,
+            sequence: 0,
             random: Random::new(seed),
             table: Table::default(),
             view: Vec::new(),
@@ -153,7 +153,7 @@ impl Gossip {
 
     /// Returns `own` stamped with this node's number and incarnation and an age of zero.
     #[must_use]
-    pub fn signed(&self, own: LoadEntry) -> LoadEntry {
+    pub fn stamp_own_entry(&self, own: LoadEntry) -> LoadEntry {
         LoadEntry { node: self.me.0, incarnation: self.incarnation, age_10ms: 0, ..own }
     }
 
@@ -167,7 +167,7 @@ impl Gossip {
     pub fn step(&mut self, event: Event<'_>) -> Vec<Action> {
         match event {
             Event::Tick { now, own, members } => self.tick(now, own, members),
-            Event::Urgent { now, own } => self.urgent(now, own),
+            Event::Urgent { now, own } => self.send_urgent_round(now, own),
             Event::Received { now, message } => {
                 if message.cluster == self.settings.cluster && message.sender != self.me.0 {
                     let me = self.me;
@@ -176,7 +176,7 @@ impl Gossip {
                 }
                 Vec::new()
             }
-            Event::Answered { now, entry } => {
+            Event::LoadReported { now, entry } => {
                 if entry.node != self.me.0 {
                     self.table.merge(std::iter::once(&entry), now);
                 }
@@ -194,44 +194,44 @@ impl Gossip {
     fn tick(&mut self, now: Duration, own: LoadEntry, members: &[NodeNumber]) -> Vec<Action> {
         let mut actions = Vec::new();
         self.table.expire(now);
-        self.mend_view(now, members, &mut actions);
+        self.refresh_view(now, members, &mut actions);
         let due = *self.next_round.get_or_insert_with(|| {
             // Start at a random phase, so that nodes that start together do not all send at once.
-            now + self.settings.interval.mul_f64(self.random.unit())
+            now + self.settings.interval.mul_f64(self.random.next_fraction())
         });
         if now >= due {
-            let jitter = 1.0 + JITTER * (2.0 * self.random.unit() - 1.0);
+            let jitter = 1.0 + JITTER * (2.0 * self.random.next_fraction() - 1.0);
             self.next_round = Some(now + self.settings.interval.mul_f64(jitter));
-            actions.extend(self.round(now, own));
+            actions.extend(self.send_round(now, own));
         }
         actions
     }
 
-    fn urgent(&mut self, now: Duration, own: LoadEntry) -> Vec<Action> {
+    fn send_urgent_round(&mut self, now: Duration, own: LoadEntry) -> Vec<Action> {
         if self.last_urgent.is_some_and(|last| now.saturating_sub(last) < URGENT_SPACING) {
             return Vec::new();
         }
         self.last_urgent = Some(now);
-        self.round(now, own).into_iter().collect()
+        self.send_round(now, own).into_iter().collect()
     }
 
-    fn round(&mut self, now: Duration, own: LoadEntry) -> Option<Action> {
+    fn send_round(&mut self, now: Duration, own: LoadEntry) -> Option<Action> {
         if self.view.is_empty() {
             return None;
         }
         let fan_out = self.settings.fan_out;
-        self.random.draw(&mut self.view, fan_out);
+        self.random.partial_shuffle(&mut self.view, fan_out);
         let to = self.view.iter().take(fan_out).copied().collect();
-        self.number = self.number.wrapping_add(1);
+        self.sequence = self.sequence.wrapping_add(1);
         let mut entries = Vec::with_capacity(message::ENTRIES_MAX);
-        entries.push(self.signed(own));
+        entries.push(self.stamp_own_entry(own));
         entries.extend(self.table.freshest(now, message::ENTRIES_MAX - 1));
         let message = Message {
             version: message::VERSION,
             cluster: self.settings.cluster,
             sender: self.me.0,
             incarnation: self.incarnation,
-            number: self.number,
+            sequence: self.sequence,
             flags: 0,
             entries,
             updates: Vec::new(),
@@ -240,21 +240,22 @@ impl Gossip {
     }
 
     /// Fills the active view, and periodically replaces one peer so that no part of the cluster stays isolated.
-    fn mend_view(&mut self, now: Duration, members: &[NodeNumber], actions: &mut Vec<Action>) {
+    fn refresh_view(&mut self, now: Duration, members: &[NodeNumber], actions: &mut Vec<Action>) {
         let others = members.len().saturating_sub(usize::from(members.contains(&self.me)));
         // If the view would omit only one peer, include all of them.
-        let wanted = if others <= self.settings.view + 1 { others } else { self.settings.view };
+        let target_size =
+            if others <= self.settings.view_size + 1 { others } else { self.settings.view_size };
         if now >= self.next_replacement {
-            self.next_replacement = now + self.settings.replace;
-            if self.view.len() == wanted && wanted < others {
-                let gone = self.view.swap_remove(self.random.below(self.view.len()));
-                actions.push(Action::Disconnect(gone));
+            self.next_replacement = now + self.settings.replace_interval;
+            if self.view.len() == target_size && target_size < others {
+                let replaced = self.view.swap_remove(self.random.below(self.view.len()));
+                actions.push(Action::Disconnect(replaced));
             }
         }
-        if self.view.len() >= wanted {
+        if self.view.len() >= target_size {
             return;
         }
-        if wanted == others {
+        if target_size == others {
             for peer in members {
                 if *peer != self.me && !self.view.contains(peer) {
                     self.view.push(*peer);
@@ -263,8 +264,8 @@ impl Gossip {
             }
             return;
         }
-        for _ in 0..DRAWS_MAX {
-            if self.view.len() == wanted {
+        for _ in 0..RANDOM_PICKS_MAX {
+            if self.view.len() == target_size {
                 break;
             }
             let peer = members[self.random.below(members.len())];
@@ -283,7 +284,7 @@ const JITTER: f64 = 0.1;
 const URGENT_SPACING: Duration = Duration::from_millis(100);
 
 /// Maximum number of random picks for new peers in one step. The next step fills any remaining places.
-const DRAWS_MAX: usize = 256;
+const RANDOM_PICKS_MAX: usize = 256;
 
 #[cfg(test)]
 mod tests;

@@ -10,7 +10,7 @@ use crate::balance::NodeNumber;
 struct Row {
     entry: LoadEntry,
     /// When the entry was created, in milliseconds on this node's clock; negative if before the clock's origin.
-    born_ms: i64,
+    created_ms: i64,
 }
 
 /// Up to [`ENTRIES_MAX`] load entries, none older than [`AGE_MAX`], sorted by node number.
@@ -26,30 +26,31 @@ impl Table {
     /// replaces it.
     pub fn merge<'a>(&mut self, entries: impl Iterator<Item = &'a LoadEntry>, now: Duration) {
         let now_ms = milliseconds(now);
-        let known = self.rows.len();
+        let previous_len = self.rows.len();
         for entry in entries.take(MERGED_MAX) {
-            let row = Row { entry: *entry, born_ms: now_ms - milliseconds(entry.age()) };
-            if now_ms - row.born_ms > milliseconds(AGE_MAX) {
+            let row = Row { entry: *entry, created_ms: now_ms - milliseconds(entry.age()) };
+            if now_ms - row.created_ms > milliseconds(AGE_MAX) {
                 continue;
             }
             match self.nodes.binary_search(&entry.node) {
-                Ok(place) => self.rows[place].update(row),
-                Err(_) => match self.rows[known..].iter_mut().find(|new| new.entry.node == entry.node) {
+                Ok(index) => self.rows[index].update(row),
+                Err(_) => match self.rows[previous_len..].iter_mut().find(|new| new.entry.node == entry.node)
+                {
                     Some(new) => new.update(row),
                     None => self.rows.push(row),
                 },
             }
         }
         if self.rows.len() > ENTRIES_MAX {
-            self.rows.select_nth_unstable_by_key(ENTRIES_MAX, |row| Reverse(row.born_ms));
+            self.rows.select_nth_unstable_by_key(ENTRIES_MAX, |row| Reverse(row.created_ms));
             self.rows.truncate(ENTRIES_MAX);
-            self.order();
-        } else if self.rows.len() > known {
-            self.order();
+            self.sort_rows();
+        } else if self.rows.len() > previous_len {
+            self.sort_rows();
         }
     }
 
-    fn order(&mut self) {
+    fn sort_rows(&mut self) {
         self.rows.sort_unstable_by_key(|row| row.entry.node);
         self.nodes.clear();
         self.nodes.extend(self.rows.iter().map(|row| row.entry.node));
@@ -58,24 +59,24 @@ impl Table {
     /// Removes the entries older than [`AGE_MAX`].
     pub fn expire(&mut self, now: Duration) {
         let now_ms = milliseconds(now);
-        let known = self.rows.len();
-        self.rows.retain(|row| now_ms - row.born_ms <= milliseconds(AGE_MAX));
-        if self.rows.len() < known {
-            self.order();
+        let previous_len = self.rows.len();
+        self.rows.retain(|row| now_ms - row.created_ms <= milliseconds(AGE_MAX));
+        if self.rows.len() < previous_len {
+            self.sort_rows();
         }
     }
 
     /// Removes the entry of a node.
     pub fn forget(&mut self, node: NodeNumber) {
         self.rows.retain(|row| row.entry.node != node.0);
-        self.order();
+        self.sort_rows();
     }
 
     /// Returns the entry of a node, with its current age.
     #[must_use]
     pub fn get(&self, node: NodeNumber, now: Duration) -> Option<LoadEntry> {
-        let place = self.nodes.binary_search(&node.0).ok()?;
-        Some(self.rows[place].at(milliseconds(now)))
+        let index = self.nodes.binary_search(&node.0).ok()?;
+        Some(self.rows[index].entry_at(milliseconds(now)))
     }
 
     /// Returns up to `count` of the most recent entries, with their current ages, in no particular order.
@@ -83,15 +84,15 @@ impl Table {
     pub fn freshest(&self, now: Duration, count: usize) -> Vec<LoadEntry> {
         let now_ms = milliseconds(now);
         if self.rows.len() <= count {
-            return self.rows.iter().map(|row| row.at(now_ms)).collect();
+            return self.rows.iter().map(|row| row.entry_at(now_ms)).collect();
         }
         let mut order: Vec<(i64, u32)> = Vec::with_capacity(self.rows.len());
-        for (place, row) in self.rows.iter().enumerate() {
+        for (index, row) in self.rows.iter().enumerate() {
             #[expect(clippy::cast_possible_truncation, reason = "at most ENTRIES_MAX")]
-            order.push((-row.born_ms, place as u32));
+            order.push((-row.created_ms, index as u32));
         }
         order.select_nth_unstable(count);
-        order.iter().take(count).map(|(_, place)| self.rows[*place as usize].at(now_ms)).collect()
+        order.iter().take(count).map(|(_, index)| self.rows[*index as usize].entry_at(now_ms)).collect()
     }
 
     /// Returns the number of entries.
@@ -109,13 +110,13 @@ impl Table {
 
 impl Row {
     fn update(&mut self, other: Row) {
-        if (other.entry.incarnation, other.born_ms) > (self.entry.incarnation, self.born_ms) {
+        if (other.entry.incarnation, other.created_ms) > (self.entry.incarnation, self.created_ms) {
             *self = other;
         }
     }
 
-    fn at(&self, now_ms: i64) -> LoadEntry {
-        let age_10ms = u16::try_from((now_ms - self.born_ms) / 10).unwrap_or(u16::MAX);
+    fn entry_at(&self, now_ms: i64) -> LoadEntry {
+        let age_10ms = u16::try_from((now_ms - self.created_ms) / 10).unwrap_or(u16::MAX);
         LoadEntry { age_10ms, ..self.entry }
     }
 }

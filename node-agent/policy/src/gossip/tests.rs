@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn own() -> LoadEntry {
+fn own_entry() -> LoadEntry {
     LoadEntry { cores_x64: 256, speed_permille: 1000, mem_total_mib: 1024, ..LoadEntry::default() }
 }
 
@@ -13,18 +13,18 @@ fn members(count: u32) -> Vec<NodeNumber> {
 }
 
 fn tick(gossip: &mut Gossip, now_ms: u64, members: &[NodeNumber]) -> Vec<Action> {
-    gossip.step(Event::Tick { now: Duration::from_millis(now_ms), own: own(), members })
+    gossip.step(Event::Tick { now: Duration::from_millis(now_ms), own: own_entry(), members })
 }
 
-fn told(gossip: &mut Gossip, now_ms: u64, entry: LoadEntry) {
+fn receive_entry(gossip: &mut Gossip, now_ms: u64, entry: LoadEntry) {
     let sender = 1;
-    let (version, number, flags) = (message::VERSION, 0, 0);
+    let (version, sequence, flags) = (message::VERSION, 0, 0);
     let message = Message {
         version,
         cluster: 0,
         sender,
         incarnation: 1,
-        number,
+        sequence,
         flags,
         entries: vec![entry],
         updates: vec![],
@@ -38,7 +38,7 @@ fn age_ms(gossip: &Gossip, node: u32, now_ms: u64) -> Option<u128> {
 }
 
 #[test]
-fn rounds_come_once_an_interval() {
+fn one_round_is_sent_per_interval() {
     let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
     let all = members(100);
     let mut rounds = 0;
@@ -77,7 +77,7 @@ fn the_view_is_bounded_and_changes() {
 }
 
 #[test]
-fn few_nodes_all_know_each_other() {
+fn small_cluster_has_a_full_view() {
     let mut gossip = Gossip::new(Settings::default(), NodeNumber(3), 1, 7);
     tick(&mut gossip, 0, &members(26));
     assert_eq!(gossip.view().len(), 25);
@@ -86,22 +86,22 @@ fn few_nodes_all_know_each_other() {
 }
 
 #[test]
-fn urgent_news_is_sent_at_once_but_not_all_the_time() {
+fn urgent_rounds_are_immediate_but_rate_limited() {
     let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
     tick(&mut gossip, 0, &members(9));
     let mut urgent =
-        |now_ms| gossip.step(Event::Urgent { now: Duration::from_millis(now_ms), own: own() }).len();
+        |now_ms| gossip.step(Event::Urgent { now: Duration::from_millis(now_ms), own: own_entry() }).len();
     assert_eq!([urgent(1), urgent(50), urgent(100), urgent(101)], [1, 0, 0, 1]);
 }
 
 #[test]
-fn a_node_hears_nothing_of_itself_and_of_other_clusters() {
+fn own_and_foreign_entries_are_ignored() {
     let mut gossip = Gossip::new(Settings { cluster: 5, ..Settings::default() }, NodeNumber(0), 1, 7);
-    told(&mut gossip, 0, LoadEntry { node: 2, ..own() });
+    receive_entry(&mut gossip, 0, LoadEntry { node: 2, ..own_entry() });
     assert!(gossip.table().is_empty(), "messages from another cluster must be ignored");
-    gossip.step(Event::Answered { now: Duration::ZERO, entry: LoadEntry { node: 0, ..own() } });
+    gossip.step(Event::LoadReported { now: Duration::ZERO, entry: LoadEntry { node: 0, ..own_entry() } });
     assert!(gossip.table().is_empty(), "entries about the node itself must be ignored");
-    gossip.step(Event::Answered { now: Duration::ZERO, entry: LoadEntry { node: 2, ..own() } });
+    gossip.step(Event::LoadReported { now: Duration::ZERO, entry: LoadEntry { node: 2, ..own_entry() } });
     assert_eq!(gossip.table().len(), 1);
 }
 
@@ -110,7 +110,7 @@ fn the_table_keeps_the_freshest() {
     let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
     for node in 1..=1000_u16 {
         let age_10ms = node;
-        told(&mut gossip, 20_000, LoadEntry { node: u32::from(node), age_10ms, ..own() });
+        receive_entry(&mut gossip, 20_000, LoadEntry { node: u32::from(node), age_10ms, ..own_entry() });
     }
     assert_eq!(gossip.table().len(), table::ENTRIES_MAX);
     let freshest = gossip.table().freshest(Duration::from_millis(20_000), 32);
@@ -122,31 +122,31 @@ fn the_table_keeps_the_freshest() {
 }
 
 /// Generates updates about one node, as (delay, age, incarnation).
-fn news() -> impl Strategy<Value = Vec<(u64, u16, u32)>> {
+fn received() -> impl Strategy<Value = Vec<(u64, u16, u32)>> {
     proptest::collection::vec((0_u64..2_000, 0_u16..4_000, 1_u32..4), 1..40)
 }
 
 proptest! {
     /// An entry's age depends only on its received age and the local clock.
     #[test]
-    fn i11_no_age_decreases_but_by_a_newer_entry(news in news()) {
+    fn i11_only_a_newer_entry_lowers_the_age(news in received()) {
         let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
         let (mut now_ms, mut newest) = (60_000_u64, None);
         for (later_ms, age_10ms, incarnation) in news {
             let before = age_ms(&gossip, 5, now_ms);
             now_ms += later_ms;
             if let (Some(before), Some(after)) = (before, age_ms(&gossip, 5, now_ms)) {
-                let dwelled = u128::from(later_ms);
-                prop_assert!(after + 10 >= before + dwelled && after <= before + dwelled + 10);
+                let elapsed_ms = u128::from(later_ms);
+                prop_assert!(after + 10 >= before + elapsed_ms && after <= before + elapsed_ms + 10);
             }
-            told(&mut gossip, now_ms, LoadEntry { node: 5, age_10ms, incarnation, ..own() });
-            let born_ms = now_ms - u64::from(age_10ms) * 10;
+            receive_entry(&mut gossip, now_ms, LoadEntry { node: 5, age_10ms, incarnation, ..own_entry() });
+            let created_ms = now_ms - u64::from(age_10ms) * 10;
             if age_10ms <= 3_000 {
-                newest = newest.max(Some((incarnation, born_ms)));
+                newest = newest.max(Some((incarnation, created_ms)));
             }
-            if let Some((_, born_ms)) = newest {
+            if let Some((_, created_ms)) = newest {
                 let age = age_ms(&gossip, 5, now_ms).unwrap();
-                let expected = u128::from(now_ms - born_ms);
+                let expected = u128::from(now_ms - created_ms);
                 prop_assert!(age <= expected && age + 10 >= expected, "age {} ms, expected {} ms", age, expected);
             }
         }
@@ -157,7 +157,7 @@ proptest! {
     fn i11_every_message_fits_a_datagram(count in 2_u32..400, seed in any::<u64>()) {
         let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, seed);
         for node in 1..count {
-            told(&mut gossip, 0, LoadEntry { node, ..own() });
+            receive_entry(&mut gossip, 0, LoadEntry { node, ..own_entry() });
         }
         for second in 0..4 {
             for action in tick(&mut gossip, second * 1000, &members(count)) {

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use migration::sys::messages::peek_from;
+use migration::sys::messages::set_peek_offset;
 use migration::sys::readiness;
 use migration::sys::untrusted::Untrusted;
 use rustix::io::Errno;
@@ -16,25 +16,25 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 
-use crate::names::Kind;
+use crate::names::SocketKind;
 use crate::unix;
 
-mod object;
+mod fd_type;
 mod pipe;
 mod read;
 
-pub(crate) use object::{Object, Shape, identify};
+pub(crate) use fd_type::{EndType, FdType, classify_all};
 pub(crate) use pipe::open_pipe;
-pub(crate) use read::{Read, with_buffer};
+pub(crate) use read::{ReadOutcome, with_buffer};
 
 /// Identifies an end by inode and type, because both ends of a pipe share an inode.
-pub(crate) type EndId = (u64, Shape);
+pub(crate) type EndId = (u64, EndType);
 
 /// The relay's end of a socket or pipe. Dropping it without [`LocalEnd::consume_held`] resets the connection.
-pub(crate) struct End {
+pub(crate) struct LocalEnd {
     /// Registered for readability only; otherwise every read by the program would wake the relay.
     descriptor: AsyncFd<Arc<Untrusted>>,
-    shape: Shape,
+    end_type: EndType,
     /// The user of the program on this node, who bears the cost of calls that block.
     uid: u32,
     /// A program has sent the descriptor, and may have kept a copy.
@@ -43,51 +43,51 @@ pub(crate) struct End {
     reading: Mutex<Option<JoinHandle<Result<Bytes, Errno>>>>,
     pub(crate) id: EndId,
     /// Size of the last read, if its final byte or message was deliberately left in the socket.
-    held: Cell<Option<usize>>,
+    held_bytes: Cell<Option<usize>>,
     /// Size above which reads are not held, because holding one has blocked the program's writes.
-    too_long_to_hold: Cell<usize>,
+    hold_limit: Cell<usize>,
     /// A message that was read together with the previous one and has not been returned yet.
-    ahead: RefCell<Option<Read>>,
+    read_ahead: RefCell<Option<ReadOutcome>>,
     /// Whether `ECONNRESET` was seen. The kernel reports it only once, to the first call.
     was_reset: Cell<bool>,
 }
 
 /// How a connection was closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ending {
+pub(crate) enum CloseKind {
     /// All data that was sent has been delivered.
     Clean,
     Reset,
 }
 
-impl End {
+impl LocalEnd {
     /// A pipe must have `O_NONBLOCK`; a socket need not. `uid` is the user of the program at the other end.
-    pub(crate) fn new(descriptor: OwnedFd, shape: Shape, uid: u32) -> io::Result<End> {
-        End::of(Untrusted::new(descriptor), shape, uid, false)
+    pub(crate) fn new(descriptor: OwnedFd, end_type: EndType, uid: u32) -> io::Result<LocalEnd> {
+        LocalEnd::of(Untrusted::new(descriptor), end_type, uid, false)
     }
 
     /// For a descriptor that a program of user `uid` has sent.
-    pub(crate) fn passed(descriptor: Untrusted, shape: Shape, uid: u32) -> io::Result<End> {
-        End::of(descriptor, shape, uid, true)
+    pub(crate) fn passed(descriptor: Untrusted, end_type: EndType, uid: u32) -> io::Result<LocalEnd> {
+        LocalEnd::of(descriptor, end_type, uid, true)
     }
 
-    fn of(descriptor: Untrusted, shape: Shape, uid: u32, is_passed: bool) -> io::Result<End> {
+    fn of(descriptor: Untrusted, end_type: EndType, uid: u32, is_passed: bool) -> io::Result<LocalEnd> {
         let descriptor = descriptor.charge(uid);
-        if let Shape::Socket(kind) = shape {
-            peek_from(descriptor.as_fd(), 0)?;
+        if let EndType::Socket(kind) = end_type {
+            set_peek_offset(descriptor.as_fd(), 0)?;
             // Only the presence of credentials distinguishes an empty message from EOF.
-            set_socket_passcred(&descriptor, kind == Kind::Seqpacket)?;
+            set_socket_passcred(&descriptor, kind == SocketKind::Seqpacket)?;
         }
-        Ok(End {
-            id: (unix::attributes(&descriptor)?.id.1, shape),
+        Ok(LocalEnd {
+            id: (unix::attributes(&descriptor)?.id.1, end_type),
             descriptor: readiness::shared(Arc::new(descriptor))?,
-            shape,
+            end_type,
             uid,
             is_passed,
             reading: Mutex::new(None),
-            held: Cell::new(None),
-            too_long_to_hold: Cell::new(usize::MAX),
-            ahead: RefCell::new(None),
+            held_bytes: Cell::new(None),
+            hold_limit: Cell::new(usize::MAX),
+            read_ahead: RefCell::new(None),
             was_reset: Cell::new(false),
         })
     }
@@ -96,20 +96,20 @@ impl End {
     pub(crate) async fn write(
         &self,
         mut bytes: &[u8],
-        mut rights: Vec<Untrusted>,
+        mut fds: Vec<Untrusted>,
         sender: Option<UCred>,
     ) -> io::Result<bool> {
         let mut watch = None;
         loop {
-            let written = match self.shape {
-                Shape::Socket(_) => unix::send(&self.descriptor, (bytes, &rights), sender, None),
+            let written = match self.end_type {
+                EndType::Socket(_) => unix::send(&self.descriptor, (bytes, &fds), sender, None),
                 _ => self.write_pipe(bytes).await?,
             };
             match written {
                 Ok(count) if count == bytes.len() => return Ok(true),
-                Ok(count) => (bytes, rights) = (&bytes[count..], Vec::new()),
+                Ok(count) => (bytes, fds) = (&bytes[count..], Vec::new()),
                 Err(Errno::AGAIN) => match &watch {
-                    None => watch = Some(self.watch()?),
+                    None => watch = Some(self.register_writable()?),
                     Some(watch) => watch.writable().await?.clear_ready(),
                 },
                 Err(Errno::CONNRESET) => self.was_reset.set(true),
@@ -119,13 +119,13 @@ impl End {
         }
     }
 
-    pub(crate) fn shut(&self, how: Shutdown) {
+    pub(crate) fn shutdown(&self, how: Shutdown) {
         // This fails on a pipe, whose only direction is shut down by closing it.
         let _ = rustix::net::shutdown(&self.descriptor, how);
     }
 
     /// Returns the inode of the program's socket.
-    pub(crate) fn peer(&self) -> Option<u64> {
+    pub(crate) fn peer_inode(&self) -> Option<u64> {
         machine::sockets::peer_of(&self.descriptor).map(|peer| peer.inode.into())
     }
 
@@ -138,25 +138,25 @@ impl End {
     }
 
     /// Waits until the program closes its end. The result is a reset if it left data unread.
-    pub(crate) async fn closed(&self) -> io::Result<Ending> {
-        let watch = self.watch()?;
+    pub(crate) async fn wait_closed(&self) -> io::Result<CloseKind> {
+        let watch = self.register_writable()?;
         while !self.is_closed() {
             watch.writable().await?.clear_ready();
         }
         let has_error = matches!(rustix::net::sockopt::socket_error(&self.descriptor), Ok(Err(_)));
-        Ok(if has_error || self.was_reset.get() { Ending::Reset } else { Ending::Clean })
+        Ok(if has_error || self.was_reset.get() { CloseKind::Reset } else { CloseKind::Clean })
     }
 
-    fn watch(&self) -> io::Result<AsyncFd<OwnedFd>> {
+    fn register_writable(&self) -> io::Result<AsyncFd<OwnedFd>> {
         readiness::writable(self.descriptor.get_ref().try_clone()?)
     }
 }
 
-impl Drop for End {
+impl Drop for LocalEnd {
     fn drop(&mut self) {
         // Restore the socket options, in case a program has kept a copy of this socket. On a pipe both calls fail
         // harmlessly.
-        let _ = peek_from(self.descriptor.as_fd(), -1);
+        let _ = set_peek_offset(self.descriptor.as_fd(), -1);
         let _ = set_socket_passcred(&self.descriptor, false);
     }
 }

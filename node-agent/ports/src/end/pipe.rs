@@ -13,13 +13,13 @@ use rustix::buffer::spare_capacity;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::read::PIECE_BYTES;
-use super::{End, Read};
+use super::read::CHUNK_BYTES;
+use super::{LocalEnd, ReadOutcome};
 use crate::{blocking, unix};
 
-impl End {
+impl LocalEnd {
     /// `None` if the pipe is empty. If this is cancelled, the next call gets what was read.
-    pub(super) async fn read_pipe(&self) -> io::Result<Option<Read>> {
+    pub(super) async fn read_pipe(&self) -> io::Result<Option<ReadOutcome>> {
         let mut reading = self.reading.lock().await;
         loop {
             let is_new = reading.is_none();
@@ -30,8 +30,8 @@ impl End {
             let read = thread.await;
             *reading = None;
             match read? {
-                Ok(bytes) if bytes.is_empty() => return Ok(Some(Read::Over)),
-                Ok(bytes) => return Ok(Some(Read::Message(bytes, Vec::new()))),
+                Ok(bytes) if bytes.is_empty() => return Ok(Some(ReadOutcome::Eof)),
+                Ok(bytes) => return Ok(Some(ReadOutcome::Message(bytes, Vec::new()))),
                 Err(Errno::AGAIN) if is_new => return Ok(None),
                 Err(Errno::AGAIN) => {}
                 Err(errno) => return Err(errno.into()),
@@ -78,11 +78,11 @@ impl End {
 
 /// Opens the pipe or the FIFO that a descriptor refers to, with `O_NONBLOCK`. It waits for the pipe's lock.
 pub(crate) fn open_pipe(file: &OwnedFd, access: OFlags) -> Result<OwnedFd, Errno> {
-    rustix::fs::open(unix::path_of(file), access | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
+    rustix::fs::open(unix::proc_fd_path(file), access | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
 }
 
 fn read(pipe: &OwnedFd) -> Result<Bytes, Errno> {
-    let mut buffer = Vec::with_capacity(PIECE_BYTES);
+    let mut buffer = Vec::with_capacity(CHUNK_BYTES);
     rustix::io::read(pipe, spare_capacity(&mut buffer))?;
     Ok(Bytes::copy_from_slice(&buffer))
 }

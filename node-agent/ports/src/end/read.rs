@@ -11,48 +11,48 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use machine::sockets;
-use migration::sys::messages::{Received, peek_from, receive, receive_bytes};
+use migration::sys::messages::{ReceivedMessage, receive, receive_bytes, set_peek_offset};
 use migration::sys::untrusted::Untrusted;
 use rustix::net::{RecvFlags, recv};
 use tokio::time::timeout;
 use transport::frame::TAIL_BYTES_MAX;
 
-use super::{End, Object, Shape, identify};
+use super::{EndType, FdType, LocalEnd, classify_all};
 use crate::blocking;
-use crate::names::Kind;
+use crate::names::SocketKind;
 
-pub(crate) enum Read {
-    Message(Bytes, Vec<(Object, Untrusted)>),
+pub(crate) enum ReadOutcome {
+    Message(Bytes, Vec<(FdType, Untrusted)>),
     /// End of file: the program will send nothing more.
-    Over,
+    Eof,
 }
 
-impl End {
+impl LocalEnd {
     /// Waits for the next message or EOF. Cancel-safe.
-    pub(crate) async fn read(&self) -> io::Result<Read> {
+    pub(crate) async fn read(&self) -> io::Result<ReadOutcome> {
         loop {
             if let Some(read) = self.read_now().await? {
                 return Ok(read);
             }
-            if let Some(bytes) = self.held.get().filter(|bytes| *bytes > HARMLESS_BYTES)
-                && timeout(SUSPECT_AFTER, self.descriptor.readable()).await.is_err()
+            if let Some(bytes) = self.held_bytes.get().filter(|bytes| *bytes > ALWAYS_HOLD_BYTES)
+                && timeout(SENDER_STALL_TIMEOUT, self.descriptor.readable()).await.is_err()
                 && sockets::peer_of(&self.descriptor).is_none_or(|peer| peer.is_congested)
             {
                 // A single held byte keeps its whole buffer charged to the sender, which may be blocked until that is
                 // freed.
-                self.too_long_to_hold.set((bytes / 2).max(HARMLESS_BYTES));
-                self.release()?;
+                self.hold_limit.set((bytes / 2).max(ALWAYS_HOLD_BYTES));
+                self.consume_held()?;
             }
             self.descriptor.readable().await?.clear_ready();
         }
     }
 
     /// `None` if nothing is there. Cancel-safe.
-    pub(crate) async fn read_now(&self) -> io::Result<Option<Read>> {
-        match self.shape {
-            Shape::PipeWriter => Ok(Some(Read::Over)),
-            Shape::PipeReader => self.read_pipe().await,
-            Shape::Socket(_) => {
+    pub(crate) async fn read_now(&self) -> io::Result<Option<ReadOutcome>> {
+        match self.end_type {
+            EndType::PipeWriter => Ok(Some(ReadOutcome::Eof)),
+            EndType::PipeReader => self.read_pipe().await,
+            EndType::Socket(_) => {
                 blocking::await_closes(self.uid).await?;
                 self.try_read()
             }
@@ -60,14 +60,14 @@ impl End {
     }
 
     /// Reads a socket; `None` if nothing is there. What cannot be relayed is an error and stays unread.
-    pub(crate) fn try_read(&self) -> io::Result<Option<Read>> {
-        if let Some(ahead) = self.ahead.take() {
+    pub(crate) fn try_read(&self) -> io::Result<Option<ReadOutcome>> {
+        if let Some(ahead) = self.read_ahead.take() {
             return Ok(Some(ahead));
         }
-        let read = with_buffer(|buffer| match self.shape {
-            Shape::PipeReader | Shape::PipeWriter => Err(rustix::io::Errno::NOTSOCK.into()),
-            Shape::Socket(Kind::Stream) => self.read_bytes(&mut buffer[..PIECE_BYTES]),
-            Shape::Socket(kind) => self.read_message(kind, buffer),
+        let read = with_buffer(|buffer| match self.end_type {
+            EndType::PipeReader | EndType::PipeWriter => Err(rustix::io::Errno::NOTSOCK.into()),
+            EndType::Socket(SocketKind::Stream) => self.read_bytes(&mut buffer[..CHUNK_BYTES]),
+            EndType::Socket(kind) => self.read_message(kind, buffer),
         });
         match read {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
@@ -76,72 +76,75 @@ impl End {
     }
 
     /// Consumes the held byte or message, so that closing the socket does not reset the peer.
-    pub(crate) fn release(&self) -> io::Result<()> {
-        self.held.take().map_or(Ok(()), |_| self.take(&mut [0]).map(drop))
+    pub(crate) fn consume_held(&self) -> io::Result<()> {
+        self.held_bytes.take().map_or(Ok(()), |_| self.consume(&mut [0]).map(drop))
     }
 
-    fn read_message(&self, kind: Kind, buffer: &mut [u8]) -> io::Result<Read> {
+    fn read_message(&self, kind: SocketKind, buffer: &mut [u8]) -> io::Result<ReadOutcome> {
         let peeked = self.peek(buffer)?;
-        if kind == Kind::Seqpacket && peeked.sender.is_none() {
-            return Ok(Read::Over);
+        if kind == SocketKind::Seqpacket && peeked.sender.is_none() {
+            return Ok(ReadOutcome::Eof);
         }
-        let rights = identify(peeked.descriptors)?;
-        self.release()?;
+        let fds = classify_all(peeked.descriptors)?;
+        self.consume_held()?;
         // Never hold a message that carries descriptors: it would keep them open.
-        self.hold(peeked.bytes, kind == Kind::Seqpacket && rights.is_empty())?;
-        Ok(Read::Message(Bytes::copy_from_slice(&buffer[..peeked.bytes]), rights))
+        self.hold(peeked.bytes, kind == SocketKind::Seqpacket && fds.is_empty())?;
+        Ok(ReadOutcome::Message(Bytes::copy_from_slice(&buffer[..peeked.bytes]), fds))
     }
 
-    fn read_bytes(&self, buffer: &mut [u8]) -> io::Result<Read> {
+    fn read_bytes(&self, buffer: &mut [u8]) -> io::Result<ReadOutcome> {
         let peeked = self.peek(buffer);
         if recv(&self.descriptor, &mut [0], RecvFlags::OOB | RecvFlags::PEEK | RecvFlags::DONTWAIT).is_ok() {
             return Err(io::Error::other("out-of-band data cannot be sent between nodes"));
         }
-        let Received { bytes: count @ 1.., descriptors, .. } = peeked? else { return Ok(Read::Over) };
+        let ReceivedMessage { bytes: count @ 1.., descriptors, .. } = peeked? else {
+            return Ok(ReadOutcome::Eof);
+        };
         let mut bytes = Bytes::copy_from_slice(&buffer[..count]);
-        if identify(descriptors)?.is_empty() {
-            self.take_all_but_one(count, buffer)?;
-            return Ok(Read::Message(bytes, Vec::new()));
+        if classify_all(descriptors)?.is_empty() {
+            self.consume_all_but_last(count, buffer)?;
+            return Ok(ReadOutcome::Message(bytes, Vec::new()));
         }
         // The descriptors are attached to one of these bytes or to a later one. Only reading byte by byte reveals
         // which.
-        self.release()?;
-        let searched = count.min(SEARCHED_BYTES_MAX);
+        self.consume_held()?;
+        let searched = count.min(FD_SEARCH_BYTES_MAX);
         for at in 0..searched {
-            let rights =
-                identify(receive(self.descriptor.as_fd(), &mut [0], false)?.charge(self.uid).descriptors)?;
-            if !rights.is_empty() {
-                self.take_all_but_one(count - at - 1, buffer)?;
-                let with_rights = Read::Message(bytes.split_off(at), rights);
+            let fds = classify_all(
+                receive(self.descriptor.as_fd(), &mut [0], false)?.charge(self.uid).descriptors,
+            )?;
+            if !fds.is_empty() {
+                self.consume_all_but_last(count - at - 1, buffer)?;
+                let with_fds = ReadOutcome::Message(bytes.split_off(at), fds);
                 if at == 0 {
-                    return Ok(with_rights);
+                    return Ok(with_fds);
                 }
-                self.ahead.replace(Some(with_rights));
-                return Ok(Read::Message(bytes, Vec::new()));
+                self.read_ahead.replace(Some(with_fds));
+                return Ok(ReadOutcome::Message(bytes, Vec::new()));
             }
         }
-        peek_from(self.descriptor.as_fd(), 0)?;
-        Ok(Read::Message(bytes.split_to(searched), Vec::new()))
+        set_peek_offset(self.descriptor.as_fd(), 0)?;
+        Ok(ReadOutcome::Message(bytes.split_to(searched), Vec::new()))
     }
 
     /// Consumes the previously held byte and all but the last of `count` peeked bytes.
-    fn take_all_but_one(&self, count: usize, buffer: &mut [u8]) -> io::Result<()> {
+    fn consume_all_but_last(&self, count: usize, buffer: &mut [u8]) -> io::Result<()> {
         let Some(others) = count.checked_sub(1) else { return Ok(()) };
-        let mut left = others + usize::from(self.held.take().is_some());
-        while left > 0 {
-            left -= Some(self.take(&mut buffer[..left])?)
-                .filter(|taken| *taken > 0)
+        let mut remaining = others + usize::from(self.held_bytes.take().is_some());
+        while remaining > 0 {
+            remaining -= Some(self.consume(&mut buffer[..remaining])?)
+                .filter(|consumed| *consumed > 0)
                 .ok_or(io::ErrorKind::UnexpectedEof)?;
         }
         self.hold(count, true)
     }
 
-    fn hold(&self, bytes: usize, may_stay: bool) -> io::Result<()> {
-        self.held.set(Some(bytes));
-        if may_stay && bytes <= self.too_long_to_hold.get() { Ok(()) } else { self.release() }
+    fn hold(&self, bytes: usize, may_hold: bool) -> io::Result<()> {
+        self.held_bytes.set(Some(bytes));
+        if may_hold && bytes <= self.hold_limit.get() { Ok(()) } else { self.consume_held() }
     }
 
-    fn peek(&self, buffer: &mut [u8]) -> io::Result<Received> {
+    fn peek(&self, buffer: &mut [u8]) -> io::Result<ReceivedMessage> {
         loop {
             match receive(self.descriptor.as_fd(), buffer, true) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => self.was_reset.set(true),
@@ -151,16 +154,18 @@ impl End {
     }
 
     /// Consumes data that was already peeked at.
-    fn take(&self, buffer: &mut [u8]) -> io::Result<usize> {
+    fn consume(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             // A program that has kept a copy of the socket can replace the peeked data with messages that carry
             // descriptors.
             match receive_bytes(self.descriptor.as_fd(), buffer, self.uid) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => self.was_reset.set(true),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return Err(io::Error::other("a program is still reading from a socket that it passed to another node"));
+                    return Err(io::Error::other(
+                        "a program is still reading from a socket that it passed to another node",
+                    ));
                 }
-                taken => return taken,
+                consumed => return consumed,
             }
         }
     }
@@ -173,13 +178,13 @@ pub(crate) fn with_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
 }
 
 /// Maximum number of stream bytes in one frame.
-pub(super) const PIECE_BYTES: usize = 128 << 10;
+pub(super) const CHUNK_BYTES: usize = 128 << 10;
 
 /// Maximum number of bytes that are read one by one before yielding to other connections.
-const SEARCHED_BYTES_MAX: usize = 4096;
+const FD_SEARCH_BYTES_MAX: usize = 4096;
 
 /// Holding this many bytes leaves the sender writable even with the smallest `SO_SNDBUF`.
-const HARMLESS_BYTES: usize = 128;
+const ALWAYS_HOLD_BYTES: usize = 128;
 
 /// A sender that is silent for this long may be blocked by the held data.
-const SUSPECT_AFTER: Duration = Duration::from_millis(5);
+const SENDER_STALL_TIMEOUT: Duration = Duration::from_millis(5);

@@ -8,57 +8,60 @@ use std::path::{Path, PathBuf};
 use machine::proc;
 
 use super::mounts;
-use crate::names::{HOME, OF_THE_NODE};
-use crate::users::is_person;
+use crate::names::{HOME_LINK, NODE_INFO_DIR};
+use crate::users::is_human_uid;
 
 /// Returns the user's ports directory, relative to the node's directory.
-pub(super) fn of_user(uid: u32) -> PathBuf {
+pub(super) fn user_dir(uid: u32) -> PathBuf {
     match proc::user_name(uid) {
         _ if uid == 0 => PathBuf::new(),
         // Numeric names in that directory are reserved for process mailboxes.
-        name if name.parse::<u32>().is_ok() || name == OF_THE_NODE => format!("uid{uid}").into(),
+        name if name.parse::<u32>().is_ok() || name == NODE_INFO_DIR => format!("uid{uid}").into(),
         name => name.into(),
     }
 }
 
 pub(super) fn prepare(root: &Path, node: &str) -> io::Result<()> {
-    let (home, former) = (root.join(node), root.join(HOME).read_link().ok());
-    make(&home)?;
-    mounts::limit_home(&home);
-    if former.as_deref() != Some(Path::new(node)) {
+    let (home, previous) = (root.join(node), root.join(HOME_LINK).read_link().ok());
+    create_public_dir(&home)?;
+    mounts::mount_node_tmpfs(&home);
+    if previous.as_deref() != Some(Path::new(node)) {
         // The link points elsewhere if this machine had another name. The relay removes the old directory.
-        former.iter().for_each(|former| mounts::unmount(&root.join(former)));
-        let _ = fs::remove_file(root.join(HOME));
-        symlink(node, root.join(HOME))?;
+        previous.iter().for_each(|previous| mounts::unmount(&root.join(previous)));
+        let _ = fs::remove_file(root.join(HOME_LINK));
+        symlink(node, root.join(HOME_LINK))?;
     }
-    let users: Vec<u32> = proc::user_names().into_keys().filter(|uid| is_person(*uid) || *uid == 0).collect();
+    let users: Vec<u32> =
+        proc::user_names().into_keys().filter(|uid| is_human_uid(*uid) || *uid == 0).collect();
     // Users without their own tmpfs can fill the shared one. That must not disable ports for all users.
     let has_directory = |uid: &u32| {
-        let made = make_for_user(&home.join(of_user(*uid)), *uid);
-        made.inspect_err(|error| tracing::warn!(%error, "cannot create the ports directory of user {uid}")).is_ok()
+        let created = create_user_dir(&home.join(user_dir(*uid)), *uid);
+        created
+            .inspect_err(|error| tracing::warn!(%error, "cannot create the ports directory of user {uid}"))
+            .is_ok()
     };
     let users: Vec<u32> = users.into_iter().filter(has_directory).collect();
-    mounts::limit_users(&home, mounts::subdirectories(&home));
+    mounts::mount_user_tmpfs(&home, mounts::subdirectories(&home));
     users.iter().try_for_each(|&uid| link_user(root, uid))
 }
 
 /// Creates a user's directory, unless its name is taken, and the symlink by which clients find it.
-pub(super) fn admit(root: &Path, uid: u32) -> io::Result<()> {
+pub(super) fn ensure_user_dir(root: &Path, uid: u32) -> io::Result<()> {
     if root.join(homing_port::user_link(uid)).exists() {
         return Ok(());
     }
-    let home = root.join(HOME);
-    let path = home.join(of_user(uid));
-    make_for_user(&path, uid)?;
-    mounts::limit_users(&home, [path]);
+    let home = root.join(HOME_LINK);
+    let path = home.join(user_dir(uid));
+    create_user_dir(&path, uid)?;
+    mounts::mount_user_tmpfs(&home, [path]);
     link_user(root, uid)
 }
 
-fn make_for_user(path: &Path, uid: u32) -> io::Result<()> {
+fn create_user_dir(path: &Path, uid: u32) -> io::Result<()> {
     if path.symlink_metadata().is_ok() {
         return Ok(());
     }
-    make(path).and_then(|()| chown(path, Some(uid), None))
+    create_public_dir(path).and_then(|()| chown(path, Some(uid), None))
 }
 
 /// Creates the symlink to a user's directory. This must come last, so that a client cannot bind a socket in a directory
@@ -70,15 +73,15 @@ fn link_user(root: &Path, uid: u32) -> io::Result<()> {
     }
     // A dangling link is left over from a directory that root has removed.
     let _ = fs::remove_file(&link);
-    symlink(Path::new(HOME).join(of_user(uid)), link)
+    symlink(Path::new(HOME_LINK).join(user_dir(uid)), link)
 }
 
 /// Creates a directory and its missing parents with mode 0755, regardless of the umask.
-pub(crate) fn make(path: &Path) -> io::Result<()> {
+pub(crate) fn create_public_dir(path: &Path) -> io::Result<()> {
     if path.symlink_metadata().is_ok_and(|file| file.is_dir()) {
         return Ok(());
     }
-    path.parent().filter(|parent| !parent.exists()).map(make).transpose()?;
+    path.parent().filter(|parent| !parent.exists()).map(create_public_dir).transpose()?;
     fs::create_dir(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o755))
 }

@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 
 use machine::user_files::Handle;
 
-use super::tree::Tree;
-use crate::names::{Kind, Name};
+use super::tree::PortTree;
+use crate::names::{Name, SocketKind};
 use crate::unix;
 
 /// The socket or the FIFO behind a name.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {
     /// `None` if no server is there.
-    pub(crate) kind: Option<Kind>,
+    pub(crate) kind: Option<SocketKind>,
     pub(crate) file: Metadata,
 }
 
@@ -49,7 +49,7 @@ impl Inspector {
         names: Vec<Name>,
         patience: Duration,
     ) -> BTreeMap<Name, Found> {
-        let Ok(tree) = Tree::open(top) else { return BTreeMap::new() };
+        let Ok(tree) = PortTree::open(top) else { return BTreeMap::new() };
         let (mut ports, mut links) = (BTreeMap::new(), HashMap::<u32, Vec<Name>>::new());
         for name in names {
             if let Some(found) = probe(|| tree.port_without_link(&name)) {
@@ -113,14 +113,14 @@ impl Links {
 }
 
 /// The owner of the directory that a link is in, or of the link if that is root. `None` if the name is no link.
-fn user_of_link(tree: &Tree, name: &Name) -> Option<u32> {
+fn user_of_link(tree: &PortTree, name: &Name) -> Option<u32> {
     let link = tree.metadata(name).filter(Metadata::is_symlink)?;
     Some(Some(tree.metadata(&name.first_component())?.uid()).filter(|uid| *uid != 0).unwrap_or(link.uid()))
 }
 
 fn follow(top: &Path, names: Vec<Name>) -> HashMap<Name, Found> {
-    let Ok(mut tree) = Tree::open(top) else { return HashMap::new() };
-    names.into_iter().filter_map(|name| probe(|| tree.port(&name)).map(|found| (name, found))).collect()
+    let Ok(mut tree) = PortTree::open(top) else { return HashMap::new() };
+    names.into_iter().filter_map(|name| probe(|| tree.open_port(&name)).map(|found| (name, found))).collect()
 }
 
 fn probe(mut open: impl FnMut() -> Option<Handle>) -> Option<Found> {

@@ -11,18 +11,18 @@ use std::path::{Path, PathBuf};
 use migration::sys::namespaces;
 
 /// Mounts a tmpfs on the directory of this node.
-pub(super) fn limit_home(home: &Path) {
+pub(super) fn mount_node_tmpfs(home: &Path) {
     mount_all([home.to_owned()], HOME_LIMITS);
 }
 
 /// Mounts a tmpfs on each of these subdirectories of `home` that root does not own. Directories beyond
 /// [`USER_MOUNTS_MAX`] share the tmpfs of `home`.
-pub(super) fn limit_users(home: &Path, directories: impl IntoIterator<Item = PathBuf>) {
+pub(super) fn mount_user_tmpfs(home: &Path, directories: impl IntoIterator<Item = PathBuf>) {
     let mounted = subdirectories(home).filter(|path| is_mount_point(path)).count();
-    let is_of_user =
+    let is_user_owned =
         |path: &PathBuf| path.symlink_metadata().is_ok_and(|file| file.is_dir() && file.uid() != 0);
-    let unlimited = directories.into_iter().filter(is_of_user).filter(|path| !is_mount_point(path));
-    mount_all(unlimited.take(USER_MOUNTS_MAX.saturating_sub(mounted)), USER_LIMITS);
+    let unmounted = directories.into_iter().filter(is_user_owned).filter(|path| !is_mount_point(path));
+    mount_all(unmounted.take(USER_MOUNTS_MAX.saturating_sub(mounted)), USER_LIMITS);
 }
 
 /// Unmounts everything that an agent has mounted below the ports root `root`, so that it can be removed.
@@ -57,12 +57,14 @@ fn mount(path: &Path, limits: &str) -> io::Result<()> {
     }
     let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt"));
     if namespace("self")? != namespace("1")? {
-        return Err(io::Error::other("the agent has its own mount namespace, so users would not see the mount"));
+        return Err(io::Error::other(
+            "the agent has its own mount namespace, so users would not see the mount",
+        ));
     }
     let directory = path.metadata()?;
     let (uid, gid, mode) = (directory.uid(), directory.gid(), directory.mode() & 0o7777);
     namespaces::mount_data_tmpfs(path, &format!("{limits},uid={uid},gid={gid},mode={mode:o}"))
-        .map_err(|error| io::Error::other(machine::exit::chain(&error)))
+        .map_err(|error| io::Error::other(machine::exit::error_chain(&error)))
 }
 
 pub(super) fn subdirectories(path: &Path) -> impl Iterator<Item = PathBuf> + use<> {

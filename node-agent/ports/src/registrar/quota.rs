@@ -6,7 +6,7 @@ use std::path::Path;
 
 use machine::proc;
 
-use super::tree::{FILES_MAX, Tree};
+use super::tree::{FILES_MAX, PortTree};
 use crate::names::{Name, PORTS_MAX};
 
 /// A directory entry that may become a port.
@@ -23,7 +23,7 @@ pub(super) struct Candidate {
 
 /// An exceeded limit that keeps ports from being listed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Excess {
+pub enum LimitExceeded {
     /// This directory has too many sockets, FIFOs and links.
     Ports(Name),
     /// This directory has too many files of any kind.
@@ -34,21 +34,21 @@ pub enum Excess {
     Stalled(u32),
 }
 
-impl fmt::Display for Excess {
+impl fmt::Display for LimitExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Excess::Ports(directory) => {
+            LimitExceeded::Ports(directory) => {
                 write!(f, "the limit of {DIRECTORY_PORTS_MAX} ports in {directory}/ is reached")
             }
-            Excess::Files(directory) => {
+            LimitExceeded::Files(directory) => {
                 write!(f, "the limit of {FILES_MAX} files in {directory}/ is reached")
             }
-            Excess::Node(uid) => write!(
+            LimitExceeded::Node(uid) => write!(
                 f,
                 "the node's limit of {PORTS_MAX} ports is reached, and {} is among those who have the most",
                 proc::user_name(*uid)
             ),
-            Excess::Stalled(uid) => write!(
+            LimitExceeded::Stalled(uid) => write!(
                 f,
                 "the ports of {} that are links are not updated: one leads to a file system that does not answer",
                 proc::user_name(*uid)
@@ -57,34 +57,34 @@ impl fmt::Display for Excess {
     }
 }
 
-impl std::error::Error for Excess {}
+impl std::error::Error for LimitExceeded {}
 
 /// Checks that a newly created port is within the limits of its directory. `home` is this node's ports directory.
 ///
 /// # Errors
 /// Returns the limit that is exceeded.
-pub fn check_limits(home: &Path, port: &Name) -> Result<(), Excess> {
+pub fn check_limits(home: &Path, port: &Name) -> Result<(), LimitExceeded> {
     let directory = port.first_component();
-    let Ok(walk) = Tree::open(home).map(|tree| tree.walk(&directory, None)) else { return Ok(()) };
+    let Ok(walk) = PortTree::open(home).map(|tree| tree.walk(&directory, None)) else { return Ok(()) };
     if walk.is_truncated {
-        return Err(Excess::Files(directory));
+        return Err(LimitExceeded::Files(directory));
     }
-    if walk.entries.len() > DIRECTORY_PORTS_MAX { Err(Excess::Ports(directory)) } else { Ok(()) }
+    if walk.entries.len() > DIRECTORY_PORTS_MAX { Err(LimitExceeded::Ports(directory)) } else { Ok(()) }
 }
 
 /// Truncates the candidates of one directory to its limit. Returns whether any were dropped.
 pub(super) fn limit_directory(candidates: &mut Vec<Candidate>) -> bool {
-    !share_out(candidates, DIRECTORY_PORTS_MAX).is_empty()
+    !truncate_fairly(candidates, DIRECTORY_PORTS_MAX).is_empty()
 }
 
 /// Truncates the candidates of the whole node to its limit. Returns the users who lose some.
 pub(super) fn limit_node(candidates: &mut Vec<Candidate>) -> BTreeSet<u32> {
-    share_out(candidates, PORTS_MAX)
+    truncate_fairly(candidates, PORTS_MAX)
 }
 
 /// Keeps up to `limit` candidates, round-robin by user, so users with the most lose first. For each user, already
 /// listed ports have priority, then the oldest. Returns the users who lose some.
-fn share_out(candidates: &mut Vec<Candidate>, limit: usize) -> BTreeSet<u32> {
+fn truncate_fairly(candidates: &mut Vec<Candidate>, limit: usize) -> BTreeSet<u32> {
     candidates.sort_by_key(|candidate| (!candidate.is_listed, candidate.inode));
     let mut counts: HashMap<u32, usize> = HashMap::new();
     let rank = |candidate: Candidate| {

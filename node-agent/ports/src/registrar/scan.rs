@@ -9,65 +9,69 @@ use std::time::Duration;
 
 use machine::{proc, sockets};
 
-use super::directory::of_user;
+use super::directory::user_dir;
 use super::inspector::{Found, Inspector};
-use super::quota::{self, Candidate, Excess};
-use super::tree::{Entry, Tree};
+use super::quota::{self, Candidate, LimitExceeded};
+use super::tree::{Entry, PortTree};
 use crate::names::{Name, Port};
 
 /// The result of one scan.
 #[derive(Default)]
-pub(super) struct Scan {
+pub(super) struct ScanResult {
     /// The ports, sorted by name.
     pub(super) ports: Vec<Port>,
-    pub(super) excesses: BTreeSet<Excess>,
+    pub(super) exceeded_limits: BTreeSet<LimitExceeded>,
 }
 
 /// Finds the ports below `node_dir`, and adds its directories to `watcher`. `listed` is the result of the previous
 /// scan.
 pub(super) fn scan(
-    top: &Path,
+    node_dir: &Path,
     watcher: Option<&OwnedFd>,
     listed: &[Port],
     inspector: &mut Inspector,
-) -> Scan {
-    let Ok(tree) = Tree::open(top) else { return Scan::default() };
+) -> ScanResult {
+    let Ok(tree) = PortTree::open(node_dir) else { return ScanResult::default() };
     let mut by_directory: BTreeMap<Name, BTreeSet<&Name>> =
         tree.top_level(watcher).into_iter().map(|name| (name, BTreeSet::new())).collect();
     for port in listed {
         by_directory.entry(port.name.first_component()).or_default().insert(&port.name);
     }
-    let (mut candidates, mut excesses) = (Vec::new(), BTreeSet::new());
+    let (mut candidates, mut exceeded_limits) = (Vec::new(), BTreeSet::new());
     for (directory, listed) in &by_directory {
-        candidates.extend(candidates_at(&tree, directory, listed, watcher, &mut excesses));
+        candidates.extend(candidates_at(&tree, directory, listed, watcher, &mut exceeded_limits));
     }
-    excesses.extend(quota::limit_node(&mut candidates).into_iter().map(Excess::Node));
+    exceeded_limits.extend(quota::limit_node(&mut candidates).into_iter().map(LimitExceeded::Node));
     let mut backlogs = None;
-    let found =
-        inspector.inspect(top, candidates.into_iter().map(|found| found.name).collect(), LINK_PATIENCE);
-    let ports: Vec<Port> = found.into_iter().map(|(name, found)| port(name, found, &mut backlogs)).collect();
-    excesses.extend(inspector.stalled().map(Excess::Stalled));
-    update_mailboxes(top, &tree, by_directory.keys(), &ports);
-    Scan { ports, excesses }
+    let candidate = inspector.inspect(
+        node_dir,
+        candidates.into_iter().map(|candidate| candidate.name).collect(),
+        LINK_PATIENCE,
+    );
+    let ports: Vec<Port> =
+        candidate.into_iter().map(|(name, candidate)| port(name, candidate, &mut backlogs)).collect();
+    exceeded_limits.extend(inspector.stalled().map(LimitExceeded::Stalled));
+    update_mailboxes(node_dir, &tree, by_directory.keys(), &ports);
+    ScanResult { ports, exceeded_limits }
 }
 
 /// Returns the candidates at and below one top-level name.
 fn candidates_at(
-    tree: &Tree,
+    tree: &PortTree,
     directory: &Name,
     listed: &BTreeSet<&Name>,
     watcher: Option<&OwnedFd>,
-    excesses: &mut BTreeSet<Excess>,
+    exceeded_limits: &mut BTreeSet<LimitExceeded>,
 ) -> Vec<Candidate> {
     let Some(owner) = tree.metadata(directory).map(|file| file.uid()) else { return Vec::new() };
     let mut walk = tree.walk(directory, watcher);
     if walk.is_truncated {
-        excesses.insert(Excess::Files(directory.clone()));
+        exceeded_limits.insert(LimitExceeded::Files(directory.clone()));
     }
     // The walk may have stopped early, and readdir(3) may skip a name that is being replaced.
     for &name in listed {
         if !walk.entries.contains_key(name)
-            && let Some(entry) = tree.metadata(name).as_ref().and_then(Entry::of)
+            && let Some(entry) = tree.metadata(name).as_ref().and_then(Entry::from_metadata)
         {
             walk.entries.insert(name.clone(), entry);
         }
@@ -81,14 +85,14 @@ fn candidates_at(
     };
     let mut candidates = walk.entries.into_iter().map(candidate).collect();
     if quota::limit_directory(&mut candidates) {
-        excesses.insert(Excess::Ports(directory.clone()));
+        exceeded_limits.insert(LimitExceeded::Ports(directory.clone()));
     }
     candidates
 }
 
 /// Probes one candidate and describes it as a port. `backlogs` caches the socket files with pending connections; it is
 /// filled when the first port is found.
-fn port(name: Name, Found { kind, file }: Found, backlogs: &mut Option<Vec<sockets::File>>) -> Port {
+fn port(name: Name, Found { kind, file }: Found, backlogs: &mut Option<Vec<sockets::SocketFileId>>) -> Port {
     let backlogs = backlogs.get_or_insert_with(|| {
         let busy = sockets::all().into_iter().filter(|socket| socket.backlog > Some(0));
         busy.filter_map(|socket| socket.file).collect()
@@ -100,16 +104,21 @@ fn port(name: Name, Found { kind, file }: Found, backlogs: &mut Option<Vec<socke
         uid: file.uid(),
         gid: file.gid(),
         mode: file.mode() & (0o777 | libc::S_IFIFO),
-        is_busy: backlogs.contains(&sockets::File::new(file.dev(), file.ino())),
+        is_busy: backlogs.contains(&sockets::SocketFileId::new(file.dev(), file.ino())),
     }
 }
 
 /// Maintains a symlink `PID` to `USER/PID` for as long as that is a port and the process belongs to the user.
-fn update_mailboxes<'a>(top: &Path, tree: &Tree, top_level: impl Iterator<Item = &'a Name>, ports: &[Port]) {
+fn update_mailboxes<'a>(
+    node_dir: &Path,
+    tree: &PortTree,
+    top_level: impl Iterator<Item = &'a Name>,
+    ports: &[Port],
+) {
     let mut missing: BTreeMap<u32, &Port> =
         ports.iter().filter_map(|port| Some((mailbox_pid(port)?, port))).collect();
     for name in top_level {
-        let (Some(pid), path) = (number(name), top.join(name.path())) else { continue };
+        let (Some(pid), path) = (numeric_name(name), node_dir.join(name.path())) else { continue };
         let Some(link) = tree.metadata(name).filter(fs::Metadata::is_symlink) else { continue };
         let is_stale = match link.uid() {
             // A root-owned link is a service with a numeric name, unless the agent exited before it could chown the
@@ -125,7 +134,7 @@ fn update_mailboxes<'a>(top: &Path, tree: &Tree, top_level: impl Iterator<Item =
         }
     }
     for (pid, port) in missing.into_iter().filter(|(_, port)| port.kind.is_some()) {
-        let link = top.join(pid.to_string());
+        let link = node_dir.join(pid.to_string());
         // This fails if a service already has that name.
         let _ = symlink(port.name.path(), &link).and_then(|()| lchown(&link, Some(port.uid), None));
     }
@@ -133,13 +142,13 @@ fn update_mailboxes<'a>(top: &Path, tree: &Tree, top_level: impl Iterator<Item =
 
 /// Returns the PID of the process whose mailbox this port is, if it is a mailbox.
 fn mailbox_pid(port: &Port) -> Option<u32> {
-    let pid = number(&port.name).filter(|_| port.uid != 0 && !port.is_fifo())?;
-    let is_mailbox = port.name.path() == of_user(port.uid).join(pid.to_string())
+    let pid = numeric_name(&port.name).filter(|_| port.uid != 0 && !port.is_fifo())?;
+    let is_mailbox = port.name.path() == user_dir(port.uid).join(pid.to_string())
         && proc::process(pid).is_some_and(|process| process.belongs_to(port.uid));
     is_mailbox.then_some(pid)
 }
 
-fn number(name: &Name) -> Option<u32> {
+fn numeric_name(name: &Name) -> Option<u32> {
     name.path().file_name()?.to_str()?.parse().ok()
 }
 

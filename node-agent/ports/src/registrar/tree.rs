@@ -16,8 +16,8 @@ use crate::names::Name;
 use crate::users::User;
 
 /// An open handle to this node's ports directory.
-pub(super) struct Tree {
-    top: Handle,
+pub(super) struct PortTree {
+    node_dir: Handle,
     /// Cached credentials of the owners of the symlinks followed so far, by uid and gid.
     users: HashMap<(u32, u32), Credentials>,
 }
@@ -39,23 +39,24 @@ pub(super) struct Walk {
     files: usize,
 }
 
-impl Tree {
-    pub(super) fn open(top: &Path) -> io::Result<Tree> {
-        Ok(Tree { top: Handle::trusted(top)?, users: HashMap::new() })
+impl PortTree {
+    pub(super) fn open(node_dir: &Path) -> io::Result<PortTree> {
+        Ok(PortTree { node_dir: Handle::open_trusted(node_dir)?, users: HashMap::new() })
     }
 
     /// Opens the socket or FIFO that a name refers to. A symlink is followed only to a socket that the link's owner can
     /// reach and owns; root's links may point to any socket. It waits for the file system that a link leads to.
-    pub(super) fn port(&mut self, name: &Name) -> Option<Handle> {
-        let entry = self.top.beneath(name.path()).ok()?;
+    pub(super) fn open_port(&mut self, name: &Name) -> Option<Handle> {
+        let entry = self.node_dir.open_beneath(name.path()).ok()?;
         let (kind, uid, gid) = (entry.metadata().file_type(), entry.metadata().uid(), entry.metadata().gid());
         if !kind.is_symlink() {
             return (kind.is_socket() || kind.is_fifo()).then_some(entry);
         }
         let owner = self.users.entry((uid, gid)).or_insert_with(|| {
-            User { groups: proc::groups_of(uid), ..User { uid, gid, groups: Vec::new() }.here() }.into()
+            User { groups: proc::groups_of(uid), ..User { uid, gid, groups: Vec::new() }.with_local_groups() }
+                .into()
         });
-        let directory = self.top.beneath(Path::new(".").join(name.path()).parent()?).ok()?;
+        let directory = self.node_dir.open_beneath(Path::new(".").join(name.path()).parent()?).ok()?;
         let socket = directory.resolve_as(owner, &entry.link_target().ok()?).ok()?;
         let file = socket.metadata();
         (file.file_type().is_socket() && [0, file.uid()].contains(&uid)).then_some(socket)
@@ -63,19 +64,19 @@ impl Tree {
 
     /// The same, but a link counts as no port.
     pub(super) fn port_without_link(&self, name: &Name) -> Option<Handle> {
-        let entry = self.top.beneath(name.path()).ok()?;
+        let entry = self.node_dir.open_beneath(name.path()).ok()?;
         let kind = entry.metadata().file_type();
         (kind.is_socket() || kind.is_fifo()).then_some(entry)
     }
 
     /// Returns the top-level names in this directory, which only root can create.
     pub(super) fn top_level(&self, watcher: Option<&OwnedFd>) -> Vec<Name> {
-        names(&self.top, None, watcher).flatten().collect()
+        list_names(&self.node_dir, None, watcher).flatten().collect()
     }
 
     /// Returns the attributes of a file, without following links.
     pub(super) fn metadata(&self, name: &Name) -> Option<Metadata> {
-        self.top.beneath(name.path()).ok().map(|file| file.metadata().clone())
+        self.node_dir.open_beneath(name.path()).ok().map(|file| file.metadata().clone())
     }
 
     /// Finds the entries at and below a name, and adds the directories to `watcher`.
@@ -86,11 +87,11 @@ impl Tree {
     }
 
     fn visit(&self, name: Name, watcher: Option<&OwnedFd>, walk: &mut Walk) {
-        let Ok(file) = self.top.beneath(name.path()) else { return };
+        let Ok(file) = self.node_dir.open_beneath(name.path()) else { return };
         if !file.metadata().is_dir() {
-            return walk.entries.extend(Entry::of(file.metadata()).map(|entry| (name, entry)));
+            return walk.entries.extend(Entry::from_metadata(file.metadata()).map(|entry| (name, entry)));
         }
-        for child in names(&file, Some(&name), watcher) {
+        for child in list_names(&file, Some(&name), watcher) {
             walk.files += 1;
             walk.is_truncated = walk.files > FILES_MAX;
             match child {
@@ -103,7 +104,7 @@ impl Tree {
 }
 
 impl Entry {
-    pub(super) fn of(file: &Metadata) -> Option<Entry> {
+    pub(super) fn from_metadata(file: &Metadata) -> Option<Entry> {
         let kind = file.file_type();
         (kind.is_socket() || kind.is_fifo() || kind.is_symlink())
             .then(|| Entry { uid: file.uid(), inode: file.ino() })
@@ -111,7 +112,7 @@ impl Entry {
 }
 
 /// Lists a directory. Yields `None` for each file whose path is not a valid port name.
-fn names<'a>(
+fn list_names<'a>(
     directory: &Handle,
     parent: Option<&'a Name>,
     watcher: Option<&OwnedFd>,

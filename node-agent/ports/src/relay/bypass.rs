@@ -10,10 +10,10 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ipc_home::ways::protocol::{Descriptor, Word};
-use ipc_home::ways::talk;
+use ipc_home::channels::partner;
+use ipc_home::channels::protocol::{Descriptor, PartnerMessage};
 use machine::proc;
-use machine::sockets::{self, Open};
+use machine::sockets::{self, FdTarget};
 use migration::sys::untrusted::congested_since;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
@@ -21,11 +21,11 @@ use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::sleep;
 
 use super::Relay;
-use super::junction::Junction;
-use super::line::Heard;
+use super::forwarder::Forwarder;
 use super::protocol::Frame;
-use crate::end::{Ending, Shape};
-use crate::names::Kind;
+use super::relay_conn::Incoming;
+use crate::end::{CloseKind, EndType};
+use crate::names::SocketKind;
 
 /// A forwarder's state for a direct channel.
 #[derive(Default)]
@@ -33,51 +33,60 @@ pub(super) struct Bypass {
     /// True until this side has sent its final message.
     is_active: watch::Sender<bool>,
     /// True until the other side has sent its final message.
-    is_awaited: Cell<bool>,
-    to_warden: RefCell<Option<mpsc::Sender<Word>>>,
-    has_said_held: Cell<bool>,
-    has_heard_held: Cell<bool>,
+    is_peer_active: Cell<bool>,
+    to_warden: RefCell<Option<mpsc::Sender<PartnerMessage>>>,
+    has_sent_held: Cell<bool>,
+    has_received_held: Cell<bool>,
 }
 
 /// The connection to the local home warden.
-struct Warden {
+struct WardenConnection {
     /// Sends messages to the warden. When this is dropped, the warden falls back from the direct channel and
     /// disconnects.
-    told: Option<mpsc::UnboundedSender<Word>>,
-    says: mpsc::UnboundedReceiver<Option<Word>>,
+    outgoing: Option<mpsc::UnboundedSender<PartnerMessage>>,
+    incoming: mpsc::UnboundedReceiver<Option<PartnerMessage>>,
     /// The program's descriptor and socket inode, for a warden that did not initiate the channel.
-    end: Option<(Descriptor, u64)>,
+    program_end: Option<(Descriptor, u64)>,
 }
 
-impl Warden {
-    fn new(stream: UnixStream, end: Option<(Descriptor, u64)>) -> Warden {
-        let (heard, says) = mpsc::unbounded_channel();
-        Warden { told: Some(talk::converse(stream, move |word| drop(heard.send(word)))), says, end }
+impl WardenConnection {
+    fn new(stream: UnixStream, program_end: Option<(Descriptor, u64)>) -> WardenConnection {
+        let (incoming_tx, incoming) = mpsc::unbounded_channel();
+        WardenConnection {
+            outgoing: Some(partner::spawn_connection(stream, move |message| drop(incoming_tx.send(message)))),
+            incoming,
+            program_end,
+        }
     }
 
-    fn tell(&self, mut word: Word) {
-        if let (Word::Offer { yours, inode, .. }, Some(end)) = (&mut word, self.end) {
-            (*yours, *inode) = end;
+    fn send(&self, mut message: PartnerMessage) {
+        if let (PartnerMessage::Offer { receiver_descriptor, inode, .. }, Some(end)) =
+            (&mut message, self.program_end)
+        {
+            (*receiver_descriptor, *inode) = end;
         }
         // A disconnect is detected on the receiving side.
-        let _ = self.told.as_ref().map(|told| told.send(word).is_ok());
+        let _ = self.outgoing.as_ref().map(|outgoing| outgoing.send(message).is_ok());
     }
 }
 
 /// Starts accepting direct channel offers from this node's wardens.
 pub(super) fn listen(relay: &Rc<Relay>) -> io::Result<()> {
     let relay = Rc::clone(relay);
-    talk::listen(relay.settings.node_id, move |stream, _| {
-        let (relay, mut warden) = (Rc::clone(&relay), Warden::new(stream, None));
+    partner::listen(relay.settings.node_id, move |stream, _| {
+        let (relay, mut warden) = (Rc::clone(&relay), WardenConnection::new(stream, None));
         spawn_local(async move {
-            let Some(Some(offer @ Word::Offer { inode, .. })) = warden.says.recv().await else { return };
-            let of_kind = |kind| relay.ends.borrow().get(&(inode, Shape::Socket(kind)))?.upgrade();
-            let junction = [Kind::Stream, Kind::Seqpacket].into_iter().find_map(of_kind);
-            if let Some(junction) =
-                junction.filter(|junction| junction.bypass.is_idle() && junction.is_alone())
+            let Some(Some(offer @ PartnerMessage::Offer { inode, .. })) = warden.incoming.recv().await else {
+                return;
+            };
+            let find_forwarder =
+                |kind| relay.forwarders.borrow().get(&(inode, EndType::Socket(kind)))?.upgrade();
+            let forwarder = [SocketKind::Stream, SocketKind::Seqpacket].into_iter().find_map(find_forwarder);
+            if let Some(forwarder) =
+                forwarder.filter(|forwarder| forwarder.bypass.is_idle() && forwarder.is_exclusive())
             {
-                junction.outlet.say(Frame::Way(Some(offer)));
-                junction.begin_bypass(Some(warden));
+                forwarder.send_queue.send_control(Frame::DirectChannel(Some(offer)));
+                forwarder.start_bypass(Some(warden));
             }
         });
     })
@@ -85,141 +94,149 @@ pub(super) fn listen(relay: &Rc<Relay>) -> io::Result<()> {
 
 impl Bypass {
     fn is_idle(&self) -> bool {
-        !*self.is_active.borrow() && !self.is_awaited.get()
+        !*self.is_active.borrow() && !self.is_peer_active.get()
     }
 
     /// Waits if necessary, so that the program's data and EOF are sent after the direct channel's messages.
     pub(super) async fn before_sending(&self) {
-        if self.has_said_held.get() {
-            self.over().await;
+        if self.has_sent_held.get() {
+            self.wait_until_inactive().await;
         }
     }
 
-    async fn over(&self) {
+    async fn wait_until_inactive(&self) {
         // This cannot fail, because `self` owns the sender.
         let _ = self.is_active.subscribe().wait_for(|is_active| !is_active).await;
     }
 }
 
-impl Junction {
+impl Forwarder {
     /// Consumes direct channel messages. Returns any other message, once it may be written to the socket.
-    pub(super) async fn sort_out_way(self: &Rc<Junction>, heard: Heard) -> Option<Heard> {
+    pub(super) async fn filter_channel_message(self: &Rc<Forwarder>, received: Incoming) -> Option<Incoming> {
         let bypass = &self.bypass;
-        match heard {
-            Heard::Word(Frame::Way(Some(word))) => {
-                if matches!(word, Word::Offer { .. }) && bypass.is_idle() {
-                    self.begin_bypass(None);
+        match received {
+            Incoming::Control(Frame::DirectChannel(Some(message))) => {
+                if matches!(message, PartnerMessage::Offer { .. }) && bypass.is_idle() {
+                    self.start_bypass(None);
                 }
                 let to_warden = bypass.to_warden.borrow().clone()?;
-                bypass.has_heard_held.update(|has| has || word == Word::Held);
+                bypass.has_received_held.update(|has| has || message == PartnerMessage::Held);
                 // A warden never sends more messages than the queue holds.
-                let _ = to_warden.try_send(word);
+                let _ = to_warden.try_send(message);
                 None
             }
-            Heard::Word(Frame::Way(None)) => {
-                bypass.is_awaited.set(false);
+            Incoming::Control(Frame::DirectChannel(None)) => {
+                bypass.is_peer_active.set(false);
                 bypass.to_warden.take();
                 None
             }
-            Heard::Word(Frame::Route(_)) => Some(heard),
-            _ if bypass.has_heard_held.get() || matches!(heard, Heard::End(_)) => {
+            Incoming::Control(Frame::Route(_)) => Some(received),
+            _ if bypass.has_received_held.get() || matches!(received, Incoming::Closed(_)) => {
                 bypass.to_warden.take();
-                bypass.over().await;
-                Some(heard)
+                bypass.wait_until_inactive().await;
+                Some(received)
             }
-            _ => Some(heard),
+            _ => Some(received),
         }
     }
 
     /// Returns whether this forwarder is the only user of its socket and its relay connection.
-    fn is_alone(&self) -> bool {
+    fn is_exclusive(&self) -> bool {
         !self.is_spliced.get() && Rc::strong_count(&self.end) == 1
     }
 
-    fn begin_bypass(self: &Rc<Junction>, warden: Option<Warden>) {
-        let (junction, (to_warden, from_line)) = (Rc::clone(self), mpsc::channel(WORDS_MAX));
+    fn start_bypass(self: &Rc<Forwarder>, warden: Option<WardenConnection>) {
+        let (forwarder, (to_warden, from_peer)) = (Rc::clone(self), mpsc::channel(WARDEN_QUEUE_CAPACITY));
         self.bypass.to_warden.replace(Some(to_warden));
         self.bypass.is_active.send_replace(true);
-        self.bypass.is_awaited.set(true);
+        self.bypass.is_peer_active.set(true);
         spawn_local(async move {
-            let warden = if warden.is_some() { warden } else { junction.call_warden().await };
+            let warden = if warden.is_some() { warden } else { forwarder.connect_to_warden().await };
             if let Some(warden) = warden {
-                junction.mediate(warden, from_line).await;
+                forwarder.proxy_messages(warden, from_peer).await;
             }
-            let bypass = &junction.bypass;
-            junction.outlet.say(Frame::Way(None));
+            let bypass = &forwarder.bypass;
+            forwarder.send_queue.send_control(Frame::DirectChannel(None));
             bypass.to_warden.take();
-            bypass.has_said_held.set(false);
-            bypass.has_heard_held.set(false);
+            bypass.has_sent_held.set(false);
+            bypass.has_received_held.set(false);
             bypass.is_active.send_replace(false);
         });
     }
 
     /// Connects to the home warden of this forwarder's program, if that program is away.
-    async fn call_warden(&self) -> Option<Warden> {
-        let inode = self.end.peer().filter(|_| self.is_alone())?;
-        let _alone = self.ticket.relay.looking.lock().await;
+    async fn connect_to_warden(&self) -> Option<WardenConnection> {
+        let inode = self.end.peer_inode().filter(|_| self.is_exclusive())?;
+        let _guard = self.ticket.relay.scan_lock.lock().await;
         let find = move || {
             proc::processes().into_iter().find_map(|process| {
-                let warden = talk::tracer(process.pid)?;
-                let (fd, _) = sockets::open_in(process.pid).find(|(_, open)| *open == Open::Socket(inode))?;
+                let warden = partner::tracer(process.pid)?;
+                let (fd, _) =
+                    sockets::fd_targets(process.pid).find(|(_, open)| *open == FdTarget::Socket(inode))?;
                 Some((warden, Descriptor { pid: process.pid, fd }))
             })
         };
         let (warden, descriptor) = spawn_blocking(find).await.ok()??;
-        Some(Warden::new(talk::call(self.ticket.relay.settings.node_id, warden)?, Some((descriptor, inode))))
+        Some(WardenConnection::new(
+            partner::connect(self.ticket.relay.settings.node_id, warden)?,
+            Some((descriptor, inode)),
+        ))
     }
 
     /// Forwards messages between the warden and the other relay until the warden disconnects.
-    async fn mediate(&self, mut warden: Warden, mut from_line: mpsc::Receiver<Word>) {
-        let Bypass { has_said_held, has_heard_held, .. } = &self.bypass;
+    async fn proxy_messages(
+        &self,
+        mut warden: WardenConnection,
+        mut from_peer: mpsc::Receiver<PartnerMessage>,
+    ) {
+        let Bypass { has_sent_held, has_received_held, .. } = &self.bypass;
         loop {
-            let goes_on = tokio::select! {
-                word = warden.says.recv() => match word.flatten() {
+            let should_continue = tokio::select! {
+                message = warden.incoming.recv() => match message.flatten() {
                     None => return,
                     // Give up: nothing is offloaded yet, and the reply could be stuck behind messages that the program
                     // is kept from reading.
-                    Some(Word::Rest(_)) if !has_heard_held.get() => false,
-                    Some(Word::Held) if !self.send_all() => false,
-                    Some(word) => {
-                        has_said_held.update(|has| has || word == Word::Held);
-                        self.outlet.say(Frame::Way(Some(word)));
+                    Some(PartnerMessage::Remainder(_)) if !has_received_held.get() => false,
+                    Some(PartnerMessage::Held) if !self.send_all() => false,
+                    Some(message) => {
+                        has_sent_held.update(|has| has || message == PartnerMessage::Held);
+                        self.send_queue.send_control(Frame::DirectChannel(Some(message)));
                         true
                     }
                 },
-                word = from_line.recv() => word.map(|word| warden.tell(word)).is_some(),
+                message = from_peer.recv() => message.map(|message| warden.send(message)).is_some(),
                 // Give up if delivery is blocked: the relay connection may hold more data than the socket accepts.
-                () = sleep(DELIVERY_MAX), if has_said_held.get() && !has_heard_held.get() => self.onward.try_lock().is_ok(),
+                () = sleep(DELIVERY_TIMEOUT), if has_sent_held.get() && !has_received_held.get() => self.splice_target.try_lock().is_ok(),
             };
-            if !goes_on {
+            if !should_continue {
                 break;
             }
         }
-        warden.told = None;
-        while let Some(Some(_)) = warden.says.recv().await {}
+        warden.outgoing = None;
+        while let Some(Some(_)) = warden.incoming.recv().await {}
     }
 
     /// Forwards all data that the program has sent. Returns false if a direct channel is not possible.
     fn send_all(&self) -> bool {
         let send = || {
             while let Some(read) = self.end.try_read()? {
-                if !self.send(read, &self.outlet, self.role.is_borrowed)? || self.outlet.is_flooded() {
+                if !self.send(read, &self.send_queue, self.role.is_passed)? || self.send_queue.is_flooded() {
                     return Ok(false);
                 }
             }
             Ok(true)
         };
-        self.is_alone()
+        self.is_exclusive()
             && congested_since(self.ticket.local_uid).is_none()
             && send().unwrap_or_else(|error| {
-                self.ticket.complain(&error);
-                self.outlet.end(Ending::Reset);
+                self.ticket.report_reset(&error);
+                self.send_queue.close(CloseKind::Reset);
                 false
             })
     }
 }
 
 /// Capacity of the queue to the warden. A warden sends at most six messages.
-const WORDS_MAX: usize = 8;
+const WARDEN_QUEUE_CAPACITY: usize = 8;
 
-const DELIVERY_MAX: Duration = Duration::from_millis(5);
+const DELIVERY_TIMEOUT: Duration = Duration::from_millis(5);

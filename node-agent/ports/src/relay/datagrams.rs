@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use machine::{proc, sockets};
-use migration::sys::messages::{Received, peek_sender, receive};
+use migration::sys::messages::{ReceivedMessage, peek_sender, receive};
 use migration::sys::untrusted::{Untrusted, congested_since, is_any_congested};
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
@@ -22,27 +22,27 @@ use tokio::io::unix::AsyncFd;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 
-use super::line::{Heard, Line};
 use super::mirror::Mirror;
-use super::outlet::Outlet;
+use super::relay_conn::{Incoming, RelayConnection};
+use super::send_queue::SendQueue;
 use super::ticket::Ticket;
 use super::{export, import};
-use crate::end::{Ending, identify, with_buffer};
-use crate::names::Kind;
-use crate::users::{Party, User};
-use crate::worker::Errand;
+use crate::end::{CloseKind, classify_all, with_buffer};
+use crate::names::SocketKind;
+use crate::users::{PeerProcess, User};
+use crate::worker::WorkerRequest;
 use crate::{blocking, unix};
 
 /// Identifies a datagram sender. A user's unbound sockets count as one sender, so datagrams that the user's programs
 /// send one after another stay in order.
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct Sender {
+struct DatagramSender {
     user: User,
     address: Vec<u8>,
 }
 
 struct Session {
-    outlet: Outlet,
+    send_queue: SendQueue,
     ticket: Ticket,
     used_at: Cell<Instant>,
 }
@@ -50,7 +50,7 @@ struct Session {
 /// The sessions of one mirror. Each lasts until its relay connection closes, because the kernel does not report that a
 /// sender is gone.
 #[derive(Default)]
-struct Sessions(HashMap<Sender, Weak<Session>>);
+struct Sessions(HashMap<DatagramSender, Weak<Session>>);
 
 pub(super) async fn serve(mirror: &Rc<Mirror>) {
     // Replies count against this one buffer until their clients read them. Without the privilege, the default size
@@ -58,22 +58,22 @@ pub(super) async fn serve(mirror: &Rc<Mirror>) {
     let _ = set_socket_send_buffer_size_force(&mirror.socket, UNREAD_REPLY_BYTES);
     let mut sessions = Sessions::default();
     loop {
-        let sent = match timeout(IDLE_MAX, next(&mirror.socket)).await {
+        let sent = match timeout(IDLE_TIMEOUT, next(&mirror.socket)).await {
             Ok(Ok((bytes, received))) => sessions.send(mirror, bytes, received).await,
             Ok(Err(error)) => Err(error),
             Err(_) => {
-                sessions.end(|_, session| session.used_at.get().elapsed() >= IDLE_MAX);
+                sessions.close_matching(|_, session| session.used_at.get().elapsed() >= IDLE_TIMEOUT);
                 Ok(())
             }
         };
         sent.unwrap_or_else(|error| {
-            mirror.relay.note(format!("a datagram to port {} was dropped: {error}", mirror.name))
+            mirror.relay.notify_users(format!("a datagram to port {} was dropped: {error}", mirror.name))
         });
     }
 }
 
 /// Receives the next datagram. One from a user who blocks too many closes is discarded without receiving its descriptors.
-async fn next(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, Received)> {
+async fn next(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, ReceivedMessage)> {
     let read = |socket: &Untrusted| {
         if is_any_congested()
             && let Some(uid) = peek_sender(socket.as_fd())?.filter(|uid| congested_since(*uid).is_some())
@@ -100,62 +100,73 @@ async fn next(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, Received)> {
 }
 
 impl Sessions {
-    async fn send(&mut self, mirror: &Rc<Mirror>, bytes: Bytes, received: Received) -> io::Result<()> {
+    async fn send(&mut self, mirror: &Rc<Mirror>, bytes: Bytes, received: ReceivedMessage) -> io::Result<()> {
         let from = received.sender.ok_or(io::ErrorKind::InvalidData)?;
         // A datagram carries no supplementary groups. The only relevant one, the port's, was checked here and is
         // checked again at home.
         let user = User { uid: from.uid, gid: from.gid, groups: vec![mirror.port.gid] };
-        let sender = Sender { user, address: received.address };
+        let sender = DatagramSender { user, address: received.address };
         let session = match self.0.get(&sender).and_then(Weak::upgrade) {
             Some(session) => session,
-            None => self.begin(mirror, sender, from.pid.unsigned_abs()).await?,
+            None => self.open_session(mirror, sender, from.pid.unsigned_abs()).await?,
         };
-        if !session.outlet.room().await {
+        if !session.send_queue.wait_for_space().await {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
-        session.outlet.send(bytes, export::all(identify(received.descriptors)?, &session.ticket, false)?);
+        session
+            .send_queue
+            .send(bytes, export::export_all(classify_all(received.descriptors)?, &session.ticket, false)?);
         session.used_at.set(Instant::now());
         Ok(())
     }
 
-    async fn begin(&mut self, mirror: &Rc<Mirror>, sender: Sender, pid: u32) -> io::Result<Rc<Session>> {
-        self.make_room(mirror, sender.user.uid).await;
-        let client = Party::new(&mirror.relay.settings.node_name, pid, sender.user.clone());
-        let (line, ticket) = mirror.open(client, Kind::Datagram, !sender.address.is_empty()).await?;
+    async fn open_session(
+        &mut self,
+        mirror: &Rc<Mirror>,
+        sender: DatagramSender,
+        pid: u32,
+    ) -> io::Result<Rc<Session>> {
+        self.evict_sessions(mirror, sender.user.uid).await;
+        let client = PeerProcess::new(&mirror.relay.settings.node_name, pid, sender.user.clone());
+        let (relay_conn, ticket) =
+            mirror.open(client, SocketKind::Datagram, !sender.address.is_empty()).await?;
         // Like a passed descriptor, a reply address may lead to any service on this node.
         let session = Rc::new(Session {
-            outlet: line.outlet.clone(),
-            ticket: ticket.for_right()?,
+            send_queue: relay_conn.send_queue.clone(),
+            ticket: ticket.for_passed_fd()?,
             used_at: Cell::new(Instant::now()),
         });
         self.0.insert(sender.clone(), Rc::downgrade(&session));
-        let (mirror, served) = (Rc::clone(mirror), Rc::clone(&session));
+        let (mirror, task_session) = (Rc::clone(mirror), Rc::clone(&session));
         spawn_local(async move {
             // After a failure the server's next reply is refused, just as when a local sender is gone.
-            let _ = served.reply_all(&mirror, &sender, line).await;
+            let _ = task_session.deliver_replies(&mirror, &sender, relay_conn).await;
         });
         Ok(session)
     }
 
     /// Frees capacity for another session of a user, by closing sessions of that user only.
-    async fn make_room(&mut self, mirror: &Mirror, uid: u32) {
-        self.end(|_, _| false);
+    async fn evict_sessions(&mut self, mirror: &Mirror, uid: u32) {
+        self.close_matching(|_, _| false);
         let count = self.last_uses(uid).count();
-        if count >= SESSIONS_UNCHECKED && count.is_multiple_of(CHECK_EVERY) {
+        if count >= CLEANUP_THRESHOLD && count.is_multiple_of(CLEANUP_EVERY_SESSIONS) {
             let bound = spawn_blocking(sockets::bound_addresses).await.unwrap_or_default();
-            let is_gone = |sender: &Sender| !sender.address.is_empty() && !bound.contains(&sender.address);
+            let is_gone =
+                |sender: &DatagramSender| !sender.address.is_empty() && !bound.contains(&sender.address);
             // A sender in another network namespace is not listed, so the most recent ones are kept in any case.
             let mut uses: Vec<Instant> = self.last_uses(uid).collect();
             uses.sort_unstable();
-            let recent = uses.into_iter().nth_back(SESSIONS_UNCHECKED - CHECK_EVERY - 1);
-            self.end(|sender, session| {
+            let recent = uses.into_iter().nth_back(CLEANUP_THRESHOLD - CLEANUP_EVERY_SESSIONS - 1);
+            self.close_matching(|sender, session| {
                 sender.user.uid == uid && is_gone(sender) && Some(session.used_at.get()) < recent
             });
         }
         if self.last_uses(uid).count() >= SESSIONS_MAX {
             let oldest = self.last_uses(uid).min();
-            self.end(|sender, session| sender.user.uid == uid && Some(session.used_at.get()) == oldest);
-            mirror.relay.note(format!(
+            self.close_matching(|sender, session| {
+                sender.user.uid == uid && Some(session.used_at.get()) == oldest
+            });
+            mirror.relay.notify_users(format!(
                 "{} sends to port {} from more than {SESSIONS_MAX} sockets; those idle longest get no replies",
                 proc::user_name(uid),
                 mirror.name
@@ -168,39 +179,45 @@ impl Sessions {
         own.filter_map(|(_, session)| Some(session.upgrade()?.used_at.get()))
     }
 
-    fn end(&mut self, is_due: impl Fn(&Sender, &Session) -> bool) {
-        let due = self
-            .0
-            .extract_if(|sender, session| session.upgrade().is_none_or(|session| is_due(sender, &session)));
-        due.filter_map(|(_, session)| session.upgrade())
-            .for_each(|session| session.outlet.end(Ending::Clean));
+    fn close_matching(&mut self, should_close: impl Fn(&DatagramSender, &Session) -> bool) {
+        let closing = self.0.extract_if(|sender, session| {
+            session.upgrade().is_none_or(|session| should_close(sender, &session))
+        });
+        closing
+            .filter_map(|(_, session)| session.upgrade())
+            .for_each(|session| session.send_queue.close(CloseKind::Clean));
     }
 }
 
 impl Drop for Sessions {
     fn drop(&mut self) {
-        self.end(|_, _| true);
+        self.close_matching(|_, _| true);
     }
 }
 
 impl Session {
-    async fn reply_all(&self, mirror: &Mirror, sender: &Sender, mut line: Line) -> io::Result<()> {
-        while let Heard::Message(bytes, rights) = line.hear().await {
-            let rights = import::all(rights, &self.ticket).await?;
-            let (address, _file) = locate(mirror, sender).await?;
+    async fn deliver_replies(
+        &self,
+        mirror: &Mirror,
+        sender: &DatagramSender,
+        mut relay_conn: RelayConnection,
+    ) -> io::Result<()> {
+        while let Incoming::Message(bytes, fds) = relay_conn.recv().await {
+            let fds = import::import_all(fds, &self.ticket).await?;
+            let (address, _file) = resolve_reply_address(mirror, sender).await?;
             // Poll, because an unconnected socket gets no event when the receiver has space again.
             while let Err(errno) = unix::send(
                 &mirror.socket,
-                (&bytes, &rights),
+                (&bytes, &fds),
                 Some(self.ticket.worker.credentials),
                 Some(&address),
             ) {
                 if errno != Errno::AGAIN {
                     return Err(errno.into());
                 }
-                sleep(FULL_PAUSE).await;
+                sleep(SEND_RETRY_DELAY).await;
             }
-            line.delivered();
+            relay_conn.mark_delivered();
             self.used_at.set(Instant::now());
         }
         Ok(())
@@ -209,30 +226,33 @@ impl Session {
 
 /// Resolves a sender's reply address with the sender's permissions. The relay runs as root, and the sender could
 /// replace its socket file with a symlink to any socket.
-async fn locate(mirror: &Mirror, sender: &Sender) -> io::Result<(SocketAddrUnix, Option<OwnedFd>)> {
+async fn resolve_reply_address(
+    mirror: &Mirror,
+    sender: &DatagramSender,
+) -> io::Result<(SocketAddrUnix, Option<OwnedFd>)> {
     if let [0, name @ ..] = &sender.address[..] {
         return Ok((SocketAddrUnix::new_abstract_name(name)?, None));
     }
     let path = OsStr::from_bytes(sender.address.strip_suffix(&[0]).unwrap_or(&sender.address));
     let worker = mirror.relay.tickets.worker(&User { groups: Vec::new(), ..sender.user })?;
-    let [file] = worker.ask(Errand::Locate(path.into()), &[]).await?;
+    let [file] = worker.call(WorkerRequest::OpenPath(path.into()), &[]).await?;
     if unix::attributes(&file)?.uid != sender.user.uid {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    Ok((SocketAddrUnix::new(unix::path_of(&file))?, Some(file)))
+    Ok((SocketAddrUnix::new(unix::proc_fd_path(&file))?, Some(file)))
 }
 
 /// The number of sessions that one user may have at one port.
 const SESSIONS_MAX: usize = 1024;
 
 /// Number of sessions of one user from which those with closed sockets are cleaned up.
-const SESSIONS_UNCHECKED: usize = 256;
+const CLEANUP_THRESHOLD: usize = 256;
 
 /// Number of new sessions between cleanups, which are expensive because they list all sockets of the node.
-const CHECK_EVERY: usize = 64;
+const CLEANUP_EVERY_SESSIONS: usize = 64;
 
 /// Send buffer size for unread replies. The default buffer holds fewer than 300 short replies.
 const UNREAD_REPLY_BYTES: usize = 4 << 20;
 
-const IDLE_MAX: Duration = Duration::from_secs(600);
-const FULL_PAUSE: Duration = Duration::from_millis(2);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+const SEND_RETRY_DELAY: Duration = Duration::from_millis(2);

@@ -13,119 +13,146 @@ use rustix::net::{SocketFlags, accept_with};
 use tokio::io::unix::AsyncFd;
 use tokio::task::spawn_local;
 
-use super::junction::{Junction, Role};
-use super::line::{Heard, Line};
-use super::outlet::{Departure, Outlet};
-use super::protocol::Right;
+use super::forwarder::{Forwarder, Role};
+use super::protocol::PassedFd;
+use super::relay_conn::{Incoming, RelayConnection};
+use super::send_queue::{OutgoingFd, SendQueue};
 use super::splice;
 use super::ticket::Ticket;
-use crate::end::{End, Ending, Object, Shape};
-use crate::names::Kind;
-use crate::users::Party;
+use crate::end::{CloseKind, EndType, FdType, LocalEnd};
+use crate::names::SocketKind;
+use crate::users::PeerProcess;
 use crate::{blocking, unix};
 
-pub(super) fn all(
-    rights: Vec<(Object, Untrusted)>,
+pub(super) fn export_all(
+    fds: Vec<(FdType, Untrusted)>,
     parent: &Ticket,
-    may_circle: bool,
-) -> io::Result<Vec<Departure>> {
-    let one = |(object, descriptor): (Object, Untrusted)| -> io::Result<Departure> {
-        let (ticket, right) = (parent.for_right()?, Right { object: object.clone(), leads: false, hops: 0 });
-        Ok(match object {
-            Object::End(shape) => end(descriptor, shape, ticket, may_circle)?,
-            Object::Listener(kind) => (
-                right,
+    may_loop: bool,
+) -> io::Result<Vec<OutgoingFd>> {
+    let export_one = |(fd_type, descriptor): (FdType, Untrusted)| -> io::Result<OutgoingFd> {
+        let (ticket, passed_fd) =
+            (parent.for_passed_fd()?, PassedFd { fd_type: fd_type.clone(), is_leader: false, hops: 0 });
+        Ok(match fd_type {
+            FdType::End(end_type) => export_end(descriptor, end_type, ticket, may_loop)?,
+            FdType::Listener(kind) => (
+                passed_fd,
                 parent.uid(),
-                Box::new(move |line| {
-                    ticket.run(async move |ticket| listen(descriptor, kind, line, ticket).await)
+                Box::new(move |relay_conn| {
+                    ticket.spawn(async move |ticket| {
+                        export_listener(descriptor, kind, relay_conn, ticket).await
+                    })
                 }),
             ),
-            _ => {
-                (right, parent.uid(), Box::new(move |line| drop(spawn_local(copy(descriptor, line, ticket)))))
-            }
+            _ => (
+                passed_fd,
+                parent.uid(),
+                Box::new(move |relay_conn| drop(spawn_local(export_memfd(descriptor, relay_conn, ticket)))),
+            ),
         })
     };
-    rights.into_iter().map(one).collect()
+    fds.into_iter().map(export_one).collect()
 }
 
-fn end(descriptor: Untrusted, shape: Shape, ticket: Ticket, may_circle: bool) -> io::Result<Departure> {
-    let id = (unix::attributes(&descriptor)?.id.1, shape);
-    let opposite = match shape {
-        Shape::Socket(_) => sockets::peer_of(&descriptor).map(|peer| (peer.inode.into(), shape)),
-        Shape::PipeReader => Some((id.0, Shape::PipeWriter)),
-        Shape::PipeWriter => Some((id.0, Shape::PipeReader)),
+fn export_end(
+    descriptor: Untrusted,
+    end_type: EndType,
+    ticket: Ticket,
+    may_loop: bool,
+) -> io::Result<OutgoingFd> {
+    let id = (unix::attributes(&descriptor)?.id.1, end_type);
+    let opposite = match end_type {
+        EndType::Socket(_) => sockets::peer_of(&descriptor).map(|peer| (peer.inode.into(), end_type)),
+        EndType::PipeReader => Some((id.0, EndType::PipeWriter)),
+        EndType::PipeWriter => Some((id.0, EndType::PipeReader)),
     };
     // Reuse an existing reader: two readers that each hold back a byte would read each other's byte again.
-    let known = ticket.relay.borrowed.borrow().get(&id).and_then(Weak::upgrade);
-    let is_first = known.is_none();
-    let given = known.map_or_else(|| End::passed(descriptor, shape, ticket.local_uid).map(Rc::new), Ok)?;
-    ticket.relay.borrowed.borrow_mut().insert(id, Rc::downgrade(&given));
-    let ours = opposite.and_then(|id| ticket.relay.ends.borrow().get(&id)?.upgrade());
-    let ours = ours.filter(|junction| is_first && !junction.role.is_borrowed);
-    let Role { leads, hops, .. } = ours.as_ref().map_or(Role::SERVER, |junction| junction.role);
-    let right =
-        Right { object: Object::End(shape), leads, hops: if may_circle { next_hop(hops)? } else { 0 } };
-    let ours = ours.as_ref().map(Rc::downgrade).unwrap_or_default();
-    let uid = ticket.uid();
-    let start = move |line| match ours.upgrade() {
-        Some(junction) => drop(spawn_local(splice::onto(junction, given, line, ticket))),
-        None => lend(given, line, ticket, !leads),
+    let existing = ticket.relay.passed_ends.borrow().get(&id).and_then(Weak::upgrade);
+    let is_first = existing.is_none();
+    let passed_end =
+        existing.map_or_else(|| LocalEnd::passed(descriptor, end_type, ticket.local_uid).map(Rc::new), Ok)?;
+    ticket.relay.passed_ends.borrow_mut().insert(id, Rc::downgrade(&passed_end));
+    let own_forwarder = opposite.and_then(|id| ticket.relay.forwarders.borrow().get(&id)?.upgrade());
+    let own_forwarder = own_forwarder.filter(|forwarder| is_first && !forwarder.role.is_passed);
+    let Role { is_leader, hops, .. } =
+        own_forwarder.as_ref().map_or(Role::SERVER, |forwarder| forwarder.role);
+    let passed_fd = PassedFd {
+        fd_type: FdType::End(end_type),
+        is_leader,
+        hops: if may_loop { next_hop(hops)? } else { 0 },
     };
-    Ok((right, uid, Box::new(start)))
+    let own_forwarder = own_forwarder.as_ref().map(Rc::downgrade).unwrap_or_default();
+    let uid = ticket.uid();
+    let start = move |relay_conn| match own_forwarder.upgrade() {
+        Some(forwarder) => {
+            drop(spawn_local(splice::splice_connections(forwarder, passed_end, relay_conn, ticket)))
+        }
+        None => forward_passed_end(passed_end, relay_conn, ticket, !is_leader),
+    };
+    Ok((passed_fd, uid, Box::new(start)))
 }
 
-pub(super) fn lend(given: Rc<End>, line: Line, ticket: Ticket, leads: bool) {
-    Junction::start(given, line, ticket, Role { leads, hops: 0, is_borrowed: true });
+pub(super) fn forward_passed_end(
+    passed_end: Rc<LocalEnd>,
+    relay_conn: RelayConnection,
+    ticket: Ticket,
+    is_leader: bool,
+) {
+    Forwarder::start(passed_end, relay_conn, ticket, Role { is_leader, hops: 0, is_passed: true });
 }
 
 /// Increments the hop count, up to a limit: sockets that were passed through each other would circulate forever.
 pub(super) fn next_hop(hops: u8) -> io::Result<u8> {
-    let circles = || {
+    let loop_error = || {
         io::Error::other(format!(
             "a descriptor was forwarded between nodes {HOPS_MAX} times without reaching a program"
         ))
     };
-    (hops < HOPS_MAX).then(|| hops + 1).ok_or_else(circles)
+    (hops < HOPS_MAX).then(|| hops + 1).ok_or_else(loop_error)
 }
 
-async fn copy(memory: Untrusted, mut line: Line, ticket: Ticket) {
-    if let Err(error) = send_content(&memory, &line).await {
-        return ticket.complain(&error);
+async fn export_memfd(memfd: Untrusted, mut relay_conn: RelayConnection, ticket: Ticket) {
+    if let Err(error) = send_content(&memfd, &relay_conn).await {
+        return ticket.report_reset(&error);
     }
-    drop((memory, ticket));
+    drop((memfd, ticket));
     // Wait until the other relay has read the stream, which counts against the user's share of the link until then.
-    while let Heard::Word(_) = line.hear().await {}
+    while let Incoming::Control(_) = relay_conn.recv().await {}
 }
 
-async fn send_content(memory: &OwnedFd, line: &Line) -> io::Result<()> {
+async fn send_content(memfd: &OwnedFd, relay_conn: &RelayConnection) -> io::Result<()> {
     let mut offset = 0;
-    while line.outlet.room().await {
-        let mut piece = vec![0; PIECE_BYTES];
-        let count @ 1.. = rustix::io::pread(memory, &mut piece[..], offset)? else { break };
-        piece.truncate(count);
-        line.outlet.send(piece.into(), Vec::new());
+    while relay_conn.send_queue.wait_for_space().await {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let count @ 1.. = rustix::io::pread(memfd, &mut chunk[..], offset)? else { break };
+        chunk.truncate(count);
+        relay_conn.send_queue.send(chunk.into(), Vec::new());
         offset += count as u64;
     }
-    line.outlet.end(Ending::Clean);
+    relay_conn.send_queue.close(CloseKind::Clean);
     Ok(())
 }
 
 /// Accepts connections on behalf of the remote holder of the listener, until that process closes it.
-async fn listen(listener: Untrusted, kind: Kind, mut line: Line, ticket: &Ticket) -> io::Result<()> {
-    let (listener, outlet) = (readiness::untrusted(listener, false)?, line.outlet.clone());
+async fn export_listener(
+    listener: Untrusted,
+    kind: SocketKind,
+    mut relay_conn: RelayConnection,
+    ticket: &Ticket,
+) -> io::Result<()> {
+    let (listener, send_queue) = (readiness::untrusted(listener, false)?, relay_conn.send_queue.clone());
     tokio::select! {
-        () = async { while let Heard::Word(_) = line.hear().await {} } => Ok(()),
-        failed = accept_all(&listener, kind, &outlet, ticket) => failed,
+        () = async { while let Incoming::Control(_) = relay_conn.recv().await {} } => Ok(()),
+        failed = accept_all(&listener, kind, &send_queue, ticket) => failed,
     }
 }
 
 async fn accept_all(
     listener: &AsyncFd<Untrusted>,
-    kind: Kind,
-    outlet: &Outlet,
+    kind: SocketKind,
+    send_queue: &SendQueue,
     parent: &Ticket,
 ) -> io::Result<()> {
-    while outlet.room().await {
+    while send_queue.wait_for_space().await {
         while !unix::is_readable(listener) {
             listener.readable().await?.clear_ready();
         }
@@ -136,17 +163,19 @@ async fn accept_all(
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
             accepted => accepted?,
         };
-        let client = Party::behind(&connection, &parent.relay.settings.node_name)?;
-        let end = Rc::new(End::new(connection.into_inner(), Shape::Socket(kind), client.user.uid)?);
-        let Ok(mut ticket) = parent.for_right().inspect_err(|error| parent.complain(error)) else { continue };
+        let client = PeerProcess::from_socket_peer(&connection, &parent.relay.settings.node_name)?;
+        let end = Rc::new(LocalEnd::new(connection.into_inner(), EndType::Socket(kind), client.user.uid)?);
+        let Ok(mut ticket) = parent.for_passed_fd().inspect_err(|error| parent.report_reset(error)) else {
+            continue;
+        };
         ticket.local_uid = client.user.uid;
-        let right = Right { object: Object::Accepted(client), leads: false, hops: 0 };
-        outlet.send(
+        let passed_fd = PassedFd { fd_type: FdType::Accepted(client), is_leader: false, hops: 0 };
+        send_queue.send(
             Bytes::new(),
             vec![(
-                right,
+                passed_fd,
                 parent.uid(),
-                Box::new(move |line| Junction::start(end, line, ticket, Role::CLIENT)),
+                Box::new(move |relay_conn| Forwarder::start(end, relay_conn, ticket, Role::CLIENT)),
             )],
         );
     }
@@ -154,4 +183,4 @@ async fn accept_all(
 }
 
 const HOPS_MAX: u8 = 64;
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;

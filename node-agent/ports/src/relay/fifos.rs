@@ -22,73 +22,78 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 use transport::NodeId;
 
-use super::link::{Receiving, Stream};
-use super::mirror::Served;
-use super::protocol::{Frame, Opening};
+use super::link::{RecvHalf, Stream};
+use super::mirror::MirrorHandle;
+use super::protocol::{Frame, StreamHeader};
 use super::{Relay, home};
-use crate::end::{End, Read, Shape, open_pipe};
+use crate::end::{EndType, LocalEnd, ReadOutcome, open_pipe};
 use crate::names::{Name, Port};
 use crate::users::User;
 use crate::{blocking, unix};
 
 /// Creates the local mirror of a remote FIFO and starts serving it.
-pub(super) fn mirror(relay: &Rc<Relay>, name: &Path, home: NodeId, port: &Port) -> io::Result<Served> {
-    let mirror = Mirror { relay: Rc::clone(relay), name: name.to_owned(), home, port: port.clone() };
-    let (mut file, (served, ended)) = (mirror.make()?, oneshot::channel());
+pub(super) fn start_mirror(
+    relay: &Rc<Relay>,
+    name: &Path,
+    home: NodeId,
+    port: &Port,
+) -> io::Result<MirrorHandle> {
+    let mirror = FifoMirror { relay: Rc::clone(relay), name: name.to_owned(), home, port: port.clone() };
+    let (mut file, (stop_handle, stopped)) = (mirror.create_fifo()?, oneshot::channel());
     spawn_local(async move {
         let serve = async {
             loop {
-                let served = if is_read_afar(&mirror.port.name) {
+                let stop_handle = if is_read_remotely(&mirror.port.name) {
                     mirror.serve_reader(&mut file).await
                 } else {
                     mirror.serve_writers(&file).await
                 };
-                if let Err(error) = served {
-                    mirror.relay.complain(&mirror.name.to_string_lossy(), &error);
-                    sleep(AFTER_FAILURE).await;
+                if let Err(error) = stop_handle {
+                    mirror.relay.report_reset(&mirror.name.to_string_lossy(), &error);
+                    sleep(RETRY_DELAY).await;
                 }
             }
         };
         tokio::select! {
             biased;
-            _ = ended => {}
+            _ = stopped => {}
             () = serve => {}
         }
     });
-    Ok(served)
+    Ok(stop_handle)
 }
 
-struct Mirror {
+struct FifoMirror {
     relay: Rc<Relay>,
     name: PathBuf,
     home: NodeId,
     port: Port,
 }
 
-impl Mirror {
-    fn make(&self) -> io::Result<Fifo> {
+impl FifoMirror {
+    fn create_fifo(&self) -> io::Result<Fifo> {
         let (root, allowed) = (&self.relay.settings.root, allowed_mode(&self.port.name));
-        let draft = root.join(".fifo");
+        let temp_path = root.join(".fifo");
         // The temporary file exists only after an earlier failure.
-        let _ = fs::remove_file(&draft);
-        mkfifoat(CWD, &draft, Mode::from_raw_mode(self.port.mode & allowed))?;
-        std::os::unix::fs::chown(&draft, Some(self.port.uid), Some(self.port.gid))?;
-        let file = Fifo { file: Arc::new(unix::locate(&draft)?), uid: self.port.uid };
-        fs::rename(draft, root.join(&self.name)).map(|()| file)
+        let _ = fs::remove_file(&temp_path);
+        mkfifoat(CWD, &temp_path, Mode::from_raw_mode(self.port.mode & allowed))?;
+        std::os::unix::fs::chown(&temp_path, Some(self.port.uid), Some(self.port.gid))?;
+        let file = Fifo { file: Arc::new(unix::open_path(&temp_path)?), uid: self.port.uid };
+        fs::rename(temp_path, root.join(&self.name)).map(|()| file)
     }
 
     async fn serve_reader(&self, file: &mut Fifo) -> io::Result<()> {
         let end = file.await_reader().await?;
         // Replace the FIFO: if the same one were reopened immediately, its reader could miss the EOF.
-        *file = self.make()?;
+        *file = self.create_fifo()?;
         let (_sending, mut receiving) = self.open().await?;
         loop {
             tokio::select! {
-                piece = next_piece(&mut receiving) => match piece? {
+                chunk = next_chunk(&mut receiving) => match chunk? {
                     Some(bytes) if end.write(&bytes, Vec::new(), None).await? => {}
                     _ => return Ok(()),
                 },
-                closed = end.closed() => return closed.map(drop),
+                closed = end.wait_closed() => return closed.map(drop),
             }
         }
     }
@@ -109,7 +114,7 @@ impl Mirror {
             // Opened first, or a writer that reacts to the end and writes nothing would go unnoticed.
             reader = file.open(OFlags::RDONLY).await?;
             send_end(&mut stream).await?;
-            next_piece(&mut stream.1).await?;
+            next_chunk(&mut stream.1).await?;
         }
     }
 
@@ -117,35 +122,36 @@ impl Mirror {
         let (name, uid) = (&self.port.name, self.port.uid);
         let link = self.relay.await_link(self.home).await?;
         let claim = self.relay.await_stream(&link, uid).await;
-        let mut stream = link.open_claimed(claim, Opening::OwnedFifo { name: name.clone(), uid }).await?;
+        let mut stream =
+            link.open_claimed(claim, StreamHeader::OwnedFifo { name: name.clone(), uid }).await?;
         if let Ok(Some(((), _))) = stream.1.frames.recv().await {
             return Ok(stream);
         }
         // An older relay has dropped the stream, so retry with the old request. This fails on a closed link, so no
         // other relay can get the request.
         drop(stream);
-        link.open_claimed(self.relay.await_stream(&link, uid).await, Opening::Fifo(name.clone())).await
+        link.open_claimed(self.relay.await_stream(&link, uid).await, StreamHeader::Fifo(name.clone())).await
     }
 }
 
 /// Serves a FIFO at its home. `uid` is the owner of the mirror, which an older relay does not send.
-pub(super) async fn answer(relay: &Rc<Relay>, name: &Name, uid: Option<u32>, mut stream: Stream) {
+pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &Name, uid: Option<u32>, mut stream: Stream) {
     let port = format!("{}/{name}", relay.settings.node_name);
     let served = async {
-        let is_meant = |port: &Port| port.is_fifo() && uid.is_none_or(|uid| uid == port.uid);
-        let listed = home::await_listing(relay, name, is_meant).await?;
+        let is_requested = |port: &Port| port.is_fifo() && uid.is_none_or(|uid| uid == port.uid);
+        let listed = home::await_listing(relay, name, is_requested).await?;
         let owner = User { uid: listed.uid, gid: listed.gid, groups: Vec::new() };
         let _ticket = relay
-            .admit_in_turn(relay.tickets.traffic(port.clone()), &stream.1.link.node.name, &owner)
+            .admit_waiting(relay.tickets.traffic(port.clone()), &stream.1.link.node.name, &owner)
             .await?;
-        let file = locate(relay, name, &owner.here().into())?;
-        if !is_read_afar(name) {
+        let file = locate(relay, name, &owner.with_local_groups().into())?;
+        if !is_read_remotely(name) {
             return deliver_all(&file, &mut stream).await;
         }
         let reader = file.open(OFlags::RDONLY).await?;
         let end = tokio::select! {
             end = file.await_writer(reader) => end?,
-            _ = next_piece(&mut stream.1) => return Ok(()),
+            _ = next_chunk(&mut stream.1) => return Ok(()),
         };
         // An error means that the remote reader has left; the writer then gets `EPIPE`.
         if send_all(&end, &mut stream).await.is_ok() {
@@ -155,18 +161,18 @@ pub(super) async fn answer(relay: &Rc<Relay>, name: &Name, uid: Option<u32>, mut
         }
         Ok(())
     };
-    served.await.unwrap_or_else(|error| relay.complain(&port, &error));
+    served.await.unwrap_or_else(|error| relay.report_reset(&port, &error));
 }
 
 /// Finds a local FIFO without following symlinks, and checks that `owner` owns it and may open it.
 fn locate(relay: &Relay, name: &Name, owner: &Credentials) -> io::Result<Fifo> {
-    let top = Handle::trusted(&relay.settings.root.join(&relay.settings.node_name))?;
-    let file = owner.apply(|| top.beneath(name.path()))?;
-    let found = file.metadata();
-    if !found.file_type().is_fifo() || found.uid() != owner.uid {
+    let node_dir = Handle::open_trusted(&relay.settings.root.join(&relay.settings.node_name))?;
+    let file = owner.run_as(|| node_dir.open_beneath(name.path()))?;
+    let metadata = file.metadata();
+    if !metadata.file_type().is_fifo() || metadata.uid() != owner.uid {
         return Err(io::Error::other("the FIFO was replaced by another file"));
     }
-    if found.mode() & allowed_mode(name) == 0 {
+    if metadata.mode() & allowed_mode(name) == 0 {
         return Err(Errno::ACCESS.into());
     }
     Ok(Fifo { file: Arc::new(file.into()), uid: owner.uid })
@@ -176,40 +182,40 @@ fn locate(relay: &Relay, name: &Name, owner: &Credentials) -> io::Result<Fifo> {
 /// kept for the next.
 async fn deliver_all(file: &Fifo, stream: &mut Stream) -> io::Result<()> {
     let end = file.await_reader().await?;
-    while let Some(bytes) = next_piece(&mut stream.1).await? {
-        for piece in bytes.chunks(libc::PIPE_BUF) {
-            while !end.write(piece, Vec::new(), None).await? {
+    while let Some(bytes) = next_chunk(&mut stream.1).await? {
+        for chunk in bytes.chunks(libc::PIPE_BUF) {
+            while !end.write(chunk, Vec::new(), None).await? {
                 file.await_reader().await?.close().await?;
             }
         }
     }
-    file.until(async || Ok(end.is_drained().await?.then_some(()))).await?;
+    file.poll_until(async || Ok(end.is_drained().await?.then_some(()))).await?;
     end.close().await?;
     send_end(stream).await
 }
 
 async fn send_end((sending, _): &mut Stream) -> io::Result<()> {
-    sending.frames.send(&END, &[]).await.map_err(io::Error::other)
+    sending.frames.send(&EOF_FRAME, &[]).await.map_err(io::Error::other)
 }
 
 /// Sends what is written until the last writer has closed.
-async fn send_all(end: &End, (sending, receiving): &mut Stream) -> io::Result<()> {
+async fn send_all(end: &LocalEnd, (sending, receiving): &mut Stream) -> io::Result<()> {
     loop {
         let read = tokio::select! {
             read = end.read() => read?,
-            _ = next_piece(receiving) => return Err(io::Error::other(BROKEN)),
+            _ = next_chunk(receiving) => return Err(io::Error::other(ABORTED_MESSAGE)),
         };
-        let Read::Message(bytes, _) = read else { return Ok(()) };
+        let ReadOutcome::Message(bytes, _) = read else { return Ok(()) };
         sending.frames.send_bytes(&Frame::Message(Vec::new()), bytes).await.map_err(io::Error::other)?;
     }
 }
 
 /// Receives the next chunk of data. Returns `None` at a clean EOF.
-async fn next_piece(receiving: &mut Receiving) -> io::Result<Option<Bytes>> {
+async fn next_chunk(receiving: &mut RecvHalf) -> io::Result<Option<Bytes>> {
     match receiving.frames.recv().await {
         Ok(Some((Frame::Message(_), bytes))) => Ok(Some(bytes)),
         Ok(Some((Frame::HalfClose, _))) => Ok(None),
-        _ => Err(io::Error::other(BROKEN)),
+        _ => Err(io::Error::other(ABORTED_MESSAGE)),
     }
 }
 
@@ -221,33 +227,33 @@ struct Fifo {
 
 impl Fifo {
     /// Waits until the FIFO has a reader, and returns its write end.
-    async fn await_reader(&self) -> io::Result<End> {
+    async fn await_reader(&self) -> io::Result<LocalEnd> {
         let open = async || match self.open(OFlags::WRONLY).await {
             Err(error) if error.raw_os_error() == Some(libc::ENXIO) => Ok(None),
             opened => opened.map(Some),
         };
-        End::new(self.until(open).await?.into_inner(), Shape::PipeWriter, self.uid)
+        LocalEnd::new(self.poll_until(open).await?.into_inner(), EndType::PipeWriter, self.uid)
     }
 
     /// Waits until the FIFO has had a writer. Before that, a read would return EOF.
-    async fn await_writer(&self, reader: Untrusted) -> io::Result<End> {
+    async fn await_writer(&self, reader: Untrusted) -> io::Result<LocalEnd> {
         let reader = readiness::untrusted(reader, false)?;
         drop(reader.readable().await?);
-        End::new(reader.into_inner().into_inner(), Shape::PipeReader, self.uid)
+        LocalEnd::new(reader.into_inner().into_inner(), EndType::PipeReader, self.uid)
     }
 
     /// Polls `check` with backoff, for conditions that have no kernel event. Fails if the FIFO is removed.
-    async fn until<T>(&self, look: impl AsyncFn() -> io::Result<Option<T>>) -> io::Result<T> {
+    async fn poll_until<T>(&self, check: impl AsyncFn() -> io::Result<Option<T>>) -> io::Result<T> {
         let mut pause = Duration::from_millis(1);
         loop {
-            match look().await? {
-                Some(found) => return Ok(found),
+            match check().await? {
+                Some(metadata) => return Ok(metadata),
                 None if fstat(&self.file)?.st_nlink == 0 => {
                     return Err(io::Error::other("the FIFO was removed"));
                 }
                 None => sleep(pause).await,
             }
-            pause = PAUSE_MAX.min(pause * 2);
+            pause = POLL_INTERVAL_MAX.min(pause * 2);
         }
     }
 
@@ -259,14 +265,14 @@ impl Fifo {
 
 /// Returns the only permission bit that other nodes use: owner read or owner write.
 fn allowed_mode(name: &Name) -> u32 {
-    if is_read_afar(name) { 0o400 } else { 0o200 }
+    if is_read_remotely(name) { 0o400 } else { 0o200 }
 }
 
-fn is_read_afar(name: &Name) -> bool {
-    name.path().extension().is_some_and(|ending| ending == "out")
+fn is_read_remotely(name: &Name) -> bool {
+    name.path().extension().is_some_and(|extension| extension == "out")
 }
 
-const END: Frame = Frame::HalfClose;
-const BROKEN: &str = "the other node aborted the transfer";
-const PAUSE_MAX: Duration = Duration::from_millis(50);
-const AFTER_FAILURE: Duration = Duration::from_secs(1);
+const EOF_FRAME: Frame = Frame::HalfClose;
+const ABORTED_MESSAGE: &str = "the other node aborted the transfer";
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_secs(1);

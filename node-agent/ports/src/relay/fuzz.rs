@@ -1,21 +1,21 @@
 //! Fuzzes the relay's decoders: messages from other relays, listings from other agents, and users' control requests.
 
-use fuzzing::messages::{all, messages};
+use fuzzing::messages::{messages, valid_inputs};
 use fuzzing::{choice, target};
 use transport::NodeId;
 
-use super::protocol::{Frame, Opening, Right, Route};
-use crate::control::Question;
-use crate::end::Object;
-use crate::names::{Kind, Listing, Name, Port};
-use crate::users::{Party, User};
+use super::protocol::{Frame, PassedFd, Route, StreamHeader};
+use crate::control::ControlRequest;
+use crate::end::FdType;
+use crate::names::{Listing, Name, Port, SocketKind};
+use crate::users::{PeerProcess, User};
 
 #[test]
-fn messages_about_ports() {
+fn port_message_decoders_survive_fuzzing() {
     let valid = || {
-        let (name, kind) = (Name::try_from("ana/cache".to_owned()).unwrap(), Kind::Stream);
-        let client = Party { node: "bravo".into(), pid: 7, program: "curl".into(), user: User::NOBODY };
-        let right = Right { object: Object::Accepted(client.clone()), leads: true, hops: 1 };
+        let (name, kind) = (Name::try_from("ana/cache".to_owned()).unwrap(), SocketKind::Stream);
+        let client = PeerProcess { node: "bravo".into(), pid: 7, program: "curl".into(), user: User::NOBODY };
+        let passed_fd = PassedFd { fd_type: FdType::Accepted(client.clone()), is_leader: true, hops: 1 };
         let offer = Route::Offer { node: NodeId([1; 32]), token: [2; 16], sent: 3 };
         let port = Port {
             name: name.clone(),
@@ -27,22 +27,29 @@ fn messages_about_ports() {
             is_busy: false,
         };
         [
-            all(0, "opening", &[Opening::Connect { name, kind, client, has_address: false }]),
-            all(
+            valid_inputs(0, "opening", &[StreamHeader::Connect { name, kind, client, has_address: false }]),
+            valid_inputs(
                 1,
                 "frame",
-                &[Frame::Message(vec![(1, right)]), Frame::Route(offer), Frame::Close { received: 5 }],
+                &[Frame::Message(vec![(1, passed_fd)]), Frame::Route(offer), Frame::Close { received: 5 }],
             ),
-            all(2, "listing", &[Listing { ports: vec![port], ..Listing::default() }]),
-            all(
+            valid_inputs(2, "listing", &[Listing { ports: vec![port], ..Listing::default() }]),
+            valid_inputs(
                 3,
                 "question",
-                &[Question::Attach(NodeId([1; 32]), vec!["bravo:people".parse().unwrap()]), Question::Who(4)],
+                &[
+                    ControlRequest::Attach(NodeId([1; 32]), vec!["bravo:people".parse().unwrap()]),
+                    ControlRequest::IdentifyClient(4),
+                ],
             ),
         ]
         .concat()
     };
-    let decoders =
-        [messages::<Opening>(), messages::<Frame>(), messages::<Listing>(), messages::<Question>()];
-    target!("messages").valid(valid).run(choice(decoders));
+    let decoders = [
+        messages::<StreamHeader>(),
+        messages::<Frame>(),
+        messages::<Listing>(),
+        messages::<ControlRequest>(),
+    ];
+    target!("messages").valid_inputs(valid).run(choice(decoders));
 }

@@ -14,115 +14,138 @@ use rustix::io::ioctl_fionbio;
 use rustix::pipe::{PipeFlags, pipe_with};
 use tokio::time::sleep;
 
+use super::forwarder::{Forwarder, Role};
 use super::home;
-use super::junction::{Junction, Role};
-use super::line::{Heard, Line};
-use super::protocol::Right;
+use super::protocol::PassedFd;
+use super::relay_conn::{Incoming, RelayConnection};
 use super::ticket::Ticket;
-use crate::end::{End, Ending, Object, Shape};
-use crate::names::Kind;
+use crate::end::{CloseKind, EndType, FdType, LocalEnd};
+use crate::names::SocketKind;
 use crate::unix;
-use crate::worker::Errand;
+use crate::worker::WorkerRequest;
 
-pub(super) async fn all(rights: Vec<(Right, Line)>, parent: &Ticket) -> io::Result<Vec<Untrusted>> {
+pub(super) async fn import_all(
+    fds: Vec<(PassedFd, RelayConnection)>,
+    parent: &Ticket,
+) -> io::Result<Vec<Untrusted>> {
     let mut descriptors = Vec::new();
-    for (Right { object, leads, hops }, line) in rights {
-        let ticket = parent.for_right()?;
-        descriptors.push(match object {
-            Object::End(shape) => {
-                let (ours, theirs) = ends(shape, &ticket).await?;
-                Junction::start(Rc::new(ours), line, ticket, Role { leads, hops, is_borrowed: false });
-                match shape {
-                    Shape::Socket(_) => Untrusted::harmless(theirs),
+    for (PassedFd { fd_type, is_leader, hops }, relay_conn) in fds {
+        let ticket = parent.for_passed_fd()?;
+        descriptors.push(match fd_type {
+            FdType::End(end_type) => {
+                let (relay_end, program_end) = create_ends(end_type, &ticket).await?;
+                Forwarder::start(
+                    Rc::new(relay_end),
+                    relay_conn,
+                    ticket,
+                    Role { is_leader, hops, is_passed: false },
+                );
+                match end_type {
+                    EndType::Socket(_) => Untrusted::trusted(program_end),
                     // The receiver can lock the pipe before the relay has closed its copy.
-                    Shape::PipeReader | Shape::PipeWriter => Untrusted::new(theirs).charge(parent.local_uid),
+                    EndType::PipeReader | EndType::PipeWriter => {
+                        Untrusted::new(program_end).charge(parent.local_uid)
+                    }
                 }
             }
-            Object::Listener(kind) => Untrusted::harmless(listener(kind, line, ticket).await?),
-            Object::Memory { position } => Untrusted::harmless(memory(position, line, &ticket).await?),
-            Object::Accepted(_) => return Err(io::ErrorKind::InvalidData.into()),
+            FdType::Listener(kind) => Untrusted::trusted(import_listener(kind, relay_conn, ticket).await?),
+            FdType::Memfd { position } => {
+                Untrusted::trusted(import_memfd(position, relay_conn, &ticket).await?)
+            }
+            FdType::Accepted(_) => return Err(io::ErrorKind::InvalidData.into()),
         });
     }
     Ok(descriptors)
 }
 
 /// Creates a socket pair or pipe. Returns the relay's end and the program's end, which has the type `end_type`.
-async fn ends(shape: Shape, ticket: &Ticket) -> io::Result<(End, OwnedFd)> {
-    let (ours, theirs, opposite) = match shape {
-        Shape::Socket(kind) => {
-            let [ours, theirs] = ticket.worker.ask(Errand::Pair(kind), &[]).await?;
-            let end = End::new(ours, shape, ticket.local_uid)?;
+async fn create_ends(end_type: EndType, ticket: &Ticket) -> io::Result<(LocalEnd, OwnedFd)> {
+    let (relay_end, program_end, opposite) = match end_type {
+        EndType::Socket(kind) => {
+            let [relay_end, program_end] = ticket.worker.call(WorkerRequest::SocketPair(kind), &[]).await?;
+            let end = LocalEnd::new(relay_end, end_type, ticket.local_uid)?;
             // Queue one byte to leave unread, so that even a program that never sends can be reset.
-            unix::send(&theirs, (&[0], &[] as &[OwnedFd]), None, None)?;
+            unix::send(&program_end, (&[0], &[] as &[OwnedFd]), None, None)?;
             end.try_read()?;
-            return Ok((end, theirs));
+            return Ok((end, program_end));
         }
-        Shape::PipeReader => {
-            pipe_with(PipeFlags::CLOEXEC).map(|(reader, writer)| (writer, reader, Shape::PipeWriter))?
+        EndType::PipeReader => {
+            pipe_with(PipeFlags::CLOEXEC).map(|(reader, writer)| (writer, reader, EndType::PipeWriter))?
         }
         // Use packet mode, so that a short write stays atomic among those of other writers.
-        Shape::PipeWriter => pipe_with(PipeFlags::CLOEXEC | PipeFlags::DIRECT)
-            .map(|(reader, writer)| (reader, writer, Shape::PipeReader))?,
+        EndType::PipeWriter => pipe_with(PipeFlags::CLOEXEC | PipeFlags::DIRECT)
+            .map(|(reader, writer)| (reader, writer, EndType::PipeReader))?,
     };
-    ioctl_fionbio(&ours, true)?;
+    ioctl_fionbio(&relay_end, true)?;
     // Give the pipe to the user, because paths such as `/dev/stdin` reopen it.
-    fchown(&ours, Some(ticket.worker.credentials.uid), None)?;
-    Ok((End::new(ours, opposite, ticket.local_uid)?, theirs))
+    fchown(&relay_end, Some(ticket.worker.credentials.uid), None)?;
+    Ok((LocalEnd::new(relay_end, opposite, ticket.local_uid)?, program_end))
 }
 
-async fn memory(position: u64, mut line: Line, ticket: &Ticket) -> io::Result<OwnedFd> {
+async fn import_memfd(
+    position: u64,
+    mut relay_conn: RelayConnection,
+    ticket: &Ticket,
+) -> io::Result<OwnedFd> {
     let mut copy = ticket.relay.memfds.create(ticket.uid()).await?;
     loop {
-        match line.hear().await {
-            Heard::Message(bytes, _) => copy.append(&bytes).await?,
-            Heard::Word(_) => {}
-            Heard::End(Ending::Clean) => return copy.finish(position),
-            Heard::End(Ending::Reset) => return Err(io::Error::other("the transfer of a memfd was cut short")),
+        match relay_conn.recv().await {
+            Incoming::Message(bytes, _) => copy.append(&bytes).await?,
+            Incoming::Control(_) => {}
+            Incoming::Closed(CloseKind::Clean) => return copy.finish(position),
+            Incoming::Closed(CloseKind::Reset) => {
+                return Err(io::Error::other("the transfer of a memfd was cut short"));
+            }
         }
     }
 }
 
 /// Creates an unlinked listening socket to which only the relay can connect.
-async fn listener(kind: Kind, line: Line, ticket: Ticket) -> io::Result<OwnedFd> {
+async fn import_listener(
+    kind: SocketKind,
+    relay_conn: RelayConnection,
+    ticket: Ticket,
+) -> io::Result<OwnedFd> {
     let path = ticket.relay.settings.root.join(".listener");
-    let (listener, file) = (unix::bound(kind, &path)?, unix::locate(&path)?);
+    let (listener, file) = (unix::bind_replacing(kind, &path)?, unix::open_path(&path)?);
     fs::remove_file(&path)?;
-    rustix::fs::chmod(unix::path_of(&file), Mode::from_raw_mode(0o666))?;
-    let [] = ticket.worker.ask(Errand::Listen, &[&listener]).await?;
+    rustix::fs::chmod(unix::proc_fd_path(&file), Mode::from_raw_mode(0o666))?;
+    let [] = ticket.worker.call(WorkerRequest::Listen, &[&listener]).await?;
     ioctl_fionbio(&listener, false)?;
-    ticket.run(async move |ticket| {
-        connect_all(line, kind, &file, ticket).await;
+    ticket.spawn(async move |ticket| {
+        connect_all(relay_conn, kind, &file, ticket).await;
         Ok(())
     });
     Ok(listener)
 }
 
-async fn connect_all(mut line: Line, kind: Kind, file: &OwnedFd, parent: &Ticket) {
+async fn connect_all(mut relay_conn: RelayConnection, kind: SocketKind, file: &OwnedFd, parent: &Ticket) {
     let mut closed = pin!(async {
-        while unix::probe(&unix::path_of(file)).is_some() {
-            sleep(PROBE_EVERY).await
+        while unix::probe(&unix::proc_fd_path(file)).is_some() {
+            sleep(PROBE_INTERVAL).await
         }
     });
     loop {
         // Check for a closed listener only between connections: the program may accept one and then close the listener.
-        let heard = tokio::select! {
-                    heard = line.hear() => heard,
+        let received = tokio::select! {
+                    received = relay_conn.recv() => received,
                     () = &mut closed => return,
         };
-        let accepted = match heard {
-            Heard::Message(_, mut rights) => rights.pop(),
-            Heard::Word(_) => continue,
-            Heard::End(_) => None,
+        let accepted = match received {
+            Incoming::Message(_, mut fds) => fds.pop(),
+            Incoming::Control(_) => continue,
+            Incoming::Closed(_) => None,
         };
-        let Some((Right { object: Object::Accepted(client), .. }, line)) = accepted else { return };
-        let joined = async {
-            let mut ticket = parent.relay.admit(Rc::clone(&parent.port), line.node(), &client.user)?;
+        let Some((PassedFd { fd_type: FdType::Accepted(client), .. }, relay_conn)) = accepted else { return };
+        let connected = async {
+            let mut ticket =
+                parent.relay.admit(Rc::clone(&parent.port), relay_conn.peer_name(), &client.user)?;
             ticket.local_uid = parent.local_uid;
-            home::join(unix::socket(kind)?, kind, file, (client, line), ticket).await
+            home::connect_and_forward(unix::socket(kind)?, kind, file, (client, relay_conn), ticket).await
         };
-        joined.await.unwrap_or_else(|error| parent.complain(&error));
+        connected.await.unwrap_or_else(|error| parent.report_reset(&error));
     }
 }
 
 /// Interval for probing the listener, because no event reports that it was closed.
-const PROBE_EVERY: Duration = Duration::from_millis(500);
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);

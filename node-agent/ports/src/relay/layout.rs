@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use machine::config::node_name;
+use machine::config::parse_node_name;
 use transport::NodeId;
 
 use super::nodes::Node;
-use crate::names::{ALL, ANY, Port};
+use crate::names::{ALL_DIR, ANY_DIR, Port};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum File {
+pub(super) enum PortFile {
     Socket(NodeId, Port),
     Fifo(NodeId, Port),
     /// A symlink to this path, which is relative to the ports root.
@@ -19,15 +19,15 @@ pub(super) enum File {
 
 /// Returns the files by their path relative to the ports root. No path is below another, so no file is created through
 /// a symlink.
-pub(super) fn of<'a>(
+pub(super) fn wanted_files<'a>(
     nodes: impl Iterator<Item = &'a Node>,
-    (me, own_name): (NodeId, &str),
-) -> BTreeMap<PathBuf, File> {
+    (own_id, own_name): (NodeId, &str),
+) -> BTreeMap<PathBuf, PortFile> {
     let (mut files, mut servers) = (BTreeMap::new(), Vec::new());
     for Node { member, listing, is_lost, .. } in nodes {
-        let is_own = member.id == me;
-        if node_name(&member.name).is_err()
-            || [ANY, ALL].contains(&&*member.name)
+        let is_own = member.id == own_id;
+        if parse_node_name(&member.name).is_err()
+            || [ANY_DIR, ALL_DIR].contains(&&*member.name)
             || member.name == own_name && !is_own
         {
             continue;
@@ -36,17 +36,17 @@ pub(super) fn of<'a>(
             let (path, kind) =
                 (Path::new(&member.name).join(port.name.path()), port.kind.filter(|_| !is_lost));
             if !is_own && port.is_fifo() && !is_lost {
-                files.insert(path.clone(), File::Fifo(member.id, port.clone()));
+                files.insert(path.clone(), PortFile::Fifo(member.id, port.clone()));
             } else if !is_own {
                 files.insert(
                     path.clone(),
-                    File::Socket(member.id, Port { kind, is_busy: false, ..port.clone() }),
+                    PortFile::Socket(member.id, Port { kind, is_busy: false, ..port.clone() }),
                 );
             }
             if kind.is_some() {
                 files.insert(
-                    Path::new(ALL).join(port.name.path()).join(&member.name),
-                    File::Link(path.clone()),
+                    Path::new(ALL_DIR).join(port.name.path()).join(&member.name),
+                    PortFile::Link(path.clone()),
                 );
                 // The last element breaks ties differently on each node, which spreads the load.
                 let rank = (
@@ -54,7 +54,7 @@ pub(super) fn of<'a>(
                     port.is_busy,
                     !is_own,
                     member.distance,
-                    member.id.0[0] ^ me.0[0],
+                    member.id.0[0] ^ own_id.0[0],
                 );
                 servers.push((rank, &port.name, path));
             }
@@ -62,13 +62,13 @@ pub(super) fn of<'a>(
     }
     servers.sort();
     for (_, name, path) in servers {
-        files.entry(Path::new(ANY).join(name.path())).or_insert(File::Link(path));
+        files.entry(Path::new(ANY_DIR).join(name.path())).or_insert(PortFile::Link(path));
     }
-    let mut above = PathBuf::from(own_name);
+    let mut last_kept = PathBuf::from(own_name);
     files.retain(|path, _| {
-        let is_free = !path.starts_with(&above) && !path.starts_with(own_name);
+        let is_free = !path.starts_with(&last_kept) && !path.starts_with(own_name);
         if is_free {
-            above.clone_from(path);
+            last_kept.clone_from(path);
         }
         is_free
     });
@@ -79,25 +79,26 @@ pub(super) fn of<'a>(
 mod tests {
     use super::*;
     use crate::control::Member;
-    use crate::names::Kind;
+    use crate::names::SocketKind;
 
     fn node(number: u8, name: &str, port: &str) -> Node {
         let (id, distance) = (NodeId([number; 32]), Some(number.into()));
         let mut node = Node::new(Member { id, name: name.into(), ip: [10, 0, 0, number].into(), distance });
-        let (name, kind) = (port.to_owned().try_into().unwrap(), Some(Kind::Stream));
+        let (name, kind) = (port.to_owned().try_into().unwrap(), Some(SocketKind::Stream));
         node.listing.ports = vec![Port { name, kind, inode: 1, uid: 0, gid: 0, mode: 0o777, is_busy: false }];
         node
     }
 
-    fn at_n1(nodes: &[Node]) -> BTreeMap<PathBuf, File> {
-        of(nodes.iter(), (NodeId([1; 32]), "n1"))
+    fn layout_at_n1(nodes: &[Node]) -> BTreeMap<PathBuf, PortFile> {
+        wanted_files(nodes.iter(), (NodeId([1; 32]), "n1"))
     }
 
     #[test]
     fn any_is_the_nearest_server_that_is_idle() {
         let mut nodes = [node(1, "n1", "db"), node(2, "n2", "db"), node(3, "n3", "db")];
-        let is_any =
-            |nodes: &[Node], path: &str| at_n1(nodes)[Path::new("any/db")] == File::Link(path.into());
+        let is_any = |nodes: &[Node], path: &str| {
+            layout_at_n1(nodes)[Path::new("any/db")] == PortFile::Link(path.into())
+        };
         assert!(is_any(&nodes, "n1/db"));
         nodes[0].listing.ports[0].is_busy = true;
         assert!(is_any(&nodes, "n2/db"));
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_made_below_a_link_or_among_the_own_ports() {
+    fn nothing_is_created_below_a_symlink_or_in_the_own_directory() {
         let nodes = [
             node(1, "n1", "a"),
             node(2, "n2", "a/b"),
@@ -116,7 +117,7 @@ mod tests {
             node(4, "..", "d"),
             node(5, "home", "e"),
         ];
-        let paths: Vec<PathBuf> = at_n1(&nodes).into_keys().collect();
+        let paths: Vec<PathBuf> = layout_at_n1(&nodes).into_keys().collect();
         assert_eq!(paths, ["all/a/b/n2", "all/a/n1", "any/a", "n2/a/b"].map(PathBuf::from));
     }
 }

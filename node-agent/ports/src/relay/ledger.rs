@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 
 use transport::NodeId;
 
-use super::protocol::{Frame, Route, Token};
-use crate::end::Ending;
+use super::protocol::{Frame, Route, ShortcutToken};
+use crate::end::CloseKind;
 
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
@@ -15,34 +15,34 @@ pub(super) struct Ledger {
     received: u64,
     /// Number of messages received but not yet delivered.
     undelivered: u64,
-    offered: Option<Token>,
+    offered_token: Option<ShortcutToken>,
     /// Tokens of accepted shortcut offers whose senders still use the old stream.
-    followed: VecDeque<Token>,
+    accepted_tokens: VecDeque<ShortcutToken>,
 }
 
 /// The action that a routing frame requires from this end.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum RouteAction {
     /// The peer accepted this end's offer: send this frame, then switch both directions to the new stream.
-    Taken(Route),
+    OfferAccepted(Route),
     /// Switch reading to the stream of the oldest accepted offer.
-    Arrived,
-    Repeated,
+    SwitchReceiver,
+    Duplicate,
     /// The frame is not handled here: pass it to the owner of the connection.
-    Foreign,
+    PassThrough,
 }
 
 impl Ledger {
-    pub(super) fn send(&mut self) {
+    pub(super) fn record_sent(&mut self) {
         self.sent += 1;
     }
 
-    pub(super) fn receive(&mut self) {
+    pub(super) fn record_received(&mut self) {
         self.received = self.received.wrapping_add(1);
         self.undelivered += 1;
     }
 
-    pub(super) fn deliver(&mut self) {
+    pub(super) fn record_delivered(&mut self) {
         self.undelivered -= 1;
     }
 
@@ -51,45 +51,46 @@ impl Ledger {
     }
 
     /// Returns the final frame for a closed end. A reset has none.
-    pub(super) fn close(&self, ending: Ending) -> Option<Frame> {
-        (ending == Ending::Clean && self.undelivered == 0).then_some(Frame::Close { received: self.received })
+    pub(super) fn close_frame(&self, ending: CloseKind) -> Option<Frame> {
+        (ending == CloseKind::Clean && self.undelivered == 0)
+            .then_some(Frame::Close { received: self.received })
     }
 
     /// Returns how the peer's close ends the connection: with a reset if a message crossed the close and was lost, so
     /// that its sender finds out.
-    pub(super) fn closed(&self, received: u64) -> Ending {
-        if received == self.sent { Ending::Clean } else { Ending::Reset }
+    pub(super) fn on_peer_close(&self, received: u64) -> CloseKind {
+        if received == self.sent { CloseKind::Clean } else { CloseKind::Reset }
     }
 
     /// Returns a shortcut offer. An unanswered offer is repeated with the same token, because the peer may just be
     /// slow.
-    pub(super) fn offer(&mut self, node: NodeId, fresh: impl FnOnce() -> Token) -> Route {
-        Route::Offer { node, token: *self.offered.get_or_insert_with(fresh), sent: self.sent }
+    pub(super) fn offer(&mut self, node: NodeId, new_token: impl FnOnce() -> ShortcutToken) -> Route {
+        Route::Offer { node, token: *self.offered_token.get_or_insert_with(new_token), sent: self.sent }
     }
 
     /// Accepts the offer that was just received. Returns the last frame for the old stream.
-    pub(super) fn follow(&mut self, token: Token, sent: u64) -> Route {
+    pub(super) fn accept_offer(&mut self, token: ShortcutToken, sent: u64) -> Route {
         self.received = sent;
-        self.followed.push_back(token);
+        self.accepted_tokens.push_back(token);
         Route::Moved { token, sent: self.sent }
     }
 
-    pub(super) fn has_offered(&self, route: Route) -> bool {
-        matches!(route, Route::Moved { token, .. } if self.offered == Some(token))
+    pub(super) fn is_reply_to_own_offer(&self, route: Route) -> bool {
+        matches!(route, Route::Moved { token, .. } if self.offered_token == Some(token))
     }
 
-    pub(super) fn hear(&mut self, route: Route) -> Turn {
+    pub(super) fn on_route(&mut self, route: Route) -> RouteAction {
         match route {
-            Route::Moved { token, sent } if self.has_offered(route) => {
-                (self.offered, self.received) = (None, sent);
-                Turn::Taken(Route::Moved { token, sent: self.sent })
+            Route::Moved { token, sent } if self.is_reply_to_own_offer(route) => {
+                (self.offered_token, self.received) = (None, sent);
+                RouteAction::OfferAccepted(Route::Moved { token, sent: self.sent })
             }
-            Route::Moved { token, .. } if self.followed.front() == Some(&token) => {
-                self.followed.pop_front();
-                Turn::Arrived
+            Route::Moved { token, .. } if self.accepted_tokens.front() == Some(&token) => {
+                self.accepted_tokens.pop_front();
+                RouteAction::SwitchReceiver
             }
-            Route::Offer { token, .. } if self.followed.contains(&token) => Turn::Repeated,
-            _ => Turn::Foreign,
+            Route::Offer { token, .. } if self.accepted_tokens.contains(&token) => RouteAction::Duplicate,
+            _ => RouteAction::PassThrough,
         }
     }
 }
@@ -98,48 +99,50 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    fn pass(from: &mut Ledger, to: &mut Ledger) {
-        from.send();
-        to.receive();
-        to.deliver();
+    fn transfer_one(from: &mut Ledger, to: &mut Ledger) {
+        from.record_sent();
+        to.record_received();
+        to.record_delivered();
     }
 
     /// Returns the kind of close that `other` sees when `one` closes.
-    fn ending(one: &Ledger, other: &Ledger) -> Ending {
-        match one.close(Ending::Clean) {
-            Some(Frame::Close { received }) => other.closed(received),
-            _ => Ending::Reset,
+    fn close_kind(one: &Ledger, other: &Ledger) -> CloseKind {
+        match one.close_frame(CloseKind::Clean) {
+            Some(Frame::Close { received }) => other.on_peer_close(received),
+            _ => CloseKind::Reset,
         }
     }
 
     #[test]
     fn a_close_is_clean_only_when_every_message_was_delivered() {
         let (mut client, mut server) = (Ledger::default(), Ledger::default());
-        client.send();
-        assert_eq!(ending(&server, &client), Ending::Reset);
-        server.receive();
-        assert_eq!(ending(&server, &client), Ending::Reset);
-        server.deliver();
-        assert_eq!(ending(&server, &client), Ending::Clean);
+        client.record_sent();
+        assert_eq!(close_kind(&server, &client), CloseKind::Reset);
+        server.record_received();
+        assert_eq!(close_kind(&server, &client), CloseKind::Reset);
+        server.record_delivered();
+        assert_eq!(close_kind(&server, &client), CloseKind::Clean);
     }
 
     #[test]
-    fn ends_that_have_counted_with_others_agree_after_a_shortcut() {
-        let (mut leader, mut follower, mut former) =
+    fn message_counts_are_resynchronized_by_a_shortcut() {
+        let (mut leader, mut follower, mut former_peer) =
             (Ledger::default(), Ledger::default(), Ledger::default());
-        pass(&mut leader, &mut former);
-        pass(&mut former, &mut leader);
+        transfer_one(&mut leader, &mut former_peer);
+        transfer_one(&mut former_peer, &mut leader);
         let offer = leader.offer(NodeId([1; 32]), || [1; 16]);
-        let again = leader.offer(NodeId([1; 32]), || [2; 16]);
-        assert_eq!(former.hear(offer), Turn::Foreign);
+        let repeated_offer = leader.offer(NodeId([1; 32]), || [2; 16]);
+        assert_eq!(former_peer.on_route(offer), RouteAction::PassThrough);
         let Route::Offer { token, sent, .. } = offer else { panic!("{offer:?}") };
-        let moved = follower.follow(token, sent);
-        assert_eq!(follower.hear(again), Turn::Repeated);
-        pass(&mut leader, &mut follower);
-        assert_eq!(ending(&follower, &leader), Ending::Clean);
-        let Turn::Taken(answer) = leader.hear(moved) else { panic!("the offer was not accepted") };
-        assert_eq!(follower.hear(answer), Turn::Arrived);
-        pass(&mut follower, &mut leader);
-        assert_eq!(ending(&leader, &follower), Ending::Clean);
+        let moved = follower.accept_offer(token, sent);
+        assert_eq!(follower.on_route(repeated_offer), RouteAction::Duplicate);
+        transfer_one(&mut leader, &mut follower);
+        assert_eq!(close_kind(&follower, &leader), CloseKind::Clean);
+        let RouteAction::OfferAccepted(reply) = leader.on_route(moved) else {
+            panic!("the offer was not accepted")
+        };
+        assert_eq!(follower.on_route(reply), RouteAction::SwitchReceiver);
+        transfer_one(&mut follower, &mut leader);
+        assert_eq!(close_kind(&leader, &follower), CloseKind::Clean);
     }
 }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use machine::proc::user_name;
-use machine::shares::{Claim, Exceeded, Shares};
+use machine::shares::{Claim, ShareExceeded, Shares};
 use rangemap::RangeInclusiveSet;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
@@ -16,7 +16,7 @@ use transport::channel::Channel;
 use transport::endpoint::Connection;
 use transport::frame::{FrameReceiver, FrameSender};
 
-use super::protocol::Opening;
+use super::protocol::StreamHeader;
 use crate::control::Member;
 
 pub(super) struct Link {
@@ -24,31 +24,31 @@ pub(super) struct Link {
     /// The peer node, as it was known when the link was established.
     pub(super) node: Member,
     next_number: Cell<u64>,
-    knows_ways: Cell<bool>,
+    supports_channels: Cell<bool>,
     /// Per-user accounting of the streams that this relay has opened.
     streams: Shares,
     /// Streams of passed descriptors whose message has not been read yet, by parent stream number and own number.
     unclaimed: RefCell<HashMap<(u64, u64), Stream>>,
-    arrived: Notify,
+    stream_arrived: Notify,
     /// Numbers of the streams that are no longer read. Their passed descriptors will never be claimed.
-    ended: RefCell<RangeInclusiveSet<u64>>,
+    closed_streams: RefCell<RangeInclusiveSet<u64>>,
 }
 
-pub(super) type Stream = (Sending, Receiving);
+pub(super) type Stream = (SendHalf, RecvHalf);
 
-pub(super) struct Sending {
+pub(super) struct SendHalf {
     link: Rc<Link>,
     number: u64,
     pub(super) frames: FrameSender,
     /// Shared by both halves of a stream that this relay has opened.
-    _place: Option<Rc<Claim>>,
+    _slot: Option<Rc<Claim>>,
 }
 
-pub(super) struct Receiving {
+pub(super) struct RecvHalf {
     pub(super) link: Rc<Link>,
     number: u64,
     pub(super) frames: FrameReceiver,
-    _place: Option<Rc<Claim>>,
+    _slot: Option<Rc<Claim>>,
 }
 
 impl Link {
@@ -58,17 +58,17 @@ impl Link {
             connection,
             node,
             next_number,
-            knows_ways: Cell::new(false),
+            supports_channels: Cell::new(false),
             streams: Shares::new(STREAMS_MAX, STREAMS_MAX),
             unclaimed: RefCell::default(),
-            arrived: Notify::new(),
-            ended: RefCell::default(),
+            stream_arrived: Notify::new(),
+            closed_streams: RefCell::default(),
         })
     }
 
     /// Claims a stream for a user; fails if that user's share of the link is used up.
     pub(super) fn try_claim(&self, uid: u32) -> io::Result<Claim> {
-        self.streams.claim(uid, 1).map_err(|Exceeded { held, .. }| {
+        self.streams.claim(uid, 1).map_err(|ShareExceeded { held, .. }| {
             io::Error::other(format!(
                 "{} has {held} connections and passed descriptors to {}, and the rest is kept for \
                  other users",
@@ -83,83 +83,89 @@ impl Link {
         self.streams.wait(uid).await
     }
 
-    pub(super) async fn open_claimed(self: &Rc<Link>, claim: Claim, opening: Opening) -> io::Result<Stream> {
-        let place = Rc::new(claim);
+    pub(super) async fn open_claimed(
+        self: &Rc<Link>,
+        claim: Claim,
+        header: StreamHeader,
+    ) -> io::Result<Stream> {
+        let slot = Rc::new(claim);
         let full = |_| io::Error::other(format!("too many connections to {}", self.node.name));
-        let opened = timeout(STREAM_WAIT_MAX, self.connection.open(Channel::Ports)).await.map_err(full)?;
+        let opened = timeout(STREAM_TIMEOUT, self.connection.open(Channel::Ports)).await.map_err(full)?;
         let (mut sender, receiver) = opened.map_err(io::Error::other)?;
         let number = self.next_number.replace(self.next_number.get() + 1);
-        sender.send(&(number, opening), &[]).await.map_err(io::Error::other)?;
-        Ok(self.stream(number, sender, receiver, Some(place)))
+        sender.send(&(number, header), &[]).await.map_err(io::Error::other)?;
+        Ok(self.wrap_stream(number, sender, receiver, Some(slot)))
     }
 
     /// Accepts the streams that the other relay opens, until the link closes.
-    pub(super) async fn serve(self: &Rc<Link>, take: impl Fn(Opening, Stream) + Clone + 'static) {
+    pub(super) async fn serve(self: &Rc<Link>, on_stream: impl Fn(StreamHeader, Stream) + Clone + 'static) {
         // Announce support for direct channels. This fails only if the link has closed.
-        let _ = self.open_claimed(self.claim(0).await, Opening::KnowsWays).await;
+        let _ = self.open_claimed(self.claim(0).await, StreamHeader::SupportsChannels).await;
         while let Some((_, sender, mut receiver)) = self.connection.accept().await {
-            let (link, take) = (Rc::clone(self), take.clone());
+            let (link, on_stream) = (Rc::clone(self), on_stream.clone());
             spawn_local(async move {
-                let Ok(Some(((number, opening), _))) = receiver.recv::<(u64, Opening)>().await else {
+                let Ok(Some(((number, header), _))) = receiver.recv::<(u64, StreamHeader)>().await else {
                     return;
                 };
-                let stream = link.stream(number, sender, receiver, None);
-                link.knows_ways.update(|knows| knows || matches!(opening, Opening::KnowsWays));
-                let Opening::Right { parent } = opening else { return take(opening, stream) };
-                if !link.ended.borrow().contains(&parent) && link.connection.end().is_none() {
+                let stream = link.wrap_stream(number, sender, receiver, None);
+                link.supports_channels
+                    .update(|supported| supported || matches!(header, StreamHeader::SupportsChannels));
+                let StreamHeader::PassedFd { parent } = header else { return on_stream(header, stream) };
+                if !link.closed_streams.borrow().contains(&parent) && link.connection.close_reason().is_none()
+                {
                     let _repeated = link.unclaimed.borrow_mut().insert((parent, number), stream);
-                    link.arrived.notify_waiters();
+                    link.stream_arrived.notify_waiters();
                 }
             });
         }
         drop(self.unclaimed.take());
-        self.arrived.notify_waiters();
+        self.stream_arrived.notify_waiters();
     }
 
-    fn stream(
+    fn wrap_stream(
         self: &Rc<Link>,
         number: u64,
         sender: FrameSender,
         receiver: FrameReceiver,
-        place: Option<Rc<Claim>>,
+        slot: Option<Rc<Claim>>,
     ) -> Stream {
         (
-            Sending { link: Rc::clone(self), number, frames: sender, _place: place.clone() },
-            Receiving { link: Rc::clone(self), number, frames: receiver, _place: place },
+            SendHalf { link: Rc::clone(self), number, frames: sender, _slot: slot.clone() },
+            RecvHalf { link: Rc::clone(self), number, frames: receiver, _slot: slot },
         )
     }
 }
 
-impl Sending {
-    pub(super) fn knows_ways(&self) -> bool {
-        self.link.knows_ways.get()
+impl SendHalf {
+    pub(super) fn supports_channels(&self) -> bool {
+        self.link.supports_channels.get()
     }
 
     /// Opens a stream for a passed descriptor, and returns it with the number by which the next message refers to it.
     /// Waiting for the user's share throttles a sender whose receiver is behind.
-    pub(super) async fn branch(&self, uid: u32) -> io::Result<(u64, Stream)> {
-        let claim = timeout(STREAM_WAIT_MAX, self.link.claim(uid)).await?;
-        let stream = self.link.open_claimed(claim, Opening::Right { parent: self.number }).await?;
+    pub(super) async fn open_fd_stream(&self, uid: u32) -> io::Result<(u64, Stream)> {
+        let claim = timeout(STREAM_TIMEOUT, self.link.claim(uid)).await?;
+        let stream = self.link.open_claimed(claim, StreamHeader::PassedFd { parent: self.number }).await?;
         Ok((stream.0.number, stream))
     }
 }
 
-impl Receiving {
+impl RecvHalf {
     /// Waits for the stream of a descriptor that the last message referred to. Returns `None` if the link has closed.
-    pub(super) async fn claim(&self, number: u64) -> Option<Stream> {
+    pub(super) async fn claim_fd_stream(&self, number: u64) -> Option<Stream> {
         loop {
             let stream = self.link.unclaimed.borrow_mut().remove(&(self.number, number));
-            if stream.is_some() || self.link.connection.end().is_some() {
+            if stream.is_some() || self.link.connection.close_reason().is_some() {
                 return stream;
             }
-            self.link.arrived.notified().await;
+            self.link.stream_arrived.notified().await;
         }
     }
 }
 
-impl Drop for Receiving {
+impl Drop for RecvHalf {
     fn drop(&mut self) {
-        self.link.ended.borrow_mut().insert(self.number..=self.number);
+        self.link.closed_streams.borrow_mut().insert(self.number..=self.number);
         // Drop the orphans after the borrow ends, because each of them runs this destructor too.
         let _orphans: Vec<_> =
             self.link.unclaimed.borrow_mut().extract_if(|(parent, _), _| *parent == self.number).collect();
@@ -171,4 +177,4 @@ impl Drop for Receiving {
 const STREAMS_MAX: u64 = 3500;
 
 /// Maximum time to wait for a free stream on a link.
-const STREAM_WAIT_MAX: Duration = Duration::from_secs(10);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,8 +13,8 @@ use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use homing_port::{BODY_BYTES_MAX, SEALS};
-use machine::proc::{self, mib, user_name};
-use machine::shares::{Claim, Exceeded, Shares};
+use machine::proc::{self, format_mib, user_name};
+use machine::shares::{Claim, ShareExceeded, Shares};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::fs::{MemfdFlags, fcntl_add_seals, memfd_create};
 use tokio::time::sleep;
@@ -26,50 +26,51 @@ pub(super) struct Memfds {
     bytes: Shares,
     count: Shares,
     /// How long a new copy waits for the user's earlier copies to be closed.
-    patience: Duration,
+    max_wait: Duration,
     watcher: OnceCell<OwnedFd>,
     /// The claims of delivered copies, by inotify watch descriptor.
     delivered: RefCell<HashMap<i32, [Claim; 2]>>,
 }
 
 /// A memfd copy that is still being written.
-pub(super) struct Draft<'a> {
+pub(super) struct PartialMemfd<'a> {
     memfds: &'a Memfds,
     uid: u32,
     file: File,
     length: u64,
     bytes: Claim,
-    place: Claim,
+    slot: Claim,
 }
 
 impl Default for Memfds {
     fn default() -> Memfds {
         let per_user = (proc::memory_bytes() / 4).max(BODY_BYTES_MAX);
-        Memfds::new(Shares::new(2 * per_user, per_user), PATIENCE)
+        Memfds::new(Shares::new(2 * per_user, per_user), CLAIM_TIMEOUT)
     }
 }
 
 impl Memfds {
-    fn new(bytes: Shares, patience: Duration) -> Memfds {
+    fn new(bytes: Shares, max_wait: Duration) -> Memfds {
         let count = Shares::new(COUNT_MAX, COUNT_PER_USER_MAX);
-        Memfds { bytes, count, patience, watcher: OnceCell::new(), delivered: RefCell::default() }
+        Memfds { bytes, count, max_wait, watcher: OnceCell::new(), delivered: RefCell::default() }
     }
 
-    pub(super) async fn create(&self, uid: u32) -> io::Result<Draft<'_>> {
-        let place =
-            self.when_free(|| self.count.claim(uid, 1)).await.map_err(|Exceeded { held, .. }| {
+    pub(super) async fn create(&self, uid: u32) -> io::Result<PartialMemfd<'_>> {
+        let slot = self.claim_with_retry(|| self.count.claim(uid, 1)).await.map_err(
+            |ShareExceeded { held, .. }| {
                 io::Error::other(format!(
                     "{} has {held} memfds from other nodes here; {ADVICE}",
                     user_name(uid)
                 ))
-            })?;
+            },
+        )?;
         let file = memfd_create("homing-port", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?.into();
         let bytes = self.bytes.claim(uid, 0).map_err(io::Error::other)?;
-        Ok(Draft { memfds: self, uid, file, length: 0, bytes, place })
+        Ok(PartialMemfd { memfds: self, uid, file, length: 0, bytes, slot })
     }
 
     /// Releases the claims of copies that have been closed.
-    pub(super) fn collect(&self) {
+    pub(super) fn release_closed(&self) {
         let Some(watcher) = self.watcher.get() else { return };
         let mut buffer = [MaybeUninit::uninit(); 1024];
         let (mut events, mut delivered) =
@@ -80,18 +81,21 @@ impl Memfds {
     }
 
     /// Retries `claim` until it succeeds or times out. Waiting throttles a sender whose receiver is merely behind.
-    async fn when_free<T>(&self, mut claim: impl FnMut() -> Result<T, Exceeded>) -> Result<T, Exceeded> {
-        let began = Instant::now();
+    async fn claim_with_retry<T>(
+        &self,
+        mut claim: impl FnMut() -> Result<T, ShareExceeded>,
+    ) -> Result<T, ShareExceeded> {
+        let started = Instant::now();
         loop {
-            self.collect();
+            self.release_closed();
             match claim() {
-                Err(_) if began.elapsed() < self.patience => sleep(RETRY).await,
+                Err(_) if started.elapsed() < self.max_wait => sleep(RETRY_DELAY).await,
                 result => return result,
             }
         }
     }
 
-    fn watch(&self, memory: &OwnedFd) -> io::Result<i32> {
+    fn watch(&self, memfd: &OwnedFd) -> io::Result<i32> {
         let watcher = match self.watcher.get() {
             Some(watcher) => watcher,
             None => {
@@ -99,11 +103,11 @@ impl Memfds {
                 self.watcher.get_or_init(|| watcher)
             }
         };
-        Ok(inotify::add_watch(watcher, unix::path_of(memory), WatchFlags::DELETE_SELF)?)
+        Ok(inotify::add_watch(watcher, unix::proc_fd_path(memfd), WatchFlags::DELETE_SELF)?)
     }
 }
 
-impl Draft<'_> {
+impl PartialMemfd<'_> {
     /// Appends bytes. Pages of zeros become holes, which take no memory.
     pub(super) async fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let (mut offset, end) = (self.length, self.length + bytes.len() as u64);
@@ -130,23 +134,25 @@ impl Draft<'_> {
         self.file.set_len(self.length)?;
         fcntl_add_seals(&self.file, SEALS)?;
         self.file.seek(SeekFrom::Start(position))?;
-        let memory = OwnedFd::from(self.file);
-        let watch = self.memfds.watch(&memory).map_err(|error| {
+        let memfd = OwnedFd::from(self.file);
+        let watch = self.memfds.watch(&memfd).map_err(|error| {
             io::Error::other(format!(
                 "cannot watch the copy of a memfd: {error}; raise the limits in sysctl fs.inotify"
             ))
         })?;
-        self.memfds.delivered.borrow_mut().insert(watch, [self.bytes, self.place]);
-        Ok(memory)
+        self.memfds.delivered.borrow_mut().insert(watch, [self.bytes, self.slot]);
+        Ok(memfd)
     }
 
     async fn charge(&mut self, amount: u64) -> io::Result<()> {
-        self.memfds.when_free(|| self.bytes.grow(amount)).await.map_err(|Exceeded { allowed, .. }| {
-            let (user, allowed) = (user_name(self.uid), mib(allowed));
-            io::Error::other(format!(
-                "the memfds of {user} from other nodes would take more than {allowed} here; {ADVICE}"
-            ))
-        })
+        self.memfds.claim_with_retry(|| self.bytes.grow(amount)).await.map_err(
+            |ShareExceeded { allowed, .. }| {
+                let (user, allowed) = (user_name(self.uid), format_mib(allowed));
+                io::Error::other(format!(
+                    "the memfds of {user} from other nodes would take more than {allowed} here; {ADVICE}"
+                ))
+            },
+        )
     }
 }
 
@@ -158,8 +164,8 @@ static ZEROS: [u8; 4096] = [0; 4096];
 const COUNT_MAX: u64 = 8000;
 const COUNT_PER_USER_MAX: u64 = 2000;
 
-const PATIENCE: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_millis(10);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 #[cfg(test)]
 mod tests {
@@ -169,21 +175,21 @@ mod tests {
 
     const PAGE: usize = 4096;
 
-    async fn copy(memfds: &Memfds, uid: u32, pieces: &[&[u8]]) -> io::Result<File> {
-        let mut draft = memfds.create(uid).await?;
-        for piece in pieces {
-            draft.append(piece).await?;
+    async fn copy(memfds: &Memfds, uid: u32, chunks: &[&[u8]]) -> io::Result<File> {
+        let mut partial = memfds.create(uid).await?;
+        for chunk in chunks {
+            partial.append(chunk).await?;
         }
-        draft.finish(0).map(File::from)
+        partial.finish(0).map(File::from)
     }
 
-    fn of_two_pages_per_user() -> Memfds {
+    fn with_two_pages_per_user() -> Memfds {
         Memfds::new(Shares::new(1 << 20, 2 * PAGE as u64), Duration::ZERO)
     }
 
     #[tokio::test]
     async fn holes_are_kept_and_cost_nothing() {
-        let (memfds, mut content) = (of_two_pages_per_user(), vec![0; 9 * PAGE + 5]);
+        let (memfds, mut content) = (with_two_pages_per_user(), vec![0; 9 * PAGE + 5]);
         (content[PAGE + 1], content[6 * PAGE - 1]) = (1, 2);
         let mut read = Vec::new();
         let (first, second) = content.split_at(4 * PAGE);
@@ -193,22 +199,22 @@ mod tests {
 
     #[tokio::test]
     async fn a_copy_counts_until_its_last_descriptor_is_closed() {
-        let memfds = of_two_pages_per_user();
+        let memfds = with_two_pages_per_user();
         let first = OwnedFd::from(copy(&memfds, 7, &[&[1; 2 * PAGE]]).await.unwrap());
-        let held = File::open(unix::path_of(&first)).unwrap();
+        let held = File::open(unix::proc_fd_path(&first)).unwrap();
         drop(first);
         let error = copy(&memfds, 7, &[&[1]]).await.unwrap_err();
         assert!(error.to_string().contains("would take more than"), "{error}");
         copy(&memfds, 8, &[&[1]]).await.unwrap();
         drop(held);
         copy(&memfds, 7, &[&[1]]).await.unwrap();
-        memfds.collect();
+        memfds.release_closed();
         assert!(memfds.bytes.is_unused() && memfds.count.is_unused());
     }
 
     #[tokio::test]
     async fn a_user_has_at_most_2000_copies_and_all_users_8000() {
-        let memfds = of_two_pages_per_user();
+        let memfds = with_two_pages_per_user();
         let _earlier = memfds.count.claim(7, 1999).unwrap();
         let _last = memfds.create(7).await.unwrap();
         assert!(memfds.create(7).await.is_err());
@@ -228,9 +234,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_copy_has_at_most_1_gib() {
-        let memfds = of_two_pages_per_user();
-        let mut draft = Draft { length: (1 << 30) - 1, ..memfds.create(7).await.unwrap() };
-        draft.append(&[1]).await.unwrap();
-        assert!(draft.append(&[0]).await.is_err());
+        let memfds = with_two_pages_per_user();
+        let mut partial = PartialMemfd { length: (1 << 30) - 1, ..memfds.create(7).await.unwrap() };
+        partial.append(&[1]).await.unwrap();
+        assert!(partial.append(&[0]).await.is_err());
     }
 }

@@ -18,15 +18,15 @@ use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 
-use super::junction::{Junction, Role};
-use super::line::Line;
-use super::places::{Place, Pool};
-use super::protocol::Opening;
+use super::forwarder::{Forwarder, Role};
+use super::protocol::StreamHeader;
+use super::relay_conn::RelayConnection;
+use super::slots::{Pool, Slot};
 use super::ticket::Ticket;
 use super::{Relay, datagrams};
-use crate::end::{End, Shape};
-use crate::names::{Kind, Port};
-use crate::users::{Party, User};
+use crate::end::{EndType, LocalEnd};
+use crate::names::{Port, SocketKind};
+use crate::users::{PeerProcess, User};
 use crate::worker::Worker;
 
 /// A local socket that represents a port of another node.
@@ -43,7 +43,7 @@ pub(super) struct Mirror {
 }
 
 /// Handle to the task that serves a mirror. Dropping it stops the task.
-pub(super) type Served = oneshot::Sender<()>;
+pub(super) type MirrorHandle = oneshot::Sender<()>;
 
 impl Mirror {
     /// Starts the task that serves `socket`, which is bound to `name`.
@@ -53,7 +53,7 @@ impl Mirror {
         (home, port): (NodeId, &Port),
         socket: OwnedFd,
         worker: Rc<Worker>,
-    ) -> io::Result<Served> {
+    ) -> io::Result<MirrorHandle> {
         let kind = port.kind.ok_or(io::ErrorKind::InvalidInput)?;
         let mirror = Rc::new(Mirror {
             relay: Rc::clone(relay),
@@ -64,24 +64,24 @@ impl Mirror {
             owner: Mirror::owner(port),
             _listener: worker,
         });
-        let (served, ended) = oneshot::channel();
+        let (stop_handle, stopped) = oneshot::channel();
         spawn_local(async move {
             tokio::select! {
                 biased;
-                () = datagrams::serve(&mirror), if kind == Kind::Datagram => {}
-                () = mirror.accept_all(kind), if kind != Kind::Datagram => {}
-                _ = ended => {}
+                () = datagrams::serve(&mirror), if kind == SocketKind::Datagram => {}
+                () = mirror.accept_all(kind), if kind != SocketKind::Datagram => {}
+                _ = stopped => {}
             }
         });
-        Ok(served)
+        Ok(stop_handle)
     }
 
     /// Returns the owner of a port, with a group that this node allows for that user.
     pub(super) fn owner(port: &Port) -> User {
-        User { uid: port.uid, gid: port.gid, groups: Vec::new() }.here()
+        User { uid: port.uid, gid: port.gid, groups: Vec::new() }.with_local_groups()
     }
 
-    async fn accept_all(self: &Rc<Mirror>, kind: Kind) {
+    async fn accept_all(self: &Rc<Mirror>, kind: SocketKind) {
         let mut stalls = HashMap::new();
         loop {
             let accepted = self.socket.async_io(Interest::READABLE, |socket| {
@@ -92,11 +92,11 @@ impl Mirror {
             match accepted.await {
                 Ok(connection) => {
                     let queued = self.enqueue(connection, kind, &mut stalls).await;
-                    queued.unwrap_or_else(|error| self.relay.complain(&self.name, &error));
+                    queued.unwrap_or_else(|error| self.relay.report_reset(&self.name, &error));
                 }
                 Err(error) => {
-                    self.relay.complain(&self.name, &error);
-                    sleep(RETRY).await;
+                    self.relay.report_reset(&self.name, &error);
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -110,26 +110,26 @@ impl Mirror {
     async fn enqueue(
         self: &Rc<Mirror>,
         connection: Untrusted,
-        kind: Kind,
+        kind: SocketKind,
         stalls: &mut HashMap<u32, Duration>,
     ) -> io::Result<()> {
-        let client = Party::behind(&connection, &self.relay.settings.node_name)?;
-        let (uid, places) = (client.user.uid, &self.relay.tickets.places);
-        let queued = match places.try_take(uid, Pool::Queued) {
+        let client = PeerProcess::from_socket_peer(&connection, &self.relay.settings.node_name)?;
+        let (uid, slots) = (client.user.uid, &self.relay.tickets.slots);
+        let queued = match slots.try_acquire(uid, Pool::Queued) {
             Ok(queued) => queued,
             Err(full) => {
-                let mut queued = pin!(places.take(uid, Pool::Queued));
+                let mut queued = pin!(slots.acquire(uid, Pool::Queued));
                 let stalled = stalls.entry(uid).or_default();
                 loop {
                     if *stalled >= STALL_MAX && self.could_serve_others() {
                         return Err(full);
                     }
                     let since = Instant::now();
-                    let taken = timeout(STALL_CHECK, &mut queued).await;
+                    let acquired = timeout(STALL_CHECK_INTERVAL, &mut queued).await;
                     if self.could_serve_others() {
                         *stalled += since.elapsed();
                     }
-                    if let Ok(queued) = taken {
+                    if let Ok(queued) = acquired {
                         break queued;
                     }
                 }
@@ -138,7 +138,7 @@ impl Mirror {
         let mirror = Rc::clone(self);
         spawn_local(async move {
             let forwarded = mirror.forward(connection, kind, client, queued).await;
-            forwarded.unwrap_or_else(|error| mirror.relay.complain(&mirror.name, &error));
+            forwarded.unwrap_or_else(|error| mirror.relay.report_reset(&mirror.name, &error));
         });
         Ok(())
     }
@@ -153,16 +153,16 @@ impl Mirror {
     async fn forward(
         &self,
         connection: Untrusted,
-        kind: Kind,
-        client: Party,
-        queued: Place,
+        kind: SocketKind,
+        client: PeerProcess,
+        queued: Slot,
     ) -> io::Result<()> {
-        let place = self.relay.await_place(client.user.uid, Pool::Outgoing).await;
-        let (line, ticket) = self.open_with(place, client, kind, false).await?;
+        let slot = self.relay.await_slot(client.user.uid, Pool::Outgoing).await;
+        let (relay_conn, ticket) = self.open_with(slot, client, kind, false).await?;
         drop(queued);
-        Junction::start(
-            Rc::new(End::new(connection.into_inner(), Shape::Socket(kind), ticket.local_uid)?),
-            line,
+        Forwarder::start(
+            Rc::new(LocalEnd::new(connection.into_inner(), EndType::Socket(kind), ticket.local_uid)?),
+            relay_conn,
             ticket,
             Role::CLIENT,
         );
@@ -171,37 +171,37 @@ impl Mirror {
 
     pub(super) async fn open(
         &self,
-        client: Party,
-        kind: Kind,
+        client: PeerProcess,
+        kind: SocketKind,
         has_address: bool,
-    ) -> io::Result<(Line, Ticket)> {
-        let place = self.relay.tickets.places.try_take(client.user.uid, Pool::Outgoing)?;
-        self.open_with(place, client, kind, has_address).await
+    ) -> io::Result<(RelayConnection, Ticket)> {
+        let slot = self.relay.tickets.slots.try_acquire(client.user.uid, Pool::Outgoing)?;
+        self.open_with(slot, client, kind, has_address).await
     }
 
     async fn open_with(
         &self,
-        place: Place,
-        client: Party,
-        kind: Kind,
+        slot: Slot,
+        client: PeerProcess,
+        kind: SocketKind,
         has_address: bool,
-    ) -> io::Result<(Line, Ticket)> {
+    ) -> io::Result<(RelayConnection, Ticket)> {
         let (traffic, home) =
             (self.relay.tickets.traffic(self.name.clone()), self.name.split('/').next().unwrap_or_default());
-        let ticket = self.relay.send_off(traffic, place, home, &self.owner)?;
-        let opening = Opening::Connect { name: self.port.name.clone(), kind, client, has_address };
+        let ticket = self.relay.outgoing_ticket(traffic, slot, home, &self.owner)?;
+        let header = StreamHeader::Connect { name: self.port.name.clone(), kind, client, has_address };
         let link = self.relay.await_link(self.home).await?;
         let claim = match kind {
             // One task serves all datagram senders, so it must not block for one of them.
-            Kind::Datagram => link.try_claim(ticket.uid())?,
+            SocketKind::Datagram => link.try_claim(ticket.uid())?,
             _ => self.relay.await_stream(&link, ticket.uid()).await,
         };
-        Ok((Line::new(link.open_claimed(claim, opening).await?), ticket))
+        Ok((RelayConnection::new(link.open_claimed(claim, header).await?), ticket))
     }
 }
 
-const RETRY: Duration = Duration::from_secs(1);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Total time for which a user without a free slot may block other users of a port.
 const STALL_MAX: Duration = Duration::from_secs(10);
-const STALL_CHECK: Duration = Duration::from_millis(250);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -16,42 +16,42 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::layout::{self, File};
-use super::mirror::{Mirror, Served};
+use super::layout::{self, PortFile};
+use super::mirror::{Mirror, MirrorHandle};
 use super::{Relay, Settings, fifos};
-use crate::names::{HOME, Kind, Port};
+use crate::names::{HOME_LINK, Port, SocketKind};
 use crate::registrar::directory;
 use crate::unix;
-use crate::worker::{Errand, Worker};
+use crate::worker::{Worker, WorkerRequest};
 
 /// The mirror files that exist or are pending. All paths are relative to the ports root.
-struct Files<'a> {
+struct MirrorFiles<'a> {
     relay: &'a Rc<Relay>,
-    made: BTreeMap<PathBuf, (File, Option<Served>)>,
+    created: BTreeMap<PathBuf, (PortFile, Option<MirrorHandle>)>,
     /// Time of the last failed attempt to create each file.
     failed: HashMap<PathBuf, Instant>,
     /// The owners for whom a task is preparing listeners.
     preparing: HashSet<u32>,
-    tasks: JoinSet<(u32, Prepared)>,
+    tasks: JoinSet<(u32, PreparedListeners)>,
 }
 
 /// Prepared listeners, each with the port that it was created for.
-type Prepared = HashMap<PathBuf, (Port, io::Result<Listener>)>;
+type PreparedListeners = HashMap<PathBuf, (Port, io::Result<Listener>)>;
 
 /// A listening socket that does not have its final name yet.
 struct Listener {
     socket: OwnedFd,
-    draft: Draft,
+    temp_path: TempPath,
     worker: Rc<Worker>,
 }
 
 /// A temporary path that hides a half-initialized file. Dropping it removes the file unless that was renamed.
-struct Draft(PathBuf);
+struct TempPath(PathBuf);
 
-pub(super) async fn keep(relay: &Rc<Relay>) {
-    let mut files = Files {
+pub(super) async fn sync_loop(relay: &Rc<Relay>) {
+    let mut files = MirrorFiles {
         relay,
-        made: BTreeMap::new(),
+        created: BTreeMap::new(),
         failed: HashMap::new(),
         preparing: HashSet::new(),
         tasks: JoinSet::new(),
@@ -59,7 +59,7 @@ pub(super) async fn keep(relay: &Rc<Relay>) {
     let mut finished = None;
     loop {
         let others = std::iter::from_fn(|| files.tasks.try_join_next());
-        let mut prepared = Prepared::new();
+        let mut prepared = PreparedListeners::new();
         for task in finished.into_iter().chain(others) {
             let (uid, listeners) = Result::expect(task, "the task that prepares listeners must not panic");
             files.preparing.remove(&uid);
@@ -69,70 +69,73 @@ pub(super) async fn keep(relay: &Rc<Relay>) {
         finished = tokio::select! {
             Some(task) = files.tasks.join_next() => Some(task),
             () = relay.nodes.changed.notified() => None,
-            () = sleep(RETRY), if !files.failed.is_empty() => None,
+            () = sleep(RETRY_DELAY), if !files.failed.is_empty() => None,
         };
     }
 }
 
 /// Removes the files of all other nodes, and temporary files left by a killed relay.
-pub(super) fn sweep(root: &Path) -> io::Result<()> {
-    let own = root.join(HOME).read_link()?;
+pub(super) fn remove_all(root: &Path) -> io::Result<()> {
+    let own = root.join(HOME_LINK).read_link()?;
     for entry in fs::read_dir(root)?.flatten().filter(|entry| entry.file_name() != own) {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             fs::remove_dir_all(entry.path())?;
-        } else if entry.file_name().to_string_lossy().starts_with(DRAFT_PREFIX) {
+        } else if entry.file_name().to_string_lossy().starts_with(TEMP_PREFIX) {
             fs::remove_file(entry.path())?;
         }
     }
     Ok(())
 }
 
-impl Files<'_> {
-    fn update(&mut self, mut prepared: Prepared) {
+impl MirrorFiles<'_> {
+    fn update(&mut self, mut prepared: PreparedListeners) {
         let Settings { root, node_id, node_name, .. } = &self.relay.settings;
-        let wanted = layout::of(self.relay.nodes.known.borrow().values(), (*node_id, node_name));
-        for (path, _) in self.made.extract_if(.., |path, _| !wanted.contains_key(path)) {
+        let wanted = layout::wanted_files(self.relay.nodes.by_id.borrow().values(), (*node_id, node_name));
+        for (path, _) in self.created.extract_if(.., |path, _| !wanted.contains_key(path)) {
             // Remove the file and any parent directories that become empty.
             let _ = fs::remove_file(root.join(&path));
             let _ = path.ancestors().skip(1).try_for_each(|directory| fs::remove_dir(root.join(directory)));
         }
-        self.failed.retain(|_, at| at.elapsed() < RETRY);
+        self.failed.retain(|_, at| at.elapsed() < RETRY_DELAY);
         let mut to_prepare: HashMap<u32, Vec<(PathBuf, Port)>> = HashMap::new();
         // Create symlinks last, and only once their targets exist, so that a client that finds one reaches a live
         // server.
         let (links, others): (Vec<_>, Vec<_>) =
-            wanted.iter().partition(|(_, file)| matches!(file, File::Link(_)));
+            wanted.iter().partition(|(_, file)| matches!(file, PortFile::Link(_)));
         for (path, file) in others.into_iter().chain(links) {
-            let is_pending = |path| wanted.get(path).is_some_and(|file| !self.has(path, file));
-            if self.has(path, file)
+            let is_pending = |path| wanted.get(path).is_some_and(|file| !self.is_up_to_date(path, file));
+            if self.is_up_to_date(path, file)
                 || self.failed.contains_key(path)
-                || matches!(file, File::Link(target) if is_pending(target))
+                || matches!(file, PortFile::Link(target) if is_pending(target))
             {
                 continue;
             }
-            let done = match (self.made.get_mut(path), file) {
-                (Some((former, served)), File::Socket(_, port)) if can_stay(former, file) => {
-                    set_permissions(&root.join(path), port).map(|()| served.take())
+            let result = match (self.created.get_mut(path), file) {
+                (Some((previous, handle)), PortFile::Socket(_, port)) if can_keep_mirror(previous, file) => {
+                    set_permissions(&root.join(path), port).map(|()| handle.take())
                 }
-                (_, File::Socket(home, port)) if listens(port) => {
+                (_, PortFile::Socket(home, port)) if is_listener(port) => {
                     let Some((_, listener)) =
-                        prepared.remove(path).filter(|(former, _)| is_alike(former, port))
+                        prepared.remove(path).filter(|(previous, _)| has_same_kind_and_owner(previous, port))
                     else {
                         to_prepare.entry(port.uid).or_default().push((path.clone(), port.clone()));
                         continue;
                     };
-                    listener.and_then(|Listener { socket, draft, worker }| {
-                        set_permissions(&draft.0, port)?;
-                        draft.install(&root.join(path))?;
+                    listener.and_then(|Listener { socket, temp_path, worker }| {
+                        set_permissions(&temp_path.0, port)?;
+                        temp_path.install(&root.join(path))?;
                         Mirror::serve(self.relay, path, (*home, port), socket, worker).map(Some)
                     })
                 }
-                _ => make(self.relay, path, file),
+                _ => create_file(self.relay, path, file),
             };
-            match done {
-                Ok(served) => drop(self.made.insert(path.clone(), (file.clone(), served))),
+            match result {
+                Ok(handle) => drop(self.created.insert(path.clone(), (file.clone(), handle))),
                 Err(error) => {
-                    self.relay.note(format!("cannot create the mirror of port {}: {error}", path.display()));
+                    self.relay.notify_users(format!(
+                        "cannot create the mirror of port {}: {error}",
+                        path.display()
+                    ));
                     self.failed.insert(path.clone(), Instant::now());
                 }
             }
@@ -140,40 +143,44 @@ impl Files<'_> {
         for (uid, ports) in to_prepare {
             if self.preparing.insert(uid) {
                 let relay = Rc::clone(self.relay);
-                self.tasks.spawn_local(async move { (uid, prepare(&relay, ports).await) });
+                self.tasks.spawn_local(async move { (uid, prepare_listeners(&relay, ports).await) });
             }
         }
     }
 
-    fn has(&self, path: &Path, file: &File) -> bool {
-        self.made.get(path).is_some_and(|(made, _)| made == file)
+    fn is_up_to_date(&self, path: &Path, file: &PortFile) -> bool {
+        self.created.get(path).is_some_and(|(created, _)| created == file)
     }
 }
 
 /// Returns whether an existing mirror can keep serving a changed port. Replacing it would reset the connections in its
 /// backlog, and home resolves the name for each connection anyway. Datagram senders, in contrast, stay connected to the
 /// previous server.
-fn can_stay(former: &File, file: &File) -> bool {
-    let (File::Socket(former_home, former), File::Socket(home, port)) = (former, file) else { return false };
-    former_home == home && is_alike(former, port) && (listens(port) || former.inode == port.inode)
+fn can_keep_mirror(previous: &PortFile, file: &PortFile) -> bool {
+    let (PortFile::Socket(previous_home, previous), PortFile::Socket(home, port)) = (previous, file) else {
+        return false;
+    };
+    previous_home == home
+        && has_same_kind_and_owner(previous, port)
+        && (is_listener(port) || previous.inode == port.inode)
 }
 
-fn is_alike(one: &Port, other: &Port) -> bool {
+fn has_same_kind_and_owner(one: &Port, other: &Port) -> bool {
     (one.kind, one.uid) == (other.kind, other.uid)
 }
 
-fn listens(port: &Port) -> bool {
-    matches!(port.kind, Some(Kind::Stream | Kind::Seqpacket))
+fn is_listener(port: &Port) -> bool {
+    matches!(port.kind, Some(SocketKind::Stream | SocketKind::Seqpacket))
 }
 
-async fn prepare(relay: &Relay, ports: Vec<(PathBuf, Port)>) -> Prepared {
-    let mut prepared = Prepared::new();
+async fn prepare_listeners(relay: &Relay, ports: Vec<(PathBuf, Port)>) -> PreparedListeners {
+    let mut prepared = PreparedListeners::new();
     for (path, port) in ports {
         let listener = async {
-            let (worker, draft) = (relay.tickets.worker(&Mirror::owner(&port))?, Draft::new(relay));
-            let socket = unix::bound(port.kind.unwrap_or(Kind::Stream), &draft.0)?;
-            let [] = worker.ask(Errand::Listen, &[&socket]).await?;
-            Ok(Listener { socket, draft, worker })
+            let (worker, temp_path) = (relay.tickets.worker(&Mirror::owner(&port))?, TempPath::new(relay));
+            let socket = unix::bind_replacing(port.kind.unwrap_or(SocketKind::Stream), &temp_path.0)?;
+            let [] = worker.call(WorkerRequest::Listen, &[&socket]).await?;
+            Ok(Listener { socket, temp_path, worker })
         };
         let listener = listener.await;
         prepared.insert(path, (port, listener));
@@ -182,29 +189,29 @@ async fn prepare(relay: &Relay, ports: Vec<(PathBuf, Port)>) -> Prepared {
 }
 
 /// Creates a file that needs no request to a worker.
-fn make(relay: &Rc<Relay>, name: &Path, file: &File) -> io::Result<Option<Served>> {
+fn create_file(relay: &Rc<Relay>, name: &Path, file: &PortFile) -> io::Result<Option<MirrorHandle>> {
     let path = relay.settings.root.join(name);
-    path.parent().map(directory::make).transpose()?;
+    path.parent().map(directory::create_public_dir).transpose()?;
     match file {
-        File::Fifo(home, port) => fifos::mirror(relay, name, *home, port).map(Some),
-        File::Link(target) => {
-            let draft = Draft::new(relay);
-            symlink(name.iter().skip(1).map(|_| "..").collect::<PathBuf>().join(target), &draft.0)?;
-            draft.install(&path).map(|()| None)
+        PortFile::Fifo(home, port) => fifos::start_mirror(relay, name, *home, port).map(Some),
+        PortFile::Link(target) => {
+            let temp_path = TempPath::new(relay);
+            symlink(name.iter().skip(1).map(|_| "..").collect::<PathBuf>().join(target), &temp_path.0)?;
+            temp_path.install(&path).map(|()| None)
         }
-        File::Socket(home, port) if port.kind == Some(Kind::Datagram) => {
+        PortFile::Socket(home, port) if port.kind == Some(SocketKind::Datagram) => {
             let worker = relay.tickets.worker(&Mirror::owner(port))?;
             // Bind to the final path directly, because replies carry the name that the socket was bound to.
-            let socket = unix::bound(Kind::Datagram, &path)?;
+            let socket = unix::bind_replacing(SocketKind::Datagram, &path)?;
             rustix::net::sockopt::set_socket_passcred(&socket, true)?;
             set_permissions(&path, port)?;
             Mirror::serve(relay, name, (*home, port), socket, worker).map(Some)
         }
-        File::Socket(_, dead) => {
-            let draft = Draft::new(relay);
-            unix::bound(Kind::Stream, &draft.0)?;
-            set_permissions(&draft.0, dead)?;
-            draft.install(&path).map(|()| None)
+        PortFile::Socket(_, dead) => {
+            let temp_path = TempPath::new(relay);
+            unix::bind_replacing(SocketKind::Stream, &temp_path.0)?;
+            set_permissions(&temp_path.0, dead)?;
+            temp_path.install(&path).map(|()| None)
         }
     }
 }
@@ -214,24 +221,24 @@ fn set_permissions(path: &Path, port: &Port) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(port.mode & 0o777))
 }
 
-impl Draft {
-    fn new(relay: &Relay) -> Draft {
+impl TempPath {
+    fn new(relay: &Relay) -> TempPath {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        Draft(relay.settings.root.join(format!("{DRAFT_PREFIX}{:x}", NEXT.fetch_add(1, Ordering::Relaxed))))
+        TempPath(relay.settings.root.join(format!("{TEMP_PREFIX}{:x}", NEXT.fetch_add(1, Ordering::Relaxed))))
     }
 
     fn install(self, path: &Path) -> io::Result<()> {
-        path.parent().map(directory::make).transpose()?;
+        path.parent().map(directory::create_public_dir).transpose()?;
         fs::rename(&self.0, path)
     }
 }
 
-impl Drop for Draft {
+impl Drop for TempPath {
     fn drop(&mut self) {
         // After `install` the temporary path no longer exists, and this fails harmlessly.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-const DRAFT_PREFIX: &str = ".mirror";
-const RETRY: Duration = Duration::from_secs(1);
+const TEMP_PREFIX: &str = ".mirror";
+const RETRY_DELAY: Duration = Duration::from_secs(1);

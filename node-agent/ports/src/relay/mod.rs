@@ -20,8 +20,8 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use machine::alert::Alert;
-use machine::exit::chain;
+use machine::exit::error_chain;
+use machine::spin::AdaptiveSpin;
 use migration::sys::sockopt::refuse_descriptors;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
@@ -30,41 +30,41 @@ use tokio::sync::{Mutex, Notify, mpsc, oneshot};
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::sleep;
 use transport::NodeId;
-use transport::endpoint::{Options, Profile, Pulse, Tasks, WardenEndpoint};
+use transport::endpoint::{Executor, Liveness, Options, Profile, WardenEndpoint};
 use transport::identity::WardenKey;
 use transport::text::Text;
 
-use crate::end::{End, EndId};
-use crate::names::OF_THE_NODE;
+use crate::end::{EndId, LocalEnd};
+use crate::names::NODE_INFO_DIR;
 use crate::registrar::inspector::Inspector;
-use crate::users::Trust;
+use crate::users::TrustRule;
 use crate::{blocking, control};
-use junction::Junction;
+use forwarder::Forwarder;
 
-pub use ipc_home::ways::talk::RELAY_VERB;
+pub use ipc_home::channels::partner::RELAY_VERB;
 
 mod bypass;
+mod control_server;
 mod datagrams;
-mod desk;
 mod export;
 mod fifos;
+mod forwarder;
 #[cfg(test)]
 mod fuzz;
 mod home;
 mod import;
-mod junction;
 mod layout;
 mod ledger;
-mod line;
 mod link;
 mod memfds;
 mod mirror;
 mod mirror_files;
 mod node_ports;
 mod nodes;
-mod outlet;
-mod places;
 mod protocol;
+mod relay_conn;
+mod send_queue;
+mod slots;
 mod splice;
 mod ticket;
 
@@ -90,28 +90,28 @@ pub struct Settings {
 struct Relay {
     settings: Settings,
     endpoint: WardenEndpoint,
-    trust: RefCell<Vec<Trust>>,
+    trust: RefCell<Vec<TrustRule>>,
     nodes: nodes::Nodes,
     tickets: ticket::Tickets,
     memfds: memfds::Memfds,
     /// The forwarders by their local end, used to recognize a passed descriptor whose other end the relay holds.
-    ends: RefCell<HashMap<EndId, Weak<Junction>>>,
+    forwarders: RefCell<HashMap<EndId, Weak<Forwarder>>>,
     /// Socket and pipe ends that programs have passed to other nodes.
-    borrowed: RefCell<HashMap<EndId, Weak<End>>>,
+    passed_ends: RefCell<HashMap<EndId, Weak<LocalEnd>>>,
     /// Shortcuts that were offered but not accepted yet.
-    offers: RefCell<HashMap<protocol::Token, oneshot::Sender<link::Stream>>>,
+    offers: RefCell<HashMap<protocol::ShortcutToken, oneshot::Sender<link::Stream>>>,
     /// Lock that serializes scans of all processes' descriptors.
-    looking: Arc<Mutex<Inspector>>,
+    scan_lock: Arc<Mutex<Inspector>>,
     /// Signalled when this machine has left its cluster and has a new node ID, which stops the relay.
-    dismissed: Notify,
+    node_changed: Notify,
     /// Recently sent notices with their times, used to suppress duplicates.
-    noted: RefCell<HashMap<String, Instant>>,
+    recent_notices: RefCell<HashMap<String, Instant>>,
     /// Signalled for each short message to keep the relay spinning, since the next one may arrive faster than a thread
     /// wakes up.
-    alert: mpsc::UnboundedSender<()>,
+    spin_trigger: mpsc::UnboundedSender<()>,
     notices: mpsc::Sender<Text>,
     /// Receiving end of `notices`; locked while an agent is attached.
-    agent: Mutex<mpsc::Receiver<Text>>,
+    notice_receiver: Mutex<mpsc::Receiver<Text>>,
 }
 
 /// Runs the relay until it is no longer needed or receives SIGTERM. Writes a line to standard output when it is ready.
@@ -123,30 +123,30 @@ pub fn main(settings: &Settings) -> io::Result<()> {
     lock.try_lock().map_err(|_| io::Error::other("another relay is already running"))?;
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().max_blocking_threads(2 * blocking::THREADS_MAX).build()?;
-    sweep(settings)?;
+    remove_files(settings)?;
     let tasks = LocalSet::new();
     // As a separate task, `serve` is polled only when it is woken itself, not for every message.
-    let served = tasks.block_on(&runtime, tasks.spawn_local(serve(settings.clone())))?;
+    let result = tasks.block_on(&runtime, tasks.spawn_local(serve(settings.clone())))?;
     runtime.block_on(async { drop(tasks) });
     runtime.shutdown_background();
-    served.and(sweep(settings))
+    result.and(remove_files(settings))
 }
 
 async fn serve(settings: Settings) -> io::Result<()> {
-    let pulse = Pulse { keep_alive: KEEP_ALIVE.min(settings.lease / 4), silence_max: settings.lease };
-    let options = Options { profile: Profile::Relay, tasks: Tasks::Local, pulse, ..Options::default() };
+    let liveness = Liveness { keep_alive: KEEP_ALIVE.min(settings.lease / 4), idle_timeout: settings.lease };
+    let options = Options { profile: Profile::Relay, tasks: Executor::Local, liveness, ..Options::default() };
     let key = WardenKey::generate().map_err(io::Error::other)?;
     let endpoint = WardenEndpoint::bind_with(&key, settings.ip, settings.udp_ports.clone(), options);
-    let endpoint = endpoint.map_err(|error| io::Error::other(chain(&error)))?;
+    let endpoint = endpoint.map_err(|error| io::Error::other(error_chain(&error)))?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let listener = UnixListener::bind(control::socket(&settings.root))?;
+    let listener = UnixListener::bind(control::socket_path(&settings.root))?;
     refuse_descriptors(listener.as_fd());
-    fs::set_permissions(control::socket(&settings.root), Permissions::from_mode(0o666))?;
-    let (notices, agent) = mpsc::channel(NOTED_MAX);
-    let (alert, mut messages) = mpsc::unbounded_channel();
+    fs::set_permissions(control::socket_path(&settings.root), Permissions::from_mode(0o666))?;
+    let (notices, notice_receiver) = mpsc::channel(NOTICES_MAX);
+    let (spinner, mut messages) = mpsc::unbounded_channel();
     spawn_local(async move {
-        let mut alert = Alert::default();
-        while alert.next(&mut messages).await.is_some() {}
+        let mut spinner = AdaptiveSpin::default();
+        while spinner.next(&mut messages).await.is_some() {}
     });
     let relay = Rc::new(Relay {
         settings,
@@ -155,29 +155,29 @@ async fn serve(settings: Settings) -> io::Result<()> {
         nodes: nodes::Nodes::default(),
         tickets: ticket::Tickets::default(),
         memfds: memfds::Memfds::default(),
-        ends: RefCell::default(),
-        borrowed: RefCell::default(),
+        forwarders: RefCell::default(),
+        passed_ends: RefCell::default(),
         offers: RefCell::default(),
-        looking: Arc::default(),
-        dismissed: Notify::new(),
-        noted: RefCell::default(),
-        alert,
+        scan_lock: Arc::default(),
+        node_changed: Notify::new(),
+        recent_notices: RefCell::default(),
+        spin_trigger: spinner,
         notices,
-        agent: Mutex::new(agent),
+        notice_receiver: Mutex::new(notice_receiver),
     });
-    if let Err(error) = node_ports::serve(&relay, &own_ports(&relay.settings)) {
-        relay.note(format!("cannot serve the ports below {OF_THE_NODE}/: {error}"));
+    if let Err(error) = node_ports::serve(&relay, &node_info_dir(&relay.settings)) {
+        relay.notify_users(format!("cannot serve the ports below {NODE_INFO_DIR}/: {error}"));
     }
     if let Err(error) = bypass::listen(&relay) {
-        relay.note(format!("direct channels to ports of other nodes are unavailable: {error}"));
+        relay.notify_users(format!("direct channels to ports of other nodes are unavailable: {error}"));
     }
     writeln!(io::stdout())?;
     tokio::select! {
-            () = desk::serve(&relay, listener) => {}
-            () = mirror_files::keep(&relay) => {}
+            () = control_server::serve(&relay, listener) => {}
+            () = mirror_files::sync_loop(&relay) => {}
             () = relay.accept_links() => {}
-            () = relay.while_needed() => {}
-            () = relay.dismissed.notified() => {}
+            () = relay.run_until_idle() => {}
+            () = relay.node_changed.notified() => {}
     _ = terminate.recv() => {}
         }
     relay.endpoint.close().await;
@@ -185,63 +185,63 @@ async fn serve(settings: Settings) -> io::Result<()> {
 }
 
 impl Relay {
-    async fn while_needed(&self) {
+    async fn run_until_idle(&self) {
         let (mut needed_at, mut attached_at) = (Instant::now(), Instant::now());
-        while needed_at.elapsed() < IDLE_MAX {
+        while needed_at.elapsed() < IDLE_TIMEOUT {
             sleep(Duration::from_secs(1)).await;
-            self.ends.borrow_mut().retain(|_, junction| junction.strong_count() > 0);
-            self.borrowed.borrow_mut().retain(|_, end| end.strong_count() > 0);
+            self.forwarders.borrow_mut().retain(|_, forwarder| forwarder.strong_count() > 0);
+            self.passed_ends.borrow_mut().retain(|_, end| end.strong_count() > 0);
             self.offers.borrow_mut().retain(|_, offer| !offer.is_closed());
-            self.noted.borrow_mut().retain(|_, at| at.elapsed() < NOTED_FOR);
-            if let Err(error) = self.endpoint.follow_address() {
-                self.note(format!("the relay has lost its IP address: {}", chain(&error)));
+            self.recent_notices.borrow_mut().retain(|_, at| at.elapsed() < NOTICE_DEDUP_WINDOW);
+            if let Err(error) = self.endpoint.handle_address_change() {
+                self.notify_users(format!("the relay has lost its IP address: {}", error_chain(&error)));
             }
-            if self.agent.try_lock().is_err() {
+            if self.notice_receiver.try_lock().is_err() {
                 attached_at = Instant::now();
             }
-            let has_names =
-                self.nodes.tidy(self.settings.lease) && attached_at.elapsed() < self.settings.lease;
-            self.memfds.collect();
-            if self.tickets.tidy() || has_names {
+            let has_ports =
+                self.nodes.tick(self.settings.lease) && attached_at.elapsed() < self.settings.lease;
+            self.memfds.release_closed();
+            if self.tickets.tick() || has_ports {
                 needed_at = Instant::now();
             }
         }
     }
 
-    fn complain(&self, port: &str, error: &io::Error) {
-        self.note(format!("a connection to port {port} was reset: {error}"));
+    fn report_reset(&self, port: &str, error: &io::Error) {
+        self.notify_users(format!("a connection to port {port} was reset: {error}"));
     }
 
     /// Sends a notice to the event log, suppressing recent duplicates.
-    fn note(&self, text: String) {
-        let mut noted = self.noted.borrow_mut();
-        if noted.len() < NOTED_MAX
-            && !noted.contains_key(&text)
+    fn notify_users(&self, text: String) {
+        let mut recent_notices = self.recent_notices.borrow_mut();
+        if recent_notices.len() < NOTICES_MAX
+            && !recent_notices.contains_key(&text)
             && self.notices.try_send(text.as_str().into()).is_ok()
         {
-            noted.insert(text, Instant::now());
+            recent_notices.insert(text, Instant::now());
         }
     }
 }
 
 /// Removes all files that a relay creates. The control socket goes last, because it shows the agent that cleanup is
 /// still needed.
-fn sweep(settings: &Settings) -> io::Result<()> {
-    mirror_files::sweep(&settings.root)?;
+fn remove_files(settings: &Settings) -> io::Result<()> {
+    mirror_files::remove_all(&settings.root)?;
     // These do not exist after a clean exit.
-    let _ = fs::remove_dir_all(own_ports(settings));
-    let _ = fs::remove_file(control::socket(&settings.root));
+    let _ = fs::remove_dir_all(node_info_dir(settings));
+    let _ = fs::remove_file(control::socket_path(&settings.root));
     Ok(())
 }
 
-fn own_ports(settings: &Settings) -> PathBuf {
-    settings.root.join(&settings.node_name).join(OF_THE_NODE)
+fn node_info_dir(settings: &Settings) -> PathBuf {
+    settings.root.join(&settings.node_name).join(NODE_INFO_DIR)
 }
 
-const IDLE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Keep-alive interval, which bounds the delay until the next packet after a network outage.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-const NOTED_MAX: usize = 16;
-const NOTED_FOR: Duration = Duration::from_secs(60);
+const NOTICES_MAX: usize = 16;
+const NOTICE_DEDUP_WINDOW: Duration = Duration::from_secs(60);

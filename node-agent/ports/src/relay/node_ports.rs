@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use homing_port::{Listener, Port};
 use machine::proc;
-use machine::shares::{Exceeded, Shares};
+use machine::shares::{ShareExceeded, Shares};
 use migration::sys::untrusted::Untrusted;
 use nix::sys::socket::{getsockopt, sockopt};
 use rustix::fs::Mode;
@@ -21,37 +21,37 @@ use crate::registrar::directory;
 
 /// Serves the node information ports in `directory` for the lifetime of this process.
 pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
-    directory::make(directory)?;
-    let (places, relay) = (Shares::new(CLIENTS_MAX, CLIENTS_PER_USER_MAX), Rc::clone(relay));
+    directory::create_public_dir(directory)?;
+    let (slots, relay) = (Shares::new(CLIENTS_MAX, CLIENTS_PER_USER_MAX), Rc::clone(relay));
     let (refusals, mut refused) = mpsc::channel(1);
     spawn_local(async move {
-        while let Some((uid, Exceeded { held, .. })) = refused.recv().await {
+        while let Some((uid, ShareExceeded { held, .. })) = refused.recv().await {
             let user = proc::user_name(uid);
-            relay.note(format!(
+            relay.notify_users(format!(
                 "a connection to a port below node/ was reset: {user} has {held} of them open"
             ));
         }
     });
-    for (name, tell) in
+    for (name, report) in
         [("time", time as fn() -> Value), ("process", process), ("memory", memory), ("device", device)]
     {
-        let (listener, places, refusals) =
-            (Listener::at(&directory.join(name))?, places.clone(), refusals.clone());
+        let (listener, slots, refusals) =
+            (Listener::at(&directory.join(name))?, slots.clone(), refusals.clone());
         rustix::fs::chmod(directory.join(name), Mode::from_raw_mode(0o666))?;
         std::thread::Builder::new().spawn(move || {
             loop {
                 let Ok(client) = listener.accept().map(|client| Untrusted::new(client.0)) else {
-                    std::thread::sleep(ACCEPT_RETRY);
+                    std::thread::sleep(ACCEPT_RETRY_DELAY);
                     continue;
                 };
                 let Ok(uid) = getsockopt(&client, sockopt::PeerCredentials).map(|peer| peer.uid()) else {
                     continue;
                 };
-                match places.claim(uid, 1) {
+                match slots.claim(uid, 1) {
                     // If closing the connection blocks, it only ties up a slot of this user.
-                    Ok(place) => drop(std::thread::Builder::new().spawn(move || {
-                        let _ = answer(Port(client.into_inner()), tell);
-                        drop(place);
+                    Ok(slot) => drop(std::thread::Builder::new().spawn(move || {
+                        let _ = serve_client(Port(client.into_inner()), report);
+                        drop(slot);
                     })),
                     // Drop the report if one is pending: one report of a flood is enough.
                     Err(exceeded) => drop(refusals.try_send((uid, exceeded))),
@@ -62,11 +62,11 @@ pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn answer(client: Port, tell: fn() -> Value) -> io::Result<()> {
-    client.set_timeout(Some(IDLE_MAX))?;
+fn serve_client(client: Port, report: fn() -> Value) -> io::Result<()> {
+    client.set_timeout(Some(IDLE_TIMEOUT))?;
     // The request's content is irrelevant, so its body and any passed descriptors are discarded.
     while rustix::io::read(&client, &mut [0])? > 0 {
-        client.send(format!("{}\n", tell()).as_bytes(), &[])?;
+        client.send(format!("{}\n", report()).as_bytes(), &[])?;
     }
     Ok(())
 }
@@ -76,7 +76,7 @@ fn time() -> Value {
 }
 
 fn process() -> Value {
-    let programs: Vec<_> = proc::processes().into_iter().filter(|process| !process.kernel).collect();
+    let programs: Vec<_> = proc::processes().into_iter().filter(|process| !process.has_no_memory).collect();
     json!({ "processes": programs.len(), "threads": programs.iter().map(|process| process.threads).sum::<u32>() })
 }
 
@@ -92,12 +92,12 @@ fn device() -> Value {
         names.sort();
         names
     };
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    json!({ "processors": processors, "disks": names("/sys/block"), "interfaces": names("/sys/class/net") })
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    json!({ "processors": cpus, "disks": names("/sys/block"), "interfaces": names("/sys/class/net") })
 }
 
 /// Maximum number of clients. Each has its own thread.
 const CLIENTS_MAX: u64 = 256;
 const CLIENTS_PER_USER_MAX: u64 = 32;
-const IDLE_MAX: Duration = Duration::from_secs(60);
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

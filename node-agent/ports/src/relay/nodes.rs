@@ -15,14 +15,14 @@ use transport::endpoint::{CODE_DONE, Connection, Peer};
 use transport::{KeyHash, NodeId};
 
 use super::link::{Link, Stream};
-use super::protocol::Opening;
+use super::protocol::StreamHeader;
 use super::{Relay, home};
 use crate::control::{Member, ToRelay};
 use crate::names::{Listing, Name, Port};
 
 #[derive(Default)]
 pub(super) struct Nodes {
-    pub(super) known: RefCell<BTreeMap<NodeId, Node>>,
+    pub(super) by_id: RefCell<BTreeMap<NodeId, Node>>,
     pub(super) changed: Notify,
 }
 
@@ -31,9 +31,9 @@ pub(super) struct Node {
     pub(super) listing: Listing,
     /// Whether neither the node's agent nor its relay has responded for the duration of the lease.
     pub(super) is_lost: bool,
-    heard_at: Instant,
+    last_seen: Instant,
     links: Vec<Rc<Link>>,
-    dialling: Rc<Mutex<()>>,
+    dial_lock: Rc<Mutex<()>>,
 }
 
 impl Node {
@@ -42,9 +42,9 @@ impl Node {
             member,
             listing: Listing::default(),
             is_lost: false,
-            heard_at: Instant::now(),
+            last_seen: Instant::now(),
             links: Vec::new(),
-            dialling: Rc::default(),
+            dial_lock: Rc::default(),
         }
     }
 
@@ -56,18 +56,18 @@ impl Node {
 impl Nodes {
     /// Returns a port as its home lists it.
     pub(super) fn port(&self, home: NodeId, name: &Name) -> Option<Port> {
-        self.known.borrow().get(&home)?.listing.ports.iter().find(|port| port.name == *name).cloned()
+        self.by_id.borrow().get(&home)?.listing.ports.iter().find(|port| port.name == *name).cloned()
     }
 
     /// Returns whether a node's agent responds.
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
-        self.known.borrow().get(&node).is_some_and(|node| node.member.distance.is_some())
+        self.by_id.borrow().get(&node).is_some_and(|node| node.member.distance.is_some())
     }
 
-    pub(super) fn own_names(&self, me: NodeId) -> Vec<Name> {
-        self.known
+    pub(super) fn port_names(&self, node_id: NodeId) -> Vec<Name> {
+        self.by_id
             .borrow()
-            .get(&me)
+            .get(&node_id)
             .iter()
             .flat_map(|node| &node.listing.ports)
             .map(|port| port.name.clone())
@@ -75,38 +75,38 @@ impl Nodes {
     }
 
     /// Drops closed links and detects lost nodes; called once a second. Returns false if no node has a port.
-    pub(super) fn tidy(&self, lease: Duration) -> bool {
-        let mut known = self.known.borrow_mut();
-        for node in known.values_mut() {
-            node.links.retain(|link| link.connection.end().is_none());
+    pub(super) fn tick(&self, lease: Duration) -> bool {
+        let mut nodes = self.by_id.borrow_mut();
+        for node in nodes.values_mut() {
+            node.links.retain(|link| link.connection.close_reason().is_none());
             if node.member.distance.is_some() {
-                node.heard_at = Instant::now();
+                node.last_seen = Instant::now();
             }
-            let is_lost = node.heard_at.elapsed() > lease && node.links.is_empty();
+            let is_lost = node.last_seen.elapsed() > lease && node.links.is_empty();
             if std::mem::replace(&mut node.is_lost, is_lost) != is_lost {
                 self.changed.notify_one();
             }
         }
-        known.values().any(|node| node.listing.needs_relays())
+        nodes.values().any(|node| node.listing.needs_relays())
     }
 }
 
 impl Relay {
-    pub(super) fn learn(&self, news: ToRelay) {
-        let mut known = self.nodes.known.borrow_mut();
-        match news {
+    pub(super) fn apply_update(&self, update: ToRelay) {
+        let mut nodes = self.nodes.by_id.borrow_mut();
+        match update {
             ToRelay::Members(ids) => {
-                known.extract_if(.., |id, _| !ids.contains(id)).for_each(|(_, node)| self.hang_up(&node))
+                nodes.extract_if(.., |id, _| !ids.contains(id)).for_each(|(_, node)| self.disconnect(&node))
             }
             ToRelay::Node(member, listing) => {
                 let key = listing.as_ref().and_then(|listing| listing.relay).map(|contact| contact.key);
-                let is_anothers = key.is_some()
-                    && known.values().any(|node| node.member.id != member.id && node.key() == key);
-                let node = known.entry(member.id).or_insert_with(|| Node::new(member.clone()));
+                let is_duplicate_key = key.is_some()
+                    && nodes.values().any(|node| node.member.id != member.id && node.key() == key);
+                let node = nodes.entry(member.id).or_insert_with(|| Node::new(member.clone()));
                 node.member = member;
-                if let Some(listing) = listing.filter(|_| !is_anothers) {
+                if let Some(listing) = listing.filter(|_| !is_duplicate_key) {
                     if node.key() != key {
-                        self.hang_up(node);
+                        self.disconnect(node);
                         key.into_iter().for_each(|key| self.endpoint.allow(key));
                     }
                     node.listing = listing;
@@ -117,14 +117,16 @@ impl Relay {
     }
 
     /// Closes the links to a node's relay, which resets its connections immediately and not after the lease.
-    fn hang_up(&self, node: &Node) {
+    fn disconnect(&self, node: &Node) {
         node.key().into_iter().for_each(|key| self.endpoint.disallow(key));
-        node.links.iter().for_each(|link| link.connection.close(CODE_DONE, "the relay has exited or was replaced"));
+        node.links
+            .iter()
+            .for_each(|link| link.connection.close(CODE_DONE, "the relay has exited or was replaced"));
     }
 
     pub(super) async fn accept_links(self: &Rc<Relay>) {
         while let Some(connection) = self.endpoint.accept().await {
-            self.adopt(connection, false);
+            self.add_link(connection, false);
         }
     }
 
@@ -133,17 +135,17 @@ impl Relay {
         self: &Rc<Relay>,
         node: NodeId,
         uid: u32,
-        opening: Opening,
+        header: StreamHeader,
     ) -> io::Result<Stream> {
         let link = self.await_link(node).await?;
-        link.open_claimed(link.try_claim(uid)?, opening).await
+        link.open_claimed(link.try_claim(uid)?, header).await
     }
 
     /// Claims a stream from the user's share of a link. If none is free, reports that and waits.
     pub(super) async fn await_stream(&self, link: &Link, uid: u32) -> Claim {
         match link.try_claim(uid) {
             Ok(claim) => return claim,
-            Err(full) => self.note(format!("connections to ports wait: {full}")),
+            Err(full) => self.notify_users(format!("connections to ports wait: {full}")),
         }
         link.claim(uid).await
     }
@@ -153,25 +155,28 @@ impl Relay {
         // Retry, because the other relay may still be starting or may not know this relay's key yet.
         let link = async {
             loop {
-                match self.link(node).await {
+                match self.try_connect(node).await {
                     Some(link) => return link,
-                    None => sleep(DIAL_AGAIN).await,
+                    None => sleep(DIAL_RETRY_DELAY).await,
                 }
             }
         };
-        let silent =
-            |_| io::Error::other("the relay at the port's home does not respond; run homing doctor to test the network path");
-        timeout(DIAL_MAX, link).await.map_err(silent)
+        let timed_out = |_| {
+            io::Error::other(
+                "the relay at the port's home does not respond; run homing doctor to test the network path",
+            )
+        };
+        timeout(DIAL_TIMEOUT, link).await.map_err(timed_out)
     }
 
-    async fn link(self: &Rc<Relay>, id: NodeId) -> Option<Rc<Link>> {
-        let dialling = Rc::clone(&self.nodes.known.borrow().get(&id)?.dialling);
-        let _alone = dialling.lock().await;
+    async fn try_connect(self: &Rc<Relay>, id: NodeId) -> Option<Rc<Link>> {
+        let dial_lock = Rc::clone(&self.nodes.by_id.borrow().get(&id)?.dial_lock);
+        let _guard = dial_lock.lock().await;
         let (ip, contact) = {
-            let known = self.nodes.known.borrow();
-            let node = known.get(&id)?;
+            let nodes = self.nodes.by_id.borrow();
+            let node = nodes.get(&id)?;
             let is_current =
-                |link: &&Rc<Link>| link.connection.end().is_none() && link.node.ip == node.member.ip;
+                |link: &&Rc<Link>| link.connection.close_reason().is_none() && link.node.ip == node.member.ip;
             if let Some(link) = node.links.iter().rfind(is_current) {
                 return Some(Rc::clone(link));
             }
@@ -182,28 +187,31 @@ impl Relay {
             own if own.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
             own => own,
         };
-        let connection =
-            timeout(ATTEMPT_MAX, self.endpoint.connect(SocketAddr::new(ip, contact.udp_port), contact.key));
-        self.adopt(connection.await.ok()?.ok()?, true)
+        let connection = timeout(
+            DIAL_ATTEMPT_TIMEOUT,
+            self.endpoint.connect(SocketAddr::new(ip, contact.udp_port), contact.key),
+        );
+        self.add_link(connection.await.ok()?.ok()?, true)
     }
 
-    fn adopt(self: &Rc<Relay>, connection: Connection, was_dialled: bool) -> Option<Rc<Link>> {
-        let mut known = self.nodes.known.borrow_mut();
+    fn add_link(self: &Rc<Relay>, connection: Connection, was_dialled: bool) -> Option<Rc<Link>> {
+        let mut nodes = self.nodes.by_id.borrow_mut();
         let node =
-            known.values_mut().find(|node| node.key().map(Peer::Warden).as_ref() == Some(connection.peer()));
+            nodes.values_mut().find(|node| node.key().map(Peer::Warden).as_ref() == Some(connection.peer()));
         let node = node.filter(|node| node.links.len() < LINKS_PER_NODE_MAX)?;
         let link = Link::new(connection, node.member.clone(), was_dialled);
         node.links.push(Rc::clone(&link));
-        let (relay, served) = (Rc::clone(self), Rc::clone(&link));
-        let take = move |opening, stream| drop(spawn_local(home::answer(Rc::clone(&relay), opening, stream)));
-        spawn_local(async move { served.serve(take).await });
+        let (relay, task_link) = (Rc::clone(self), Rc::clone(&link));
+        let on_stream =
+            move |header, stream| drop(spawn_local(home::handle_stream(Rc::clone(&relay), header, stream)));
+        spawn_local(async move { task_link.serve(on_stream).await });
         Some(link)
     }
 }
 
-const DIAL_MAX: Duration = Duration::from_secs(15);
-const ATTEMPT_MAX: Duration = Duration::from_secs(3);
-const DIAL_AGAIN: Duration = Duration::from_millis(50);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(15);
+const DIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+const DIAL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Maximum number of links to one node. Both sides may dial, and either may change its address.
 const LINKS_PER_NODE_MAX: usize = 8;

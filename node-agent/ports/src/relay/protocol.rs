@@ -1,26 +1,26 @@
 //! The protocol between relays: one stream for each connection of programs, and one for each passed descriptor.
 
-use ipc_home::ways::protocol::Word;
+use ipc_home::channels::protocol::PartnerMessage;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
-use crate::end::Object;
-use crate::names::{Kind, Name};
-use crate::users::Party;
+use crate::end::FdType;
+use crate::names::{Name, SocketKind};
+use crate::users::PeerProcess;
 
 /// The first frame of a stream. It is preceded by a stream number that is unique on the link.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Opening {
+pub(super) enum StreamHeader {
     /// A program has connected to one of the receiver's ports, or sends datagrams to it.
-    Connect { name: Name, kind: Kind, client: Party, has_address: bool },
+    Connect { name: Name, kind: SocketKind, client: PeerProcess, has_address: bool },
     /// The stream of a passed descriptor, to which a message on stream `parent` will refer.
-    Right { parent: u64 },
+    PassedFd { parent: u64 },
     /// The connection for which the receiver made this shortcut offer continues on this stream.
-    Shortcut(Token),
+    Shortcut(ShortcutToken),
     /// Requests the name and usage of each port.
     Usage,
     /// Announces support for [`Frame::DirectChannel`]. A relay without it drops this stream.
-    KnowsWays,
+    SupportsChannels,
     /// A program has opened the mirror of the receiver's FIFO. Sent only to a relay that does not support `OwnedFifo`.
     Fifo(Name),
     /// Like `Fifo`, with the owner of the mirror, which must match the FIFO's owner. It is acknowledged with `()`; an
@@ -33,7 +33,7 @@ pub(super) enum Opening {
 pub(super) enum Frame {
     /// The tail is one message or a chunk of a byte stream. Passed descriptors attach to its first byte, each with the
     /// number of its own stream.
-    Message(Vec<(u64, Right)>),
+    Message(Vec<(u64, PassedFd)>),
     /// The program has shut down writing.
     HalfClose,
     /// The program has shut down reading.
@@ -44,7 +44,7 @@ pub(super) enum Frame {
     },
     Route(Route),
     /// A direct channel message from the home warden at the sending end. `None` marks the final one.
-    Way(Option<Word>),
+    DirectChannel(Option<PartnerMessage>),
 }
 
 /// Messages that reroute a connection around nodes that only forward its frames. The two ends negotiate through those
@@ -55,20 +55,20 @@ pub(super) enum Route {
     /// Sent by a forwarding node to both ends, to report the detour.
     Detour,
     /// A shortcut offer from the leading end, with its node and the number of messages that it has sent.
-    Offer { node: NodeId, token: Token, sent: u64 },
+    Offer { node: NodeId, token: ShortcutToken, sent: u64 },
     /// The last frame on the old stream, sent first by the non-leading end and then by the leading one.
-    Moved { token: Token, sent: u64 },
+    Moved { token: ShortcutToken, sent: u64 },
 }
 
 /// Random bearer token. Knowing it proves that a relay is part of the connection.
-pub(super) type Token = [u8; 16];
+pub(super) type ShortcutToken = [u8; 16];
 
 /// A passed descriptor in transit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Right {
-    pub(super) object: Object,
+pub(super) struct PassedFd {
+    pub(super) fd_type: FdType,
     /// Whether the receiving end makes the shortcut offers.
-    pub(super) leads: bool,
+    pub(super) is_leader: bool,
     /// Number of times relays have forwarded the descriptor since a program last held it.
     pub(super) hops: u8,
 }

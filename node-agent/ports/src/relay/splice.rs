@@ -9,119 +9,136 @@ use std::ops::ControlFlow;
 use std::pin::pin;
 use std::rc::Rc;
 
-use ipc_home::ways::protocol::Word;
+use ipc_home::channels::protocol::PartnerMessage;
 use tokio::task::spawn_local;
 
 use super::export::{self, next_hop};
-use super::junction::{Junction, State};
-use super::line::{Heard, Line};
-use super::outlet::{Departure, Outlet};
-use super::protocol::{Frame, Right, Route};
+use super::forwarder::{Forwarder, State};
+use super::protocol::{Frame, PassedFd, Route};
+use super::relay_conn::{Incoming, RelayConnection};
+use super::send_queue::{OutgoingFd, SendQueue};
 use super::ticket::Ticket;
-use crate::end::{End, Ending};
+use crate::end::{CloseKind, LocalEnd};
 
 /// Splices `forwarder` to `relay_conn`. `passed_end` is the program's end of `forwarder`, and `relay_conn` leads to the
 /// node that it was passed to.
-pub(super) async fn onto(junction: Rc<Junction>, given: Rc<End>, line: Line, ticket: Ticket) {
-    match take_over(&junction, &given, &line.outlet).await {
-        Ok(true) => drop(given),
-        Ok(false) => return export::lend(given, line, ticket, !junction.role.leads),
+pub(super) async fn splice_connections(
+    forwarder: Rc<Forwarder>,
+    passed_end: Rc<LocalEnd>,
+    relay_conn: RelayConnection,
+    ticket: Ticket,
+) {
+    match redirect(&forwarder, &passed_end, &relay_conn.send_queue).await {
+        Ok(true) => drop(passed_end),
+        Ok(false) => {
+            return export::forward_passed_end(passed_end, relay_conn, ticket, !forwarder.role.is_leader);
+        }
         Err(error) => {
-            junction.outlet.end(Ending::Reset);
-            line.outlet.end(Ending::Reset);
-            return ticket.complain(&error);
+            forwarder.send_queue.close(CloseKind::Reset);
+            relay_conn.send_queue.close(CloseKind::Reset);
+            return ticket.report_reset(&error);
         }
     }
-    let (back, onward, state) = (junction.outlet.clone(), line.outlet.clone(), junction.state.subscribe());
-    drop(junction);
-    let last_copy = async {
+    let (back, onward, state) =
+        (forwarder.send_queue.clone(), relay_conn.send_queue.clone(), forwarder.state.subscribe());
+    drop(forwarder);
+    let on_last_close = async {
         if state.clone().wait_for(|state| *state != State::Open).await.is_ok() {
-            tell_of_detour([&back, &onward]);
+            announce_detour([&back, &onward]);
         }
     };
-    let (ending, ()) =
-        tokio::join!(forward(line, &back, &ticket, || *state.borrow() != State::Open), last_copy);
-    back.end(ending);
+    let (close_kind, ()) =
+        tokio::join!(forward(relay_conn, &back, &ticket, || *state.borrow() != State::Open), on_last_close);
+    back.close(close_kind);
 }
 
 /// Redirects the forwarder to `onward`, after forwarding the unread data of both directions. Returns false if the
 /// forwarder has closed in the meantime.
-async fn take_over(junction: &Junction, given: &End, onward: &Outlet) -> io::Result<bool> {
-    let mut lock = pin!(junction.onward.lock());
+async fn redirect(forwarder: &Forwarder, passed_end: &LocalEnd, onward: &SendQueue) -> io::Result<bool> {
+    let mut lock = pin!(forwarder.splice_target.lock());
     // Keep reading while waiting for the lock: a delivery in progress may be blocked on the very end that was passed.
-    let mut place = loop {
+    let mut splice_target = loop {
         tokio::select! {
             biased;
-            place = &mut lock => break place,
-            read = async { onward.room().await; given.read().await } => {
-                if !junction.send(read?, onward, true)? {
+            splice_target = &mut lock => break splice_target,
+            read = async { onward.wait_for_space().await; passed_end.read().await } => {
+                if !forwarder.send(read?, onward, true)? {
                     break lock.await;
                 }
             }
         }
     };
-    if *junction.state.borrow() != State::Open || junction.is_spliced.replace(true) {
+    if *forwarder.state.borrow() != State::Open || forwarder.is_spliced.replace(true) {
         return Ok(false);
     }
-    if drain(junction, given, onward, true).await? {
-        onward.say(Frame::HalfClose);
+    if drain(forwarder, passed_end, onward, true).await? {
+        onward.send_control(Frame::HalfClose);
     }
-    given.release()?;
-    *place = Some(onward.clone());
-    drop(place);
-    drain(junction, &junction.end, &junction.outlet, false).await?;
+    passed_end.consume_held()?;
+    *splice_target = Some(onward.clone());
+    drop(splice_target);
+    drain(forwarder, &forwarder.end, &forwarder.send_queue, false).await?;
     Ok(true)
 }
 
 /// Forwards all data that is currently readable. Returns true at EOF.
-async fn drain(junction: &Junction, from: &End, to: &Outlet, may_circle: bool) -> io::Result<bool> {
-    while to.room().await
+async fn drain(forwarder: &Forwarder, from: &LocalEnd, to: &SendQueue, may_loop: bool) -> io::Result<bool> {
+    while to.wait_for_space().await
         && let Some(read) = from.read_now().await?
     {
-        if !junction.send(read, to, may_circle)? {
+        if !forwarder.send(read, to, may_loop)? {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-async fn forward(mut from: Line, to: &Outlet, ticket: &Ticket, is_bare: impl Fn() -> bool) -> Ending {
+async fn forward(
+    mut from: RelayConnection,
+    to: &SendQueue,
+    ticket: &Ticket,
+    is_transparent: impl Fn() -> bool,
+) -> CloseKind {
     loop {
-        let heard = from.hear().await;
-        if let ControlFlow::Break(ending) = pass_on(heard, &from, to, ticket, is_bare()).await {
-            return ending.unwrap_or(Ending::Reset);
+        let received = from.recv().await;
+        if let ControlFlow::Break(close_kind) =
+            forward_item(received, &from, to, ticket, is_transparent()).await
+        {
+            return close_kind.unwrap_or(CloseKind::Reset);
         }
     }
 }
 
 /// Forwards one received item. Breaks with the way the connection closed, or with `None` if the target is closed.
-pub(super) async fn pass_on(
-    heard: Heard,
-    from: &Line,
-    to: &Outlet,
+pub(super) async fn forward_item(
+    received: Incoming,
+    from: &RelayConnection,
+    to: &SendQueue,
     ticket: &Ticket,
-    is_bare: bool,
-) -> ControlFlow<Option<Ending>> {
-    match heard {
-        Heard::End(ending) => return ControlFlow::Break(Some(ending)),
-        Heard::Word(Frame::Route(_)) if !is_bare => {}
+    is_transparent: bool,
+) -> ControlFlow<Option<CloseKind>> {
+    match received {
+        Incoming::Closed(close_kind) => return ControlFlow::Break(Some(close_kind)),
+        Incoming::Control(Frame::Route(_)) if !is_transparent => {}
         // Decline direct channels: other processes may also send on a spliced connection.
-        Heard::Word(Frame::Way(Some(Word::Offer { .. }))) => from.outlet.say(Frame::Way(None)),
-        Heard::Word(Frame::Way(_)) => {}
-        Heard::Word(word) => {
-            to.room().await;
-            to.say(word);
+        Incoming::Control(Frame::DirectChannel(Some(PartnerMessage::Offer { .. }))) => {
+            from.send_queue.send_control(Frame::DirectChannel(None))
         }
-        Heard::Message(..) if !to.room().await => return ControlFlow::Break(None),
-        Heard::Message(bytes, rights) => {
-            match rights.into_iter().map(|right| in_transit(right, ticket)).collect() {
-                Ok(rights) => {
-                    to.send(bytes, rights);
-                    from.delivered();
+        Incoming::Control(Frame::DirectChannel(_)) => {}
+        Incoming::Control(frame) => {
+            to.wait_for_space().await;
+            to.send_control(frame);
+        }
+        Incoming::Message(..) if !to.wait_for_space().await => return ControlFlow::Break(None),
+        Incoming::Message(bytes, fds) => {
+            match fds.into_iter().map(|passed_fd| forward_fd(passed_fd, ticket)).collect() {
+                Ok(fds) => {
+                    to.send(bytes, fds);
+                    from.mark_delivered();
                 }
                 Err(error) => {
-                    ticket.complain(&error);
-                    return ControlFlow::Break(Some(Ending::Reset));
+                    ticket.report_reset(&error);
+                    return ControlFlow::Break(Some(CloseKind::Reset));
                 }
             }
         }
@@ -130,19 +147,19 @@ pub(super) async fn pass_on(
 }
 
 /// Forwards a descriptor found in a spliced message. No local program ever holds it.
-fn in_transit((right, one): (Right, Line), parent: &Ticket) -> io::Result<Departure> {
-    let ticket = parent.for_right()?;
-    let start = move |other: Line| {
+fn forward_fd((passed_fd, inbound): (PassedFd, RelayConnection), parent: &Ticket) -> io::Result<OutgoingFd> {
+    let ticket = parent.for_passed_fd()?;
+    let start = move |outbound: RelayConnection| {
         spawn_local(async move {
-            let (back, onward) = (one.outlet.clone(), other.outlet.clone());
-            tell_of_detour([&back, &onward]);
-            let way = async |from, to: Outlet| to.end(forward(from, &to, &ticket, || true).await);
-            tokio::join!(way(one, onward), way(other, back));
+            let (back, onward) = (inbound.send_queue.clone(), outbound.send_queue.clone());
+            announce_detour([&back, &onward]);
+            let pump = async |from, to: SendQueue| to.close(forward(from, &to, &ticket, || true).await);
+            tokio::join!(pump(inbound, onward), pump(outbound, back));
         });
     };
-    Ok((Right { hops: next_hop(right.hops)?, ..right }, parent.uid(), Box::new(start)))
+    Ok((PassedFd { hops: next_hop(passed_fd.hops)?, ..passed_fd }, parent.uid(), Box::new(start)))
 }
 
-fn tell_of_detour(outlets: [&Outlet; 2]) {
-    outlets.iter().for_each(|outlet| outlet.say(Frame::Route(Route::Detour)));
+fn announce_detour(send_queues: [&SendQueue; 2]) {
+    send_queues.iter().for_each(|send_queue| send_queue.send_control(Frame::Route(Route::Detour)));
 }

@@ -8,13 +8,13 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use machine::proc::user_name;
-use machine::shares::{Claim, Exceeded, Shares};
+use machine::shares::{Claim, ShareExceeded, Shares};
 use tokio::task::spawn_local;
 
 use super::Relay;
-use super::places::{Place, Places, Pool};
+use super::slots::{Pool, Slot, Slots};
 use crate::control::Client;
-use crate::users::{Party, User};
+use crate::users::{PeerProcess, User};
 use crate::worker::Worker;
 
 pub(super) struct Ticket {
@@ -25,9 +25,9 @@ pub(super) struct Ticket {
     /// The user of the program on this node, who bears the cost of calls that block.
     pub(super) local_uid: u32,
     /// The same as `worker` for rights, which may lead to any service of this node.
-    bearer: User,
+    fd_user: User,
     /// The slot in the client user's budget.
-    place: Place,
+    slot: Slot,
     /// Inode of the socket under which the client is registered for identity queries.
     inode: Option<u64>,
     /// Bytes transferred in both directions.
@@ -45,19 +45,19 @@ pub(super) struct Traffic {
 
 /// The resources that tickets are issued from.
 pub(super) struct Tickets {
-    pub(super) places: Places,
+    pub(super) slots: Slots,
     workers: RefCell<HashMap<User, Kept>>,
     worker_shares: Shares,
     traffic: RefCell<HashMap<String, Rc<Traffic>>>,
     /// Remote clients, by the inode of the socket that represents each at its server.
-    clients: RefCell<HashMap<u64, Counted>>,
+    clients: RefCell<HashMap<u64, ClientEntry>>,
 }
 
 /// A worker, the time of its last use, and its place in its user's share.
 type Kept = (Rc<Worker>, Instant, Claim);
 
 /// A client and the byte counter of its connection.
-type Counted = (Party, Rc<Cell<u64>>);
+type ClientEntry = (PeerProcess, Rc<Cell<u64>>);
 
 impl Relay {
     /// Issues a ticket for a remote client, if its node is trusted for that user.
@@ -67,79 +67,79 @@ impl Relay {
         node: &str,
         client: &User,
     ) -> io::Result<Ticket> {
-        self.admit_to(self.tickets.places.try_take(client.uid, Pool::Incoming)?, port, node, client)
+        self.admit_with_slot(self.tickets.slots.try_acquire(client.uid, Pool::Incoming)?, port, node, client)
     }
 
     /// Like `admit`, but waits while the user has no free slot, because the client may already have sent its data and
     /// exited.
-    pub(super) async fn admit_in_turn(
+    pub(super) async fn admit_waiting(
         self: &Rc<Relay>,
         port: Rc<Traffic>,
         node: &str,
         client: &User,
     ) -> io::Result<Ticket> {
-        self.admit_to(self.await_place(client.uid, Pool::Incoming).await, port, node, client)
+        self.admit_with_slot(self.await_slot(client.uid, Pool::Incoming).await, port, node, client)
     }
 
     /// Acquires a slot. If none is free, reports that and waits.
-    pub(super) async fn await_place(&self, uid: u32, pool: Pool) -> Place {
-        match self.tickets.places.try_take(uid, pool) {
-            Ok(place) => return place,
-            Err(full) => self.note(format!("connections to ports wait: {full}")),
+    pub(super) async fn await_slot(&self, uid: u32, pool: Pool) -> Slot {
+        match self.tickets.slots.try_acquire(uid, pool) {
+            Ok(slot) => return slot,
+            Err(full) => self.notify_users(format!("connections to ports wait: {full}")),
         }
-        self.tickets.places.take(uid, pool).await
+        self.tickets.slots.acquire(uid, pool).await
     }
 
-    fn admit_to(
+    fn admit_with_slot(
         self: &Rc<Relay>,
-        place: Place,
+        slot: Slot,
         port: Rc<Traffic>,
         node: &str,
         client: &User,
     ) -> io::Result<Ticket> {
-        if !self.believes(node, client.uid) {
+        if !self.trusts(node, client.uid) {
             let user = user_name(client.uid);
             return Err(io::Error::other(format!(
                 "{node} may not speak for {user} at {}; to allow it there: homing agent --port-users people,{node}:{user}",
                 self.settings.node_name
             )));
         }
-        let user = client.here();
-        self.ticket(port, place, &user.clone(), user)
+        let user = client.with_local_groups();
+        self.new_ticket(port, slot, &user.clone(), user)
     }
 
     /// Issues a ticket for a local client of a server that `owner` runs at `home`.
-    pub(super) fn send_off(
+    pub(super) fn outgoing_ticket(
         self: &Rc<Relay>,
         port: Rc<Traffic>,
-        place: Place,
+        slot: Slot,
         home: &str,
         owner: &User,
     ) -> io::Result<Ticket> {
-        let bearer = if self.believes(home, owner.uid) { owner.clone() } else { User::NOBODY };
-        self.ticket(port, place, owner, bearer)
+        let fd_user = if self.trusts(home, owner.uid) { owner.clone() } else { User::NOBODY };
+        self.new_ticket(port, slot, owner, fd_user)
     }
 
-    fn believes(&self, node: &str, uid: u32) -> bool {
+    fn trusts(&self, node: &str, uid: u32) -> bool {
         self.trust.borrow().iter().any(|trust| trust.covers(node, uid))
     }
 
-    fn ticket(
+    fn new_ticket(
         self: &Rc<Relay>,
         port: Rc<Traffic>,
-        place: Place,
-        speaker: &User,
-        bearer: User,
+        slot: Slot,
+        worker_user: &User,
+        fd_user: User,
     ) -> io::Result<Ticket> {
-        let worker = self.tickets.worker(speaker)?;
-        let local_uid = place.uid;
+        let worker = self.tickets.worker(worker_user)?;
+        let local_uid = slot.uid;
         Ok(Ticket {
             relay: Rc::clone(self),
             port,
             worker,
             local_uid,
-            bearer,
-            place,
+            fd_user,
+            slot,
             inode: None,
             bytes: Rc::default(),
         })
@@ -149,40 +149,40 @@ impl Relay {
 impl Ticket {
     /// Returns the client's user ID.
     pub(super) fn uid(&self) -> u32 {
-        self.place.uid
+        self.slot.uid
     }
 
-    pub(super) fn for_right(&self) -> io::Result<Ticket> {
-        let place = self.relay.tickets.places.try_take(self.place.uid, self.place.pool)?;
+    pub(super) fn for_passed_fd(&self) -> io::Result<Ticket> {
+        let slot = self.relay.tickets.slots.try_acquire(self.slot.uid, self.slot.pool)?;
         let mut ticket =
-            self.relay.ticket(Rc::clone(&self.port), place, &self.bearer, self.bearer.clone())?;
+            self.relay.new_ticket(Rc::clone(&self.port), slot, &self.fd_user, self.fd_user.clone())?;
         ticket.local_uid = self.local_uid;
         Ok(ticket)
     }
 
     /// Registers the client for identity queries, with the groups that it was admitted with.
-    pub(super) fn name_client(&mut self, inode: u64, client: Party) {
-        let client = Party { user: self.bearer.clone(), ..client };
+    pub(super) fn register_client(&mut self, inode: u64, client: PeerProcess) {
+        let client = PeerProcess { user: self.fd_user.clone(), ..client };
         self.relay.tickets.clients.borrow_mut().insert(inode, (client, Rc::clone(&self.bytes)));
         self.inode = Some(inode);
     }
 
-    pub(super) fn count(&self, bytes: usize) {
-        if bytes <= SHORT_BYTES {
+    pub(super) fn record_message(&self, bytes: usize) {
+        if bytes <= SPIN_MESSAGE_BYTES_MAX {
             // The receiver is dropped only when the relay exits.
-            let _ = self.relay.alert.send(());
+            let _ = self.relay.spin_trigger.send(());
         }
         self.bytes.update(|before| before + bytes as u64);
         self.port.messages.update(|messages| messages + 1);
     }
 
-    pub(super) fn complain(&self, error: &io::Error) {
-        self.relay.complain(&self.port.name, error);
+    pub(super) fn report_reset(&self, error: &io::Error) {
+        self.relay.report_reset(&self.port.name, error);
     }
 
     /// Runs `work` in a new task that holds the ticket, and reports its error.
-    pub(super) fn run(self, work: impl AsyncFnOnce(&Ticket) -> io::Result<()> + 'static) {
-        spawn_local(async move { work(&self).await.unwrap_or_else(|error| self.complain(&error)) });
+    pub(super) fn spawn(self, work: impl AsyncFnOnce(&Ticket) -> io::Result<()> + 'static) {
+        spawn_local(async move { work(&self).await.unwrap_or_else(|error| self.report_reset(&error)) });
     }
 }
 
@@ -196,7 +196,7 @@ impl Drop for Ticket {
 impl Default for Tickets {
     fn default() -> Tickets {
         Tickets {
-            places: Places::default(),
+            slots: Slots::default(),
             workers: RefCell::default(),
             worker_shares: Shares::new(WORKERS_MAX, WORKERS_PER_USER_MAX),
             traffic: RefCell::default(),
@@ -208,10 +208,10 @@ impl Default for Tickets {
 impl Tickets {
     pub(super) fn worker(&self, user: &User) -> io::Result<Rc<Worker>> {
         let mut workers = self.workers.borrow_mut();
-        let (worker, claim) = match workers.remove(user).filter(|(worker, ..)| !worker.is_gone()) {
+        let (worker, claim) = match workers.remove(user).filter(|(worker, ..)| !worker.has_exited()) {
             Some((worker, _, claim)) => (worker, claim),
             None => {
-                let claim = self.worker_shares.claim(user.uid, 1).map_err(|Exceeded { held, .. }| {
+                let claim = self.worker_shares.claim(user.uid, 1).map_err(|ShareExceeded { held, .. }| {
                     io::Error::other(format!(
                         "{} has {held} homing-port processes here, one for each combination of groups, and no more are free for that user",
                         user_name(user.uid)
@@ -224,12 +224,12 @@ impl Tickets {
         Ok(worker)
     }
 
-    pub(super) fn client(&self, inode: u64) -> Option<Party> {
+    pub(super) fn client(&self, inode: u64) -> Option<PeerProcess> {
         self.clients.borrow().get(&inode).map(|(party, _)| party.clone())
     }
 
     pub(super) fn clients(&self) -> HashMap<u64, Client> {
-        let client = |(&inode, (party, bytes)): (&u64, &Counted)| {
+        let client = |(&inode, (party, bytes)): (&u64, &ClientEntry)| {
             (inode, Client { party: party.clone(), inode, bytes: Some(bytes.get()) })
         };
         self.clients.borrow().iter().map(client).collect()
@@ -245,21 +245,21 @@ impl Tickets {
     }
 
     /// Drops idle workers and updates the message rates; called once a second. Returns false if no connection is left.
-    pub(super) fn tidy(&self) -> bool {
-        self.workers
-            .borrow_mut()
-            .retain(|_, (worker, asked, _)| Rc::strong_count(worker) > 1 || asked.elapsed() < WORKER_KEPT);
+    pub(super) fn tick(&self) -> bool {
+        self.workers.borrow_mut().retain(|_, (worker, last_used, _)| {
+            Rc::strong_count(worker) > 1 || last_used.elapsed() < WORKER_IDLE_TIMEOUT
+        });
         self.traffic.borrow_mut().retain(|_, port| {
             port.messages_per_s.set(port.messages.take());
             Rc::strong_count(port) > 1 || port.messages_per_s.get() > 0
         });
-        !self.places.is_unused()
+        !self.slots.is_unused()
     }
 }
 
-const SHORT_BYTES: usize = 4096;
+const SPIN_MESSAGE_BYTES_MAX: usize = 4096;
 const WORKERS_MAX: u64 = 512;
 
 /// A user has one for each combination of groups.
 const WORKERS_PER_USER_MAX: u64 = 64;
-const WORKER_KEPT: Duration = Duration::from_secs(30);
+const WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);

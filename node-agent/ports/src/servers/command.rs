@@ -15,24 +15,25 @@ use rustix::io::retry_on_intr;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::unix;
-use crate::users::Party;
+use crate::users::PeerProcess;
 
 /// Serves clients one at a time.
 ///
 /// # Errors
 /// Fails if `accept` fails.
-pub fn serve(root: &Path, listener: &Listener, words: &[OsString]) -> io::Result<()> {
+pub fn serve(root: &Path, listener: &Listener, argv: &[OsString]) -> io::Result<()> {
     loop {
         let client = listener.accept()?;
-        if let Err(error) = converse(root, &client, words) {
+        if let Err(error) = serve_client(root, &client, argv) {
             tracing::debug!(%error, "a client disconnected");
         }
     }
 }
 
-fn converse(root: &Path, client: &Port, words: &[OsString]) -> io::Result<()> {
-    let (address, user) = (super::address(root, client), user_name(Party::behind(client, "")?.user.uid));
-    let [program, args @ ..] = words else { return Ok(()) };
+fn serve_client(root: &Path, client: &Port, argv: &[OsString]) -> io::Result<()> {
+    let (address, user) =
+        (super::client_address(root, client), user_name(PeerProcess::from_socket_peer(client, "")?.user.uid));
+    let [program, args @ ..] = argv else { return Ok(()) };
     while let Some(request) = client.recv()?.filter(|_| !unix::is_hung_up(client)) {
         let mut command = Command::new(program);
         command.args(args).env("HOMING_CLIENT", &address).env("HOMING_CLIENT_USER", &user);
@@ -45,7 +46,7 @@ fn converse(root: &Path, client: &Port, words: &[OsString]) -> io::Result<()> {
 
 /// Runs the command for one request. If the client disconnects, the call is cancelled and the command is killed.
 fn run(mut command: Command, request: &[u8], client: &Port) -> io::Result<Vec<u8>> {
-    let (ended, runs) = io::pipe()?;
+    let (exit_reader, exit_writer) = io::pipe()?;
     let mut child = command
         .process_group(0)
         .stdin(Stdio::piped())
@@ -58,17 +59,20 @@ fn run(mut command: Command, request: &[u8], client: &Port) -> io::Result<Vec<u8
         scope.spawn(|| input.map(|mut input| input.write_all(request)));
         scope.spawn(|| {
             retry_on_intr(|| {
-                poll(&mut [PollFd::new(&ended, PollFlags::IN), PollFd::new(client, PollFlags::empty())], None)
+                poll(
+                    &mut [PollFd::new(&exit_reader, PollFlags::IN), PollFd::new(client, PollFlags::empty())],
+                    None,
+                )
             })?;
-            if unix::is_hung_up(&ended) { Ok(()) } else { kill_process_group(group, Signal::KILL) }
+            if unix::is_hung_up(&exit_reader) { Ok(()) } else { kill_process_group(group, Signal::KILL) }
         });
-        let _runs = runs;
+        let _exit_writer = exit_writer;
         child.wait_with_output()
     })?;
-    let why = || format!("{status}; {}", String::from_utf8_lossy(&stderr));
+    let describe_failure = || format!("{status}; {}", String::from_utf8_lossy(&stderr));
     if status.success() {
         Ok(stdout)
     } else {
-        Err(io::Error::other(why().trim_end_matches(['\n', ' ', ';'])))
+        Err(io::Error::other(describe_failure().trim_end_matches(['\n', ' ', ';'])))
     }
 }

@@ -6,17 +6,20 @@ use std::path::Path;
 use homing_port::Port;
 
 use crate::control;
-use crate::users::Party;
+use crate::users::PeerProcess;
 
 pub mod command;
 pub mod queue;
 pub mod tcp;
 
-fn who(root: &Path, client: &Port) -> io::Result<Party> {
-    tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(control::who(root, client))
+fn identify_client(root: &Path, client: &Port) -> io::Result<PeerProcess> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()?
+        .block_on(control::identify_client(root, client))
 }
 
 /// Returns the client's mailbox name, `HOME/PID`, or an empty string if the client cannot be identified.
-fn address(root: &Path, client: &Port) -> String {
-    who(root, client).map(|party| format!("{}/{}", party.node, party.pid)).unwrap_or_default()
+fn client_address(root: &Path, client: &Port) -> String {
+    identify_client(root, client).map(|party| format!("{}/{}", party.node, party.pid)).unwrap_or_default()
 }

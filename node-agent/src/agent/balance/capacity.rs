@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::thread::available_parallelism;
 use std::time::Duration;
 
-use machine::proc::processor_time;
+use machine::proc::thread_cpu_time;
 use policy::balance::reference;
 use rustix::process::Pid;
 use rustix::thread::sched_getaffinity;
@@ -17,28 +17,28 @@ use rustix::thread::sched_getaffinity;
 pub(super) fn cores() -> f64 {
     let groups = fs::read_to_string("/proc/1/cgroup").unwrap_or_default();
     // The mask in /proc/1/status would also count CPUs that are offline or absent.
-    let usable = sched_getaffinity(Some(Pid::INIT)).map(|processors| processors.count());
+    let usable = sched_getaffinity(Some(Pid::INIT)).map(|cpus| cpus.count());
     // The call fails if there are more CPUs than fit in a CPU set.
     let usable = usable
         .or_else(|_| available_parallelism().map(|count| u32::try_from(count.get()).unwrap_or(u32::MAX)));
     let usable = f64::from(usable.unwrap_or(1).max(1));
-    quota(Path::new(CONTROL_GROUPS), &groups).map_or(usable, |quota| quota.min(usable))
+    quota(Path::new(CGROUP_ROOT), &groups).map_or(usable, |quota| quota.min(usable))
 }
 
 /// Returns the lowest CPU quota, in cores, of the cgroups in `groups` (the text of /proc/PID/cgroup) and their
 /// ancestors.
 fn quota(root: &Path, groups: &str) -> Option<f64> {
-    let (unified, single) = (above(root, groups, ""), above(root, groups, "cpu"));
-    let quotas = unified.iter().filter_map(|group| unified_quota(group));
-    quotas.chain(single.iter().filter_map(|group| single_quota(group))).min_by(f64::total_cmp)
+    let (v2_groups, v1_groups) = (cgroup_ancestors(root, groups, ""), cgroup_ancestors(root, groups, "cpu"));
+    let quotas = v2_groups.iter().filter_map(|group| v2_quota(group));
+    quotas.chain(v1_groups.iter().filter_map(|group| v1_quota(group))).min_by(f64::total_cmp)
 }
 
 /// Returns the cgroup memory limit and usage of PID 1, in bytes, or `None` if there is no limit.
 pub(super) fn memory() -> Option<(u64, u64)> {
-    memory_of(Path::new(CONTROL_GROUPS), &fs::read_to_string("/proc/1/cgroup").ok()?)
+    read_memory_limit(Path::new(CGROUP_ROOT), &fs::read_to_string("/proc/1/cgroup").ok()?)
 }
 
-fn memory_of(root: &Path, groups: &str) -> Option<(u64, u64)> {
+fn read_memory_limit(root: &Path, groups: &str) -> Option<(u64, u64)> {
     let number =
         |group: &Path, file: &str| fs::read_to_string(group.join(file)).ok()?.trim().parse::<u64>().ok();
     let cached = |group: &Path, name: &str| {
@@ -50,7 +50,7 @@ fn memory_of(root: &Path, groups: &str) -> Option<(u64, u64)> {
         ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file "),
     ];
     let limits = versions.iter().flat_map(|(controller, limit, usage, file_pages)| {
-        let limited = above(root, groups, controller).into_iter();
+        let limited = cgroup_ancestors(root, groups, controller).into_iter();
         limited.filter_map(move |group| {
             // Inactive file pages are reclaimable, so they do not count as used.
             let used = number(&group, usage)?.saturating_sub(cached(&group, file_pages).unwrap_or(0));
@@ -64,38 +64,38 @@ fn memory_of(root: &Path, groups: &str) -> Option<(u64, u64)> {
 
 /// Returns the directories of a process's cgroup for `controller` (empty for cgroup v2) and of its ancestors. In a
 /// container the path may be that of the host; the container's own cgroup is then the root.
-fn above(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
+fn cgroup_ancestors(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
     let line = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-    let mut found = line.filter(|(names, _)| names.split(',').any(|name| name == controller));
+    let mut matching = line.filter(|(names, _)| names.split(',').any(|name| name == controller));
     let base = root.join(controller);
-    let of_path = |(_, path): (&str, &str)| {
+    let ancestors_of = |(_, path): (&str, &str)| {
         let group = base.join(path.trim_start_matches('/'));
         group.ancestors().take_while(|group| group.starts_with(&base)).map(Path::to_owned).collect()
     };
-    found.next().map(of_path).unwrap_or_default()
+    matching.next().map(ancestors_of).unwrap_or_default()
 }
 
 /// Reads a cgroup v2 CPU quota from `cpu.max`, which contains `QUOTA PERIOD` or `max PERIOD`.
-fn unified_quota(group: &Path) -> Option<f64> {
+fn v2_quota(group: &Path) -> Option<f64> {
     let text = fs::read_to_string(group.join("cpu.max")).ok()?;
     let (quota, period) = text.trim().split_once(' ')?;
-    share(quota, period)
+    quota_to_cores(quota, period)
 }
 
 /// Reads a cgroup v1 CPU quota, where -1 means unlimited.
-fn single_quota(group: &Path) -> Option<f64> {
+fn v1_quota(group: &Path) -> Option<f64> {
     let read = |file| fs::read_to_string(group.join(file)).ok();
-    share(read("cpu.cfs_quota_us")?.trim(), read("cpu.cfs_period_us")?.trim())
+    quota_to_cores(read("cpu.cfs_quota_us")?.trim(), read("cpu.cfs_period_us")?.trim())
 }
 
-fn share(quota: &str, period: &str) -> Option<f64> {
+fn quota_to_cores(quota: &str, period: &str) -> Option<f64> {
     let (quota, period) = (quota.parse::<u32>().ok()?, period.parse::<u32>().ok()?);
     (quota > 0 && period > 0).then(|| f64::from(quota) / f64::from(period))
 }
 
 /// Returns the number of runnable threads on this machine, excluding the caller. Returns `None` outside the initial PID
 /// namespace, as in a container, where the count would include other nodes.
-pub(super) fn runnable() -> Option<f64> {
+pub(super) fn runnable_threads() -> Option<f64> {
     if !is_whole_machine() {
         return None;
     }
@@ -106,7 +106,7 @@ pub(super) fn runnable() -> Option<f64> {
 
 /// Returns whether the agent runs in the initial PID namespace. Elsewhere, kernel statistics also cover other nodes.
 pub(super) fn is_whole_machine() -> bool {
-    fs::metadata("/proc/self/ns/pid").is_ok_and(|namespace| namespace.ino() == FIRST_PID_NAMESPACE)
+    fs::metadata("/proc/self/ns/pid").is_ok_and(|namespace| namespace.ino() == INIT_PID_NAMESPACE_INODE)
 }
 
 /// Measures the speed of one core relative to the [reference](mod@reference) CPU. Takes [`CALIBRATION_TIME`] of CPU
@@ -115,33 +115,33 @@ pub(super) fn is_whole_machine() -> bool {
 /// The fastest of many short runs counts, because other load can only make a core appear slower.
 #[must_use]
 pub(super) fn speed() -> f64 {
-    let mut sample = reference::Sample::default();
-    let (began, mut best) = (processor_time(), Duration::MAX);
-    while processor_time().saturating_sub(began) < CALIBRATION {
-        let start = processor_time();
-        black_box(sample.run());
-        best = best.min(processor_time().saturating_sub(start));
+    let mut benchmark = reference::Benchmark::default();
+    let (calibration_start, mut best) = (thread_cpu_time(), Duration::MAX);
+    while thread_cpu_time().saturating_sub(calibration_start) < CALIBRATION_TIME {
+        let start = thread_cpu_time();
+        black_box(benchmark.run());
+        best = best.min(thread_cpu_time().saturating_sub(start));
     }
     reference::speed(best)
 }
 
 /// Inode number of the kernel's initial PID namespace.
-const FIRST_PID_NAMESPACE: u64 = 0xefff_fffc;
+const INIT_PID_NAMESPACE_INODE: u64 = 0xefff_fffc;
 
-const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// cgroup v1 reports a limit of at least this size when memory is unlimited.
 const NO_LIMIT_BYTES: u64 = 1 << 60;
 
 /// CPU time spent on measuring the speed.
-const CALIBRATION: Duration = Duration::from_millis(50);
+const CALIBRATION_TIME: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_node_has_what_its_control_group_leaves_it() {
+    fn capacity_respects_cgroup_limits() {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);
@@ -168,15 +168,15 @@ mod tests {
         write("a/memory.current", "100\n");
         write("a/b/memory.max", "max\n");
         write("a/b/memory.current", "50\n");
-        assert_eq!(memory_of(root.path(), "3:memory:/n1\n0::/\n"), Some((1000, 700)));
-        assert_eq!(memory_of(root.path(), "3:memory:/\n0::/\n"), None);
-        assert_eq!(memory_of(root.path(), "0::/a/b\n"), Some((300, 100)));
+        assert_eq!(read_memory_limit(root.path(), "3:memory:/n1\n0::/\n"), Some((1000, 700)));
+        assert_eq!(read_memory_limit(root.path(), "3:memory:/\n0::/\n"), None);
+        assert_eq!(read_memory_limit(root.path(), "0::/a/b\n"), Some((300, 100)));
     }
 
     #[test]
-    fn this_machine_has_processors_of_some_speed() {
+    fn measured_cores_and_speed_are_plausible() {
         assert!(cores() > 0.0);
         let speed = speed();
-        assert!(speed > reference::SPEED.0 && speed < reference::SPEED.1, "{speed}");
+        assert!(speed > reference::SPEED_RANGE.0 && speed < reference::SPEED_RANGE.1, "{speed}");
     }
 }

@@ -25,42 +25,49 @@ pub(in crate::agent) struct Context<'a> {
     pub(in crate::agent) programs: &'a Programs,
     pub(in crate::agent) moves: &'a Moves,
     pub(in crate::agent) jobs: &'a Jobs,
-    pub(in crate::agent) agreed: &'a ClusterState,
+    pub(in crate::agent) cluster_state: &'a ClusterState,
     pub(in crate::agent) sample: NodeSample,
 }
 
 impl Context<'_> {
     /// Returns whether a process of this home may run on `node`. A job is limited to the nodes that its user allows,
     /// and a confined process may not return home.
-    pub(super) fn may_be_at(&self, process: &ProcessId, node: NodeNumber) -> bool {
-        let pid = self.programs.living(process).unwrap_or(process.pid);
+    pub(super) fn may_run_on(&self, process: &ProcessId, node: NodeNumber) -> bool {
+        let pid = self.programs.representative_pid(process).unwrap_or(process.pid);
         match self.peers.name_of_number(node) {
-            name if name == self.me.name => self.programs.bounds(process.pid).is_none(),
-            name => self.programs.may_be_at(self.agreed, pid, &name),
+            name if name == self.me.name => self.programs.confinement_of(process.pid).is_none(),
+            name => self.programs.may_run_at(self.cluster_state, pid, &name),
         }
     }
 
     /// Returns whether `node` hosts the body of a process of this home.
-    pub(super) fn holds(&self, node: NodeId, process: &ProcessId) -> bool {
-        let at = self.programs.families.of_first(process).map_or(&self.me.name, |family| &family.status.at);
-        process.home == self.me.id && self.peers.id_of(at).is_ok_and(|id| id == node)
+    pub(super) fn is_hosted_by(&self, node: NodeId, process: &ProcessId) -> bool {
+        let location = self
+            .programs
+            .families
+            .by_first_process(process)
+            .map_or(&self.me.name, |family| &family.status.at);
+        process.home == self.me.id && self.peers.id_of(location).is_ok_and(|id| id == node)
     }
 
     /// Returns whether the body of a process of this home is on another node.
     pub(super) fn is_away(&self, process: &ProcessId) -> bool {
-        self.programs.families.of_first(process).is_some_and(|family| family.status.at != self.me.name)
+        self.programs
+            .families
+            .by_first_process(process)
+            .is_some_and(|family| family.status.at != self.me.name)
     }
 
     /// Returns whether a process of this home is currently migrating.
     pub(super) fn is_moving(&self, process: &ProcessId) -> bool {
-        let family = self.programs.families.of_first(process);
+        let family = self.programs.families.by_first_process(process);
         process.home == self.me.id
             && (family.is_some_and(|family| family.status.moving)
                 || self.moves.is_moving((process.pid, process.start_ticks)))
     }
 
     /// Returns whether a guest process is currently migrating away from this node.
-    pub(super) fn sets_off(&self, process: &ProcessId) -> bool {
+    pub(super) fn is_departing(&self, process: &ProcessId) -> bool {
         let mut guests = self.programs.families.guests();
         guests.any(|family| family.status.process == *process && family.status.moving)
     }

@@ -10,11 +10,13 @@ pub(super) struct RoundTrips(Vec<(NodeNumber, f64)>);
 
 impl RoundTrips {
     /// Records the latest round-trip times, in seconds. Nodes that are not listed are forgotten.
-    pub(super) fn look(&mut self, measured_s: impl Iterator<Item = (NodeNumber, f64)>) {
-        let known =
-            |node| self.0.iter().find(|(known, _)| *known == node).map(|(_, rtt_s)| rtt_s * LENGTHENED);
-        let shortest =
-            |(node, rtt_s): (NodeNumber, f64)| (node, known(node).map_or(rtt_s, |known| rtt_s.min(known)));
+    pub(super) fn update(&mut self, measured_s: impl Iterator<Item = (NodeNumber, f64)>) {
+        let previous = |node| {
+            self.0.iter().find(|(previous, _)| *previous == node).map(|(_, rtt_s)| rtt_s * RTT_GROWTH_MAX)
+        };
+        let shortest = |(node, rtt_s): (NodeNumber, f64)| {
+            (node, previous(node).map_or(rtt_s, |previous| rtt_s.min(previous)))
+        };
         self.0 = measured_s.map(shortest).collect();
     }
 
@@ -45,27 +47,27 @@ impl Distance for Distances {
     fn rtt_s(&self, a: NodeNumber, b: NodeNumber) -> f64 {
         let other = if a == self.me { b } else { a };
         let is_known = a == self.me || b == self.me;
-        let known = self.from_here_s.iter().find(|(node, _)| is_known && *node == other);
-        known.map_or(self.mean_s, |(_, rtt_s)| *rtt_s)
+        let measured = self.from_here_s.iter().find(|(node, _)| is_known && *node == other);
+        measured.map_or(self.mean_s, |(_, rtt_s)| *rtt_s)
     }
 }
 
 /// Maximum factor by which a round-trip time grows per second, so that doubling takes at least a minute.
-const LENGTHENED: f64 = 1.01;
+const RTT_GROWTH_MAX: f64 = 1.01;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_busy_node_is_no_farther_away_and_one_that_has_moved_is() {
+    fn rtt_ignores_spikes_but_follows_lasting_changes() {
         let (mut round_trips, node) = (RoundTrips::default(), NodeNumber(7));
-        round_trips.look([(node, 0.001)].into_iter());
-        round_trips.look([(node, 3.0)].into_iter());
+        round_trips.update([(node, 0.001)].into_iter());
+        round_trips.update([(node, 3.0)].into_iter());
         assert!(round_trips.all()[0].1 < 0.0011);
-        (0..400).for_each(|_| round_trips.look([(node, 0.03)].into_iter()));
+        (0..400).for_each(|_| round_trips.update([(node, 0.03)].into_iter()));
         assert_eq!(round_trips.all(), [(node, 0.03)]);
-        round_trips.look(std::iter::empty());
+        round_trips.update(std::iter::empty());
         assert!(round_trips.all().is_empty());
     }
 }

@@ -2,33 +2,39 @@
 
 use cluster::membership::node_number;
 use policy::balance::placement::{self, Program};
-use policy::balance::{NodeLoad, NodeNumber, Ties, migration};
+use policy::balance::{Affinity, NodeLoad, NodeNumber, migration};
 use transport::ProcessId;
 
-use super::talk::Facts;
+use super::messages::FamilyUsage;
 use super::{Balancer, Context};
 use crate::api::Gain;
 
 impl Balancer {
     /// Returns the estimated benefit of migrating a process of this home to each other node, based on the loads known
     /// here.
-    pub(in crate::agent) fn gains(&self, context: &Context<'_>, process: &ProcessId) -> Vec<(String, Gain)> {
-        let residents = &self.residents;
-        let (Some(facts), Some(resident)) = (self.facts_of(process), residents.get(process)) else {
+    pub(in crate::agent) fn estimate_gains(
+        &self,
+        context: &Context<'_>,
+        process: &ProcessId,
+    ) -> Vec<(String, Gain)> {
+        let residents = &self.tracked_families;
+        let (Some(usage), Some(resident)) = (self.usage_of(process), residents.get(process)) else {
             return Vec::new();
         };
-        let at = context.peers.id_of(&context.programs.residence(process.pid)).map(node_number);
-        let Some(here) = at.ok().and_then(|at| self.load_of(context, at)) else { return Vec::new() };
+        let location = context.peers.id_of(&context.programs.current_node(process.pid)).map(node_number);
+        let Some(source) = location.ok().and_then(|location| self.load_of(context, location)) else {
+            return Vec::new();
+        };
         let distance = self.distances(context);
         let tunables = &self.tunables;
-        let family = facts.process(0, &resident.journey, true);
+        let family = usage.as_process(0, &resident.migration_history, true);
         let members =
             context.peers.members.iter().map(|member| member.id).chain([context.me.id]).map(node_number);
-        let others = members.filter(|node| *node != here.node);
+        let others = members.filter(|node| *node != source.node);
         let gain = |node: NodeNumber| {
-            let there = self.load_of(context, node)?.beside(&here);
+            let target = self.load_of(context, node)?.snap_speed_to(&source);
             let estimate =
-                migration::estimate(&family, &here, &there, &distance, tunables.benefit_min_s, tunables);
+                migration::estimate(&family, &source, &target, &distance, tunables.benefit_min_s, tunables);
             Some((
                 context.peers.name_of_number(node),
                 Gain { saves_s: estimate.benefit_s, needed_s: estimate.threshold_s },
@@ -40,19 +46,23 @@ impl Balancer {
     /// Returns the nodes on which a single-threaded program would run fastest, best first. This node may be among them.
     ///
     /// No capacity is reserved: a caller that starts the program on another node must request it there.
-    pub(in crate::agent) fn best(&mut self, context: &Context<'_>, memory_bytes: Option<u64>) -> Vec<String> {
+    pub(in crate::agent) fn best_nodes(
+        &mut self,
+        context: &Context<'_>,
+        memory_bytes: Option<u64>,
+    ) -> Vec<String> {
         let now = context.now;
         let me = node_number(context.me.id);
         let Some(home) = self.load_of(context, me) else { return Vec::new() };
         let tunables = self.tunables;
         let mem_mib = memory_bytes.map_or(tunables.memory_guess_mib, super::mib);
-        let program = Program { demand: 1.0, mem_mib, ties: Ties::only_home(me) };
-        let told = self.gossip.table().freshest(now, usize::MAX);
-        let others: Vec<NodeLoad> = told.iter().filter_map(|entry| entry.load().ok()).collect();
+        let program = Program { demand: 1.0, mem_mib, affinity: Affinity::home_only(me) };
+        let entries = self.gossip.table().freshest(now, usize::MAX);
+        let others: Vec<NodeLoad> = entries.iter().filter_map(|entry| entry.load().ok()).collect();
         let distance = self.distances(context);
         let offers = placement::rank(&program, &home, &others, &distance, &mut self.random, &tunables);
-        let fits = home.with(0.0, mem_mib).memory_share() <= tunables.memory_hard;
-        let home = (fits && !home.doors.draining).then_some(me);
+        let fits = home.plus_load(0.0, mem_mib).memory_share() <= tunables.memory_hard;
+        let home = (fits && !home.admission.draining).then_some(me);
         offers
             .iter()
             .map(|offer| offer.node.node)
@@ -62,16 +72,16 @@ impl Balancer {
     }
 
     /// Returns a family's usage as measured here, or else as its guest reported at its last migration.
-    fn facts_of(&self, process: &ProcessId) -> Option<Facts> {
-        let measured = self.facts().into_iter().find(|facts| facts.process == *process);
-        measured.or_else(|| self.residents.get(process)?.told.clone())
+    fn usage_of(&self, process: &ProcessId) -> Option<FamilyUsage> {
+        let measured = self.family_usages().into_iter().find(|usage| usage.process == *process);
+        measured.or_else(|| self.tracked_families.get(process)?.last_usage.clone())
     }
 
     /// Returns this node's current load, or another node's load from gossip.
     fn load_of(&self, context: &Context<'_>, node: NodeNumber) -> Option<NodeLoad> {
         let now = context.now;
         if node == node_number(context.me.id) {
-            return Some(self.desk.load(&self.load(context)?, now));
+            return Some(self.reservations.load(&self.load(context)?, now));
         }
         self.gossip.table().get(node, now)?.load().ok()
     }

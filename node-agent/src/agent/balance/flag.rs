@@ -7,16 +7,16 @@ use std::time::Duration;
 
 /// A persistent flag, which is set as long as its file exists.
 #[derive(Debug)]
-pub(in crate::agent) struct Flag {
+pub(in crate::agent) struct PersistentFlag {
     file: PathBuf,
     is_set: bool,
 }
 
-impl Flag {
+impl PersistentFlag {
     /// Loads the flag as the previous agent left it.
-    pub(super) fn load(file: PathBuf) -> Flag {
+    pub(super) fn load(file: PathBuf) -> PersistentFlag {
         let is_set = file.exists();
-        Flag { file, is_set }
+        PersistentFlag { file, is_set }
     }
 
     pub(in crate::agent) fn is_set(&self) -> bool {
@@ -24,7 +24,7 @@ impl Flag {
     }
 
     /// Returns whether the flag was set less than `age` ago.
-    pub(super) fn is_set_since(&self, age: Duration) -> bool {
+    pub(super) fn was_set_within(&self, age: Duration) -> bool {
         let set = self.file.metadata().and_then(|file| file.modified());
         // A modification time in the future means that the clock was set back; treat it as now.
         set.is_ok_and(|set| set.elapsed().unwrap_or_default() < age)
@@ -36,10 +36,10 @@ impl Flag {
         if set == self.is_set {
             return Ok(());
         }
-        let done = if set { fs::write(&self.file, b"") } else { fs::remove_file(&self.file) };
-        match done {
+        let result = if set { fs::write(&self.file, b"") } else { fs::remove_file(&self.file) };
+        match result {
             Err(error) if !set && error.kind() == io::ErrorKind::NotFound => {}
-            done => done?,
+            result => result?,
         }
         self.is_set = set;
         Ok(())
@@ -51,15 +51,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_told_holds_over_a_restart() {
+    fn flag_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let flag = || Flag::load(dir.path().join("blocked"));
+        let flag = || PersistentFlag::load(dir.path().join("blocked"));
         assert!(!flag().is_set());
         flag().set(true).unwrap();
         assert!(flag().is_set());
-        let mut again = flag();
-        again.set(false).unwrap();
-        again.set(false).unwrap();
-        assert!(!again.is_set() && !flag().is_set());
+        let mut reloaded = flag();
+        reloaded.set(false).unwrap();
+        reloaded.set(false).unwrap();
+        assert!(!reloaded.is_set() && !flag().is_set());
     }
 }

@@ -8,44 +8,44 @@ use std::time::Duration;
 use machine::config::{read_json, write_json};
 use policy::balance::profile::{Profiles, Run};
 
-use super::talk::Facts;
+use super::messages::FamilyUsage;
 
 /// Program profiles and the file in which they are saved.
 #[derive(Debug)]
-pub(super) struct History {
+pub(super) struct ProfileStore {
     profiles: Profiles,
     file: PathBuf,
     /// Whether runs were recorded since the file was last written.
-    is_newer: bool,
-    written: Duration,
+    is_dirty: bool,
+    last_write: Duration,
 }
 
-impl History {
+impl ProfileStore {
     /// Loads the profiles that the previous agent saved.
-    pub(super) fn load(file: PathBuf) -> History {
+    pub(super) fn load(file: PathBuf) -> ProfileStore {
         let profiles = read_json(&file).unwrap_or_else(|error| {
             tracing::warn!("cannot load the program profiles, starting without them: {error}");
             None
         });
         let profiles = profiles.unwrap_or_default();
-        History { profiles, file, is_newer: false, written: Duration::ZERO }
+        ProfileStore { profiles, file, is_dirty: false, last_write: Duration::ZERO }
     }
 
     /// Records a finished run of `program` with its last observed usage.
-    pub(super) fn note(&mut self, program: &str, last: &Facts) {
-        let Facts { age_s, calls_per_cpu_s, mem_mib, .. } = *last;
+    pub(super) fn record_run(&mut self, program: &str, last: &FamilyUsage) {
+        let FamilyUsage { age_s, calls_per_cpu_s, mem_mib, .. } = *last;
         if mem_mib > MEM_MAX_MIB {
             return;
         }
-        self.profiles.note(program, Run { cpu_s: age_s, calls_per_cpu_s, mem_mib });
-        self.is_newer = true;
+        self.profiles.record_run(program, Run { cpu_s: age_s, calls_per_cpu_s, mem_mib });
+        self.is_dirty = true;
     }
 
     /// Returns the usage of a new program, with the call rate and memory predicted from its earlier runs.
-    pub(super) fn expect(&self, program: &str, facts: Facts) -> Facts {
-        let Some(known) = self.profiles.expect(program) else { return facts };
-        let mem_mib = facts.mem_mib.max(known.mem_mib);
-        Facts { mem_mib, calls_per_cpu_s: known.calls_per_cpu_s, ..facts }
+    pub(super) fn predict_usage(&self, program: &str, usage: FamilyUsage) -> FamilyUsage {
+        let Some(prediction) = self.profiles.predict(program) else { return usage };
+        let mem_mib = usage.mem_mib.max(prediction.mem_mib);
+        FamilyUsage { mem_mib, calls_per_cpu_s: prediction.calls_per_cpu_s, ..usage }
     }
 
     /// Returns the CPU-seconds of a program's recent runs, or nothing if too few are known.
@@ -55,16 +55,18 @@ impl History {
 
     /// Saves the profiles if they have changed, at most once a minute. Killing the agent loses up to a minute of
     /// updates.
-    pub(super) fn keep(&mut self, now: Duration) {
-        if !self.is_newer || now.saturating_sub(self.written) < WRITE_EVERY {
+    pub(super) fn save_if_due(&mut self, now: Duration) {
+        if !self.is_dirty || now.saturating_sub(self.last_write) < SAVE_INTERVAL {
             return;
         }
-        (self.is_newer, self.written) = (false, now);
+        (self.is_dirty, self.last_write) = (false, now);
         let (file, profiles) = (self.file.clone(), self.profiles.clone());
         // The file can be large, so write it off the agent's thread.
         std::thread::spawn(move || {
             if let Err(error) = write_json(&file, &profiles) {
-                tracing::warn!("cannot save the program profiles; they will be lost if the agent restarts: {error}");
+                tracing::warn!(
+                    "cannot save the program profiles; they will be lost if the agent restarts: {error}"
+                );
             }
         });
     }
@@ -73,7 +75,7 @@ impl History {
 /// Returns a key for the program that a process runs: a hash of its executable path and, for an interpreter, its
 /// script. It is hashed because arguments can contain secrets. Returns `None` while the process is still `homing`
 /// itself. Paths are compared but never accessed, because a file system chosen by the user could hang.
-pub(super) fn program(pid: u32, homing: &Path) -> Option<String> {
+pub(super) fn program_key(pid: u32, homing: &Path) -> Option<String> {
     let file = fs::read_link(format!("/proc/{pid}/exe")).ok().filter(|file| file != homing)?;
     // During `exec`, the command line is briefly empty.
     let arguments =
@@ -92,7 +94,7 @@ fn looks_like_a_file(argument: &[u8]) -> bool {
 const MEM_MAX_MIB: f64 = 1e8;
 
 /// Minimum interval between two writes of the file.
-const WRITE_EVERY: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
@@ -103,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_is_known_by_its_file_and_its_script() {
+    fn program_key_depends_on_executable_and_script() {
         let dir = tempfile::tempdir().unwrap();
         ["one.sh", "other.sh"].iter().for_each(|name| fs::write(dir.path().join(name), "read x").unwrap());
         let key = |script: Option<&str>| {
@@ -113,7 +115,7 @@ mod tests {
                 None => command.args(["-c", "read x"]),
             };
             let mut child = command.current_dir(&dir).stdin(std::process::Stdio::piped()).spawn().unwrap();
-            let key = std::iter::repeat_with(|| program(child.id(), Path::new("/usr/bin/homing")));
+            let key = std::iter::repeat_with(|| program_key(child.id(), Path::new("/usr/bin/homing")));
             let key = key.take(10_000).flatten().next();
             child.kill().unwrap();
             child.wait().unwrap();
@@ -122,15 +124,15 @@ mod tests {
         let (plain, one, other) = (key(None), key(Some("one.sh")), key(Some("other.sh")));
         assert_eq!((&plain, &one), (&key(None), &key(Some("one.sh"))));
         assert!(plain != one && one != other);
-        assert_eq!(program(std::process::id(), &std::env::current_exe().unwrap()), None);
+        assert_eq!(program_key(std::process::id(), &std::env::current_exe().unwrap()), None);
     }
 
     #[test]
-    fn a_restarted_agent_knows_what_programs_are_like() {
+    fn profiles_survive_an_agent_restart() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("profiles.json");
         let process = ProcessId { home: NodeId([1; 32]), pid: 7, start_ticks: 1 };
-        let facts = |mem_mib, calls_per_cpu_s| Facts {
+        let usage = |mem_mib, calls_per_cpu_s| FamilyUsage {
             process,
             demand: 1.0,
             age_s: 9.0,
@@ -139,16 +141,16 @@ mod tests {
             calls_per_cpu_s,
             peers: Vec::new(),
         };
-        let mut history = History::load(file.clone());
-        (0..3).for_each(|_| history.note("sim", &facts(300.0, 20.0)));
-        history.keep(WRITE_EVERY);
-        let read = || History::load(file.clone()).expect("sim", facts(1.0, 5000.0));
+        let mut history = ProfileStore::load(file.clone());
+        (0..3).for_each(|_| history.record_run("sim", &usage(300.0, 20.0)));
+        history.save_if_due(SAVE_INTERVAL);
+        let read = || ProfileStore::load(file.clone()).predict_usage("sim", usage(1.0, 5000.0));
         let deadline = std::time::Instant::now() + Duration::from_secs(20);
         while read().mem_mib < 300.0 && std::time::Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(5));
         }
         assert_eq!((read().mem_mib, read().calls_per_cpu_s), (300.0, 20.0));
-        let unknown = history.expect("other", facts(1.0, 5000.0));
+        let unknown = history.predict_usage("other", usage(1.0, 5000.0));
         assert_eq!((unknown.mem_mib, unknown.calls_per_cpu_s), (1.0, 5000.0));
     }
 }

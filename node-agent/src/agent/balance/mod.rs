@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use cluster::membership::node_number;
 use machine::config::Dirs;
-use policy::balance::brake::Brake;
+use policy::balance::brake::ChurnBrake;
 use policy::balance::decision::Decision;
-use policy::balance::desk::Desk;
 use policy::balance::evict::Eviction;
-use policy::balance::journey::Journey;
-use policy::balance::sends::Sends;
+use policy::balance::migration_history::MigrationHistory;
+use policy::balance::reservations::Reservations;
+use policy::balance::sent_load::SentLoad;
 use policy::balance::{Cause, NodeNumber, Random, Tunables};
 use policy::gossip::{self, Gossip, Message};
 use transport::{NodeId, ProcessId};
@@ -27,69 +27,75 @@ use transport::{NodeId, ProcessId};
 use super::protocol::NodeSample;
 pub(super) use context::Context;
 use distance::RoundTrips;
-use entrance::Entrance;
-use history::History;
-use inquiry::Inquiry;
+use gate::AdmissionGate;
+use history::ProfileStore;
 use machine::proc::unix_ms;
-use meter::{Appetite, Meter};
+use messages::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
+use meter::{Measurement, Meter};
+use negotiation::Negotiation;
 use own_load::OwnLoad;
-use talk::{Facts, Room, RoomAnswer, Wish};
 
-mod act;
-mod begin;
+mod actions;
+mod admission;
+mod announce;
 mod capacity;
 mod context;
-mod count;
+mod counters;
 mod distance;
-mod doors;
-mod empty;
-mod entrance;
+mod eviction;
 mod explain;
 mod flag;
+mod gate;
 mod history;
-mod inquiry;
-mod look;
+pub mod messages;
 mod meter;
+mod negotiation;
+mod new_programs;
 mod outcome;
 mod own_load;
+mod owner_activity;
 mod payback;
 mod pressure;
-mod seek;
-mod settle;
-mod signs;
+mod reconcile;
+mod source;
 mod split;
-pub mod talk;
 mod target;
-mod tell;
+mod tick;
 
 /// Load-balancing options of a node.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Balancing {
+pub struct BalancingOptions {
     /// Whether processes migrate to and from this node automatically. The node gossips its load either way.
-    pub moves: bool,
+    pub enabled: bool,
     /// Number of cores, overriding detection.
     pub cores: Option<f64>,
     /// CPU speed, overriding the benchmark.
     pub speed: Option<f64>,
     /// Whether the node shares its machine with other nodes, so that machine-wide load figures do not apply to it.
-    pub is_part: bool,
+    pub shares_machine: bool,
     /// UIDs of the users whose activity on this machine reclaims it automatically.
     pub owners: Vec<u32>,
 }
 
-impl Default for Balancing {
-    fn default() -> Balancing {
-        Balancing { moves: true, cores: None, speed: None, is_part: false, owners: Vec::new() }
+impl Default for BalancingOptions {
+    fn default() -> BalancingOptions {
+        BalancingOptions {
+            enabled: true,
+            cores: None,
+            speed: None,
+            shares_machine: false,
+            owners: Vec::new(),
+        }
     }
 }
 
 /// A message to the balancer from another node.
 #[derive(Debug)]
-pub(super) enum News {
+pub(super) enum BalancerMessage {
     /// A gossip message from a member.
     Gossip { message: Message },
     /// The reply to a capacity request, or `None` if the node did not reply.
-    Room { process: ProcessId, answer: Option<RoomAnswer> },
+    CapacityReplied { process: ProcessId, reply: Option<CapacityReply> },
     /// Home's decision on where a guest process of this node goes, or `None` if it stays.
     Decided { process: ProcessId, to: Option<NodeNumber> },
 }
@@ -100,15 +106,15 @@ pub(super) enum Action {
     /// Send a datagram to these members.
     Send { to: Vec<NodeNumber>, bytes: Vec<u8> },
     /// Send a rebalance request to the home of a guest process. The reply arrives as [`BalancerMessage::Decided`].
-    Wish(Box<Wish>),
+    RequestRebalance(Box<RebalanceRequest>),
     /// Ask a node for capacity. The reply arrives as [`BalancerMessage::CapacityReplied`].
-    AskForRoom { node: NodeId, room: Box<Room> },
+    RequestCapacity { node: NodeId, request: Box<CapacityRequest> },
     /// Migrate a family if that is allowed, and report the result to [`Balancer::finish_negotiation`].
-    Move { inquiry: Box<Inquiry>, decision: Box<Decision> },
+    Move { negotiation: Box<Negotiation>, decision: Box<Decision> },
     /// Bring a family home, so that its processes can leave one by one.
     Split { process: ProcessId, reason: String },
     /// Add an entry to the event log, about process `pid` if given and otherwise about this node.
-    Note { pid: Option<u32>, text: String },
+    LogEvent { pid: Option<u32>, text: String },
 }
 
 /// Load-balancing state of a node: known loads, reservations and pending requests.
@@ -119,46 +125,46 @@ pub(super) struct Balancer {
     gossip: Gossip,
     meter: Meter,
     own_load: OwnLoad,
-    entrance: Entrance,
-    next_look: Duration,
+    gate: AdmissionGate,
+    next_poll: Duration,
     /// Until this time polls are more frequent, because a run has just started.
-    eager_until: Duration,
+    fast_poll_until: Duration,
     /// Time of the next poll or gossip round, whichever is earlier.
-    due: Duration,
-    residents: BTreeMap<ProcessId, Resident>,
+    next_wakeup: Duration,
+    tracked_families: BTreeMap<ProcessId, TrackedFamily>,
     /// Groups of local processes that share memory, keyed by the oldest one, which represents the group.
     sharers: BTreeMap<u32, Vec<u32>>,
     /// Families that are about to leave this node, with the time of the request.
     leaving: BTreeMap<ProcessId, Duration>,
-    sends: Sends,
-    brake: Brake,
-    desk: Desk,
+    sent_load: SentLoad,
+    brake: ChurnBrake,
+    reservations: Reservations,
     arrivals: BTreeMap<ProcessId, Arrival>,
     /// Direct-channel peers of each guest family, busiest first. All other traffic goes through its home and counts as
     /// calls.
     peers: BTreeMap<ProcessId, Vec<policy::balance::Peer>>,
-    inquiries: BTreeMap<ProcessId, Inquiry>,
+    negotiations: BTreeMap<ProcessId, Negotiation>,
     eviction: Option<(Cause, Eviction)>,
     /// Whether guest processes are throttled; `None` until this agent has first set that.
-    guests_yield: Option<bool>,
+    guests_throttled: Option<bool>,
     /// Whether the end of the current eviction has been logged.
-    told_empty: bool,
-    history: History,
+    eviction_end_logged: bool,
+    profiles: ProfileStore,
     round_trips: RoundTrips,
     /// Actions that the agent has not collected yet.
-    wanted: Vec<Action>,
+    pending_actions: Vec<Action>,
 }
 
 /// Balancing state of a family that runs on this node or has its home here.
 #[derive(Debug, Default)]
-struct Resident {
-    journey: Journey,
+struct TrackedFamily {
+    migration_history: MigrationHistory,
     /// No new migration is requested for the family before this time.
-    quiet_until: Duration,
+    retry_after: Duration,
     /// Whether a migration of the family has been refused outright. Only the first refusal is logged.
-    refused: bool,
+    was_refused: bool,
     /// Last known usage: as measured here, or as its guest reported in a rebalance request.
-    told: Option<Facts>,
+    last_usage: Option<FamilyUsage>,
     /// Rate at which the family dirtied memory during its last migration, in MiB/s.
     dirty_mib_s: f64,
     /// Key of the family's program in the profile store.
@@ -170,22 +176,22 @@ struct Resident {
     /// Whether the process shared memory with other processes when it was last at home.
     has_sharers: bool,
     /// The family is not brought home to be split before this time.
-    whole_until: Duration,
+    no_split_until: Duration,
 }
 
 /// A family for which this node has reserved capacity.
 #[derive(Debug)]
 struct Arrival {
-    told: Appetite,
+    reported: Measurement,
     dirty_mib_s: f64,
-    journey: Journey,
+    migration_history: MigrationHistory,
     /// Time of the reservation, or of the start of the transfer.
     since: Duration,
-    on_its_way: bool,
+    in_transfer: bool,
 }
 
 impl Balancer {
-    pub(super) fn new(me: NodeId, options: Balancing, dirs: &Dirs) -> Balancer {
+    pub(super) fn new(me: NodeId, options: BalancingOptions, dirs: &Dirs) -> Balancer {
         let seed = unix_ms() ^ u64::from(node_number(me).0) << 32;
         // If the clock was set back since the last start, peers keep the old entry until it expires after 30 s.
         let incarnation = u32::try_from(unix_ms() / 1000).unwrap_or(u32::MAX);
@@ -195,43 +201,43 @@ impl Balancer {
             gossip: Gossip::new(gossip::Settings::default(), node_number(me), incarnation, seed),
             meter: Meter::default(),
             own_load: OwnLoad::new(&options),
-            entrance: Entrance::new(options, dirs),
-            next_look: Duration::ZERO,
-            eager_until: Duration::ZERO,
-            due: Duration::ZERO,
-            residents: BTreeMap::new(),
+            gate: AdmissionGate::new(options, dirs),
+            next_poll: Duration::ZERO,
+            fast_poll_until: Duration::ZERO,
+            next_wakeup: Duration::ZERO,
+            tracked_families: BTreeMap::new(),
             sharers: BTreeMap::new(),
             leaving: BTreeMap::new(),
-            sends: Sends::default(),
-            brake: Brake::default(),
-            desk: Desk::default(),
+            sent_load: SentLoad::default(),
+            brake: ChurnBrake::default(),
+            reservations: Reservations::default(),
             arrivals: BTreeMap::new(),
             peers: BTreeMap::new(),
-            inquiries: BTreeMap::new(),
+            negotiations: BTreeMap::new(),
             eviction: None,
-            guests_yield: None,
-            told_empty: false,
-            history: History::load(dirs.profiles()),
+            guests_throttled: None,
+            eviction_end_logged: false,
+            profiles: ProfileStore::load(dirs.profiles()),
             round_trips: RoundTrips::default(),
-            wanted: Vec::new(),
+            pending_actions: Vec::new(),
         }
     }
 
     /// Returns when [`Balancer::tick`] is next due, relative to the start of the agent.
     pub(super) fn next_due(&self) -> Duration {
-        self.due
+        self.next_wakeup
     }
 
     /// Returns whether the next [`Balancer::tick`] considers migrations.
-    pub(super) fn is_due_to_look(&self, now: Duration) -> bool {
-        now >= self.next_look
+    pub(super) fn is_poll_due(&self, now: Duration) -> bool {
+        now >= self.next_poll
     }
 
     /// Polls more often for a short time, because most programs start their workers right away.
     pub(super) fn expect_workers(&mut self, now: Duration) {
-        self.eager_until = now + EAGER_FOR;
-        self.next_look = self.next_look.min(now + EAGER_TICK);
-        self.due = self.due.min(self.next_look);
+        self.fast_poll_until = now + FAST_POLL_DURATION;
+        self.next_poll = self.next_poll.min(now + FAST_POLL_INTERVAL);
+        self.next_wakeup = self.next_wakeup.min(self.next_poll);
     }
 
     /// Replaces the machine's cores and memory by what this node may use of them.
@@ -240,35 +246,39 @@ impl Balancer {
     }
 
     /// Returns whether automatic load balancing is enabled on this node.
-    pub(super) fn takes_part(&self) -> bool {
-        self.entrance.takes_part()
+    pub(super) fn is_enabled(&self) -> bool {
+        self.gate.balancing_enabled()
     }
 
     /// Takes the actions queued since the last call.
-    pub(super) fn wanted(&mut self) -> Vec<Action> {
-        std::mem::take(&mut self.wanted)
+    pub(super) fn take_actions(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.pending_actions)
     }
 
-    fn note(&mut self, pid: Option<u32>, text: String) {
-        self.wanted.push(Action::Note { pid, text });
+    fn log_event(&mut self, pid: Option<u32>, text: String) {
+        self.pending_actions.push(Action::LogEvent { pid, text });
     }
 
     /// Returns the usage of a new program, with the values predicted from its earlier runs.
-    fn as_ever(&self, facts: Facts) -> Facts {
-        match self.residents.get(&facts.process).and_then(|resident| resident.program.as_deref()) {
-            Some(program) => self.history.expect(program, facts),
-            None => facts,
+    fn predicted_usage(&self, usage: FamilyUsage) -> FamilyUsage {
+        match self
+            .tracked_families
+            .get(&usage.process)
+            .and_then(|tracked_family| tracked_family.program.as_deref())
+        {
+            Some(program) => self.profiles.predict_usage(program, usage),
+            None => usage,
         }
     }
 
-    fn resident(&mut self, process: ProcessId) -> &mut Resident {
-        self.residents.entry(process).or_default()
+    fn tracked_family(&mut self, process: ProcessId) -> &mut TrackedFamily {
+        self.tracked_families.entry(process).or_default()
     }
 }
 
-const EAGER_FOR: Duration = Duration::from_millis(1500);
+const FAST_POLL_DURATION: Duration = Duration::from_millis(1500);
 
-const EAGER_TICK: Duration = Duration::from_millis(200);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[expect(clippy::cast_precision_loss, reason = "a load needs no more than 53 bits")]
 fn mib(bytes: u64) -> f64 {

@@ -2,26 +2,27 @@
 
 use policy::balance::payback::{self, Candidate};
 
-use super::talk::Facts;
+use super::messages::FamilyUsage;
 use super::{Balancer, Context};
 
 impl Balancer {
     /// Returns whether migrating a family is worth the CPU time that it costs its home. Always true for a guest family.
-    pub(super) fn repays(&self, context: &Context<'_>, facts: &Facts) -> bool {
-        if facts.process.home != context.me.id {
+    pub(super) fn repays_migration(&self, context: &Context<'_>, usage: &FamilyUsage) -> bool {
+        if usage.process.home != context.me.id {
             return true;
         }
         // A shell or `make` that waits for its workers would only slow them down from another node.
-        let Some(appetite) = self.meter.get(&facts.process).filter(|_| facts.demand >= DEMAND_MIN) else {
+        let Some(measurement) = self.meter.get(&usage.process).filter(|_| usage.demand >= DEMAND_MIN) else {
             return false;
         };
-        let program = self.residents.get(&facts.process).and_then(|resident| resident.program.as_deref());
-        let earlier_s = program.map(|program| self.history.recent_cpu_s(program)).unwrap_or_default();
+        let program =
+            self.tracked_families.get(&usage.process).and_then(|tracked| tracked.program.as_deref());
+        let earlier_s = program.map(|program| self.profiles.recent_cpu_s(program)).unwrap_or_default();
         let candidate = Candidate {
-            age_s: appetite.age_s,
-            wanted_s: appetite.asked_s,
-            mem_mib: facts.mem_mib,
-            calls_per_cpu_s: facts.calls_per_cpu_s,
+            age_s: measurement.age_s,
+            demanded_s: measurement.demanded_s,
+            mem_mib: usage.mem_mib,
+            calls_per_cpu_s: usage.calls_per_cpu_s,
         };
         payback::repays(&candidate, &earlier_s, &self.tunables)
     }

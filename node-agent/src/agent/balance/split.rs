@@ -10,59 +10,64 @@ use super::{Action, Balancer, Context, mib};
 
 impl Balancer {
     /// Requests the return of at most one family that should be split.
-    pub(super) fn split_crowded(&mut self, context: &Context<'_>) {
+    pub(super) fn split_overloaded_family(&mut self, context: &Context<'_>) {
         let away = context.programs.families.homes().map(|family| &family.status);
-        let mut several = away.filter(|status| status.processes.len() > 1);
-        let found = several.find_map(|status| Some((status.process, self.reason_to_split(context, status)?)));
-        if let Some((process, reason)) = found {
-            self.resident(process).whole_until = context.now + SPLIT_AGAIN_AFTER;
-            self.wanted.push(Action::Split { process, reason });
+        let mut multi_process = away.filter(|status| status.processes.len() > 1);
+        let candidate =
+            multi_process.find_map(|status| Some((status.process, self.reason_to_split(context, status)?)));
+        if let Some((process, reason)) = candidate {
+            self.tracked_family(process).no_split_until = context.now + SPLIT_RETRY_DELAY;
+            self.pending_actions.push(Action::Split { process, reason });
         }
     }
 
     fn reason_to_split(&self, context: &Context<'_>, status: &WardenStatus) -> Option<String> {
         let (now, process, tunables) = (context.now, status.process, &self.tunables);
-        let may_leave = self.residents.get(&process).is_none_or(|resident| {
+        let may_leave = self.tracked_families.get(&process).is_none_or(|tracked| {
             // Processes that share memory would leave together again.
-            !resident.has_sharers
-                && now >= resident.whole_until
-                && resident.journey.may_leave(Cause::Benefit, now, tunables)
+            !tracked.has_sharers
+                && now >= tracked.no_split_until
+                && tracked.migration_history.may_leave(Cause::Benefit, now, tunables)
         });
-        if !may_leave || !self.sends_by_load(context) || !context.programs.may_split(&process) {
+        if !may_leave || !self.can_rebalance(context) || !context.programs.may_split(&process) {
             return None;
         }
         let guest_id = context.peers.id_of(&status.at).ok()?;
         let guest = self.gossip.table().get(node_number(guest_id), now)?.load().ok()?;
-        let crowding = |node: &NodeLoad, more: f64| (node.demand() + more) / node.cores();
+        let load_per_core = |node: &NodeLoad, more: f64| (node.demand() + more) / node.cores();
         let bodies = context.peers.get(guest_id)?.report.as_ref()?.bodies.iter();
         let bodies: Vec<_> = bodies.filter(|body| body.family == process).collect();
-        let fair_percent = 100.0 / crowding(&guest, 0.0).max(1.0);
-        let computing = bodies
-            .iter()
-            .filter(|body| f64::from(body.cpu_percent) >= COMPUTING_SHARE * fair_percent)
-            .count();
-        let home = self.desk.load(&self.load(context)?, now);
+        let fair_percent = 100.0 / load_per_core(&guest, 0.0).max(1.0);
+        let busy_count =
+            bodies.iter().filter(|body| f64::from(body.cpu_percent) >= BUSY_SHARE_MIN * fair_percent).count();
+        let home = self.reservations.load(&self.load(context)?, now);
         let memory_mib = mib(bodies.iter().fold(0, |sum, body| body.rss_bytes.saturating_add(sum)));
-        let has_memory = home.with(0.0, memory_mib).memory_share() <= tunables.memory_soft;
-        let others =
-            self.window(&home, now).into_iter().filter(|node| node.doors.open() && node.node != guest.node);
-        let mut targets = others.chain([home]).filter(|node| context.may_be_at(&process, node.node));
-        let is_worth_it = computing > 1
-            && crowding(&guest, 0.0) >= CROWDED
-            && targets.any(|node| CROWDED * crowding(&node, 1.0).max(1.0) <= crowding(&guest, 0.0));
-        (is_worth_it && has_memory && self.is_free(context, &process, Cause::Benefit)).then(|| {
+        let has_memory = home.plus_load(0.0, memory_mib).memory_share() <= tunables.memory_soft;
+        let others = self
+            .window(&home, now)
+            .into_iter()
+            .filter(|node| node.admission.is_open() && node.node != guest.node);
+        let mut targets = others.chain([home]).filter(|node| context.may_run_on(&process, node.node));
+        let is_worth_it = busy_count > 1
+            && load_per_core(&guest, 0.0) >= OVERLOAD_RATIO
+            && targets.any(|node| {
+                OVERLOAD_RATIO * load_per_core(&node, 1.0).max(1.0) <= load_per_core(&guest, 0.0)
+            });
+        (is_worth_it && has_memory && self.may_migrate(context, &process, Cause::Benefit)).then(|| {
             let (demand, cores, at) = (guest.demand(), guest.cores(), &status.at);
-            format!("{computing} of its processes are busy at {at}, whose load is {demand:.1} on {cores:.1} \
-             cores; from home they can migrate one by one")
+            format!(
+                "{busy_count} of its processes are busy at {at}, whose load is {demand:.1} on {cores:.1} \
+             cores; from home they can migrate one by one"
+            )
         })
     }
 }
 
 /// A process counts as CPU-bound if it gets at least this fraction of a fair CPU share on its guest.
-const COMPUTING_SHARE: f64 = 0.3;
+const BUSY_SHARE_MIN: f64 = 0.3;
 
 /// Minimum load per core, and minimum ratio to that of a better node, for a guest to count as overloaded.
-const CROWDED: f64 = 1.25;
+const OVERLOAD_RATIO: f64 = 1.25;
 
 /// Minimum time between two attempts to split the same family.
-const SPLIT_AGAIN_AFTER: Duration = Duration::from_secs(300);
+const SPLIT_RETRY_DELAY: Duration = Duration::from_secs(300);

@@ -4,107 +4,127 @@ use std::time::Duration;
 
 use cluster::membership::node_number;
 use policy::balance::decision::Estimate;
-use policy::balance::desk::{Claim, Key, Refusal};
-use policy::balance::journey::Journey;
+use policy::balance::migration_history::MigrationHistory;
 use policy::balance::placement;
-use policy::balance::{Cause, migration, usher};
+use policy::balance::reservations::{Refusal, ReservationKey, ReservationRequest};
+use policy::balance::{Cause, memory_relief, migration};
 use transport::{NodeId, ProcessId};
 
-use super::meter::Appetite;
-use super::talk::{Room, RoomAnswer};
+use super::messages::{CapacityReply, CapacityRequest};
+use super::meter::Measurement;
 use super::{Arrival, Balancer, Context};
 
 impl Balancer {
     /// Handles a capacity request from a family's home.
-    pub(in crate::agent) fn on_room_asked(
+    pub(in crate::agent) fn on_capacity_request(
         &mut self,
         context: &Context<'_>,
         from: NodeId,
-        room: &Room,
-    ) -> Option<RoomAnswer> {
-        let promise = if room.facts.process.home == from {
-            self.promise(context, room)
+        capacity_request: &CapacityRequest,
+    ) -> Option<CapacityReply> {
+        let result = if capacity_request.usage.process.home == from {
+            self.reserve_capacity(context, capacity_request)
         } else {
-            Err(Refusal::BadClaim)
+            Err(Refusal::InvalidRequest)
         };
-        Some(RoomAnswer { load: self.entry(context)?, promise })
+        Some(CapacityReply { load: self.own_load_entry(context)?, result })
     }
 
-    fn promise(&mut self, context: &Context<'_>, room: &Room) -> Result<Estimate, Refusal> {
+    fn reserve_capacity(
+        &mut self,
+        context: &Context<'_>,
+        capacity_request: &CapacityRequest,
+    ) -> Result<Estimate, Refusal> {
         let now = context.now;
-        let Room { facts, cause, here, benefit_min_s, left } = room;
-        if !facts.is_possible() {
-            return Err(Refusal::BadClaim);
+        let CapacityRequest { usage, cause, source, benefit_min_s, previous_nodes } = capacity_request;
+        if !usage.is_valid() {
+            return Err(Refusal::InvalidRequest);
         }
         let measured = self.load(context).ok_or(Refusal::Closed)?;
-        let told = here.load().map_err(|_| Refusal::BadClaim)?;
-        let here = told.beside(&measured);
-        let (distance, is_home) = (self.distances(context), facts.process.home == context.me.id);
-        let journey = Journey::arrived(left.iter().copied(), now);
+        let reported = source.load().map_err(|_| Refusal::InvalidRequest)?;
+        let source = reported.snap_speed_to(&measured);
+        let (distance, is_home) = (self.distances(context), usage.process.home == context.me.id);
+        let migration_history = MigrationHistory::on_arrival(previous_nodes.iter().copied(), now);
         // Cap the demand at this node's cores, so that an inflated request cannot drive away the processes that run
         // here.
-        let demand = facts.demand.min(measured.cores().max(1.0));
+        let demand = usage.demand.min(measured.cores().max(1.0));
         let pressure = self.own_load.pressure();
-        let Balancer { desk, tunables, arrivals, .. } = self;
+        let Balancer { reservations, tunables, arrivals, .. } = self;
         // A node under memory pressure would only pass the family on.
-        if cause.is_load() && usher::needed(&measured, pressure, tunables) {
+        if cause.is_load_balancing() && memory_relief::is_needed(&measured, pressure, tunables) {
             return Err(Refusal::Memory);
         }
-        let claim = Claim { key: key(&facts.process), demand, mem_mib: facts.mem_mib, now };
-        let process = facts.process(0, &journey, true);
+        let reservation =
+            ReservationRequest { key: reservation_key(&usage.process), demand, mem_mib: usage.mem_mib, now };
+        let process = usage.as_process(0, &migration_history, true);
         // The requester cannot lower the threshold below this node's own minimum.
-        let worth_a_move_s = benefit_min_s.max(tunables.benefit_min_s);
+        let threshold_s = benefit_min_s.max(tunables.benefit_min_s);
         let estimate = match cause {
             Cause::Memory => {
-                usher::answer(desk, &claim, &measured, tunables)?;
-                migration::estimate(&process, &here, &measured, &distance, worth_a_move_s, tunables)
+                memory_relief::admit(reservations, &reservation, &measured, tunables)?;
+                migration::estimate(&process, &source, &measured, &distance, threshold_s, tunables)
             }
-            Cause::Benefit => migration::answer(
-                desk,
-                &claim,
+            Cause::Benefit => migration::admit(
+                reservations,
+                &reservation,
                 &measured,
                 &process,
-                &here,
+                &source,
                 &distance,
-                worth_a_move_s,
+                threshold_s,
                 tunables,
             )?,
             Cause::Start => {
                 // Compute as home does: use home's speed for both nodes if they are similar, and home's load without
                 // the program.
-                let (program, there) = (facts.program(), measured.beside(&told));
-                let at_home = placement::cost(&program, &told, &distance, tunables);
-                let cost_max = placement::cost_max(at_home, *benefit_min_s);
-                placement::answer(desk, &claim, &there, cost_max, &program, &distance, tunables)?;
-                placement::estimate(at_home, placement::cost(&program, &there, &distance, tunables))
+                let (program, target) = (usage.as_program(), measured.snap_speed_to(&reported));
+                let home_cost = placement::cost(&program, &reported, &distance, tunables);
+                let cost_max = placement::cost_max(home_cost, *benefit_min_s);
+                placement::admit(
+                    reservations,
+                    &reservation,
+                    &target,
+                    cost_max,
+                    &program,
+                    &distance,
+                    tunables,
+                )?;
+                placement::estimate(home_cost, placement::cost(&program, &target, &distance, tunables))
             }
             Cause::Owner | Cause::Drain | Cause::Recall => {
                 // Home always accepts its own processes, and any node with capacity accepts evicted ones.
-                let taken = desk.admit(&claim, &measured, tunables.memory_hard, tunables, |_| true);
-                taken.or_else(|refusal| if is_home { Ok(()) } else { Err(refusal) })?;
-                migration::estimate(&process, &here, &measured, &distance, worth_a_move_s, tunables)
+                let admitted =
+                    reservations.admit(&reservation, &measured, tunables.memory_hard, tunables, |_| true);
+                admitted.or_else(|refusal| if is_home { Ok(()) } else { Err(refusal) })?;
+                migration::estimate(&process, &source, &measured, &distance, threshold_s, tunables)
             }
         };
         // Convert the age to this node's CPU speed.
-        let told = Appetite::told(demand, facts.age_s / measured.speed());
+        let reported = Measurement::from_report(demand, usage.age_s / measured.speed());
         arrivals.insert(
-            facts.process,
-            Arrival { told, dirty_mib_s: facts.dirty_mib_s, journey, since: now, on_its_way: false },
+            usage.process,
+            Arrival {
+                reported,
+                dirty_mib_s: usage.dirty_mib_s,
+                migration_history,
+                since: now,
+                in_transfer: false,
+            },
         );
         Ok(estimate)
     }
 
     /// Marks the reservation of an incoming family as in transfer. A family moved by a user has no reservation.
-    pub(in crate::agent) fn sets_out(&mut self, process: ProcessId, now: Duration) {
+    pub(in crate::agent) fn on_transfer_started(&mut self, process: ProcessId, now: Duration) {
         if let Some(arrival) = self.arrivals.get_mut(&process)
-            && self.desk.begin(key(&process), now)
+            && self.reservations.start_transfer(reservation_key(&process), now)
         {
-            (arrival.since, arrival.on_its_way) = (now, true);
+            (arrival.since, arrival.in_transfer) = (now, true);
         }
     }
 }
 
 /// Returns the key of a family's reservation.
-pub(super) fn key(process: &ProcessId) -> Key {
+pub(super) fn reservation_key(process: &ProcessId) -> ReservationKey {
     (node_number(process.home), u64::from(process.pid))
 }

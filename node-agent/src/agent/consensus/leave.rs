@@ -11,67 +11,73 @@ use crate::agent::programs::Programs;
 
 /// The agent state that the checks inspect.
 #[derive(Debug)]
-pub(in crate::agent) struct Leaving<'a> {
+pub(in crate::agent) struct LeaveCheck<'a> {
     pub(in crate::agent) node: &'a Node,
     pub(in crate::agent) admitter: &'a Admitter,
-    pub(in crate::agent) agreed: &'a State,
+    pub(in crate::agent) cluster_state: &'a State,
     pub(in crate::agent) peers: &'a Peers,
     pub(in crate::agent) programs: &'a Programs,
 }
 
-impl Leaving<'_> {
+impl LeaveCheck<'_> {
     /// Fails if this node's leaving the cluster would lose programs, tasks or the CA key.
-    pub(in crate::agent) fn may_leave(&self) -> Result<(), Failure> {
-        self.node.may_speak("cannot leave the cluster")?;
+    pub(in crate::agent) fn check_leave(&self) -> Result<(), Failure> {
+        self.node.check_not_clone("cannot leave the cluster")?;
         let guests = self.programs.families.guests().count();
         let away =
             self.programs.families.homes().filter(|family| family.status.at != self.node.me.name).count();
         let tasks = self
-            .agreed
+            .cluster_state
             .queue
             .active()
             .filter(|(_, _, task)| task.state.node() == Some(self.node.me.id))
             .count();
-        let (why, next) = if self.peers.members.iter().next().is_none() {
-            let next = format!("stop the agent and remove {}", self.node.dirs.state.display());
-            ("it is the only node, so the cluster would cease to exist".to_owned(), next)
+        let (reason, hint) = if self.peers.members.iter().next().is_none() {
+            let hint = format!("stop the agent and remove {}", self.node.dirs.state.display());
+            ("it is the only node, so the cluster would cease to exist".to_owned(), hint)
         } else if guests > 0 {
-            let next = "move them home first; list them with: homing ps".into();
-            (format!("{guests} programs of other nodes run here"), next)
+            let hint = "move them home first; list them with: homing ps".into();
+            (format!("{guests} programs of other nodes run here"), hint)
         } else if away > 0 {
-            let next = "bring them home first; list them with: homing ps".into();
-            (format!("{away} programs of this node run on other nodes"), next)
+            let hint = "bring them home first; list them with: homing ps".into();
+            (format!("{away} programs of this node run on other nodes"), hint)
         } else if tasks > 0 {
-            let next = "wait for them, or cancel them: homing jobs".into();
-            (format!("{tasks} tasks of submitted jobs run here, and their results would be lost"), next)
-        } else if self.admitter.holds_authority() && !self.has_signer_besides(&self.node.me.name) {
-            (ONLY_AUTHORITY.into(), self.copy_authority())
-        } else if self.admitter.holds_authority() && self.is_rotating() {
-            (ROTATES.into(), "wait until the rotation has finished: homing ca show".into())
+            let hint = "wait for them, or cancel them: homing jobs".into();
+            (format!("{tasks} tasks of submitted jobs run here, and their results would be lost"), hint)
+        } else if self.admitter.has_ca_key() && !self.has_signer_besides(&self.node.me.name) {
+            (ONLY_CA_HOLDER_MESSAGE.into(), self.copy_ca_hint())
+        } else if self.admitter.has_ca_key() && self.is_rotating() {
+            (
+                ROTATION_IN_PROGRESS_MESSAGE.into(),
+                "wait until the rotation has finished: homing ca show".into(),
+            )
         } else {
             return Ok(());
         };
-        let what = format!("{} cannot leave {}", self.node.me.name, self.node.cluster);
-        Err(Failure::new(ExitCode::Refused, what, why).next(next))
+        let summary = format!("{} cannot leave {}", self.node.me.name, self.node.cluster);
+        Err(Failure::new(ExitCode::Refused, summary, reason).next(hint))
     }
 
     /// Fails if revoking node `name` would lose programs, tasks or the CA key, unless `force` is set.
-    pub(in crate::agent) fn may_revoke(&self, name: &str, now: bool) -> Result<(), Failure> {
-        let id = self.peers.members.named(name).map(|member| member.id);
+    pub(in crate::agent) fn check_revoke(&self, name: &str, force: bool) -> Result<(), Failure> {
+        let id = self.peers.members.by_name(name).map(|member| member.id);
         let peer = id.and_then(|id| self.peers.get(id));
-        let refused = |why: String, next: String| {
-            Err(Failure::new(ExitCode::Refused, format!("cannot revoke {name}"), why).next(next))
+        let refused = |reason: String, hint: String| {
+            Err(Failure::new(ExitCode::Refused, format!("cannot revoke {name}"), reason).next(hint))
         };
-        if now {
+        if force {
             return Ok(());
         }
         // An unreachable node's copy of the CA key is already lost, so it does not prevent revocation.
-        let signs = peer.is_some_and(|peer| peer.signs && peer.is_connected());
-        if signs && !self.admitter.holds_authority() && !self.has_signer_besides(name) {
-            return refused(ONLY_AUTHORITY.into(), self.copy_authority());
+        let has_ca_key = peer.is_some_and(|peer| peer.has_ca_key && peer.is_connected());
+        if has_ca_key && !self.admitter.has_ca_key() && !self.has_signer_besides(name) {
+            return refused(ONLY_CA_HOLDER_MESSAGE.into(), self.copy_ca_hint());
         }
-        if signs && self.is_rotating() {
-            return refused(ROTATES.into(), "wait until the rotation has finished: homing ca show".into());
+        if has_ca_key && self.is_rotating() {
+            return refused(
+                ROTATION_IN_PROGRESS_MESSAGE.into(),
+                "wait until the rotation has finished: homing ca show".into(),
+            );
         }
         let reports =
             self.peers.members.iter().filter_map(|member| self.peers.get(member.id)?.report.as_ref());
@@ -82,39 +88,44 @@ impl Leaving<'_> {
         let own = self.programs.families.homes().filter(|family| family.status.at == name).count();
         let guests = own + moved.iter().filter(|process| process.at == name).count();
         let away = moved.iter().filter(|process| process.home == name).count();
-        let tasks =
-            self.agreed.queue.active().filter(|(_, _, task)| task.state.node() == id && id.is_some()).count();
+        let tasks = self
+            .cluster_state
+            .queue
+            .active()
+            .filter(|(_, _, task)| task.state.node() == id && id.is_some())
+            .count();
         if guests + away + tasks == 0 {
             return Ok(());
         }
-        let why = format!(
+        let reason = format!(
             "{guests} programs of other nodes run there, {away} of its own run elsewhere, and it runs \
              {tasks} tasks of submitted jobs: they would be killed or their results lost"
         );
         refused(
-            why,
+            reason,
             format!("homing drain {name}, or to accept the loss: homing node revoke --now {name}"),
         )
     }
 
     /// Returns whether a connected Raft server other than `name` also has the CA key.
     fn has_signer_besides(&self, name: &str) -> bool {
-        let others = self.agreed.membership.servers().filter(|(_, node)| node.name != name);
+        let others = self.cluster_state.membership.servers().filter(|(_, node)| node.name != name);
         let mut others = others.filter_map(|(id, _)| self.peers.get(id));
-        others.any(|peer| peer.signs && peer.is_connected())
+        others.any(|peer| peer.has_ca_key && peer.is_connected())
     }
 
     fn is_rotating(&self) -> bool {
-        self.agreed.membership.rotation().is_some_and(|rotation| !rotation.is_over())
+        self.cluster_state.membership.rotation().is_some_and(|rotation| !rotation.is_complete())
     }
 
-    fn copy_authority(&self) -> String {
-        let dir = self.node.dirs.authority();
+    fn copy_ca_hint(&self) -> String {
+        let dir = self.node.dirs.ca_dir();
         format!("copy its {} to another server, and restart that server's agent", dir.display())
     }
 }
 
-const ROTATES: &str = "a CA rotation is in progress, and this may be the only node with the new CA key";
+const ROTATION_IN_PROGRESS_MESSAGE: &str =
+    "a CA rotation is in progress, and this may be the only node with the new CA key";
 
-const ONLY_AUTHORITY: &str = "it is the only node with the cluster's CA key: no node could join any more, and within a year all \
+const ONLY_CA_HOLDER_MESSAGE: &str = "it is the only node with the cluster's CA key: no node could join any more, and within a year all \
  node certificates would expire";

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use cluster::drain::{self, Drain};
-use cluster::membership::{self, Role, log_number};
-use cluster::{Command, Handle, Part, ProposeError, Refused, Request};
+use cluster::membership::{self, Role, raft_id};
+use cluster::{Command, Handle, Participant, ProposalId, ProposeError, Refused};
 use machine::exit::{ExitCode, Failure};
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
@@ -14,11 +14,11 @@ use crate::members::Member;
 use machine::proc::unix_ms;
 
 /// Returns the report for `homing raft status`.
-pub(in crate::agent) async fn raft_status(part: &cluster::Part) -> Result<Response, Failure> {
-    let what = "cannot get the Raft status";
-    let status = part.status().await.map_err(|error| failure(what, &error))?;
-    let state = part.handle().state().borrow().clone();
-    let names = state.membership.servers().map(|(id, node)| (log_number(id), node.name.clone())).collect();
+pub(in crate::agent) async fn raft_status(participant: &cluster::Participant) -> Result<Response, Failure> {
+    let summary = "cannot get the Raft status";
+    let status = participant.status().await.map_err(|error| proposal_failure(summary, &error))?;
+    let state = participant.handle().state().borrow().clone();
+    let names = state.membership.servers().map(|(id, node)| (raft_id(id), node.name.clone())).collect();
     Ok(Response::Raft(Box::new(RaftReport { status, applied: state.applied(), servers: names })))
 }
 
@@ -27,110 +27,117 @@ pub(in crate::agent) async fn raft_status(part: &cluster::Part) -> Result<Respon
 /// `known_id` is used if the name is not in the replicated state, which can happen after the only server was restored
 /// from an older backup.
 pub(in crate::agent) async fn revoke(
-    part: &Part,
+    participant: &Participant,
     name: &str,
-    known: Option<NodeId>,
+    known_id: Option<NodeId>,
 ) -> Result<Response, Failure> {
-    let (what, handle) = (format!("cannot revoke {name}"), part.handle());
-    let id = named(handle, name, &what).or_else(|failure| known.ok_or(failure))?;
+    let (summary, handle) = (format!("cannot revoke {name}"), participant.handle());
+    let id = node_id_by_name(handle, name, &summary).or_else(|failure| known_id.ok_or(failure))?;
     if handle.state().borrow().membership.nodes().contains_key(&id) {
-        retire(handle, id, &what).await?;
+        retire(handle, id, &summary).await?;
     }
-    if !part.sees_out(id, HAND_OVER_MAX).await {
-        let why = "it has retired as a server, but no other server has replaced it yet";
-        return Err(Failure::new(ExitCode::NoAgent, what, why)
+    if !participant.wait_until_removed(id, HANDOVER_TIMEOUT).await {
+        let reason = "it has retired as a server, but no other server has replaced it yet";
+        return Err(Failure::new(ExitCode::NoAgent, summary, reason)
             .next("check which servers are reachable, then retry: homing raft status"));
     }
-    remove(handle, id, &what).await
+    remove(handle, id, &summary).await
 }
 
 /// Starts or ends the drain of a node.
-pub(in crate::agent) async fn drain(handle: &Handle, name: &str, drains: bool) -> Result<Response, Failure> {
-    let what = format!("cannot {} {name}", if drains { "drain" } else { "undrain" });
-    let node = named(handle, name, &what)?;
+pub(in crate::agent) async fn drain(
+    handle: &Handle,
+    name: &str,
+    draining: bool,
+) -> Result<Response, Failure> {
+    let summary = format!("cannot {} {name}", if draining { "drain" } else { "undrain" });
+    let node = node_id_by_name(handle, name, &summary)?;
     let since_unix_s = unix_ms() / 1000;
-    let command = match drains {
+    let command = match draining {
         true => drain::Command::Start { node, drain: Drain { since_unix_s, deadline_unix_s: None } },
         false => drain::Command::Stop { node },
     };
-    handle.propose(Command::Drain(command)).await.map_err(|error| failure(&what, &error))?;
-    Ok(Response::Agreed)
+    handle.propose(Command::Drain(command)).await.map_err(|error| proposal_failure(&summary, &error))?;
+    Ok(Response::Ack)
 }
 
 /// Looks up a node's ID by name.
-fn named(handle: &Handle, name: &str, what: &str) -> Result<NodeId, Failure> {
+fn node_id_by_name(handle: &Handle, name: &str, summary: &str) -> Result<NodeId, Failure> {
     let state = handle.state().borrow().clone();
-    let found = state.membership.named(name).map(|(id, _)| id);
+    let found = state.membership.by_name(name).map(|(id, _)| id);
     found.ok_or_else(|| {
-        let failure = Failure::new(ExitCode::NotFound, what, "no node of the cluster has this name");
+        let failure = Failure::new(ExitCode::NotFound, summary, "no node of the cluster has this name");
         failure.next("homing nodes")
     })
 }
 
 /// Removes this node from the cluster. A server first hands over to another server.
-pub(in crate::agent) async fn leave(part: &Part, me: &Member) -> Result<Response, Failure> {
-    let what = "cannot leave the cluster";
-    if !matches!(part.status().await, Ok(Some(_))) {
-        return remove(part.handle(), me.id, what).await;
+pub(in crate::agent) async fn leave(participant: &Participant, me: &Member) -> Result<Response, Failure> {
+    let summary = "cannot leave the cluster";
+    if !matches!(participant.status().await, Ok(Some(_))) {
+        return remove(participant.handle(), me.id, summary).await;
     }
     // The node may have retired before its agent was restarted; the other servers then ignore its Raft messages.
-    let role = part.handle().state().borrow().membership.nodes().get(&me.id).map(|node| node.role);
+    let role = participant.handle().state().borrow().membership.nodes().get(&me.id).map(|node| node.role);
     if role != Some(Role::Node) {
-        if timeout(HAND_OVER_MAX, has_heir(part, me)).await.is_err() {
-            let why = "it is the Raft leader, and no other reachable server has the complete log";
-            return Err(Failure::new(ExitCode::Refused, what, why).next("homing raft status"));
+        if timeout(HANDOVER_TIMEOUT, wait_for_successor(participant, me)).await.is_err() {
+            let reason = "it is the Raft leader, and no other reachable server has the complete log";
+            return Err(Failure::new(ExitCode::Refused, summary, reason).next("homing raft status"));
         }
-        retire(part.handle(), me.id, what).await?;
+        retire(participant.handle(), me.id, summary).await?;
     }
     let command = Command::Membership(membership::Command::Remove { id: me.id });
     // With the maximum base index, the proposal is never too old, however stale this node's state is. Retries are
     // deduplicated.
-    let request = Request::new(u64::MAX);
-    let deadline = Instant::now() + HAND_OVER_MAX;
+    let request = ProposalId::new(u64::MAX);
+    let deadline = Instant::now() + HANDOVER_TIMEOUT;
     loop {
-        match part.propose_elsewhere(request, command.clone()).await {
+        match participant.propose_elsewhere(request, command.clone()).await {
             Ok(_) => return Ok(Response::Revoked),
             Err(ProposeError::NoQuorum { .. }) if Instant::now() < deadline => {}
-            Err(error) => return Err(failure(what, &error)),
+            Err(error) => return Err(proposal_failure(summary, &error)),
         }
     }
 }
 
 /// Waits until the cluster can continue without this server: if it is the leader, another server must have replicated a
 /// new commit.
-async fn has_heir(part: &Part, me: &Member) {
+async fn wait_for_successor(participant: &Participant, me: &Member) {
     loop {
-        let listen = membership::Command::Listen { id: me.id, addr: me.addr };
-        let is_agreed = part.handle().propose(Command::Membership(listen)).await.is_ok();
-        let state = part.handle().state().borrow().clone();
+        let listen = membership::Command::SetAddress { id: me.id, addr: me.addr };
+        let is_committed = participant.handle().propose(Command::Membership(listen)).await.is_ok();
+        let state = participant.handle().state().borrow().clone();
         let others = || state.membership.servers().filter(|(id, _)| *id != me.id);
-        sleep(HEIR_LOOK).await;
-        let Ok(Some(status)) = part.status().await else { return };
-        let knows = |id| status.matched.get(&log_number(id)).is_some_and(|index| *index >= state.applied());
+        sleep(REPLICATION_POLL_INTERVAL).await;
+        let Ok(Some(status)) = participant.status().await else { return };
+        let is_caught_up =
+            |id| status.matched.get(&raft_id(id)).is_some_and(|index| *index >= state.applied());
         // If this is the only server, the removal itself is rejected later.
-        if is_agreed
-            && (status.leader != status.id || others().next().is_none() || others().any(|(id, _)| knows(id)))
+        if is_committed
+            && (status.leader != status.id
+                || others().next().is_none()
+                || others().any(|(id, _)| is_caught_up(id)))
         {
             return;
         }
     }
 }
 
-async fn retire(handle: &Handle, id: NodeId, what: &str) -> Result<(), Failure> {
+async fn retire(handle: &Handle, id: NodeId, summary: &str) -> Result<(), Failure> {
     let command = Command::Membership(membership::Command::Retire { id });
-    handle.propose(command).await.map(drop).map_err(|error| failure(what, &error))
+    handle.propose(command).await.map(drop).map_err(|error| proposal_failure(summary, &error))
 }
 
-async fn remove(handle: &Handle, id: NodeId, what: &str) -> Result<Response, Failure> {
+async fn remove(handle: &Handle, id: NodeId, summary: &str) -> Result<Response, Failure> {
     let command = Command::Membership(membership::Command::Remove { id });
-    handle.propose(command).await.map_err(|error| failure(what, &error))?;
+    handle.propose(command).await.map_err(|error| proposal_failure(summary, &error))?;
     Ok(Response::Revoked)
 }
 
 /// Converts the error of a failed proposal into a user-facing failure with a hint.
-pub(in crate::agent) fn failure(what: &str, error: &ProposeError) -> Failure {
+pub(in crate::agent) fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
     use membership::Refused as Why;
-    let (code, next) = match error {
+    let (code, hint) = match error {
         ProposeError::Refused(Refused::Membership(Why::UnknownToken)) => {
             (ExitCode::NotFound, "homing token list")
         }
@@ -143,17 +150,17 @@ pub(in crate::agent) fn failure(what: &str, error: &ProposeError) -> Failure {
             (ExitCode::NoAgent, "check which servers are unreachable: homing nodes, homing raft status")
         }
     };
-    let failure = Failure::from_error(code, what, error);
-    if next.is_empty() { failure } else { failure.next(next) }
+    let failure = Failure::from_error(code, summary, error);
+    if hint.is_empty() { failure } else { failure.next(hint) }
 }
 
 /// Timeout for another server to catch up, and for the voter configuration to change.
-const HAND_OVER_MAX: Duration = Duration::from_secs(15);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Time allowed for a commit to reach another server before checking its progress.
-const HEIR_LOOK: Duration = Duration::from_millis(100);
+const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the role that a join token grants.
-pub(in crate::agent) fn role(server: bool) -> Role {
+pub(in crate::agent) fn token_role(server: bool) -> Role {
     if server { Role::Server } else { Role::Node }
 }

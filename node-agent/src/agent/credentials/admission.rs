@@ -4,22 +4,22 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use cluster::membership::{self, Membership, Role, Rotation, Step, Token};
+use cluster::membership::{self, Membership, Role, Rotation, RotationStep, Token};
 use cluster::{Command, Handle, ProposeError, Refused, State};
 use machine::config::{self, Dirs};
-use machine::exit::{ExitCode, Failure, chain};
+use machine::exit::{ExitCode, Failure, error_chain};
 use tokio::sync::mpsc;
 use transport::NodeId;
 use transport::endpoint::AgentEndpoint;
-use transport::identity::{Authority, IdentityError, NodeIdentity, TokenError, TokenStore};
-use transport::join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest, answer};
+use transport::identity::{CertificateAuthority, IdentityError, NodeIdentity, TokenError, TokenStore};
+use transport::join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest, serve_request};
 use transport::text::Text;
 
 use crate::agent::AgentError;
 use crate::agent::Event;
-use crate::agent::consensus::{failure, role};
-use crate::agent::credentials::authority::Signer;
-use crate::agent::credentials::welcome::Welcome;
+use crate::agent::consensus::{proposal_failure, token_role};
+use crate::agent::credentials::ca::Signer;
+use crate::agent::credentials::welcome::JoinInfo;
 use crate::api::{Response, TokenInfo};
 use crate::members::Member;
 
@@ -48,24 +48,24 @@ impl Admitter {
         ttl: Duration,
         server: bool,
     ) -> Result<Response, Failure> {
-        let what = "cannot create a token";
-        let authority = self.authority(what)?;
-        self.check_shown(what)?;
+        let summary = "cannot create a token";
+        let ca = self.signing_ca(summary)?;
+        self.check_certificate_is_current(summary)?;
         let now = SystemTime::now();
-        let mut made = TokenStore::default();
-        let token = made.create(authority.pin(), ttl, now);
-        let token = token.map_err(|error| Failure::from_error(ExitCode::Failed, what, &error))?;
-        for record in made.records().cloned() {
-            let token = Token { record, role: role(server) };
+        let mut store = TokenStore::default();
+        let token = store.create(ca.pin(), ttl, now);
+        let token = token.map_err(|error| Failure::from_error(ExitCode::Failed, summary, &error))?;
+        for record in store.records().cloned() {
+            let token = Token { record, role: token_role(server) };
             self.propose(membership::Command::AddToken { now_s: unix_s(now), token })
                 .await
-                .map_err(|error| failure(what, &error))?;
+                .map_err(|error| proposal_failure(summary, &error))?;
         }
         Ok(Response::Token { token: token.to_string(), addr: self.me.addr.to_string() })
     }
 
     pub(in crate::agent) fn list_tokens(&self) -> Result<Response, Failure> {
-        self.authority("cannot list tokens")?;
+        self.signing_ca("cannot list tokens")?;
         let (state, now) = (self.state(), unix_s(SystemTime::now()));
         let tokens = state.membership.tokens().values().map(|token| &token.record);
         let usable = tokens.filter(|record| !record.used && record.expires_s > now);
@@ -74,16 +74,16 @@ impl Admitter {
     }
 
     pub(in crate::agent) async fn revoke_token(&self, id: &str) -> Result<Response, Failure> {
-        let what = format!("cannot revoke token {id}");
-        self.authority(&what)?;
-        let known = self.state().membership.tokens().keys().copied().find(|known| hex(*known) == id);
-        let Some(id) = known else {
-            let why = "there is no such token";
-            return Err(Failure::new(ExitCode::NotFound, what, why).next("homing token list"));
+        let summary = format!("cannot revoke token {id}");
+        self.signing_ca(&summary)?;
+        let token_id = self.state().membership.tokens().keys().copied().find(|token_id| hex(*token_id) == id);
+        let Some(id) = token_id else {
+            let reason = "there is no such token";
+            return Err(Failure::new(ExitCode::NotFound, summary, reason).next("homing token list"));
         };
         self.propose(membership::Command::RevokeToken { id })
             .await
-            .map_err(|error| failure(&what, &error))?;
+            .map_err(|error| proposal_failure(&summary, &error))?;
         Ok(Response::Revoked)
     }
 
@@ -95,29 +95,30 @@ impl Admitter {
         self.handle.state().borrow().clone()
     }
 
-    fn signer(&self, what: &str) -> Result<&Signer, Failure> {
+    fn require_signer(&self, summary: &str) -> Result<&Signer, Failure> {
         self.signer.as_deref().ok_or_else(|| {
-            let why = "this node does not have the cluster's CA key";
-            Failure::new(ExitCode::NotAllowed, what, why)
+            let reason = "this node does not have the cluster's CA key";
+            Failure::new(ExitCode::NotAllowed, summary, reason)
                 .next("run this on the node where `homing init` was run")
         })
     }
 
-    fn authority(&self, what: &str) -> Result<Arc<Authority>, Failure> {
-        self.signing(self.signer(what)?).map_err(|why| Failure::new(ExitCode::Failed, what, why))
+    fn signing_ca(&self, summary: &str) -> Result<Arc<CertificateAuthority>, Failure> {
+        self.current_ca(self.require_signer(summary)?)
+            .map_err(|reason| Failure::new(ExitCode::Failed, summary, reason))
     }
 
-    fn signing(&self, signer: &Signer) -> Result<Arc<Authority>, String> {
-        signer.authority(self.state().membership.rotation())
+    fn current_ca(&self, signer: &Signer) -> Result<Arc<CertificateAuthority>, String> {
+        signer.current_ca(self.state().membership.rotation())
     }
 
     /// Fails during a CA rotation until this node has its new certificate, because a token pins the CA that the joining
     /// node must see here.
-    fn check_shown(&self, what: &str) -> Result<(), Failure> {
+    fn check_certificate_is_current(&self, summary: &str) -> Result<(), Failure> {
         match self.state().membership.rotation() {
-            Some(rotation) if rotation.step == Step::Show && !rotation.has_followed(self.me.id) => {
-                let why = "this node does not have a certificate from the new CA yet";
-                Err(Failure::new(ExitCode::Refused, what, why).next("try again in a few seconds"))
+            Some(rotation) if rotation.step == RotationStep::Show && !rotation.has_confirmed(self.me.id) => {
+                let reason = "this node does not have a certificate from the new CA yet";
+                Err(Failure::new(ExitCode::Refused, summary, reason).next("try again in a few seconds"))
             }
             _ => Ok(()),
         }
@@ -128,45 +129,46 @@ impl Admitter {
     /// # Errors
     /// Fails if this node does not hold the current CA, a rotation is already in progress, or there is no quorum.
     pub(in crate::agent) async fn rotate(&self) -> Result<Response, Failure> {
-        let what = "cannot rotate the cluster's CA";
-        self.authority(what)?;
-        let next = self.signer(what)?.successor(&self.cluster);
-        let next = next.map_err(|error| Failure::from_error(ExitCode::Failed, what, &error))?;
-        self.propose(membership::Command::Rotate { authority_pem: next.certificate_pem().to_owned() })
+        let summary = "cannot rotate the cluster's CA";
+        self.signing_ca(summary)?;
+        let new_ca = self.require_signer(summary)?.create_successor(&self.cluster);
+        let new_ca = new_ca.map_err(|error| Failure::from_error(ExitCode::Failed, summary, &error))?;
+        self.propose(membership::Command::Rotate { authority_pem: new_ca.certificate_pem().to_owned() })
             .await
-            .map_err(|error| failure(what, &error))?;
-        Ok(Response::Agreed)
+            .map_err(|error| proposal_failure(summary, &error))?;
+        Ok(Response::Ack)
     }
 
     /// Deletes the key of a CA that has been replaced, if this node has it.
-    pub(in crate::agent) fn forget_replaced(&self, rotation: &Rotation) -> Result<(), IdentityError> {
-        self.signer.as_ref().map_or(Ok(()), |signer| signer.settle(rotation))
+    pub(in crate::agent) fn delete_replaced_ca(&self, rotation: &Rotation) -> Result<(), IdentityError> {
+        self.signer.as_ref().map_or(Ok(()), |signer| signer.delete_replaced(rotation))
     }
 
     /// Handles a join request. Signs first and commits the member afterwards: an undelivered certificate is harmless,
     /// and a delivered one then always belongs to a member.
-    async fn decide(&self, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
+    async fn handle_join(&self, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
         let Some(signer) = &self.signer else {
             return Err(JoinRefusal::Signing("this node does not have the cluster's CA key".into()));
         };
-        if request.token.is_of_member() {
-            return self.decide_again(signer, request);
+        if request.token.is_for_member() {
+            return self.handle_rejoin(signer, request);
         }
         let now = SystemTime::now();
-        let tokens = tokens(&self.state().membership);
+        let tokens = token_store(&self.state().membership);
         tokens.check(&request.token, now).map_err(JoinRefusal::Token)?;
-        config::node_name(&request.name).map_err(|why| JoinRefusal::Signing(Text::from(why).into()))?;
-        let signing = |error: &dyn std::error::Error| JoinRefusal::Signing(chain(error));
+        config::parse_node_name(&request.name)
+            .map_err(|reason| JoinRefusal::Signing(Text::from(reason).into()))?;
+        let signing_error = |error: &dyn std::error::Error| JoinRefusal::Signing(error_chain(error));
         let sign = || {
-            let authority = self.signing(signer).map_err(JoinRefusal::Signing)?;
-            authority.sign(&request.request_der, &request.name, now).map_err(|error| signing(&error))
+            let ca = self.current_ca(signer).map_err(JoinRefusal::Signing)?;
+            ca.sign(&request.request_der, &request.name, now).map_err(|error| signing_error(&error))
         };
-        let id = NodeIdentity::certified(&sign()?).map_err(|error| signing(&error))?;
+        let id = NodeIdentity::id_from_certificate(&sign()?).map_err(|error| signing_error(&error))?;
         let name = request.name.clone();
         let token = request.token.id();
-        self.propose(membership::Command::Admit { token, id, name }).await.map_err(refusal)?;
+        self.propose(membership::Command::Admit { token, id, name }).await.map_err(join_refusal)?;
         let server = self.state().membership.nodes().get(&id).is_some_and(|node| node.role == Role::Server);
-        let peers = self.welcome(server).lines();
+        let peers = self.welcome(server).to_lines();
         // Sign again: the CA may have been rotated before the commit. Any later rotation step waits for the new node.
         let authorities_pem = signer.trusted_pem(self.state().membership.rotation());
         Ok(JoinGrant { certificate_pem: sign()?, authorities_pem, peers })
@@ -174,21 +176,21 @@ impl Admitter {
 
     /// Issues a new certificate to a member whose certificate has expired, and which can authenticate only with its
     /// key.
-    fn decide_again(&self, signer: &Signer, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
-        let authority = self.signing(signer).map_err(JoinRefusal::Signing)?;
-        let signing = |error: &dyn std::error::Error| JoinRefusal::Signing(chain(error));
-        let draft = authority.sign(&request.request_der, &request.name, SystemTime::now());
-        let id = NodeIdentity::certified(&draft.map_err(|error| signing(&error))?);
-        let id = id.map_err(|error| signing(&error))?;
+    fn handle_rejoin(&self, signer: &Signer, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
+        let ca = self.current_ca(signer).map_err(JoinRefusal::Signing)?;
+        let signing_error = |error: &dyn std::error::Error| JoinRefusal::Signing(error_chain(error));
+        let draft = ca.sign(&request.request_der, &request.name, SystemTime::now());
+        let id = NodeIdentity::id_from_certificate(&draft.map_err(|error| signing_error(&error))?);
+        let id = id.map_err(|error| signing_error(&error))?;
         let certificate_pem = self.renew(id, &request.request_der).map_err(JoinRefusal::Signing)?;
         let authorities_pem = signer.trusted_pem(self.state().membership.rotation());
         Ok(JoinGrant { certificate_pem, authorities_pem, peers: Vec::new() })
     }
 
     /// Returns whether this node has the key of the current CA.
-    pub(in crate::agent) fn holds_authority(&self) -> bool {
+    pub(in crate::agent) fn has_ca_key(&self) -> bool {
         let state = self.state();
-        self.signer.as_ref().is_some_and(|signer| signer.authority(state.membership.rotation()).is_ok())
+        self.signer.as_ref().is_some_and(|signer| signer.current_ca(state.membership.rotation()).is_ok())
     }
 
     /// Issues a new certificate to an authenticated member, for the same key and the name in the replicated state.
@@ -199,31 +201,31 @@ impl Admitter {
         let signer = self.signer.as_ref().ok_or("the node with the cluster's CA key is not connected")?;
         let state = self.state();
         let node = state.membership.nodes().get(&id).ok_or("it does not belong to the cluster")?;
-        let authority = signer.authority(state.membership.rotation())?;
+        let ca = signer.current_ca(state.membership.rotation())?;
         let certificate_pem =
-            authority.sign(request_der, &node.name, SystemTime::now()).map_err(|error| chain(&error))?;
-        match NodeIdentity::certified(&certificate_pem) {
+            ca.sign(request_der, &node.name, SystemTime::now()).map_err(|error| error_chain(&error))?;
+        match NodeIdentity::id_from_certificate(&certificate_pem) {
             Ok(certified) if certified == id => Ok(certificate_pem),
             _ => Err("the request is for another key than the member's".into()),
         }
     }
 
     /// Returns the cluster information for a joining node, including the members that it can dial.
-    fn welcome(&self, server: bool) -> Welcome {
+    fn welcome(&self, server: bool) -> JoinInfo {
         let state = self.state();
         let others = state.membership.nodes().iter().filter(|(id, _)| **id != self.me.id);
-        let known = others
+        let reachable = others
             .filter_map(|(id, node)| Some(Member { id: *id, name: node.name.clone(), addr: node.addr? }));
-        let members = std::iter::once(self.me.clone()).chain(known).collect();
-        Welcome { cluster: self.cluster.clone(), members, server }
+        let members = std::iter::once(self.me.clone()).chain(reachable).collect();
+        JoinInfo { cluster: self.cluster.clone(), members, server }
     }
 }
 
-fn tokens(membership: &Membership) -> TokenStore {
+fn token_store(membership: &Membership) -> TokenStore {
     TokenStore::from_records(membership.tokens().values().map(|token| token.record.clone()))
 }
 
-fn refusal(error: ProposeError) -> JoinRefusal {
+fn join_refusal(error: ProposeError) -> JoinRefusal {
     match error {
         ProposeError::Refused(Refused::Membership(membership::Refused::NameTaken(name))) => {
             JoinRefusal::NameTaken(name)
@@ -248,28 +250,28 @@ pub(in crate::agent) async fn serve(
     if admitter.signer.is_none() {
         return;
     }
-    let mut joins = endpoint.joins();
+    let mut joins = endpoint.listen_for_joins();
     while let Some(connection) = joins.accept().await {
         let (admitter, events) = (admitter.clone(), events.clone());
         tokio::spawn(async move {
             let from = connection.remote_address();
-            let (mut name, mut granted, mut renews) = (String::new(), false, false);
-            let answered = answer(connection, async |request| {
+            let (mut name, mut granted, mut is_renewal) = (String::new(), false, false);
+            let exchange = serve_request(connection, async |request| {
                 name.clone_from(&request.name);
-                renews = request.token.is_of_member();
-                let decision = admitter.decide(&request).await;
+                is_renewal = request.token.is_for_member();
+                let decision = admitter.handle_join(&request).await;
                 granted = decision.is_ok();
                 decision
             });
-            let reason = match answered.await {
+            let reason = match exchange.await {
                 Ok(JoinReply::Refused(refusal)) => Some(refusal.to_string()),
-                Err(error) => Some(chain(&error)),
+                Err(error) => Some(error_chain(&error)),
                 Ok(JoinReply::Granted(_)) => None,
             };
             // A node that was granted a certificate is a member, even if the exchange failed afterwards.
             let result = reason.filter(|_| !granted).map_or(Ok(()), Err);
             // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::JoinerAnswered { name, renews, from, result }).await;
+            let _ = events.send(Event::JoinHandled { name, is_renewal, from, result }).await;
         });
     }
 }

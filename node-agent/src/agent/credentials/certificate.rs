@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use cluster::State;
-use cluster::membership::Step;
-use machine::exit::chain;
+use cluster::membership::RotationStep;
+use machine::exit::error_chain;
 use transport::NodeId;
 use transport::endpoint::{AgentEndpoint, Connection};
 use transport::identity::NodeIdentity;
@@ -21,154 +21,173 @@ use crate::agent::protocol::{PeerRequest, PeerResponse};
 
 /// The node's current certificate and the state of its renewal.
 #[derive(Debug)]
-pub(in crate::agent) struct Certificate {
+pub(in crate::agent) struct CertificateState {
     pub(in crate::agent) identity: NodeIdentity,
     /// When a new certificate was last requested.
-    asked: Option<Instant>,
+    last_request: Option<Instant>,
     /// Number of renewal requests made with the key alone, after the certificate expired.
-    asked_with_key: u32,
+    key_only_attempts: u32,
     /// The last CA rotation step that this node confirmed to the cluster, and when.
-    pub(in crate::agent) told: Option<(Step, Instant)>,
+    pub(in crate::agent) confirmed_step: Option<(RotationStep, Instant)>,
     /// When users were last warned that renewal is failing.
-    warned: Option<Instant>,
+    last_warning: Option<Instant>,
     /// When the endpoint last rejected a new identity.
-    pub(in crate::agent) refused: Option<Instant>,
+    pub(in crate::agent) rejected_at: Option<Instant>,
     /// When saving the certificate last failed, if it is still unsaved.
-    unsaved: Option<Instant>,
+    unsaved_since: Option<Instant>,
     /// New identity that has yet to be installed in the endpoint.
-    pub(in crate::agent) fresh: Option<NodeIdentity>,
+    pub(in crate::agent) pending: Option<NodeIdentity>,
 }
 
-impl Certificate {
-    pub(in crate::agent) fn new(identity: &NodeIdentity) -> Certificate {
-        Certificate {
+impl CertificateState {
+    pub(in crate::agent) fn new(identity: &NodeIdentity) -> CertificateState {
+        CertificateState {
             identity: identity.clone(),
-            asked: None,
-            asked_with_key: 0,
-            told: None,
-            warned: None,
-            refused: None,
-            unsaved: None,
-            fresh: None,
+            last_request: None,
+            key_only_attempts: 0,
+            confirmed_step: None,
+            last_warning: None,
+            rejected_at: None,
+            unsaved_since: None,
+            pending: None,
         }
     }
 }
 
 /// A certificate issued to this node.
 #[derive(Debug)]
-pub(in crate::agent) struct Signed {
+pub(in crate::agent) struct IssuedCertificate {
     certificate_pem: String,
     /// The trusted CA certificates, if they may have changed while this node was out of contact.
     authorities_pem: Option<String>,
 }
 
-impl From<String> for Signed {
-    fn from(certificate_pem: String) -> Signed {
-        Signed { certificate_pem, authorities_pem: None }
+impl From<String> for IssuedCertificate {
+    fn from(certificate_pem: String) -> IssuedCertificate {
+        IssuedCertificate { certificate_pem, authorities_pem: None }
     }
 }
 
 impl Credentials {
     /// Requests a new certificate if renewal is due, and retries a failed save.
-    pub(in crate::agent) fn look_after(&mut self, peers: &Peers, agreed: &State) {
+    pub(in crate::agent) fn renew_if_due(&mut self, peers: &Peers, cluster_state: &State) {
         let now = SystemTime::now();
-        if now >= self.certificate.identity.ends() && !self.admitter.holds_authority() {
-            self.ask_with_key(peers);
-        } else if now >= self.certificate.identity.renew_from() {
-            self.ask_for_certificate(ASK_AGAIN, peers, agreed);
+        if now >= self.certificate.identity.expires_at() && !self.admitter.has_ca_key() {
+            self.request_with_key_only(peers);
+        } else if now >= self.certificate.identity.renewal_time() {
+            self.request_certificate(RENEWAL_RETRY_INTERVAL, peers, cluster_state);
         }
-        if self.certificate.unsaved.is_some_and(|since| since.elapsed() >= ASK_AGAIN) {
-            self.keep_certificate();
+        if self.certificate.unsaved_since.is_some_and(|since| since.elapsed() >= RENEWAL_RETRY_INTERVAL) {
+            self.save_certificate();
         }
     }
 
     /// Saves the current certificate. Otherwise a restarted agent would load the previous one, which may have expired.
-    fn keep_certificate(&mut self) {
+    fn save_certificate(&mut self) {
         let saved = self.certificate.identity.save(&self.dir);
-        self.certificate.unsaved = saved.is_err().then(Instant::now);
+        self.certificate.unsaved_since = saved.is_err().then(Instant::now);
         if let Err(error) = saved {
-            tracing::error!("cannot save the new certificate, will retry: {}", chain(&error));
+            tracing::error!("cannot save the new certificate, will retry: {}", error_chain(&error));
         }
     }
 
     /// Requests a new certificate from the CA node, unless the last request was less than `retry_interval` ago.
-    pub(super) fn ask_for_certificate(&mut self, again_after: Duration, peers: &Peers, agreed: &State) {
-        if self.certificate.asked.is_some_and(|asked| asked.elapsed() < again_after) {
+    pub(super) fn request_certificate(
+        &mut self,
+        retry_interval: Duration,
+        peers: &Peers,
+        cluster_state: &State,
+    ) {
+        if self.certificate.last_request.is_some_and(|last_request| last_request.elapsed() < retry_interval) {
             return;
         }
-        let servers: Vec<NodeId> = agreed.membership.servers().map(|(id, _)| id).collect();
+        let servers: Vec<NodeId> = cluster_state.membership.servers().map(|(id, _)| id).collect();
         let connections: Vec<Connection> =
             servers.into_iter().filter_map(|id| peers.connection(id).ok()).collect();
         if connections.is_empty()
-            && !self.admitter.holds_authority()
-            && self.started.elapsed() < CONNECTED_AFTER
+            && !self.admitter.has_ca_key()
+            && self.started.elapsed() < STARTUP_GRACE_PERIOD
         {
             return;
         }
-        self.certificate.asked = Some(Instant::now());
-        let request_der = match self.certificate.identity.request() {
+        self.certificate.last_request = Some(Instant::now());
+        let request_der = match self.certificate.identity.renewal_request() {
             Ok(request_der) => request_der,
-            Err(error) => return tracing::error!("cannot create a certificate signing request: {}", chain(&error)),
+            Err(error) => {
+                return tracing::error!(
+                    "cannot create a certificate signing request: {}",
+                    error_chain(&error)
+                );
+            }
         };
-        let own = self.admitter.renew(self.me, &request_der);
+        let locally_signed = self.admitter.renew(self.me, &request_der);
         let events = self.events.clone();
         tokio::spawn(async move {
-            let answer = match own {
+            let result = match locally_signed {
                 Ok(certificate_pem) => Ok(certificate_pem),
-                Err(_) => ask(connections, request_der).await,
+                Err(_) => request_signature(connections, request_der).await,
             };
             // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::Certified(answer.map(Signed::from))).await;
+            let _ = events.send(Event::CertificateResult(result.map(IssuedCertificate::from))).await;
         });
     }
 
     /// Requests a new certificate from each member in turn, using the join protocol. No peer accepts an expired
     /// certificate, but the CA node recognizes this node's key.
-    fn ask_with_key(&mut self, peers: &Peers) {
-        let pause = ASK_WITH_KEY_AGAIN * 2u32.pow(self.certificate.asked_with_key.min(4));
-        if self.certificate.asked.is_some_and(|asked| asked.elapsed() < pause) {
+    fn request_with_key_only(&mut self, peers: &Peers) {
+        let backoff = EXPIRED_RETRY_INTERVAL * 2u32.pow(self.certificate.key_only_attempts.min(4));
+        if self.certificate.last_request.is_some_and(|last_request| last_request.elapsed() < backoff) {
             return;
         }
-        self.certificate.asked = Some(Instant::now());
-        self.certificate.asked_with_key += 1;
+        self.certificate.last_request = Some(Instant::now());
+        self.certificate.key_only_attempts += 1;
         let members = &peers.members;
-        let ways: Vec<SocketAddr> = members.iter().flat_map(|member| members.ways(member.id)).collect();
+        let addrs: Vec<SocketAddr> =
+            members.iter().flat_map(|member| members.dial_addrs(member.id)).collect();
         let (identity, events) = (self.certificate.identity.clone(), self.events.clone());
         tokio::spawn(async move {
-            let mut answer = Err("no other member is known".to_owned());
-            for addr in ways {
-                answer = match join::renew(addr, &identity).await {
-                    Ok(JoinGrant { certificate_pem, authorities_pem, .. }) => {
-                        Ok(Signed { certificate_pem, authorities_pem: Some(authorities_pem) })
-                    }
-                    // Report an explicit refusal in preference to errors from unreachable members.
-                    Err(error @ JoinError::Refused(_)) => Err(chain(&error)),
-                    Err(error) => answer
-                        .map_err(|former| if former.contains("refuses") { former } else { chain(&error) }),
-                };
-                if answer.is_ok() {
+            let mut result = Err("no other member is known".to_owned());
+            for addr in addrs {
+                result =
+                    match join::renew(addr, &identity).await {
+                        Ok(JoinGrant { certificate_pem, authorities_pem, .. }) => {
+                            Ok(IssuedCertificate { certificate_pem, authorities_pem: Some(authorities_pem) })
+                        }
+                        // Report an explicit refusal in preference to errors from unreachable members.
+                        Err(error @ JoinError::Refused(_)) => Err(error_chain(&error)),
+                        Err(error) => result.map_err(|former| {
+                            if former.contains("refuses") { former } else { error_chain(&error) }
+                        }),
+                    };
+                if result.is_ok() {
                     break;
                 }
             }
             // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::Certified(answer)).await;
+            let _ = events.send(Event::CertificateResult(result)).await;
         });
     }
 
     /// Handles the result of a certificate request.
-    pub(in crate::agent) fn on_certified(&mut self, answer: Result<Signed, String>) -> Option<Notice> {
-        let renewed = answer.and_then(|Signed { certificate_pem, authorities_pem }| {
+    pub(in crate::agent) fn on_certified(
+        &mut self,
+        result: Result<IssuedCertificate, String>,
+    ) -> Option<Notice> {
+        let renewed = result.and_then(|IssuedCertificate { certificate_pem, authorities_pem }| {
             let identity = &self.certificate.identity;
-            let trusting = authorities_pem.map_or(Ok(identity.clone()), |pem| identity.trusting(&pem));
-            trusting.and_then(|identity| identity.renewed(certificate_pem)).map_err(|error| chain(&error))
+            let trusting =
+                authorities_pem.map_or(Ok(identity.clone()), |pem| identity.with_trusted_cas(&pem));
+            trusting
+                .and_then(|identity| identity.with_certificate(certificate_pem))
+                .map_err(|error| error_chain(&error))
         });
         match renewed {
             Ok(identity) => {
-                self.certificate.fresh = Some(identity);
+                self.certificate.pending = Some(identity);
                 None
             }
-            Err(reason) if SystemTime::now() >= self.certificate.identity.renew_from() => {
-                self.warn_of_end(&reason)
+            Err(reason) if SystemTime::now() >= self.certificate.identity.renewal_time() => {
+                self.warn_of_expiry(&reason)
             }
             // The request was for a CA rotation, which waits for this node; the current certificate is not about to
             // expire.
@@ -180,19 +199,19 @@ impl Credentials {
     }
 
     /// Installs a pending new identity in the endpoint, and saves it.
-    pub(in crate::agent) fn show(&mut self, endpoint: &AgentEndpoint) -> Option<Notice> {
-        let identity = self.certificate.fresh.take()?;
+    pub(in crate::agent) fn install_pending(&mut self, endpoint: &AgentEndpoint) -> Option<Notice> {
+        let identity = self.certificate.pending.take()?;
         if let Err(error) = endpoint.renew(&identity) {
-            self.certificate.refused = Some(Instant::now());
-            return self.warn_of_end(&chain(&error));
+            self.certificate.rejected_at = Some(Instant::now());
+            return self.warn_of_expiry(&error_chain(&error));
         }
         let former = std::mem::replace(&mut self.certificate.identity, identity);
-        self.keep_certificate();
+        self.save_certificate();
         let (identity, name) = (&self.certificate.identity, self.name.clone());
-        if identity.ends() != former.ends() {
+        if identity.expires_at() != former.expires_at() {
             let text = format!("{name} has a new certificate, valid for {} days", self.days_left());
             Some((EventLevel::Info, text))
-        } else if identity.authorities().len() < former.authorities().len() {
+        } else if identity.trusted_cas().len() < former.trusted_cas().len() {
             let text = format!("{name} now accepts only certificates from the new CA");
             Some((EventLevel::Info, text))
         } else {
@@ -200,11 +219,15 @@ impl Credentials {
         }
     }
 
-    fn warn_of_end(&mut self, reason: &str) -> Option<Notice> {
-        if self.certificate.warned.is_some_and(|warned| warned.elapsed() < ASK_AGAIN) {
+    fn warn_of_expiry(&mut self, reason: &str) -> Option<Notice> {
+        if self
+            .certificate
+            .last_warning
+            .is_some_and(|last_warning| last_warning.elapsed() < RENEWAL_RETRY_INTERVAL)
+        {
             return None;
         }
-        self.certificate.warned = Some(Instant::now());
+        self.certificate.last_warning = Some(Instant::now());
         let name = self.name.clone();
         let text = format!(
             "{name} cannot renew its certificate: {reason}; the current one expires in {} days, after \
@@ -215,16 +238,17 @@ impl Credentials {
     }
 
     fn days_left(&self) -> u64 {
-        let left = self.certificate.identity.ends().duration_since(SystemTime::now()).unwrap_or_default();
+        let left =
+            self.certificate.identity.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
         left.as_secs().div_ceil(DAY_S)
     }
 }
 
 /// Sends a signing request to each server in turn, until the one with the CA key signs it.
-async fn ask(servers: Vec<Connection>, request_der: Vec<u8>) -> Result<String, String> {
+async fn request_signature(servers: Vec<Connection>, request_der: Vec<u8>) -> Result<String, String> {
     let mut reason = "no server is connected".to_owned();
     for server in servers {
-        match peers::ask(&server, &PeerRequest::Certify { request_der: request_der.clone() }).await {
+        match peers::send_request(&server, &PeerRequest::Certify { request_der: request_der.clone() }).await {
             Ok(PeerResponse::Certified(Ok(certificate_pem))) => return Ok(certificate_pem),
             Ok(PeerResponse::Certified(Err(refused))) => reason = refused,
             Ok(_) => reason = "a server sent an unexpected reply".into(),
@@ -235,13 +259,13 @@ async fn ask(servers: Vec<Connection>, request_der: Vec<u8>) -> Result<String, S
 }
 
 /// Time that a newly started agent gets to connect to a server before a renewal attempt counts as failed.
-const CONNECTED_AFTER: Duration = Duration::from_secs(60);
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Interval between renewal attempts. There are months before the certificate expires.
-const ASK_AGAIN: Duration = Duration::from_secs(600);
+const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Initial retry interval after the certificate has expired. It is short, because the CA node may just be restarting
 /// too.
-const ASK_WITH_KEY_AGAIN: Duration = Duration::from_secs(5);
+const EXPIRED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 const DAY_S: u64 = 24 * 3600;

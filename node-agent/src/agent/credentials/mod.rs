@@ -10,21 +10,21 @@ use transport::identity::NodeIdentity;
 use super::Event;
 use crate::members::Member;
 use admission::Admitter;
-use certificate::Certificate;
+use certificate::CertificateState;
 
 pub(super) mod admission;
-mod authority;
+mod ca;
 pub(super) mod certificate;
 pub(super) mod rotation;
 mod welcome;
 
-pub use welcome::Welcome;
+pub use welcome::JoinInfo;
 
 /// This node's certificate and, if it has one, its CA key.
 #[derive(Debug)]
 pub(super) struct Credentials {
     /// The certificate that this node presents to peers.
-    certificate: Certificate,
+    certificate: CertificateState,
     /// Signs certificates for other nodes, if this node has the CA key.
     pub(super) admitter: Admitter,
     me: NodeId,
@@ -44,7 +44,7 @@ impl Credentials {
         dir: PathBuf,
         events: mpsc::Sender<Event>,
     ) -> Credentials {
-        let (certificate, started) = (Certificate::new(identity), Instant::now());
+        let (certificate, started) = (CertificateState::new(identity), Instant::now());
         Credentials { certificate, admitter, me: me.id, name: me.name.clone(), dir, started, events }
     }
 }

@@ -2,36 +2,43 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use cluster::membership::{self, Rotation, Step};
+use cluster::membership::{self, Rotation, RotationStep};
 use cluster::{Command, Handle, State};
-use machine::exit::chain;
+use machine::exit::error_chain;
 use transport::endpoint::{CODE_DONE, Connection};
 
 use super::Credentials;
 use crate::agent::peers::Peers;
-use crate::api::{AuthorityReport, Response, RotationReport};
+use crate::api::{CaReport, Response, RotationReport};
 
 impl Credentials {
     /// Performs the current step of the committed rotation, or confirms that it is done. Call this repeatedly until the
     /// rotation ends.
-    pub(in crate::agent) fn follow_rotation(&mut self, peers: &Peers, agreed: &State, handle: &Handle) {
-        let Some(rotation) = agreed.membership.rotation() else { return };
-        let (identity, new) = (&self.certificate.identity, rotation.authority_pem.as_str());
-        let (known, is_from_new) = (identity.authorities_pem(), identity.is_from(new));
+    pub(in crate::agent) fn follow_rotation(
+        &mut self,
+        peers: &Peers,
+        cluster_state: &State,
+        handle: &Handle,
+    ) {
+        let Some(rotation) = cluster_state.membership.rotation() else { return };
+        let (identity, new_ca_pem) = (&self.certificate.identity, rotation.authority_pem.as_str());
+        let (current_pem, is_from_new) = (identity.trusted_cas_pem(), identity.is_issued_by(new_ca_pem));
         let trusted = match rotation.step {
             // This node was restored from a backup, and must trust the old CA until it has a new certificate.
-            Step::Forget if !is_from_new => known.replace(new, "") + new,
-            _ => rotation.trusted_pem(&known.replace(new, "")),
+            RotationStep::Forget if !is_from_new => current_pem.replace(new_ca_pem, "") + new_ca_pem,
+            _ => rotation.trusted_pem(&current_pem.replace(new_ca_pem, "")),
         };
-        if known != trusted {
-            return self.trust(&trusted, peers);
+        if current_pem != trusted {
+            return self.set_trusted_cas(&trusted, peers);
         }
         match rotation.step {
-            Step::Show | Step::Forget if !is_from_new => self.ask_for_certificate(ASK_AGAIN, peers, agreed),
-            Step::Trust | Step::Show => self.tell_step(rotation, handle),
-            Step::Forget => {
-                if let Err(error) = self.admitter.forget_replaced(rotation) {
-                    tracing::error!("cannot delete the key of the previous CA: {}", chain(&error));
+            RotationStep::Show | RotationStep::Forget if !is_from_new => {
+                self.request_certificate(CERTIFICATE_RETRY_INTERVAL, peers, cluster_state)
+            }
+            RotationStep::Trust | RotationStep::Show => self.confirm_step(rotation, handle),
+            RotationStep::Forget => {
+                if let Err(error) = self.admitter.delete_replaced_ca(rotation) {
+                    tracing::error!("cannot delete the key of the previous CA: {}", error_chain(&error));
                 }
             }
         }
@@ -41,42 +48,46 @@ impl Credentials {
     ///
     /// Closes connections authenticated by any other CA, which would otherwise stay open indefinitely. Members
     /// reconnect.
-    fn trust(&mut self, authorities_pem: &str, peers: &Peers) {
-        if self.certificate.refused.is_some_and(|refused| refused.elapsed() < TRUST_AGAIN) {
+    fn set_trusted_cas(&mut self, authorities_pem: &str, peers: &Peers) {
+        if self.certificate.rejected_at.is_some_and(|refused| refused.elapsed() < TRUST_RETRY_DELAY) {
             return;
         }
-        match self.certificate.identity.trusting(authorities_pem) {
-            Ok(identity) => self.certificate.fresh = Some(identity),
+        match self.certificate.identity.with_trusted_cas(authorities_pem) {
+            Ok(identity) => self.certificate.pending = Some(identity),
             Err(error) => {
-                return tracing::error!("cannot parse the cluster's new CA certificate: {}", chain(&error));
+                return tracing::error!(
+                    "cannot parse the cluster's new CA certificate: {}",
+                    error_chain(&error)
+                );
             }
         }
         for (_, connection) in
-            peers.connections().filter(|(_, connection)| !connection.is_from(authorities_pem))
+            peers.connections().filter(|(_, connection)| !connection.is_issued_by(authorities_pem))
         {
-            connection.close(CODE_DONE, FORMER);
+            connection.close(CODE_DONE, REPLACED_CA_REASON);
         }
     }
 
     /// Returns whether a connection, which may predate a rotation, uses a certificate from a CA that is no longer
     /// trusted.
-    pub(in crate::agent) fn is_of_former_authority(&self, connection: &Connection) -> bool {
-        !connection.is_from(self.certificate.identity.authorities_pem())
+    pub(in crate::agent) fn uses_replaced_ca(&self, connection: &Connection) -> bool {
+        !connection.is_issued_by(self.certificate.identity.trusted_cas_pem())
     }
 
-    fn tell_step(&mut self, rotation: &Rotation, handle: &Handle) {
-        let told = self.certificate.told.filter(|(step, _)| *step == rotation.step);
-        let just_told = told.is_some_and(|(_, told)| told.elapsed() < TELL_AGAIN);
-        if rotation.has_followed(self.me) || just_told {
+    fn confirm_step(&mut self, rotation: &Rotation, handle: &Handle) {
+        let confirmed = self.certificate.confirmed_step.filter(|(step, _)| *step == rotation.step);
+        let recently_confirmed =
+            confirmed.is_some_and(|(_, confirmed)| confirmed.elapsed() < CONFIRM_RETRY_INTERVAL);
+        if rotation.has_confirmed(self.me) || recently_confirmed {
             return;
         }
         // Save first: a node that forgot the new CA on restart could not connect to any peer.
         if let Err(error) = self.certificate.identity.save(&self.dir) {
-            return tracing::error!("cannot save the cluster's new CA certificate: {}", chain(&error));
+            return tracing::error!("cannot save the cluster's new CA certificate: {}", error_chain(&error));
         }
-        self.certificate.told = Some((rotation.step, Instant::now()));
+        self.certificate.confirmed_step = Some((rotation.step, Instant::now()));
         let (handle, step) = (handle.clone(), rotation.step);
-        let follow = membership::Command::Follow { id: self.me, number: rotation.number, step };
+        let follow = membership::Command::ConfirmRotationStep { id: self.me, number: rotation.number, step };
         tokio::spawn(async move {
             if let Err(error) = handle.propose(Command::Membership(follow)).await {
                 tracing::info!("cannot confirm the CA rotation step to the cluster, will retry: {error}");
@@ -85,21 +96,21 @@ impl Credentials {
     }
 
     /// Returns the trusted CAs and the nodes for which a rotation is waiting.
-    pub(in crate::agent) fn report(&self, agreed: &State) -> Response {
-        let membership = &agreed.membership;
-        let authorities = self.certificate.identity.authorities().into_iter();
+    pub(in crate::agent) fn ca_report(&self, cluster_state: &State) -> Response {
+        let membership = &cluster_state.membership;
+        let authorities = self.certificate.identity.trusted_cas().into_iter();
         let unix_s =
             |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let waits_for = |rotation: &Rotation| {
-            let nodes = membership.nodes().iter().filter(|(id, _)| !rotation.has_followed(**id));
+            let nodes = membership.nodes().iter().filter(|(id, _)| !rotation.has_confirmed(**id));
             nodes.map(|(_, node)| node.name.clone()).collect()
         };
-        let under_way = membership.rotation().filter(|rotation| !rotation.is_over());
-        Response::Authority(AuthorityReport {
+        let in_progress = membership.rotation().filter(|rotation| !rotation.is_complete());
+        Response::CaStatus(CaReport {
             authorities: authorities.map(|(pin, ends)| (pin.to_string(), unix_s(ends))).collect(),
-            signs_here: self.admitter.holds_authority(),
-            rotation: under_way.map(|rotation| RotationReport {
-                shows: rotation.step == Step::Show,
+            signs_here: self.admitter.has_ca_key(),
+            rotation: in_progress.map(|rotation| RotationReport {
+                shows: rotation.step == RotationStep::Show,
                 waits_for: waits_for(rotation),
             }),
         })
@@ -107,13 +118,13 @@ impl Credentials {
 }
 
 /// Interval between attempts to get a certificate from the new CA.
-const ASK_AGAIN: Duration = Duration::from_secs(5);
+const CERTIFICATE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Delay before retrying after the endpoint has rejected the new identity, for example because the clock is wrong.
-const TRUST_AGAIN: Duration = Duration::from_secs(60);
+const TRUST_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Close reason for a connection with a certificate from a replaced CA. Peers compare this text, so it must not change.
-pub(in crate::agent) const FORMER: &str = "the certificate is one of a former authority";
+pub(in crate::agent) const REPLACED_CA_REASON: &str = "the certificate is one of a former authority";
 
 /// Interval between attempts to confirm a rotation step.
-const TELL_AGAIN: Duration = Duration::from_secs(5);
+const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(5);

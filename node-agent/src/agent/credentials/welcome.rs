@@ -4,7 +4,7 @@ use crate::members::{Member, node_id_from_hex, node_id_to_hex};
 
 /// Cluster information for a joining node, sent as the text lines of a [grant](transport::join::JoinGrant).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Welcome {
+pub struct JoinInfo {
     /// The cluster's name.
     pub cluster: String,
     /// Members that the new node can dial.
@@ -13,9 +13,9 @@ pub struct Welcome {
     pub server: bool,
 }
 
-impl Welcome {
+impl JoinInfo {
     /// Encodes the information as lines for the grant.
-    pub(in crate::agent) fn lines(&self) -> Vec<String> {
+    pub(in crate::agent) fn to_lines(&self) -> Vec<String> {
         let member =
             |Member { id, name, addr }: &Member| format!("member {} {name} {addr}", node_id_to_hex(*id));
         let cluster = format!("cluster {}", self.cluster);
@@ -25,20 +25,20 @@ impl Welcome {
 
     /// Parses the lines of a grant, ignoring those of an unknown kind.
     #[must_use]
-    pub fn parse(lines: &[String]) -> Welcome {
-        let mut welcome = Welcome { cluster: String::new(), members: Vec::new(), server: false };
+    pub fn parse(lines: &[String]) -> JoinInfo {
+        let mut info = JoinInfo { cluster: String::new(), members: Vec::new(), server: false };
         for line in lines {
             match line.split(' ').collect::<Vec<_>>().as_slice() {
-                ["role", "server"] => welcome.server = true,
-                ["cluster", name] => welcome.cluster = (*name).to_owned(),
+                ["role", "server"] => info.server = true,
+                ["cluster", name] => info.cluster = (*name).to_owned(),
                 ["member", id, name, addr] => {
                     if let (Some(id), Ok(addr)) = (node_id_from_hex(id), addr.parse()) {
-                        welcome.members.push(Member { id, name: (*name).to_owned(), addr });
+                        info.members.push(Member { id, name: (*name).to_owned(), addr });
                     }
                 }
                 _ => {}
             }
         }
-        welcome
+        info
     }
 }

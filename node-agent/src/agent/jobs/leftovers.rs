@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use cluster::queue::{Command, Job, Refused, TaskId};
 use cluster::{ProposeError, Refused as ClusterRefused};
-use jobs::record::{Record, Started};
-use jobs::{propose, tend, tree};
+use jobs::record::{Record, StartedProcess};
+use jobs::{propose, reconcile, tree};
 use machine::exit::{ExitCode, Failure};
 use machine::proc::unix_ms;
 use transport::NodeId;
 use transport::endpoint::Connection;
 
-use super::asks::respond;
+use super::requests::respond;
 use super::{Context, Jobs, intake, peers};
 use crate::agent::Reply;
 use crate::agent::details::MANAGES_TREES;
@@ -25,55 +25,63 @@ impl Jobs {
     pub(super) fn cancel(
         &self,
         context: &Context<'_>,
-        by: u32,
+        uid: u32,
         (job, index): (Arc<Job>, Option<u32>),
         reply: Reply,
     ) {
-        let what = format!("cannot cancel {}", index.map_or(job.id.to_string(), |index| job.label(index)));
-        let usage =
-            self.all_usage(context).filter(|(_, usage)| usage.is_over && selects(job.id, index, usage.task));
-        let known: BTreeMap<NodeId, String> =
+        let summary = format!("cannot cancel {}", index.map_or(job.id.to_string(), |index| job.label(index)));
+        let usage = self
+            .all_usage(context)
+            .filter(|(_, usage)| usage.is_over && matches_task(job.id, index, usage.task));
+        let homes_with_leftovers: BTreeMap<NodeId, String> =
             usage.map(|(home, _)| (home, context.peers.name_of(home))).collect();
-        let capable = context.peers.connections().filter(|(id, _)| context.peers.affirms(*id, MANAGES_TREES));
+        let capable =
+            context.peers.connections().filter(|(id, _)| context.peers.supports(*id, MANAGES_TREES));
         let connections: BTreeMap<NodeId, Connection> =
-            capable.map(|(id, line)| (id, line.clone())).collect();
+            capable.map(|(id, peer_connection)| (id, peer_connection.clone())).collect();
         let (handle, me, dir) = (self.handle.clone(), self.me.id, self.dir.clone());
         tokio::spawn(async move {
             let cancelled =
-                propose(&handle, Command::Cancel { job: job.id, index, by, at_unix_ms: unix_ms() }).await;
+                propose(&handle, Command::Cancel { job: job.id, index, by: uid, at_unix_ms: unix_ms() })
+                    .await;
             let was_over = matches!(
                 cancelled,
-                Err(ProposeError::Refused(ClusterRefused::Queue(Refused::IsOver { .. })))
+                Err(ProposeError::Refused(ClusterRefused::Queue(Refused::AlreadyFinished { .. })))
             );
-            let mut result = cancelled.map_err(|error| intake::refused(&what, &error));
+            let mut result = cancelled.map_err(|error| intake::queue_failure(&summary, &error));
             if result.is_err() && !was_over {
                 return respond(&reply, result.map(|()| JobResponse::Done));
             }
             // Reread the job: tasks may have finished while the command was being committed.
             let job = handle.state().borrow().queue.job(job.id).cloned().unwrap_or(job);
-            let tasks = job
-                .all_touched()
-                .filter(|(at, task)| index.is_none_or(|index| index == *at) && task.state.end().is_some());
+            let tasks = job.stored_tasks().filter(|(task_index, task)| {
+                index.is_none_or(|index| index == *task_index) && task.state.end().is_some()
+            });
             let homes: BTreeSet<NodeId> = tasks.filter_map(|(_, task)| task.state.last_node()).collect();
             let mut failures = Vec::new();
             for home in homes {
-                let ended = match connections.get(&home) {
-                    _ if home == me => Ok(end_here(dir.clone(), Arc::clone(&job), index).await),
+                let killed = match connections.get(&home) {
+                    _ if home == me => Ok(kill_local_leftovers(dir.clone(), Arc::clone(&job), index).await),
                     Some(connection) => {
-                        end_there(connection, &PeerRequest::EndLeftovers { job: job.id, index, by }).await
+                        kill_remote_leftovers(
+                            connection,
+                            &PeerRequest::KillLeftovers { job: job.id, index, uid },
+                        )
+                        .await
                     }
                     None => Err("the node is not connected".to_owned()),
                 };
-                match (ended, known.get(&home)) {
+                match (killed, homes_with_leftovers.get(&home)) {
                     (Ok(true), _) => result = Ok(()),
-                    (Err(why), Some(name)) => {
-                        failures.push(format!("it has left processes running at {name}: {why}"))
+                    (Err(reason), Some(name)) => {
+                        failures.push(format!("it has left processes running at {name}: {reason}"))
                     }
                     _ => {}
                 }
             }
             if !failures.is_empty() {
-                let failure = Failure::new(ExitCode::Failed, what, "").next("run the cancel again on that node");
+                let failure =
+                    Failure::new(ExitCode::Failed, summary, "").next("run the cancel again on that node");
                 result = Err(Failure { why: failures, ..failure });
             }
             respond(&reply, result.map(|()| JobResponse::Done));
@@ -81,31 +89,31 @@ impl Jobs {
     }
 
     /// Kills a job's leftover processes on this node at the request of peer `from`. Resolves to whether there were any.
-    pub(in crate::agent) fn end_leftovers_for(
+    pub(in crate::agent) fn kill_leftovers_for_peer(
         &self,
         from: NodeId,
         job: u64,
         index: Option<u32>,
-        by: u32,
+        uid: u32,
     ) -> impl Future<Output = Result<bool, String>> + use<> {
         let task = TaskId { job, index: index.unwrap_or(0) };
-        let allowed = self.check_peer(from, task).and_then(|()| self.check_owner(task, by));
-        let (job, dir) = (self.agreed().queue.job(job).cloned(), self.dir.clone());
+        let allowed = self.check_peer(from, task).and_then(|()| self.check_owner(task, uid));
+        let (job, dir) = (self.cluster_state().queue.job(job).cloned(), self.dir.clone());
         async move {
             allowed?;
-            Ok(end_here(dir, job.ok_or("the job is unknown to its home node")?, index).await)
+            Ok(kill_local_leftovers(dir, job.ok_or("the job is unknown to its home node")?, index).await)
         }
     }
 }
 
-fn selects(job: u64, index: Option<u32>, task: TaskId) -> bool {
+fn matches_task(job: u64, index: Option<u32>, task: TaskId) -> bool {
     task.job == job && index.is_none_or(|index| index == task.index)
 }
 
 /// Starts killing a job's leftover processes on this node. Returns whether there are any.
-async fn end_here(dir: PathBuf, job: Arc<Job>, index: Option<u32>) -> bool {
-    let find = move || -> Vec<(Record, Started)> {
-        let records = Record::all(&dir).into_iter().filter(|(task, _)| selects(job.id, index, *task));
+async fn kill_local_leftovers(dir: PathBuf, job: Arc<Job>, index: Option<u32>) -> bool {
+    let find = move || -> Vec<(Record, StartedProcess)> {
+        let records = Record::all(&dir).into_iter().filter(|(task, _)| matches_task(job.id, index, *task));
         let with_leftovers = records.filter_map(|(_, record)| {
             record.status().ok()?.filter(|status| status.has_leftovers)?;
             // Check the owner, because a record from another cluster can have the same job number.
@@ -113,19 +121,19 @@ async fn end_here(dir: PathBuf, job: Arc<Job>, index: Option<u32>) -> bool {
             tree::exists(&started).then_some((record, started))
         });
         // Once the record is marked, the job's parent process kills the leftovers even if this agent dies.
-        with_leftovers.inspect(|(record, _)| drop(record.set_unwanted())).collect()
+        with_leftovers.inspect(|(record, _)| drop(record.request_stop())).collect()
     };
     let found = tokio::task::spawn_blocking(find).await.unwrap_or_default();
     let has_any = !found.is_empty();
     for (record, started) in found {
-        tokio::spawn(async move { tend::stop(&record, &started).await });
+        tokio::spawn(async move { reconcile::stop(&record, &started).await });
     }
     has_any
 }
 
-async fn end_there(connection: &Connection, request: &PeerRequest) -> Result<bool, String> {
-    match peers::ask(connection, request).await {
-        Ok(PeerResponse::LeftoversEnded(ended)) => ended,
+async fn kill_remote_leftovers(connection: &Connection, request: &PeerRequest) -> Result<bool, String> {
+    match peers::send_request(connection, request).await {
+        Ok(PeerResponse::LeftoversKilled(killed)) => killed,
         Ok(_) => Err("the node sent an unexpected reply".into()),
         Err(refusal) => Err(refusal.reason().text),
     }

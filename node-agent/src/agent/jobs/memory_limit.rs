@@ -5,31 +5,31 @@ use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
-use cluster::queue::{End, TaskId};
-use jobs::record::{Record, Started};
+use cluster::queue::{AttemptEnd, TaskId};
+use jobs::record::{Record, StartedProcess};
 use jobs::tree;
-use machine::mark::Mark;
-use machine::proc::{Memory, Process};
+use machine::mark::RunMark;
+use machine::proc::{Process, ProcessMemory};
 
 use super::Jobs;
-use super::usage::Away;
-use crate::agent::background::Background;
+use super::usage::AwayUsage;
+use crate::agent::background::BackgroundMeasurement;
 use crate::agent::programs::Programs;
 
 /// Enforcement state: the running measurement of each user, and the attempts whose last measurement exceeded their
 /// limit.
 #[derive(Debug, Default)]
-pub(super) struct Enforcer {
-    by_user: HashMap<u32, Background<Vec<(Limited, u64)>>>,
-    suspects: HashSet<Mark>,
+pub(super) struct MemoryEnforcer {
+    by_user: HashMap<u32, BackgroundMeasurement<Vec<(LimitedAttempt, u64)>>>,
+    over_limit: HashSet<RunMark>,
 }
 
 /// A running attempt with a memory limit.
 #[derive(Clone, Debug)]
-struct Limited {
+struct LimitedAttempt {
     task: TaskId,
     attempt: u32,
-    started: Started,
+    started: StartedProcess,
     limit_bytes: u64,
 }
 
@@ -40,42 +40,51 @@ impl Jobs {
         programs: &Programs,
         state: &ClusterState,
     ) -> Vec<(u32, String)> {
-        let mut running: HashMap<u32, Vec<Limited>> = HashMap::new();
-        for (task, own) in &self.own {
+        let mut running: HashMap<u32, Vec<LimitedAttempt>> = HashMap::new();
+        for (task, local_task) in &self.local_tasks {
             let Some(job) = state.queue.job(task.job) else { continue };
-            let (Some(limit_bytes), Some(started)) = (job.spec.memory_limit_bytes(), &own.program) else {
+            let (Some(limit_bytes), Some(started)) = (job.spec.memory_limit_bytes(), &local_task.program)
+            else {
                 continue;
             };
             if let Some(attempt) = programs.attempt_of(started.pid).filter(|attempt| attempt.task == *task) {
-                let limited =
-                    Limited { task: *task, attempt: attempt.number, started: started.clone(), limit_bytes };
+                let limited = LimitedAttempt {
+                    task: *task,
+                    attempt: attempt.number,
+                    started: started.clone(),
+                    limit_bytes,
+                };
                 running.entry(job.owner.uid).or_default().push(limited);
             }
         }
-        let Enforcer { by_user, suspects } = &mut self.enforcer;
-        let marks: HashSet<Mark> = running.values().flatten().map(|limited| limited.started.mark()).collect();
-        suspects.retain(|mark| marks.contains(mark));
+        let MemoryEnforcer { by_user, over_limit } = &mut self.enforcer;
+        let marks: HashSet<RunMark> =
+            running.values().flatten().map(|limited| limited.started.mark()).collect();
+        over_limit.retain(|mark| marks.contains(mark));
         let mut killed = Vec::new();
-        for (limited, used_bytes) in by_user.values_mut().filter_map(Background::take).flatten() {
+        for (limited, used_bytes) in
+            by_user.values_mut().filter_map(BackgroundMeasurement::take_result).flatten()
+        {
             let mark = limited.started.mark();
             if used_bytes <= limited.limit_bytes || !marks.contains(&mark) {
-                suspects.remove(&mark);
-            } else if !suspects.insert(mark) {
-                let end = End::out_of_memory(used_bytes, limited.limit_bytes);
+                over_limit.remove(&mark);
+            } else if !over_limit.insert(mark) {
+                let end = AttemptEnd::out_of_memory(used_bytes, limited.limit_bytes);
                 let label = state.queue.job(limited.task.job).map(|job| job.label(limited.task.index));
                 killed.push((limited.started.pid, format!("job {}: {end}", label.unwrap_or_default())));
                 tokio::spawn(kill(
-                    Record::of(&self.dir, limited.task, limited.attempt),
+                    Record::for_attempt(&self.dir, limited.task, limited.attempt),
                     limited.started,
                     end,
                 ));
             }
         }
-        by_user.retain(|uid, background| running.contains_key(uid) || !background.is_ready(DIVISOR));
+        by_user
+            .retain(|uid, background| running.contains_key(uid) || !background.is_ready(CPU_BUDGET_DIVISOR));
         for (uid, tasks) in running {
             let background = by_user.entry(uid).or_default();
-            if background.is_ready(DIVISOR) {
-                let away = |limited: &Limited| {
+            if background.is_ready(CPU_BUDGET_DIVISOR) {
+                let away = |limited: &LimitedAttempt| {
                     self.usage.away.get(&limited.started.mark()).cloned().unwrap_or_default()
                 };
                 let trees: Vec<_> = tasks.into_iter().map(|limited| (away(&limited), limited)).collect();
@@ -88,7 +97,7 @@ impl Jobs {
     }
 }
 
-fn measure(limited: Limited, away: &Away) -> (Limited, u64) {
+fn measure(limited: LimitedAttempt, away: &AwayUsage) -> (LimitedAttempt, u64) {
     // Walk the process tree instead of using the managed processes, which a task could escape with `run --alone`.
     let mut at_home = tree::processes(&limited.started, Instant::now());
     at_home.retain(|process| !away.pids.contains(&process.pid));
@@ -98,14 +107,14 @@ fn measure(limited: Limited, away: &Away) -> (Limited, u64) {
         true => resident_bytes,
         false => at_home
             .iter()
-            .filter_map(|process| Memory::of(process.pid))
+            .filter_map(|process| ProcessMemory::measure(process.pid))
             .map(|memory| memory.proportional_bytes)
             .sum(),
     };
     (limited, away.total_with(home_bytes))
 }
 
-async fn kill(record: Record, started: Started, end: End) {
+async fn kill(record: Record, started: StartedProcess, end: AttemptEnd) {
     let written = tokio::task::spawn_blocking(move || record.impose_end(&end)).await;
     if let Ok(Err(error)) = written {
         tracing::warn!(%error, "cannot record that process {} is being killed for exceeding its memory limit", started.pid);
@@ -114,4 +123,4 @@ async fn kill(record: Record, started: Started, end: End) {
 }
 
 /// Measuring the tasks of one user takes at most 10 % of a core.
-const DIVISOR: u32 = 10;
+const CPU_BUDGET_DIVISOR: u32 = 10;

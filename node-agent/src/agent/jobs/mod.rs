@@ -22,11 +22,11 @@ use std::sync::Arc;
 use cluster::queue::{Job, TaskId};
 use cluster::{Handle, State as ClusterState};
 use jobs::quota::Quota;
-use jobs::record::{Record, Started};
-use jobs::share::OnTheirWay;
-use jobs::step::{Agreed, Step, next};
-use jobs::tend::{Obstacle, Tending};
-use machine::{group, losses};
+use jobs::reconcile::{AttemptReconciler, ReconcileError};
+use jobs::record::{Record, StartedProcess};
+use jobs::share::PendingSubmissions;
+use jobs::step::{AttemptAction, DesiredState, next_action};
+use machine::{cgroup, losses};
 use tokio::sync::{Mutex, mpsc, watch};
 
 use super::peers::{self, Peers};
@@ -35,25 +35,25 @@ use super::protocol::NodeSample;
 use super::{Event, Options};
 use crate::members::Member;
 
-mod act;
-mod asks;
-mod copies;
-mod current;
+mod actions;
+mod claim;
+mod freshness;
 mod intake;
 mod leftovers;
+mod memory_credit;
 mod memory_limit;
 mod output;
+mod requests;
 mod rows;
-mod take;
 mod usage;
 
-pub(super) use jobs::tend::Tended;
+pub(super) use jobs::reconcile::ReconcileResult;
 
-use current::Knowledge;
-use memory_limit::Enforcer;
-pub(super) use output::Wanted;
-use take::QueueHead;
-use usage::Usage;
+use claim::QueueHead;
+use freshness::Freshness;
+use memory_limit::MemoryEnforcer;
+pub(super) use output::OutputPosition;
+use usage::JobUsage;
 
 /// The agent's job manager.
 #[derive(Debug)]
@@ -70,14 +70,14 @@ pub(super) struct Jobs {
     handle: Handle,
     /// Channel on which reconciliations report their result.
     events: mpsc::Sender<Event>,
-    knowledge: watch::Receiver<Knowledge>,
+    freshness: watch::Receiver<Freshness>,
     /// The tasks that this node runs or is about to claim.
-    own: BTreeMap<TaskId, Own>,
+    local_tasks: BTreeMap<TaskId, LocalTask>,
     seconds: u64,
-    line: Option<QueueHead>,
-    on_their_way: OnTheirWay,
-    pub(super) usage: Usage,
-    enforcer: Enforcer,
+    queue_head: Option<QueueHead>,
+    pending_submissions: PendingSubmissions,
+    pub(super) usage: JobUsage,
+    enforcer: MemoryEnforcer,
     quota: Arc<Mutex<Quota>>,
 }
 
@@ -92,28 +92,28 @@ pub(super) struct Context<'a> {
 
 /// State of a task whose home is this node.
 #[derive(Debug, Default)]
-struct Own {
+struct LocalTask {
     /// Attempt and desired state at the last reconciliation. Only a change triggers an immediate new one.
-    known: Option<(u32, Agreed)>,
+    last_reconciled: Option<(u32, DesiredState)>,
     /// Whether a reconciliation is running.
-    busy: bool,
+    is_reconciling: bool,
     /// Whether something has changed since the last reconciliation started.
-    news: bool,
-    program: Option<Started>,
+    is_dirty: bool,
+    program: Option<StartedProcess>,
     /// Error of the last reconciliation, which is retried later.
-    obstacle: Option<Obstacle>,
+    error: Option<ReconcileError>,
 }
 
 impl Jobs {
     /// Returns whether this node's replicated state includes everything committed before its agent started.
     pub(super) fn is_current(&self) -> bool {
-        *self.knowledge.borrow() == Knowledge::Current
+        *self.freshness.borrow() == Freshness::Current
     }
 
     /// Returns whether writing a task record has failed recently. Such errors are cleared within
     /// [`RECHECK_INTERVAL_S`], after which the disk is tried again.
-    pub(super) fn disk_fails(&self) -> bool {
-        self.own.values().any(|own| matches!(own.obstacle, Some(Obstacle::Disk(_))))
+    pub(super) fn has_disk_error(&self) -> bool {
+        self.local_tasks.values().any(|local| matches!(local.error, Some(ReconcileError::Disk(_))))
     }
 
     /// Creates the job manager. Must be called within a tokio runtime.
@@ -127,13 +127,13 @@ impl Jobs {
             me: me.clone(),
             handle: handle.clone(),
             events,
-            knowledge: current::watch(handle.clone(), me.clone()),
-            own: BTreeMap::new(),
+            freshness: freshness::watch_freshness(handle.clone(), me.clone()),
+            local_tasks: BTreeMap::new(),
             seconds: 0,
-            line: None,
-            on_their_way: OnTheirWay::default(),
-            usage: Usage::default(),
-            enforcer: Enforcer::default(),
+            queue_head: None,
+            pending_submissions: PendingSubmissions::default(),
+            usage: JobUsage::default(),
+            enforcer: MemoryEnforcer::default(),
             quota: Arc::new(Mutex::new(Quota::new(options.dirs.jobs()))),
         }
     }
@@ -141,61 +141,67 @@ impl Jobs {
 
 impl Jobs {
     /// Returns this node's copy of the replicated state.
-    fn agreed(&self) -> Arc<ClusterState> {
+    fn cluster_state(&self) -> Arc<ClusterState> {
         self.handle.state().borrow().clone()
     }
 
     /// Reconciles the local tasks that have changed, and claims more tasks if there is capacity.
-    pub(super) fn tend(&mut self, context: &Context<'_>) {
-        let agreed = self.agreed();
-        let own = agreed.queue.active().filter(|(_, _, task)| task.state.node() == Some(self.me.id));
-        let own: BTreeMap<TaskId, _> = own.map(|(id, job, task)| (id, (job, task))).collect();
-        self.own.retain(|id, known| own.contains_key(id) || known.busy || known.obstacle.is_some());
-        for (id, (job, task)) in own {
-            self.tend_one(job, id, task.attempt, Some(Agreed::of(task)));
+    pub(super) fn reconcile(&mut self, context: &Context<'_>) {
+        let cluster_state = self.cluster_state();
+        let assigned =
+            cluster_state.queue.active().filter(|(_, _, task)| task.state.node() == Some(self.me.id));
+        let assigned: BTreeMap<TaskId, _> = assigned.map(|(id, job, task)| (id, (job, task))).collect();
+        self.local_tasks
+            .retain(|id, local| assigned.contains_key(id) || local.is_reconciling || local.error.is_some());
+        for (id, (job, task)) in assigned {
+            self.reconcile_task(job, id, task.attempt, Some(DesiredState::from_task(task)));
         }
-        self.take(context, &agreed);
+        self.claim_tasks(context, &cluster_state);
     }
 
     /// Does the once-a-second work. Unchanged tasks are rechecked in turn, because a parent process may die without
     /// notice.
-    pub(super) fn tend_again(&mut self, context: &Context<'_>) {
+    pub(super) fn on_second(&mut self, context: &Context<'_>) {
         self.seconds += 1;
-        let turn = self.seconds % LOOK_S;
-        let mut quiet = Vec::new();
-        for (task, own) in &mut self.own {
-            own.news |= own.obstacle.is_some();
+        let turn = self.seconds % RECHECK_INTERVAL_S;
+        let mut unchanged = Vec::new();
+        for (task, local) in &mut self.local_tasks {
+            local.is_dirty |= local.error.is_some();
             // Parent processes of versions up to 162d9ef use an older interface, and cannot notify this agent.
-            let is_silent = own.program.as_ref().is_some_and(|program| program.subreaper.is_none());
-            if task.job.wrapping_add(task.index.into()) % LOOK_S != turn && !is_silent {
+            let cannot_notify = local.program.as_ref().is_some_and(|program| program.subreaper.is_none());
+            if task.job.wrapping_add(task.index.into()) % RECHECK_INTERVAL_S != turn && !cannot_notify {
                 continue;
             }
-            own.obstacle = None;
-            if let (false, false, Some((attempt, agreed))) = (own.busy, own.news, own.known) {
-                quiet.push((*task, Record::of(&self.dir, *task, attempt), agreed));
+            local.error = None;
+            if let (false, false, Some((attempt, desired))) =
+                (local.is_reconciling, local.is_dirty, local.last_reconciled)
+            {
+                unchanged.push((*task, Record::for_attempt(&self.dir, *task, attempt), desired));
             }
         }
-        self.look_at_quiet(quiet);
-        self.tend(context);
-        group::sweep(&self.wardens);
+        self.recheck_unchanged(unchanged);
+        self.reconcile(context);
+        cgroup::remove_empty(&self.wardens);
         self.enforce_quota(turn == 0);
         if turn == 0 {
-            losses::sweep(&self.wardens);
-            self.forget_records();
+            losses::remove_stale(&self.wardens);
+            self.delete_stale_records();
         }
     }
 
     /// Checks the records of tasks that are expected to be running, in one blocking task, and sends an event for each
     /// that needs action.
-    fn look_at_quiet(&self, tasks: Vec<(TaskId, Record, Agreed)>) {
+    fn recheck_unchanged(&self, tasks: Vec<(TaskId, Record, DesiredState)>) {
         if tasks.is_empty() {
             return;
         }
         let events = self.events.clone();
         tokio::task::spawn_blocking(move || {
-            for (task, record, agreed) in tasks {
-                let waits = record.look().is_ok_and(|look| next(agreed, look.seen()) == Step::Wait);
-                if !waits && events.blocking_send(Event::JobNews { task }).is_err() {
+            for (task, record, desired) in tasks {
+                let needs_no_action = record.inspect().is_ok_and(|record_state| {
+                    next_action(desired, record_state.phase()) == AttemptAction::Wait
+                });
+                if !needs_no_action && events.blocking_send(Event::TaskChanged { task }).is_err() {
                     return;
                 }
             }
@@ -204,88 +210,88 @@ impl Jobs {
 
     /// Starts reconciling a task, unless nothing has changed or a reconciliation is running. If `desired` is `None`,
     /// the task has yet to be claimed.
-    fn tend_one(&mut self, job: &Arc<Job>, task: TaskId, attempt: u32, agreed: Option<Agreed>) {
-        let own = self.own.entry(task).or_default();
-        let known = Some((attempt, agreed.unwrap_or(Agreed::Runs { told: false })));
-        if own.busy {
-            own.news |= own.known != known;
+    fn reconcile_task(&mut self, job: &Arc<Job>, task: TaskId, attempt: u32, desired: Option<DesiredState>) {
+        let local = self.local_tasks.entry(task).or_default();
+        let current = Some((attempt, desired.unwrap_or(DesiredState::Running { is_pid_reported: false })));
+        if local.is_reconciling {
+            local.is_dirty |= local.last_reconciled != current;
             return;
         }
-        if !own.news && own.known == known {
+        if !local.is_dirty && local.last_reconciled == current {
             return;
         }
-        (own.busy, own.news, own.known) = (true, false, known);
-        let tending = Tending {
+        (local.is_reconciling, local.is_dirty, local.last_reconciled) = (true, false, current);
+        let reconciler = AttemptReconciler {
             job: Arc::clone(job),
             task,
             attempt,
-            agreed,
-            record: Record::of(&self.dir, task, attempt),
+            desired,
+            record: Record::for_attempt(&self.dir, task, attempt),
             node: self.me.id,
             program: self.program.clone(),
             socket: self.socket.clone(),
             wardens: self.wardens.clone(),
             handle: self.handle.clone(),
-            foreign: job.origin != self.me.id && !self.allow_root,
+            is_remote_submission: job.origin != self.me.id && !self.allow_root,
         };
         let events = self.events.clone();
         tokio::spawn(async move {
-            let (tended, parent) = tending.run().await;
+            let (result, parent) = reconciler.run().await;
             // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::JobTended { task, attempt, tended }).await;
+            let _ = events.send(Event::TaskReconciled { task, attempt, result }).await;
             if let Some(parent) = parent {
-                parent.ended().await;
-                let _ = events.send(Event::JobNews { task }).await;
+                parent.wait().await;
+                let _ = events.send(Event::TaskChanged { task }).await;
             }
         });
     }
 
     /// Handles the result of a reconciliation. Returns the task's process if it has newly started.
-    pub(super) fn on_tended(
+    pub(super) fn on_reconciled(
         &mut self,
         context: &Context<'_>,
         task: TaskId,
-        tended: Tended,
-    ) -> Option<Started> {
-        let own = self.own.get_mut(&task)?;
-        let has_news = own.news;
-        own.busy = false;
+        result: ReconcileResult,
+    ) -> Option<StartedProcess> {
+        let local = self.local_tasks.get_mut(&task)?;
+        let was_dirty = local.is_dirty;
+        local.is_reconciling = false;
         // Log an error only when it changes, because it is retried every second.
-        if let Some(obstacle) = tended.obstacle.as_ref().filter(|new| own.obstacle.as_ref() != Some(new)) {
-            tracing::warn!("job {task}: {obstacle}");
+        if let Some(error) = result.error.as_ref().filter(|new| local.error.as_ref() != Some(new)) {
+            tracing::warn!("job {task}: {error}");
         }
-        own.obstacle = tended.obstacle;
-        let began = tended.program.filter(|program| own.program.as_ref() != Some(program));
-        own.program = began.clone().or(own.program.take());
-        if has_news {
-            self.tend(context);
+        local.error = result.error;
+        let newly_started = result.program.filter(|program| local.program.as_ref() != Some(program));
+        local.program = newly_started.clone().or(local.program.take());
+        if was_dirty {
+            self.reconcile(context);
         }
-        began
+        newly_started
     }
 
     /// Handles the notification that a task's parent process has started its program or has exited.
-    pub(super) fn on_news(&mut self, context: &Context<'_>, task: TaskId) {
-        if let Some(own) = self.own.get_mut(&task) {
-            own.news = true;
-            self.tend(context);
+    pub(super) fn on_task_changed(&mut self, context: &Context<'_>, task: TaskId) {
+        if let Some(local) = self.local_tasks.get_mut(&task) {
+            local.is_dirty = true;
+            self.reconcile(context);
         }
     }
 
     /// Enforces each user's disk quota for task records, unless the previous pass is still running.
     fn enforce_quota(&self, must_scan: bool) {
         let Ok(mut quota) = Arc::clone(&self.quota).try_lock_owned() else { return };
-        let agreed = self.agreed();
-        tokio::task::spawn_blocking(move || quota.enforce(&agreed.queue, must_scan));
+        let cluster_state = self.cluster_state();
+        tokio::task::spawn_blocking(move || quota.enforce(&cluster_state.queue, must_scan));
     }
 
     /// Deletes the records of jobs that have been dropped from the queue.
-    fn forget_records(&self) {
-        let (dir, agreed) = (self.dir.clone(), self.agreed());
+    fn delete_stale_records(&self) {
+        let (dir, cluster_state) = (self.dir.clone(), self.cluster_state());
         tokio::task::spawn_blocking(move || {
-            let is_needless = |(task, _): &(TaskId, Record)| {
-                agreed.queue.job(task.job).is_none() && agreed.queue.has_given(task.job)
+            let is_stale = |(task, _): &(TaskId, Record)| {
+                cluster_state.queue.job(task.job).is_none() && cluster_state.queue.was_issued(task.job)
             };
-            for (_, record) in Record::all(&dir).into_iter().filter(is_needless) {
+            for (_, record) in Record::all(&dir).into_iter().filter(is_stale) {
                 if let Err(error) = record.remove() {
                     tracing::warn!("cannot delete the task record {}: {error}", record.dir().display());
                 }
@@ -295,4 +301,4 @@ impl Jobs {
 }
 
 /// Interval at which every task is rechecked even if nothing has changed, in seconds.
-const LOOK_S: u64 = 20;
+const RECHECK_INTERVAL_S: u64 = 20;

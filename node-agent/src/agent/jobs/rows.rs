@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use cluster::State as ClusterState;
-use cluster::queue::{End, Job, ProgramSpec, State, Task, TaskId};
+use cluster::queue::{AttemptEnd, Job, ProgramSpec, State, Task, TaskId};
 use machine::exit::Failure;
 use machine::proc;
 use transport::NodeId;
@@ -12,10 +12,10 @@ use transport::NodeId;
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
 use crate::agent::details::TaskUsage;
-use crate::agent::rights::Action;
+use crate::agent::permissions::Action;
 use crate::api::jobs::{JobResponse, JobRow, ROWS_MAX};
 use crate::view;
-use jobs::room::{self, Room};
+use jobs::capacity::{self, NodeCapacity};
 
 impl Jobs {
     /// Returns a row for each job or, if `job` is given, for each of its tasks.
@@ -26,16 +26,18 @@ impl Jobs {
         job: Option<&str>,
         all: bool,
     ) -> Result<JobResponse, Failure> {
-        let agreed = self.agreed();
-        let rooms = self.rooms(context, &agreed);
-        let usage = self.current_usage(context, &agreed);
-        let row = |job: &Job, index| self.row(context, caller, (job, index), &rooms, &usage);
+        let cluster_state = self.cluster_state();
+        let nodes = self.node_capacities(context, &cluster_state);
+        let usage = self.current_usage(context, &cluster_state);
+        let row = |job: &Job, index| self.row(context, caller, (job, index), &nodes, &usage);
         let (mut rows, count) = match job {
             None => {
-                let shown: Vec<&Arc<Job>> = agreed
+                let shown: Vec<&Arc<Job>> = cluster_state
                     .queue
                     .jobs()
-                    .filter(|job| all || !job.is_over() || of_job(&usage, job, None).next().is_some())
+                    .filter(|job| {
+                        all || !job.is_finished() || usage_of_job(&usage, job, None).next().is_some()
+                    })
                     .collect();
                 let skipped = shown.len().saturating_sub(ROWS_MAX);
                 // If there are too many jobs, show the newest.
@@ -43,12 +45,12 @@ impl Jobs {
                 (rows, shown.len())
             }
             Some(text) => {
-                let (job, index) = self.find(caller, text)?;
+                let (job, index) = self.find_job(caller, text)?;
                 match (index, job.spec.array) {
                     (None, Some(array)) => {
                         let indices = std::iter::successors(Some(array.first()), |index| array.next(*index));
                         let rows = indices.take(ROWS_MAX).map(|index| row(&job, Some(index)));
-                        (rows.collect(), job.count() as usize)
+                        (rows.collect(), job.task_count() as usize)
                     }
                     _ => (vec![row(&job, index)], 1),
                 }
@@ -66,16 +68,17 @@ impl Jobs {
         job: &Job,
         index: Option<u32>,
     ) -> JobResponse {
-        let agreed = self.agreed();
-        let (rooms, usage) = (self.rooms(context, &agreed), self.current_usage(context, &agreed));
-        JobResponse::Row(Box::new(self.row(context, caller, (job, index), &rooms, &usage)))
+        let cluster_state = self.cluster_state();
+        let (nodes, usage) =
+            (self.node_capacities(context, &cluster_state), self.current_usage(context, &cluster_state));
+        JobResponse::Row(Box::new(self.row(context, caller, (job, index), &nodes, &usage)))
     }
 
     /// Returns the usage reports that match the queue: from the task's home, for its latest attempt, and agreeing on
     /// whether it has ended.
     fn current_usage<'a>(&'a self, context: &'a Context<'_>, state: &ClusterState) -> UsageByTask<'a> {
         let is_current = |(home, usage): &(NodeId, &TaskUsage)| {
-            let task = state.queue.job(usage.task.job).and_then(|job| job.touched(usage.task.index));
+            let task = state.queue.job(usage.task.job).and_then(|job| job.stored_task(usage.task.index));
             task.is_some_and(|task| {
                 (task.state.last_node(), task.attempt, task.state.end().is_some())
                     == (Some(*home), usage.attempt, usage.is_over)
@@ -89,20 +92,20 @@ impl Jobs {
         context: &Context<'_>,
         caller: Caller,
         (job, index): (&Job, Option<u32>),
-        rooms: &[Room],
+        capacities: &[NodeCapacity],
         usage: &UsageByTask<'_>,
     ) -> JobRow {
         // A single task is shown with its own state, an array with its counts.
-        let one = index.or_else(|| job.spec.array.is_none().then_some(0));
-        let task = one.and_then(|index| job.touched(index));
-        let end = one.map_or_else(|| job.end(), |index| job.end_of(index));
+        let task_index = index.or_else(|| job.spec.array.is_none().then_some(0));
+        let task = task_index.and_then(|index| job.stored_task(index));
+        let end = task_index.map_or_else(|| job.end(), |index| job.end_of(index));
         let home = task.and_then(|task| task.state.last_node());
         let pid = match task.map(|task| &task.state) {
             Some(State::Running { pid, .. }) => *pid,
             _ => None,
         };
-        let (started_unix_ms, ended_unix_ms) = times(job, one, task);
-        let usage: Vec<&TaskUsage> = of_job(usage, job, one).collect();
+        let (started_unix_ms, ended_unix_ms) = start_and_end_times(job, task_index, task);
+        let usage: Vec<&TaskUsage> = usage_of_job(usage, job, task_index).collect();
         let sum = |part: fn(&TaskUsage) -> Option<u64>| {
             usage.iter().filter_map(|usage| part(usage)).reduce(u64::saturating_add)
         };
@@ -113,23 +116,25 @@ impl Jobs {
             .filter(|node| seen.insert(**node))
             .take(NODES_NAMED_MAX);
         let nodes: Vec<String> = nodes.map(|node| context.peers.name_of_number(*node)).collect();
-        let may_read = caller.may(Action::ReadCommand, job.owner.uid);
-        let note = Some(self.note_of(context, job, one, task, end, rooms)).filter(|note| !note.is_empty());
+        let may_read = caller.is_allowed(Action::ReadCommand, job.owner.uid);
+        let note = Some(self.status_note(context, job, task_index, task, end, capacities))
+            .filter(|note| !note.is_empty());
         // The reason can contain the owner's file names.
-        let hold = self.hold_of(context, job).filter(|_| may_read && end.is_none());
-        let notes = note.into_iter().chain(hold).chain(usage_notes(job, &usage));
-        let place = |(home, pid)| match usage.first().filter(|usage| usage.processes > 1).and(nodes.first()) {
-            Some(busiest) => busiest.clone(),
-            None => self.place_of(context, home, pid),
-        };
+        let obstacle = self.migration_obstacle(context, job).filter(|_| may_read && end.is_none());
+        let notes = note.into_iter().chain(obstacle).chain(usage_notes(job, &usage));
+        let location =
+            |(home, pid)| match usage.first().filter(|usage| usage.processes > 1).and(nodes.first()) {
+                Some(busiest) => busiest.clone(),
+                None => self.location_of(context, home, pid),
+            };
         JobRow {
             id: index.map_or_else(|| job.id.to_string(), |index| job.label(index)),
             name: job.spec.name.clone(),
-            command: command(job, one, may_read),
+            command: command_text(job, task_index, may_read),
             user: proc::user_name(job.owner.uid),
-            state: word(job, one, task, end).into(),
+            state: state_label(job, task_index, task, end).into(),
             home: home.map(|home| context.peers.name_of(home)),
-            at: home.zip(pid).map(place),
+            at: home.zip(pid).map(location),
             pid,
             array: job.spec.array.filter(|_| index.is_none()).map(|array| array.to_string()),
             waiting: job.waiting_count(),
@@ -154,52 +159,59 @@ impl Jobs {
     }
 
     /// Returns why a job's tasks cannot migrate from their home, if a home has reported a reason.
-    fn hold_of(&self, context: &Context<'_>, job: &Job) -> Option<String> {
+    fn migration_obstacle(&self, context: &Context<'_>, job: &Job) -> Option<String> {
         let reported = context.peers.members.iter().filter_map(|member| context.peers.details(member.id));
         let mut reported = reported
             .flat_map(|details| &details.immobile)
             .filter(|(id, _)| *id == job.id)
-            .map(|(_, why)| why);
-        let why = self.usage.immobile.get(&job.id).or_else(|| reported.next())?;
-        Some(format!("cannot migrate: {}", view::shorten(why)))
+            .map(|(_, reason)| reason);
+        let reason = self.usage.immobile.get(&job.id).or_else(|| reported.next())?;
+        Some(format!("cannot migrate: {}", view::shorten(reason)))
     }
 
     /// Returns the note that explains why a job or task is waiting, or how it ended.
-    fn note_of(
+    fn status_note(
         &self,
         context: &Context<'_>,
         job: &Job,
-        one: Option<u32>,
+        task_index: Option<u32>,
         task: Option<&Task>,
-        end: Option<&End>,
-        rooms: &[Room],
+        end: Option<&AttemptEnd>,
+        capacities: &[NodeCapacity],
     ) -> String {
         if let Some(end) = end {
             return if end.is_success() { String::new() } else { end.to_string() };
         }
         let task_at = |index| TaskId { job: job.id, index };
-        let tasks = one.map_or(task_at(0)..=task_at(u32::MAX), |index| task_at(index)..=task_at(index));
+        let tasks =
+            task_index.map_or(task_at(0)..=task_at(u32::MAX), |index| task_at(index)..=task_at(index));
         // A local startup error no longer applies once another node has claimed the task.
         let is_here = |id: &TaskId| {
-            let state = job.touched(id.index).map(|task| &task.state);
+            let state = job.stored_task(id.index).map(|task| &task.state);
             state.is_none_or(|state| *state == State::Waiting || state.node() == Some(self.me.id))
         };
-        let mut own = self.own.range(tasks).filter(|(id, _)| is_here(id));
-        let obstacle = own.find_map(|(_, own)| own.obstacle.as_ref()).map(ToString::to_string);
+        let mut local = self.local_tasks.range(tasks).filter(|(id, _)| is_here(id));
+        let obstacle = local.find_map(|(_, local)| local.error.as_ref()).map(ToString::to_string);
         if let Some(home) = task.and_then(|task| task.state.node()) {
-            let is_silent = rooms.iter().any(|room| room.id == home && !room.answers);
-            let silent =
-                is_silent.then(|| format!("its home {} does not answer", context.peers.name_of(home)));
-            let ending = task.filter(|task| task.cancel.is_some()).map(|_| "it is being cancelled".to_owned());
-            let notes: Vec<String> = [ending, silent, obstacle].into_iter().flatten().collect();
+            let is_unreachable =
+                capacities.iter().any(|capacity| capacity.id == home && !capacity.is_reachable);
+            let unreachable =
+                is_unreachable.then(|| format!("its home {} does not answer", context.peers.name_of(home)));
+            let cancelling =
+                task.filter(|task| task.cancel.is_some()).map(|_| "it is being cancelled".to_owned());
+            let notes: Vec<String> = [cancelling, unreachable, obstacle].into_iter().flatten().collect();
             return notes.join("; ");
         }
-        let before = task.and_then(|task| task.last_end.as_ref());
-        let before = before.map(|end| format!("; the last attempt: {end}")).unwrap_or_default();
-        format!("{}{before}", obstacle.unwrap_or_else(|| self.why_it_waits(context, job, rooms)))
+        let previous_attempt = task.and_then(|task| task.last_end.as_ref());
+        let previous_attempt =
+            previous_attempt.map(|end| format!("; the last attempt: {end}")).unwrap_or_default();
+        format!(
+            "{}{previous_attempt}",
+            obstacle.unwrap_or_else(|| self.waiting_reason(context, job, capacities))
+        )
     }
 
-    fn why_it_waits(&self, context: &Context<'_>, job: &Job, rooms: &[Room]) -> String {
+    fn waiting_reason(&self, context: &Context<'_>, job: &Job, capacities: &[NodeCapacity]) -> String {
         if job.waiting_count() == 0 {
             return String::new();
         }
@@ -211,12 +223,12 @@ impl Jobs {
                 job.waits_for.iter().take(JOBS_NAMED_MAX).map(ToString::to_string).collect();
             return format!("waits for job {}", jobs.join(", "));
         }
-        if job.startable() == 0 {
+        if job.startable_count() == 0 {
             return format!("limited to {} tasks at a time", job.active_count());
         }
-        let first = self.line.and_then(|line| line.kept_from(job));
-        match (room::find(&job.spec, rooms), first) {
-            (Err(why), _) => why,
+        let first = self.queue_head.and_then(|line| line.blocking_job(job));
+        match (capacity::find_home(&job.spec, capacities), first) {
+            (Err(reason), _) => reason,
             (Ok(_), Some(first)) => format!("the next free cores are reserved for job {first}"),
             (Ok(home), _) if home == self.me.id => "about to start".into(),
             (Ok(home), _) => format!("about to start on {}", context.peers.name_of(home)),
@@ -224,9 +236,9 @@ impl Jobs {
     }
 
     /// Returns the node on which a process runs, according to its home's last report.
-    fn place_of(&self, context: &Context<'_>, home: NodeId, pid: u32) -> String {
+    fn location_of(&self, context: &Context<'_>, home: NodeId, pid: u32) -> String {
         if home == self.me.id {
-            return context.programs.residence(pid);
+            return context.programs.current_node(pid);
         }
         let report = context.peers.get(home).and_then(|peer| peer.report.as_ref());
         let process = report.and_then(|report| report.processes.iter().find(|process| process.pid == pid));
@@ -236,53 +248,67 @@ impl Jobs {
 
 type UsageByTask<'a> = BTreeMap<TaskId, &'a TaskUsage>;
 
-fn of_job<'a>(
+fn usage_of_job<'a>(
     usage: &'a UsageByTask<'_>,
     job: &Job,
-    one: Option<u32>,
+    task_index: Option<u32>,
 ) -> impl Iterator<Item = &'a TaskUsage> {
     let task = |index| TaskId { job: job.id, index };
-    usage.range(task(one.unwrap_or(0))..=task(one.unwrap_or(u32::MAX))).map(|(_, usage)| *usage)
+    usage.range(task(task_index.unwrap_or(0))..=task(task_index.unwrap_or(u32::MAX))).map(|(_, usage)| *usage)
 }
 
 fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = String> {
     let reserved_bytes = job.spec.memory_bytes;
-    let most_bytes = usage.iter().filter(|usage| !usage.is_over).filter_map(|usage| usage.memory_bytes).max();
-    let exceeded = most_bytes.filter(|bytes| reserved_bytes > 0 && *bytes > reserved_bytes).map(|bytes| {
+    let peak_bytes = usage.iter().filter(|usage| !usage.is_over).filter_map(|usage| usage.memory_bytes).max();
+    let exceeded = peak_bytes.filter(|bytes| reserved_bytes > 0 && *bytes > reserved_bytes).map(|bytes| {
         let subject = if usage.len() > 1 { "a task uses" } else { "uses" };
-        format!("{subject} {}, more than the {} it reserved", proc::mib(bytes), proc::mib(reserved_bytes))
+        format!(
+            "{subject} {}, more than the {} it reserved",
+            proc::format_mib(bytes),
+            proc::format_mib(reserved_bytes)
+        )
     });
-    let left: u64 = usage.iter().filter(|usage| usage.is_over).map(|usage| u64::from(usage.processes)).sum();
-    let left =
-        (left > 0).then(|| format!("{left} process{} left running", if left == 1 { "" } else { "es" }));
-    exceeded.into_iter().chain(left)
+    let leftovers: u64 =
+        usage.iter().filter(|usage| usage.is_over).map(|usage| u64::from(usage.processes)).sum();
+    let leftovers = (leftovers > 0)
+        .then(|| format!("{leftovers} process{} left running", if leftovers == 1 { "" } else { "es" }));
+    exceeded.into_iter().chain(leftovers)
 }
 
-fn word(job: &Job, one: Option<u32>, task: Option<&Task>, end: Option<&End>) -> &'static str {
+fn state_label(
+    job: &Job,
+    task_index: Option<u32>,
+    task: Option<&Task>,
+    end: Option<&AttemptEnd>,
+) -> &'static str {
     match (end, task.map(|task| &task.state)) {
-        (Some(end), _) => end.word(),
-        (None, Some(state @ State::Running { .. })) => state.word(),
-        (None, _) if one.is_none() && job.active_count() > 0 => "running",
+        (Some(end), _) => end.name(),
+        (None, Some(state @ State::Running { .. })) => state.name(),
+        (None, _) if task_index.is_none() && job.active_count() > 0 => "running",
         (None, _) if job.held => "held",
         (None, _) => "waiting",
     }
 }
 
-fn times(job: &Job, one: Option<u32>, task: Option<&Task>) -> (Option<u64>, Option<u64>) {
+fn start_and_end_times(
+    job: &Job,
+    task_index: Option<u32>,
+    task: Option<&Task>,
+) -> (Option<u64>, Option<u64>) {
     match task.map(|task| &task.state) {
         Some(State::Running { at_unix_ms, .. }) => (Some(*at_unix_ms), None),
         Some(State::Ended { at_unix_ms, .. }) => (None, Some(*at_unix_ms)),
-        _ if one.is_none() => (None, job.over_at_unix_ms),
+        _ if task_index.is_none() => (None, job.finished_at_unix_ms),
         _ => (None, None),
     }
 }
 
-fn command(job: &Job, one: Option<u32>, in_full: bool) -> String {
+fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) -> String {
     let text = |word: &Vec<u8>| String::from_utf8_lossy(word).into_owned();
     let words = match &job.spec.program {
         ProgramSpec::Command(words) => words.iter().map(text).collect::<Vec<_>>(),
         ProgramSpec::Lines(lines) => {
-            let index = one.and_then(|index| usize::try_from(index).ok()).unwrap_or(0);
+            let index = task_index.and_then(|index| usize::try_from(index).ok()).unwrap_or(0);
             lines.get(index).map(text).into_iter().collect()
         }
     };

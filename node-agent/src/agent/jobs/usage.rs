@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cluster::State as ClusterState;
 use cluster::membership::node_number;
-use machine::mark::Mark;
+use machine::mark::RunMark;
 use machine::proc;
 use policy::balance::NodeNumber;
 use transport::NodeId;
@@ -14,24 +14,24 @@ use super::{Context, Jobs};
 use crate::agent::details::TaskUsage;
 use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
-use crate::agent::programs::care::Reading;
+use crate::agent::programs::managed::Reading;
 use crate::agent::programs::runs::Attempt;
 
 /// Resource usage of this home's tasks, as of the last update.
 #[derive(Debug, Default)]
-pub(in crate::agent) struct Usage {
+pub(in crate::agent) struct JobUsage {
     pub(in crate::agent) tasks: Vec<TaskUsage>,
     /// Jobs whose tasks cannot leave this node, with the reason. An entry persists between a job's tasks.
     pub(in crate::agent) immobile: BTreeMap<u64, String>,
     /// For each job's run: its process count, and the CPU time of the orphans that its parent process has reaped, in
     /// ticks.
-    reaped: HashMap<Mark, (usize, u64)>,
+    reaped: HashMap<RunMark, (usize, u64)>,
     /// The part of each job's run that is away from home.
-    pub(super) away: HashMap<Mark, Away>,
+    pub(super) away: HashMap<RunMark, AwayUsage>,
     updates: u32,
 }
 
-impl Usage {
+impl JobUsage {
     /// Recomputes all usage from the latest readings. `balancing_enabled` is whether this node migrates processes
     /// automatically.
     pub(super) fn update(
@@ -39,28 +39,32 @@ impl Usage {
         programs: &Programs,
         peers: &Peers,
         state: &ClusterState,
-        balances: bool,
+        balancing_enabled: bool,
     ) {
         self.updates = self.updates.wrapping_add(1);
-        let mut trees: BTreeMap<Mark, (&Attempt, Vec<u32>)> = BTreeMap::new();
-        for (pid, cared) in programs.care.iter() {
-            if let Some((mark, attempt)) = cared.run.and_then(|run| programs.runs.attempt(run)) {
+        let mut trees: BTreeMap<RunMark, (&Attempt, Vec<u32>)> = BTreeMap::new();
+        for (pid, managed) in programs.managed.iter() {
+            if let Some((mark, attempt)) = managed.run.and_then(|run| programs.runs.attempt(run)) {
                 trees.entry(mark).or_insert((attempt, Vec::new())).1.push(pid);
             }
         }
         self.reaped.retain(|mark, _| trees.contains_key(mark));
         self.tasks.clear();
         self.away.clear();
-        let (mut held, mut mobile) = (BTreeMap::new(), HashSet::new());
+        let (mut immobile_jobs, mut mobile_jobs) = (BTreeMap::new(), HashSet::new());
         for (mark, (attempt, pids)) in &trees {
-            let readings =
-                || pids.iter().filter_map(|pid| programs.care.seen(*pid)).map(|seen| &seen.process);
+            let readings = || {
+                pids.iter()
+                    .filter_map(|pid| programs.managed.last_reading(*pid))
+                    .map(|reading| &reading.process)
+            };
             let home_ticks: u64 =
                 readings().map(|process| process.cpu_ticks + process.children_cpu_ticks).sum();
-            let is_active = pids.iter().any(|pid| programs.care.seen(*pid).is_some_and(Reading::is_news));
+            let is_active =
+                pids.iter().any(|pid| programs.managed.last_reading(*pid).is_some_and(Reading::has_changed));
             let home_ms = (home_ticks + self.reaped_ticks(*mark, attempt, pids.len(), is_active))
                 * (1000 / proc::TICKS_PER_S);
-            let away = Away::of(programs, pids);
+            let away = AwayUsage::measure(programs, pids);
             let at_home = readings().filter(|process| !away.pids.contains(&process.pid));
             let home_bytes: Option<u64> = at_home.map(|process| share_bytes(programs, process)).sum();
             self.tasks.push(TaskUsage {
@@ -70,29 +74,29 @@ impl Usage {
                 processes: u32::try_from(pids.len()).unwrap_or(u32::MAX),
                 cpu_ms: home_ms.saturating_add(programs.runs.get(*mark).map_or(0, |run| run.away_cpu_ms)),
                 memory_bytes: home_bytes.filter(|_| !away.is_partial).map(|bytes| away.total_with(bytes)),
-                nodes: nodes(programs, peers, pids),
+                nodes: busiest_nodes(programs, peers, pids),
             });
-            match mobility(programs, pids, balances).filter(|_| !attempt.is_over) {
-                Some(Mobility::Held(reason)) if away.pids.is_empty() => {
-                    drop(held.insert(attempt.task.job, reason))
+            match mobility(programs, pids, balancing_enabled).filter(|_| !attempt.is_over) {
+                Some(Mobility::Immobile(reason)) if away.pids.is_empty() => {
+                    drop(immobile_jobs.insert(attempt.task.job, reason))
                 }
-                Some(Mobility::Free) => drop(mobile.insert(attempt.task.job)),
+                Some(Mobility::Mobile) => drop(mobile_jobs.insert(attempt.task.job)),
                 _ => {}
             }
             self.away.insert(*mark, away);
         }
-        self.immobile.retain(|job, _| !mobile.contains(job));
-        self.immobile.append(&mut held);
-        self.immobile.retain(|job, _| state.queue.job(*job).is_some_and(|job| !job.is_over()));
+        self.immobile.retain(|job, _| !mobile_jobs.contains(job));
+        self.immobile.append(&mut immobile_jobs);
+        self.immobile.retain(|job, _| state.queue.job(*job).is_some_and(|job| !job.is_finished()));
     }
 
     /// Returns the CPU time that the job's parent process has reaped. Rereads it when the process count changes and,
     /// while the tree is active, periodically to catch orphans that no scan has seen.
-    fn reaped_ticks(&mut self, mark: Mark, attempt: &Attempt, processes: usize, is_active: bool) -> u64 {
+    fn reaped_ticks(&mut self, mark: RunMark, attempt: &Attempt, processes: usize, is_active: bool) -> u64 {
         let Some((pid, start_ticks)) = attempt.subreaper else { return 0 };
         let (count, ticks) = self.reaped.entry(mark).or_default();
-        let is_turn = is_active && self.updates.wrapping_add(pid).is_multiple_of(PARENT_EVERY);
-        if std::mem::replace(count, processes) != processes || is_turn {
+        let is_due = is_active && self.updates.wrapping_add(pid).is_multiple_of(PARENT_READ_INTERVAL);
+        if std::mem::replace(count, processes) != processes || is_due {
             let parent = proc::process(pid).filter(|parent| parent.start_ticks == start_ticks);
             *ticks = parent.map_or(*ticks, |parent| parent.children_cpu_ticks);
         }
@@ -103,8 +107,10 @@ impl Usage {
 /// Returns a process's share of the memory at home, or `None` for a large forked process whose sharing with its parent
 /// has not been measured.
 fn share_bytes(programs: &Programs, process: &proc::Process) -> Option<u64> {
-    let is_fork =
-        programs.care.seen(process.parent).is_some_and(|parent| parent.process.comm == process.comm);
+    let is_fork = programs
+        .managed
+        .last_reading(process.parent)
+        .is_some_and(|parent| parent.process.comm == process.comm);
     match programs.inspector.overcount_bytes(process.pid) {
         None if is_fork && process.own_bytes() >= UNMEASURED_BYTES_MAX => None,
         overcount => Some(process.own_bytes().saturating_sub(overcount.unwrap_or(0))),
@@ -113,7 +119,7 @@ fn share_bytes(programs: &Programs, process: &proc::Process) -> Option<u64> {
 
 /// The part of a process tree that runs on guests.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Away {
+pub(super) struct AwayUsage {
     pub(super) pids: HashSet<u32>,
     bytes: u64,
     /// Whether a guest has not reported its part yet.
@@ -122,29 +128,34 @@ pub(super) struct Away {
     copied_bytes: u64,
 }
 
-impl Away {
-    fn of(programs: &Programs, pids: &[u32]) -> Away {
+impl AwayUsage {
+    fn measure(programs: &Programs, pids: &[u32]) -> AwayUsage {
         let tree: HashSet<u32> = pids.iter().copied().collect();
-        let copied = |pid| programs.care.get(pid).map_or(0, |cared| cared.copied_bytes);
-        let mut away = Away::default();
+        let copied = |pid| programs.managed.get(pid).map_or(0, |managed| managed.copied_bytes);
+        let mut away = AwayUsage::default();
         let families = programs.families.homes().map(|family| &family.status);
         for status in families.filter(|status| status.at != status.home_name) {
             let all = || status.processes.iter().map(|process| process.pid);
             // Tasks that share memory with each other migrate as one family.
-            let is_of_another = |pid: &u32| !tree.contains(pid) && programs.care.get(*pid).is_some();
+            let is_in_other_task = |pid: &u32| !tree.contains(pid) && programs.managed.get(*pid).is_some();
             if !all().any(|pid| tree.contains(&pid)) {
                 continue;
             }
             away.pids.extend(all());
             let reported = programs.away.memory_bytes(&status.process, &status.at);
             away.is_partial |= reported.is_none();
-            let each = reported.unwrap_or(0).saturating_sub(all().map(copied).sum()) / all().count() as u64;
-            away.bytes =
-                away.bytes.saturating_add(each * all().filter(|pid| !is_of_another(pid)).count() as u64);
+            let bytes_per_process =
+                reported.unwrap_or(0).saturating_sub(all().map(copied).sum()) / all().count() as u64;
+            away.bytes = away.bytes.saturating_add(
+                bytes_per_process * all().filter(|pid| !is_in_other_task(pid)).count() as u64,
+            );
         }
-        let at_home =
-            pids.iter().filter(|pid| !away.pids.contains(pid)).filter_map(|pid| programs.care.seen(*pid));
-        away.copied_bytes = at_home.map(|seen| copied(seen.process.pid).min(seen.process.anon_bytes)).sum();
+        let at_home = pids
+            .iter()
+            .filter(|pid| !away.pids.contains(pid))
+            .filter_map(|pid| programs.managed.last_reading(*pid));
+        away.copied_bytes =
+            at_home.map(|reading| copied(reading.process.pid).min(reading.process.anon_bytes)).sum();
         away
     }
 
@@ -156,47 +167,50 @@ impl Away {
 
 enum Mobility {
     /// Every CPU-bound process at home is unable to migrate; this is the reason for one of them.
-    Held(String),
+    Immobile(String),
     /// A process has been CPU-bound for a while and can migrate.
-    Free,
+    Mobile,
 }
 
 /// Determines whether a task can migrate. Returns `None` while its processes give no evidence either way.
-fn mobility(programs: &Programs, pids: &[u32], balances: bool) -> Option<Mobility> {
-    let readings = pids.iter().filter_map(|pid| programs.care.seen(*pid));
+fn mobility(programs: &Programs, pids: &[u32], balancing_enabled: bool) -> Option<Mobility> {
+    let readings = pids.iter().filter_map(|pid| programs.managed.last_reading(*pid));
     let mut reason = None;
-    for process in readings.filter(|seen| seen.busy_looks >= BUSY_LOOKS_MIN).map(|seen| &seen.process) {
+    for process in
+        readings.filter(|reading| reading.busy_polls >= BUSY_READINGS_MIN).map(|reading| &reading.process)
+    {
         let pinned = || programs.is_process_pinned(process.pid).then(|| "it is pinned".to_owned());
-        let unbalanced = || (!balances).then(|| "automatic load balancing is off on that node".to_owned());
-        match programs.hold(process.pid).or_else(pinned).or_else(unbalanced) {
-            Some(hold) => reason = Some(format!("{}: {hold}", process.comm)),
+        let balancing_off =
+            || (!balancing_enabled).then(|| "automatic load balancing is off on that node".to_owned());
+        match programs.migration_obstacle(process.pid).or_else(pinned).or_else(balancing_off) {
+            Some(obstacle) => reason = Some(format!("{}: {obstacle}", process.comm)),
             None => {
                 return proc::age(process.start_ticks)
-                    .filter(|age| *age >= SETTLED_AFTER)
-                    .map(|_| Mobility::Free);
+                    .filter(|age| *age >= MOBILITY_AGE_MIN)
+                    .map(|_| Mobility::Mobile);
             }
         }
     }
-    reason.map(Mobility::Held)
+    reason.map(Mobility::Immobile)
 }
 
 /// Returns the nodes on which a tree's processes run, those with the most CPU-bound processes first.
-fn nodes(programs: &Programs, peers: &Peers, pids: &[u32]) -> Vec<NodeNumber> {
+fn busiest_nodes(programs: &Programs, peers: &Peers, pids: &[u32]) -> Vec<NodeNumber> {
     // Score per node: the number of CPU-bound processes, and whether the first process is there.
     let mut scores: BTreeMap<NodeId, (u32, bool)> = BTreeMap::new();
-    let first = pids.iter().min_by_key(|pid| programs.care.get(**pid).map(|cared| cared.start_ticks));
+    let first = pids.iter().min_by_key(|pid| programs.managed.get(**pid).map(|managed| managed.start_ticks));
     for pid in pids {
-        let Ok(node) = peers.id_of(&programs.residence(*pid)) else { continue };
-        let computes = match peers.get(node).and_then(|peer| peer.report.as_ref()) {
+        let Ok(node) = peers.id_of(&programs.current_node(*pid)) else { continue };
+        let is_cpu_bound = match peers.get(node).and_then(|peer| peer.report.as_ref()) {
             Some(report) => report.bodies.iter().any(|body| {
                 body.pid == *pid
-                    && body.family.home == programs.nursery.node_id
-                    && body.cpu_percent >= COMPUTING_PERCENT
+                    && body.family.home == programs.supervisor.node_id
+                    && body.cpu_percent >= BUSY_CPU_PERCENT
             }),
-            None => programs.care.seen(*pid).is_some_and(|seen| seen.busy_looks > 0),
+            None => programs.managed.last_reading(*pid).is_some_and(|reading| reading.busy_polls > 0),
         };
         let score = scores.entry(node).or_default();
-        *score = (score.0 + u32::from(computes), score.1 || first == Some(pid));
+        *score = (score.0 + u32::from(is_cpu_bound), score.1 || first == Some(pid));
     }
     let mut nodes: Vec<_> = scores.into_iter().collect();
     nodes.sort_by_key(|(_, score)| std::cmp::Reverse(*score));
@@ -220,16 +234,16 @@ impl Jobs {
 }
 
 /// Number of consecutive readings, a second apart, in which a process must demand a core to count as CPU-bound.
-const BUSY_LOOKS_MIN: u32 = 2;
+const BUSY_READINGS_MIN: u32 = 2;
 
 /// Minimum age for a process to count as movable. A younger one may not yet have opened a resource that prevents
 /// migration.
-const SETTLED_AFTER: Duration = Duration::from_secs(10);
+const MOBILITY_AGE_MIN: Duration = Duration::from_secs(10);
 
 /// Below this size a forked process is counted in full until it has been inspected.
 const UNMEASURED_BYTES_MAX: u64 = 8 << 20;
 
-const COMPUTING_PERCENT: f32 = 2.0;
+const BUSY_CPU_PERCENT: f32 = 2.0;
 
 /// Number of updates between two readings of a job's parent process.
-const PARENT_EVERY: u32 = 8;
+const PARENT_READ_INTERVAL: u32 = 8;

@@ -5,11 +5,11 @@ use machine::proc::Process;
 
 use super::Moves;
 use crate::agent::access;
-use crate::agent::nursery::NoUdpPorts;
 use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
+use crate::agent::supervisor::NoUdpPorts;
 use crate::api::{MoveRequest, Reason, Target};
-use crate::mover::Order;
+use crate::mover::MoveCommand;
 
 impl Moves {
     /// Validates a move request and returns the mover's instructions, or `None` if the process is already on the
@@ -23,47 +23,47 @@ impl Moves {
         request: &MoveRequest,
         programs: &Programs,
         peers: &Peers,
-        may_be_at: impl Fn(&str) -> bool,
-    ) -> Result<Option<Order>, Failure> {
-        let (nursery, pid) = (&programs.nursery, request.pid);
-        let home = nursery.node_name.clone();
+        may_run_on: impl Fn(&str) -> bool,
+    ) -> Result<Option<MoveCommand>, Failure> {
+        let (supervisor, pid) = (&programs.supervisor, request.pid);
+        let home = supervisor.node_name.clone();
         let to = match &request.to {
             Target::Home => home.clone(),
             Target::Node(name) => name.clone(),
         };
         peers.id_of(&to)?;
-        let what = || format!("cannot move {pid} ({}) to {to}", process.comm);
-        let first = programs.first_of(process);
-        let family = programs.families.of_home_pid(pid);
+        let summary = || format!("cannot move {pid} ({}) to {to}", process.comm);
+        let first = programs.family_leader(process);
+        let family = programs.families.by_home_pid(pid);
         if self.is_moving(first) || family.is_some_and(|family| family.status.moving) {
-            let failure = Failure::new(ExitCode::Refused, what(), "busy: moving");
+            let failure = Failure::new(ExitCode::Refused, summary(), "busy: moving");
             return Err(failure.next("wait until the current move has finished: homing ps -w"));
         }
         if to != home {
-            access::check_not_homing(process, &nursery.program, &home)?;
-            access::check_root(process, &home, nursery.allow_root)?;
-            if !may_be_at(&to) {
-                let why = "its job was submitted with options that exclude that node";
-                return Err(Failure::new(ExitCode::Refused, what(), why));
+            access::check_not_homing(process, &supervisor.program, &home)?;
+            access::check_unprivileged(process, &home, supervisor.allow_root)?;
+            if !may_run_on(&to) {
+                let reason = "its job was submitted with options that exclude that node";
+                return Err(Failure::new(ExitCode::Refused, summary(), reason));
             }
         }
-        let from = programs.residence(pid);
+        let from = programs.current_node(pid);
         if from == to {
             return Ok(None);
         }
-        if let Some(Reason { text, fix }) = nursery.obstacles.get().leaving.filter(|_| from == home) {
-            return Err(Failure { code: ExitCode::Refused, what: what(), why: vec![text], next: fix });
+        if let Some(Reason { text, fix }) = supervisor.obstacles.get().leaving.filter(|_| from == home) {
+            return Err(Failure { code: ExitCode::Refused, what: summary(), why: vec![text], next: fix });
         }
         // A warden that is still running after the family came home already has its UDP ports.
         if from == home
-            && let Err(error) = nursery.port_shares.claim(process.uids[0])
-            && !nursery.home_socket(first.0, first.1).exists()
+            && let Err(error) = supervisor.port_shares.claim(process.uids[0])
+            && !supervisor.home_socket(first.0, first.1).exists()
         {
-            return Err(Failure::new(ExitCode::Refused, what(), error).next(NoUdpPorts::FIX));
+            return Err(Failure::new(ExitCode::Refused, summary(), error).next(NoUdpPorts::FIX));
         }
         if to == home {
-            programs.check_way_home(process)?;
+            programs.check_may_return_home(process)?;
         }
-        Ok(Some(Order { pid, home, from, to, dry_run: request.dry_run }))
+        Ok(Some(MoveCommand { pid, home, from, to, dry_run: request.dry_run }))
     }
 }

@@ -6,35 +6,35 @@ use transport::NodeId;
 use transport::endpoint::Connection;
 use wardens::control::{Needs, Requirements};
 
-use crate::agent::nursery;
-use crate::agent::peers::{Peers, facts};
+use crate::agent::peers::{Peers, capabilities};
+use crate::agent::supervisor;
 use crate::mover::Refusal;
 use crate::mover::limits::{Limits, has_large_rseq};
 
 /// Returns the limits that a node published when it connected.
-pub(in crate::agent) fn known(peers: &Peers, id: NodeId) -> Limits {
-    peers.get(id).map_or_else(Limits::default, |peer| Limits::published(&peer.facts))
+pub(in crate::agent) fn cached_limits(peers: &Peers, id: NodeId) -> Limits {
+    peers.get(id).map_or_else(Limits::default, |peer| Limits::from_capabilities(&peer.capabilities))
 }
 
 /// Asks the home warden on `socket` for its family's requirements, unless none of `nodes` restricts them.
 pub(in crate::agent) async fn requirements(socket: &Path, nodes: &[Limits]) -> Requirements {
-    if !nodes.iter().any(|limits| limits.restrict_kernel()) {
+    if !nodes.iter().any(|limits| limits.has_kernel_limits()) {
         return Requirements::default();
     }
     let with_rseq = nodes.iter().any(|limits| limits.has_fixed_rseq) && has_large_rseq();
-    nursery::requirements(socket, with_rseq).await
+    supervisor::requirements(socket, with_rseq).await
 }
 
 /// Returns the reasons why a node cannot host a family. Before refusing, it refetches the limits, which may have been
 /// raised.
 pub(in crate::agent) async fn check(
     connection: &Connection,
-    known: Limits,
+    cached: Limits,
     needs: &Needs,
     requirements: Requirements,
 ) -> Vec<Refusal> {
-    if known.check(needs, requirements).is_empty() {
+    if cached.check(needs, requirements).is_empty() {
         return Vec::new();
     }
-    Limits::published(&facts::ask(connection).await).check(needs, requirements)
+    Limits::from_capabilities(&capabilities::fetch(connection).await).check(needs, requirements)
 }

@@ -11,37 +11,37 @@ use wardens::control::{FromWarden, ToWarden};
 
 use super::Reply;
 use crate::api::Response;
-use crate::mover::{self, Action, Mover, Order};
+use crate::mover::{self, Action, MoveCommand, Mover};
 use machine::proc::unix_ms;
 
-mod carry;
 mod check;
+mod execute;
 pub(super) mod limits;
 
 /// All moves in progress, keyed by a ticket that identifies each for its duration.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
-    under_way: BTreeMap<u64, Moving>,
+    active: BTreeMap<u64, ActiveMove>,
     last_ticket: u64,
 }
 
 /// One move in progress.
 #[derive(Debug)]
-struct Moving {
+struct ActiveMove {
     mover: Mover,
-    cause: Cause,
+    origin: MoveOrigin,
     to_warden: Option<mpsc::Sender<ToWarden>>,
     progress: MoveInProgress,
 }
 
 /// The family that is being moved, and who requested the move.
 #[derive(Debug)]
-struct Cause {
+struct MoveOrigin {
     command: String,
     /// PID and start time of the family's first process.
     first: (u32, u64),
     /// UID of the process at the time of the request.
-    user: u32,
+    uid: u32,
     reply: Option<Reply>,
     wait: bool,
     /// For an automatic move, the reason for it.
@@ -54,34 +54,34 @@ impl Moves {
     /// Returns whether no move is in progress.
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.under_way.is_empty()
+        self.active.is_empty()
     }
 
     /// Returns whether the family whose first process has this PID and start time is moving.
     pub(super) fn is_moving(&self, first: (u32, u64)) -> bool {
-        self.under_way.values().any(|moving| moving.cause.first == first)
+        self.active.values().any(|active_move| active_move.origin.first == first)
     }
 
     /// Returns whether a move in progress was requested for the process with this PID.
-    pub(super) fn is_asked_for(&self, pid: u32) -> bool {
-        self.under_way.values().any(|moving| moving.progress.process.pid == pid)
+    pub(super) fn is_requested_for(&self, pid: u32) -> bool {
+        self.active.values().any(|active_move| active_move.progress.process.pid == pid)
     }
 
     /// Returns the progress of every move.
     pub(super) fn progress(&self) -> Vec<MoveInProgress> {
-        self.under_way.values().map(|moving| moving.progress.clone()).collect()
+        self.active.values().map(|active_move| active_move.progress.clone()).collect()
     }
 
     /// Returns the earliest deadline of all movers.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        self.under_way.values().map(|moving| moving.mover.deadline()).min()
+        self.active.values().map(|active_move| active_move.mover.deadline()).min()
     }
 
     fn tickets(&self) -> Vec<u64> {
-        self.under_way.keys().copied().collect()
+        self.active.keys().copied().collect()
     }
 
-    fn begin(&mut self, order: Order, cause: Cause, now: Duration) -> (u64, Vec<Action>) {
+    fn begin(&mut self, order: MoveCommand, origin: MoveOrigin, now: Duration) -> (u64, Vec<Action>) {
         self.last_ticket += 1;
         let progress = MoveInProgress {
             process: ProcessRef { home: order.home.clone(), pid: order.pid },
@@ -92,59 +92,59 @@ impl Moves {
             bytes_total: None,
             started_unix_ms: unix_ms(),
         };
-        let (mover, actions) = Mover::begin(order, now);
-        self.under_way.insert(self.last_ticket, Moving { mover, cause, to_warden: None, progress });
+        let (mover, actions) = Mover::start(order, now);
+        self.active.insert(self.last_ticket, ActiveMove { mover, origin, to_warden: None, progress });
         (self.last_ticket, actions)
     }
 
     /// Passes an event to a mover, and returns the actions that it requests.
     fn step(&mut self, ticket: u64, now: Duration, event: mover::Event, allow_root: bool) -> Vec<Action> {
-        let Some(moving) = self.under_way.get_mut(&ticket) else { return Vec::new() };
-        let event = if allow_root { event } else { of_same_user(event, moving.cause.user) };
-        moving.mover.step(now, event)
+        let Some(active_move) = self.active.get_mut(&ticket) else { return Vec::new() };
+        let event = if allow_root { event } else { refuse_if_uid_changed(event, active_move.origin.uid) };
+        active_move.mover.step(now, event)
     }
 }
 
-impl Moving {
+impl ActiveMove {
     /// Creates the command channel to the home warden's task, and returns its receiver.
-    fn open(&mut self) -> mpsc::Receiver<ToWarden> {
+    fn open_warden_channel(&mut self) -> mpsc::Receiver<ToWarden> {
         let (to_warden, commands) = mpsc::channel(COMMANDS_MAX);
         self.to_warden = Some(to_warden);
         commands
     }
 
-    fn tell(&self, message: ToWarden) {
+    fn send_to_warden(&self, message: ToWarden) {
         // If the task has ended, it reports that itself.
         let _ = self.to_warden.as_ref().map(|warden| warden.try_send(message));
     }
 
-    fn has_sent(&mut self, round: u32, bytes_sent: u64) {
+    fn report_progress(&mut self, round: u32, bytes_sent: u64) {
         (self.progress.round, self.progress.bytes_sent) = (round, bytes_sent);
-        if let Some(reply) = self.cause.reply.as_ref().filter(|_| self.cause.wait) {
-            answer(reply, Response::Progress { round, bytes_sent });
+        if let Some(reply) = self.origin.reply.as_ref().filter(|_| self.origin.wait) {
+            send_response(reply, Response::Progress { round, bytes_sent });
         }
     }
 }
 
 /// Turns an offer into a refusal if the process has changed its UID between the permission check and the warden's
 /// inspection.
-fn of_same_user(event: mover::Event, user: u32) -> mover::Event {
+fn refuse_if_uid_changed(event: mover::Event, uid: u32) -> mover::Event {
     match event {
-        mover::Event::WardenSaid(FromWarden::Offer(offer)) if offer.needs.uid != user => {
-            let why = "the process has changed to another user since the move was requested";
-            mover::Event::WardenSaid(FromWarden::Refused(vec![why.into()]))
+        mover::Event::WardenMessage(FromWarden::Offer(offer)) if offer.needs.uid != uid => {
+            let reason = "the process has changed to another user since the move was requested";
+            mover::Event::WardenMessage(FromWarden::Refused(vec![reason.into()]))
         }
         event => event,
     }
 }
 
 /// Sends a response to a client, which may have disconnected.
-pub(super) fn answer(reply: &Reply, response: Response) {
+pub(super) fn send_response(reply: &Reply, response: Response) {
     // A client that has disconnected or does not read loses the response; the event log still has the outcome.
     let _ = reply.try_send(response);
 }
 
-pub(super) fn one_line(failure: &Failure) -> String {
+pub(super) fn failure_line(failure: &Failure) -> String {
     format!("{}: {}", failure.what, failure.why.join("; "))
 }
 
@@ -156,24 +156,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_family_is_moving_from_its_order_on() {
+    fn move_is_tracked_from_its_start_until_its_deadline() {
         let mut moves = Moves::default();
-        let order = Order { pid: 8, home: "a".into(), from: "a".into(), to: "b".into(), dry_run: false };
-        let cause = Cause {
+        let order =
+            MoveCommand { pid: 8, home: "a".into(), from: "a".into(), to: "b".into(), dry_run: false };
+        let origin = MoveOrigin {
             command: "sim".into(),
             first: (7, 1),
-            user: 1000,
+            uid: 1000,
             reply: None,
             wait: false,
             reason: None,
             was_pinned: None,
         };
-        let (ticket, actions) = moves.begin(order, cause, Duration::ZERO);
+        let (ticket, actions) = moves.begin(order, origin, Duration::ZERO);
         assert!(matches!(actions.as_slice(), [Action::FindWarden]));
-        assert!(moves.is_moving((7, 1)) && moves.is_asked_for(8) && !moves.is_asked_for(7));
+        assert!(moves.is_moving((7, 1)) && moves.is_requested_for(8) && !moves.is_requested_for(7));
         let deadline = moves.next_deadline().unwrap();
         assert!(moves.step(ticket, deadline / 2, mover::Event::Tick, false).is_empty());
-        let over = moves.step(ticket, deadline, mover::Event::Tick, false);
-        assert!(matches!(over.as_slice(), [Action::Finish(_)]));
+        let timed_out = moves.step(ticket, deadline, mover::Event::Tick, false);
+        assert!(matches!(timed_out.as_slice(), [Action::Finish(_)]));
     }
 }

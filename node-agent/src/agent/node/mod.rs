@@ -2,14 +2,14 @@
 
 use machine::config::Dirs;
 
-use crate::agent::identity::Presence;
+use crate::agent::identity::MachineIdentity;
 use crate::agent::protocol::Machine;
 use crate::members::Member;
-use copied::Copied;
-use reach::Reach;
+use addresses::AddressState;
+use cloned::CloneSuspicion;
 
-pub(super) mod copied;
-pub(super) mod reach;
+pub(super) mod addresses;
+pub(super) mod cloned;
 
 /// The local node's description of itself.
 #[derive(Debug)]
@@ -23,9 +23,9 @@ pub(super) struct Node {
     /// Boot and network namespace in which the agent runs.
     pub(super) machine: Machine,
     /// Description of this machine that is sent to peers for clone detection.
-    pub(super) presence: Presence,
+    pub(super) machine_identity: MachineIdentity,
     /// The addresses on which the node listens and that it advertises.
-    pub(super) reach: Reach,
+    pub(super) addresses: AddressState,
     /// Whether this machine is suspected to be a clone of another.
-    pub(super) copied: Copied,
+    pub(super) clone_suspicion: CloneSuspicion,
 }

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::exit::chain;
+use machine::exit::error_chain;
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 use transport::endpoint::{AgentEndpoint, CODE_DONE, Connection, EndpointError};
 
-use super::exchange::ASK_MAX;
+use super::rpc::REQUEST_TIMEOUT;
 
 /// Why a member could not be reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,38 +31,38 @@ impl fmt::Display for DialError {
 impl From<EndpointError> for DialError {
     fn from(error: EndpointError) -> DialError {
         match error {
-            EndpointError::Version { .. } => DialError::Version(chain(&error)),
-            other => DialError::Other(chain(&other)),
+            EndpointError::Version { .. } => DialError::Version(error_chain(&error)),
+            other => DialError::Other(error_chain(&other)),
         }
     }
 }
 
 /// Closes a duplicate connection after its pending requests have had time to complete.
-pub(super) fn hang_up(connection: Connection, seconds: Arc<()>) {
+pub(super) fn close_duplicate(connection: Connection, duplicates: Arc<()>) {
     // Two references are not waiting duplicates: the one in `Peer` and this one.
-    if Arc::strong_count(&seconds) > SECONDS_MAX + 2 {
-        return connection.close(CODE_DONE, SECOND);
+    if Arc::strong_count(&duplicates) > DUPLICATES_MAX + 2 {
+        return connection.close(CODE_DONE, CLOSE_DUPLICATE);
     }
     tokio::spawn(async move {
-        sleep(ASK_MAX).await;
-        connection.close(CODE_DONE, SECOND);
-        drop(seconds);
+        sleep(REQUEST_TIMEOUT).await;
+        connection.close(CODE_DONE, CLOSE_DUPLICATE);
+        drop(duplicates);
     });
 }
 
 /// Dials a node's candidate addresses in order. Only the last one gets the full connection timeout.
-pub(super) async fn dial_one_of(
+pub(super) async fn dial_any(
     endpoint: &AgentEndpoint,
-    mut ways: Vec<SocketAddr>,
+    mut addrs: Vec<SocketAddr>,
     id: NodeId,
 ) -> Result<Connection, EndpointError> {
-    let last = ways.pop();
+    let last = addrs.pop();
     let mut first_error = None;
-    for addr in ways {
-        match timeout(WAY_MAX, endpoint.connect(addr, Some(id))).await {
+    for addr in addrs {
+        match timeout(ADDRESS_TIMEOUT, endpoint.connect(addr, Some(id))).await {
             Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(error)) => first_error = first_error.or(Some(error)),
-            Err(_) => first_error = first_error.or(Some(EndpointError::Unanswered { addr })),
+            Err(_) => first_error = first_error.or(Some(EndpointError::NoReply { addr })),
         }
     }
     let Some(addr) = last else { unreachable!("every member has an address") };
@@ -70,10 +70,10 @@ pub(super) async fn dial_one_of(
 }
 
 /// Close reason for a duplicate connection. Peers compare this text, so it must not change.
-pub(in crate::agent) const SECOND: &str = "there is another connection of this pair";
+pub(in crate::agent) const CLOSE_DUPLICATE: &str = "there is another connection of this pair";
 
 /// Maximum number of duplicate connections per peer that wait to be closed. Without it, a member could open any number.
-const SECONDS_MAX: usize = 4;
+const DUPLICATES_MAX: usize = 4;
 
 /// Connection timeout for every candidate address but the last.
-const WAY_MAX: Duration = Duration::from_millis(1500);
+const ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);

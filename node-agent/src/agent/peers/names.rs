@@ -16,7 +16,7 @@ impl Peers {
         if name == self.own_name {
             return Ok(self.me);
         }
-        self.members.named(name).map(|member| member.id).ok_or_else(|| {
+        self.members.by_name(name).map(|member| member.id).ok_or_else(|| {
             let mut names: Vec<&str> = self.members.iter().map(|member| member.name.as_str()).collect();
             names.push(&self.own_name);
             names.sort_unstable();
@@ -34,13 +34,13 @@ impl Peers {
     }
 
     /// Returns the ID of the node with this number.
-    pub(in crate::agent) fn numbered(&self, number: NodeNumber) -> Option<NodeId> {
+    pub(in crate::agent) fn id_of_number(&self, number: NodeNumber) -> Option<NodeId> {
         let ids = self.members.iter().map(|member| member.id).chain([self.me]);
         ids.into_iter().find(|id| node_number(*id) == number)
     }
 
     /// Returns the name of the node with this number, or the number if it is not a member.
     pub(in crate::agent) fn name_of_number(&self, number: NodeNumber) -> String {
-        self.numbered(number).map_or_else(|| number.to_string(), |id| self.name_of(id))
+        self.id_of_number(number).map_or_else(|| number.to_string(), |id| self.name_of(id))
     }
 }

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use ipc_home::confinement::{Bounds, Profile};
+use ipc_home::confinement::{ConfinementPolicy, Profile};
 use machine::exit::{ExitCode, Failure};
-use machine::mark::Mark;
+use machine::mark::RunMark;
 use machine::proc::{self, Process};
 use tui::model::{Confined, ProcessRef, View};
 use wardens::confined;
@@ -21,24 +21,27 @@ impl Programs {
         let what = || format!("cannot confine the program to profile {}", profile.name());
         let failed = |error: std::io::Error| Failure::new(ExitCode::NotStarted, what(), error);
         let directory = fs::read_link(format!("/proc/{}/cwd", process.pid)).map_err(failed)?;
-        let bounds = Bounds { profile, directory };
+        let policy = ConfinementPolicy { profile, directory };
         let home = proc::home_directory(process.uids[0]);
-        if profile == Profile::Files && holds_home(&bounds.directory, home.as_deref()) {
-            let why = format!("{} holds files by which others start programs, such as shell startup files", bounds.directory.display());
+        if profile == Profile::Files && contains_home_dir(&policy.directory, home.as_deref()) {
+            let why = format!(
+                "{} holds files by which others start programs, such as shell startup files",
+                policy.directory.display()
+            );
             let next = "start the program in a directory of its own, below your home directory";
             return Err(Failure::new(ExitCode::NotStarted, what(), why).next(next));
         }
-        confined::remember(&self.nursery.dir, process.pid, &bounds).map_err(failed)?;
-        self.runs.update(Mark::new(process.pid, process.start_ticks), |run| run.confine(&bounds));
+        confined::save(&self.supervisor.dir, process.pid, &policy).map_err(failed)?;
+        self.runs.update(RunMark::new(process.pid, process.start_ticks), |run| run.confine(&policy));
         Ok(())
     }
 
     /// Returns the confinement that applies to a process of this node while it is away.
-    pub(in crate::agent) fn bounds(&self, pid: u32) -> Option<Bounds> {
+    pub(in crate::agent) fn confinement_of(&self, pid: u32) -> Option<ConfinementPolicy> {
         // An error, such as for an exited process, is reported as no confinement. Wardens do not rely on this result.
         confined::bounds(
-            &self.nursery.dir,
-            self.families.of_home_pid(pid).map_or(pid, |family| family.status.process.pid),
+            &self.supervisor.dir,
+            self.families.by_home_pid(pid).map_or(pid, |family| family.status.process.pid),
         )
         .unwrap_or_default()
     }
@@ -47,13 +50,13 @@ impl Programs {
     ///
     /// # Errors
     /// `Refused` if the process is confined.
-    pub(in crate::agent) fn check_way_home(&self, process: &Process) -> Result<(), Failure> {
-        let Some(bounds) = self.bounds(process.pid) else { return Ok(()) };
+    pub(in crate::agent) fn check_may_return_home(&self, process: &Process) -> Result<(), Failure> {
+        let Some(policy) = self.confinement_of(process.pid) else { return Ok(()) };
         let what =
-            format!("cannot move {} ({}) home to {}", process.pid, process.comm, self.nursery.node_name);
+            format!("cannot move {} ({}) home to {}", process.pid, process.comm, self.supervisor.node_name);
         let why = format!(
             "it is confined to {}, and confinement cannot be enforced at home",
-            bounds.profile.name()
+            policy.profile.name()
         );
         Err(Failure::new(ExitCode::Refused, what, why)
             .next("move it to another node, or let it finish where it is"))
@@ -61,16 +64,16 @@ impl Programs {
 
     /// Adds the confinement of this node's processes to a view.
     pub(in crate::agent) fn add_confined(&self, view: &mut View) {
-        if !confined::are_there(&self.nursery.dir) {
+        if !confined::any_exist(&self.supervisor.dir) {
             return;
         }
-        let own = view.processes.iter().filter(|process| process.home == self.nursery.node_name);
+        let own = view.processes.iter().filter(|process| process.home == self.supervisor.node_name);
         let confined = own.filter_map(|process| {
-            let family = self.families.of_home_pid(process.pid);
+            let family = self.families.by_home_pid(process.pid);
             let refused = family.map_or(&[][..], |family| &family.status.refused_calls);
             Some(Confined {
                 process: ProcessRef { home: process.home.clone(), pid: process.pid },
-                profile: self.bounds(process.pid)?.profile.name().to_owned(),
+                profile: self.confinement_of(process.pid)?.profile.name().to_owned(),
                 refused_calls: refused.iter().map(|(_, count)| count).sum(),
             })
         });
@@ -79,7 +82,7 @@ impl Programs {
 }
 
 /// Returns whether `directory` is the root directory, the user's home directory or an ancestor of it.
-fn holds_home(directory: &Path, home: Option<&Path>) -> bool {
+fn contains_home_dir(directory: &Path, home: Option<&Path>) -> bool {
     directory == Path::new("/") || home.is_some_and(|home| home.starts_with(directory))
 }
 
@@ -88,13 +91,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_home_directory_is_too_much() {
-        let ana = Some(Path::new("/home/ana"));
-        for too_much in ["/", "/home", "/home/ana"] {
-            assert!(holds_home(Path::new(too_much), ana));
+    fn home_directory_and_its_ancestors_are_rejected() {
+        let home_dir = Some(Path::new("/home/ana"));
+        for too_broad in ["/", "/home", "/home/ana"] {
+            assert!(contains_home_dir(Path::new(too_broad), home_dir));
         }
         for fine in ["/home/ana/render", "/srv"] {
-            assert!(!holds_home(Path::new(fine), ana) && !holds_home(Path::new(fine), None));
+            assert!(
+                !contains_home_dir(Path::new(fine), home_dir) && !contains_home_dir(Path::new(fine), None)
+            );
         }
     }
 }

@@ -9,13 +9,13 @@ use std::os::unix::fs::DirEntryExt;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use jobs::record::Started;
-use machine::mark::Mark;
+use jobs::record::StartedProcess;
+use machine::mark::RunMark;
 use machine::proc::{self, Process};
 use wardens::confined;
 
 use super::Programs;
-use super::care::Limit;
+use super::managed::Limit;
 use super::runs::{Attempt, Run};
 
 /// Cache of the node's processes from earlier scans of `/proc`.
@@ -31,43 +31,45 @@ struct Entry {
     /// A new process gets a new inode in `/proc`, even if it reuses a PID.
     inode: u64,
     /// `None` once the process is known not to belong to any run.
-    origin: Option<Origin>,
+    lineage: Option<Lineage>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Origin {
+struct Lineage {
     start_ticks: u64,
     parent: u32,
-    mark: Option<Mark>,
+    mark: Option<RunMark>,
 }
 
 impl Scanner {
     /// Returns whether a process was found so recently that its load is not known yet.
-    pub(in crate::agent) fn has_newcomers(&self) -> bool {
-        self.found_at.is_some_and(|at| at.elapsed() < NEW_FOR)
+    pub(in crate::agent) fn has_new_processes(&self) -> bool {
+        self.found_at.is_some_and(|at| at.elapsed() < NEW_PROCESS_PERIOD)
     }
 
     fn refresh(&mut self) {
-        let last_pid =
-            proc::short("/proc/loadavg").and_then(|text| Some(text.split_whitespace().nth(4)?.to_owned()));
+        let last_pid = proc::read_small_file("/proc/loadavg")
+            .and_then(|text| Some(text.split_whitespace().nth(4)?.to_owned()));
         if last_pid.is_some() && last_pid == self.last_pid {
             return;
         }
         self.last_pid = last_pid;
-        let mut known = std::mem::take(&mut self.entries);
+        let mut previous = std::mem::take(&mut self.entries);
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-            let same = known.remove(&pid).filter(|known| known.inode == entry.ino());
-            self.entries
-                .insert(pid, same.unwrap_or_else(|| Entry { inode: entry.ino(), origin: Origin::of(pid) }));
+            let same = previous.remove(&pid).filter(|previous| previous.inode == entry.ino());
+            self.entries.insert(
+                pid,
+                same.unwrap_or_else(|| Entry { inode: entry.ino(), lineage: Lineage::read(pid) }),
+            );
         }
     }
 }
 
-impl Origin {
-    fn of(pid: u32) -> Option<Origin> {
+impl Lineage {
+    fn read(pid: u32) -> Option<Lineage> {
         let (parent, start_ticks) = proc::parent_and_start(pid)?;
-        Some(Origin { start_ticks, parent, mark: Mark::of(pid) })
+        Some(Lineage { start_ticks, parent, mark: RunMark::read(pid) })
     }
 }
 
@@ -81,26 +83,26 @@ impl Programs {
         &mut self,
         process: &Process,
         is_alone: bool,
-    ) -> io::Result<(Mark, Option<Limit>)> {
-        let (mark, uid) = (Mark::new(process.pid, process.start_ticks), process.uids[0]);
+    ) -> io::Result<(RunMark, Option<Limit>)> {
+        let (mark, uid) = (RunMark::new(process.pid, process.start_ticks), process.uids[0]);
         let outer =
-            Mark::of(process.pid).or_else(|| self.run_of(process.parent)).filter(|outer| *outer != mark);
+            RunMark::read(process.pid).or_else(|| self.run_of(process.parent)).filter(|outer| *outer != mark);
         let own_outer = outer.filter(|outer| self.runs.get(*outer).is_some_and(|run| run.uid == uid));
-        own_outer.map_or(Ok(()), |outer| self.inherit_bounds(process, outer))?;
-        let limit = self.care.reached_limit(uid).filter(|_| self.care.get(process.pid).is_none());
-        let limit = limit.or_else(|| (!self.runs.has_room_for(uid)).then_some(Limit::Runs));
+        own_outer.map_or(Ok(()), |outer| self.inherit_confinement(process, outer))?;
+        let limit = self.managed.reached_limit(uid).filter(|_| self.managed.get(process.pid).is_none());
+        let limit = limit.or_else(|| (!self.runs.has_capacity_for(uid)).then_some(Limit::Runs));
         if limit.is_none() {
             self.runs.get_or_insert(mark, Run::new(uid, proc::now_ticks()));
             self.runs.update(mark, |run| (run.is_alone, run.outer) = (is_alone, run.outer.or(outer)));
-            self.care.take_into(process, Some(mark));
+            self.managed.manage_in_run(process, Some(mark));
         } else if self.runs.get(mark).is_none() {
-            self.care.take(process);
+            self.managed.manage(process);
         }
         Ok((mark, limit))
     }
 
     /// Records the run of a job's attempt. The program may have exited already.
-    pub(in crate::agent) fn start_job_run(&mut self, started: &Started, uid: u32, attempt: Attempt) {
+    pub(in crate::agent) fn start_job_run(&mut self, started: &StartedProcess, uid: u32, attempt: Attempt) {
         let (mark, is_over) = (started.mark(), attempt.is_over);
         let run = self.runs.get_or_insert(mark, Run::new(uid, started.start_ticks));
         // The job parent of releases up to 162d9ef would neither notice a lost worker nor kill it.
@@ -110,13 +112,13 @@ impl Programs {
             // While the program runs, the next agent finds it in the job's record.
             self.runs.update(mark, |_| {});
         } else if let Some(process) = started.process() {
-            self.care.take_job(&process, mark);
+            self.managed.manage_job(&process, mark);
         }
     }
 
     /// Returns the run of a managed process.
-    pub(in crate::agent) fn run_of(&self, pid: u32) -> Option<Mark> {
-        self.care.get(pid)?.run
+    pub(in crate::agent) fn run_of(&self, pid: u32) -> Option<RunMark> {
+        self.managed.get(pid)?.run
     }
 
     /// Returns the job's attempt that a managed process belongs to.
@@ -125,9 +127,9 @@ impl Programs {
     }
 
     /// Returns whether a process may run at `node`: either it has no job, or its job's node constraints allow it.
-    pub(in crate::agent) fn may_be_at(&self, state: &cluster::State, pid: u32, node: &str) -> bool {
+    pub(in crate::agent) fn may_run_at(&self, state: &cluster::State, pid: u32, node: &str) -> bool {
         let job = self.attempt_of(pid).and_then(|attempt| state.queue.job(attempt.task.job));
-        job.is_none_or(|job| job.spec.may_be_at(node))
+        job.is_none_or(|job| job.spec.allows_node(node))
     }
 
     /// Manages the descendants of runs that are not managed yet.
@@ -137,37 +139,37 @@ impl Programs {
             return;
         }
         self.scanner.refresh();
-        let subreapers: HashMap<u32, Mark> = self
+        let subreapers: HashMap<u32, RunMark> = self
             .runs
             .iter()
             .filter_map(|(mark, run)| Some((run.attempt.as_ref()?.subreaper?.0, mark)))
             .collect();
         let entries = self.scanner.entries.iter().filter(|(pid, _)| self.run_of(**pid).is_none());
-        let mut unclaimed: Vec<(u32, Origin)> =
-            entries.filter_map(|(pid, entry)| Some((*pid, entry.origin?))).collect();
+        let mut unclaimed: Vec<(u32, Lineage)> =
+            entries.filter_map(|(pid, entry)| Some((*pid, entry.lineage?))).collect();
         // Parents first: a child without the mark is found through its parent.
-        unclaimed.sort_unstable_by_key(|(pid, origin)| (origin.start_ticks, *pid));
-        for (pid, origin) in unclaimed {
-            let by_mark = origin.mark.and_then(|mark| Some((mark, self.runs.get(mark)?)));
-            let by_parent = self.run_of(origin.parent).or_else(|| subreapers.get(&origin.parent).copied());
+        unclaimed.sort_unstable_by_key(|(pid, lineage)| (lineage.start_ticks, *pid));
+        for (pid, lineage) in unclaimed {
+            let by_mark = lineage.mark.and_then(|mark| Some((mark, self.runs.get(mark)?)));
+            let by_parent = self.run_of(lineage.parent).or_else(|| subreapers.get(&lineage.parent).copied());
             let by_parent = by_parent.and_then(|mark| Some((mark, self.runs.get(mark)?)));
-            if by_mark.or(by_parent).is_none_or(|(_, run)| !self.care.has_room_for(run.uid)) {
+            if by_mark.or(by_parent).is_none_or(|(_, run)| !self.managed.has_capacity_for(run.uid)) {
                 continue;
             }
             let process = proc::process(pid)
-                .filter(|process| !process.zombie && process.start_ticks == origin.start_ticks);
+                .filter(|process| !process.zombie && process.start_ticks == lineage.start_ticks);
             let run = process.as_ref().and_then(|process| {
                 let by_mark = by_mark.filter(|(_, run)| run.uid == process.uids[0]);
                 // Ancestry cannot be forged, so root's runs may contain the processes that they start as other users.
                 let by_parent = by_parent.filter(|(_, run)| {
-                    [0, process.uids[0]].contains(&run.uid) && self.is_parent(origin.parent, process, run)
+                    [0, process.uids[0]].contains(&run.uid) && self.is_parent(lineage.parent, process, run)
                 });
                 let (mark, run) = by_mark.or(by_parent)?;
                 (!run.is_alone && process.start_ticks >= run.since_ticks).then_some(mark)
             });
             let is_managed = process.zip(run).is_some_and(|(process, run)| self.manage(&process, run));
             if let Some(entry) = self.scanner.entries.get_mut(&pid).filter(|_| !is_managed) {
-                entry.origin = None;
+                entry.lineage = None;
             }
         }
     }
@@ -177,28 +179,28 @@ impl Programs {
         let subreaper =
             run.attempt.as_ref().and_then(|attempt| attempt.subreaper).filter(|(pid, _)| *pid == parent);
         let start_ticks =
-            subreaper.map(|(_, ticks)| ticks).or_else(|| Some(self.care.get(parent)?.start_ticks));
-        start_ticks.is_some_and(|ticks| ticks <= child.start_ticks && proc::lives(parent, ticks))
+            subreaper.map(|(_, ticks)| ticks).or_else(|| Some(self.managed.get(parent)?.start_ticks));
+        start_ticks.is_some_and(|ticks| ticks <= child.start_ticks && proc::is_alive(parent, ticks))
     }
 
     /// Applies the confinement of `run` to a process. Wardens look it up along the chain of parents, which is broken
     /// once a process is orphaned.
-    fn inherit_bounds(&self, process: &Process, run: Mark) -> io::Result<()> {
+    fn inherit_confinement(&self, process: &Process, run: RunMark) -> io::Result<()> {
         self.runs
-            .bounds(run)
-            .map_or(Ok(()), |bounds| confined::remember(&self.nursery.dir, process.pid, &bounds))
+            .confinement_policy(run)
+            .map_or(Ok(()), |policy| confined::save(&self.supervisor.dir, process.pid, &policy))
     }
 
-    fn manage(&mut self, process: &Process, run: Mark) -> bool {
-        if let Err(error) = self.inherit_bounds(process, run) {
+    fn manage(&mut self, process: &Process, run: RunMark) -> bool {
+        if let Err(error) = self.inherit_confinement(process, run) {
             tracing::debug!(%error, "process {} is not managed: cannot confine it", process.pid);
             return false;
         }
         self.families.add_deputy(process);
         self.scanner.found_at = Some(Instant::now());
-        self.care.take_descendant(process, run)
+        self.managed.manage_descendant(process, run)
     }
 }
 
 /// How long a process counts as new: long enough to measure its load twice.
-const NEW_FOR: Duration = Duration::from_millis(800);
+const NEW_PROCESS_PERIOD: Duration = Duration::from_millis(800);

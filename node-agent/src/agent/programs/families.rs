@@ -24,21 +24,21 @@ pub(in crate::agent) struct Family {
     pub(in crate::agent) partners: Vec<(String, f64)>,
     /// At home: the last value of `ToWarden::Split` that was sent to the warden.
     splits: Option<bool>,
-    asked_at: Instant,
+    sampled_at: Instant,
 }
 
 impl Families {
     /// Stores a warden's status. Returns whether it is the first status from this warden.
     pub(in crate::agent) fn update(&mut self, socket: &Path, status: WardenStatus, now: Instant) -> bool {
-        let known = self.0.get_mut(socket).filter(|family| family.status.pid == status.pid);
-        let Some(family) = known else {
+        let cached = self.0.get_mut(socket).filter(|family| family.status.pid == status.pid);
+        let Some(family) = cached else {
             let family = Family {
                 status,
                 calls_per_s: 0.0,
                 call_bytes_per_s: 0.0,
                 partners: Vec::new(),
                 splits: None,
-                asked_at: now,
+                sampled_at: now,
             };
             self.0.insert(socket.to_owned(), family);
             return true;
@@ -47,11 +47,11 @@ impl Families {
         if status.epoch < family.status.epoch {
             return false;
         }
-        let elapsed = now.duration_since(family.asked_at).as_secs_f32();
+        let elapsed = now.duration_since(family.sampled_at).as_secs_f32();
         if elapsed >= ELAPSED_MIN_S {
             family.calls_per_s = rate(family.status.calls, status.calls, elapsed);
             family.call_bytes_per_s = rate(family.status.call_bytes, status.call_bytes, elapsed);
-            family.asked_at = now;
+            family.sampled_at = now;
             family.status = status;
         } else {
             // Keep the counters from which the last rate was computed.
@@ -63,16 +63,18 @@ impl Families {
 
     /// Records a completed migration of a process of this node. The cached status is now stale, and a warden that was
     /// started for the migration may not have reported yet.
-    pub(in crate::agent) fn moved(&mut self, socket: &Path, status: WardenStatus) {
-        let known = self.0.get_mut(socket).map(|family| &mut family.status);
-        match known {
-            Some(known) => (known.at, known.epoch, known.moving) = (status.at, status.epoch, status.moving),
+    pub(in crate::agent) fn record_migration(&mut self, socket: &Path, status: WardenStatus) {
+        let cached = self.0.get_mut(socket).map(|family| &mut family.status);
+        match cached {
+            Some(cached) => {
+                (cached.at, cached.epoch, cached.moving) = (status.at, status.epoch, status.moving)
+            }
             None => drop(self.update(socket, status, Instant::now())),
         }
     }
 
     /// Records a failed migration of a process of this node, so that another can be requested immediately.
-    pub(in crate::agent) fn stays(&mut self, pid: u32) {
+    pub(in crate::agent) fn record_failed_migration(&mut self, pid: u32) {
         let homes = self.0.values_mut().filter(|family| family.status.role == WardenRole::Home);
         for family in homes.filter(|family| family.status.processes.iter().any(|process| process.pid == pid))
         {
@@ -81,9 +83,10 @@ impl Families {
     }
 
     /// Records that the family whose first process is `first` came home on its own.
-    pub(in crate::agent) fn came_home(&mut self, first: u32) {
-        let all = self.0.values_mut().map(|family| &mut family.status);
-        for status in all.filter(|status| status.role == WardenRole::Home && status.process.pid == first) {
+    pub(in crate::agent) fn record_homecoming(&mut self, first: u32) {
+        let statuses = self.0.values_mut().map(|family| &mut family.status);
+        for status in statuses.filter(|status| status.role == WardenRole::Home && status.process.pid == first)
+        {
             (status.at, status.moving) = (status.home_name.clone(), false);
         }
     }
@@ -106,7 +109,8 @@ impl Families {
         let mut statuses = self.0.values_mut().map(|family| &mut family.status);
         let status =
             statuses.find(|status| status.role == WardenRole::Home && tracer != 0 && status.pid == tracer);
-        if let Some(status) = status.filter(|status| status.processes.iter().all(|known| known.pid != pid)) {
+        if let Some(status) = status.filter(|status| status.processes.iter().all(|cached| cached.pid != pid))
+        {
             status.processes.push(ProcessStatus {
                 pid,
                 local_pid: pid,
@@ -128,19 +132,19 @@ impl Families {
 
     /// Removes the families whose warden's socket is not in `sockets`, and returns their socket paths. A warden that
     /// exits cleanly deletes its socket.
-    pub(in crate::agent) fn keep_only(&mut self, sockets: &[PathBuf]) -> Vec<PathBuf> {
+    pub(in crate::agent) fn retain_sockets(&mut self, sockets: &[PathBuf]) -> Vec<PathBuf> {
         let gone: Vec<PathBuf> = self.0.keys().filter(|socket| !sockets.contains(socket)).cloned().collect();
         gone.iter().for_each(|socket| drop(self.0.remove(socket)));
         gone
     }
 
     /// Returns the family that contains the process with this PID, among those whose home is this node.
-    pub(in crate::agent) fn of_home_pid(&self, pid: u32) -> Option<&Family> {
+    pub(in crate::agent) fn by_home_pid(&self, pid: u32) -> Option<&Family> {
         self.homes().find(|family| family.status.processes.iter().any(|process| process.pid == pid))
     }
 
     /// Returns the family of this node whose first process is `first`. That process may have exited before the others.
-    pub(in crate::agent) fn of_first(&self, first: &ProcessId) -> Option<&Family> {
+    pub(in crate::agent) fn by_first_process(&self, first: &ProcessId) -> Option<&Family> {
         self.homes().find(|family| family.status.process == *first)
     }
 
@@ -153,7 +157,7 @@ impl Families {
     }
 
     /// Returns the family of another home that has a body with this local PID.
-    pub(in crate::agent) fn of_body(&self, local_pid: u32) -> Option<&Family> {
+    pub(in crate::agent) fn by_body_pid(&self, local_pid: u32) -> Option<&Family> {
         self.guests()
             .find(|family| family.status.processes.iter().any(|process| process.local_pid == local_pid))
     }
@@ -161,9 +165,9 @@ impl Families {
     /// Iterates over the families whose home is this node and that are away or migrating. A process that is back home
     /// is an ordinary process again, even while its warden is still exiting.
     pub(in crate::agent) fn homes(&self) -> impl Iterator<Item = &Family> {
-        let is_plain = |status: &WardenStatus| status.at == status.home_name && !status.moving;
+        let is_back_home = |status: &WardenStatus| status.at == status.home_name && !status.moving;
         let homes = self.0.values().filter(|family| family.status.role == WardenRole::Home);
-        homes.filter(move |family| !is_plain(&family.status))
+        homes.filter(move |family| !is_back_home(&family.status))
     }
 
     /// Iterates over the families that this node hosts for other homes.
@@ -207,61 +211,61 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_calls_per_time() {
+    fn rate_is_calls_divided_by_elapsed_time() {
         let (mut families, start) = (Families::default(), Instant::now());
         let socket = Path::new("/r/home-7-1.sock");
         assert!(families.update(socket, status(WardenRole::Home, 100), start));
         assert!(!families.update(socket, status(WardenRole::Home, 150), start + Duration::from_millis(10)));
         families.update(socket, status(WardenRole::Home, 300), start + Duration::from_secs(2));
-        let family = families.of_home_pid(7).unwrap();
+        let family = families.by_home_pid(7).unwrap();
         assert_eq!((family.calls_per_s, family.call_bytes_per_s), (100.0, 1000.0));
         families.remove(socket);
-        assert!(families.of_home_pid(7).is_none());
+        assert!(families.by_home_pid(7).is_none());
     }
 
     #[test]
-    fn after_a_failed_move_the_next_one_is_not_busy() {
+    fn failed_migration_clears_the_moving_flag() {
         let (mut families, socket) = (Families::default(), Path::new("/r/home-7-1.sock"));
         families.update(socket, WardenStatus { moving: true, ..status(WardenRole::Home, 0) }, Instant::now());
-        families.stays(8);
-        assert!(families.of_home_pid(7).unwrap().status.moving);
-        families.stays(7);
-        assert!(!families.of_home_pid(7).unwrap().status.moving);
+        families.record_failed_migration(8);
+        assert!(families.by_home_pid(7).unwrap().status.moving);
+        families.record_failed_migration(7);
+        assert!(!families.by_home_pid(7).unwrap().status.moving);
     }
 
     #[test]
-    fn a_move_counts_at_once_and_older_words_do_not_take_it_back() {
+    fn migration_applies_immediately_and_stale_status_is_ignored() {
         let (mut families, socket) = (Families::default(), Path::new("/r/home-7-1.sock"));
-        let stay = |at: &str, epoch| WardenStatus {
+        let status_at = |at: &str, epoch| WardenStatus {
             at: at.into(),
             epoch: Epoch(epoch),
             ..status(WardenRole::Home, 0)
         };
-        families.moved(socket, stay("bravo", 1));
-        assert_eq!(families.of_home_pid(7).unwrap().status.at, "bravo");
-        families.moved(socket, stay("alpha", 2));
-        assert!(families.of_home_pid(7).is_none());
-        families.update(socket, stay("bravo", 1), Instant::now());
-        assert!(families.of_home_pid(7).is_none());
-        families.update(socket, stay("charlie", 3), Instant::now());
-        assert_eq!(families.of_home_pid(7).unwrap().status.at, "charlie");
+        families.record_migration(socket, status_at("bravo", 1));
+        assert_eq!(families.by_home_pid(7).unwrap().status.at, "bravo");
+        families.record_migration(socket, status_at("alpha", 2));
+        assert!(families.by_home_pid(7).is_none());
+        families.update(socket, status_at("bravo", 1), Instant::now());
+        assert!(families.by_home_pid(7).is_none());
+        families.update(socket, status_at("charlie", 3), Instant::now());
+        assert_eq!(families.by_home_pid(7).unwrap().status.at, "charlie");
     }
 
     #[test]
-    fn a_warden_without_a_socket_is_gone() {
+    fn family_is_removed_when_its_socket_disappears() {
         let (mut families, socket) = (Families::default(), PathBuf::from("/r/home-7-1.sock"));
         families.update(&socket, status(WardenRole::Home, 0), Instant::now());
-        assert!(families.keep_only(std::slice::from_ref(&socket)).is_empty());
-        assert_eq!(families.keep_only(&[]), [socket]);
-        assert!(families.of_home_pid(7).is_none());
+        assert!(families.retain_sockets(std::slice::from_ref(&socket)).is_empty());
+        assert_eq!(families.retain_sockets(&[]), [socket]);
+        assert!(families.by_home_pid(7).is_none());
     }
 
     #[test]
-    fn the_two_ends_are_told_apart() {
+    fn home_and_guest_families_are_distinguished() {
         let (mut families, now) = (Families::default(), Instant::now());
         families.update(Path::new("/r/guest.sock"), status(WardenRole::Guest, 0), now);
-        assert!(families.of_home_pid(7).is_none());
-        assert!(families.of_body(7).is_none());
-        assert_eq!(families.of_body(70).unwrap().status.home_name, "alpha");
+        assert!(families.by_home_pid(7).is_none());
+        assert!(families.by_body_pid(7).is_none());
+        assert_eq!(families.by_body_pid(70).unwrap().status.home_name, "alpha");
     }
 }

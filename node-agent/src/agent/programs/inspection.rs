@@ -4,17 +4,17 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-use machine::proc::{self, Memory, Process};
+use machine::proc::{self, Process, ProcessMemory};
 use migration::leave::{obstacles, sharers};
 use migration::travel::layout::{self, Side};
 use transport::text::Text;
 
-use crate::agent::background::Background;
+use crate::agent::background::BackgroundMeasurement;
 
 /// The latest inspection results, and the inspections in progress.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Inspector {
-    by_user: HashMap<u32, Background<Vec<Findings>>>,
+    by_user: HashMap<u32, BackgroundMeasurement<Vec<Findings>>>,
     findings: HashMap<u32, Findings>,
     /// Why the home warden refused the last migration. The warden checks more than an inspection does.
     refusals: HashMap<u32, Refusal>,
@@ -27,9 +27,9 @@ struct Findings {
     /// The process as it was when the inspection was started.
     process: Process,
     at: Instant,
-    hold: Option<String>,
+    obstacle: Option<String>,
     memory_ids: Vec<u64>,
-    memory: Memory,
+    memory: ProcessMemory,
     is_outdated: bool,
 }
 
@@ -44,7 +44,7 @@ impl Inspector {
     /// Collects finished inspections and starts those that are due. `at_home` holds every managed process that runs at
     /// home.
     pub(in crate::agent) fn tick(&mut self, at_home: &HashMap<u32, &Process>) {
-        let finished = self.by_user.values_mut().filter_map(Background::take).flatten();
+        let finished = self.by_user.values_mut().filter_map(BackgroundMeasurement::take_result).flatten();
         self.findings.extend(finished.map(|findings| (findings.process.pid, findings)));
         let is_same = |known: &Process| {
             at_home
@@ -60,7 +60,7 @@ impl Inspector {
         {
             findings.is_outdated |= findings.memory.shared_bytes >= SHARED_BYTES_MIN;
         }
-        self.refusals.retain(|_, refusal| is_same(&refusal.process) && refusal.at.elapsed() < REFUSAL_KEPT);
+        self.refusals.retain(|_, refusal| is_same(&refusal.process) && refusal.at.elapsed() < REFUSAL_TTL);
 
         // A forked child has not touched the shared pages yet, but its parent has.
         let has_shmem = |pid: u32| at_home.get(&pid).is_some_and(|process| process.shmem_bytes > 0);
@@ -90,14 +90,14 @@ impl Inspector {
     }
 
     /// Records that a migration was refused because of a property of the process itself.
-    pub(in crate::agent) fn note_refusal(&mut self, process: Process, reason: String) {
+    pub(in crate::agent) fn record_refusal(&mut self, process: Process, reason: String) {
         self.refusals.insert(process.pid, Refusal { process, at: Instant::now(), reason });
     }
 
     /// Returns why a process cannot leave home, if that is known.
-    pub(in crate::agent) fn hold(&self, pid: u32) -> Option<&str> {
-        let found = self.findings.get(&pid).and_then(|findings| findings.hold.as_deref());
-        found.or_else(|| Some(&self.refusals.get(&pid)?.reason))
+    pub(in crate::agent) fn obstacle(&self, pid: u32) -> Option<&str> {
+        let inspected = self.findings.get(&pid).and_then(|findings| findings.obstacle.as_deref());
+        inspected.or_else(|| Some(&self.refusals.get(&pid)?.reason))
     }
 
     /// Returns whether it is known with which processes this one would migrate.
@@ -117,7 +117,7 @@ impl Inspector {
     pub(in crate::agent) fn groups(&self) -> Vec<Vec<u32>> {
         let sharing = self.findings.values().filter(|findings| !findings.memory_ids.is_empty());
         let by_age: BTreeMap<_, _> =
-            sharing.map(|one| ((one.process.start_ticks, one.process.pid), one)).collect();
+            sharing.map(|entry| ((entry.process.start_ticks, entry.process.pid), entry)).collect();
         // Processes of different users never migrate together.
         let keyed = by_age.into_values().map(|findings| {
             (
@@ -125,17 +125,17 @@ impl Inspector {
                 findings.memory_ids.iter().map(|id| (findings.process.uids[0], *id)).collect(),
             )
         });
-        connected(&keyed.collect::<Vec<_>>())
+        connected_components(&keyed.collect::<Vec<_>>())
     }
 
     fn is_due(&self, process: &Process) -> bool {
         match self.findings.get(&process.pid) {
             _ if self.unsettled.contains(&process.pid) => true,
-            None => proc::age(process.start_ticks).is_some_and(|age| age >= FIRST_AFTER),
+            None => proc::age(process.start_ticks).is_some_and(|age| age >= FIRST_INSPECTION_AGE),
             Some(findings) if findings.is_outdated => true,
             Some(findings) => {
-                findings.at.elapsed() >= AGAIN_AFTER
-                    && (findings.hold.is_some() || findings.process != *process)
+                findings.at.elapsed() >= REINSPECTION_INTERVAL
+                    && (findings.obstacle.is_some() || findings.process != *process)
             }
         }
     }
@@ -144,22 +144,23 @@ impl Inspector {
 fn inspect(process: Process) -> Findings {
     let pid = process.pid;
     let traced = (process.tracer != 0).then(|| format!("it is traced by process {}", process.tracer));
-    // `obstacles::of` would compare the process with every other one of the node.
-    let own = || obstacles::of_frozen(pid).ok()?.into_iter().next();
-    let hold =
-        traced.or_else(own).or_else(|| Some(layout::read(pid, &Side::Home).ok()?.1.first()?.to_string()));
+    // `obstacles::measure` would compare the process with every other one of the node.
+    let first_obstacle = || obstacles::find_frozen(pid).ok()?.into_iter().next();
+    let obstacle = traced
+        .or_else(first_obstacle)
+        .or_else(|| Some(layout::read(pid, &Side::Home).ok()?.1.first()?.to_string()));
     Findings {
         process,
         at: Instant::now(),
-        hold: hold.map(|hold| Text::from(hold).into()),
+        obstacle: obstacle.map(|obstacle| Text::from(obstacle).into()),
         memory_ids: sharers::memory_ids(pid).unwrap_or_default(),
-        memory: Memory::of(pid).unwrap_or_default(),
+        memory: ProcessMemory::measure(pid).unwrap_or_default(),
         is_outdated: false,
     }
 }
 
 /// Groups the processes that are connected through common keys, keeping their order. Groups of one are omitted.
-pub(in crate::agent) fn connected(processes: &[(u32, Vec<(u32, u64)>)]) -> Vec<Vec<u32>> {
+pub(in crate::agent) fn connected_components(processes: &[(u32, Vec<(u32, u64)>)]) -> Vec<Vec<u32>> {
     let mut leaders: Vec<usize> = (0..processes.len()).collect();
     let leader = |leaders: &[usize], mut index: usize| {
         while leaders[index] != index {
@@ -183,12 +184,12 @@ pub(in crate::agent) fn connected(processes: &[(u32, Vec<(u32, u64)>)]) -> Vec<V
 }
 
 /// Process age at the first inspection. Most processes exit sooner and are never inspected.
-const FIRST_AFTER: Duration = Duration::from_secs(1);
+const FIRST_INSPECTION_AGE: Duration = Duration::from_secs(1);
 
-const AGAIN_AFTER: Duration = Duration::from_secs(5);
+const REINSPECTION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a refusal is remembered: as long as the balancer skips a refused process.
-const REFUSAL_KEPT: Duration = Duration::from_secs(300);
+const REFUSAL_TTL: Duration = Duration::from_secs(300);
 
 /// Amounts of shared memory below this are negligible in memory totals.
 const SHARED_BYTES_MIN: u64 = 4 << 20;
@@ -206,9 +207,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sharing_is_transitive_and_the_oldest_process_leads() {
-        let with = |pid, ids: &[u64]| (pid, ids.iter().map(|id| (1000, *id)).collect());
-        let processes = [with(9, &[1]), with(3, &[2]), with(4, &[7]), with(5, &[2, 1]), (6, vec![(1001, 1)])];
-        assert_eq!(connected(&processes), [[9, 3, 5]]);
+    fn sharing_is_transitive_and_the_oldest_process_is_first() {
+        let process_with = |pid, ids: &[u64]| (pid, ids.iter().map(|id| (1000, *id)).collect());
+        let processes = [
+            process_with(9, &[1]),
+            process_with(3, &[2]),
+            process_with(4, &[7]),
+            process_with(5, &[2, 1]),
+            (6, vec![(1001, 1)]),
+        ];
+        assert_eq!(connected_components(&processes), [[9, 3, 5]]);
     }
 }

@@ -11,91 +11,94 @@ use transport::{KeyHash, ProcessId};
 use wardens::control::{MoveReport, ProcessStatus, WardenRole, WardenStatus};
 
 use crate::agent::access::{self, Caller};
-use crate::agent::nursery::Nursery;
 use crate::agent::peers::Peers;
-use care::Care;
+use crate::agent::supervisor::WardenSupervisor;
+use away_usage::{AwayAccounts, GuestMeter};
 use descendants::Scanner;
 use families::Families;
 use inspection::Inspector;
+use managed::ManagedProcesses;
 use runs::Runs;
-use stays::{AwayAccounts, GuestMeter};
 
-pub(super) mod care;
+pub(super) mod away_usage;
 pub(super) mod confine;
 pub(super) mod descendants;
 pub(super) mod families;
 pub(super) mod inspection;
+pub(super) mod managed;
 mod pins;
 pub(super) mod runs;
 mod splitting;
-pub(super) mod stays;
-pub(super) mod warden_news;
+pub(super) mod warden_events;
 
 /// The agent's state about all local and guest programs.
 #[derive(Debug)]
 pub(super) struct Programs {
     /// The managed processes.
-    pub(super) care: Care,
+    pub(super) managed: ManagedProcesses,
     pub(super) runs: Runs,
     pub(super) scanner: Scanner,
     pub(super) inspector: Inspector,
     pub(super) away: AwayAccounts,
     pub(super) guest_meter: GuestMeter,
     /// Users whose limit on managed processes has been reported in an event.
-    full_users: HashSet<u32>,
+    users_at_limit: HashSet<u32>,
     /// The families that have a warden on this node.
     pub(super) families: Families,
     /// Starts wardens and finds their sockets.
-    pub(super) nursery: Arc<Nursery>,
+    pub(super) supervisor: Arc<WardenSupervisor>,
 }
 
 impl Programs {
-    pub(super) fn new(nursery: Nursery, care: Care, runs: Runs) -> Programs {
+    pub(super) fn new(supervisor: WardenSupervisor, managed: ManagedProcesses, runs: Runs) -> Programs {
         Programs {
-            care,
+            managed,
             runs,
             scanner: Scanner::default(),
             inspector: Inspector::default(),
             away: AwayAccounts::default(),
             guest_meter: GuestMeter::default(),
-            full_users: HashSet::new(),
+            users_at_limit: HashSet::new(),
             families: Families::default(),
-            nursery: Arc::new(nursery),
+            supervisor: Arc::new(supervisor),
         }
     }
 
     /// Polls the managed processes and drops the state of those that have exited. Returns the users who have just
     /// reached their limit.
     pub(super) fn poll(&mut self) -> Vec<u32> {
-        self.care.look();
-        self.runs.retain(self.care.iter().filter_map(|(_, cared)| cared.run), Instant::now());
+        self.managed.poll();
+        self.runs.retain(self.managed.iter().filter_map(|(_, entry)| entry.run), Instant::now());
         for status in self.families.homes().map(|family| &family.status) {
-            let run = status.processes.iter().find_map(|process| self.care.get(process.pid)?.run);
+            let run = status.processes.iter().find_map(|process| self.managed.get(process.pid)?.run);
             self.away.open(status.process, run);
         }
         self.away.close_old();
-        let known = std::mem::replace(&mut self.full_users, self.care.full_users().collect());
-        self.full_users.difference(&known).copied().collect()
+        let previous = std::mem::replace(&mut self.users_at_limit, self.managed.users_at_limit().collect());
+        self.users_at_limit.difference(&previous).copied().collect()
     }
 
     /// Finds new descendants and inspects the processes at home.
-    pub(super) fn survey(&mut self) {
+    pub(super) fn scan(&mut self) {
         self.find_descendants();
-        let at_home =
-            self.plain_pids().into_iter().filter_map(|pid| Some((pid, &self.care.seen(pid)?.process)));
+        let at_home = self
+            .pids_at_home()
+            .into_iter()
+            .filter_map(|pid| Some((pid, &self.managed.last_reading(pid)?.process)));
         self.inspector.tick(&at_home.collect::<HashMap<_, _>>());
     }
 
     /// Returns the managed processes that run at home and are not about to leave.
-    pub(super) fn plain_pids(&self) -> Vec<u32> {
+    pub(super) fn pids_at_home(&self) -> Vec<u32> {
         let statuses = || self.families.homes().map(|family| &family.status);
         let members: HashSet<u32> =
             statuses().flat_map(|status| &status.processes).map(|process| process.pid).collect();
         // A warden lists a child that was forked away from home only in its next status.
         let wardens: HashSet<u32> = statuses().map(|status| status.pid).filter(|pid| *pid != 0).collect();
-        let is_deputy =
-            |pid: u32| self.care.seen(pid).is_some_and(|seen| wardens.contains(&seen.process.tracer));
-        self.care
+        let is_deputy = |pid: u32| {
+            self.managed.last_reading(pid).is_some_and(|reading| wardens.contains(&reading.process.tracer))
+        };
+        self.managed
             .iter()
             .map(|(pid, _)| pid)
             .filter(|pid| !members.contains(pid) && !is_deputy(*pid))
@@ -103,82 +106,91 @@ impl Programs {
     }
 
     /// Returns why a managed process cannot leave its home, if that is known.
-    pub(super) fn hold(&self, pid: u32) -> Option<String> {
-        let privilege = self.care.seen(pid)?.process.privilege().filter(|_| !self.nursery.allow_root);
-        let hold = privilege.or_else(|| self.inspector.hold(pid))?;
-        self.families.of_home_pid(pid).is_none().then(|| hold.to_owned())
+    pub(super) fn migration_obstacle(&self, pid: u32) -> Option<String> {
+        let privilege =
+            self.managed.last_reading(pid)?.process.privilege().filter(|_| !self.supervisor.allow_root);
+        let obstacle = privilege.or_else(|| self.inspector.obstacle(pid))?;
+        self.families.by_home_pid(pid).is_none().then(|| obstacle.to_owned())
     }
 
     /// Finds a process of this node that the caller may migrate. `name_of_node` returns the name of the node that runs
     /// in a given network namespace of this machine.
     ///
     /// # Errors
-    /// The errors of [`access::find`], and `NotFound` if the PID is a guest process of another home.
+    /// The errors of [`access::find_process`], and `NotFound` if the PID is a guest process of another home.
     pub(super) fn find(
         &self,
         pid: u32,
         caller: Caller,
         name_of_node: impl FnOnce(u64) -> Option<String>,
     ) -> Result<Process, Failure> {
-        let here = &self.nursery.node_name;
-        if let Some(family) = self.families.of_body(pid) {
+        let node_name = &self.supervisor.node_name;
+        if let Some(family) = self.families.by_body_pid(pid) {
             let (home, first) = (&family.status.home_name, family.status.process.pid);
-            let what = format!("cannot use process {pid} at {here}");
+            let what = format!("cannot use process {pid} at {node_name}");
             let why = format!("it is a body of {first} of {home}, that is, a guest process");
             let next = format!("run the command at {home}, where its PID is {first}");
             return Err(Failure::new(ExitCode::NotFound, what, why).next(next));
         }
-        access::find(pid, caller, here, name_of_node)
+        access::find_process(pid, caller, node_name, name_of_node)
     }
 
     /// Returns the name of the node where a process of this home currently runs.
-    pub(super) fn residence(&self, pid: u32) -> String {
-        let family = self.families.of_home_pid(pid);
-        family.map_or_else(|| self.nursery.node_name.clone(), |family| family.status.at.clone())
+    pub(super) fn current_node(&self, pid: u32) -> String {
+        let family = self.families.by_home_pid(pid);
+        family.map_or_else(|| self.supervisor.node_name.clone(), |family| family.status.at.clone())
     }
 
     /// Returns the PID and start time of the first process in this process's family.
-    pub(super) fn first_of(&self, process: &Process) -> (u32, u64) {
-        self.families.of_home_pid(process.pid).map_or((process.pid, process.start_ticks), |family| {
+    pub(super) fn family_leader(&self, process: &Process) -> (u32, u64) {
+        self.families.by_home_pid(process.pid).map_or((process.pid, process.start_ticks), |family| {
             (family.status.process.pid, family.status.process.start_ticks)
         })
     }
 
     /// Returns the cluster-wide ID of the local process with this PID and start time.
-    pub(super) fn own_process(&self, (pid, start_ticks): (u32, u64)) -> ProcessId {
-        ProcessId { home: self.nursery.node_id, pid, start_ticks }
+    pub(super) fn process_id(&self, (pid, start_ticks): (u32, u64)) -> ProcessId {
+        ProcessId { home: self.supervisor.node_id, pid, start_ticks }
     }
 
     /// Returns the resident memory of a process's family, as last reported by its guest. The deputies at home hold no
     /// memory while the family is away.
     pub(super) fn body_bytes(&self, pid: u32, peers: &Peers) -> u64 {
-        let Some(family) = self.families.of_home_pid(pid).map(|family| &family.status) else { return 0 };
-        let guest = peers.members.named(&family.at).and_then(|member| peers.get(member.id));
+        let Some(family) = self.families.by_home_pid(pid).map(|family| &family.status) else { return 0 };
+        let guest = peers.members.by_name(&family.at).and_then(|member| peers.get(member.id));
         let bodies = guest.and_then(|guest| guest.report.as_ref()).map_or(&[][..], |report| &report.bodies);
         bodies.iter().filter(|body| body.family == family.process).map(|body| body.rss_bytes).sum()
     }
 
     /// Returns the PID that represents a family of this node: that of its first process, or of another member if the
     /// first has exited.
-    pub(super) fn living(&self, first: &ProcessId) -> Option<u32> {
-        let Some(family) = self.families.of_first(first) else { return Some(first.pid) };
+    pub(super) fn representative_pid(&self, first: &ProcessId) -> Option<u32> {
+        let Some(family) = self.families.by_first_process(first) else { return Some(first.pid) };
         let pids = || family.status.processes.iter().map(|process| process.pid);
         pids().find(|pid| *pid == first.pid).or_else(|| pids().next())
     }
 
     /// Returns the managed processes in a family of this node. The first process may have exited before the others.
-    pub(super) fn cared_of(&self, first: &ProcessId) -> Vec<u32> {
-        let is_first =
-            |pid: &u32| self.care.get(*pid).is_some_and(|cared| cared.start_ticks == first.start_ticks);
-        let family = self.families.of_first(first).into_iter().flat_map(|family| &family.status.processes);
+    pub(super) fn managed_members(&self, first: &ProcessId) -> Vec<u32> {
+        let is_first = |pid: &u32| {
+            self.managed.get(*pid).is_some_and(|managed| managed.start_ticks == first.start_ticks)
+        };
+        let family =
+            self.families.by_first_process(first).into_iter().flat_map(|family| &family.status.processes);
         let others = family.map(|process| process.pid).filter(|pid| *pid != first.pid);
-        let others = others.filter(|pid| self.care.get(*pid).is_some());
+        let others = others.filter(|pid| self.managed.get(*pid).is_some());
         std::iter::once(first.pid).filter(is_first).chain(others).collect()
     }
 
     /// Records a completed migration of a process of this node. The new location applies immediately, overriding
     /// earlier warden status.
-    pub(super) fn has_moved(&mut self, pid: u32, first: (u32, u64), command: &str, report: &MoveReport) {
+    pub(super) fn record_migration(
+        &mut self,
+        pid: u32,
+        first: (u32, u64),
+        command: &str,
+        report: &MoveReport,
+    ) {
         let first_process =
             ProcessStatus { pid: first.0, local_pid: first.0, command: command.to_owned(), threads: 1 };
         let status = WardenStatus {
@@ -186,8 +198,8 @@ impl Programs {
             pid: 0,
             key: KeyHash([0; 32]),
             role: WardenRole::Home,
-            process: self.own_process(first),
-            home_name: self.nursery.node_name.clone(),
+            process: self.process_id(first),
+            home_name: self.supervisor.node_name.clone(),
             at: report.at.clone(),
             epoch: report.epoch,
             moving: false,
@@ -197,8 +209,8 @@ impl Programs {
             effects: 0,
             refused_calls: Vec::new(),
         };
-        self.families.moved(&self.nursery.home_socket(first.0, first.1), status);
-        self.care.moved(pid, report.pause_us);
-        self.away.open(self.own_process(first), self.run_of(pid));
+        self.families.record_migration(&self.supervisor.home_socket(first.0, first.1), status);
+        self.managed.record_migration(pid, report.pause_us);
+        self.away.open(self.process_id(first), self.run_of(pid));
     }
 }

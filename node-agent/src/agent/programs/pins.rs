@@ -1,7 +1,7 @@
 //! Pins, which exclude families from automatic migration. `homing pin` pins a whole run; a manual migration pins one
 //! family.
 
-use machine::mark::Mark;
+use machine::mark::RunMark;
 use transport::ProcessId;
 
 use super::Programs;
@@ -9,13 +9,13 @@ use super::Programs;
 impl Programs {
     /// Returns whether a family is excluded from load balancing.
     pub(in crate::agent) fn is_pinned(&self, first: &ProcessId) -> bool {
-        self.cared_of(first).into_iter().any(|pid| self.is_process_pinned(pid))
+        self.managed_members(first).into_iter().any(|pid| self.is_process_pinned(pid))
     }
 
     /// Returns whether a managed process is pinned itself, through its run, or through an ancestor that was pinned before it
     /// was started.
     pub(in crate::agent) fn is_process_pinned(&self, pid: u32) -> bool {
-        let Some(own) = self.care.get(pid) else { return false };
+        let Some(own) = self.managed.get(pid) else { return false };
         own.pinned
             || own.run.is_some_and(|run| self.runs.is_pinned(run))
             || self.pinning_ancestors(pid).next().is_some()
@@ -23,27 +23,29 @@ impl Programs {
 
     /// Returns whether the family itself carries a pin.
     pub(in crate::agent) fn has_own_pin(&self, first: &ProcessId) -> bool {
-        self.cared_of(first).iter().any(|pid| self.care.get(*pid).is_some_and(|cared| cared.pinned))
+        self.managed_members(first)
+            .iter()
+            .any(|pid| self.managed.get(*pid).is_some_and(|managed| managed.pinned))
     }
 
     /// Sets or clears the pin of one family.
-    pub(in crate::agent) fn pin(&mut self, first: &ProcessId, stays: bool) {
-        self.cared_of(first).into_iter().for_each(|pid| self.care.pin(pid, stays));
+    pub(in crate::agent) fn pin(&mut self, first: &ProcessId, pinned: bool) {
+        self.managed_members(first).into_iter().for_each(|pid| self.managed.pin(pid, pinned));
     }
 
     /// Pins the run of a family, or the family itself if it is in no run. Unpinning clears every pin that applies to
     /// this family.
-    pub(in crate::agent) fn pin_run(&mut self, first: &ProcessId, stays: bool) {
+    pub(in crate::agent) fn pin_run(&mut self, first: &ProcessId, pinned: bool) {
         let run = self.run_of_family(first);
         if let Some(run) = run {
-            self.runs.pin(run, stays);
+            self.runs.pin(run, pinned);
         }
-        if !stays {
+        if !pinned {
             let ancestors: Vec<u32> = self.pinning_ancestors(first.pid).collect();
-            ancestors.into_iter().for_each(|pid| self.care.pin(pid, false));
+            ancestors.into_iter().for_each(|pid| self.managed.pin(pid, false));
         }
-        if !stays || run.is_none() {
-            self.pin(first, stays);
+        if !pinned || run.is_none() {
+            self.pin(first, pinned);
         }
     }
 
@@ -52,22 +54,23 @@ impl Programs {
         let Some(mark) = self.run_of_family(first) else { return false };
         // A confined process never comes home, and splitting goes through home.
         self.runs.get(mark).is_some_and(|run| !run.is_alone)
-            && self.runs.bounds(mark).is_none()
+            && self.runs.confinement_policy(mark).is_none()
             && !self.is_pinned(first)
     }
 
-    fn run_of_family(&self, first: &ProcessId) -> Option<Mark> {
-        self.cared_of(first).into_iter().find_map(|pid| self.run_of(pid))
+    fn run_of_family(&self, first: &ProcessId) -> Option<RunMark> {
+        self.managed_members(first).into_iter().find_map(|pid| self.run_of(pid))
     }
 
     fn pinning_ancestors(&self, pid: u32) -> impl Iterator<Item = u32> {
-        let parent = |child: &u32| Some(self.care.seen(*child)?.process.parent);
-        let line = std::iter::successors(Some(pid), parent).take(ANCESTORS_MAX);
-        line.filter_map(move |child| {
+        let parent = |child: &u32| Some(self.managed.last_reading(*child)?.process.parent);
+        let ancestry = std::iter::successors(Some(pid), parent).take(ANCESTORS_MAX);
+        ancestry.filter_map(move |child| {
             let ancestor = parent(&child)?;
-            let (above, below) = (self.care.get(ancestor)?, self.care.get(child)?);
-            let is_bound = above.pinned && above.run.is_some() && above.run == below.run;
-            (is_bound && below.start_ticks > above.pinned_ticks).then_some(ancestor)
+            let (parent_entry, child_entry) = (self.managed.get(ancestor)?, self.managed.get(child)?);
+            let inherits_pin =
+                parent_entry.pinned && parent_entry.run.is_some() && parent_entry.run == child_entry.run;
+            (inherits_pin && child_entry.start_ticks > parent_entry.pinned_ticks).then_some(ancestor)
         })
     }
 }

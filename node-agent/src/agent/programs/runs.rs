@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use cluster::queue::TaskId;
-use ipc_home::confinement::Bounds;
+use ipc_home::confinement::ConfinementPolicy;
 use machine::config::{self, ConfigError};
-use machine::mark::Mark;
+use machine::mark::RunMark;
 use serde::{Deserialize, Serialize};
 
 /// The runs of this node. Each is saved in a file in the run directory, so that it survives a restart of the agent.
 #[derive(Debug)]
 pub(in crate::agent) struct Runs {
     dir: PathBuf,
-    runs: BTreeMap<Mark, Run>,
+    runs: BTreeMap<RunMark, Run>,
 }
 
 /// The settings that apply to all processes of a run.
@@ -31,7 +31,7 @@ pub(in crate::agent) struct Run {
     pub(in crate::agent) is_alone: bool,
     pub(in crate::agent) is_pinned: bool,
     /// The run in which this one was started.
-    pub(in crate::agent) outer: Option<Mark>,
+    pub(in crate::agent) outer: Option<RunMark>,
     pub(in crate::agent) attempt: Option<Attempt>,
     /// Profile name and directory, if the run is confined.
     confinement: Option<(String, Vec<u8>)>,
@@ -60,9 +60,9 @@ impl Run {
         Run { uid, since_ticks, ..Run::default() }
     }
 
-    pub(in crate::agent) fn confine(&mut self, bounds: &Bounds) {
+    pub(in crate::agent) fn confine(&mut self, policy: &ConfinementPolicy) {
         self.confinement =
-            Some((bounds.profile.name().into(), bounds.directory.as_os_str().as_bytes().into()));
+            Some((policy.profile.name().into(), policy.directory.as_os_str().as_bytes().into()));
     }
 }
 
@@ -79,13 +79,13 @@ impl Runs {
             .map(|entry| entry.path())
             .filter(|path| path.extension().is_some_and(|kind| kind == "json"));
         let runs = files
-            .filter_map(|file| config::read_json::<(Mark, Run)>(&file).transpose())
+            .filter_map(|file| config::read_json::<(RunMark, Run)>(&file).transpose())
             .collect::<Result<_, _>>()?;
         Ok(Runs { dir, runs })
     }
 
     /// Returns whether a user may start another run.
-    pub(in crate::agent) fn has_room_for(&self, uid: u32) -> bool {
+    pub(in crate::agent) fn has_capacity_for(&self, uid: u32) -> bool {
         self.runs.values().filter(|run| run.uid == uid && run.attempt.is_none()).count() < PER_USER_MAX
     }
 
@@ -93,34 +93,34 @@ impl Runs {
         self.runs.is_empty()
     }
 
-    pub(in crate::agent) fn get(&self, mark: Mark) -> Option<&Run> {
+    pub(in crate::agent) fn get(&self, mark: RunMark) -> Option<&Run> {
         self.runs.get(&mark)
     }
 
-    pub(in crate::agent) fn iter(&self) -> impl Iterator<Item = (Mark, &Run)> {
+    pub(in crate::agent) fn iter(&self) -> impl Iterator<Item = (RunMark, &Run)> {
         self.runs.iter().map(|(mark, run)| (*mark, run))
     }
 
     /// Returns the run with this mark, inserting `new` if there is none. Nothing is saved until it is
     /// [updated](Runs::update).
-    pub(in crate::agent) fn get_or_insert(&mut self, mark: Mark, new: Run) -> &mut Run {
+    pub(in crate::agent) fn get_or_insert(&mut self, mark: RunMark, new: Run) -> &mut Run {
         self.runs.entry(mark).or_insert(new)
     }
 
     /// Changes a run and saves it immediately.
-    pub(in crate::agent) fn update(&mut self, mark: Mark, change: impl FnOnce(&mut Run)) {
+    pub(in crate::agent) fn update(&mut self, mark: RunMark, change: impl FnOnce(&mut Run)) {
         if let Some(run) = self.runs.get_mut(&mark) {
             change(run);
-            if let Err(error) = config::write_json(&file_of(&self.dir, mark), &(mark, run)) {
+            if let Err(error) = config::write_json(&run_file(&self.dir, mark), &(mark, run)) {
                 tracing::warn!("cannot save the run, so it will be lost on restart: {error}");
             }
         }
     }
 
     /// Iterates over a run and the runs of the same user that enclose it, innermost first.
-    pub(in crate::agent) fn enclosing(&self, mark: Mark) -> impl Iterator<Item = (Mark, &Run)> {
+    pub(in crate::agent) fn enclosing(&self, mark: RunMark) -> impl Iterator<Item = (RunMark, &Run)> {
         let first = self.get(mark).map(|run| (mark, run));
-        let outer = |(_, inner): &(Mark, &Run)| {
+        let outer = |(_, inner): &(RunMark, &Run)| {
             let run = self.get(inner.outer?).filter(|outer| outer.uid == inner.uid)?;
             Some((inner.outer?, run))
         };
@@ -128,29 +128,32 @@ impl Runs {
     }
 
     /// Returns the job's run that contains this one, and its attempt.
-    pub(in crate::agent) fn attempt(&self, mark: Mark) -> Option<(Mark, &Attempt)> {
+    pub(in crate::agent) fn attempt(&self, mark: RunMark) -> Option<(RunMark, &Attempt)> {
         self.enclosing(mark).find_map(|(mark, run)| Some((mark, run.attempt.as_ref()?)))
     }
 
-    pub(in crate::agent) fn is_pinned(&self, mark: Mark) -> bool {
+    pub(in crate::agent) fn is_pinned(&self, mark: RunMark) -> bool {
         self.enclosing(mark).any(|(_, run)| run.is_pinned)
     }
 
     /// Pins a run, or unpins it together with the runs that enclose it.
-    pub(in crate::agent) fn pin(&mut self, mark: Mark, is_pinned: bool) {
+    pub(in crate::agent) fn pin(&mut self, mark: RunMark, is_pinned: bool) {
         let marks = self.enclosing(mark).take(if is_pinned { 1 } else { NESTING_MAX }).map(|(mark, _)| mark);
         for mark in marks.collect::<Vec<_>>() {
             self.update(mark, |run| run.is_pinned = is_pinned);
         }
     }
 
-    pub(in crate::agent) fn bounds(&self, mark: Mark) -> Option<Bounds> {
+    pub(in crate::agent) fn confinement_policy(&self, mark: RunMark) -> Option<ConfinementPolicy> {
         let (profile, directory) = self.enclosing(mark).find_map(|(_, run)| run.confinement.as_ref())?;
-        Some(Bounds { profile: profile.parse().ok()?, directory: OsStr::from_bytes(directory).into() })
+        Some(ConfinementPolicy {
+            profile: profile.parse().ok()?,
+            directory: OsStr::from_bytes(directory).into(),
+        })
     }
 
     /// Adds CPU time that was used at a guest to the job that a run belongs to.
-    pub(in crate::agent) fn add_away_cpu(&mut self, mark: Mark, cpu_ms: u64) {
+    pub(in crate::agent) fn add_away_cpu(&mut self, mark: RunMark, cpu_ms: u64) {
         let job = self.attempt(mark).map(|(job, _)| job);
         if let Some(run) = job.and_then(|job| self.runs.get_mut(&job)) {
             run.away_cpu_ms = run.away_cpu_ms.saturating_add(cpu_ms);
@@ -158,31 +161,31 @@ impl Runs {
     }
 
     /// Forgets the runs that have had no process for a while.
-    pub(in crate::agent) fn retain(&mut self, inhabited: impl Iterator<Item = Mark>, now: Instant) {
-        let alive: HashSet<Mark> =
-            inhabited.flat_map(|mark| self.enclosing(mark)).map(|(mark, _)| mark).collect();
+    pub(in crate::agent) fn retain(&mut self, in_use: impl Iterator<Item = RunMark>, now: Instant) {
+        let alive: HashSet<RunMark> =
+            in_use.flat_map(|mark| self.enclosing(mark)).map(|(mark, _)| mark).collect();
         let ended = self.runs.extract_if(.., |mark, run| {
             run.empty_since = (!alive.contains(mark)).then(|| run.empty_since.unwrap_or(now));
-            run.empty_since.is_some_and(|since| now.duration_since(since) >= EMPTY_MAX)
+            run.empty_since.is_some_and(|since| now.duration_since(since) >= EMPTY_RUN_TTL)
         });
         for (mark, _) in ended {
             // The run of a job may never have had a file.
-            let _ = fs::remove_file(file_of(&self.dir, mark));
+            let _ = fs::remove_file(run_file(&self.dir, mark));
         }
     }
 }
 
-fn file_of(dir: &Path, mark: Mark) -> PathBuf {
+fn run_file(dir: &Path, mark: RunMark) -> PathBuf {
     dir.join(format!("{mark}.json"))
 }
 
 /// Maximum number of runs per user, not counting jobs. Twice the limit on processes leaves space for runs that have
 /// just ended.
-const PER_USER_MAX: usize = 2 * super::care::PER_USER_MAX;
+const PER_USER_MAX: usize = 2 * super::managed::PER_USER_MAX;
 
 /// How long an empty run is kept. A scan can miss a daemon that is forking at that moment, so a few more scans are
 /// allowed.
-const EMPTY_MAX: Duration = Duration::from_secs(3);
+const EMPTY_RUN_TTL: Duration = Duration::from_secs(3);
 
 /// Maximum nesting depth of runs. Users choose the outer run through their mark, so the chain could be a cycle.
 const NESTING_MAX: usize = 16;
@@ -194,25 +197,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_inner_run_has_the_pin_and_the_bounds_of_its_users_outer_run() {
+    fn inner_run_inherits_pin_and_confinement_from_same_user() {
         let dir = tempfile::tempdir().unwrap();
         let mut runs = Runs::load(dir.path().join("runs")).unwrap();
-        let [outer, inner, foreign] = [1, 2, 3].map(|pid| Mark::new(pid, 7));
-        let bounds = Bounds { profile: Profile::Files, directory: OsStr::from_bytes(b"/tmp/\xff").into() };
-        runs.get_or_insert(outer, Run::new(1000, 0)).confine(&bounds);
+        let [outer, inner, foreign] = [1, 2, 3].map(|pid| RunMark::new(pid, 7));
+        let policy =
+            ConfinementPolicy { profile: Profile::Files, directory: OsStr::from_bytes(b"/tmp/\xff").into() };
+        runs.get_or_insert(outer, Run::new(1000, 0)).confine(&policy);
         runs.get_or_insert(inner, Run::new(1000, 0)).outer = Some(outer);
         runs.get_or_insert(foreign, Run::new(1001, 0)).outer = Some(outer);
         [inner, foreign].into_iter().for_each(|mark| runs.update(mark, |_| {}));
         runs.pin(outer, true);
         let mut runs = Runs::load(dir.path().join("runs")).unwrap();
-        assert_eq!((runs.is_pinned(inner), runs.bounds(inner)), (true, Some(bounds)));
-        assert_eq!((runs.is_pinned(foreign), runs.bounds(foreign)), (false, None));
+        assert_eq!((runs.is_pinned(inner), runs.confinement_policy(inner)), (true, Some(policy)));
+        assert_eq!((runs.is_pinned(foreign), runs.confinement_policy(foreign)), (false, None));
         runs.pin(foreign, false);
         assert!(runs.is_pinned(outer));
         let now = Instant::now();
         runs.retain([inner].into_iter(), now);
         assert!(runs.get(foreign).is_some());
-        runs.retain([inner].into_iter(), now + EMPTY_MAX);
+        runs.retain([inner].into_iter(), now + EMPTY_RUN_TTL);
         assert_eq!(runs.iter().map(|(mark, _)| mark).collect::<Vec<_>>(), [outer, inner]);
         assert_eq!(fs::read_dir(dir.path().join("runs")).unwrap().count(), 2);
     }

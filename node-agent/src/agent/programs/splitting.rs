@@ -4,7 +4,7 @@ use transport::ProcessId;
 use wardens::control::ToWarden;
 
 use crate::agent::Agent;
-use crate::agent::nursery::{self, WardenError};
+use crate::agent::supervisor::{self, WardenError};
 
 impl Agent {
     /// Updates the wardens of all families that are away.
@@ -16,16 +16,19 @@ impl Agent {
 
     pub(in crate::agent) fn update_splitting_of(&mut self, first: ProcessId) {
         // Splitting goes through home, so home must be allowed to send the processes out again.
-        let is_open = self.balance(|balancer, context| balancer.sends_by_load(context));
-        let splits = is_open && self.programs.may_split(&first);
-        let socket = self.programs.nursery.home_socket(first.pid, first.start_ticks);
+        let may_send = self.with_balancer(|balancer, context| balancer.can_rebalance(context));
+        let splits = may_send && self.programs.may_split(&first);
+        let socket = self.programs.supervisor.home_socket(first.pid, first.start_ticks);
         if !self.programs.families.set_splits(&socket, splits) {
             return;
         }
         tokio::spawn(async move {
             for _ in 0..ATTEMPTS_MAX {
                 // Wardens of earlier releases close the connection, and never split.
-                if !matches!(nursery::tell(&socket, &ToWarden::Split(splits)).await, Err(WardenError::Late)) {
+                if !matches!(
+                    supervisor::notify(&socket, &ToWarden::Split(splits)).await,
+                    Err(WardenError::Timeout)
+                ) {
                     return;
                 }
             }

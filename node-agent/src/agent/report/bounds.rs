@@ -1,7 +1,7 @@
 //! Size limits for the reports that a node sends and accepts. A report always fits in one message, however many
 //! programs, guest processes and users there are and however long their names are.
 
-use transport::text::{Text, cut};
+use transport::text::{Text, truncate};
 use tui::model::{Flow, LoggedEvent, MoveInProgress, Process, ProcessRef};
 
 use crate::agent::log::OWN_EVENTS_MAX;
@@ -17,16 +17,16 @@ impl Report {
         self.flows.truncate(FLOWS_MAX);
         self.moves.truncate(MOVES_MAX);
         // The newest events are at the end, so drop from the front.
-        let former_events = self.events.len().saturating_sub(OWN_EVENTS_MAX);
-        self.events.drain(..former_events);
+        let excess_events = self.events.len().saturating_sub(OWN_EVENTS_MAX);
+        self.events.drain(..excess_events);
         for Process { command, user, home, at, .. } in &mut self.processes {
-            [command, user, home, at].into_iter().for_each(|name| cut(name, NAME_BYTES_MAX));
+            [command, user, home, at].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
         }
         for Flow { from, to, .. } in &mut self.flows {
-            [from, to].into_iter().for_each(|name| cut(name, NAME_BYTES_MAX));
+            [from, to].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
         }
         for MoveInProgress { process, from, to, .. } in &mut self.moves {
-            [&mut process.home, from, to].into_iter().for_each(|name| cut(name, NAME_BYTES_MAX));
+            [&mut process.home, from, to].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
         }
         self.events = self.events.into_iter().map(|(number, event)| (number, bounded(event))).collect();
         self
@@ -35,12 +35,12 @@ impl Report {
 
 /// Truncates the text and the names in an event to their limits.
 pub(in crate::agent) fn bounded(event: LoggedEvent) -> LoggedEvent {
-    let short = |mut name: String| {
-        cut(&mut name, NAME_BYTES_MAX);
+    let truncate_name = |mut name: String| {
+        truncate(&mut name, NAME_BYTES_MAX);
         name
     };
-    let process = event.process.map(|ProcessRef { home, pid }| ProcessRef { home: short(home), pid });
-    LoggedEvent { process, node: event.node.map(short), text: Text::from(event.text).into(), ..event }
+    let process = event.process.map(|ProcessRef { home, pid }| ProcessRef { home: truncate_name(home), pid });
+    LoggedEvent { process, node: event.node.map(truncate_name), text: Text::from(event.text).into(), ..event }
 }
 
 /// Maximum length of a name in a report. All node names and most user names are shorter.
@@ -65,7 +65,7 @@ mod tests {
 
     /// A report that peers could not decode would cost the node its connections.
     #[test]
-    fn a_report_of_everything_there_can_be_is_read_by_others() {
+    fn largest_possible_report_fits_the_wire_limits() {
         let long = || "€".repeat(20_000);
         let first = || ProcessRef { home: long(), pid: u32::MAX };
         let process = Process {

@@ -8,10 +8,10 @@ use tui::model::{Closed, Flow, FlowKind, LoggedEvent, Process, ProcessState};
 use wardens::control::{ProcessStatus, WardenStatus};
 
 use super::moves::Moves;
+use super::permissions::{Action, CallerRole};
 use super::programs::Programs;
 use super::programs::families::Family;
 use super::protocol::{BodySample, NodeSample, Report};
-use super::rights::{Action, Standing};
 use crate::view;
 use sample::Sampler;
 
@@ -46,7 +46,7 @@ impl Reporter {
     }
 
     /// Builds a new report from the current state of the node.
-    pub(super) fn look(
+    pub(super) fn build(
         &mut self,
         programs: &mut Programs,
         moves: &Moves,
@@ -61,8 +61,9 @@ impl Reporter {
             .filter_map(|pid| self.home_row(programs, moves, pid, now))
             .collect();
         processes.truncate(view::PROCESSES_MAX);
-        let flows = programs.families.homes().filter(|family| family.status.at != programs.nursery.node_name);
-        let flows = view::add_up(flows.map(|family| flow(programs, family)));
+        let flows =
+            programs.families.homes().filter(|family| family.status.at != programs.supervisor.node_name);
+        let flows = view::sum_flows(flows.map(|family| flow(programs, family)));
         Report {
             incarnation: self.report.incarnation,
             sample,
@@ -76,7 +77,7 @@ impl Reporter {
 
     /// Returns the last report, updated with new processes and current locations, so that a query right after a
     /// migration shows its result.
-    pub(super) fn look_again(
+    pub(super) fn updated_report(
         &mut self,
         programs: &mut Programs,
         moves: &Moves,
@@ -85,8 +86,8 @@ impl Reporter {
         let mut report = self.report.clone();
         report.sample.closed = closed;
         for process in &mut report.processes {
-            Whereabouts { at: process.at, state: process.state, epoch: process.epoch } =
-                place(programs, moves, process.pid);
+            ProcessLocation { at: process.at, state: process.state, epoch: process.epoch } =
+                locate(programs, moves, process.pid);
         }
         let (now, old) =
             (Instant::now(), report.processes.iter().map(|process| process.pid).collect::<HashSet<_>>());
@@ -104,34 +105,37 @@ impl Reporter {
         pid: u32,
         now: Instant,
     ) -> Option<Process> {
-        let seen = programs.care.seen(pid).map(|seen| (seen.process.clone(), seen.read_at, seen.is_news()));
-        let (process, read_at, is_news) = seen.or_else(|| Some((proc::process(pid)?, now, true)))?;
-        let Whereabouts { at, state, epoch } = place(programs, moves, pid);
-        let family = programs.families.of_home_pid(pid).filter(|family| family.status.process.pid == pid);
+        let reading = programs
+            .managed
+            .last_reading(pid)
+            .map(|reading| (reading.process.clone(), reading.read_at, reading.has_changed()));
+        let (process, read_at, has_changed) = reading.or_else(|| Some((proc::process(pid)?, now, true)))?;
+        let ProcessLocation { at, state, epoch } = locate(programs, moves, pid);
+        let family = programs.families.by_home_pid(pid).filter(|family| family.status.process.pid == pid);
         let calls = family.map(|family| (family.calls_per_s, family.call_bytes_per_s));
-        let here = at == programs.nursery.node_name;
-        if state == ProcessState::Home && is_news {
-            programs.care.refresh(&process);
+        let is_at_home = at == programs.supervisor.node_name;
+        if state == ProcessState::Home && has_changed {
+            programs.managed.refresh(&process);
         }
-        let cared = programs.care.get(pid);
+        let managed = programs.managed.get(pid);
         Some(Process {
             pid,
-            command: match Action::ReadCommand.is_allowed(Standing::Node) {
+            command: match Action::ReadCommand.is_allowed(CallerRole::Node) {
                 true => proc::command_line(&process),
                 false => process.comm.clone(),
             },
             user: proc::user_name(process.uids[0]),
-            home: programs.nursery.node_name.clone(),
+            home: programs.supervisor.node_name.clone(),
             state,
-            cpu_percent: here.then(|| self.sampler.cpu_percent(&process, read_at)),
+            cpu_percent: is_at_home.then(|| self.sampler.cpu_percent(&process, read_at)),
             threads: process.threads,
-            rss_bytes: here.then_some(process.rss_bytes),
+            rss_bytes: is_at_home.then_some(process.rss_bytes),
             calls_per_s: calls.map_or(0.0, |(calls, _)| calls),
             call_bytes_per_s: calls.map_or(0.0, |(_, bytes)| bytes),
             effects: family.map_or(0, |family| family.status.effects),
             epoch,
-            last_pause_us: cared.and_then(|cared| cared.last_pause_us),
-            moves: cared.map_or(0, |cared| cared.moves),
+            last_pause_us: managed.and_then(|managed| managed.last_pause_us),
+            moves: managed.map_or(0, |managed| managed.moves),
             at,
         })
     }
@@ -160,42 +164,42 @@ impl Reporter {
 /// while their warden lists them.
 fn own_pids(programs: &Programs) -> Vec<u32> {
     let families = programs.families.homes().flat_map(|family| pids(&family.status));
-    let others = families.filter(|pid| programs.care.get(*pid).is_none());
-    let mut pids: Vec<u32> = programs.care.pids().into_iter().chain(others).collect();
+    let others = families.filter(|pid| programs.managed.get(*pid).is_none());
+    let mut pids: Vec<u32> = programs.managed.pids().into_iter().chain(others).collect();
     if pids.len() > view::PROCESSES_MAX {
         // The list will be truncated, so interleave the users to give each a fair share.
         let mut counts = HashMap::new();
-        let mut turn = |pid| {
+        let mut next_rank = |pid| {
             *counts
-                .entry(programs.care.get(pid).map(|cared| cared.uid))
+                .entry(programs.managed.get(pid).map(|managed| managed.uid))
                 .and_modify(|n| *n += 1)
                 .or_insert(0_u32)
         };
-        let mut turns: Vec<(u32, u32)> = pids.iter().map(|pid| (turn(*pid), *pid)).collect();
-        turns.sort_unstable();
-        pids = turns.into_iter().take(view::PROCESSES_MAX).map(|(_, pid)| pid).collect();
+        let mut ranked: Vec<(u32, u32)> = pids.iter().map(|pid| (next_rank(*pid), *pid)).collect();
+        ranked.sort_unstable();
+        pids = ranked.into_iter().take(view::PROCESSES_MAX).map(|(_, pid)| pid).collect();
     }
     pids
 }
 
 /// Returns the location of a process of this node, as last reported by its warden.
-fn place(programs: &Programs, moves: &Moves, pid: u32) -> Whereabouts {
-    let family = programs.families.of_home_pid(pid);
-    let at = family.map_or(&programs.nursery.node_name, |family| &family.status.at).clone();
+fn locate(programs: &Programs, moves: &Moves, pid: u32) -> ProcessLocation {
+    let family = programs.families.by_home_pid(pid);
+    let at = family.map_or(&programs.supervisor.node_name, |family| &family.status.at).clone();
     let first = family.map_or(pid, |family| family.status.process.pid);
-    let moving = family.is_some_and(|family| family.status.moving) || moves.is_asked_for(first);
-    let state = match (moving, at == programs.nursery.node_name) {
+    let moving = family.is_some_and(|family| family.status.moving) || moves.is_requested_for(first);
+    let state = match (moving, at == programs.supervisor.node_name) {
         (true, _) => ProcessState::Moving,
         (false, true) => ProcessState::Home,
         (false, false) => ProcessState::Away,
     };
-    Whereabouts { at, state, epoch: family.map_or(0, |family| family.status.epoch.0) }
+    ProcessLocation { at, state, epoch: family.map_or(0, |family| family.status.epoch.0) }
 }
 
 fn flow(programs: &Programs, family: &Family) -> Flow {
     Flow {
         from: family.status.at.clone(),
-        to: programs.nursery.node_name.clone(),
+        to: programs.supervisor.node_name.clone(),
         kind: FlowKind::Calls,
         calls_per_s: family.calls_per_s,
         bytes_per_s: family.call_bytes_per_s,
@@ -203,7 +207,7 @@ fn flow(programs: &Programs, family: &Family) -> Flow {
 }
 
 /// The location and migration state of a process.
-struct Whereabouts {
+struct ProcessLocation {
     at: String,
     state: ProcessState,
     /// The family's epoch, or 0 if the process is at home.

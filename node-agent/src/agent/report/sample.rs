@@ -41,7 +41,7 @@ impl Sampler {
         self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
         self.round += 1;
         // A process that was not sampled in the last few rounds has exited.
-        self.ticks.retain(|_, seen| seen.round + ROUNDS_KEPT > self.round);
+        self.ticks.retain(|_, last| last.round + ROUNDS_KEPT > self.round);
         let total = self.system.total_memory();
         NodeSample {
             cpu_percent: self.system.global_cpu_usage(),
@@ -57,21 +57,21 @@ impl Sampler {
     pub(in crate::agent) fn cpu_percent(&mut self, process: &proc::Process, now: Instant) -> f32 {
         let round = self.round;
         let first = LastSample { at: now, cpu_ticks: process.cpu_ticks, cpu_percent: 0.0, round };
-        let seen = self.ticks.entry((process.pid, process.start_ticks)).or_insert(first);
-        seen.round = round;
-        let elapsed = now.duration_since(seen.at).as_secs_f32();
+        let last = self.ticks.entry((process.pid, process.start_ticks)).or_insert(first);
+        last.round = round;
+        let elapsed = now.duration_since(last.at).as_secs_f32();
         if elapsed >= ELAPSED_MIN_S {
-            let ticks = process.cpu_ticks.saturating_sub(seen.cpu_ticks);
+            let ticks = process.cpu_ticks.saturating_sub(last.cpu_ticks);
             #[expect(clippy::cast_precision_loss, reason = "a percentage needs no more than 24 bits")]
             let busy = ticks as f32 / TICKS_PER_S as f32;
-            *seen = LastSample {
+            *last = LastSample {
                 at: now,
                 cpu_ticks: process.cpu_ticks,
                 cpu_percent: 100.0 * busy / elapsed,
                 round,
             };
         }
-        seen.cpu_percent
+        last.cpu_percent
     }
 }
 
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_is_ticks_per_time() {
+    fn cpu_usage_is_ticks_divided_by_elapsed_time() {
         let mut sampler = Sampler::new().unwrap();
         let mut process = proc::process(std::process::id()).unwrap();
         let start = Instant::now();
@@ -101,11 +101,15 @@ mod tests {
         );
         assert_eq!(sampler.cpu_percent(&process, start + Duration::from_secs(1)), 150.0);
         process.start_ticks += 1;
-        assert_eq!(sampler.cpu_percent(&process, start + Duration::from_secs(1)), 0.0, "a reused PID should start with a fresh sample");
+        assert_eq!(
+            sampler.cpu_percent(&process, start + Duration::from_secs(1)),
+            0.0,
+            "a reused PID should start with a fresh sample"
+        );
     }
 
     #[test]
-    fn the_node_has_memory_and_processors() {
+    fn node_sample_has_memory_and_cpus() {
         let sample = Sampler::new().unwrap().node();
         assert!(sample.cpus > 0 && sample.mem_used_bytes > 0);
         assert!(sample.mem_used_bytes < sample.mem_total_bytes);

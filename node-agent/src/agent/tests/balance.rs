@@ -1,18 +1,18 @@
 //! Tests of an agent's replies to load-balancing requests.
 
 use cluster::membership::node_number;
-use policy::balance::desk::Refusal;
-use policy::balance::{Cause, NodeLoad, NodeNumber, SameDistance, Tunables, placement};
+use policy::balance::reservations::Refusal;
+use policy::balance::{Cause, NodeLoad, NodeNumber, Tunables, UniformDistance, placement};
 use policy::gossip::LoadEntry;
 
 use super::*;
-use crate::agent::balance::talk::{Facts, Room, RoomAnswer, Wish};
+use crate::agent::balance::messages::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 
 const BRAVO: NodeId = NodeId([2; 32]);
 
-fn facts(home: NodeId, pid: u32) -> Facts {
+fn reported_load(home: NodeId, pid: u32) -> FamilyUsage {
     let process = ProcessId { home, pid, start_ticks: 1 };
-    Facts {
+    FamilyUsage {
         process,
         demand: 1.0,
         age_s: 10.0,
@@ -24,112 +24,130 @@ fn facts(home: NodeId, pid: u32) -> Facts {
 }
 
 /// Returns the load of a node with one core and six runnable programs.
-fn crowded() -> LoadEntry {
+fn overloaded_node() -> LoadEntry {
     let node = NodeLoad::new(NodeNumber(0x0202_0202), 1.0, 1.0, 1000.0).unwrap();
-    LoadEntry::of(&node.loaded(6.0, 10.0).unwrap())
+    LoadEntry::from_load(&node.with_load(6.0, 10.0).unwrap())
 }
 
-async fn ask(agent: &mut Agent, from: NodeId, request: PeerRequest) -> Option<PeerResponse> {
+async fn send_request(agent: &mut Agent, from: NodeId, request: PeerRequest) -> Option<PeerResponse> {
     let (reply, response) = oneshot::channel();
-    agent.handle(Event::PeerAsked { id: from, request, reply });
+    agent.handle(Event::PeerRequested { id: from, request, reply });
     response.await.ok()
 }
 
-async fn room(agent: &mut Agent, from: NodeId, pid: u32) -> RoomAnswer {
-    room_for(agent, from, pid, Cause::Benefit, 0.5).await
+async fn request_capacity(agent: &mut Agent, from: NodeId, pid: u32) -> CapacityReply {
+    request_capacity_for(agent, from, pid, Cause::Benefit, 0.5).await
 }
 
-async fn room_for(agent: &mut Agent, from: NodeId, pid: u32, cause: Cause, benefit_min_s: f64) -> RoomAnswer {
-    let (facts, here) = (facts(BRAVO, pid), crowded());
-    let room = Room { facts, cause, here, benefit_min_s, left: Vec::new() };
-    match ask(agent, from, PeerRequest::Room(Box::new(room))).await {
-        Some(PeerResponse::Room(answer)) => *answer,
+async fn request_capacity_for(
+    agent: &mut Agent,
+    from: NodeId,
+    pid: u32,
+    cause: Cause,
+    benefit_min_s: f64,
+) -> CapacityReply {
+    let (facts, source) = (reported_load(BRAVO, pid), overloaded_node());
+    let request = CapacityRequest { usage: facts, cause, source, benefit_min_s, previous_nodes: Vec::new() };
+    match send_request(agent, from, PeerRequest::Capacity(Box::new(request))).await {
+        Some(PeerResponse::Capacity(reply)) => *reply,
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn room_is_promised_to_the_home_of_a_family_and_counts_at_once() {
-    let Lone { mut agent, queue: _queue, process: _, _dir } = alpha();
-    agent.handle(Event::Second);
-    agent.handle(Event::Due);
-    let refused = room(&mut agent, NodeId([3; 32]), 7).await;
-    assert_eq!(refused.promise, Err(Refusal::BadClaim));
-    let first = room(&mut agent, BRAVO, 7).await;
-    assert!(first.promise.is_ok_and(|estimate| estimate.worth_it()), "{first:?}");
+async fn capacity_is_reserved_only_for_the_home_and_counts_immediately() {
+    let TestAgent { mut agent, queue: _queue, process: _, _dir } = alpha();
+    agent.handle(Event::SecondTick);
+    agent.handle(Event::Deadline);
+    let refused = request_capacity(&mut agent, NodeId([3; 32]), 7).await;
+    assert_eq!(refused.result, Err(Refusal::InvalidRequest));
+    let first = request_capacity(&mut agent, BRAVO, 7).await;
+    assert!(first.result.is_ok_and(|estimate| estimate.is_worthwhile()), "{first:?}");
     assert_eq!(first.load.demand_x16, refused.load.demand_x16 + 16);
-    let repeated = room(&mut agent, BRAVO, 7).await;
-    assert_eq!(repeated.load.demand_x16, first.load.demand_x16, "a repeated request should reserve only one slot");
-    assert!(room(&mut agent, BRAVO, 8).await.promise.is_ok());
-    assert_eq!(room(&mut agent, BRAVO, 9).await.promise, Err(Refusal::NoSlot));
+    let repeated = request_capacity(&mut agent, BRAVO, 7).await;
+    assert_eq!(
+        repeated.load.demand_x16, first.load.demand_x16,
+        "a repeated request should reserve only one slot"
+    );
+    assert!(request_capacity(&mut agent, BRAVO, 8).await.result.is_ok());
+    assert_eq!(request_capacity(&mut agent, BRAVO, 9).await.result, Err(Refusal::NoSlot));
 }
 
 #[tokio::test]
-async fn a_new_program_must_gain_here_what_its_home_can_have_elsewhere() {
-    let Lone { mut agent, queue: _queue, process: _, _dir } = alpha();
-    agent.handle(Event::Second);
-    agent.handle(Event::Due);
+async fn new_program_is_accepted_only_above_the_minimum_benefit() {
+    let TestAgent { mut agent, queue: _queue, process: _, _dir } = alpha();
+    agent.handle(Event::SecondTick);
+    agent.handle(Event::Deadline);
     // At home the program needs seven seconds per CPU-second. A negative or NaN minimum benefit counts as zero.
-    for (benefit_min_s, is_taken) in [(60.0, false), (0.0, true), (-60.0, true), (f64::NAN, true)] {
-        let answer = room_for(&mut agent, BRAVO, 7, Cause::Start, benefit_min_s).await;
-        let refused = answer.promise.err();
-        assert_eq!(refused, (!is_taken).then_some(Refusal::NotWorthIt), "{benefit_min_s}");
+    for (benefit_min_s, is_accepted) in [(60.0, false), (0.0, true), (-60.0, true), (f64::NAN, true)] {
+        let reply = request_capacity_for(&mut agent, BRAVO, 7, Cause::Start, benefit_min_s).await;
+        let refused = reply.result.err();
+        assert_eq!(refused, (!is_accepted).then_some(Refusal::NotWorthIt), "{benefit_min_s}");
     }
 }
 
 /// The target computes with the rounded load that home reports, so home must use the same values.
 #[tokio::test]
-async fn home_reckons_with_the_numbers_that_it_tells() {
-    let Lone { mut agent, queue: _queue, process: _, _dir } = alpha();
+async fn home_computes_with_the_rounded_load_that_it_reports() {
+    let TestAgent { mut agent, queue: _queue, process: _, _dir } = alpha();
     let me = node_number(agent.node.me.id);
     let load = |node, cores, demand| {
-        NodeLoad::new(node, cores, 1.0, 1000.0).and_then(|node| node.loaded(demand, 10.0)).unwrap()
+        NodeLoad::new(node, cores, 1.0, 1000.0).and_then(|node| node.with_load(demand, 10.0)).unwrap()
     };
     let (here, there) = (load(me, 0.3, 41.0), load(NodeNumber(2), 1.0, 2.0));
-    let wish = {
-        let facts = facts(agent.node.me.id, 7);
-        agent.balance(|balancer, context| balancer.wish_to_start(context, &here, &[there], facts)).unwrap()
+    let proposal = {
+        let facts = reported_load(agent.node.me.id, 7);
+        agent
+            .with_balancer(|balancer, context| balancer.placement_request(context, &here, &[there], facts))
+            .unwrap()
     };
-    let (tunables, distance) = (Tunables::default(), SameDistance(0.0));
-    let told = placement::cost(&wish.facts.program(), &wish.here.load().unwrap(), &distance, &tunables);
-    assert_eq!(wish.targets[0].1.here_s, told);
+    let (tunables, distance) = (Tunables::default(), UniformDistance(0.0));
+    let reported_cost =
+        placement::cost(&proposal.usage.as_program(), &proposal.source.load().unwrap(), &distance, &tunables);
+    assert_eq!(proposal.targets[0].1.here_s, reported_cost);
 }
 
 #[tokio::test]
-async fn only_the_node_that_has_a_body_says_where_it_would_fare_better() {
+async fn only_the_hosting_node_may_propose_a_move() {
     let mut alpha = alpha();
-    alpha.agent.programs.care.take(&alpha.process.clone());
+    alpha.agent.programs.managed.manage(&alpha.process.clone());
     let (pid, start_ticks) = (alpha.process.pid, alpha.process.start_ticks);
     for home in [alpha.agent.node.me.id, BRAVO] {
-        let mut facts = facts(home, pid);
+        let mut facts = reported_load(home, pid);
         facts.process.start_ticks = start_ticks;
-        let targets = vec![(crowded(), policy::balance::decision::Estimate::default())];
-        let wish = Wish { facts, cause: Cause::Benefit, here: crowded(), benefit_min_s: 0.5, targets };
-        let answer = ask(&mut alpha.agent, BRAVO, PeerRequest::Wish(Box::new(wish))).await;
-        assert!(matches!(answer, Some(PeerResponse::Decided(None))), "{answer:?}");
+        let targets = vec![(overloaded_node(), policy::balance::decision::Estimate::default())];
+        let proposal = RebalanceRequest {
+            usage: facts,
+            cause: Cause::Benefit,
+            source: overloaded_node(),
+            benefit_min_s: 0.5,
+            targets,
+        };
+        let reply = send_request(&mut alpha.agent, BRAVO, PeerRequest::ProposeMove(Box::new(proposal))).await;
+        assert!(matches!(reply, Some(PeerResponse::Decided(None))), "{reply:?}");
     }
     assert!(alpha.agent.moves.is_empty());
 }
 
-fn is_free(agent: &mut Agent, process: &ProcessId) -> bool {
-    agent.balance(|balancer, context| balancer.is_free(context, process, Cause::Benefit))
+fn may_balance(agent: &mut Agent, process: &ProcessId) -> bool {
+    agent.with_balancer(|balancer, context| balancer.may_migrate(context, process, Cause::Benefit))
 }
 
 #[tokio::test]
-async fn who_was_moved_by_hand_stays_until_unpinned() {
+async fn manually_moved_process_is_pinned_until_unpinned() {
     let mut alpha = alpha();
     let process = ProcessId {
         home: alpha.agent.node.me.id,
         pid: alpha.process.pid,
         start_ticks: alpha.process.start_ticks,
     };
-    alpha.agent.programs.care.take(&alpha.process.clone());
-    assert!(is_free(&mut alpha.agent, &process));
-    alpha.agent.has_moved(process, "bravo", &MoveReport::default(), false);
-    assert!(is_free(&mut alpha.agent, &process), "an automatic migration should not pin the process");
-    alpha.agent.has_moved(process, "bravo", &MoveReport::default(), true);
-    assert!(!is_free(&mut alpha.agent, &process));
-    let mut responses = alpha.ask(Request::Pin { pid: process.pid, stays: false });
-    assert!(matches!(alpha.answer(&mut responses).await, Response::Pinned { at } if at == "alpha"));
-    assert!(is_free(&mut alpha.agent, &process));
+    alpha.agent.programs.managed.manage(&alpha.process.clone());
+    assert!(may_balance(&mut alpha.agent, &process));
+    alpha.agent.on_move_completed(process, "bravo", &MoveReport::default(), false);
+    assert!(may_balance(&mut alpha.agent, &process), "an automatic migration should not pin the process");
+    alpha.agent.on_move_completed(process, "bravo", &MoveReport::default(), true);
+    assert!(!may_balance(&mut alpha.agent, &process));
+    let mut responses = alpha.send_request(Request::Pin { pid: process.pid, pinned: false });
+    assert!(matches!(alpha.next_response(&mut responses).await, Response::Pinned { at } if at == "alpha"));
+    assert!(may_balance(&mut alpha.agent, &process));
 }

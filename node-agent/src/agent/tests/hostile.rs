@@ -8,53 +8,56 @@ use machine::config::write_json;
 use tokio::task::JoinHandle;
 use transport::channel::Channel;
 use transport::endpoint::Connection;
-use transport::identity::{AuthorityPin, TokenStore};
+use transport::identity::{CaPin, TokenStore};
 use transport::join::join;
 use transport::wire::STRING_BYTES_MAX;
 use tui::model::LoggedEvent;
 
-use super::super::peers::ask;
+use super::super::peers::send_request;
 use super::super::protocol::{Hello, Machine, NodeSample, Report};
 use super::*;
 use crate::api::client::Client;
 
 /// A running agent (alpha) and the endpoint of a malicious member (mallory) that the test controls.
-struct Attacked {
+struct Fixture {
     alpha: Member,
     mallory: Member,
-    pin: AuthorityPin,
+    pin: CaPin,
     endpoint: AgentEndpoint,
     socket: PathBuf,
     serving: JoinHandle<Result<(), AgentError>>,
     _dir: tempfile::TempDir,
 }
 
-impl Attacked {
-    async fn start() -> (Attacked, Connection) {
-        Attacked::start_as(false).await
+impl Fixture {
+    async fn start() -> (Fixture, Connection) {
+        Fixture::start_as(false).await
     }
 
     /// Starts the agent as a Raft server that holds the CA key and has a committed membership.
-    async fn start_server() -> (Attacked, Connection) {
-        Attacked::start_as(true).await
+    async fn start_server() -> (Fixture, Connection) {
+        Fixture::start_as(true).await
     }
 
-    async fn start_as(server: bool) -> (Attacked, Connection) {
+    async fn start_as(server: bool) -> (Fixture, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let dirs = Dirs { state: dir.path().join("state"), run: dir.path().join("run") };
-        dirs.make_state().unwrap();
-        let authority = Authority::create("lab", SystemTime::now()).unwrap();
-        let identity = authority.issue("alpha", SystemTime::now()).unwrap();
+        dirs.create_state_dirs().unwrap();
+        let ca = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
+        let identity = ca.issue("alpha", SystemTime::now()).unwrap();
         identity.save(&dirs.identity()).unwrap();
         let free = UdpSocket::bind("127.0.0.1:0").unwrap();
         let listen = free.local_addr().unwrap();
-        let own = authority.issue("mallory", SystemTime::now()).unwrap();
+        let mallory_identity = ca.issue("mallory", SystemTime::now()).unwrap();
         if server {
-            authority.save(&dirs.authority()).unwrap();
+            ca.save(&dirs.ca_dir()).unwrap();
             let node = |name: &str, role| Node { name: name.into(), addr: None, role };
-            let nodes =
-                vec![(identity.id(), node("alpha", Role::Server)), (own.id(), node("mallory", Role::Node))];
-            member::found(&dirs.cluster_log(), identity.id(), &State::founded(nodes, Vec::new())).unwrap();
+            let nodes = vec![
+                (identity.id(), node("alpha", Role::Server)),
+                (mallory_identity.id(), node("mallory", Role::Node)),
+            ];
+            member::bootstrap_log(&dirs.cluster_log(), identity.id(), &State::bootstrap(nodes, Vec::new()))
+                .unwrap();
         }
         let node = NodeFile { server, ..node_at(listen) };
         write_json(&dirs.node_file(), &node).unwrap();
@@ -63,7 +66,7 @@ impl Attacked {
         let options = Options {
             reserve: Reserve::default(),
             versions: Versions::default(),
-            balancing: Balancing::default(),
+            balancing: BalancingOptions::default(),
             socket: socket.clone(),
             listen: None,
             announce: None,
@@ -75,14 +78,15 @@ impl Attacked {
             program: "/bin/false".into(),
         };
         let serving = tokio::spawn(serve(options));
-        let anywhere: SocketAddr = ([127, 0, 0, 1], 0).into();
-        let endpoint = AgentEndpoint::bind(&own, anywhere).unwrap();
-        let mallory = Member { id: own.id(), name: "mallory".into(), addr: endpoint.local_addr() };
+        let any_port: SocketAddr = ([127, 0, 0, 1], 0).into();
+        let endpoint = AgentEndpoint::bind(&mallory_identity, any_port).unwrap();
+        let mallory =
+            Member { id: mallory_identity.id(), name: "mallory".into(), addr: endpoint.local_addr() };
         let alpha = Member { id: identity.id(), name: "alpha".into(), addr: listen };
-        let pin = authority.pin();
-        let attacked = Attacked { alpha, mallory, pin, endpoint, socket, serving, _dir: dir };
-        let connection = attacked.dial().await;
-        (attacked, connection)
+        let pin = ca.pin();
+        let fixture = Fixture { alpha, mallory, pin, endpoint, socket, serving, _dir: dir };
+        let connection = fixture.dial().await;
+        (fixture, connection)
     }
 
     async fn dial(&self) -> Connection {
@@ -93,7 +97,7 @@ impl Attacked {
                 }
             }
         };
-        timeout(LIMIT, dialling).await.unwrap()
+        timeout(TEST_TIMEOUT, dialling).await.unwrap()
     }
 
     fn offer(&self, home: NodeId, needs: Needs) -> Box<Offer> {
@@ -110,13 +114,13 @@ impl Attacked {
     /// Returns what the agent's local users see: the node names and the number of processes.
     async fn view(&self) -> (Vec<String>, usize) {
         let mut client = Client::connect(&self.socket).await.unwrap();
-        let asked = client.ask(&Request::View { all: false }, |_, _| {}).await.unwrap();
-        let Response::View(view) = asked else { panic!("expected a View response") };
+        let response = client.request(&Request::View { all: false }, |_, _| {}).await.unwrap();
+        let Response::View(view) = response else { panic!("expected a View response") };
         (view.nodes.into_iter().map(|node| node.name).collect(), view.processes.len())
     }
 }
 
-impl Drop for Attacked {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.serving.abort();
     }
@@ -124,80 +128,89 @@ impl Drop for Attacked {
 
 /// A member may offer only its own families, and only within the node's limits.
 #[tokio::test]
-async fn a_member_has_a_say_about_its_own_families_only() {
-    let (attacked, connection) = Attacked::start().await;
-    let (alpha, mallory, third) = (attacked.alpha.id, attacked.mallory.id, NodeId([9; 32]));
+async fn member_may_offer_only_its_own_families() {
+    let (fixture, connection) = Fixture::start().await;
+    let (alpha, mallory, third) = (fixture.alpha.id, fixture.mallory.id, NodeId([9; 32]));
     let user = Needs { uid: 1000, ..needs() };
     let huge = Needs { memory_bytes: 1 << 60, ..user.clone() };
-    let crowd = Needs { threads: u32::MAX, ..user.clone() };
+    let too_many_threads = Needs { threads: u32::MAX, ..user.clone() };
     let table = [
         (alpha, user.clone(), "does not come from the home"),
         (third, user, "does not come from the home"),
         (mallory, needs(), "no processes of uid 0"),
         (mallory, huge, "the program needs"),
-        (mallory, crowd, "threads, more than"),
+        (mallory, too_many_threads, "threads, more than"),
     ];
-    for (home, needs, words) in table {
+    for (home, needs, expected) in table {
         for place in [false, true] {
-            let offer = attacked.offer(home, needs.clone());
+            let offer = fixture.offer(home, needs.clone());
             let request = if place { PeerRequest::Place(offer) } else { PeerRequest::Check(offer) };
-            let Ok(PeerResponse::Refused(refusals)) = ask(&connection, &request).await else {
+            let Ok(PeerResponse::Refused(refusals)) = send_request(&connection, &request).await else {
                 panic!("{request:?} was not refused")
             };
             let reasons: Vec<_> = refusals.iter().map(ToString::to_string).collect();
-            assert!(reasons.iter().any(|reason| reason.contains(words)), "{words}: {reasons:?}");
+            assert!(reasons.iter().any(|reason| reason.contains(expected)), "{expected}: {reasons:?}");
         }
     }
 }
 
 /// A member cannot claim another name or ID, or report the death of another node's wardens.
 #[tokio::test]
-async fn a_member_speaks_for_itself_only() {
-    let (attacked, connection) = Attacked::start().await;
-    let machine = Machine::of_this_process().unwrap();
-    let lies = [
-        Member { name: "bravo".into(), ..attacked.mallory.clone() },
-        Member { id: attacked.alpha.id, ..attacked.mallory.clone() },
-        Member { id: NodeId([7; 32]), name: "charlie".into(), ..attacked.mallory.clone() },
+async fn member_cannot_impersonate_other_nodes() {
+    let (fixture, connection) = Fixture::start().await;
+    let machine = Machine::current().unwrap();
+    let forged_identities = [
+        Member { name: "bravo".into(), ..fixture.mallory.clone() },
+        Member { id: fixture.alpha.id, ..fixture.mallory.clone() },
+        Member { id: NodeId([7; 32]), name: "charlie".into(), ..fixture.mallory.clone() },
     ];
-    for member in lies {
-        let hello = Hello { member, machine: machine.clone(), members: Vec::new(), signs: false };
-        assert!(matches!(ask(&connection, &PeerRequest::Hello(hello)).await, Ok(PeerResponse::Hello(_))));
+    for member in forged_identities {
+        let hello = Hello { member, machine: machine.clone(), members: Vec::new(), has_ca_key: false };
+        assert!(matches!(
+            send_request(&connection, &PeerRequest::Hello(hello)).await,
+            Ok(PeerResponse::Hello(_))
+        ));
     }
     let foreign = ProcessId { home: NodeId([9; 32]), pid: 1, start_ticks: 1 };
     let gone = PeerRequest::WardenGone { process: foreign, key: KeyHash([1; 32]) };
-    assert!(matches!(ask(&connection, &gone).await, Ok(PeerResponse::Noted)));
-    assert_eq!(attacked.view().await, (vec!["alpha".to_owned()], 0));
+    assert!(matches!(send_request(&connection, &gone).await, Ok(PeerResponse::Ack)));
+    assert_eq!(fixture.view().await, (vec!["alpha".to_owned()], 0));
 }
 
 /// A node that the cluster has not admitted is not accepted just because one member lists it.
 #[tokio::test]
-async fn a_member_makes_no_members() {
-    let (attacked, connection) = Attacked::start_server().await;
-    let ghost = Member { id: NodeId([7; 32]), name: "ghost".into(), ..attacked.mallory.clone() };
-    let machine = Machine::of_this_process().unwrap();
-    let hello = Hello { member: attacked.mallory.clone(), machine, members: vec![ghost], signs: true };
-    assert!(matches!(ask(&connection, &PeerRequest::Hello(hello.clone())).await, Ok(PeerResponse::Hello(_))));
+async fn member_cannot_add_members() {
+    let (fixture, connection) = Fixture::start_server().await;
+    let ghost = Member { id: NodeId([7; 32]), name: "ghost".into(), ..fixture.mallory.clone() };
+    let machine = Machine::current().unwrap();
+    let hello = Hello { member: fixture.mallory.clone(), machine, members: vec![ghost], has_ca_key: true };
+    assert!(matches!(
+        send_request(&connection, &PeerRequest::Hello(hello.clone())).await,
+        Ok(PeerResponse::Hello(_))
+    ));
     // Send `Hello` again: the first may have been handled before the member was known.
-    let Ok(PeerResponse::Hello(known)) = ask(&connection, &PeerRequest::Hello(hello)).await else {
+    let Ok(PeerResponse::Hello(reply)) = send_request(&connection, &PeerRequest::Hello(hello)).await else {
         panic!("expected a Hello response")
     };
-    assert!(known.members.iter().all(|member| member.name != "ghost"), "{known:?}");
-    assert_eq!(attacked.view().await.0, ["alpha", "mallory"]);
+    assert!(reply.members.iter().all(|member| member.name != "ghost"), "{reply:?}");
+    assert_eq!(fixture.view().await.0, ["alpha", "mallory"]);
 }
 
 /// Neither oversized events from a member nor an oversized name in a join request may keep the agent from sending its
 /// reports.
 #[tokio::test]
-async fn long_texts_cut_nobody_off() {
-    let (attacked, connection) = Attacked::start_server().await;
+async fn oversized_texts_do_not_break_connections() {
+    let (fixture, connection) = Fixture::start_server().await;
     let hello = Hello {
-        member: attacked.mallory.clone(),
-        machine: Machine::of_this_process().unwrap(),
+        member: fixture.mallory.clone(),
+        machine: Machine::current().unwrap(),
         members: Vec::new(),
-        signs: false,
+        has_ca_key: false,
     };
-    assert!(matches!(ask(&connection, &PeerRequest::Hello(hello)).await, Ok(PeerResponse::Hello(_))));
+    assert!(matches!(
+        send_request(&connection, &PeerRequest::Hello(hello)).await,
+        Ok(PeerResponse::Hello(_))
+    ));
     let long = "x".repeat(STRING_BYTES_MAX);
     let event = |number| {
         let text = long.clone();
@@ -214,36 +227,39 @@ async fn long_texts_cut_nobody_off() {
     };
     for incarnation in 1..4 {
         let report = Box::new(Report { incarnation, ..report.clone() });
-        assert!(matches!(ask(&connection, &PeerRequest::Report(report)).await, Ok(PeerResponse::Noted)));
+        assert!(matches!(
+            send_request(&connection, &PeerRequest::Report(report)).await,
+            Ok(PeerResponse::Ack)
+        ));
     }
     let now = SystemTime::now();
-    let token = TokenStore::default().create(attacked.pin, Duration::from_secs(60), now).unwrap();
-    join(attacked.alpha.addr, &token, &long).await.unwrap_err();
+    let token = TokenStore::default().create(fixture.pin, Duration::from_secs(60), now).unwrap();
+    join(fixture.alpha.addr, &token, &long).await.unwrap_err();
     let refused = async {
         loop {
-            let mut client = Client::connect(&attacked.socket).await.unwrap();
-            let asked = client.ask(&Request::View { all: false }, |_, _| {}).await.unwrap();
-            let Response::View(view) = asked else { panic!("expected a View response") };
+            let mut client = Client::connect(&fixture.socket).await.unwrap();
+            let response = client.request(&Request::View { all: false }, |_, _| {}).await.unwrap();
+            let Response::View(view) = response else { panic!("expected a View response") };
             if view.events.iter().any(|event| event.text.contains("asked to join and was refused")) {
                 return;
             }
         }
     };
-    timeout(LIMIT, refused).await.unwrap();
-    assert!(connection.end().is_none(), "{:?}", connection.end());
+    timeout(TEST_TIMEOUT, refused).await.unwrap();
+    assert!(connection.close_reason().is_none(), "{:?}", connection.close_reason());
 }
 
 /// The agent keeps serving its users despite unknown requests, too many streams and a flood of connections.
 #[tokio::test]
 async fn a_member_cannot_exhaust_an_agent() {
-    let (attacked, first) = Attacked::start().await;
+    let (fixture, first) = Fixture::start().await;
     let (mut sender, mut receiver) = first.open(Channel::Agent).await.unwrap();
     sender.send(&(99u32, "token create"), &[]).await.unwrap();
-    let answered = timeout(LIMIT, receiver.recv::<PeerResponse>()).await.unwrap();
-    assert!(!matches!(answered, Ok(Some(_))), "{answered:?}");
+    let response = timeout(TEST_TIMEOUT, receiver.recv::<PeerResponse>()).await.unwrap();
+    assert!(!matches!(response, Ok(Some(_))), "{response:?}");
 
     let mut open = Vec::new();
-    while let Ok(stream) = timeout(QUIET, first.open(Channel::Agent)).await {
+    while let Ok(stream) = timeout(OPEN_TIMEOUT, first.open(Channel::Agent)).await {
         open.push(stream.unwrap());
         assert!(open.len() <= STREAMS_MAX, "the number of streams is not limited");
     }
@@ -251,19 +267,19 @@ async fn a_member_cannot_exhaust_an_agent() {
 
     let mut others = Vec::new();
     for _ in 0..8 {
-        others.push(attacked.dial().await);
+        others.push(fixture.dial().await);
     }
     // None of these connections identifies its machine, so the agent closes them all.
     for other in others {
-        timeout(LIMIT, other.closed()).await.unwrap();
+        timeout(TEST_TIMEOUT, other.closed()).await.unwrap();
     }
-    assert_eq!(attacked.view().await.0, ["alpha"]);
+    assert_eq!(fixture.view().await.0, ["alpha"]);
 }
 
 /// The stream limit in the transport's `Limits::AGENT`.
 const STREAMS_MAX: usize = 1_024;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Opening a stream takes longer than this only if the stream limit has been reached.
-const QUIET: Duration = Duration::from_secs(1);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);

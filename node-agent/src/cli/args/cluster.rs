@@ -15,10 +15,10 @@ use crate::cli::values;
 #[derive(Debug, Args)]
 pub struct InitArgs {
     /// This node's name [default: the host name]
-    #[arg(long, value_parser = config::node_name)]
+    #[arg(long, value_parser = config::parse_node_name)]
     pub name: Option<String>,
     /// The cluster's name
-    #[arg(long, default_value = "lab", value_parser = config::node_name)]
+    #[arg(long, default_value = "lab", value_parser = config::parse_node_name)]
     pub cluster: String,
     /// UDP address that the agent listens on and advertises, such as 10.0.0.1:7749 [default: every address]
     #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
@@ -45,7 +45,7 @@ pub struct JoinArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
     /// This node's name [default: the host name]
-    #[arg(long, value_parser = config::node_name)]
+    #[arg(long, value_parser = config::parse_node_name)]
     pub name: Option<String>,
     /// UDP address that the agent listens on and advertises [default: every address]
     #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::Args;
-use machine::config::{self, Ports};
-use ports::users::Trust;
+use machine::config::{self, UdpPortRange};
+use ports::users::TrustRule;
 
 use crate::cli::values::{self, Memory};
 
@@ -22,14 +22,14 @@ pub struct AgentArgs {
     pub announce: Option<SocketAddr>,
     /// UDP port range for this node's wardens and relay
     #[arg(long, value_name = "A-B", default_value = config::WARDEN_PORTS)]
-    pub ports: Ports,
+    pub ports: UdpPortRange,
     /// Let processes of uid 0 migrate from and to this node
     #[arg(long)]
     pub allow_root: bool,
     /// Users on whose behalf other nodes, or only NODE, may connect to this node's ports: a user, a UID range
     /// FIRST-LAST, or `people` for everyone except root and system users
     #[arg(long, value_name = "[NODE:]USERS", value_delimiter = ',', default_value = "people")]
-    pub port_users: Vec<Trust>,
+    pub port_users: Vec<TrustRule>,
     /// Seconds for which a process that has migrated away survives without a link to this node. It keeps computing for
     /// 80 % of this time, with no externally visible effects
     #[arg(long, value_name = "SECONDS", default_value_t = config::LEASE_S, value_parser = clap::value_parser!(u32).range(1..=86_400))]

@@ -3,12 +3,12 @@ use clap::CommandFactory;
 use super::*;
 
 #[test]
-fn the_grammar_is_sound() {
+fn clap_definition_is_consistent() {
     Cli::command().debug_assert();
 }
 
 #[test]
-fn verbs_and_flags_are_understood() {
+fn valid_command_lines_parse_and_invalid_ones_fail() {
     let parse = |line: &str| Cli::try_parse_from(line.split_whitespace());
     for good in [
         "homing init --name alpha --listen 10.0.0.1:7749",
@@ -109,7 +109,7 @@ fn verbs_and_flags_are_understood() {
 
 /// A mistyped option produces an error that names it and suggests the intended one.
 #[test]
-fn no_option_is_taken_for_a_program() {
+fn mistyped_option_is_not_taken_as_the_program() {
     for (line, wrong, right) in [
         ("submit --memory 4G -- true", "--memory", "--mem"),
         ("submit --cpu 2 -- true", "--cpu", "--cpus"),
@@ -120,10 +120,10 @@ fn no_option_is_taken_for_a_program() {
         ("run --json ls", "--json", "-- --json"),
     ] {
         let parsed = Cli::try_parse_from(["homing"].into_iter().chain(line.split(' ')));
-        let told = parsed.unwrap_err().to_string();
+        let message = parsed.unwrap_err().to_string();
         assert!(
-            told.contains(&format!("'{wrong}'")) && told.contains(&format!("'{right}'")),
-            "{line}: {told}"
+            message.contains(&format!("'{wrong}'")) && message.contains(&format!("'{right}'")),
+            "{line}: {message}"
         );
     }
     let command = |line: &str| match Cli::try_parse_from(["homing"].into_iter().chain(line.split(' '))) {
@@ -131,14 +131,14 @@ fn no_option_is_taken_for_a_program() {
         Ok(Cli { verb: Verb::Run(run), .. }) => run.command,
         other => panic!("{line}: {other:?}"),
     };
-    for (line, words) in [
+    for (line, expected) in [
         ("submit -- --memory 4G", &["--memory", "4G"][..]),
         ("submit ls --memory -- -l --json", &["ls", "--memory", "--", "-l", "--json"]),
         ("submit --mem 1G ls --mem 2G", &["ls", "--mem", "2G"]),
         ("run -- -x", &["-x"]),
         ("run ls -q -- -v", &["ls", "-q", "--", "-v"]),
     ] {
-        assert_eq!(command(line), words, "{line}");
+        assert_eq!(command(line), expected, "{line}");
     }
 }
 

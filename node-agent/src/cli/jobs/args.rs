@@ -41,10 +41,10 @@ pub struct SubmitArgs {
     #[arg(long, value_name = "NODE|any", value_parser = values::node)]
     pub home: Option<String>,
     /// Run the job only on these nodes
-    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::known_node)]
+    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::valid_node)]
     pub node: Vec<String>,
     /// Never run the job on these nodes
-    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::known_node)]
+    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::valid_node)]
     pub not_node: Vec<String>,
     /// Terminate a task after this time, such as 30s, 10m, 1h30m or 1:30:00
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
@@ -138,7 +138,7 @@ pub struct WaitArgs {
 #[derive(Clone, Debug, Args)]
 pub struct KillArgs {
     /// Signal to send, by name or number; the form `-9` also works
-    #[arg(short, long, value_name = "SIGNAL", default_value = "TERM", value_parser = signal)]
+    #[arg(short, long, value_name = "SIGNAL", default_value = "TERM", value_parser = parse_signal)]
     pub signal: i32,
     /// Treat the arguments as PIDs of this node's processes, as shown by `homing ps`
     #[arg(long)]
@@ -155,7 +155,7 @@ impl KillArgs {
     /// A message if the signal is unknown, a later argument starts with `-`, or no job is given.
     pub fn with_leading_signal(mut self) -> Result<KillArgs, String> {
         if let Some(number) = self.jobs.first().and_then(|first| first.strip_prefix('-')) {
-            self.signal = signal(number)?;
+            self.signal = parse_signal(number)?;
             self.jobs.remove(0);
         }
         match self.jobs.iter().find(|job| job.starts_with('-')) {
@@ -168,19 +168,23 @@ impl KillArgs {
 
 /// Arguments of a verb that takes a list of jobs.
 #[derive(Clone, Debug, Args)]
-pub struct SomeJobs {
+pub struct JobListArgs {
     /// Numbers or names of the jobs
     #[arg(required = true, value_parser = values::job)]
     pub jobs: Vec<String>,
 }
 
-fn signal(text: &str) -> Result<i32, String> {
+fn parse_signal(text: &str) -> Result<i32, String> {
     let name = text.to_ascii_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
     let named = SIGNALS.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
     let known = |number: &i32| SIGNALS.iter().any(|(_, known)| known == number);
     let number = named.or_else(|| text.parse().ok().filter(known));
-    number.ok_or_else(|| format!("`{text}` is not a valid signal; use a name or number such as TERM, KILL, STOP, CONT, USR1 or 15"))
+    number.ok_or_else(|| {
+        format!(
+            "`{text}` is not a valid signal; use a name or number such as TERM, KILL, STOP, CONT, USR1 or 15"
+        )
+    })
 }
 
 const SIGNALS: [(&str, i32); 20] = [
@@ -219,18 +223,18 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_stands_where_kill_has_it() {
-        let understood = |line: &str| {
+    fn leading_signal_argument_works_as_in_kill() {
+        let parse = |line: &str| {
             let args = Kill::try_parse_from(line.split(' ')).map_err(|error| error.to_string())?.args;
             args.with_leading_signal().map(|args| (args.signal, args.jobs.join(" ")))
         };
         for (line, signal, jobs) in
             [("kill 131", 15, "131"), ("kill -9 131 render", 9, "131 render"), ("kill -s int 7_3", 2, "7_3")]
         {
-            assert_eq!(understood(line), Ok((signal, jobs.to_owned())), "{line}");
+            assert_eq!(parse(line), Ok((signal, jobs.to_owned())), "{line}");
         }
         for bad in ["kill -9", "kill -99 131", "kill 131 -9", "kill -x 131"] {
-            assert!(understood(bad).is_err(), "{bad}");
+            assert!(parse(bad).is_err(), "{bad}");
         }
     }
 
@@ -239,10 +243,10 @@ mod tests {
         for (text, number) in
             [("TERM", 15), ("SIGKILL", 9), ("10", 10), ("CONT", 18), ("kill", 9), ("sigusr1", 10)]
         {
-            assert_eq!(signal(text), Ok(number));
+            assert_eq!(parse_signal(text), Ok(number));
         }
         for bad in ["", "0", "-9", "99", "SIGSIGTERM"] {
-            assert!(signal(bad).is_err(), "{bad}");
+            assert!(parse_signal(bad).is_err(), "{bad}");
         }
     }
 }

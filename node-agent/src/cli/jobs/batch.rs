@@ -21,7 +21,7 @@ pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<Bytes>, Ar
     if count == 0 {
         return Err("line 1, column 1: the file contains no commands".into());
     }
-    let array = Array::of(count, at_most).ok_or_else(|| {
+    let array = Array::with_count(count, at_most).ok_or_else(|| {
         format!(
             "the file has {count} commands, but a job can have at most {}: split the file",
             cluster::queue::ARRAY_TASKS_MAX

@@ -59,56 +59,65 @@ pub(super) struct JobFile {
 
 /// An error in a job file, with its position.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Mistake {
+pub(super) struct JobFileError {
     pub(super) line: usize,
     pub(super) column: usize,
-    pub(super) why: String,
+    pub(super) message: String,
 }
 
-impl fmt::Display for Mistake {
+impl fmt::Display for JobFileError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}, column {}: {}", self.line, self.column, self.why)
+        write!(f, "line {}, column {}: {}", self.line, self.column, self.message)
     }
 }
 
 /// Parses and validates a job file.
-pub(super) fn parse(text: &str) -> Result<JobFile, Mistake> {
+pub(super) fn parse(text: &str) -> Result<JobFile, JobFileError> {
     let file: JobFile = toml::from_str(text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
-        mistake(text, at, error.message())
+        error_at(text, at, error.message())
     })?;
     for output in [&file.stdout, &file.stderr].into_iter().flatten() {
         let path = &output.get_ref().0;
         if file.array.is_some() && !path.contains("%a") && !super::outputs::is_device(path.as_ref()) {
-            let why = "the tasks of an array would overwrite each other's output: put %a in the file name";
-            return Err(mistake(text, output.span().start, why));
+            let message =
+                "the tasks of an array would overwrite each other's output: put %a in the file name";
+            return Err(error_at(text, output.span().start, message));
         }
     }
     for node in &file.not_node {
         let name = &node.get_ref().0;
         if file.node.iter().any(|allowed| allowed.0 == *name) {
-            return Err(mistake(text, node.span().start, &format!("node {name} is listed in both `node` and `not-node`")));
+            return Err(error_at(
+                text,
+                node.span().start,
+                &format!("node {name} is listed in both `node` and `not-node`"),
+            ));
         }
         if file.home.as_ref().is_some_and(|home| home.0 == *name) {
-            return Err(mistake(text, node.span().start, &format!("the job's home, {name}, must not be listed in `not-node`")));
+            return Err(error_at(
+                text,
+                node.span().start,
+                &format!("the job's home, {name}, must not be listed in `not-node`"),
+            ));
         }
     }
     Ok(file)
 }
 
 /// Returns whether a command consists only of the name of a job file.
-pub(super) fn is_one(command: &[std::ffi::OsString]) -> bool {
+pub(super) fn is_job_file(command: &[std::ffi::OsString]) -> bool {
     matches!(command, [only] if Path::new(only).extension().is_some_and(|extension| extension == "toml"))
 }
 
 /// Creates an error at byte offset `at` of `text`.
-pub(super) fn mistake(text: impl AsRef<[u8]>, at: usize, why: &str) -> Mistake {
+pub(super) fn error_at(text: impl AsRef<[u8]>, at: usize, message: &str) -> JobFileError {
     let text = text.as_ref();
     let before = &text[..at.min(text.len())];
     let line_start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |newline| newline + 1);
     let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
     let column = 1 + String::from_utf8_lossy(&before[line_start..]).chars().count();
-    Mistake { line, column, why: why.lines().collect::<Vec<_>>().join(" ") }
+    JobFileError { line, column, message: message.lines().collect::<Vec<_>>().join(" ") }
 }
 
 /// A program with its arguments, or a line for the shell.
@@ -137,8 +146,8 @@ macro_rules! checked {
 
 checked!(Name, String, String, |text| queue::check_name(&values::job_name(&text)).map(|()| text));
 checked!(Time, Duration, String, |text| values::duration(&text));
-checked!(NodeName, String, String, |text| config::node_name(&text));
-checked!(PathText, String, String, without_zero);
+checked!(NodeName, String, String, |text| config::parse_node_name(&text));
+checked!(PathText, String, String, reject_nul);
 checked!(Variable, String, String, |text| {
     let bad = text.is_empty() || text.contains(['=', '\0']);
     if bad { Err(format!("`{text}` is not a valid environment variable name")) } else { Ok(text) }
@@ -156,7 +165,7 @@ enum JobText {
     Name(String),
 }
 
-fn without_zero(text: String) -> Result<String, String> {
+fn reject_nul(text: String) -> Result<String, String> {
     if text.contains('\0') { Err("a string must not contain a NUL byte".into()) } else { Ok(text) }
 }
 
@@ -205,8 +214,8 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_has_a_line_and_a_column() {
-        for (text, line, column, word) in [
+    fn every_error_has_a_line_and_a_column() {
+        for (text, line, column, expected) in [
             ("", 1, 1, "command"),
             ("command = [\"a\"\nname = 1", 2, 1, "comma"),
             ("command = 7", 1, 11, "command"),
@@ -223,9 +232,9 @@ mod tests {
             ("command = \"a\"\nhome = \"A B\"", 2, 8, "node name"),
             ("command = \"a\"\nnode = [\"n1\", \"N2\"]", 2, 8, "node name"),
         ] {
-            let mistake = parse(text).unwrap_err();
-            assert_eq!((mistake.line, mistake.column), (line, column), "{text}: {mistake}");
-            assert!(mistake.why.contains(word), "{text}: {mistake}");
+            let error = parse(text).unwrap_err();
+            assert_eq!((error.line, error.column), (line, column), "{text}: {error}");
+            assert!(error.message.contains(expected), "{text}: {error}");
         }
     }
 }

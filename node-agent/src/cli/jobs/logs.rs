@@ -10,18 +10,18 @@ use tokio::time::sleep;
 use tui::escape;
 
 use super::args::LogsArgs;
-use super::{Patient, described, unexpected};
+use super::{RetryingClient, describe_job, unexpected};
 use crate::api::jobs::{JobRequest, JobResponse, JobRow, Output};
 use crate::cli::args::Common;
-use crate::cli::output::{talk, warn};
+use crate::cli::output::{print_status, warn};
 use jobs::output::Stream;
 
 pub(in crate::cli) async fn logs(common: &Common, args: LogsArgs) -> Result<(), Failure> {
-    let mut agent = Patient::new(common).await?;
+    let mut agent = RetryingClient::new(common).await?;
     let row = agent.find(&args.job).await?;
     // If standard error is redirected, it should contain only the job's own output.
     if std::io::stderr().is_terminal() {
-        talk(common, &described(&row));
+        print_status(common, &describe_job(&row));
     }
     let last = last_attempt(&mut agent, &row).await?;
     let attempts = if args.last { last } else { 0 }..=last;
@@ -30,21 +30,21 @@ pub(in crate::cli) async fn logs(common: &Common, args: LogsArgs) -> Result<(), 
 
 /// Shows what a task writes from now on.
 pub(super) async fn show_from_now(common: &Common, row: &JobRow) -> Result<(), Failure> {
-    let mut agent = Patient::new(common).await?;
+    let mut agent = RetryingClient::new(common).await?;
     let last = last_attempt(&mut agent, row).await?;
     show(common, &mut agent, row, last..=last, u64::MAX, true).await
 }
 
 /// Returns the number of the last attempt that has started.
-async fn last_attempt(agent: &mut Patient<'_>, row: &JobRow) -> Result<u32, Failure> {
-    Ok(Reader::new(row, Stream::Out, 0).ask(agent, None, u64::MAX).await?.attempt)
+async fn last_attempt(agent: &mut RetryingClient<'_>, row: &JobRow) -> Result<u32, Failure> {
+    Ok(OutputReader::new(row, Stream::Out, 0).fetch(agent, None, u64::MAX).await?.attempt)
 }
 
 /// Prints the output of `attempts`, starting at byte `offset` of each stream of the first one. With `follow`, also
 /// prints what the last attempt still writes, and the output of later attempts.
 async fn show(
     common: &Common,
-    agent: &mut Patient<'_>,
+    agent: &mut RetryingClient<'_>,
     row: &JobRow,
     attempts: RangeInclusive<u32>,
     mut offset: u64,
@@ -53,9 +53,10 @@ async fn show(
     let (mut attempt, last) = attempts.into_inner();
     let mut missing = None;
     loop {
-        let names_file = attempt == last;
-        let readers = Stream::ALL.map(|stream| Reader { names_file, ..Reader::new(row, stream, offset) });
-        let is_tried_again = match show_attempt(common, agent, readers, attempt, follow).await {
+        let reports_file = attempt == last;
+        let readers =
+            Stream::ALL.map(|stream| OutputReader { reports_file, ..OutputReader::new(row, stream, offset) });
+        let is_retried = match show_attempt(common, agent, readers, attempt, follow).await {
             // The output or the home of an earlier attempt may be gone, which must not hide the later ones.
             Err(failure) if matches!(failure.code, ExitCode::NotFound | ExitCode::NoAgent) => {
                 if attempt >= last && !last_attempt(agent, row).await.is_ok_and(|last| attempt < last) {
@@ -66,47 +67,47 @@ async fn show(
             }
             shown => shown?,
         };
-        if attempt >= last && !(follow && is_tried_again) {
+        if attempt >= last && !(follow && is_retried) {
             return missing.map_or(Ok(()), Err);
         }
         (attempt, offset) = (attempt + 1, 0);
-        talk(common, &format!("{} is being retried: attempt {attempt}", row.id));
+        print_status(common, &format!("{} is being retried: attempt {attempt}", row.id));
     }
 }
 
 /// Shows the output of one attempt. Returns whether another attempt follows.
 async fn show_attempt(
     common: &Common,
-    agent: &mut Patient<'_>,
-    mut readers: [Reader<'_>; 2],
+    agent: &mut RetryingClient<'_>,
+    mut readers: [OutputReader<'_>; 2],
     attempt: u32,
     follow: bool,
 ) -> Result<bool, Failure> {
     if !follow {
         // Stop at the current end of the output, since the job could keep writing forever.
         for reader in &mut readers {
-            reader.until = Some(reader.ask(agent, Some(attempt), u64::MAX).await?.piece.offset);
+            reader.until = Some(reader.fetch(agent, Some(attempt), u64::MAX).await?.piece.offset);
         }
     }
     loop {
-        let mut news = false;
-        let mut again = false;
+        let mut has_new_output = false;
+        let mut will_retry = false;
         for reader in readers.iter_mut().filter(|reader| !reader.done) {
-            let output = reader.ask(agent, Some(attempt), reader.offset).await?;
-            again |= output.again;
-            news |= reader.show(common, output)?;
+            let output = reader.fetch(agent, Some(attempt), reader.offset).await?;
+            will_retry |= output.will_retry;
+            has_new_output |= reader.show(common, output)?;
         }
         if readers.iter().all(|reader| reader.done) {
-            return Ok(again);
+            return Ok(will_retry);
         }
-        if !news {
-            sleep(FOLLOW).await;
+        if !has_new_output {
+            sleep(FOLLOW_INTERVAL).await;
         }
     }
 }
 
 /// One output stream of an attempt, with the current read position.
-struct Reader<'a> {
+struct OutputReader<'a> {
     /// The task's numeric ID. Its name could be reused by another job before all output is shown.
     job: &'a str,
     stream: Stream,
@@ -115,29 +116,37 @@ struct Reader<'a> {
     until: Option<u64>,
     done: bool,
     /// Whether to print a notice if the output goes to a file.
-    names_file: bool,
+    reports_file: bool,
     /// Whether to escape control characters: another user's job must not control the reader's terminal.
     is_escaped: bool,
 }
 
-impl<'a> Reader<'a> {
-    fn new(row: &'a JobRow, stream: Stream, offset: u64) -> Reader<'a> {
+impl<'a> OutputReader<'a> {
+    fn new(row: &'a JobRow, stream: Stream, offset: u64) -> OutputReader<'a> {
         let is_terminal = match stream {
             Stream::Out => std::io::stdout().is_terminal(),
             Stream::Err => std::io::stderr().is_terminal(),
         };
         let is_escaped = is_terminal && row.user != user_name(rustix::process::geteuid().as_raw());
-        Reader { job: &row.id, stream, offset, until: None, done: false, names_file: true, is_escaped }
+        OutputReader {
+            job: &row.id,
+            stream,
+            offset,
+            until: None,
+            done: false,
+            reports_file: true,
+            is_escaped,
+        }
     }
 
-    async fn ask(
+    async fn fetch(
         &self,
-        agent: &mut Patient<'_>,
+        agent: &mut RetryingClient<'_>,
         attempt: Option<u32>,
         offset: u64,
     ) -> Result<Output, Failure> {
         let request = JobRequest::Output { job: self.job.to_owned(), attempt, stream: self.stream, offset };
-        match agent.ask(&request).await? {
+        match agent.request(&request).await? {
             JobResponse::Output(output) => Ok(*output),
             other => Err(unexpected(&other)),
         }
@@ -145,13 +154,13 @@ impl<'a> Reader<'a> {
 
     /// Prints the next chunk. Returns whether it contained any bytes.
     fn show(&mut self, common: &Common, output: Output) -> Result<bool, Failure> {
-        let Output { piece, over, file, dropped_bytes, .. } = output;
-        if let Some(path) = file.filter(|_| self.names_file) {
-            talk(common, &format!("{} goes to {}", self.name(), String::from_utf8_lossy(&path)));
-            self.names_file = false;
+        let Output { piece, is_finished, file, dropped_bytes, .. } = output;
+        if let Some(path) = file.filter(|_| self.reports_file) {
+            print_status(common, &format!("{} goes to {}", self.name(), String::from_utf8_lossy(&path)));
+            self.reports_file = false;
         }
         if piece.offset > self.offset {
-            talk(
+            print_status(
                 common,
                 &format!(
                     "{} bytes of {} were dropped: only the last are kept",
@@ -160,13 +169,15 @@ impl<'a> Reader<'a> {
                 ),
             );
         }
-        if over && dropped_bytes > 0 {
-            talk(
+        if is_finished && dropped_bytes > 0 {
+            print_status(
                 common,
-                &format!("{dropped_bytes} bytes of output could not be kept: the disk of the job's home was full"),
+                &format!(
+                    "{dropped_bytes} bytes of output could not be kept: the disk of the job's home was full"
+                ),
             );
         }
-        self.done = over || self.until.is_some_and(|until| self.offset >= until);
+        self.done = is_finished || self.until.is_some_and(|until| self.offset >= until);
         self.offset = piece.offset + piece.bytes.len() as u64;
         self.write(&piece.bytes)?;
         Ok(!piece.bytes.is_empty())
@@ -191,4 +202,4 @@ impl<'a> Reader<'a> {
 }
 
 /// Interval between polls for more output.
-const FOLLOW: Duration = Duration::from_millis(100);
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);

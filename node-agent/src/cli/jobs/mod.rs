@@ -8,45 +8,47 @@ use tokio::time::{Instant, sleep};
 
 use super::args::Common;
 use super::output::warn;
-use super::{WATCH, colourful, connect, print_json, print_table, repeat, talk, wait as run};
+use super::{
+    WATCH_INTERVAL, connect, print_json, print_status, print_table, repeat, run_verb as run, use_colour,
+};
 use crate::api::client::Client;
 use crate::api::jobs::{JobRequest, JobResponse, JobRow};
 use crate::api::{Request, Response};
-use args::{AttachArgs, JobsArgs, KillArgs, SomeJobs, WaitArgs};
-use table_of_jobs::listed;
+use args::{AttachArgs, JobListArgs, JobsArgs, KillArgs, WaitArgs};
+use listing::render_jobs;
 
 pub mod args;
 mod batch;
 mod file;
+mod listing;
 mod logs;
-mod named;
 mod outputs;
 mod submit;
-mod table_of_jobs;
+mod targets;
 
 pub(super) use logs::logs;
-use named::Effect;
-use named::described;
-use named::each;
 pub(super) use submit::submit;
+use targets::Effect;
+use targets::apply_to_jobs;
+use targets::describe_job;
 
 pub(super) fn jobs(common: &Common, args: &JobsArgs) -> Result<(), Failure> {
-    let once = || async {
+    let print_once = || async {
         let request = JobRequest::List { job: args.job.clone(), all: args.all };
-        let (rows, more) = match ask(&mut connect(common).await?, request).await? {
+        let (rows, more) = match send_job_request(&mut connect(common).await?, request).await? {
             JobResponse::Rows { rows, more } => (rows, more),
             other => return Err(unexpected(&other)),
         };
         if args.json {
             return print_json(&serde_json::json!({ "v": 1, "jobs": rows, "more": more }));
         }
-        print_table(common, args.watch, &listed(&rows, colourful(common.color)))?;
+        print_table(common, args.watch, &render_jobs(&rows, use_colour(common.color)))?;
         if more > 0 {
-            talk(common, &format!("and {more} more, not shown"));
+            print_status(common, &format!("and {more} more, not shown"));
         }
         Ok(())
     };
-    if args.watch { repeat(common, WATCH, once) } else { run(common, once()) }
+    if args.watch { repeat(common, WATCH_INTERVAL, print_once) } else { run(common, print_once()) }
 }
 
 pub(super) async fn kill(common: &Common, args: KillArgs) -> Result<(), Failure> {
@@ -55,21 +57,21 @@ pub(super) async fn kill(common: &Common, args: KillArgs) -> Result<(), Failure>
     })?;
     let signal = args.signal;
     if args.pid {
-        return named::kill_processes(common, &args.jobs, signal).await;
+        return targets::kill_processes(common, &args.jobs, signal).await;
     }
-    each(common, args.jobs, Effect::Lasts, |job| JobRequest::Kill { job, signal }).await
+    apply_to_jobs(common, args.jobs, Effect::Irreversible, |job| JobRequest::Kill { job, signal }).await
 }
 
-pub(super) async fn hold(common: &Common, args: SomeJobs) -> Result<(), Failure> {
-    each(common, args.jobs, Effect::Passes, |job| JobRequest::Hold { job }).await
+pub(super) async fn hold(common: &Common, args: JobListArgs) -> Result<(), Failure> {
+    apply_to_jobs(common, args.jobs, Effect::Reversible, |job| JobRequest::Hold { job }).await
 }
 
-pub(super) async fn resume(common: &Common, args: SomeJobs) -> Result<(), Failure> {
-    each(common, args.jobs, Effect::Passes, |job| JobRequest::Resume { job }).await
+pub(super) async fn resume(common: &Common, args: JobListArgs) -> Result<(), Failure> {
+    apply_to_jobs(common, args.jobs, Effect::Reversible, |job| JobRequest::Resume { job }).await
 }
 
-pub(super) async fn cancel(common: &Common, args: SomeJobs) -> Result<(), Failure> {
-    each(common, args.jobs, Effect::Lasts, |job| JobRequest::Cancel { job }).await
+pub(super) async fn cancel(common: &Common, args: JobListArgs) -> Result<(), Failure> {
+    apply_to_jobs(common, args.jobs, Effect::Irreversible, |job| JobRequest::Cancel { job }).await
 }
 
 /// Returns the ID and the program's PID of each running task of `job` whose home is this node.
@@ -80,7 +82,7 @@ pub(super) async fn running_here(
 ) -> Result<Vec<(String, u32)>, Failure> {
     let here = super::show::view(client, false).await?.node;
     let list = JobRequest::List { job: Some(job.to_owned()), all: false };
-    let (rows, more) = match ask(client, list).await? {
+    let (rows, more) = match send_job_request(client, list).await? {
         JobResponse::Rows { rows, more } => (rows, more),
         other => return Err(unexpected(&other)),
     };
@@ -88,12 +90,15 @@ pub(super) async fn running_here(
     let own = running.iter().filter(|row| row.home.as_ref() == Some(&here));
     let pids: Vec<(String, u32)> = own.filter_map(|row| Some((row.id.clone(), row.pid?))).collect();
     if more > 0 {
-        talk(common, &format!("{more} more tasks of {job} were not checked; name them individually, such as {job}_7"));
+        print_status(
+            common,
+            &format!("{more} more tasks of {job} were not checked; name them individually, such as {job}_7"),
+        );
     }
     if !pids.is_empty() {
         if running.len() > pids.len() {
             let elsewhere = running.len() - pids.len();
-            talk(
+            print_status(
                 common,
                 &format!("{elsewhere} tasks of {job} have another home; see homing jobs {job}"),
             );
@@ -110,10 +115,10 @@ pub(super) async fn running_here(
 
 /// Waits for jobs to finish. Returns the exit status of the first one that failed, or 0.
 pub(super) async fn wait(common: &Common, args: WaitArgs) -> Result<u8, Failure> {
-    let mut agent = Patient::new(common).await?;
+    let mut agent = RetryingClient::new(common).await?;
     let mut status = 0;
     for job in args.jobs {
-        let row = match agent.wait(&job, |row| talk(common, &described(row))).await {
+        let row = match agent.wait(&job, |row| print_status(common, &describe_job(row))).await {
             // An unknown job does not stop the wait for the others.
             Err(failure) if failure.code == ExitCode::NotFound => {
                 warn(common, &failure);
@@ -124,7 +129,7 @@ pub(super) async fn wait(common: &Common, args: WaitArgs) -> Result<u8, Failure>
         };
         let code = row.code.unwrap_or(0);
         if code != 0 {
-            talk(common, &format!("{} {}: {}", row.id, row.state, row.note));
+            print_status(common, &format!("{} {}: {}", row.id, row.state, row.note));
         }
         status = if status == 0 { code } else { status };
     }
@@ -136,9 +141,9 @@ pub(super) async fn attach(common: &Common, args: AttachArgs) -> Result<u8, Fail
     let failed = |error| Failure::new(ExitCode::Failed, "cannot install signal handlers", error);
     let mut interrupts = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut quits = signal(SignalKind::quit()).map_err(failed)?;
-    let mut agent = Patient::new(common).await?;
+    let mut agent = RetryingClient::new(common).await?;
     let row = agent.find(&args.job).await?;
-    talk(common, &format!("Ctrl-C goes to {}; Ctrl-\\ detaches", described(&row)));
+    print_status(common, &format!("Ctrl-C goes to {}; Ctrl-\\ detaches", describe_job(&row)));
     let job = row.id.clone();
     let mut showing = std::pin::pin!(logs::show_from_now(common, &row));
     loop {
@@ -149,7 +154,7 @@ pub(super) async fn attach(common: &Common, args: AttachArgs) -> Result<u8, Fail
             }
             _ = interrupts.recv() => {
                 let kill = JobRequest::Kill { job: job.clone(), signal: libc::SIGINT };
-                ask(&mut connect(common).await?, kill).await?;
+                send_job_request(&mut connect(common).await?, kill).await?;
             }
             _ = quits.recv() => return Ok(0),
         }
@@ -157,33 +162,33 @@ pub(super) async fn attach(common: &Common, args: AttachArgs) -> Result<u8, Fail
 }
 
 /// A client that reconnects for a while if the agent restarts.
-pub(super) struct Patient<'a> {
+pub(super) struct RetryingClient<'a> {
     common: &'a Common,
     client: Option<Client>,
 }
 
-impl<'a> Patient<'a> {
-    async fn new(common: &'a Common) -> Result<Patient<'a>, Failure> {
+impl<'a> RetryingClient<'a> {
+    async fn new(common: &'a Common) -> Result<RetryingClient<'a>, Failure> {
         match connect(common).await {
             // The socket exists but no agent listens: the agent was killed and may be restarted.
             Err(failure) if failure.code == ExitCode::NoAgent && common.agent_socket().exists() => {
-                Ok(Patient { common, client: None })
+                Ok(RetryingClient { common, client: None })
             }
-            client => Ok(Patient { common, client: Some(client?) }),
+            client => Ok(RetryingClient { common, client: Some(client?) }),
         }
     }
 
     /// Sends a request, retrying until an agent replies or `AGENT_RESTART_TIMEOUT` expires.
-    async fn ask(&mut self, request: &JobRequest) -> Result<JobResponse, Failure> {
-        let deadline = Instant::now() + AGENT_AWAY_MAX;
+    async fn request(&mut self, request: &JobRequest) -> Result<JobResponse, Failure> {
+        let deadline = Instant::now() + AGENT_RESTART_TIMEOUT;
         loop {
-            let answer = match &mut self.client {
+            let result = match &mut self.client {
                 Some(client) => {
-                    let answer = ask(client, request.clone()).await;
-                    if !client.is_gone() {
-                        return answer;
+                    let result = send_job_request(client, request.clone()).await;
+                    if !client.is_disconnected() {
+                        return result;
                     }
-                    answer
+                    result
                 }
                 None => match connect(self.common).await {
                     Ok(client) => {
@@ -194,17 +199,17 @@ impl<'a> Patient<'a> {
                 },
             };
             self.client = None;
-            match answer {
+            match result {
                 Err(failure) if failure.code == ExitCode::NoAgent && Instant::now() < deadline => {
-                    sleep(AGENT_LOOK).await;
+                    sleep(RECONNECT_INTERVAL).await;
                 }
-                answer => return answer,
+                result => return result,
             }
         }
     }
 
     async fn find(&mut self, job: &str) -> Result<JobRow, Failure> {
-        match self.ask(&JobRequest::Find { job: job.to_owned() }).await? {
+        match self.request(&JobRequest::Find { job: job.to_owned() }).await? {
             JobResponse::Row(row) => Ok(*row),
             other => Err(unexpected(&other)),
         }
@@ -212,18 +217,19 @@ impl<'a> Patient<'a> {
 
     /// Looks up a job, passes it to `on_found`, and waits for it to finish.
     async fn wait(&mut self, job: &str, on_found: impl FnOnce(&JobRow)) -> Result<JobRow, Failure> {
-        let mut pause = WAIT_LOOK_MIN;
+        let mut pause = WAIT_POLL_MIN;
         let mut row = self.find(job).await?;
         on_found(&row);
-        let mut heard = Instant::now();
+        let mut last_reply = Instant::now();
         while row.code.is_none() {
             sleep(pause).await;
-            pause = (pause * 2).min(WAIT_LOOK_MAX);
+            pause = (pause * 2).min(WAIT_POLL_MAX);
             // Poll by ID, since the name may have been reused by another job.
             match self.find(&row.id).await {
-                Ok(now) => (row, heard) = (now, Instant::now()),
+                Ok(now) => (row, last_reply) = (now, Instant::now()),
                 // A restarted agent may not know the queue until it has reached a Raft server.
-                Err(failure) if failure.code == ExitCode::NoAgent && heard.elapsed() < AGENT_AWAY_MAX => {}
+                Err(failure)
+                    if failure.code == ExitCode::NoAgent && last_reply.elapsed() < AGENT_RESTART_TIMEOUT => {}
                 Err(failure) => return Err(failure),
             }
         }
@@ -237,8 +243,8 @@ pub(crate) fn read_job_file(text: &str) -> Result<(), ()> {
     file::parse(text).map(drop).map_err(drop)
 }
 
-async fn ask(client: &mut Client, request: JobRequest) -> Result<JobResponse, Failure> {
-    match client.ask(&Request::Job(request), |_, _| {}).await? {
+async fn send_job_request(client: &mut Client, request: JobRequest) -> Result<JobResponse, Failure> {
+    match client.request(&Request::Job(request), |_, _| {}).await? {
         Response::Job(response) => Ok(response),
         other => Err(crate::api::client::unexpected(&other)),
     }
@@ -249,11 +255,11 @@ fn unexpected(response: &JobResponse) -> Failure {
 }
 
 /// Initial interval for polling a job. It is short, so that short jobs are noticed quickly.
-const WAIT_LOOK_MIN: Duration = Duration::from_millis(10);
+const WAIT_POLL_MIN: Duration = Duration::from_millis(10);
 
-const WAIT_LOOK_MAX: Duration = Duration::from_millis(250);
+const WAIT_POLL_MAX: Duration = Duration::from_millis(250);
 
 /// How long to wait for an agent that has gone away to come back.
-const AGENT_AWAY_MAX: Duration = Duration::from_secs(60);
+const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
-const AGENT_LOOK: Duration = Duration::from_millis(100);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);

@@ -43,7 +43,8 @@ pub(super) fn check_distinct(dir: &Path, array: Array, outputs: &Outputs) -> Res
     }
     // The job has no number yet. No index equals this one.
     let file = |pattern: &Path, index| {
-        let name = launch::fill(pattern.as_os_str().as_bytes(), TaskId { job: u64::MAX, index });
+        let name =
+            launch::expand_placeholders(pattern.as_os_str().as_bytes(), TaskId { job: u64::MAX, index });
         dir.join(OsString::from_vec(name))
     };
     let indices = || std::iter::successors(Some(array.first()), |index| array.next(*index));

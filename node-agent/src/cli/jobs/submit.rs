@@ -6,51 +6,52 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster::queue::{Bytes, Home, Owner, ProgramSpec, Setting, Spec};
-use machine::exit::{ExitCode, Failure, chain};
+use cluster::queue::{Bytes, ExecEnvironment, Home, Owner, ProgramSpec, Spec};
+use machine::exit::{ExitCode, Failure, error_chain};
 use rustix::fs::Mode;
 
 use super::args::SubmitArgs;
 use super::file::{self, CommandLine, JobFile};
-use super::{Patient, batch, outputs};
+use super::{RetryingClient, batch, outputs};
 use crate::api::jobs::{JobRequest, JobResponse, NewJob};
 use crate::cli::args::Common;
-use crate::cli::{print, talk, values};
+use crate::cli::{print, print_status, values};
 
 pub(in crate::cli) async fn submit(common: &Common, args: SubmitArgs) -> Result<(), Failure> {
-    let job = Box::new(describe(common, args)?);
+    let job = Box::new(build_job(common, args)?);
     // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
     transport::wire::check(&*job).map_err(|error| {
         let next = "put long arguments into a file, or split the job";
-        Failure::new(ExitCode::Failed, "cannot submit the job: it is too long", chain(&error)).next(next)
+        Failure::new(ExitCode::Failed, "cannot submit the job: it is too long", error_chain(&error))
+            .next(next)
     })?;
-    let mut agent = Patient::new(common).await?;
-    let once = match agent.ask(&JobRequest::Once).await? {
-        JobResponse::Once(once) => once,
+    let mut agent = RetryingClient::new(common).await?;
+    let submission_id = match agent.request(&JobRequest::SubmissionId).await? {
+        JobResponse::SubmissionId(submission_id) => submission_id,
         other => return Err(super::unexpected(&other)),
     };
     // An agent that is killed before it replies may have queued the job. The retry uses the same submission ID, so the
     // job is queued only once.
-    match agent.ask(&JobRequest::Submit { once, job }).await? {
+    match agent.request(&JobRequest::Submit { submission_id, job }).await? {
         JobResponse::Submitted { job } => print(&format!("{job}\n")),
         other => Err(super::unexpected(&other)),
     }
 }
 
-fn describe(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
-    let here = std::env::current_dir()
+fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
+    let current_dir = std::env::current_dir()
         .map_err(|error| Failure::new(ExitCode::Failed, "cannot determine the working directory", error))?;
-    let (program, of_file) = match &args.batch {
+    let (program, file_env) = match &args.batch {
         Some(path) => {
-            let text = fs::read(path).map_err(|error| unreadable(path, &error))?;
-            let (lines, array) = batch::parse(&text, args.at_most).map_err(|why| wrong(path, &why))?;
+            let text = fs::read(path).map_err(|error| read_failure(path, &error))?;
+            let (lines, array) = batch::parse(&text, args.at_most).map_err(|why| invalid_file(path, &why))?;
             args.array = Some(array);
             (ProgramSpec::Lines(lines), Vec::new())
         }
-        None if file::is_one(&args.command) => {
+        None if file::is_job_file(&args.command) => {
             let path = PathBuf::from(&args.command[0]);
-            let file = file::parse(&read(&path)?).map_err(|why| wrong(&path, &why))?;
-            fill(&mut args, file)
+            let file = file::parse(&read(&path)?).map_err(|why| invalid_file(&path, &why))?;
+            merge_job_file(&mut args, file)
         }
         None => (ProgramSpec::Command(args.command.iter().map(bytes).collect()), Vec::new()),
     };
@@ -58,17 +59,22 @@ fn describe(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
         Some("any") | None => Home::Any,
         Some(name) => Home::Node(name.into()),
     };
-    let dir = args.workdir.map_or_else(|| here.clone(), |dir| here.join(dir));
+    let dir = args.workdir.map_or_else(|| current_dir.clone(), |dir| current_dir.join(dir));
     let files = outputs::resolve(&dir, [args.stdout, args.stderr])?;
     if let Some(array) = args.array {
         outputs::check_distinct(&dir, array, &files)?;
     }
     let [stdout, stderr] = files;
-    let plain = Spec::new(Vec::new(), dir.into_os_string().into_vec(), home);
+    let defaults = Spec::new(Vec::new(), dir.into_os_string().into_vec(), home);
     let name = args.name.map(|typed| {
         let name = values::job_name(&typed);
         if name != typed {
-            talk(common, &format!("the job is named {name}, because `_` separates task indices; {typed} also refers to it"));
+            print_status(
+                common,
+                &format!(
+                    "the job is named {name}, because `_` separates task indices; {typed} also refers to it"
+                ),
+            );
         }
         name
     });
@@ -77,23 +83,23 @@ fn describe(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
         name,
         program,
         array: args.array,
-        priority: args.priority.unwrap_or(plain.priority),
-        cpus: args.cpus.unwrap_or(plain.cpus),
-        memory_bytes: args.mem.map_or(plain.memory_bytes, |memory| memory.in_bytes(common)),
+        priority: args.priority.unwrap_or(defaults.priority),
+        cpus: args.cpus.unwrap_or(defaults.cpus),
+        memory_bytes: args.mem.map_or(defaults.memory_bytes, |memory| memory.in_bytes(common)),
         nodes: args.node,
         not_nodes: args.not_node,
         time_limit_ms: args.time_limit.map(millis),
-        retries: args.retries.unwrap_or(plain.retries),
-        restart: args.restart.unwrap_or(plain.restart),
-        setting: Setting {
+        retries: args.retries.unwrap_or(defaults.retries),
+        restart: args.restart.unwrap_or(defaults.restart),
+        setting: ExecEnvironment {
             stdin: path(args.stdin),
             stdout: path(stdout),
             stderr: path(stderr),
-            env: environment(args.env_all, of_file, &args.env)?,
+            env: environment(args.env_all, file_env, &args.env)?,
             umask: own_umask(),
-            ..plain.setting
+            ..defaults.setting
         },
-        ..plain
+        ..defaults
     };
     let owner = Owner { uid: 0, gid: 0, groups: Vec::new() };
     let memory_limit_bytes = args.mem_limit.map(|limit| limit.in_bytes(common));
@@ -108,7 +114,7 @@ fn describe(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
 }
 
 /// Fills in the settings that no flag has set from a job file. Returns its program and environment variables.
-fn fill(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, Vec<(Bytes, Bytes)>) {
+fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, Vec<(Bytes, Bytes)>) {
     let text = |text: String| text.into_bytes();
     let command = match file.command {
         CommandLine::Words(words) => words.into_iter().map(text).collect(),
@@ -128,15 +134,15 @@ fn fill(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, Vec<(Bytes, Bytes
     args.stdin = args.stdin.take().or(file.stdin.map(|path| path.0.into()));
     args.stdout = args.stdout.take().or(file.stdout.map(|path| path.into_inner().0.into()));
     args.stderr = args.stderr.take().or(file.stderr.map(|path| path.into_inner().0.into()));
-    let or = |flags: &mut Vec<String>, names: Vec<String>| {
+    let fill_if_empty = |flags: &mut Vec<String>, names: Vec<String>| {
         if flags.is_empty() {
             *flags = names;
         }
     };
-    or(&mut args.after, file.after.into_iter().map(|job| job.0).collect());
-    or(&mut args.after_any, file.after_any.into_iter().map(|job| job.0).collect());
-    or(&mut args.node, file.node.into_iter().map(|name| name.0).collect());
-    or(&mut args.not_node, file.not_node.into_iter().map(|name| name.into_inner().0).collect());
+    fill_if_empty(&mut args.after, file.after.into_iter().map(|job| job.0).collect());
+    fill_if_empty(&mut args.after_any, file.after_any.into_iter().map(|job| job.0).collect());
+    fill_if_empty(&mut args.node, file.node.into_iter().map(|name| name.0).collect());
+    fill_if_empty(&mut args.not_node, file.not_node.into_iter().map(|name| name.into_inner().0).collect());
     let env = file.env.into_iter().map(|(key, value)| (text(key.0), text(value.0))).collect();
     (ProgramSpec::Command(command), env)
 }
@@ -144,7 +150,7 @@ fn fill(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, Vec<(Bytes, Bytes
 /// Builds the job's environment. Later definitions of a variable replace earlier ones.
 fn environment(
     all: bool,
-    of_file: Vec<(Bytes, Bytes)>,
+    file_env: Vec<(Bytes, Bytes)>,
     flags: &[OsString],
 ) -> Result<Vec<(Bytes, Bytes)>, Failure> {
     let is_basic = |key: &OsStr| {
@@ -153,7 +159,7 @@ fn environment(
     };
     let own = std::env::vars_os().filter(|(key, _)| all || is_basic(key));
     let mut env: Vec<(Bytes, Bytes)> =
-        own.map(|(key, value)| (key.into_vec(), value.into_vec())).chain(of_file).collect();
+        own.map(|(key, value)| (key.into_vec(), value.into_vec())).chain(file_env).collect();
     for flag in flags {
         let text = flag.as_bytes();
         let variable = match text.iter().position(|byte| *byte == b'=') {
@@ -179,22 +185,25 @@ fn environment(
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
-    let length = fs::metadata(path).map_err(|error| unreadable(path, &error))?.len();
+    let length = fs::metadata(path).map_err(|error| read_failure(path, &error))?.len();
     if length > FILE_BYTES_MAX {
-        return Err(wrong(path, &format!("line 1, column 1: a job file must have at most {FILE_BYTES_MAX} bytes")));
+        return Err(invalid_file(
+            path,
+            &format!("line 1, column 1: a job file must have at most {FILE_BYTES_MAX} bytes"),
+        ));
     }
-    let bytes = fs::read(path).map_err(|error| unreadable(path, &error))?;
+    let bytes = fs::read(path).map_err(|error| read_failure(path, &error))?;
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
-        wrong(path, &file::mistake(error.as_bytes(), at, "the file is not valid UTF-8"))
+        invalid_file(path, &file::error_at(error.as_bytes(), at, "the file is not valid UTF-8"))
     })
 }
 
-fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
+fn read_failure(path: &Path, error: &std::io::Error) -> Failure {
     Failure::new(ExitCode::Failed, format!("cannot read {}", path.display()), error)
 }
 
-fn wrong(path: &Path, why: &impl std::fmt::Display) -> Failure {
+fn invalid_file(path: &Path, why: &impl std::fmt::Display) -> Failure {
     Failure::new(ExitCode::Usage, format!("cannot parse {}", path.display()), why)
         .next("fix the file; nothing was submitted")
 }

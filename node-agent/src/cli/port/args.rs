@@ -34,7 +34,7 @@ pub enum PortVerb {
         name: Name,
         /// Options that apply only to a TCP server.
         #[command(flatten)]
-        life: Life,
+        life: ServeOptions,
     },
     /// Forward TCP connections to a port, under your user ID, for as long as this command runs
     Open {
@@ -55,7 +55,7 @@ pub enum PortVerb {
         at_once: u16,
         /// Permissions and lifetime of the port.
         #[command(flatten)]
-        life: Life,
+        life: ServeOptions,
         /// The program and its arguments
         #[arg(required = true, last = true, value_name = "CMD")]
         command: Vec<OsString>,
@@ -81,7 +81,7 @@ pub enum PortVerb {
         memory: u64,
         /// Permissions and lifetime of the port.
         #[command(flatten)]
-        life: Life,
+        life: ServeOptions,
     },
     /// Send a message to a queue
     Send(SendArgs),
@@ -97,7 +97,7 @@ pub enum PortVerb {
 
 /// Permissions and lifetime of a port that homing serves.
 #[derive(Debug, Args)]
-pub struct Life {
+pub struct ServeOptions {
     /// File mode of the port, as for chmod; connecting requires write permission [default: 600]
     #[arg(long, value_name = "OCTAL", value_parser = mode)]
     pub mode: Option<u32>,

@@ -4,50 +4,53 @@ use std::io;
 use std::path::PathBuf;
 
 use machine::exit::{ExitCode, Failure};
-use machine::{group, hurry};
+use machine::{cgroup, priority};
 use ports::relay::Settings;
-use ports::servers::queue::Bounds;
+use ports::servers::queue::QueueLimits;
 
 use super::args::Common;
-use super::{block_on, connect, print, start_logging, wait};
+use super::{block_on, connect, print, run_verb, start_logging};
 use crate::api::Request;
 use crate::hardening;
 use args::PortVerb;
 
 pub mod args;
-mod look;
-mod offer;
-mod talk;
+mod inspect;
+mod messaging;
+mod publish;
 
 pub(super) fn port(common: &Common, verb: PortVerb) -> Result<(), Failure> {
     match verb {
-        PortVerb::Ls(args) => wait(common, look::list(common, args.json)),
-        PortVerb::Who { port, json } => wait(common, look::who(common, port.as_deref(), json)),
+        PortVerb::Ls(args) => run_verb(common, inspect::list(common, args.json)),
+        PortVerb::Who { port, json } => run_verb(common, inspect::who(common, port.as_deref(), json)),
         PortVerb::Dir => print(&format!("{}\n", root(common).join(own_directory(common)?).display())),
-        PortVerb::Share { server, name, life } => offer::share(common, &server, &name, &life),
-        PortVerb::Open { port, tcp } => offer::open(common, &port, tcp),
-        PortVerb::Serve { name, at_once, life, command } => {
-            offer::serve(common, &name, &life, at_once, command)
+        PortVerb::Share { server, name, life: options } => publish::share(common, &server, &name, &options),
+        PortVerb::Open { port, tcp } => publish::open(common, &port, tcp),
+        PortVerb::Serve { name, at_once: max_concurrent, life: options, command } => {
+            publish::serve(common, &name, &options, max_concurrent, command)
         }
-        PortVerb::Queue { name, hold, memory, life } => {
-            offer::queue(common, &name, &life, Bounds { messages: hold.unwrap_or(u64::MAX), bytes: memory })
-        }
-        PortVerb::Call { port, request } => talk::call(common, &port, request.unwrap_or_default()),
-        PortVerb::Send(args) => talk::send(common, args),
-        PortVerb::Recv(args) => talk::recv(common, &args),
-        PortVerb::Rm { name } => offer::remove(common, &name),
+        PortVerb::Queue { name, hold, memory, life: options } => publish::queue(
+            common,
+            &name,
+            &options,
+            QueueLimits { messages: hold.unwrap_or(u64::MAX), bytes: memory },
+        ),
+        PortVerb::Call { port, request } => messaging::call(common, &port, request.unwrap_or_default()),
+        PortVerb::Send(args) => messaging::send(common, args),
+        PortVerb::Recv(args) => messaging::recv(common, &args),
+        PortVerb::Rm { name } => publish::remove(common, &name),
     }
 }
 
 /// Runs as the relay, in a separate session and cgroup so that it survives whatever terminates its agent.
 pub(super) fn relay(settings: &str) -> Result<(), Failure> {
     start_logging(false, true);
-    hurry::go_as_usual();
+    priority::reset();
     let run = || {
         let settings: Settings = serde_json::from_str(settings)?;
         rustix::process::setsid()?;
-        hardening::of_warden()?;
-        let _outliving = group::outlive_agent(&settings.records);
+        hardening::harden_warden()?;
+        let _cgroup_guard = cgroup::leave_agent_cgroup(&settings.records);
         ports::relay::main(&settings)
     };
     run().map_err(|error| Failure::new(ExitCode::Failed, "the relay failed", error))
@@ -65,17 +68,17 @@ fn own_directory(common: &Common) -> Result<PathBuf, Failure> {
     if !link.exists() {
         // The agent creates a user's directory on their first request of any kind.
         block_on(async {
-            connect(common).await?.ask(&Request::Events { after: u64::MAX }, |_, _| {}).await
+            connect(common).await?.request(&Request::Events { after: u64::MAX }, |_, _| {}).await
         })??;
     }
-    let below_root = || {
+    let relative_to_root = || {
         Ok(link
             .canonicalize()?
             .strip_prefix(root(common).canonicalize()?)
             .map_err(io::Error::other)?
             .to_owned())
     };
-    below_root().map_err(|error: io::Error| {
+    relative_to_root().map_err(|error: io::Error| {
         Failure::new(
             ExitCode::Failed,
             format!("cannot find your port directory in {}", root(common).display()),
@@ -97,15 +100,21 @@ fn failure(what: impl Into<String>, error: &io::Error) -> Failure {
         PermissionDenied => {
             (ExitCode::NotAllowed, error.to_string(), "check the port's owner and mode: homing port ls")
         }
-        AddrInUse | AlreadyExists => {
-            (ExitCode::Failed, "the name is taken".into(), "choose another name, or remove the port: homing port rm NAME")
-        }
-        WouldBlock => {
-            (ExitCode::UnderWay, "--timeout has expired".into(), "the server may have processed the request anyway")
-        }
-        _ if error.raw_os_error() == Some(libc::EPROTOTYPE) => {
-            (ExitCode::Failed, "it is not a seqpacket port".into(), "connect to its path with a client that is meant for its server")
-        }
+        AddrInUse | AlreadyExists => (
+            ExitCode::Failed,
+            "the name is taken".into(),
+            "choose another name, or remove the port: homing port rm NAME",
+        ),
+        WouldBlock => (
+            ExitCode::UnderWay,
+            "--timeout has expired".into(),
+            "the server may have processed the request anyway",
+        ),
+        _ if error.raw_os_error() == Some(libc::EPROTOTYPE) => (
+            ExitCode::Failed,
+            "it is not a seqpacket port".into(),
+            "connect to its path with a client that is meant for its server",
+        ),
         _ => (ExitCode::Failed, error.to_string(), "homing events"),
     };
     Failure::new(code, what, why).next(next)

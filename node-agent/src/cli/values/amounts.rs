@@ -4,27 +4,29 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use crate::cli::args::Common;
-use crate::cli::talk;
+use crate::cli::print_status;
 
 /// Parses a duration: with units (`1h30m`, `10 min`), in Slurm's format (`1:30:00`, `1-00:00:00`), or as plain seconds.
 pub(in crate::cli) fn duration(text: &str) -> Result<Duration, String> {
     let parsed = match text.trim() {
         digits if is_number(digits) => digits.parse().ok().map(Duration::from_secs),
-        clock if clock.contains(':') => on_a_clock(clock),
+        clock if clock.contains(':') => parse_clock_format(clock),
         // `M` is ambiguous: it could mean months or minutes.
-        unclear if unclear.contains('M') => None,
+        ambiguous if ambiguous.contains('M') => None,
         units => humantime::parse_duration(units).ok(),
     };
     let parsed = parsed.filter(|&time| time > Duration::ZERO && time <= DURATION_MAX);
     parsed.ok_or_else(|| {
-        format!("`{text}` is not a valid time; use a form such as 500ms, 30s, 10m, 1h30m or 1:30:00, up to \
-         one year")
+        format!(
+            "`{text}` is not a valid time; use a form such as 500ms, 30s, 10m, 1h30m or 1:30:00, up to \
+         one year"
+        )
     })
 }
 
 /// Parses `[DAYS-]HOURS:MINUTES:SECONDS`. Two fields are rejected, since they could mean hours and minutes or minutes
 /// and seconds.
-fn on_a_clock(text: &str) -> Option<Duration> {
+fn parse_clock_format(text: &str) -> Option<Duration> {
     let number = |digits: &str| is_number(digits).then(|| digits.parse::<u64>().ok()).flatten();
     let (days, clock) = text.split_once('-').unwrap_or(("0", text));
     let [hours, minutes, seconds] = clock.split(':').collect::<Vec<_>>()[..] else { return None };
@@ -59,15 +61,15 @@ pub struct Memory {
 impl Memory {
     /// Returns the size in bytes, and prints a warning if the user probably forgot the unit.
     pub(in crate::cli) fn in_bytes(self, common: &Common) -> u64 {
-        self.doubt().into_iter().for_each(|doubt| talk(common, &doubt));
+        self.missing_unit_warning().into_iter().for_each(|warning| print_status(common, &warning));
         self.bytes
     }
 
     /// Returns a warning if the size has no unit and is smaller than any real program.
-    fn doubt(&self) -> Option<String> {
+    fn missing_unit_warning(&self) -> Option<String> {
         let Memory { bytes, has_unit } = self;
-        let is_doubtful = !has_unit && (1..SMALLEST_PROGRAM_BYTES).contains(bytes);
-        is_doubtful
+        let is_suspicious = !has_unit && (1..SMALLEST_PROGRAM_BYTES).contains(bytes);
+        is_suspicious
             .then(|| format!("{bytes} means {bytes} bytes of memory; for {bytes} MiB, write {bytes}M"))
     }
 }
@@ -93,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_understood_as_people_type_them() {
+    fn common_duration_formats_are_parsed() {
         for (text, seconds) in [
             ("3", 3.0),
             ("600", 600.0),
@@ -151,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_understood_as_people_type_them() {
+    fn common_size_formats_are_parsed() {
         for (text, bytes) in [
             ("0", 0),
             ("10", 10),
@@ -193,10 +195,10 @@ mod tests {
     }
 
     #[test]
-    fn so_little_memory_is_doubted_unless_it_has_a_unit() {
-        let doubt = |text: &str| text.parse::<Memory>().unwrap().doubt();
-        let told = doubt("4096").unwrap();
-        assert!(told.contains("4096 bytes") && told.contains("4096M"), "{told}");
-        assert_eq!(["0", "1048576", "4K", "4096B", "2G"].map(doubt), [const { None }; 5]);
+    fn tiny_memory_size_without_a_unit_gives_a_warning() {
+        let warning_for = |text: &str| text.parse::<Memory>().unwrap().missing_unit_warning();
+        let message = warning_for("4096").unwrap();
+        assert!(message.contains("4096 bytes") && message.contains("4096M"), "{message}");
+        assert_eq!(["0", "1048576", "4K", "4096B", "2G"].map(warning_for), [const { None }; 5]);
     }
 }

@@ -102,7 +102,9 @@ fn sieve(range: Range<u64>) -> Vec<u64> {
     for factor in 2..=range.end.isqrt() {
         let mut multiple = range.start.next_multiple_of(factor).max(factor * factor);
         while multiple < range.end {
-            is_prime[usize::try_from(multiple - range.start).expect("the offset is an index into the vector")] = false;
+            is_prime
+                [usize::try_from(multiple - range.start).expect("the offset is an index into the vector")] =
+                false;
             multiple += factor;
         }
     }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tui::model::LoggedEvent;
 
-use super::places::Places;
+use super::paths::DevPaths;
 use crate::api::client::Client;
 use crate::api::{Request, Response};
 use ledger::Ledger;
@@ -62,7 +62,7 @@ pub struct Summary {
 /// When the script cannot be started, or a worker fails or writes anything wrong.
 pub async fn run(
     homing: &Path,
-    places: &Places,
+    paths: &DevPaths,
     nodes: u8,
     stop: watch::Receiver<bool>,
     mut report: impl FnMut(Progress),
@@ -72,12 +72,12 @@ pub async fn run(
             .next("to see its progress line by line: homing dev --demo | cat")
     };
     let workers = worker_count(nodes);
-    let script = Script::start(homing, places, workers).await.map_err(failed)?;
+    let script = Script::start(homing, paths, workers).await.map_err(failed)?;
     report(Progress::Started { workers });
     let (ledger, moves) = (RefCell::new(Ledger::default()), Cell::new(0));
     tokio::select! {
         served = script.serve(&ledger, &stop) => served.map_err(failed)?,
-        () = observe(places.socket(), &ledger, &moves, &mut report) => {}
+        () = observe(paths.socket(), &ledger, &moves, &mut report) => {}
     }
     Ok(ledger.into_inner().into_summary(moves.get()))
 }
@@ -99,7 +99,8 @@ async fn observe(
     let (mut after, mut last_status) = (0, Instant::now());
     loop {
         sleep(EVENTS_INTERVAL).await;
-        if let Some(Response::Events { events, next }) = ask(socket, Request::Events { after }).await {
+        if let Some(Response::Events { events, next }) = query_agent(socket, Request::Events { after }).await
+        {
             after = next;
             for event in events.into_iter().filter(|event| event.process.is_some()) {
                 moves.set(moves.get() + u32::from(event.text.contains(": moved ")));
@@ -107,7 +108,7 @@ async fn observe(
             }
         }
         if last_status.elapsed() >= STATUS_INTERVAL
-            && let Some(Response::View(view)) = ask(socket, Request::View { all: false }).await
+            && let Some(Response::View(view)) = query_agent(socket, Request::View { all: false }).await
         {
             last_status = Instant::now();
             let mut placement = BTreeMap::new();
@@ -122,8 +123,8 @@ async fn observe(
 
 /// Sends a request to the agent of `n1`. The workers do not depend on the agent, so a missing reply does not end the
 /// demo.
-async fn ask(socket: &Path, request: Request) -> Option<Response> {
-    Client::connect(socket).await.ok()?.ask(&request, |_, _| {}).await.ok()
+async fn query_agent(socket: &Path, request: Request) -> Option<Response> {
+    Client::connect(socket).await.ok()?.request(&request, |_, _| {}).await.ok()
 }
 
 /// How long the demo runs without `--for`.

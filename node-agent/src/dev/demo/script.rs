@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::ledger::Ledger;
-use crate::dev::places::Places;
+use crate::dev::paths::DevPaths;
 
 /// The running script. Dropping it kills the script and its workers.
 #[derive(Debug)]
@@ -33,15 +33,19 @@ impl Script {
     ///
     /// # Errors
     /// [`ScriptError::Start`] if the script cannot be written or started.
-    pub(super) async fn start(homing: &Path, places: &Places, workers: usize) -> Result<Script, ScriptError> {
-        let directory = places.root();
+    pub(super) async fn start(
+        homing: &Path,
+        paths: &DevPaths,
+        workers: usize,
+    ) -> Result<Script, ScriptError> {
+        let directory = paths.root();
         for (name, text) in [("workers.sh", SCRIPT), ("primes.pl", WORKER)] {
             fs::write(directory.join(name), text).map_err(ScriptError::Start)?;
         }
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(ScriptError::Start)?;
         let port = listener.local_addr().map_err(ScriptError::Start)?.port();
         let mut command = Command::new(homing);
-        command.arg("--socket").arg(places.socket()).args(["run", "--", "sh", "workers.sh"]);
+        command.arg("--socket").arg(paths.socket()).args(["run", "--", "sh", "workers.sh"]);
         command.current_dir(directory).env("WORKERS", workers.to_string()).env("PORT", port.to_string());
         // A separate process group keeps Ctrl-C from the workers, so they can finish and print their totals.
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped());
@@ -57,10 +61,10 @@ impl Script {
         ledger: &RefCell<Ledger>,
         stop: &watch::Receiver<bool>,
     ) -> Result<(), ScriptError> {
-        let pipe = self.child.stdout.take().ok_or(ScriptError::Ended)?;
+        let pipe = self.child.stdout.take().ok_or(ScriptError::WorkerExited)?;
         let connections = try_join_all((0..self.workers).map(|_| serve_worker(&self.listener, ledger, stop)));
         tokio::try_join!(connections, check_pipe(pipe, ledger, self.workers))?;
-        match in_time(self.child.wait()).await? {
+        match with_timeout(self.child.wait()).await? {
             status if status.success() => Ok(()),
             status => Err(ScriptError::Failed(status)),
         }
@@ -83,11 +87,11 @@ pub(super) enum ScriptError {
     #[error("cannot start the script")]
     Start(#[source] io::Error),
     #[error("a worker exited before its work was done")]
-    Ended,
+    WorkerExited,
     #[error("the pipe or a connection of the workers is broken")]
     Broken(#[source] io::Error),
-    #[error("a worker did not respond for {} s", RESPONSE_MAX.as_secs())]
-    Silent,
+    #[error("a worker did not respond for {} s", RESPONSE_TIMEOUT.as_secs())]
+    Timeout,
     #[error("expected `{expected}` on a TCP connection, received `{received}`")]
     WrongReply { expected: String, received: String },
     #[error("unexpected line in the pipe: `{0}`")]
@@ -102,17 +106,17 @@ async fn serve_worker(
     ledger: &RefCell<Ledger>,
     stop: &watch::Receiver<bool>,
 ) -> Result<(), ScriptError> {
-    let (connection, _) = in_time(listener.accept()).await?;
+    let (connection, _) = with_timeout(listener.accept()).await?;
     let (replies, mut requests) = connection.into_split();
     let mut replies = BufReader::new(replies).lines();
-    let received = in_time(replies.next_line()).await?.ok_or(ScriptError::Ended)?;
+    let received = with_timeout(replies.next_line()).await?.ok_or(ScriptError::WorkerExited)?;
     let Ok(pid) = received.parse::<u32>() else {
         return Err(ScriptError::WrongReply { expected: "a PID".into(), received });
     };
     loop {
         let task = ledger.borrow_mut().assign(pid);
-        in_time(requests.write_all(task.request.as_bytes())).await?;
-        let received = in_time(replies.next_line()).await?.ok_or(ScriptError::Ended)?;
+        with_timeout(requests.write_all(task.request.as_bytes())).await?;
+        let received = with_timeout(replies.next_line()).await?.ok_or(ScriptError::WorkerExited)?;
         if received != task.expected {
             return Err(ScriptError::WrongReply { expected: task.expected, received });
         }
@@ -126,16 +130,16 @@ async fn serve_worker(
 /// Reads and checks the workers' shared standard output until EOF.
 async fn check_pipe(pipe: ChildStdout, ledger: &RefCell<Ledger>, workers: usize) -> Result<(), ScriptError> {
     let mut lines = BufReader::new(pipe).lines();
-    while let Some(line) = in_time(lines.next_line()).await? {
+    while let Some(line) = with_timeout(lines.next_line()).await? {
         if !ledger.borrow_mut().accept(&line) {
             return Err(ScriptError::WrongOutput(line));
         }
     }
-    if ledger.borrow().finished() == workers { Ok(()) } else { Err(ScriptError::Ended) }
+    if ledger.borrow().finished() == workers { Ok(()) } else { Err(ScriptError::WorkerExited) }
 }
 
-async fn in_time<T>(operation: impl Future<Output = io::Result<T>>) -> Result<T, ScriptError> {
-    timeout(RESPONSE_MAX, operation).await.map_err(|_| ScriptError::Silent)?.map_err(ScriptError::Broken)
+async fn with_timeout<T>(operation: impl Future<Output = io::Result<T>>) -> Result<T, ScriptError> {
+    timeout(RESPONSE_TIMEOUT, operation).await.map_err(|_| ScriptError::Timeout)?.map_err(ScriptError::Broken)
 }
 
 const SCRIPT: &str = r#"for _ in $(seq "$WORKERS"); do
@@ -147,4 +151,4 @@ wait
 const WORKER: &str = include_str!("primes.pl");
 
 /// Timeout for a worker's response. It is longer than one range plus one migration, even on an emulated machine.
-const RESPONSE_MAX: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -25,11 +25,11 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::interval;
 
 use super::cluster::{Cluster, ClusterError};
-use super::places::{Places, node_name};
-use front::Front;
+use super::paths::{DevPaths, node_name};
+use frontend::Frontend;
 use protocol::{FromKeeper, ToKeeper};
 
-mod front;
+mod frontend;
 pub mod protocol;
 mod recall;
 
@@ -37,121 +37,122 @@ mod recall;
 ///
 /// Errors are sent to the frontend, so standard error is not needed.
 #[must_use]
-pub fn main(places: &Places, count: u8, balance: bool) -> ExitCode {
+pub fn main(paths: &DevPaths, count: u8, balance: bool) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let kept =
-        runtime.map_err(KeeperError::Loop).and_then(|runtime| runtime.block_on(keep(places, count, balance)));
-    if kept.is_ok() { ExitCode::Done } else { ExitCode::Failed }
+    let result = runtime
+        .map_err(KeeperError::EventLoop)
+        .and_then(|runtime| runtime.block_on(run(paths, count, balance)));
+    if result.is_ok() { ExitCode::Done } else { ExitCode::Failed }
 }
 
-async fn keep(places: &Places, count: u8, balance: bool) -> Result<(), KeeperError> {
-    let front = Front::new(starter()?).map_err(KeeperError::Front)?;
-    match make(places, count, balance).await {
+async fn run(paths: &DevPaths, count: u8, balance: bool) -> Result<(), KeeperError> {
+    let frontend = Frontend::new(stdin_connection()?).map_err(KeeperError::Frontend)?;
+    match start_keeper(paths, count, balance).await {
         Ok(keeper) => {
-            front.tell(FromKeeper::Ready);
-            keeper.serve(front).await
+            frontend.send(FromKeeper::Ready);
+            keeper.serve(frontend).await
         }
         Err(error) => {
             let what = "cannot create the nodes on this machine";
             let failure = Failure::from_error(ExitCode::Failed, what, &error).next("homing doctor");
-            front.tell(FromKeeper::Failed(failure));
-            front.farewell().await;
+            frontend.send(FromKeeper::Failed(failure));
+            frontend.flush_and_close().await;
             Err(error)
         }
     }
 }
 
-async fn make(places: &Places, count: u8, balance: bool) -> Result<Keeper, KeeperError> {
+async fn start_keeper(paths: &DevPaths, count: u8, balance: bool) -> Result<Keeper, KeeperError> {
     rustix::process::setsid().map_err(|error| KeeperError::Session(error.into()))?;
     let program = std::env::current_exe().map_err(KeeperError::Program)?;
-    let terminate = signal(SignalKind::terminate()).map_err(KeeperError::Loop)?;
-    let mut cluster = Cluster::start(&program, places, count, balance)?;
-    cluster.ready().await?;
-    let listener = listen(&places.keeper_socket()).map_err(KeeperError::Listen)?;
-    Ok(Keeper { cluster, places: places.clone(), listener, terminate })
+    let terminate = signal(SignalKind::terminate()).map_err(KeeperError::EventLoop)?;
+    let mut cluster = Cluster::start(&program, paths, count, balance)?;
+    cluster.wait_until_ready().await?;
+    let listener = listen(&paths.keeper_socket()).map_err(KeeperError::Listen)?;
+    Ok(Keeper { cluster, paths: paths.clone(), listener, terminate })
 }
 
 struct Keeper {
     cluster: Cluster,
-    places: Places,
+    paths: DevPaths,
     listener: UnixListener,
     terminate: Signal,
 }
 
 enum Event {
-    Wish(ToKeeper),
-    FrontGone,
-    Caller(UnixStream),
-    Second,
+    Request(ToKeeper),
+    FrontendGone,
+    NewFrontend(UnixStream),
+    Tick,
 }
 
 impl Keeper {
-    async fn serve(mut self, front: Front) -> Result<(), KeeperError> {
-        let mut front = Some(front);
-        let mut seconds = interval(Duration::from_secs(1));
+    async fn serve(mut self, frontend: Frontend) -> Result<(), KeeperError> {
+        let mut frontend = Some(frontend);
+        let mut ticker = interval(Duration::from_secs(1));
         loop {
             let event = tokio::select! {
-                wish = wish(front.as_mut()) => wish.map_or(Event::FrontGone, Event::Wish),
-                Ok((caller, _)) = self.listener.accept() => Event::Caller(caller),
-                _ = seconds.tick() => Event::Second,
-                _ = self.terminate.recv() => Event::Wish(ToKeeper::Stop),
+                request = next_request(frontend.as_mut()) => request.map_or(Event::FrontendGone, Event::Request),
+                Ok((new_frontend, _)) = self.listener.accept() => Event::NewFrontend(new_frontend),
+                _ = ticker.tick() => Event::Tick,
+                _ = self.terminate.recv() => Event::Request(ToKeeper::Stop),
             };
             match event {
-                Event::Wish(ToKeeper::Stop) => break,
-                Event::FrontGone => front = None,
-                Event::Caller(caller) => {
+                Event::Request(ToKeeper::Stop) => break,
+                Event::FrontendGone => frontend = None,
+                Event::NewFrontend(new_frontend) => {
                     // This fails only if the new frontend has already disconnected.
-                    let Ok(caller) = Front::new(caller) else { continue };
-                    match &front {
-                        Some(holder) => caller.tell(FromKeeper::Held { by: holder.pid() }),
+                    let Ok(new_frontend) = Frontend::new(new_frontend) else { continue };
+                    match &frontend {
+                        Some(current) => new_frontend.send(FromKeeper::InUse { pid: current.pid() }),
                         None => {
-                            caller.tell(FromKeeper::Orphaned);
-                            front = Some(caller);
+                            new_frontend.send(FromKeeper::Orphaned);
+                            frontend = Some(new_frontend);
                         }
                     }
                 }
-                Event::Second => {
-                    for sentence in self.cluster.ended_agents() {
-                        say(front.as_ref(), sentence);
+                Event::Tick => {
+                    for text in self.cluster.exited_agents() {
+                        send_notice(frontend.as_ref(), text);
                     }
                 }
             }
         }
-        self.stop(front).await
+        self.stop(frontend).await
     }
 
-    async fn stop(self, front: Option<Front>) -> Result<(), KeeperError> {
-        let wardens = self.places.node(&node_name(1)).wardens();
-        recall::recall(&wardens, |sentence| say(front.as_ref(), sentence)).await;
+    async fn stop(self, frontend: Option<Frontend>) -> Result<(), KeeperError> {
+        let wardens = self.paths.node(&node_name(1)).wardens();
+        recall::recall(&wardens, |text| send_notice(frontend.as_ref(), text)).await;
         // Release everything before sending `Stopped`: its receiver may start the next keeper immediately.
         drop(self);
-        if let Some(front) = front {
-            front.tell(FromKeeper::Stopped);
-            front.farewell().await;
+        if let Some(frontend) = frontend {
+            frontend.send(FromKeeper::Stopped);
+            frontend.flush_and_close().await;
         }
         Ok(())
     }
 }
 
-async fn wish(front: Option<&mut Front>) -> Option<ToKeeper> {
-    match front {
-        Some(front) => front.wish().await,
+async fn next_request(frontend: Option<&mut Frontend>) -> Option<ToKeeper> {
+    match frontend {
+        Some(frontend) => frontend.recv().await,
         None => std::future::pending().await,
     }
 }
 
-fn say(front: Option<&Front>, sentence: String) {
-    if let Some(front) = front {
-        front.tell(FromKeeper::Said(sentence));
+fn send_notice(frontend: Option<&Frontend>, text: String) {
+    if let Some(frontend) = frontend {
+        frontend.send(FromKeeper::Notice(text));
     }
 }
 
 /// Returns the connection to the frontend that started this keeper, which is its standard input.
-fn starter() -> Result<UnixStream, KeeperError> {
-    let socket = io::stdin().as_fd().try_clone_to_owned().map_err(KeeperError::Front)?;
+fn stdin_connection() -> Result<UnixStream, KeeperError> {
+    let socket = io::stdin().as_fd().try_clone_to_owned().map_err(KeeperError::Frontend)?;
     let socket = std::os::unix::net::UnixStream::from(socket);
-    socket.set_nonblocking(true).map_err(KeeperError::Front)?;
-    UnixStream::from_std(socket).map_err(KeeperError::Front)
+    socket.set_nonblocking(true).map_err(KeeperError::Frontend)?;
+    UnixStream::from_std(socket).map_err(KeeperError::Frontend)
 }
 
 /// Binds the keeper's socket, accessible only to root, since any client can stop all nodes.
@@ -165,9 +166,9 @@ fn listen(socket: &Path) -> io::Result<UnixListener> {
 #[derive(Debug, Error)]
 enum KeeperError {
     #[error("cannot run the keeper's event loop")]
-    Loop(#[source] io::Error),
+    EventLoop(#[source] io::Error),
     #[error("cannot communicate with the `homing dev` command that started the nodes")]
-    Front(#[source] io::Error),
+    Frontend(#[source] io::Error),
     #[error("cannot leave the terminal's session")]
     Session(#[source] io::Error),
     #[error("cannot find the homing program")]

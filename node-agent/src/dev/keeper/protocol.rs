@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromKeeper {
     /// Another frontend controls the nodes.
-    Held {
+    InUse {
         /// PID of that frontend.
-        by: u32,
+        pid: u32,
     },
     /// The previous frontend is gone, so the receiver now controls the nodes.
     Orphaned,
@@ -19,7 +19,7 @@ pub enum FromKeeper {
     /// The nodes could not be created, and everything was cleaned up.
     Failed(Failure),
     /// A message to show to the user.
-    Said(String),
+    Notice(String),
     /// All nodes have stopped, and everything was cleaned up.
     Stopped,
 }

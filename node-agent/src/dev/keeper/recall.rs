@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use machine::exit::chain;
+use machine::exit::error_chain;
 use machine::proc;
 use thiserror::Error;
 use tokio::net::UnixStream;
@@ -14,30 +14,32 @@ use tokio::time::{Instant, sleep, timeout_at};
 use transport::frame::{FrameError, Reader, Writer};
 use wardens::control::{FromWarden, ToWarden, WardenRole, WardenStatus};
 
-use super::super::remains;
+use super::super::cleanup;
 
 /// Brings home the families whose home wardens have their sockets in `wardens`. Each success or failure is passed to
 /// `report`.
-pub(super) async fn recall(wardens: &Path, say: impl Fn(String)) {
-    let deadline = Instant::now() + RECALL_MAX;
-    for socket in remains::sockets(wardens) {
-        let status = match ask(&socket, ToWarden::Status, deadline).await.and_then(status) {
+pub(super) async fn recall(wardens: &Path, report: impl Fn(String)) {
+    let deadline = Instant::now() + RECALL_TIMEOUT;
+    for socket in cleanup::sockets(wardens) {
+        let status = match send_request(&socket, ToWarden::Status, deadline).await.and_then(status) {
             Ok(status) if status.role == WardenRole::Home => status,
             // A warden exits when its process has come home or exited.
             Ok(_) | Err(RecallError::Connect(_) | RecallError::Gone) => continue,
             Err(error) => {
-                say(format!("cannot bring a process home: {}: {}", socket.display(), chain(&error)));
+                report(format!("cannot bring a process home: {}: {}", socket.display(), error_chain(&error)));
                 continue;
             }
         };
         let (pid, from) = (status.process.pid, status.at.clone());
         match bring_home(&socket, status, deadline).await {
             Ok(false) => {}
-            Ok(true) => say(format!("{pid} is home again from {from} and keeps running")),
+            Ok(true) => report(format!("{pid} is home again from {from} and keeps running")),
             Err(_) if proc::process(pid).is_none_or(|process| process.zombie) => {}
             Err(error) => {
-                let why = chain(&error);
-                say(format!("cannot bring {pid} home from {from}: {why}; it will be killed when that node stops"));
+                let why = error_chain(&error);
+                report(format!(
+                    "cannot bring {pid} home from {from}: {why}; it will be killed when that node stops"
+                ));
             }
         }
     }
@@ -49,46 +51,50 @@ async fn bring_home(socket: &Path, mut status: WardenStatus, deadline: Instant) 
         if status.at == status.home_name && !status.moving {
             return Ok(false);
         }
-        match ask(socket, ToWarden::Recall, deadline).await? {
+        match send_request(socket, ToWarden::Recall, deadline).await? {
             FromWarden::Moved(_) => return Ok(true),
             // The family may be migrating, and can come home once that has finished.
-            FromWarden::Failed { reason, .. } => match Instant::now() + RETRY < deadline {
-                true => sleep(RETRY).await,
+            FromWarden::Failed { reason, .. } => match Instant::now() + RETRY_DELAY < deadline {
+                true => sleep(RETRY_DELAY).await,
                 false => return Err(RecallError::Refused(reason.into())),
             },
             FromWarden::Refused(reasons) => {
                 let reasons: Vec<String> = reasons.into_iter().map(Into::into).collect();
                 return Err(RecallError::Refused(reasons.join("; ")));
             }
-            _ => return Err(RecallError::Nonsense),
+            _ => return Err(RecallError::UnexpectedReply),
         }
-        status = ask(socket, ToWarden::Status, deadline).await.and_then(self::status)?;
+        status = send_request(socket, ToWarden::Status, deadline).await.and_then(self::status)?;
     }
 }
 
 /// Sends a request to a warden and returns its final reply, skipping progress messages.
-async fn ask(socket: &Path, question: ToWarden, deadline: Instant) -> Result<FromWarden, RecallError> {
-    let asking = async {
+async fn send_request(
+    socket: &Path,
+    request: ToWarden,
+    deadline: Instant,
+) -> Result<FromWarden, RecallError> {
+    let exchange = async {
         let stream = UnixStream::connect(socket).await.map_err(RecallError::Connect)?;
         let (reader, writer) = stream.into_split();
         // Keep both halves open until the reply has arrived.
         let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
-        writer.send(&question, &[]).await.map_err(RecallError::Talk)?;
+        writer.send(&request, &[]).await.map_err(RecallError::Transport)?;
         loop {
-            match reader.recv::<FromWarden>().await.map_err(RecallError::Talk)? {
+            match reader.recv::<FromWarden>().await.map_err(RecallError::Transport)? {
                 Some((FromWarden::Progress { .. }, _)) => {}
-                Some((answer, _)) => return Ok(answer),
+                Some((reply, _)) => return Ok(reply),
                 None => return Err(RecallError::Gone),
             }
         }
     };
-    timeout_at(deadline, asking).await.unwrap_or(Err(RecallError::Late))
+    timeout_at(deadline, exchange).await.unwrap_or(Err(RecallError::Timeout))
 }
 
-fn status(answer: FromWarden) -> Result<WardenStatus, RecallError> {
-    match answer {
+fn status(reply: FromWarden) -> Result<WardenStatus, RecallError> {
+    match reply {
         FromWarden::Status(status) => Ok(status),
-        _ => Err(RecallError::Nonsense),
+        _ => Err(RecallError::UnexpectedReply),
     }
 }
 
@@ -98,18 +104,18 @@ enum RecallError {
     #[error("cannot connect to the family's warden")]
     Connect(#[source] std::io::Error),
     #[error("cannot communicate with the family's warden")]
-    Talk(#[source] FrameError),
+    Transport(#[source] FrameError),
     #[error("the family's warden has exited")]
     Gone,
     #[error("the family's warden refused: {0}")]
     Refused(String),
     #[error("the family's warden sent an unexpected reply")]
-    Nonsense,
-    #[error("the family's warden did not finish within {} s", RECALL_MAX.as_secs())]
-    Late,
+    UnexpectedReply,
+    #[error("the family's warden did not finish within {} s", RECALL_TIMEOUT.as_secs())]
+    Timeout,
 }
 
 /// Total time allowed for recalling all families.
-const RECALL_MAX: Duration = Duration::from_secs(30);
+const RECALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);

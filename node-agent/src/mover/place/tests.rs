@@ -1,7 +1,7 @@
 use super::*;
 
-fn cpu(flags: &[&str], xsave_bytes: u32, xfeatures: u64) -> CpuNeeds {
-    CpuNeeds { flags: flags.iter().map(|&flag| flag.into()).collect(), xsave_bytes, xfeatures }
+fn cpu(flags: &[&str], xsave_bytes: u32, xfeatures: u64) -> CpuFeatures {
+    CpuFeatures { flags: flags.iter().map(|&flag| flag.into()).collect(), xsave_bytes, xfeatures }
 }
 
 fn needs() -> Needs {
@@ -15,7 +15,7 @@ fn capacity() -> Capacity {
 }
 
 #[test]
-fn a_node_that_has_all_takes_it() {
+fn node_that_meets_all_needs_accepts() {
     assert_eq!(check(&needs(), &capacity()), []);
     let root = Needs { uid: 0, ..needs() };
     assert_eq!(check(&root, &Capacity { allow_root: true, ..capacity() }), []);
@@ -28,7 +28,7 @@ fn a_node_takes_the_1024th_family_and_no_more() {
 }
 
 #[test]
-fn each_lack_is_named_and_has_its_exit_code() {
+fn each_refusal_has_its_message_and_exit_code() {
     let check = |needs: Needs, capacity: Capacity| match check(&needs, &capacity).as_slice() {
         [one] => (one.code(), one.to_string()),
         other => panic!("{other:?}"),
@@ -40,7 +40,10 @@ fn each_lack_is_named_and_has_its_exit_code() {
     let (code, text) = check(Needs { cpu: cpu(&[], 0, 0x2_0000), ..needs() }, capacity());
     assert!(code == ExitCode::Refused && text.contains("AMX"), "{text}");
     let (code, text) = check(Needs { memory_bytes: (100 << 20) + 1, ..needs() }, capacity());
-    assert_eq!((code, text.as_str()), (ExitCode::Refused, "the node has 164 MiB free, the program needs 165 MiB"));
+    assert_eq!(
+        (code, text.as_str()),
+        (ExitCode::Refused, "the node has 164 MiB free, the program needs 165 MiB")
+    );
     let (code, _) = check(Needs { threads: 4097, ..needs() }, capacity());
     assert_eq!(code, ExitCode::Refused);
     let (code, _) = check(needs(), Capacity { families: FAMILIES_MAX, ..capacity() });
@@ -50,23 +53,23 @@ fn each_lack_is_named_and_has_its_exit_code() {
 /// Covers every pair of features that a program may use, with the node lacking none, one or both of them.
 #[test]
 fn fault_f41_every_pair_of_flags() {
-    let all = machine::proc::cpu();
+    let all = machine::proc::cpu_features();
     assert!(all.flags.len() > 20, "{:?}", all.flags);
     let pairs = || {
         let flags = all.flags.iter().enumerate();
         flags.flat_map(|(at, one)| all.flags[at + 1..].iter().map(move |other| [one, other]))
     };
     for used in pairs() {
-        let cpu = CpuNeeds { flags: used.map(Clone::clone).to_vec(), ..all.clone() };
+        let cpu = CpuFeatures { flags: used.map(Clone::clone).to_vec(), ..all.clone() };
         let needs = Needs { cpu, ..needs() };
         // Two unrelated features represent all the others.
         let others: Vec<&String> = all.flags.iter().filter(|flag| !used.contains(flag)).take(2).collect();
-        for lacked in [vec![], vec![used[0]], vec![used[1]], used.to_vec(), others.clone()] {
+        for absent in [vec![], vec![used[0]], vec![used[1]], used.to_vec(), others.clone()] {
             let flags = used.into_iter().chain(others.iter().copied());
-            let flags = flags.filter(|flag| !lacked.contains(flag)).cloned().collect();
-            let capacity = Capacity { cpu: CpuNeeds { flags, ..all.clone() }, ..capacity() };
+            let flags = flags.filter(|flag| !absent.contains(flag)).cloned().collect();
+            let capacity = Capacity { cpu: CpuFeatures { flags, ..all.clone() }, ..capacity() };
             let missing: Vec<String> =
-                used.into_iter().filter(|flag| lacked.contains(flag)).cloned().collect();
+                used.into_iter().filter(|flag| absent.contains(flag)).cloned().collect();
             let refusals = check(&needs, &capacity);
             match missing.is_empty() {
                 true => assert_eq!(refusals, []),
@@ -97,7 +100,7 @@ fn fault_f41_every_pair_of_state_layouts() {
 
 /// Nodes of older versions also require these kernel-only features, because `/proc/cpuinfo` lists them.
 #[test]
-fn what_only_kernels_use_keeps_no_program_away() {
+fn kernel_only_features_do_not_cause_a_refusal() {
     let flags = ["avx", "cr8_legacy", "hypervisor", "nx", "pti", "sse", "svm", "vmmcall"];
     // The state includes the MPX bounds registers, which kernels have not enabled for years.
     let needs = Needs { cpu: cpu(&flags, 2696, 0x1f), ..needs() };
@@ -105,7 +108,7 @@ fn what_only_kernels_use_keeps_no_program_away() {
 }
 
 #[test]
-fn a_way_to_do_without_is_named_where_there_is_one() {
+fn fix_suggests_a_cpu_baseline_if_one_would_help() {
     let fix = |flags: &[&str]| {
         let missing = flags.iter().map(|&flag| flag.into()).collect();
         Refusal::CpuFlags { missing }.reason().fix.unwrap_or_default()
@@ -116,32 +119,32 @@ fn a_way_to_do_without_is_named_where_there_is_one() {
 }
 
 #[test]
-fn what_is_kept_back_is_not_offered() {
-    let keep = |cpu_flags: &[&str], guest_memory_bytes| Reserve {
+fn reserved_resources_are_not_offered() {
+    let reserving = |cpu_flags: &[&str], guest_memory_bytes| Reserve {
         cpu_flags: cpu_flags.iter().map(|&flag| flag.into()).collect(),
         guest_memory_bytes,
     };
     let offered =
         |reserve: Reserve, guests_bytes| check(&needs(), &reserve.offered(capacity(), guests_bytes));
-    assert_eq!(offered(keep(&[], None), u64::MAX), []);
-    assert_eq!(offered(keep(&["avx2", "amx_tile"], Some(100 << 20)), 0), []);
+    assert_eq!(offered(reserving(&[], None), u64::MAX), []);
+    assert_eq!(offered(reserving(&["avx2", "amx_tile"], Some(100 << 20)), 0), []);
     let missing = vec!["avx".to_owned()];
-    assert_eq!(offered(keep(&["avx"], None), 0), [Refusal::CpuFlags { missing }]);
+    assert_eq!(offered(reserving(&["avx"], None), 0), [Refusal::CpuFlags { missing }]);
     for (limit_bytes, guests_bytes) in [(99 << 20, 0), (150 << 20, 51 << 20), (0, u64::MAX)] {
-        let refusals = offered(keep(&[], Some(limit_bytes)), guests_bytes);
+        let refusals = offered(reserving(&[], Some(limit_bytes)), guests_bytes);
         assert!(matches!(refusals.as_slice(), [Refusal::Memory { .. }]), "{refusals:?}");
     }
 }
 
 #[test]
-fn a_family_may_take_what_guests_may_have() {
+fn family_memory_limit_follows_the_guest_limit() {
     let offered = Reserve { guest_memory_bytes: Some(100 << 20), ..Reserve::default() };
     assert_eq!(offered.family_bytes(1 << 40), 164 << 20);
     assert_eq!(Reserve::default().family_bytes(1000), 900);
 }
 
 #[test]
-fn a_hostile_need_does_not_overflow() {
+fn huge_memory_need_does_not_overflow() {
     let all = Needs { memory_bytes: u64::MAX, ..needs() };
     assert!(matches!(check(&all, &capacity()).as_slice(), [Refusal::Memory { .. }]));
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use migration::travel::digest;
-use migration::travel::pages::Run;
+use migration::travel::pages::PageRun;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 use transport::KeyHash;
@@ -18,36 +18,36 @@ use transport::channel::Channel;
 use transport::endpoint::{Connection, Peer, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
 
-use super::place::{place, unpacked};
+use super::place::{unpacked, write_pages};
 use super::protected::Tracer;
 use super::transfers::Transfers;
-use super::{Order, PAGES_PER_BATCH, Progress, is_batch};
-use crate::memory::{Memory, Placed};
+use super::{MappingRequest, PAGES_PER_BATCH, Progress, is_valid_batch};
+use crate::memory::{MarkAck, MemoryMessage};
 
 /// The receiving side of the pages thread, with the state of all incoming transfers.
 pub(super) struct Inflow {
-    orders: mpsc::UnboundedSender<Order>,
+    mapping_requests: mpsc::UnboundedSender<MappingRequest>,
     progress: Arc<Progress>,
     pub(super) tracer: Tracer,
     state: RefCell<Transfers>,
-    news: Notify,
+    changed: Notify,
     /// The latest incoming connection from each peer.
-    visitors: RefCell<HashMap<KeyHash, Connection>>,
+    incoming: RefCell<HashMap<KeyHash, Connection>>,
 }
 
 impl Inflow {
     pub(super) fn new(
-        orders: mpsc::UnboundedSender<Order>,
+        mapping_requests: mpsc::UnboundedSender<MappingRequest>,
         progress: Arc<Progress>,
         tracer: Tracer,
     ) -> Inflow {
         Inflow {
-            orders,
+            mapping_requests,
             progress,
             tracer,
             state: RefCell::default(),
-            news: Notify::new(),
-            visitors: RefCell::default(),
+            changed: Notify::new(),
+            incoming: RefCell::default(),
         }
     }
 
@@ -56,24 +56,26 @@ impl Inflow {
     }
 
     /// Returns the incoming connection from this peer, waiting briefly if it has not been accepted yet.
-    pub(super) async fn visitor(&self, key: KeyHash) -> Result<Connection, String> {
+    pub(super) async fn incoming_connection(&self, key: KeyHash) -> Result<Connection, String> {
         let dialled = async {
             loop {
-                let waiting = self.news.notified();
-                let known = self.visitors.borrow().get(&key).cloned();
-                if let Some(connection) = known.filter(|connection| connection.end().is_none()) {
+                let waiting = self.changed.notified();
+                let existing = self.incoming.borrow().get(&key).cloned();
+                if let Some(connection) = existing.filter(|connection| connection.close_reason().is_none()) {
                     return connection;
                 }
                 waiting.await;
             }
         };
-        timeout(VISITOR_MAX, dialled).await.map_err(|_| "the home node did not open the connection for the memory transfer".to_owned())
+        timeout(INCOMING_TIMEOUT, dialled)
+            .await
+            .map_err(|_| "the home node did not open the connection for the memory transfer".to_owned())
     }
 
     /// Waits until a transfer is complete, and returns its digest.
-    pub(super) async fn received(&self, transfer: u64) -> Result<digest::Transfer, String> {
+    pub(super) async fn wait_complete(&self, transfer: u64) -> Result<digest::Transfer, String> {
         loop {
-            let waiting = self.news.notified();
+            let waiting = self.changed.notified();
             {
                 let mut state = self.state.borrow_mut();
                 if let Some(failure) = state.failures.get(&transfer).cloned() {
@@ -84,7 +86,7 @@ impl Inflow {
                     return Err("the memory transfer was cancelled".to_owned());
                 }
                 if state.complete.contains(&transfer) {
-                    let sum = state.sums.get(&transfer).copied().unwrap_or_default();
+                    let sum = state.digests.get(&transfer).copied().unwrap_or_default();
                     state.forget(transfer);
                     return Ok(sum);
                 }
@@ -93,36 +95,47 @@ impl Inflow {
         }
     }
 
-    async fn take(&self, frame: Memory, tail: &Bytes, answers: &mut FrameSender) -> Result<(), String> {
+    async fn handle_frame(
+        &self,
+        frame: MemoryMessage,
+        tail: &Bytes,
+        acks: &mut FrameSender,
+    ) -> Result<(), String> {
         let Some(frame) = self.state.borrow_mut().assemble(frame) else { return Ok(()) };
         let transfer = frame.transfer();
         if transfer < self.state.borrow().first {
             return Ok(());
         }
-        if self.state.borrow().open() > OPEN_MAX {
+        if self.state.borrow().open_count() > OPEN_MAX {
             return Err(format!("more than {OPEN_MAX} memory transfers are open"));
         }
         match frame {
-            Memory::Layout { .. } | Memory::Batch { .. } if self.has_failed(transfer) => {}
-            Memory::Layout { pid, plan, .. } => {
-                self.sum(transfer, |sum| sum.mappings(pid, &plan)).map_err(|error| error.to_string())?;
-                let (done, answer) = oneshot::channel();
-                let ordered = self.orders.send(Order { transfer, pid, plan, done });
-                ordered.map_err(|_| "the warden is shutting down".to_owned())?;
-                match answer.await.unwrap_or_else(|_| Err("the warden dropped the request to set up the mappings".to_owned())) {
+            MemoryMessage::Layout { .. } | MemoryMessage::Batch { .. } if self.has_failed(transfer) => {}
+            MemoryMessage::Layout { pid, plan, .. } => {
+                self.update_digest(transfer, |sum| sum.mapping_update(pid, &plan))
+                    .map_err(|error| error.to_string())?;
+                let (done, reply) = oneshot::channel();
+                let requested = self.mapping_requests.send(MappingRequest { transfer, pid, plan, done });
+                requested.map_err(|_| "the warden is shutting down".to_owned())?;
+                match reply.await.unwrap_or_else(|_| {
+                    Err("the warden dropped the request to set up the mappings".to_owned())
+                }) {
                     Ok(target) => drop(self.state.borrow_mut().targets.insert(pid, target.map(Arc::new))),
-                    Err(reason) => self.fail(transfer, format!("cannot set up the memory mappings of process {pid}: {reason}")),
+                    Err(reason) => self.fail(
+                        transfer,
+                        format!("cannot set up the memory mappings of process {pid}: {reason}"),
+                    ),
                 }
             }
-            Memory::Batch { runs, .. } if !is_batch(&runs) => {
+            MemoryMessage::Batch { runs, .. } if !is_valid_batch(&runs) => {
                 self.fail(transfer, format!("received a batch of more than {PAGES_PER_BATCH} memory pages"));
             }
-            Memory::Batch { pid, runs, unpacked_bytes, digest, again, .. } => {
-                if !again {
-                    self.sum(transfer, |sum| sum.batch(digest));
+            MemoryMessage::Batch { pid, runs, unpacked_bytes, digest, is_resend, .. } => {
+                if !is_resend {
+                    self.update_digest(transfer, |sum| sum.add_batch(digest));
                 }
-                let whole = unpacked(tail, unpacked_bytes).ok();
-                let Some(data) = whole.filter(|data| digest::batch(pid, &runs, data) == digest) else {
+                let decompressed = unpacked(tail, unpacked_bytes).ok();
+                let Some(data) = decompressed.filter(|data| digest::batch(pid, &runs, data) == digest) else {
                     self.note_damage(transfer, pid, runs);
                     return Ok(());
                 };
@@ -131,37 +144,41 @@ impl Inflow {
                     self.fail(transfer, format!("cannot write memory pages of process {pid}: {error}"));
                 }
             }
-            Memory::Part { .. } => self.fail(transfer, "a part inside a part".to_owned()),
-            Memory::Mark { number, .. } => self.answer(transfer, number, answers).await?,
-            Memory::Complete { number, .. } => {
+            MemoryMessage::Part { .. } => self.fail(transfer, "a part inside a part".to_owned()),
+            MemoryMessage::Mark { number, .. } => self.acknowledge(transfer, number, acks).await?,
+            MemoryMessage::Complete { number, .. } => {
                 if !self.state.borrow().damaged.contains_key(&transfer) {
                     self.state.borrow_mut().complete.insert(transfer);
-                    self.news.notify_waiters();
+                    self.changed.notify_waiters();
                 }
-                self.answer(transfer, number, answers).await?;
+                self.acknowledge(transfer, number, acks).await?;
             }
         }
         Ok(())
     }
 
-    fn sum<T>(&self, transfer: u64, add: impl FnOnce(&mut digest::Transfer) -> T) -> T {
-        add(self.state.borrow_mut().sums.entry(transfer).or_default())
+    fn update_digest<T>(&self, transfer: u64, add: impl FnOnce(&mut digest::Transfer) -> T) -> T {
+        add(self.state.borrow_mut().digests.entry(transfer).or_default())
     }
 
     fn has_failed(&self, transfer: u64) -> bool {
         self.state.borrow().failures.contains_key(&transfer)
     }
 
-    async fn place(&self, pid: u32, runs: Vec<Run>, data: Bytes) -> io::Result<()> {
+    async fn place(&self, pid: u32, runs: Vec<PageRun>, data: Bytes) -> io::Result<()> {
         let target = self.state.borrow().targets.get(&pid).cloned();
-        let Some(target) = target.ok_or_else(|| io::Error::other("pages arrived before the process's memory layout"))? else { return Ok(()) };
-        if place(pid, &target, &runs, &data).is_ok() {
+        let Some(target) =
+            target.ok_or_else(|| io::Error::other("pages arrived before the process's memory layout"))?
+        else {
+            return Ok(());
+        };
+        if write_pages(pid, &target, &runs, &data).is_ok() {
             return Ok(());
         }
-        self.tracer.run(move || place(pid, &target, &runs, &data)).await
+        self.tracer.run(move || write_pages(pid, &target, &runs, &data)).await
     }
 
-    fn note_damage(&self, transfer: u64, pid: u32, runs: Vec<Run>) {
+    fn note_damage(&self, transfer: u64, pid: u32, runs: Vec<PageRun>) {
         let mut state = self.state.borrow_mut();
         let damaged = state.damaged.entry(transfer).or_default();
         damaged.push((pid, runs));
@@ -173,15 +190,15 @@ impl Inflow {
     }
 
     /// Acknowledges a mark, reporting any corrupted batches or the transfer's failure.
-    async fn answer(&self, transfer: u64, number: u64, answers: &mut FrameSender) -> Result<(), String> {
-        let damaged = self.state.borrow_mut().damaged.remove(&transfer).unwrap_or_default();
-        let times = self.times_damaged(transfer, damaged.len());
+    async fn acknowledge(&self, transfer: u64, number: u64, acks: &mut FrameSender) -> Result<(), String> {
+        let corrupted = self.state.borrow_mut().damaged.remove(&transfer).unwrap_or_default();
+        let times = self.times_damaged(transfer, corrupted.len());
         if times >= DAMAGED_TIMES_MAX {
             self.fail(transfer, format!("memory pages arrived corrupted {times} times in a row"));
         }
         let failure = self.state.borrow().failures.get(&transfer).map(|reason| reason.as_str().into());
-        let damaged = if failure.is_some() { Vec::new() } else { damaged };
-        answers.send(&Placed { number, failure, damaged }, &[]).await.map_err(|error| error.to_string())
+        let corrupted = if failure.is_some() { Vec::new() } else { corrupted };
+        acks.send(&MarkAck { number, failure, corrupted }, &[]).await.map_err(|error| error.to_string())
     }
 
     /// Counts the consecutive acknowledgements that report corrupted batches. A batch that stays in consecutive reports
@@ -210,7 +227,7 @@ impl Inflow {
             state.failures.pop_first();
         }
         drop(state);
-        self.news.notify_waiters();
+        self.changed.notify_waiters();
     }
 }
 
@@ -218,8 +235,8 @@ impl Inflow {
 pub(super) async fn accept(endpoint: Rc<WardenEndpoint>, inflow: Rc<Inflow>) {
     while let Some(connection) = endpoint.accept().await {
         if let Peer::Warden(key) = *connection.peer() {
-            inflow.visitors.borrow_mut().insert(key, connection.clone());
-            inflow.news.notify_waiters();
+            inflow.incoming.borrow_mut().insert(key, connection.clone());
+            inflow.changed.notify_waiters();
         }
         tokio::task::spawn_local(serve(connection, Rc::clone(&inflow)));
     }
@@ -228,23 +245,23 @@ pub(super) async fn accept(endpoint: Rc<WardenEndpoint>, inflow: Rc<Inflow>) {
 /// Receives memory over one connection, regardless of which side opened it.
 pub(super) async fn serve(connection: Connection, inflow: Rc<Inflow>) {
     // Limit the concurrent streams, since each may buffer a frame of pages. The others wait at the sender.
-    let places = Arc::new(Semaphore::new(STREAMS_MAX));
-    while let Ok(place) = Arc::clone(&places).acquire_owned().await
-        && let Some((channel, answers, frames)) = connection.accept().await
+    let permits = Arc::new(Semaphore::new(STREAMS_MAX));
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await
+        && let Some((channel, acks, frames)) = connection.accept().await
     {
         if channel == Channel::Pages {
             let inflow = Rc::clone(&inflow);
             tokio::task::spawn_local(async move {
-                read(inflow, frames, answers).await;
-                drop(place);
+                read(inflow, frames, acks).await;
+                drop(permit);
             });
         }
     }
 }
 
-async fn read(inflow: Rc<Inflow>, mut frames: FrameReceiver, mut answers: FrameSender) {
-    while let Ok(Some((frame, tail))) = frames.recv::<Memory>().await {
-        if let Err(reason) = inflow.take(frame, &tail, &mut answers).await {
+async fn read(inflow: Rc<Inflow>, mut frames: FrameReceiver, mut acks: FrameSender) {
+    while let Ok(Some((frame, tail))) = frames.recv::<MemoryMessage>().await {
+        if let Err(reason) = inflow.handle_frame(frame, &tail, &mut acks).await {
             return tracing::debug!(%reason, "memory page stream ended");
         }
     }
@@ -254,7 +271,7 @@ async fn read(inflow: Rc<Inflow>, mut frames: FrameReceiver, mut answers: FrameS
 const STREAMS_MAX: usize = 8;
 
 /// How long to wait for a connection that home has already started to open.
-const VISITOR_MAX: Duration = Duration::from_secs(2);
+const INCOMING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A transfer fails once a batch has arrived corrupted this many times. Something is broken then, and the program
 /// should stay where it is.
@@ -278,9 +295,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_cannot_open_any_number_of_transfers() {
+    fn failed_and_superseded_transfers_do_not_count_as_open() {
         let inflow = Inflow::new(mpsc::unbounded_channel().0, Arc::default(), Tracer::channel().0);
-        let open = || inflow.state.borrow().open();
+        let open = || inflow.state.borrow().open_count();
         (0..10).for_each(|transfer| inflow.note_damage(transfer, 7, Vec::new()));
         (5..20).for_each(|transfer| inflow.fail(transfer, "broken".to_owned()));
         assert_eq!(open(), 5);

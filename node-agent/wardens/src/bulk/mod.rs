@@ -24,10 +24,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use migration::back::staging::Piece;
+use migration::back::staging::StagedRange;
 use migration::travel::digest;
 use migration::travel::image::Layout;
-use migration::travel::pages::Run;
+use migration::travel::pages::PageRun;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::LocalSet;
 use transport::KeyHash;
@@ -38,16 +38,16 @@ use inflow::Inflow;
 use outflow::{Job, Outflow};
 pub(super) use progress::Progress;
 use protected::Tracer;
-pub(super) use source::{Rest, Sent, Source};
+pub(super) use source::{FinalPass, Source, TransferStats};
 
-use super::common::{follow_address, for_calls};
-use super::memory::Plan;
+use super::common::{call_connection_options, follow_address};
+use super::memory::LayoutPlan;
 
 /// The kind of process that receives the memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receiver {
     /// A stub process at a guest, where any page can be written at any time.
-    Vessel,
+    Stub,
     /// A deputy at home, which keeps executing calls until the body is frozen.
     Deputy,
 }
@@ -55,13 +55,13 @@ pub(super) enum Receiver {
 /// A request to set up the mappings that a process needs before more of its pages can be written. Only the main thread
 /// may change mappings.
 #[derive(Debug)]
-pub(super) struct Order {
+pub(super) struct MappingRequest {
     /// ID of the transfer.
     pub transfer: u64,
     /// PID of the process at home.
     pub pid: u32,
     /// The mappings to set up.
-    pub plan: Plan,
+    pub plan: LayoutPlan,
     /// Receives the target for the pages, or an error. The target is `None` if the process has exited.
     pub done: oneshot::Sender<Result<Option<Target>, String>>,
 }
@@ -74,13 +74,13 @@ pub(super) struct Target {
     /// The process's userfaultfd, at a guest.
     pub uffd: Option<OwnedFd>,
     /// Staging mappings that hold the pages temporarily, if any.
-    pub staged: Option<Vec<Piece>>,
+    pub staged: Option<Vec<StagedRange>>,
 }
 
 enum Command {
     Dial { to: SocketAddr, key: KeyHash, done: oneshot::Sender<Result<(), String>> },
     Job(Job),
-    Settle,
+    StopTracking,
     Stop,
     Expect(u64),
     Refuse(u64),
@@ -108,10 +108,10 @@ impl Bulk {
         ports: RangeInclusive<u16>,
         lease: Duration,
         progress: Arc<Progress>,
-    ) -> io::Result<(Bulk, mpsc::UnboundedReceiver<Order>)> {
+    ) -> io::Result<(Bulk, mpsc::UnboundedReceiver<MappingRequest>)> {
         let (commands, inbox) = mpsc::unbounded_channel();
-        let (order, orders) = mpsc::unbounded_channel();
-        let (told, addr) = std::sync::mpsc::channel();
+        let (request_sender, mapping_requests) = mpsc::unbounded_channel();
+        let (addr_sender, addr) = std::sync::mpsc::channel();
         let tracer = Tracer::on_this_thread();
         std::thread::Builder::new().name("pages".to_owned()).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -119,20 +119,21 @@ impl Bulk {
             LocalSet::new().block_on(&runtime, async move {
                 // The family may call `execve` at any time in its life, and the new program's memory also uses this
                 // endpoint.
-                let options = Options { profile: Profile::Bulk, ..for_calls(lease) };
+                let options = Options { profile: Profile::Bulk, ..call_connection_options(lease) };
                 match WardenEndpoint::bind_with(&key, ip, ports, options) {
                     Ok(endpoint) => {
-                        let _ = told.send(Ok(endpoint.local_addr()));
-                        serve(Rc::new(endpoint), inbox, order, progress, tracer).await;
+                        let _ = addr_sender.send(Ok(endpoint.local_addr()));
+                        serve(Rc::new(endpoint), inbox, request_sender, progress, tracer).await;
                     }
                     Err(error) => {
-                        let _ = told.send(Err(io::Error::other(error.to_string())));
+                        let _ = addr_sender.send(Err(io::Error::other(error.to_string())));
                     }
                 }
             });
         })?;
-        let addr = addr.recv().map_err(|_| io::Error::other("the memory transfer thread did not start"))??;
-        Ok((Bulk { commands, addr }, orders))
+        let addr =
+            addr.recv().map_err(|_| io::Error::other("the memory transfer thread did not start"))??;
+        Ok((Bulk { commands, addr }, mapping_requests))
     }
 
     /// Returns the address at which pages are received.
@@ -143,17 +144,17 @@ impl Bulk {
 
     /// Rebinds the socket if this node's address has changed.
     pub(super) fn follow_address(&self) {
-        self.tell(Command::FollowAddress);
+        self.send_command(Command::FollowAddress);
     }
 
     /// Connects to the receiver of the pages.
     pub(super) fn dial(&self, to: SocketAddr, key: KeyHash) -> oneshot::Receiver<Result<(), String>> {
-        self.ask(|done| Command::Dial { to, key, done })
+        self.request(|done| Command::Dial { to, key, done })
     }
 
     /// The receiver that was dialled last accepts a list of mappings in several frames.
     pub(super) fn allow_parts(&self) {
-        self.tell(Command::Job(Job::AllowParts));
+        self.send_command(Command::Job(Job::AllowParts));
     }
 
     /// Sends pre-copy rounds while the processes run, for as long as the remaining dirty memory shrinks.
@@ -161,57 +162,57 @@ impl Bulk {
         &self,
         transfer: u64,
         sources: Vec<Source>,
-    ) -> oneshot::Receiver<Result<Sent, String>> {
-        self.ask(|done| Command::Job(Job::Rounds { transfer, sources, done }))
+    ) -> oneshot::Receiver<Result<TransferStats, String>> {
+        self.request(|done| Command::Job(Job::Rounds { transfer, sources, done }))
     }
 
     /// Sends the final mappings and all remaining pages of frozen processes. Returns the statistics of this last step
     /// and the digest of the whole transfer.
-    pub(super) fn rest(
+    pub(super) fn send_final(
         &self,
         transfer: u64,
         sources: Vec<(Source, Layout)>,
-    ) -> oneshot::Receiver<Result<Rest, String>> {
-        self.ask(|done| Command::Job(Job::Rest { transfer, sources, done }))
+    ) -> oneshot::Receiver<Result<FinalPass, String>> {
+        self.request(|done| Command::Job(Job::Final { transfer, sources, done }))
     }
 
     /// Stops tracking dirty pages but keeps the connection.
-    pub(super) fn settle(&self) {
-        self.tell(Command::Settle);
+    pub(super) fn stop_tracking(&self) {
+        self.send_command(Command::StopTracking);
     }
 
     /// Stops sending and drops the outgoing connection.
     pub(super) fn stop(&self) {
-        self.tell(Command::Stop);
+        self.send_command(Command::Stop);
     }
 
     /// Ignores all transfers with an ID lower than this one.
     pub(super) fn expect(&self, transfer: u64) {
-        self.tell(Command::Expect(transfer));
+        self.send_command(Command::Expect(transfer));
     }
 
     /// Ignores the rest of this transfer.
     pub(super) fn refuse(&self, transfer: u64) {
-        self.tell(Command::Refuse(transfer));
+        self.send_command(Command::Refuse(transfer));
     }
 
     /// Resolves to the transfer's digest once all its pages have been written.
-    pub(super) fn received(&self, transfer: u64) -> oneshot::Receiver<Result<digest::Transfer, String>> {
-        self.ask(|done| Command::Await { transfer, done })
+    pub(super) fn wait_complete(&self, transfer: u64) -> oneshot::Receiver<Result<digest::Transfer, String>> {
+        self.request(|done| Command::Await { transfer, done })
     }
 
     /// Accepts pages from this peer.
     pub(super) fn allow(&self, key: KeyHash) {
-        self.tell(Command::Allow(key));
+        self.send_command(Command::Allow(key));
     }
 
-    fn ask<T>(&self, make: impl FnOnce(oneshot::Sender<T>) -> Command) -> oneshot::Receiver<T> {
-        let (done, answer) = oneshot::channel();
-        self.tell(make(done));
-        answer
+    fn request<T>(&self, make: impl FnOnce(oneshot::Sender<T>) -> Command) -> oneshot::Receiver<T> {
+        let (done, reply) = oneshot::channel();
+        self.send_command(make(done));
+        reply
     }
 
-    fn tell(&self, command: Command) {
+    fn send_command(&self, command: Command) {
         // Sending cannot fail, because the thread runs until its last handle is dropped.
         let _ = self.commands.send(command);
     }
@@ -220,11 +221,11 @@ impl Bulk {
 async fn serve(
     endpoint: Rc<WardenEndpoint>,
     mut inbox: mpsc::UnboundedReceiver<Command>,
-    orders: mpsc::UnboundedSender<Order>,
+    mapping_requests: mpsc::UnboundedSender<MappingRequest>,
     progress: Arc<Progress>,
     tracer: Tracer,
 ) {
-    let inflow = Rc::new(Inflow::new(orders, Arc::clone(&progress), tracer));
+    let inflow = Rc::new(Inflow::new(mapping_requests, Arc::clone(&progress), tracer));
     tokio::task::spawn_local(inflow::accept(Rc::clone(&endpoint), Rc::clone(&inflow)));
     let mut outflow: Option<Outflow> = None;
     while let Some(command) = inbox.recv().await {
@@ -242,21 +243,23 @@ async fn serve(
                 outflow = Some(Outflow::start(ends, (to, key), Arc::clone(&progress), done));
             }
             Command::Job(job) => match &outflow {
-                Some(outflow) => outflow.take(job),
+                Some(outflow) => outflow.submit(job),
                 None => job.refuse("there is no connection for the memory transfer"),
             },
-            Command::Settle => {
+            Command::StopTracking => {
                 if let Some(outflow) = &outflow {
-                    outflow.take(Job::Settle);
+                    outflow.submit(Job::StopTracking);
                 }
             }
             Command::Stop => outflow = None,
             Command::Expect(transfer) => inflow.expect(transfer),
-            Command::Refuse(transfer) => inflow.fail(transfer, "the memory transfer is no longer needed".to_owned()),
+            Command::Refuse(transfer) => {
+                inflow.fail(transfer, "the memory transfer is no longer needed".to_owned())
+            }
             Command::Await { transfer, done } => {
                 let inflow = Rc::clone(&inflow);
                 tokio::task::spawn_local(async move {
-                    let _ = done.send(inflow.received(transfer).await);
+                    let _ = done.send(inflow.wait_complete(transfer).await);
                 });
             }
         }
@@ -267,7 +270,7 @@ async fn serve(
 pub(super) const DIALLED_BY_HOME: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// Returns whether these runs are within the size limit of one batch.
-fn is_batch(runs: &[Run]) -> bool {
+fn is_valid_batch(runs: &[PageRun]) -> bool {
     runs.iter().map(|run| u64::from(run.pages)).sum::<u64>() <= u64::from(PAGES_PER_BATCH)
 }
 

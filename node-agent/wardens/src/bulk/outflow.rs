@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use machine::hurry::Hurry;
+use machine::priority::PriorityBoost;
 use migration::travel::image::Layout;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -13,16 +13,16 @@ use transport::endpoint::WardenEndpoint;
 
 use super::inflow::{Inflow, serve};
 use super::recipient::Recipient;
-use super::{DIALLED_BY_HOME, Progress, Rest, Sent, Source};
+use super::{DIALLED_BY_HOME, FinalPass, Progress, Source, TransferStats};
 use crate::common::describe;
 
-type Answer<T> = oneshot::Sender<Result<T, String>>;
+type ReplySender<T> = oneshot::Sender<Result<T, String>>;
 
 /// A send operation. Jobs run in the order in which they were submitted.
 pub(super) enum Job {
-    Rounds { transfer: u64, sources: Vec<Source>, done: Answer<Sent> },
-    Rest { transfer: u64, sources: Vec<(Source, Layout)>, done: Answer<Rest> },
-    Settle,
+    Rounds { transfer: u64, sources: Vec<Source>, done: ReplySender<TransferStats> },
+    Final { transfer: u64, sources: Vec<(Source, Layout)>, done: ReplySender<FinalPass> },
+    StopTracking,
     AllowParts,
 }
 
@@ -31,8 +31,8 @@ impl Job {
         let reason = reason.to_owned();
         match self {
             Job::Rounds { done, .. } => drop(done.send(Err(reason))),
-            Job::Rest { done, .. } => drop(done.send(Err(reason))),
-            Job::Settle | Job::AllowParts => {}
+            Job::Final { done, .. } => drop(done.send(Err(reason))),
+            Job::StopTracking | Job::AllowParts => {}
         }
     }
 }
@@ -42,7 +42,7 @@ impl Job {
 pub(super) struct Outflow {
     jobs: mpsc::UnboundedSender<Job>,
     task: tokio::task::JoinHandle<()>,
-    _hurry: Hurry,
+    _priority_boost: PriorityBoost,
 }
 
 impl Outflow {
@@ -50,12 +50,12 @@ impl Outflow {
         (endpoint, inflow): (Rc<WardenEndpoint>, Rc<Inflow>),
         (to, key): (SocketAddr, KeyHash),
         progress: Arc<Progress>,
-        dialled: Answer<()>,
+        dialled: ReplySender<()>,
     ) -> Outflow {
         let (jobs, mut inbox) = mpsc::unbounded_channel::<Job>();
         let task = tokio::task::spawn_local(async move {
             let connection = match to {
-                DIALLED_BY_HOME => inflow.visitor(key).await,
+                DIALLED_BY_HOME => inflow.incoming_connection(key).await,
                 to => endpoint.connect(to, key).await.map_err(describe),
             };
             let recipient = async { Recipient::open(connection?, progress, inflow.tracer.clone()).await };
@@ -65,32 +65,32 @@ impl Outflow {
             };
             let _ = dialled.send(Ok(()));
             // The peer may also send memory back over this connection.
-            let mut back = JoinSet::new();
-            back.spawn_local(serve(recipient.connection.clone(), inflow));
+            let mut receive_task = JoinSet::new();
+            receive_task.spawn_local(serve(recipient.connection.clone(), inflow));
             while let Some(job) = inbox.recv().await {
                 match job {
                     Job::Rounds { transfer, sources, done } => {
-                        let _ = done.send(recipient.rounds(transfer, sources).await);
+                        let _ = done.send(recipient.send_rounds(transfer, sources).await);
                     }
-                    Job::Rest { transfer, sources, done } => {
-                        let sent = recipient.rest(transfer, sources).await;
+                    Job::Final { transfer, sources, done } => {
+                        let sent = recipient.send_final(transfer, sources).await;
                         let is_sent = sent.is_ok();
                         // The caller need not wait for the acknowledgement, because the receiver does not start the
                         // family until the memory is complete.
                         let _ = done.send(sent);
-                        if is_sent && let Err(reason) = recipient.repair(transfer, true).await {
+                        if is_sent && let Err(reason) = recipient.resend_damaged(transfer, true).await {
                             tracing::warn!(%reason, "the final memory pages were not delivered");
                         }
                     }
-                    Job::Settle => recipient.settle(),
+                    Job::StopTracking => recipient.stop_tracking(),
                     Job::AllowParts => recipient.takes_parts = true,
                 }
             }
         });
-        Outflow { jobs, task, _hurry: Hurry::begin() }
+        Outflow { jobs, task, _priority_boost: PriorityBoost::start() }
     }
 
-    pub(super) fn take(&self, job: Job) {
+    pub(super) fn submit(&self, job: Job) {
         if let Err(refused) = self.jobs.send(job) {
             refused.0.refuse("the connection for the memory transfer is closed");
         }

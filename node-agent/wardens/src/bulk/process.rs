@@ -5,83 +5,84 @@ use std::io;
 
 use migration::travel::image::Layout;
 use migration::travel::layout;
-use migration::travel::pages::{self, Run};
-use migration::travel::tracking::{Changes, Phase, Tracking};
+use migration::travel::pages::{self, PageRun};
+use migration::travel::tracking::{Changes, DirtyTracker, Phase};
 
 use super::Source;
 use super::protected::Tracer;
-use crate::rights::may_see;
+use crate::privileges::may_read_memory;
 
 /// A source of pages that are copied to a receiver.
-pub(super) trait Original {
+pub(super) trait PageSource {
     /// Reads the given pages into one contiguous buffer.
-    fn read(&self, runs: &[Run]) -> io::Result<Vec<u8>>;
+    fn read(&self, runs: &[PageRun]) -> io::Result<Vec<u8>>;
 
     /// Returns whether the user may still see this memory, so that pages just read from a running program may be sent.
-    fn is_seen(&self) -> bool {
+    fn is_accessible(&self) -> bool {
         true
     }
 
     /// Records that these pages were read with this content after the last scan and are being sent.
-    fn sent(&mut self, runs: &[Run], data: &[u8]);
+    fn mark_sent(&mut self, runs: &[PageRun], data: &[u8]);
 
     /// Records that these pages arrived corrupted.
-    fn damaged(&mut self, runs: &[Run]);
+    fn mark_damaged(&mut self, runs: &[PageRun]);
 }
 
 /// A process being sent, with the layout and pages that the receiver already has.
 pub(super) struct Process {
-    pub(super) outer: u32,
+    pub(super) host_pid: u32,
     memory: File,
-    pub(super) tracking: Tracking,
+    pub(super) tracking: DirtyTracker,
     pub(super) layout: Option<Layout>,
     /// UID that must be allowed to read the process's memory, if it runs at home.
-    reader: Option<u32>,
+    reader_uid: Option<u32>,
 }
 
 impl Process {
     pub(super) fn new(source: Source) -> Result<Process, String> {
-        let Source { pid, outer, changed, reports, written, left_out, reader, side: _ } = source;
+        let Source { pid, host_pid, changed, reports, written, excluded_pages, reader_uid, side: _ } = source;
         let open = |name: &str| {
-            let path = format!("/proc/{outer}/{name}");
-            File::open(&path).map_err(|error| format!("cannot read the memory of process {pid} ({path}): {error}"))
+            let path = format!("/proc/{host_pid}/{name}");
+            File::open(&path)
+                .map_err(|error| format!("cannot read the memory of process {pid} ({path}): {error}"))
         };
-        let tracking = Tracking::new(open("pagemap")?, changed, reports, written, left_out);
-        Ok(Process { outer, memory: open("mem")?, tracking, layout: None, reader })
+        let tracking = DirtyTracker::new(open("pagemap")?, changed, reports, written, excluded_pages);
+        Ok(Process { host_pid, memory: open("mem")?, tracking, layout: None, reader_uid })
     }
 
     /// Reads pages that the program itself may not read.
-    pub(super) async fn read_protected(&self, tracer: &Tracer, runs: &[Run]) -> io::Result<Vec<u8>> {
+    pub(super) async fn read_protected(&self, tracer: &Tracer, runs: &[PageRun]) -> io::Result<Vec<u8>> {
         let (memory, runs) = (self.memory.try_clone()?, runs.to_vec());
         tracer.run(move || pages::read_forced(&memory, &runs)).await
     }
 
     /// Returns the process's mappings and the pages that changed since the last scan.
-    pub(super) fn look(&mut self, side: &layout::Side) -> io::Result<(Layout, Changes)> {
-        let (layout, _) = layout::read(self.outer, side)?;
-        if !self.is_seen() {
+    pub(super) fn scan(&mut self, side: &layout::Side) -> io::Result<(Layout, Changes)> {
+        let (layout, _) = layout::read(self.host_pid, side)?;
+        if !self.is_accessible() {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let changes = self.tracking.look(&layout, Phase::Running)?;
+        let changes = self.tracking.scan(&layout, Phase::Running)?;
         Ok((layout, changes))
     }
 }
 
-impl Original for Process {
-    fn read(&self, runs: &[Run]) -> io::Result<Vec<u8>> {
-        pages::read(self.outer, &self.memory, runs)
+impl PageSource for Process {
+    fn read(&self, runs: &[PageRun]) -> io::Result<Vec<u8>> {
+        pages::read(self.host_pid, &self.memory, runs)
     }
 
     /// The process may have executed a more privileged program in the meantime.
-    fn is_seen(&self) -> bool {
-        self.reader.is_none_or(|user| may_see(user, self.outer))
+    fn is_accessible(&self) -> bool {
+        self.reader_uid.is_none_or(|user| may_read_memory(user, self.host_pid))
     }
 
-    fn sent(&mut self, runs: &[Run], _data: &[u8]) {
-        self.tracking.sent(runs);
+    fn mark_sent(&mut self, runs: &[PageRun], _data: &[u8]) {
+        self.tracking.mark_sent(runs);
     }
 
-    fn damaged(&mut self, runs: &[Run]) {
-        self.tracking.damaged(runs);
+    fn mark_damaged(&mut self, runs: &[PageRun]) {
+        self.tracking.mark_corrupted(runs);
     }
 }

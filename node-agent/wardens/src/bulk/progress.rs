@@ -11,7 +11,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// Resets the counters for a new transfer.
-    pub(crate) fn begin(&self) {
+    pub(crate) fn reset(&self) {
         self.round.store(0, Ordering::Relaxed);
         self.bytes.store(0, Ordering::Relaxed);
     }

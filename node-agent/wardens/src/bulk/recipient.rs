@@ -5,46 +5,46 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use migration::travel::compression::Compressor;
 use migration::travel::digest;
 use migration::travel::image::Layout;
-use migration::travel::packing::Packer;
-use migration::travel::pages::{self, Run};
+use migration::travel::pages::{self, PageRun};
 use migration::travel::precopy::{Action, Event, Precopy};
 use migration::travel::tracking::{Changes, Phase};
 use transport::endpoint::Connection;
 use transport::wire::{ITEMS_MAX, MESSAGE_BYTES_MAX};
 
-use super::frames::Frames;
-use super::process::{Original, Process};
+use super::frames::PageStream;
+use super::process::{PageSource, Process};
 use super::protected::Tracer;
 use super::shared::SharedMemory;
-use super::{PAGES_PER_BATCH, Progress, Rest, Sent, Source};
-use crate::memory::{Memory, Plan};
-use crate::{fail, parts};
+use super::{FinalPass, PAGES_PER_BATCH, Progress, Source, TransferStats};
+use crate::memory::{LayoutPlan, MemoryMessage};
+use crate::{failpoints, parts};
 
 /// The connection to one receiver, and the record of what it already has.
 pub(super) struct Recipient {
     pub(super) connection: Connection,
-    frames: Frames,
+    frames: PageStream,
     progress: Arc<Progress>,
     tracer: Tracer,
     transfer: u64,
     /// Running digest of the current transfer.
-    sum: digest::Transfer,
+    running_digest: digest::Transfer,
     processes: HashMap<u32, Process>,
     shared: SharedMemory,
-    packer: Packer,
+    packer: Compressor,
     /// The receiver accepts a list of mappings in several frames.
     pub(super) takes_parts: bool,
 }
 
 /// The circumstances under which pages are sent.
 #[derive(Clone, Copy, Debug)]
-struct Sending {
+struct SendMode {
     /// Whether the process is frozen. A running process may modify or unmap the pages.
-    still: bool,
+    is_frozen: bool,
     /// Whether the pages are being resent after arriving corrupted.
-    again: bool,
+    is_resend: bool,
 }
 
 impl Recipient {
@@ -53,38 +53,42 @@ impl Recipient {
         progress: Arc<Progress>,
         tracer: Tracer,
     ) -> Result<Recipient, String> {
-        let frames = Frames::open(&connection).await?;
+        let frames = PageStream::open(&connection).await?;
         Ok(Recipient {
             connection,
             frames,
             progress,
             tracer,
             transfer: 0,
-            sum: digest::Transfer::default(),
+            running_digest: digest::Transfer::default(),
             processes: HashMap::new(),
             shared: SharedMemory::default(),
-            packer: Packer::default(),
+            packer: Compressor::default(),
             takes_parts: false,
         })
     }
 
     /// Stops tracking changes to the processes and their shared memory.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn stop_tracking(&mut self) {
         self.processes.clear();
         self.shared.clear();
     }
 
-    fn original(&mut self, pid: u32) -> Option<&mut dyn Original> {
+    fn page_source(&mut self, pid: u32) -> Option<&mut dyn PageSource> {
         match self.processes.get_mut(&pid) {
             Some(process) => Some(process),
-            None => self.shared.get(pid).map(|memory| memory as &mut dyn Original),
+            None => self.shared.get(pid).map(|memory| memory as &mut dyn PageSource),
         }
     }
 
     /// Sends pre-copy rounds while the processes run, for as long as the remaining dirty memory shrinks.
-    pub(super) async fn rounds(&mut self, transfer: u64, sources: Vec<Source>) -> Result<Sent, String> {
-        self.begin(transfer);
-        self.frames.has_time = true;
+    pub(super) async fn send_rounds(
+        &mut self,
+        transfer: u64,
+        sources: Vec<Source>,
+    ) -> Result<TransferStats, String> {
+        self.start_transfer(transfer);
+        self.frames.is_precopy = true;
         let sides: Vec<_> = sources.iter().map(|source| (source.pid, source.side.clone())).collect();
         for source in sources {
             let pid = source.pid;
@@ -93,108 +97,121 @@ impl Recipient {
                 self.processes.insert(pid, process);
             }
         }
-        let (mut precopy, mut sent) = (Precopy::default(), Sent::default());
+        let (mut precopy, mut sent) = (Precopy::default(), TransferStats::default());
         loop {
-            let mut seen = Vec::new();
+            let mut scanned = Vec::new();
             for (pid, side) in &sides {
                 let Some(process) = self.processes.get_mut(pid) else { continue };
                 // The process may exit during the scan. The final pass, with the family frozen, determines which
                 // processes remain.
-                let Ok((layout, changes)) = process.look(side) else { continue };
+                let Ok((layout, changes)) = process.scan(side) else { continue };
                 // Shared memory that the process has since unmapped cannot be opened, and the receiver could not map
                 // it, so skip this layout.
-                if self.shared.find((process.outer, side), &layout).is_ok() {
-                    seen.push((*pid, layout, changes));
+                if self.shared.discover((process.host_pid, side), &layout).is_ok() {
+                    scanned.push((*pid, layout, changes));
                 }
             }
-            let mut found = self.look_at_shared(transfer, false).await?;
-            for (pid, layout, mut changes) in seen {
+            let mut dirty = self.scan_shared(transfer, false).await?;
+            for (pid, layout, mut changes) in scanned {
                 changes.holes.truncate(holes_max(&layout));
                 self.announce(transfer, pid, layout, std::mem::take(&mut changes.holes), false).await?;
-                found.push((pid, changes));
+                dirty.push((pid, changes));
             }
-            let bytes = found.iter().map(|(_, changes)| changes.bytes()).sum();
-            if precopy.step(Event::Found(bytes)) != Action::Send {
+            let bytes = dirty.iter().map(|(_, changes)| changes.bytes()).sum();
+            if precopy.step(Event::Scanned(bytes)) != Action::Send {
                 break;
             }
             self.progress.next_round();
             let started = Instant::now();
-            for (pid, changes) in &found {
-                sent +=
-                    self.pages(transfer, *pid, &changes.send, Sending { still: false, again: false }).await?;
+            for (pid, changes) in &dirty {
+                sent += self
+                    .send_pages(
+                        transfer,
+                        *pid,
+                        &changes.send,
+                        SendMode { is_frozen: false, is_resend: false },
+                    )
+                    .await?;
             }
-            sent += self.in_place(transfer).await?;
-            precopy.step(Event::Placed(bytes, started.elapsed()));
+            sent += self.flush(transfer).await?;
+            precopy.step(Event::Delivered(bytes, started.elapsed()));
         }
         // Make sure that everything announced has been applied before the family is frozen.
-        sent += self.in_place(transfer).await?;
+        sent += self.flush(transfer).await?;
         (sent.rounds, sent.dirty_rate) = (precopy.rounds(), precopy.dirty_rate());
-        sent.rest_ms = u64::try_from(precopy.rest().as_millis()).unwrap_or(u64::MAX);
+        sent.rest_ms = u64::try_from(precopy.remaining_time().as_millis()).unwrap_or(u64::MAX);
         Ok(sent)
     }
 
     /// Sends the remaining memory of frozen processes.
-    pub(super) async fn rest(
+    pub(super) async fn send_final(
         &mut self,
         transfer: u64,
         sources: Vec<(Source, Layout)>,
-    ) -> Result<Rest, String> {
-        self.begin(transfer);
-        self.frames.has_time = false;
-        let mut sent = Sent::default();
+    ) -> Result<FinalPass, String> {
+        self.start_transfer(transfer);
+        self.frames.is_precopy = false;
+        let mut sent = TransferStats::default();
         for (source, layout) in &sources {
-            let found = self.shared.find((source.outer, &source.side), layout);
-            found.map_err(|error| format!("cannot open the shared memory of process {}: {error}", source.pid))?;
+            let opened = self.shared.discover((source.host_pid, &source.side), layout);
+            opened.map_err(|error| {
+                format!("cannot open the shared memory of process {}: {error}", source.pid)
+            })?;
         }
-        for (memory, changes) in self.look_at_shared(transfer, true).await? {
-            sent +=
-                self.pages(transfer, memory, &changes.send, Sending { still: true, again: false }).await?;
+        for (memory, changes) in self.scan_shared(transfer, true).await? {
+            sent += self
+                .send_pages(transfer, memory, &changes.send, SendMode { is_frozen: true, is_resend: false })
+                .await?;
         }
         for (source, mut layout) in sources {
             let pid = source.pid;
             // The process may have a new body by now, after an `execve`.
-            if self.processes.get(&pid).is_none_or(|known| known.outer != source.outer) {
+            if self.processes.get(&pid).is_none_or(|tracked| tracked.host_pid != source.host_pid) {
                 self.processes.insert(pid, Process::new(source)?);
             }
             let Some(process) = self.processes.get_mut(&pid) else { continue };
-            let looked = process.tracking.look(&layout, Phase::Still);
-            let mut changes = looked.map_err(|errno| format!("cannot scan the memory of process {pid} for changed pages: {errno}"))?;
+            let scanned = process.tracking.scan(&layout, Phase::Frozen);
+            let mut changes = scanned.map_err(|errno| {
+                format!("cannot scan the memory of process {pid} for changed pages: {errno}")
+            })?;
             // Each hole costs the receiver a system call, while a zero page costs only a little space, so send excess
             // holes as pages.
-            changes.send.extend(changes.gone.split_off(changes.gone.len().min(GONE_MAX)));
-            let mut gone = std::mem::take(&mut changes.gone);
+            changes.send.extend(changes.discarded.split_off(changes.discarded.len().min(GONE_MAX)));
+            let mut gone = std::mem::take(&mut changes.discarded);
             changes.guards.truncate(GUARDS_MAX);
             layout.guards = std::mem::take(&mut changes.guards);
             gone.extend(changes.holes.iter().take(holes_max(&layout)));
             self.announce(transfer, pid, layout, gone, true).await?;
-            sent += self.pages(transfer, pid, &changes.send, Sending { still: true, again: false }).await?;
+            sent += self
+                .send_pages(transfer, pid, &changes.send, SendMode { is_frozen: true, is_resend: false })
+                .await?;
         }
         self.frames.mark(transfer, true).await?;
-        Ok((sent, self.sum))
+        Ok((sent, self.running_digest))
     }
 
     /// Resets the state when a new transfer starts, because nothing carries over from the previous one.
-    fn begin(&mut self, transfer: u64) {
+    fn start_transfer(&mut self, transfer: u64) {
         if self.transfer != transfer {
             self.transfer = transfer;
-            self.sum = digest::Transfer::default();
-            self.settle();
+            self.running_digest = digest::Transfer::default();
+            self.stop_tracking();
         }
     }
 
     /// Scans shared memory for changes and announces its layout, which the receiver needs before it can map it.
-    async fn look_at_shared(&mut self, transfer: u64, still: bool) -> Result<Vec<(u32, Changes)>, String> {
-        let mut found = Vec::new();
-        for number in self.shared.numbers() {
+    async fn scan_shared(&mut self, transfer: u64, is_frozen: bool) -> Result<Vec<(u32, Changes)>, String> {
+        let mut dirty = Vec::new();
+        for number in self.shared.wire_ids() {
             let Some(memory) = self.shared.get(number) else { continue };
             let (plan, changes) =
-                memory.look(still).map_err(|error| format!("cannot read shared memory: {error}"))?;
+                memory.scan(is_frozen).map_err(|error| format!("cannot read shared memory: {error}"))?;
             if let Some(plan) = plan {
-                self.tell(transfer, number, plan).await?;
+                self.send_layout(transfer, number, plan).await?;
             }
-            found.push((number, changes));
+            dirty.push((number, changes));
         }
-        Ok(found)
+        Ok(dirty)
     }
 
     /// Sends a process's mappings, unless the receiver already has the same ones.
@@ -203,27 +220,27 @@ impl Recipient {
         transfer: u64,
         pid: u32,
         layout: Layout,
-        gone: Vec<Run>,
-        still: bool,
+        empty_pages: Vec<PageRun>,
+        is_frozen: bool,
     ) -> Result<(), String> {
         let Some(process) = self.processes.get_mut(&pid) else { return Ok(()) };
-        if !still && gone.is_empty() && process.layout.as_ref() == Some(&layout) {
+        if !is_frozen && empty_pages.is_empty() && process.layout.as_ref() == Some(&layout) {
             return Ok(());
         }
-        let fresh = process.layout.is_none();
+        let is_new_program = process.layout.is_none();
         process.layout = Some(layout.clone());
-        self.tell(transfer, pid, Plan { layout, fresh, gone, still }).await
+        self.send_layout(transfer, pid, LayoutPlan { layout, is_new_program, empty_pages, is_frozen }).await
     }
 
-    async fn tell(&mut self, transfer: u64, pid: u32, plan: Plan) -> Result<(), String> {
-        self.sum.mappings(pid, &plan).map_err(|error| error.to_string())?;
+    async fn send_layout(&mut self, transfer: u64, pid: u32, plan: LayoutPlan) -> Result<(), String> {
+        self.running_digest.mapping_update(pid, &plan).map_err(|error| error.to_string())?;
         let count = plan.layout.vmas.len();
         let too_many = || format!("process {pid} has {count} mappings, more than can be moved there");
         if count > ITEMS_MAX {
             return Err(too_many());
         }
-        let frames = parts::split(Memory::Layout { transfer, pid, plan }, self.takes_parts, |part| {
-            Memory::Part { transfer, part }
+        let frames = parts::split(MemoryMessage::Layout { transfer, pid, plan }, self.takes_parts, |part| {
+            MemoryMessage::Part { transfer, part }
         });
         for frame in frames.map_err(|_| too_many())? {
             self.frames.send(&frame, Bytes::new()).await?;
@@ -231,70 +248,75 @@ impl Recipient {
         Ok(())
     }
 
-    async fn pages(
+    async fn send_pages(
         &mut self,
         transfer: u64,
         pid: u32,
-        changed: &[Run],
-        Sending { still, again }: Sending,
-    ) -> Result<Sent, String> {
-        let mut sent = Sent::default();
+        changed: &[PageRun],
+        SendMode { is_frozen, is_resend }: SendMode,
+    ) -> Result<TransferStats, String> {
+        let mut sent = TransferStats::default();
         for runs in pages::batches(changed, PAGES_PER_BATCH) {
-            let Some(original) = self.original(pid) else { return Ok(sent) };
-            let mut read = original.read(&runs);
+            let Some(page_source) = self.page_source(pid) else { return Ok(sent) };
+            let mut read = page_source.read(&runs);
             if read.is_err()
                 && let Some(process) = self.processes.get(&pid)
             {
                 read = process.read_protected(&self.tracer, &runs).await;
             }
-            let Some(original) = self.original(pid) else { return Ok(sent) };
+            let Some(page_source) = self.page_source(pid) else { return Ok(sent) };
             let data = match read {
                 Ok(data) => data,
                 // The program has unmapped some of these pages. The next scan will detect that.
-                Err(_) if !still => continue,
+                Err(_) if !is_frozen => continue,
                 Err(error) => return Err(format!("cannot read memory pages of process {pid}: {error}")),
             };
-            if !still && !original.is_seen() {
+            if !is_frozen && !page_source.is_accessible() {
                 continue;
             }
-            original.sent(&runs, &data);
+            page_source.mark_sent(&runs, &data);
             sent.raw_bytes += data.len() as u64;
             self.progress.add(data.len());
             let digest = digest::batch(pid, &runs, &data);
-            if !again {
-                self.sum.batch(digest);
+            if !is_resend {
+                self.running_digest.add_batch(digest);
             }
-            let (mut tail, unpacked_bytes) = self.packer.pack(data);
-            fail::damage(&mut tail);
+            let (mut tail, unpacked_bytes) = self.packer.compress(data);
+            failpoints::damage(&mut tail);
             sent.wire_bytes += tail.len() as u64;
-            let batch = Memory::Batch { transfer, pid, runs, unpacked_bytes, digest, again };
+            let batch = MemoryMessage::Batch { transfer, pid, runs, unpacked_bytes, digest, is_resend };
             self.frames.send(&batch, tail.into()).await?;
         }
         Ok(sent)
     }
 
     /// Waits until the receiver has written everything sent so far.
-    async fn in_place(&mut self, transfer: u64) -> Result<Sent, String> {
+    async fn flush(&mut self, transfer: u64) -> Result<TransferStats, String> {
         self.frames.mark(transfer, false).await?;
-        self.repair(transfer, false).await
+        self.resend_damaged(transfer, false).await
     }
 
     /// Resends the batches that arrived corrupted before the last mark, until none remain. The receiver decides when to
     /// give up.
-    pub(super) async fn repair(&mut self, transfer: u64, still: bool) -> Result<Sent, String> {
-        let mut sent = Sent::default();
+    pub(super) async fn resend_damaged(
+        &mut self,
+        transfer: u64,
+        is_frozen: bool,
+    ) -> Result<TransferStats, String> {
+        let mut sent = TransferStats::default();
         loop {
-            let damaged = self.frames.answer().await?;
+            let damaged = self.frames.wait_for_ack().await?;
             if damaged.is_empty() {
                 return Ok(sent);
             }
             for (pid, runs) in damaged {
-                if let Some(original) = self.original(pid) {
-                    original.damaged(&runs);
+                if let Some(page_source) = self.page_source(pid) {
+                    page_source.mark_damaged(&runs);
                 }
-                sent += self.pages(transfer, pid, &runs, Sending { still, again: true }).await?;
+                sent +=
+                    self.send_pages(transfer, pid, &runs, SendMode { is_frozen, is_resend: true }).await?;
             }
-            self.frames.mark(transfer, still).await?;
+            self.frames.mark(transfer, is_frozen).await?;
         }
     }
 }

@@ -12,24 +12,24 @@ use std::ops::Range;
 use migration::travel::digest;
 use migration::travel::image::{Advice, Backing, Layout, Vma};
 use migration::travel::layout::Side;
-use migration::travel::pages::{self, PAGE, PAGE_BYTES, Run};
+use migration::travel::pages::{self, PAGE, PAGE_BYTES, PageRun};
 use migration::travel::shared;
 use migration::travel::tracking::Changes;
 use rangemap::RangeSet;
 
-use super::process::Original;
-use crate::memory::{Plan, SHARED};
+use super::process::PageSource;
+use crate::memory::{FIRST_SHARED_ID, LayoutPlan};
 
 /// The shared memory objects of one transfer, in order of discovery.
 #[derive(Default)]
-pub(super) struct SharedMemory(Vec<Shared>);
+pub(super) struct SharedMemory(Vec<SharedObject>);
 
 /// One shared memory object, with the record of what the receiver already has.
-pub(super) struct Shared {
+pub(super) struct SharedObject {
     number: u64,
     /// The file that holds the object's content, in the byte range `range`.
     file: File,
-    place: Range<u64>,
+    range: Range<u64>,
     sent: Digests,
     /// The layout that was last announced for the object.
     layout: Option<Layout>,
@@ -41,43 +41,43 @@ impl SharedMemory {
     ///
     /// # Errors
     /// Fails if an object cannot be opened.
-    pub(super) fn find(&mut self, (outer, side): (u32, &Side), layout: &Layout) -> io::Result<()> {
+    pub(super) fn discover(&mut self, (host_pid, side): (u32, &Side), layout: &Layout) -> io::Result<()> {
         if let Side::Guest { shared, .. } = side {
             for number in shared.numbers() {
-                if let Some(place) = shared.place(number).filter(|_| !self.knows(number)) {
-                    self.add(number, shared.file().try_clone()?, place);
+                if let Some(range) = shared.range_of(number).filter(|_| !self.contains(number)) {
+                    self.add(number, shared.file().try_clone()?, range);
                 }
             }
             return Ok(());
         }
         for vma in &layout.vmas {
             let Backing::Shared { memory: number, .. } = vma.backing else { continue };
-            if self.knows(number) {
+            if self.contains(number) {
                 continue;
             }
-            let file = shared::open(outer, vma.start..vma.end, number, false)?;
+            let file = shared::open(host_pid, vma.start..vma.end, number, false)?;
             let bytes = file.metadata()?.len();
             self.add(number, file, 0..bytes);
         }
         Ok(())
     }
 
-    fn knows(&self, number: u64) -> bool {
-        self.0.iter().any(|known| known.number == number)
+    fn contains(&self, number: u64) -> bool {
+        self.0.iter().any(|object| object.number == number)
     }
 
-    fn add(&mut self, number: u64, file: File, place: Range<u64>) {
-        self.0.push(Shared { number, file, place, sent: Digests::default(), layout: None });
+    fn add(&mut self, number: u64, file: File, range: Range<u64>) {
+        self.0.push(SharedObject { number, file, range, sent: Digests::default(), layout: None });
     }
 
     /// Returns the object with this wire ID.
-    pub(super) fn get(&mut self, on_the_wire: u32) -> Option<&mut Shared> {
-        self.0.get_mut(usize::try_from(on_the_wire.checked_sub(SHARED)?).ok()?)
+    pub(super) fn get(&mut self, wire_id: u32) -> Option<&mut SharedObject> {
+        self.0.get_mut(usize::try_from(wire_id.checked_sub(FIRST_SHARED_ID)?).ok()?)
     }
 
     /// Returns the wire IDs of all objects.
-    pub(super) fn numbers(&self) -> impl Iterator<Item = u32> + use<> {
-        (SHARED..).take(self.0.len())
+    pub(super) fn wire_ids(&self) -> impl Iterator<Item = u32> + use<> {
+        (FIRST_SHARED_ID..).take(self.0.len())
     }
 
     pub(super) fn clear(&mut self) {
@@ -85,20 +85,20 @@ impl SharedMemory {
     }
 }
 
-impl Shared {
+impl SharedObject {
     /// Returns the pages that changed since they were sent, and a layout update to send first if one is needed.
     ///
     /// # Errors
     /// Fails if the object's file cannot be read.
-    pub(super) fn look(&mut self, still: bool) -> io::Result<(Option<Plan>, Changes)> {
-        let Range { start: base, end } = self.place;
+    pub(super) fn scan(&mut self, is_frozen: bool) -> io::Result<(Option<LayoutPlan>, Changes)> {
+        let Range { start: base, end } = self.range;
         let bytes = (end - base).next_multiple_of(PAGE);
-        let written = shared::written(&self.file, self.place.clone())?;
+        let written = shared::data_ranges(&self.file, self.range.clone())?;
         let written = written.iter().map(|part| part.start - base..(part.end - base).next_multiple_of(PAGE));
         let written: RangeSet<u64> = written.collect();
         let mut changes = Changes::default();
         for part in written.gaps(&(0..bytes)) {
-            self.sent.forget(part, |page| pages::push(&mut changes.gone, page, page + PAGE));
+            self.sent.forget(part, |page| pages::push(&mut changes.discarded, page, page + PAGE));
         }
         let mut buffer = vec![0; BLOCK_BYTES];
         for part in written.iter() {
@@ -116,9 +116,15 @@ impl Shared {
             }
         }
         let layout = layout(self.number, bytes);
-        let is_news = still || self.layout.as_ref() != Some(&layout) || !changes.gone.is_empty();
-        let fresh = self.layout.is_none();
-        let plan = is_news.then(|| Plan { layout: layout.clone(), fresh, gone: changes.gone.clone(), still });
+        let needs_update =
+            is_frozen || self.layout.as_ref() != Some(&layout) || !changes.discarded.is_empty();
+        let is_new_program = self.layout.is_none();
+        let plan = needs_update.then(|| LayoutPlan {
+            layout: layout.clone(),
+            is_new_program,
+            empty_pages: changes.discarded.clone(),
+            is_frozen,
+        });
         self.layout = Some(layout);
         Ok((plan, changes))
     }
@@ -130,21 +136,21 @@ struct Digests(BTreeMap<u64, Box<[u64; BLOCK_PAGES]>>);
 
 impl Digests {
     fn get(&self, page: u64) -> u64 {
-        self.0.get(&block_of(page)).map_or(0, |block| block[place_in_block(page)])
+        self.0.get(&block_of(page)).map_or(0, |block| block[index_in_block(page)])
     }
 
     fn set(&mut self, page: u64, digest: u64) {
         let block = self.0.entry(block_of(page)).or_insert_with(|| Box::new([0; BLOCK_PAGES]));
-        block[place_in_block(page)] = digest;
+        block[index_in_block(page)] = digest;
     }
 
     /// Clears the digests in `range`, and calls `on_cleared` for each page that had one.
-    fn forget(&mut self, range: Range<u64>, mut tell: impl FnMut(u64)) {
+    fn forget(&mut self, range: Range<u64>, mut on_cleared: impl FnMut(u64)) {
         for (start, block) in self.0.range_mut(block_of(range.start)..range.end) {
             for (page, digest) in (*start..).step_by(PAGE_BYTES).zip(block.iter_mut()) {
                 if *digest != 0 && range.contains(&page) {
                     *digest = 0;
-                    tell(page);
+                    on_cleared(page);
                 }
             }
         }
@@ -155,29 +161,29 @@ fn block_of(page: u64) -> u64 {
     page / BLOCK * BLOCK
 }
 
-fn place_in_block(page: u64) -> usize {
+fn index_in_block(page: u64) -> usize {
     usize::try_from(page % BLOCK / PAGE).unwrap_or(0)
 }
 
-impl Original for Shared {
-    fn read(&self, runs: &[Run]) -> io::Result<Vec<u8>> {
-        let mut data = Vec::with_capacity(runs.iter().map(Run::bytes).sum());
+impl PageSource for SharedObject {
+    fn read(&self, runs: &[PageRun]) -> io::Result<Vec<u8>> {
+        let mut data = Vec::with_capacity(runs.iter().map(PageRun::bytes).sum());
         for run in runs {
             let at = data.len();
             data.resize(at + run.bytes(), 0);
-            shared::read(&self.file, self.place.start + run.start, &mut data[at..])?;
+            shared::read(&self.file, self.range.start + run.start, &mut data[at..])?;
         }
         Ok(data)
     }
 
-    fn sent(&mut self, runs: &[Run], data: &[u8]) {
-        let places = runs.iter().flat_map(|run| (run.start..run.end()).step_by(PAGE_BYTES));
-        places
+    fn mark_sent(&mut self, runs: &[PageRun], data: &[u8]) {
+        let offsets = runs.iter().flat_map(|run| (run.start..run.end()).step_by(PAGE_BYTES));
+        offsets
             .zip(data.chunks(PAGE_BYTES))
             .for_each(|(page, content)| self.sent.set(page, digest::page(content)));
     }
 
-    fn damaged(&mut self, runs: &[Run]) {
+    fn mark_damaged(&mut self, runs: &[PageRun]) {
         runs.iter().for_each(|run| self.sent.forget(run.start..run.end(), |_| ()));
     }
 }
@@ -201,23 +207,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_sent_is_sent_again_only_if_it_has_changed() {
+    fn pages_are_resent_only_if_changed() {
         let file = tempfile::tempfile_in("/dev/shm").unwrap();
         file.set_len(8 * PAGE).unwrap();
         file.write_all_at(&[1; 2 * PAGE_BYTES], 2 * PAGE).unwrap();
         let mut memory =
-            Shared { number: 7, file, place: 0..8 * PAGE, sent: Digests::default(), layout: None };
-        let (plan, changes) = memory.look(false).unwrap();
-        assert_eq!(plan.as_ref().and_then(Plan::shared), Some((7, 8 * PAGE)));
-        assert_eq!(changes.send, [Run { start: 2 * PAGE, pages: 2 }]);
+            SharedObject { number: 7, file, range: 0..8 * PAGE, sent: Digests::default(), layout: None };
+        let (plan, changes) = memory.scan(false).unwrap();
+        assert_eq!(plan.as_ref().and_then(LayoutPlan::shared_memory), Some((7, 8 * PAGE)));
+        assert_eq!(changes.send, [PageRun { start: 2 * PAGE, pages: 2 }]);
         let data = memory.read(&changes.send).unwrap();
-        memory.sent(&changes.send, &data);
-        let (plan, changes) = memory.look(false).unwrap();
+        memory.mark_sent(&changes.send, &data);
+        let (plan, changes) = memory.scan(false).unwrap();
         assert_eq!((plan, changes), (None, Changes::default()));
         memory.file.write_all_at(&[2], 3 * PAGE + 9).unwrap();
-        shared::free(&memory.file, 2 * PAGE..3 * PAGE).unwrap();
-        let (plan, changes) = memory.look(true).unwrap();
-        assert_eq!(changes.send, [Run { start: 3 * PAGE, pages: 1 }]);
-        assert_eq!(plan.unwrap().gone, [Run { start: 2 * PAGE, pages: 1 }]);
+        shared::punch_hole(&memory.file, 2 * PAGE..3 * PAGE).unwrap();
+        let (plan, changes) = memory.scan(true).unwrap();
+        assert_eq!(changes.send, [PageRun { start: 3 * PAGE, pages: 1 }]);
+        assert_eq!(plan.unwrap().empty_pages, [PageRun { start: 2 * PAGE, pages: 1 }]);
     }
 }

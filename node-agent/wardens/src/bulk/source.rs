@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use migration::travel::digest;
 use migration::travel::layout::Side;
-use migration::travel::pages::Changed;
-use migration::travel::reports::Reports;
-use migration::travel::tracking::SharedWritten;
+use migration::travel::pages::DirtyCriterion;
+use migration::travel::tracking::SharedWriteHistory;
+use migration::travel::uffd_events::UffdEvents;
 use serde::{Deserialize, Serialize};
 
 /// A process whose memory is sent.
@@ -15,25 +15,25 @@ pub(crate) struct Source {
     /// PID of the process at home.
     pub pid: u32,
     /// PID of the process in this node's PID namespace.
-    pub outer: u32,
+    pub host_pid: u32,
     /// Whether the process is at home or at a guest, which determines how its mappings are read.
     pub side: Side,
     /// How to detect modified pages in a mapping that is backed by a file at home.
-    pub changed: Changed,
+    pub changed: DirtyCriterion,
     /// Dirty page tracker. Without it, nothing is sent until the process is frozen.
-    pub reports: Option<Arc<Reports>>,
+    pub reports: Option<Arc<UffdEvents>>,
     /// At a guest, the pages written in mappings that are backed by files at home.
-    pub written: SharedWritten,
+    pub written: SharedWriteHistory,
     /// Pages that hold homing's own code and are not sent.
-    pub left_out: Vec<u64>,
+    pub excluded_pages: Vec<u64>,
     /// At home, the UID that must be allowed to read the memory. A running process can execute a more privileged
     /// program at any time.
-    pub reader: Option<u32>,
+    pub reader_uid: Option<u32>,
 }
 
 /// Statistics of a memory transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Sent {
+pub(crate) struct TransferStats {
     /// Bytes of pages before compression.
     pub raw_bytes: u64,
     /// Bytes on the wire.
@@ -47,10 +47,10 @@ pub(crate) struct Sent {
 }
 
 /// Statistics of the final pass over a frozen program, and the expected digest of the whole transfer.
-pub(crate) type Rest = (Sent, digest::Transfer);
+pub(crate) type FinalPass = (TransferStats, digest::Transfer);
 
-impl std::ops::AddAssign for Sent {
-    fn add_assign(&mut self, more: Sent) {
+impl std::ops::AddAssign for TransferStats {
+    fn add_assign(&mut self, more: TransferStats) {
         // The values may come from a peer, so saturate instead of overflowing.
         self.raw_bytes = self.raw_bytes.saturating_add(more.raw_bytes);
         self.wire_bytes = self.wire_bytes.saturating_add(more.wire_bytes);

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use migration::travel::digest;
-use migration::travel::pages::Run;
+use migration::travel::pages::PageRun;
 
 use super::Target;
-use crate::memory::Memory;
-use crate::parts::Assembly;
+use crate::memory::MemoryMessage;
+use crate::parts::Reassembler;
 
 #[derive(Default)]
 pub(super) struct Transfers {
@@ -17,16 +17,16 @@ pub(super) struct Transfers {
     /// Destination of each process's pages, or `None` if the process has exited.
     pub(super) targets: HashMap<u32, Option<Arc<Target>>>,
     /// Running digest of each transfer in progress.
-    pub(super) sums: HashMap<u64, digest::Transfer>,
+    pub(super) digests: HashMap<u64, digest::Transfer>,
     pub(super) complete: HashSet<u64>,
     /// Per transfer, the batches (PID and pages) that failed their digest check since the last mark.
-    pub(super) damaged: HashMap<u64, Vec<(u32, Vec<Run>)>>,
+    pub(super) damaged: HashMap<u64, Vec<(u32, Vec<PageRun>)>>,
     /// Per transfer, the number of consecutive acknowledgements that reported corrupted batches.
     pub(super) repairs: HashMap<u64, u32>,
     /// The error message of each failed transfer, for callers that wait for it.
     pub(super) failures: BTreeMap<u64, String>,
     /// The list of mappings that is arriving in parts, and its transfer.
-    parts: (u64, Assembly),
+    parts: (u64, Reassembler),
 }
 
 impl Transfers {
@@ -36,20 +36,20 @@ impl Transfers {
     }
 
     /// Returns a whole frame: this one, or the one that this part completes.
-    pub(super) fn assemble(&mut self, frame: Memory) -> Option<Memory> {
-        let Memory::Part { transfer, part } = frame else { return Some(frame) };
+    pub(super) fn assemble(&mut self, frame: MemoryMessage) -> Option<MemoryMessage> {
+        let MemoryMessage::Part { transfer, part } = frame else { return Some(frame) };
         if transfer < self.first {
             return None;
         }
         if self.parts.0 != transfer {
-            self.parts = (transfer, Assembly::default());
+            self.parts = (transfer, Reassembler::default());
         }
         self.parts.1.add(&part)
     }
 
     /// Drops the state of a finished transfer. A failure stays recorded, because more of its frames may arrive.
     pub(super) fn forget(&mut self, transfer: u64) {
-        self.sums.remove(&transfer);
+        self.digests.remove(&transfer);
         self.complete.remove(&transfer);
         self.damaged.remove(&transfer);
         self.repairs.remove(&transfer);
@@ -57,7 +57,7 @@ impl Transfers {
 
     /// Returns the number of entries kept for open transfers. It must be limited, because the sender chooses the
     /// transfer IDs.
-    pub(super) fn open(&self) -> usize {
-        self.sums.len() + self.complete.len() + self.damaged.len() + self.repairs.len()
+    pub(super) fn open_count(&self) -> usize {
+        self.digests.len() + self.complete.len() + self.damaged.len() + self.repairs.len()
     }
 }

@@ -5,13 +5,13 @@
 //! MoveRequested ──▶ Refused                 (guest wardens that are no longer needed are dismissed first)
 //! Gone ───────────▶ nothing, or a rollback, or Lost if the body was there
 //! ```
-//! The steps of a migration are those of [`Residence`]. The last request sent awaits its reply. If an event supersedes
+//! The steps of a migration are those of [`Placement`]. The last request sent awaits its reply. If an event supersedes
 //! it, [`Home::awaits`] returns false and the driver abandons it.
 
 use std::collections::BTreeSet;
 
-use ipc_home::residence::{self, Reason, Residence, Verdict};
-use migration::travel::handoff::{Answer, Ask, Incarnation, Seat};
+use ipc_home::placement::{self, Placement, Reason, Verdict};
+use migration::travel::handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
 use transport::Epoch;
 
 /// An input to the home warden's state machine.
@@ -20,15 +20,15 @@ pub enum HomeEvent {
     /// This guest warden is now active, and the family may migrate to it.
     Joined(Incarnation),
     /// A migration to this location was requested.
-    Ordered(Seat),
+    MoveRequested(Location),
     /// The requested epoch record has been written to disk.
     Recorded,
     /// The epoch record could not be written.
     NotRecorded,
-    /// A location replied. Steps that home performs itself reply as [`Seat::Home`].
-    Heard(Seat, Answer),
+    /// A location replied. Steps that home performs itself reply as [`Location::Home`].
+    Replied(Location, HandoffReply),
     /// A location failed to carry out this request, or did not reply in time.
-    Failed(Seat, Ask),
+    Failed(Location, HandoffRequest),
     /// A guest warden has exited, and its bodies died with it.
     Gone(Incarnation),
 }
@@ -38,8 +38,8 @@ pub enum HomeEvent {
 pub enum HomeAction {
     /// Record on disk that all epochs up to this one may be in use.
     Record(Epoch),
-    /// Send a request to a location. Every request except [`Ask::Discard`] gets a reply.
-    Tell(Seat, Ask),
+    /// Send a request to a location. Every request except [`HandoffRequest::Discard`] gets a reply.
+    Send(Location, HandoffRequest),
     /// Deactivate this guest warden, and have it discard any bodies of this epoch or an earlier one.
     Dismiss(Incarnation, Epoch),
     /// Reject the latest migration request. A migration that is already in progress is not affected.
@@ -55,7 +55,7 @@ pub enum HomeAction {
 /// The state machine of one home warden.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Home {
-    residence: Residence,
+    placement: Placement,
     /// The active guest wardens, whose messages are accepted.
     guests: BTreeSet<Incarnation>,
 }
@@ -65,25 +65,25 @@ impl Home {
     /// none.
     #[must_use]
     pub fn new(recorded: Epoch) -> Home {
-        Home { residence: Residence::at_home(recorded), guests: BTreeSet::new() }
+        Home { placement: Placement::at_home(recorded), guests: BTreeSet::new() }
     }
 
     /// Returns the family's placement.
     #[must_use]
-    pub fn residence(&self) -> &Residence {
-        &self.residence
+    pub fn placement(&self) -> &Placement {
+        &self.placement
     }
 
     /// Returns whether this guest warden is active, so that its messages are accepted.
     #[must_use]
-    pub fn hears(&self, guest: Incarnation) -> bool {
+    pub fn is_active(&self, guest: Incarnation) -> bool {
         self.guests.contains(&guest)
     }
 
     /// Returns whether this request still awaits its reply. If not, it has been superseded.
     #[must_use]
-    pub fn awaits(&self, seat: Seat, ask: Ask) -> bool {
-        self.residence.asked() == Some((seat, ask))
+    pub fn awaits(&self, location: Location, request: HandoffRequest) -> bool {
+        self.placement.pending_request() == Some((location, request))
     }
 
     /// Handles one event and returns the actions to perform, in order.
@@ -93,37 +93,41 @@ impl Home {
                 self.guests.insert(guest);
                 return Vec::new();
             }
-            HomeEvent::Ordered(to) => return self.order(to),
+            HomeEvent::MoveRequested(to) => return self.start_move(to),
             HomeEvent::Gone(guest) if !self.guests.remove(&guest) => return Vec::new(),
-            HomeEvent::Gone(guest) => residence::Event::Gone(Seat::Guest(guest)),
-            HomeEvent::Recorded => residence::Event::Recorded,
-            HomeEvent::NotRecorded => residence::Event::NotRecorded,
-            HomeEvent::Heard(Seat::Guest(guest), _) if !self.hears(guest) => return Vec::new(),
-            HomeEvent::Heard(seat, answer) => residence::Event::Heard(seat, answer),
-            HomeEvent::Failed(seat, ask) => match ask {
+            HomeEvent::Gone(guest) => placement::Event::LocationGone(Location::Guest(guest)),
+            HomeEvent::Recorded => placement::Event::Recorded,
+            HomeEvent::NotRecorded => placement::Event::NotRecorded,
+            HomeEvent::Replied(Location::Guest(guest), _) if !self.is_active(guest) => return Vec::new(),
+            HomeEvent::Replied(location, reply) => placement::Event::Replied(location, reply),
+            HomeEvent::Failed(location, request) => match request {
                 // The request may or may not have arrived, and there is no alternative step, so treat it as a timeout.
-                Ask::Start(_) | Ask::GoOn { .. } if self.awaits(seat, ask) => residence::Event::TimeUp,
-                Ask::Start(_) | Ask::GoOn { .. } => return Vec::new(),
+                HandoffRequest::Start(_) | HandoffRequest::Resume { .. }
+                    if self.awaits(location, request) =>
+                {
+                    placement::Event::TimedOut
+                }
+                HandoffRequest::Start(_) | HandoffRequest::Resume { .. } => return Vec::new(),
                 // The process at home could not become a deputy, so it cannot execute its body's calls.
-                Ask::Discard(_) => residence::Event::Gone(self.residence.seat()),
-                _ => residence::Event::Heard(seat, Answer::Failed(ask)),
+                HandoffRequest::Discard(_) => placement::Event::LocationGone(self.placement.location()),
+                _ => placement::Event::Replied(location, HandoffReply::Failed(request)),
             },
         };
-        let actions = self.residence.step(event);
+        let actions = self.placement.step(event);
         self.translate(actions)
     }
 
     /// Decides how to handle a call from a body. The returned actions must be performed before the call is executed.
-    pub fn called(&mut self, guest: Incarnation, epoch: Epoch) -> (Verdict, Vec<HomeAction>) {
-        if !self.hears(guest) {
+    pub fn on_call(&mut self, guest: Incarnation, epoch: Epoch) -> (Verdict, Vec<HomeAction>) {
+        if !self.is_active(guest) {
             return (Verdict::Fence, Vec::new());
         }
-        let (verdict, actions) = self.residence.called(Seat::Guest(guest), epoch);
+        let (verdict, actions) = self.placement.on_call(Location::Guest(guest), epoch);
         (verdict, self.translate(actions))
     }
 
-    fn order(&mut self, to: Seat) -> Vec<HomeAction> {
-        let actions = self.residence.step(residence::Event::Ordered(to));
+    fn start_move(&mut self, to: Location) -> Vec<HomeAction> {
+        let actions = self.placement.step(placement::Event::MoveRequested(to));
         let refused = |action| match action {
             HomeAction::NotMoved(reason) => HomeAction::Refused(reason),
             other => other,
@@ -133,18 +137,18 @@ impl Home {
 
     /// Converts placement actions into home actions. Dismissals come first, because they need no reply and a dismissed
     /// warden may hold resources that are needed elsewhere.
-    fn translate(&mut self, actions: Vec<residence::Action>) -> Vec<HomeAction> {
+    fn translate(&mut self, actions: Vec<placement::Action>) -> Vec<HomeAction> {
         if actions.is_empty() {
             return Vec::new();
         }
         let mut translated = self.dismiss_unneeded();
         translated.extend(actions.into_iter().filter_map(|action| match action {
-            residence::Action::Tell(Seat::Guest(_), Ask::Discard(_)) => None,
-            residence::Action::Tell(seat, ask) => Some(HomeAction::Tell(seat, ask)),
-            residence::Action::Record(epoch) => Some(HomeAction::Record(epoch)),
-            residence::Action::Moved => Some(HomeAction::Moved),
-            residence::Action::NotMoved(reason) => Some(HomeAction::NotMoved(reason)),
-            residence::Action::Lost(reason) => Some(HomeAction::Lost(reason)),
+            placement::Action::Send(Location::Guest(_), HandoffRequest::Discard(_)) => None,
+            placement::Action::Send(location, request) => Some(HomeAction::Send(location, request)),
+            placement::Action::Record(epoch) => Some(HomeAction::Record(epoch)),
+            placement::Action::Moved => Some(HomeAction::Moved),
+            placement::Action::NotMoved(reason) => Some(HomeAction::NotMoved(reason)),
+            placement::Action::Lost(reason) => Some(HomeAction::Lost(reason)),
         }));
         translated
     }
@@ -152,11 +156,11 @@ impl Home {
     /// Dismisses every guest warden that is not the current location, the destination or a rollback source. The
     /// dismissal uses the highest epoch issued, so it covers anything they hold.
     fn dismiss_unneeded(&mut self) -> Vec<HomeAction> {
-        let residence = &self.residence;
-        let needed = [Some(residence.seat()), Some(residence.present()), residence.destination()];
-        let is_unneeded = |guest: &Incarnation| !needed.contains(&Some(Seat::Guest(*guest)));
+        let placement = &self.placement;
+        let needed = [Some(placement.location()), Some(placement.body_location()), placement.destination()];
+        let is_unneeded = |guest: &Incarnation| !needed.contains(&Some(Location::Guest(*guest)));
         let unneeded = self.guests.extract_if(.., is_unneeded);
-        unneeded.map(|guest| HomeAction::Dismiss(guest, residence.promised())).collect()
+        unneeded.map(|guest| HomeAction::Dismiss(guest, placement.highest_issued())).collect()
     }
 }
 

@@ -20,8 +20,8 @@ use crate::clocks::Clocks;
 /// The clock offset estimate from the exchanges so far.
 #[derive(Debug, Default)]
 pub(super) struct Estimate {
-    asked: Option<(u64, Clocks)>,
-    questions: u64,
+    pending_query: Option<(u64, Clocks)>,
+    queries: u64,
     best: Option<Exchange>,
     /// Total duration of all exchanges.
     spent_ns: i64,
@@ -35,30 +35,32 @@ struct Exchange {
 
 impl Estimate {
     /// Records that a query is sent at `now`, and returns its ID.
-    pub(super) fn ask(&mut self, now: Clocks) -> u64 {
-        self.questions += 1;
-        self.asked = Some((self.questions, now));
-        self.questions
+    pub(super) fn start_query(&mut self, now: Clocks) -> u64 {
+        self.queries += 1;
+        self.pending_query = Some((self.queries, now));
+        self.queries
     }
 
     /// Processes home's reply to a query, received at `now`. Returns whether another query is worthwhile.
-    pub(super) fn heard(&mut self, question: u64, home: Clocks, now: Clocks) -> bool {
-        let Some((_, asked)) = self.asked.take_if(|(number, _)| *number == question) else { return false };
-        let round_trip_ns = now.monotonic_ns - asked.monotonic_ns;
+    pub(super) fn on_reply(&mut self, query_id: u64, home: Clocks, now: Clocks) -> bool {
+        let Some((_, sent_at)) = self.pending_query.take_if(|(number, _)| *number == query_id) else {
+            return false;
+        };
+        let round_trip_ns = now.monotonic_ns - sent_at.monotonic_ns;
         if self.best.is_none_or(|best| round_trip_ns < best.round_trip_ns) {
-            let middle = |asked: i64, now: i64| asked + (now - asked) / 2;
+            let middle = |sent_at: i64, now: i64| sent_at + (now - sent_at) / 2;
             let ahead = ClockOffsets {
-                monotonic_ns: home.monotonic_ns - middle(asked.monotonic_ns, now.monotonic_ns),
-                boottime_ns: home.boottime_ns - middle(asked.boottime_ns, now.boottime_ns),
+                monotonic_ns: home.monotonic_ns - middle(sent_at.monotonic_ns, now.monotonic_ns),
+                boottime_ns: home.boottime_ns - middle(sent_at.boottime_ns, now.boottime_ns),
             };
             self.best = Some(Exchange { round_trip_ns, ahead });
         }
         self.spent_ns += round_trip_ns;
-        self.questions < EXCHANGES_MIN || self.questions < EXCHANGES_MAX && self.spent_ns < SPENT_NS_MAX
+        self.queries < EXCHANGES_MIN || self.queries < EXCHANGES_MAX && self.spent_ns < SPENT_NS_MAX
     }
 
     /// Converts a reading of this node's clocks into the family's clocks.
-    pub(super) fn of_family(&self, now: Clocks) -> Option<Clocks> {
+    pub(super) fn family_clocks(&self, now: Clocks) -> Option<Clocks> {
         let ahead = self.best?.ahead;
         Some(Clocks {
             monotonic_ns: now.monotonic_ns.saturating_add(ahead.monotonic_ns),
@@ -71,27 +73,32 @@ impl Estimate {
     pub(super) fn offsets(&self) -> Option<ClockOffsets> {
         let Exchange { ahead, round_trip_ns } = self.best?;
         let round_trip = Duration::from_nanos(u64::try_from(round_trip_ns).unwrap_or(0));
-        tracing::debug!(?ahead, ?round_trip, exchanges = self.questions, "measured the offset of the home node's clocks");
+        tracing::debug!(
+            ?ahead,
+            ?round_trip,
+            exchanges = self.queries,
+            "measured the offset of the home node's clocks"
+        );
         Some(ClockOffsets {
-            monotonic_ns: own_shift("monotonic") + ahead.monotonic_ns,
-            boottime_ns: own_shift("boottime") + ahead.boottime_ns,
+            monotonic_ns: namespace_offset_ns("monotonic") + ahead.monotonic_ns,
+            boottime_ns: namespace_offset_ns("boottime") + ahead.boottime_ns,
         })
     }
 }
 
 /// Reads this node's clocks.
-pub(super) fn own() -> io::Result<Clocks> {
+pub(super) fn local_clocks() -> io::Result<Clocks> {
     Ok(Clocks { monotonic_ns: clock::monotonic_ns()?, boottime_ns: clock::boottime_ns()? })
 }
 
 /// Returns the offset of this process's time namespace for the named clock, in nanoseconds.
-fn own_shift(clock: &str) -> i64 {
+fn namespace_offset_ns(clock: &str) -> i64 {
     let text = std::fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default();
     let shift = text.lines().find_map(|line| {
-        let mut words = line.split_whitespace();
-        (words.next()? == clock).then_some(())?;
-        let seconds: i64 = words.next()?.parse().ok()?;
-        Some(seconds * 1_000_000_000 + words.next()?.parse::<i64>().ok()?)
+        let mut fields = line.split_whitespace();
+        (fields.next()? == clock).then_some(())?;
+        let seconds: i64 = fields.next()?.parse().ok()?;
+        Some(seconds * 1_000_000_000 + fields.next()?.parse::<i64>().ok()?)
     });
     shift.unwrap_or(0)
 }
@@ -114,10 +121,10 @@ mod tests {
     /// Simulates one exchange with the given one-way delays.
     fn exchange(estimate: &mut Estimate, now_ns: &mut i64, there_ns: i64, back_ns: i64) -> bool {
         let clocks = |ns: i64| Clocks { monotonic_ns: ns, boottime_ns: ns + 1_000 };
-        let question = estimate.ask(clocks(*now_ns));
+        let query_id = estimate.start_query(clocks(*now_ns));
         let home = clocks(*now_ns + there_ns + AHEAD_NS);
         *now_ns += there_ns + back_ns;
-        estimate.heard(question, home, clocks(*now_ns))
+        estimate.on_reply(query_id, home, clocks(*now_ns))
     }
 
     fn ahead_ns(estimate: &Estimate) -> i64 {
@@ -127,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_exchange_that_met_nothing_on_its_way_counts() {
+    fn fastest_exchange_is_used() {
         let (mut estimate, mut now_ns) = (Estimate::default(), 7_000);
         // The first query and the third reply are each delayed by 15 ms.
         for (there_ns, back_ns) in [(15_000_000, 100_000), (120_000, 80_000), (100_000, 15_000_000)] {
@@ -146,23 +153,23 @@ mod tests {
     }
 
     #[test]
-    fn asking_ends_soon_over_a_long_line_and_later_over_a_short_one() {
-        let exchanges = |way_ns| {
+    fn fewer_exchanges_are_made_on_a_slow_link() {
+        let exchanges = |one_way_ns| {
             let (mut estimate, mut now_ns) = (Estimate::default(), 0);
-            while exchange(&mut estimate, &mut now_ns, way_ns, way_ns) {}
-            estimate.questions
+            while exchange(&mut estimate, &mut now_ns, one_way_ns, one_way_ns) {}
+            estimate.queries
         };
         assert_eq!(exchanges(100_000), EXCHANGES_MAX);
         assert_eq!(exchanges(50_000_000), EXCHANGES_MIN);
     }
 
     #[test]
-    fn an_answer_to_another_question_says_nothing() {
+    fn reply_to_another_query_is_ignored() {
         let clocks = Clocks { monotonic_ns: 5, boottime_ns: 5 };
         let mut estimate = Estimate::default();
-        let question = estimate.ask(clocks);
-        assert!(!estimate.heard(question + 1, clocks, clocks));
+        let query_id = estimate.start_query(clocks);
+        assert!(!estimate.on_reply(query_id + 1, clocks, clocks));
         assert!(estimate.best.is_none());
-        assert!(estimate.heard(question, clocks, clocks));
+        assert!(estimate.on_reply(query_id, clocks, clocks));
     }
 }

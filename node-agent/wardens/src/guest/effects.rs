@@ -5,87 +5,89 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use ipc_home::guest::Effect;
 use migration::sys::wait;
-use migration::travel::pages::Run;
+use migration::travel::pages::PageRun;
 
 use super::{GuestWarden, Stage};
 use crate::handoff::ToHome;
-use crate::memory::Fetch;
+use crate::memory::FetchRequest;
 
 impl GuestWarden {
-    pub(super) fn effects(&mut self) {
-        self.tend_ways();
-        let Stage::Living(family) = &mut self.stage else { return };
+    pub(super) fn apply_effects(&mut self) {
+        self.drive_channels();
+        let Stage::Active(family) = &mut self.stage else { return };
         family.guest.drop_clean_pages();
         family.guest.serve_held_faults();
         let mut effects = Vec::new();
-        while let Some(effect) = family.guest.take() {
+        while let Some(effect) = family.guest.next_effect() {
             effects.push(effect);
         }
         for effect in effects {
             match effect {
                 Effect::Attach { pid, tid } => self.attach(pid, tid),
-                Effect::Send { tid, message, tail } => self.tell(tid, message, tail),
+                Effect::Send { tid, message, tail } => self.send_to_home(tid, message, tail),
                 Effect::Listen { listener, .. } => self.listen(listener),
-                Effect::Serve { pid, reports } => self.serve_faults(pid, &reports),
+                Effect::Serve { pid, uffd_events } => self.serve_faults(pid, &uffd_events),
                 Effect::Fetch { pid, start, pages } => {
                     if let Some(fetches) = &self.fetches {
-                        fetches.send(Fetch { pid, pages: Run { start, pages } }, Bytes::new());
+                        fetches.send(FetchRequest { pid, pages: PageRun { start, pages } }, Bytes::new());
                     }
                 }
-                Effect::ComeHome { what } => {
-                    self.control.send(ToHome::ComeHome { what: what.into() }, Bytes::new());
+                Effect::ComeHome { reason } => {
+                    self.control.send(ToHome::ComeHome { what: reason.into() }, Bytes::new());
                 }
-                Effect::Wish(descriptor) => self.control.send(ToHome::Wish(descriptor), Bytes::new()),
-                Effect::Silent { tid } => self.hang_up(tid),
-                Effect::Gone { .. } => {}
+                Effect::RequestChannel(descriptor) => {
+                    self.control.send(ToHome::RequestChannel(descriptor), Bytes::new())
+                }
+                Effect::ThreadExited { tid } => self.close_stream(tid),
+                Effect::ProcessExited { .. } => {}
             }
         }
     }
 
     /// Reports refused calls to home, rate-limited. Returns the time until the next report if one is pending.
-    pub(super) fn tell_refused(&mut self) -> Option<Duration> {
-        let Stage::Living(family) = &self.stage else { return None };
+    pub(super) fn report_refused_calls(&mut self) -> Option<Duration> {
+        let Stage::Active(family) = &self.stage else { return None };
         let sum = family.guest.refused().values().sum();
-        if sum == self.refused_told.0 {
+        if sum == self.refused_reported.0 {
             return None;
         }
-        let rest = REFUSED_PAUSE.saturating_sub(self.refused_told.1.elapsed());
-        if self.refused_told.0 > 0 && !rest.is_zero() {
-            return Some(rest);
+        let remaining = REFUSED_REPORT_INTERVAL.saturating_sub(self.refused_reported.1.elapsed());
+        if self.refused_reported.0 > 0 && !remaining.is_zero() {
+            return Some(remaining);
         }
-        self.refused_told = (sum, Instant::now());
+        self.refused_reported = (sum, Instant::now());
         let counts = family.guest.refused().iter().map(|(name, count)| ((*name).to_owned(), *count));
         self.control.send(ToHome::Refused(counts.collect()), Bytes::new());
         None
     }
 
     pub(super) fn reap(&mut self) {
-        let waiter_has_none = |error| tracing::error!(%error, "waitpid failed for the family's processes");
+        let log_wait_error = |error| tracing::error!(%error, "waitpid failed for the family's processes");
         loop {
-            match self.waiter.any() {
-                Ok(Some((outer, event))) => {
+            match self.waiter.poll_any() {
+                Ok(Some((host_pid, event))) => {
                     if event == wait::Event::Killed(libc::SIGKILL) {
-                        self.tell_memory_kills();
+                        self.report_oom_kills();
                     }
                     if let Some(guest) = self.guest() {
-                        guest.event(outer, event);
+                        guest.wait_event(host_pid, event);
                     }
                 }
                 Ok(None) => return,
-                Err(error) => return waiter_has_none(error),
+                Err(error) => return log_wait_error(error),
             }
         }
     }
 
     /// Reports new OOM kills, so that home learns the cause before it learns of the exit.
-    fn tell_memory_kills(&mut self) {
-        let kills = self.groups.memory_kills();
-        if kills > self.memory_kills {
+    fn report_oom_kills(&mut self) {
+        let kills = self.groups.oom_kills();
+        if kills > self.oom_kills {
             self.control.send(ToHome::OutOfMemory, Bytes::new());
         }
-        self.memory_kills = kills;
+        self.oom_kills = kills;
     }
 }
 
 /// Minimum interval between reports of refused calls.
-const REFUSED_PAUSE: Duration = Duration::from_millis(500);
+const REFUSED_REPORT_INTERVAL: Duration = Duration::from_millis(500);

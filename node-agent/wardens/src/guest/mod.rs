@@ -1,17 +1,17 @@
 //! The guest warden, which supervises the bodies of one family on this node.
 
 mod build;
+mod call_streams;
+mod channels;
 mod clocks;
 mod effects;
 mod lease;
 mod leave;
-mod lines;
-mod obey;
 mod progress;
+mod requests;
 mod shared;
 mod start;
 mod status;
-mod ways;
 
 pub(super) use start::run;
 
@@ -24,32 +24,32 @@ use std::time::{Duration, Instant};
 
 use ipc_home::guest::{Guest, Terms};
 use ipc_home::protocol::{FromBody, ToBody};
-use machine::alert::Alert;
-use migration::arrive::groups::Groups;
+use machine::spin::AdaptiveSpin;
+use migration::arrive::cgroups::FamilyCgroups;
 use migration::arrive::init::FamilyInit;
-use migration::arrive::vessel::Vessel;
-use migration::process::foothold::Foothold;
+use migration::arrive::stub::Stub;
+use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
 use migration::sys::seccomp;
 use migration::travel::digest::Transfer;
-use migration::travel::handoff::{Ask, Digest};
+use migration::travel::handoff::{Digest, HandoffRequest};
 use migration::travel::image::{FamilyImage, ProcessImage};
 use migration::vdso;
 use tokio::sync::mpsc;
 use transport::endpoint::{Closed, Connection, WardenEndpoint};
 use transport::identity::WardenKey;
-use transport::{Facts, KeyHash, ProcessId};
+use transport::{Capabilities, KeyHash, ProcessId};
 
 use self::build::Preparation;
-use self::lease::{UNHEARD, reason};
-use self::obey::{Wanted, Words};
-use crate::backlog::{Backlog, Load, Stream};
-use crate::bulk::{Bulk, Order, Progress, Receiver, Rest, Sent};
-use crate::common::{Asked, Readiness, watch};
-use crate::decide::{self, End, GuestEvent};
+use self::lease::{LEASE_EXPIRED, exit_message};
+use self::requests::{PendingStep, ReplyData};
+use crate::backlog::{Backlog, BacklogCharge, StreamBacklog};
+use crate::bulk::{Bulk, FinalPass, MappingRequest, Progress, Receiver, TransferStats};
+use crate::common::{AgentRequest, Readiness, watch};
+use crate::decide::{self, ExitReason, GuestEvent};
 use crate::handoff::{ToGuest, ToHome};
-use crate::link::Link;
-use crate::memory::{Fetch, Fetched};
+use crate::link::LinkMonitor;
+use crate::memory::{FetchReply, FetchRequest};
 use crate::settings::Settings;
 use crate::streams::{Frame, Outbox};
 
@@ -57,29 +57,29 @@ enum Event {
     Children,
     Notified(seccomp::Notification),
     Fault(u32),
-    Control(Option<(ToGuest, Load)>),
+    Control(Option<(ToGuest, BacklogCharge)>),
     Message(u32, Frame<ToBody>),
-    Fetched(Frame<Fetched>),
+    Fetched(Frame<FetchReply>),
     /// Pre-copy has finished, because further rounds would not shrink the remaining memory.
-    Copied(Ask, u64, Result<Sent, String>),
+    Copied(HandoffRequest, u64, Result<TransferStats, String>),
     /// The final pass of this transfer has been sent, or has failed.
-    Sent(u64, Result<Rest, String>),
+    Sent(u64, Result<FinalPass, String>),
     /// A step that home is waiting for has transferred more memory.
     Progress,
     /// Incoming memory needs these mappings first.
-    Memory(Order),
+    Memory(MappingRequest),
     /// All memory of a family or of a new program has arrived, or its transfer has failed.
     Received(Arrival, Result<Transfer, String>),
-    Asked(Asked),
+    AgentRequest(AgentRequest),
     /// The link to home has gone silent or has recovered.
     Contact,
-    Way(ways::WayEvent),
+    DirectChannel(channels::ChannelEvent),
 }
 
 /// What an incoming memory transfer belongs to.
 enum Arrival {
     /// A migrating family, with the request that it arrives for.
-    Family(Ask, FamilyImage),
+    Family(HandoffRequest, FamilyImage),
     Program {
         image: Box<ProcessImage>,
         transfer: u64,
@@ -92,7 +92,7 @@ enum Arrival {
 enum Stage {
     Empty,
     Building(Family),
-    Living(Family),
+    Active(Family),
 }
 
 struct Family {
@@ -102,12 +102,12 @@ struct Family {
     progress: Arc<Progress>,
     /// Offset of the family's clocks from this node's.
     clocks: clocks::Estimate,
-    foothold: Foothold,
+    reserved_region: ReservedRegion,
     /// Home's vDSO, which the family's programs expect, if home has sent it.
     home_vdso: Option<vdso::Image>,
     guest: Guest,
     /// Stub processes that have not become bodies yet, by PID.
-    vessels: HashMap<u32, Vessel>,
+    stubs: HashMap<u32, Stub>,
     /// The kind of process that receives the memory sent from here.
     receiver: Receiver,
     /// Whether the family came from home rather than from another guest.
@@ -125,7 +125,7 @@ struct GuestWarden {
     /// Whether home accepts multi-part messages and reports of progress and of the family's clocks.
     has_large_moves: bool,
     /// Supplements for the image that home is about to send.
-    supplements: Vec<Facts>,
+    supplements: Vec<Capabilities>,
     /// The family's nice value.
     nice: u8,
     waiter: Rc<Waiter>,
@@ -135,11 +135,11 @@ struct GuestWarden {
     endpoint: Rc<WardenEndpoint>,
     connection: Connection,
     /// Monitor of the link to home, created once home has sent the lease.
-    link: Option<Link>,
+    link: Option<LinkMonitor>,
     control: Outbox<ToHome>,
     /// Accounts for the memory held for messages from home and for the family's calls.
     backlog: Arc<Backlog>,
-    fetches: Option<Outbox<Fetch>>,
+    fetches: Option<Outbox<FetchRequest>>,
     calls: HashMap<u32, Rc<RefCell<CallStream>>>,
     events: mpsc::UnboundedSender<Event>,
     stage: Stage,
@@ -148,36 +148,36 @@ struct GuestWarden {
     /// The state machine that decides what happens to the family here.
     decisions: decide::Guest,
     /// Set when the warden must exit, with the reason.
-    end: Option<End>,
+    exit_reason: Option<ExitReason>,
     /// Data for replies to home, kept in case they must be resent.
-    words: Words,
+    reply_data: ReplyData,
     /// A step that home requested and that the family is not ready for yet.
-    wanted: Option<Wanted>,
+    pending_step: Option<PendingStep>,
     /// When the pending step was requested, or when its freeze began.
-    wanted_since: Instant,
+    pending_since: Instant,
     /// The number of refused calls last reported to home, and the time of that report.
-    refused_told: (u64, Instant),
+    refused_reported: (u64, Instant),
     /// The cgroups that limit the family's resources on this node.
-    groups: Groups,
+    groups: FamilyCgroups,
     /// Number of OOM kills that have been reported to home.
-    memory_kills: u64,
-    alert: Alert,
-    partners: ways::Partners,
+    oom_kills: u64,
+    spinner: AdaptiveSpin,
+    partners: channels::Partners,
     /// The request, transfer ID and image of the frozen family while its memory is being sent.
-    sending: Option<(Ask, u64, FamilyImage)>,
+    sending: Option<(HandoffRequest, u64, FamilyImage)>,
     /// Queued mapping requests. The first may have to wait for an old body to exit.
-    orders: VecDeque<Order>,
+    mapping_requests: VecDeque<MappingRequest>,
     /// The latest program transfers that home cancelled. Their remaining frames are ignored.
-    given_up: VecDeque<u64>,
+    cancelled_transfers: VecDeque<u64>,
 }
 
 /// The call stream of one thread. It opens asynchronously, shortly after the first message is queued.
 struct CallStream {
     /// Whether the thread has exited. A thread of a new program may reuse its ID.
-    is_over: bool,
+    is_closed: bool,
     open: Option<Outbox<FromBody>>,
-    early: Vec<Frame<FromBody>>,
-    backlog: Arc<Stream>,
+    queued: Vec<Frame<FromBody>>,
+    backlog: Arc<StreamBacklog>,
 }
 
 impl GuestWarden {
@@ -192,15 +192,15 @@ impl GuestWarden {
         loop {
             // Poll, because a pending step may be blocked by something that produces no event.
             let is_dropping_pages = self.guest().is_some_and(|guest| guest.is_dropping_pages());
-            let pause = match self.wanted {
-                Some(_) => Some(PURSUIT_PAUSE),
-                None if self.decisions.is_hold_due() => Some(PURSUIT_PAUSE),
-                None if is_dropping_pages => Some(PURSUIT_PAUSE),
-                None => self.tell_refused(),
+            let pause = match self.pending_step {
+                Some(_) => Some(POLL_INTERVAL),
+                None if self.decisions.is_pause_due() => Some(POLL_INTERVAL),
+                None if is_dropping_pages => Some(POLL_INTERVAL),
+                None => self.report_refused_calls(),
             };
             let event = match pause {
                 _ if self.waiter.has_missed() => Some(Event::Children),
-                None => self.alert.next(&mut inbox).await,
+                None => self.spinner.next(&mut inbox).await,
                 Some(pause) => match tokio::time::timeout(pause, inbox.recv()).await {
                     Ok(event) => event,
                     Err(_) => Some(Event::Children),
@@ -209,63 +209,63 @@ impl GuestWarden {
             let Some(event) = event else { return Ok(()) };
             match event {
                 Event::Children => self.reap(),
-                Event::Notified(notification) => self.answer_calls(notification),
-                Event::Way(event) => self.on_way(event),
+                Event::Notified(notification) => self.serve_calls(notification),
+                Event::DirectChannel(event) => self.on_channel_event(event),
                 Event::Fault(pid) => {
                     if let Some(guest) = self.guest() {
-                        guest.serve(pid);
+                        guest.handle_uffd_events(pid);
                     }
                 }
-                Event::Message(tid, (message, tail, _load)) => {
+                Event::Message(tid, (message, tail, _charge)) => {
                     if let Some(guest) = self.guest() {
-                        guest.message(tid, message, &tail);
+                        guest.home_message(tid, message, &tail);
                     }
                 }
-                Event::Fetched((Fetched { pid, start }, data, _load)) => {
+                Event::Fetched((FetchReply { pid, start }, data, _charge)) => {
                     if let Some(guest) = self.guest() {
-                        guest.fetched(pid, start, &data);
+                        guest.on_pages_fetched(pid, start, &data);
                     }
                 }
-                Event::Contact => self.contact(),
-                Event::Copied(ask, transfer, sent) => self.copied(ask, transfer, sent),
-                Event::Sent(transfer, sent) => self.sent(transfer, sent),
+                Event::Contact => self.on_contact(),
+                Event::Copied(request, transfer, sent) => self.on_precopy_done(request, transfer, sent),
+                Event::Sent(transfer, sent) => self.on_final_sent(transfer, sent),
                 Event::Progress => self.report(ToHome::Progress),
-                Event::Memory(order) => self.orders.push_back(order),
+                Event::Memory(mapping_request) => self.mapping_requests.push_back(mapping_request),
                 Event::Received(arrival, received) => self.received(arrival, received).await,
-                Event::Asked(asked) => {
-                    self.answer(&asked);
-                    if let Some(reason) = self.news(&asked.question) {
+                Event::AgentRequest(agent_request) => {
+                    self.serve_request(&agent_request);
+                    if let Some(reason) = self.fatal_reason(&agent_request.request) {
                         return Err(reason.to_owned());
                     }
                 }
-                Event::Control(None) if self.connection.end() == Some(Closed::TimedOut) => {
-                    return Err(UNHEARD.to_owned());
+                Event::Control(None) if self.connection.close_reason() == Some(Closed::TimedOut) => {
+                    return Err(LEASE_EXPIRED.to_owned());
                 }
                 Event::Control(None) => self.decide(GuestEvent::Orphaned, None),
-                Event::Control(Some((message, _load))) => self.control(message),
+                Event::Control(Some((message, _charge))) => self.on_control_message(message),
             }
-            if let Some(end) = self.end {
-                return reason(end).map_or(Ok(()), |reason| Err(reason.to_owned()));
+            if let Some(exit_reason) = self.exit_reason {
+                return exit_message(exit_reason).map_or(Ok(()), |reason| Err(reason.to_owned()));
             }
-            self.lay_out();
-            self.effects();
-            self.hold_if_due();
+            self.set_up_mappings();
+            self.apply_effects();
+            self.pause_if_due();
             // A freeze may find all threads already stopped, so check again right after starting it.
-            if matches!(self.wanted, Some(Wanted::Stop { .. })) {
-                self.pursue();
+            if matches!(self.pending_step, Some(PendingStep::Stop { .. })) {
+                self.advance_pending_step();
             }
-            self.pursue();
-            self.effects();
+            self.advance_pending_step();
+            self.apply_effects();
         }
     }
 
     fn guest(&mut self) -> Option<&mut Guest> {
         match &mut self.stage {
-            Stage::Living(family) => Some(&mut family.guest),
+            Stage::Active(family) => Some(&mut family.guest),
             _ => None,
         }
     }
 }
 
 /// Polling interval while a pending step or pause is blocked.
-const PURSUIT_PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -12,7 +12,7 @@ use super::Event;
 use crate::bulk::Progress;
 
 /// Waits for a transfer, and raises [`Event::Progress`] for each interval in which it has advanced.
-pub(super) async fn reporting<T>(
+pub(super) async fn with_progress_reports<T>(
     transfer: impl Future<Output = T>,
     progress: Arc<Progress>,
     events: &mpsc::UnboundedSender<Event>,

@@ -4,19 +4,19 @@
 use std::io;
 
 use bytes::Bytes;
-use migration::back::staging::Piece;
+use migration::back::staging::StagedRange;
 use migration::travel::image::{Backing, FamilyImage};
 use migration::travel::shared;
 
 use super::{Family, GuestWarden, Stage};
 use crate::bulk::Target;
-use crate::handoff::{Stretch, ToHome};
-use crate::memory::Plan;
+use crate::handoff::{SharedChunk, ToHome};
+use crate::memory::LayoutPlan;
 
 impl GuestWarden {
     /// Frees those of the given objects that no process has mapped, and reports them to home.
     pub(super) fn release_shared(&self, mut numbers: Vec<u64>) {
-        let Stage::Living(family) = &self.stage else { return };
+        let Stage::Active(family) = &self.stage else { return };
         let Some(mapped) = family.guest.mapped_memory() else { return };
         numbers.retain(|number| !mapped.contains(number) && family.init.shared().release(*number));
         self.control.send(ToHome::Released(numbers), Bytes::new());
@@ -24,9 +24,9 @@ impl GuestWarden {
 
     /// Sends home the next written range of a shared memory object.
     pub(super) fn read_shared(&self, memory: u64, from: u64) {
-        let Stage::Living(family) = &self.stage else { return };
-        match family.stretch(memory, from) {
-            Ok(stretch) => self.control.send(ToHome::Shared(stretch), Bytes::new()),
+        let Stage::Active(family) = &self.stage else { return };
+        match family.read_chunk(memory, from) {
+            Ok(chunk) => self.control.send(ToHome::Shared(chunk), Bytes::new()),
             // Home reports the failure when its wait times out.
             Err(error) => tracing::error!(%error, "cannot read shared memory"),
         }
@@ -35,43 +35,44 @@ impl GuestWarden {
 
 impl Family {
     /// Allocates space for an incoming shared memory object and returns the target for its pages.
-    pub(super) fn room_for_shared(&self, memory: u64, bytes: u64, plan: &Plan) -> io::Result<Target> {
-        let all = self.init.shared();
-        let place = all.make_room(memory, bytes)?;
-        if plan.fresh {
-            shared::free(all.file(), place.clone())?;
+    pub(super) fn allocate_shared(&self, memory: u64, bytes: u64, plan: &LayoutPlan) -> io::Result<Target> {
+        let store = self.init.shared();
+        let range = store.allocate(memory, bytes)?;
+        if plan.is_new_program {
+            shared::punch_hole(store.file(), range.clone())?;
         }
-        let gone = plan.gone.iter().map(|run| place.start + run.start..place.start + run.end());
-        gone.into_iter().try_for_each(|part| shared::free(all.file(), part))?;
-        let staged = Some(vec![Piece { start: 0, end: bytes, at: place.start }]);
-        Ok(Target { memory: all.file().try_clone()?, uffd: None, staged })
+        let gone = plan.empty_pages.iter().map(|run| range.start + run.start..range.start + run.end());
+        gone.into_iter().try_for_each(|part| shared::punch_hole(store.file(), part))?;
+        let staged = Some(vec![StagedRange { start: 0, end: bytes, staged_at: range.start }]);
+        Ok(Target { memory: store.file().try_clone()?, uffd: None, staged })
     }
 
     /// Frees objects that were unmapped after their transfer from home began, and that therefore stayed at home. Home
     /// would not take this copy back, and a process that maps the object again must not see it.
-    pub(super) fn forget_what_stayed(&self, image: &FamilyImage) -> Result<(), String> {
+    pub(super) fn free_unmapped_copies(&self, image: &FamilyImage) -> Result<(), String> {
         let vmas = || image.processes.iter().flat_map(|process| &process.layout.vmas);
         let is_mapped = |number| {
             vmas().any(|vma| matches!(vma.backing, Backing::Shared { memory, .. } if memory == number))
         };
-        let all = self.init.shared();
-        let mut stayed = all.numbers().into_iter().filter(|number| self.is_from_home && !is_mapped(*number));
-        stayed
-            .all(|number| all.release(number))
+        let store = self.init.shared();
+        let mut unmapped =
+            store.numbers().into_iter().filter(|number| self.is_from_home && !is_mapped(*number));
+        unmapped
+            .all(|number| store.release(number))
             .then_some(())
             .ok_or_else(|| "cannot free unused shared memory".to_owned())
     }
 
-    fn stretch(&self, memory: u64, from: u64) -> io::Result<Option<Stretch>> {
-        let all = self.init.shared();
-        let Some(place) = all.place(memory) else { return Ok(None) };
-        let written = shared::next_written(all.file(), place.start.saturating_add(from))?;
-        let start = written.unwrap_or(place.end).min(place.end);
-        let mut content = vec![0; usize::try_from(place.end - start).unwrap_or(0).min(STRETCH_BYTES)];
-        shared::read(all.file(), start, &mut content)?;
-        Ok(Some(Stretch { start: start - place.start, content }))
+    fn read_chunk(&self, memory: u64, from: u64) -> io::Result<Option<SharedChunk>> {
+        let store = self.init.shared();
+        let Some(range) = store.range_of(memory) else { return Ok(None) };
+        let written = shared::next_data_offset(store.file(), range.start.saturating_add(from))?;
+        let start = written.unwrap_or(range.end).min(range.end);
+        let mut content = vec![0; usize::try_from(range.end - start).unwrap_or(0).min(CHUNK_BYTES)];
+        shared::read(store.file(), start, &mut content)?;
+        Ok(Some(SharedChunk { start: start - range.start, content }))
     }
 }
 
 /// Maximum size of one chunk: half the message size limit.
-const STRETCH_BYTES: usize = 512 << 10;
+const CHUNK_BYTES: usize = 512 << 10;

@@ -6,26 +6,26 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipc_home::guest::Terms;
-use machine::alert::Alert;
-use migration::arrive::groups::Groups;
+use machine::spin::AdaptiveSpin;
+use migration::arrive::cgroups::FamilyCgroups;
 use migration::process::tracee::Waiter;
 use tokio::sync::mpsc;
 use transport::channel::Channel;
 use transport::endpoint::WardenEndpoint;
 use transport::identity::WardenKey;
 
-use super::lease::{LEASE_MAX, UNHEARD, leave_word};
-use super::obey::Words;
-use super::ways::Partners;
-use super::{Event, GuestWarden, Stage, lines};
+use super::channels::Partners;
+use super::lease::{LEASE_EXPIRED, LEASE_MAX, write_lease_expired_marker};
+use super::requests::ReplyData;
+use super::{Event, GuestWarden, Stage, call_streams};
 use crate::backlog::Backlog;
-use crate::common::{for_calls, listen};
+use crate::common::{call_connection_options, listen};
 use crate::control::Accept;
 use crate::decide;
 use crate::handoff::ToGuest;
-use crate::parts::Assembly;
+use crate::parts::Reassembler;
 use crate::settings::Settings;
-use crate::streams::{Outbox, read};
+use crate::streams::{Outbox, spawn_reader};
 
 /// Runs the guest warden until its family has exited or migrated away.
 ///
@@ -33,41 +33,47 @@ use crate::streams::{Outbox, read};
 /// Returns the reason for an abnormal exit, for the warden's log.
 pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
     let waiter = Rc::new(Waiter::new().map_err(|error| error.to_string())?);
-    let offer = lines::read_offer().await?;
+    let offer = call_streams::read_offer().await?;
     let key = Arc::new(WardenKey::generate().map_err(|error| error.to_string())?);
     // Home's lease applies, regardless of the lease that this node uses for its own families.
-    let (ports, options) = (settings.ports.clone(), for_calls(LEASE_MAX));
+    let (ports, options) = (settings.ports.clone(), call_connection_options(LEASE_MAX));
     let endpoint =
         WardenEndpoint::bind_with(&key, settings.ip, ports, options).map_err(|error| error.to_string())?;
     let endpoint = Rc::new(endpoint);
     endpoint.allow(offer.home_key);
     let (events, inbox) = mpsc::unbounded_channel();
-    let ask = events.clone();
-    listen(&settings.control, move |asked| drop(ask.send(Event::Asked(asked))), |_| {})
-        .map_err(|error| format!("cannot listen on {}: {error}", settings.control.display()))?;
-    lines::accept_offer(Accept { addr: endpoint.local_addr(), key: key.hash() }).await?;
-    let joined = tokio::time::timeout(HOME_LIMIT, async {
+    let request_events = events.clone();
+    listen(
+        &settings.control,
+        move |agent_request| drop(request_events.send(Event::AgentRequest(agent_request))),
+        |_| {},
+    )
+    .map_err(|error| format!("cannot listen on {}: {error}", settings.control.display()))?;
+    call_streams::accept_offer(Accept { addr: endpoint.local_addr(), key: key.hash() }).await?;
+    let joined = tokio::time::timeout(CONNECT_TIMEOUT, async {
         // Connect back to home. QUIC lets only the client change its address, and the endpoint follows changes of
         // home's.
-        let knock = endpoint.accept().await?;
-        let dialled = endpoint.connect(knock.remote_address(), offer.home_key).await;
-        let connection = dialled.inspect_err(|error| tracing::warn!(%error, "cannot connect to the home warden")).ok()?;
+        let incoming = endpoint.accept().await?;
+        let dialled = endpoint.connect(incoming.remote_address(), offer.home_key).await;
+        let connection =
+            dialled.inspect_err(|error| tracing::warn!(%error, "cannot connect to the home warden")).ok()?;
         endpoint.follow(&connection);
         let (channel, sender, receiver) = connection.accept().await?;
         (channel == Channel::Control).then_some((connection, sender, receiver))
     });
-    let (connection, sender, receiver) = joined.await.ok().flatten().ok_or("the home warden did not connect in time")?;
+    let (connection, sender, receiver) =
+        joined.await.ok().flatten().ok_or("the home warden did not connect in time")?;
     let control = events.clone();
-    let backlog = Backlog::of(&connection);
-    let kept = backlog.stream();
-    let mut assembly = Assembly::default();
-    read(receiver, Arc::clone(&kept), move |frame| {
+    let backlog = Backlog::for_connection(&connection);
+    let control_backlog = backlog.stream();
+    let mut assembly = Reassembler::default();
+    spawn_reader(receiver, Arc::clone(&control_backlog), move |frame| {
         let message = match frame {
-            Some((ToGuest::Part(part), _, load)) => {
+            Some((ToGuest::Part(part), _, charge)) => {
                 let Some(message) = assembly.add(&part) else { return };
-                Some((message, load))
+                Some((message, charge))
             }
-            frame => frame.map(|(message, _, load)| (message, load)),
+            frame => frame.map(|(message, _, charge)| (message, charge)),
         };
         drop(control.send(Event::Control(message)));
     });
@@ -87,7 +93,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
         endpoint: Rc::clone(&endpoint),
         connection,
         link: None,
-        control: Outbox::new(sender, kept),
+        control: Outbox::new(sender, control_backlog),
         backlog,
         fetches: None,
         calls: HashMap::new(),
@@ -95,25 +101,25 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
         stage: Stage::Empty,
         preparation: None,
         decisions: decide::Guest::default(),
-        end: None,
-        words: Words::default(),
-        wanted: None,
-        wanted_since: Instant::now(),
-        refused_told: (0, Instant::now()),
-        groups: Groups::default(),
-        memory_kills: 0,
-        alert: Alert::default(),
+        exit_reason: None,
+        reply_data: ReplyData::default(),
+        pending_step: None,
+        pending_since: Instant::now(),
+        refused_reported: (0, Instant::now()),
+        groups: FamilyCgroups::default(),
+        oom_kills: 0,
+        spinner: AdaptiveSpin::default(),
         partners: Partners::default(),
         sending: None,
-        orders: VecDeque::new(),
-        given_up: VecDeque::new(),
+        mapping_requests: VecDeque::new(),
+        cancelled_transfers: VecDeque::new(),
     };
 
     let ended = warden.serve(inbox).await;
     warden.publish_cpu_time();
-    if ended.as_ref().is_err_and(|reason| reason == UNHEARD) {
+    if ended.as_ref().is_err_and(|reason| reason == LEASE_EXPIRED) {
         // Home is unreachable from here, but this node's agent may still reach home's agent.
-        leave_word(&settings.control);
+        write_lease_expired_marker(&settings.control);
     } else {
         let _ = std::fs::remove_file(&settings.control);
     }
@@ -124,4 +130,4 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
 }
 
 /// Timeout from accepting the offer until the home warden has connected.
-const HOME_LIMIT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,15 +8,15 @@ use machine::config::CPU_TIME_FILE;
 use transport::wire;
 
 use super::{GuestWarden, Stage};
-use crate::common::{Asked, write_whole};
+use crate::common::{AgentRequest, write_atomically};
 use crate::control::{CpuTime, FromWarden, ProcessStatus, ToWarden, WardenRole, WardenStatus};
 
 impl GuestWarden {
-    pub(super) fn answer(&mut self, asked: &Asked) {
-        let answer = match &asked.question {
+    pub(super) fn serve_request(&mut self, agent_request: &AgentRequest) {
+        let reply = match &agent_request.request {
             ToWarden::NodeAt { node, ip } => {
                 if *node == self.home_name {
-                    self.endpoint.try_also(&self.connection, *ip);
+                    self.endpoint.add_candidate_address(&self.connection, *ip);
                 }
                 FromWarden::Status(self.status())
             }
@@ -26,10 +26,13 @@ impl GuestWarden {
             }
             ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. } => FromWarden::Status(self.status()),
             ToWarden::Partners => FromWarden::Partners(self.round_trips_per_s()),
-            _ => FromWarden::Failed { reason: "only a home warden can migrate a family".into(), goes_on: true },
+            _ => FromWarden::Failed {
+                reason: "only a home warden can migrate a family".into(),
+                still_runs: true,
+            },
         };
         // Ignore the error if the agent has disconnected.
-        let _ = asked.answers.send(answer);
+        let _ = agent_request.replies.send(reply);
     }
 
     /// Writes the family's CPU time to a file, where the agent finds the final figure after this warden has exited.
@@ -39,15 +42,15 @@ impl GuestWarden {
         let mut bytes = Vec::new();
         if wire::encode(&CpuTime { family: self.process, warden: std::process::id(), cpu_ms }, &mut bytes)
             .is_ok()
-            && let Err(error) = write_whole(&self.settings.control.with_extension(CPU_TIME_FILE), &bytes)
+            && let Err(error) = write_atomically(&self.settings.control.with_extension(CPU_TIME_FILE), &bytes)
         {
             tracing::debug!(%error, "cannot publish the CPU time");
         }
     }
 
     /// Returns why the family must be killed, if the agent's notification implies that.
-    pub(super) fn news(&self, word: &ToWarden) -> Option<&'static str> {
-        match word {
+    pub(super) fn fatal_reason(&self, notification: &ToWarden) -> Option<&'static str> {
+        match notification {
             ToWarden::PeerGone { key } if *key == self.home_key => Some("the home warden was killed"),
             ToWarden::NodeGone { node } if *node == self.home_name => {
                 Some("the home node has restarted and no longer knows this family")
@@ -59,11 +62,12 @@ impl GuestWarden {
     fn round_trips_per_s(&mut self) -> Vec<(String, f64)> {
         let elapsed_s = self
             .partners
-            .asked_at
+            .last_query
             .replace(Instant::now())
             .map_or(1.0, |at| at.elapsed().as_secs_f64().max(0.1));
         let mut by_node = BTreeMap::new();
-        for (node, round_trips) in self.guest().into_iter().flat_map(|guest| guest.ways().take_round_trips())
+        for (node, round_trips) in
+            self.guest().into_iter().flat_map(|guest| guest.channels().take_round_trips())
         {
             *by_node.entry(node).or_default() += round_trips / elapsed_s;
         }
@@ -86,7 +90,7 @@ impl GuestWarden {
             effects: 0,
             refused_calls: Vec::new(),
         };
-        if let Stage::Living(family) = &self.stage {
+        if let Stage::Active(family) = &self.stage {
             let guest = &family.guest;
             (status.calls, status.call_bytes) = guest.traffic();
             status.refused_calls =
@@ -96,8 +100,8 @@ impl GuestWarden {
                 .iter()
                 .map(|(pid, process)| ProcessStatus {
                     pid: *pid,
-                    local_pid: process.outer,
-                    command: migration::procfs::command(process.outer).unwrap_or_default(),
+                    local_pid: process.outer_pid,
+                    command: migration::procfs::command(process.outer_pid).unwrap_or_default(),
                     threads: u32::try_from(guest.thread_count(*pid)).unwrap_or(u32::MAX),
                 })
                 .collect();

@@ -18,7 +18,11 @@ pub(super) struct Busy(u32);
 
 impl fmt::Display for Busy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "busy: another move is already migrating process {} and the processes that share memory with it", self.0)
+        write!(
+            f,
+            "busy: another move is already migrating process {} and the processes that share memory with it",
+            self.0
+        )
     }
 }
 

@@ -5,47 +5,47 @@ use std::rc::Rc;
 use ipc_home::deputy::files;
 use ipc_home::protocol::{FromBody, ToBody};
 use migration::travel::handoff::Incarnation;
-use migration::travel::pages::Run;
+use migration::travel::pages::PageRun;
 
 use super::HomeWarden;
-use super::lines::Line;
-use super::summons::Cause;
-use super::ways::WayEvent;
-use crate::backlog::Load;
-use crate::bulk::Order;
+use super::auto_recall::RecallCause;
+use super::call_streams::StreamId;
+use super::channels::ChannelEvent;
+use crate::backlog::BacklogCharge;
+use crate::bulk::MappingRequest;
+use crate::capabilities;
 use crate::clocks::Clocks;
-use crate::common::{Asked, Visit};
+use crate::common::{AgentConnection, AgentRequest};
 use crate::control::{FromWarden, ToWarden};
 use crate::decide::HomeEvent;
-use crate::facts;
-use crate::fail;
+use crate::failpoints;
 use crate::handoff::{ToGuest, ToHome};
 use crate::lease::Contact;
-use crate::memory::{Fetch, Fetched};
+use crate::memory::{FetchReply, FetchRequest};
 use crate::streams::{Frame, Outbox};
 
 pub(super) enum Event {
     Children,
     /// A body thread has opened its call stream.
-    Attached(Line, Outbox<ToBody>),
-    Message(Line, Frame<FromBody>),
+    Attached(StreamId, Outbox<ToBody>),
+    Message(StreamId, Frame<FromBody>),
     /// A request for file pages. The charge covers the reply.
-    Fetch(Fetch, Rc<Outbox<Fetched>>, Load),
+    Fetch(FetchRequest, Rc<Outbox<FetchReply>>, BacklogCharge),
     /// A control message from the guest warden with this number, or `None` when its stream closes.
-    Control(u64, Option<(ToHome, Load)>),
+    Control(u64, Option<(ToHome, BacklogCharge)>),
     /// The link state of the guest warden with this number.
     Contact(u64, Contact),
-    Asked(Asked),
-    Visit(Visit),
+    AgentRequest(AgentRequest),
+    AgentConnection(AgentConnection),
     /// Pages that are migrating home need these mappings first.
-    Memory(Order),
+    Memory(MappingRequest),
     /// A process wants to write a mapped file that the warden holds a file lease on.
-    Writer,
+    LeaseBreak,
     /// A process is opening the family's named shared memory.
-    Opening,
+    SharedOpen,
     /// Time to retry a recall with this cause, after the last attempt failed.
-    Summons(Cause),
-    Way(WayEvent),
+    RetryRecall(RecallCause),
+    DirectChannel(ChannelEvent),
 }
 
 impl HomeWarden {
@@ -53,58 +53,64 @@ impl HomeWarden {
     pub(super) fn handle(&mut self, event: Event) {
         match event {
             Event::Children => self.reap(),
-            Event::Visit(visit) => self.visitors.step(visit),
-            Event::Attached(line, outbox) => {
-                if self.is_heard(line) {
-                    self.attach(line, outbox);
+            Event::AgentConnection(change) => self.agent_connections.step(change),
+            Event::Attached(stream, outbox) => {
+                if self.accepts_stream(stream) {
+                    self.attach(stream, outbox);
                 }
             }
-            Event::Message(line, frame) => {
+            Event::Message(stream, frame) => {
                 self.call_bytes += frame.1.len() as u64;
-                self.on_call(line, frame);
+                self.on_call(stream, frame);
             }
-            Event::Fetch(Fetch { pid, pages: Run { start, pages } }, answers, _load) => {
-                match files::read(pid, Run { start, pages }, self.leases()) {
-                    Ok(data) => answers.send(Fetched { pid, start }, data.into()),
+            Event::Fetch(FetchRequest { pid, pages: PageRun { start, pages } }, replies, _charge) => {
+                match files::read(pid, PageRun { start, pages }, self.leases()) {
+                    Ok(data) => replies.send(FetchReply { pid, start }, data.into()),
                     Err(error) => {
                         tracing::error!(pid, start, %error, "cannot read a page of a mapped file");
-                        self.look_for_unreadable(pid);
+                        self.on_unreadable_page(pid);
                     }
                 }
             }
-            Event::Control(number, Some((ToHome::ComeHome { what }, _load))) => self.summoned(number, what),
-            Event::Control(number, Some((message, _load))) => self.on_word(number, message),
+            Event::Control(number, Some((ToHome::ComeHome { what }, _charge))) => {
+                self.on_recall_request(number, what)
+            }
+            Event::Control(number, Some((message, _charge))) => self.on_guest_message(number, message),
             Event::Control(number, None) => {
-                self.lose_ways_at(number);
+                self.on_channel_guest_gone(number);
                 self.decide(HomeEvent::Gone(Incarnation(number)));
             }
-            Event::Way(event) => self.on_way(event),
-            Event::Contact(number, contact) => self.contact(number, contact),
-            Event::Memory(order) => self.lay_out(order),
-            Event::Writer => self.on_writer(),
-            Event::Opening => self.on_opening(),
-            Event::Summons(cause) if self.is_away() => self.summon_for(cause),
+            Event::DirectChannel(event) => self.on_channel_event(event),
+            Event::Contact(number, contact) => self.on_contact(number, contact),
+            Event::Memory(mapping_request) => self.set_up_mappings(mapping_request),
+            Event::LeaseBreak => self.on_lease_break(),
+            Event::SharedOpen => self.on_shared_open(),
+            Event::RetryRecall(cause) if self.is_away() => self.request_recall_for(cause),
             // The family has already come home for another reason.
-            Event::Summons(_) => {}
-            Event::Asked(asked) => self.on_asked(asked),
+            Event::RetryRecall(_) => {}
+            Event::AgentRequest(agent_request) => self.on_agent_request(agent_request),
         }
-        self.effects();
+        self.apply_effects();
         self.limit_backlogs();
     }
 
     /// Handles a control message from a guest warden. Requests are served at once, and replies are queued for the step
     /// that awaits them.
-    fn on_word(&mut self, number: u64, message: ToHome) {
+    fn on_guest_message(&mut self, number: u64, message: ToHome) {
         match message {
             ToHome::Refused(counts) => self.refused.update(number, counts),
-            ToHome::Wish(descriptor) => self.on_wish(descriptor),
-            ToHome::Way(way, report) => self.on_report(number, way, report),
-            ToHome::OutOfMemory => self.out_of_memory(number),
-            ToHome::Facts(facts) => {
-                tracing::debug!(number, version = facts::version(&facts), "received a guest warden's capabilities");
+            ToHome::RequestChannel(descriptor) => self.on_channel_request(descriptor),
+            ToHome::DirectChannel(channel, report) => self.on_report(number, channel, report),
+            ToHome::OutOfMemory => self.on_out_of_memory(number),
+            ToHome::Capabilities(capabilities) => {
+                tracing::debug!(
+                    number,
+                    version = capabilities::version(&capabilities),
+                    "received a guest warden's capabilities"
+                );
                 if let Some(guest) = self.guests.get_mut(number) {
-                    guest.terms = facts::terms(&facts);
-                    guest.takes_parts = facts::has_large_moves(&facts);
+                    guest.terms = capabilities::terms(&capabilities);
+                    guest.takes_parts = capabilities::has_large_moves(&capabilities);
                 }
             }
             ToHome::Progress => {
@@ -117,72 +123,80 @@ impl HomeWarden {
                     guest.stopped_at = Some(clocks);
                 }
             }
-            ToHome::Supplements(told) => {
+            ToHome::Supplements(supplements) => {
                 if let Some(guest) = self.guests.get_mut(number) {
-                    guest.supplements = told;
+                    guest.supplements = supplements;
                 }
             }
             ToHome::Released(numbers) => {
-                if self.present().is_some_and(|guest| guest.number == number) {
+                if self.current_guest().is_some_and(|guest| guest.number == number) {
                     self.shared().release(&numbers);
                 }
             }
-            ToHome::AreYouThere => {
+            ToHome::Ping => {
                 // Ignore the error if the guest warden has been dismissed.
-                let _ = self.guests.say(number, ToGuest::Here);
+                let _ = self.guests.send(number, ToGuest::Pong);
             }
-            ToHome::AskClocks(question) => {
-                fail::pass("home", "ask clocks");
+            ToHome::AskClocks(query_id) => {
+                failpoints::hit("home", "ask clocks");
                 match Clocks::now() {
                     // Ignore the error if the guest warden has been dismissed.
                     Ok(clocks) => {
                         drop(
-                            self.guests.say(number, ToGuest::Clocks { question, clocks: fail::skew(clocks) }),
+                            self.guests
+                                .send(number, ToGuest::Clocks { query_id, clocks: failpoints::skew(clocks) }),
                         );
                     }
                     Err(error) => tracing::error!(%error, "cannot read the home node's clocks"),
                 }
             }
-            answer => {
-                let word = answer.name();
-                fail::pass("home", word);
-                if matches!(answer, ToHome::Taken { .. }) {
+            reply => {
+                let name = reply.name();
+                failpoints::hit("home", name);
+                if matches!(reply, ToHome::Taken { .. }) {
                     // Keep only the latest image. Each can be 64 MiB, and older ones are obsolete.
-                    self.unclaimed
-                        .retain(|(guest, kept)| *guest != number || !matches!(kept, ToHome::Taken { .. }));
+                    self.queued_replies.retain(|(guest, queued)| {
+                        *guest != number || !matches!(queued, ToHome::Taken { .. })
+                    });
                 }
-                if self.unclaimed.iter().filter(|(guest, _)| *guest == number).count() >= UNCLAIMED_MAX {
-                    tracing::warn!(number, word, "a guest warden sent too many unsolicited replies; dropping this one");
-                } else if self.hears(number) && self.is_awaited(&answer) {
-                    self.unclaimed.push_back((number, answer));
+                if self.queued_replies.iter().filter(|(guest, _)| *guest == number).count()
+                    >= QUEUED_REPLIES_MAX
+                {
+                    tracing::warn!(
+                        number,
+                        name,
+                        "a guest warden sent too many unsolicited replies; dropping this one"
+                    );
+                } else if self.is_active_guest(number) && self.is_awaited(&reply) {
+                    self.queued_replies.push_back((number, reply));
                 }
             }
         }
     }
 
     /// Handles an agent's request. Long-running requests are queued, or refused during a migration.
-    fn on_asked(&mut self, asked: Asked) {
-        let answer = match &asked.question {
+    fn on_agent_request(&mut self, agent_request: AgentRequest) {
+        let reply = match &agent_request.request {
             ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall
-                if self.under_way.is_some() =>
+                if self.current_move.is_some() =>
             {
                 self.failure("busy: moving".to_owned())
             }
             ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall => {
-                return self.waiting.push_back(asked);
+                return self.queued_requests.push_back(agent_request);
             }
-            question => self.hear_news(question),
+            request => self.apply_agent_update(request),
         };
         // Ignore the error if the agent has disconnected.
-        let _ = asked.answers.send(answer);
+        let _ = agent_request.replies.send(reply);
     }
 
     /// Applies a notification or setting from an agent, and returns the warden's status.
-    pub(super) fn hear_news(&mut self, news: &ToWarden) -> FromWarden {
-        match news {
-            ToWarden::PeerGone { key } => self.lose(*key),
-            ToWarden::NodeGone { node } => self.lose_node(node),
-            ToWarden::NodeAt { node, ip } => self.node_is_at(node, *ip),
+    pub(super) fn apply_agent_update(&mut self, update: &ToWarden) -> FromWarden {
+        match update {
+            ToWarden::PeerGone { key } => self.on_guest_killed(*key),
+            ToWarden::NodeGone { node } => self.on_node_restarted(node),
+            ToWarden::NodeAt { node, ip } => self.on_node_address(node, *ip),
             ToWarden::Split(splits) => self.splits = *splits,
             ToWarden::Status
             | ToWarden::Partners
@@ -206,7 +220,7 @@ impl HomeWarden {
 }
 
 /// Maximum number of queued replies per guest warden. Home waits for at most one step and one new program at a time.
-const UNCLAIMED_MAX: usize = 16;
+const QUEUED_REPLIES_MAX: usize = 16;
 
 /// Maximum number of pages per fetch. A guest normally requests sixteen.
 pub(super) const PAGES_PER_FETCH_MAX: u32 = 256;

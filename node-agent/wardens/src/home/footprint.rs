@@ -16,8 +16,8 @@ pub(super) struct Footprint {
 }
 
 impl Footprint {
-    pub(super) fn of(pid: u32) -> io::Result<Footprint> {
-        Ok(Footprint::parse(&procfs::text(format!("/proc/{pid}/status"))?))
+    pub(super) fn read(pid: u32) -> io::Result<Footprint> {
+        Ok(Footprint::parse(&procfs::read_text(format!("/proc/{pid}/status"))?))
     }
 
     fn parse(status: &str) -> Footprint {
@@ -42,6 +42,6 @@ mod tests {
         let expected =
             Footprint { total_bytes: 66_836 << 10, private_bytes: 65_636 << 10, shared_bytes: 8 << 10 };
         assert_eq!(Footprint::parse(status), expected);
-        assert!(Footprint::of(std::process::id()).unwrap().private_bytes > 0);
+        assert!(Footprint::read(std::process::id()).unwrap().private_bytes > 0);
     }
 }

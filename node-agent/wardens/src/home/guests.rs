@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use ipc_home::guest::Terms;
 use ipc_home::protocol::ToBody;
-use migration::travel::handoff::{Incarnation, Seat};
+use migration::travel::handoff::{Incarnation, Location};
 use transport::endpoint::Connection;
 use transport::{Epoch, KeyHash};
 
@@ -16,7 +16,7 @@ use crate::backlog::Backlog;
 use crate::clocks::Clocks;
 use crate::control::Accept;
 use crate::handoff::ToGuest;
-use crate::link::Link;
+use crate::link::LinkMonitor;
 use crate::parts;
 use crate::streams::Outbox;
 
@@ -30,26 +30,26 @@ pub(super) struct Guest {
     /// The features that the guest warden has advertised.
     pub(super) terms: Terms,
     /// Supplements for the image that the guest warden is about to send.
-    pub(super) supplements: Vec<transport::Facts>,
+    pub(super) supplements: Vec<transport::Capabilities>,
     /// Whether the guest warden accepts multi-part messages.
     pub(super) takes_parts: bool,
     /// Number of progress reports received from the guest warden.
     pub(super) progress_reports: u64,
     /// The family's clocks when it last stopped at this guest.
     pub(super) stopped_at: Option<Clocks>,
-    pub(super) link: Link,
+    pub(super) link: LinkMonitor,
     pub(super) control: Outbox<ToGuest>,
     /// Accounts for the memory that home holds for this guest warden's messages.
     pub(super) backlog: Arc<Backlog>,
     /// Address at which the guest warden receives memory, once it is listening.
     pub(super) pages: Option<SocketAddr>,
     /// Call streams to the body threads, by thread ID.
-    pub(super) lines: HashMap<u32, Outbox<ToBody>>,
+    pub(super) call_streams: HashMap<u32, Outbox<ToBody>>,
 }
 
 impl Guest {
-    pub(super) fn seat(&self) -> Seat {
-        Seat::Guest(Incarnation(self.number))
+    pub(super) fn location(&self) -> Location {
+        Location::Guest(Incarnation(self.number))
     }
 
     /// Sends a message that may exceed a frame.
@@ -58,8 +58,8 @@ impl Guest {
     /// Fails if the message is too large for this guest.
     pub(super) fn send_large(&self, message: ToGuest) -> Result<(), String> {
         let frames = parts::split(message, self.takes_parts, ToGuest::Part).map_err(|error| {
-            let next = if self.takes_parts { "" } else { "; upgrade homing there" };
-            format!("the family is too large for {} ({error}){next}", self.node)
+            let hint = if self.takes_parts { "" } else { "; upgrade homing there" };
+            format!("the family is too large for {} ({error}){hint}", self.node)
         })?;
         frames.into_iter().for_each(|frame| self.control.send(frame, Bytes::new()));
         Ok(())
@@ -70,9 +70,13 @@ impl Guest {
     /// # Errors
     /// Returns an error message that asks the user to upgrade the guest.
     pub(super) fn check_sharing(&self) -> Result<(), String> {
-        let old =
-            || format!("{} runs an older version of homing that does not support shared memory; upgrade it", self.node);
-        self.terms.shares_memory.then_some(()).ok_or_else(old)
+        let too_old = || {
+            format!(
+                "{} runs an older version of homing that does not support shared memory; upgrade it",
+                self.node
+            )
+        };
+        self.terms.shares_memory.then_some(()).ok_or_else(too_old)
     }
 }
 
@@ -86,16 +90,16 @@ pub(super) struct Guests {
     /// The connected guest wardens. One that has died stays here until the consequences for the family are known.
     connected: BTreeMap<u64, Guest>,
     /// Connections to dismissed guest wardens that may not have received the dismissal yet.
-    parting: Vec<Connection>,
+    closing: Vec<Connection>,
     /// Number of the guest warden whose death the agent reported, or 0.
-    pub(super) told_dead: u64,
+    pub(super) reported_dead: u64,
     /// Number of the guest warden that timed out, or 0.
-    pub(super) given_up: u64,
+    pub(super) timed_out: u64,
 }
 
 impl Guests {
     /// Assigns a number to a guest warden that home is about to connect to.
-    pub(super) fn dial(&mut self, key: KeyHash) -> u64 {
+    pub(super) fn register(&mut self, key: KeyHash) -> u64 {
         self.last += 1;
         self.keys.insert(self.last, key);
         self.last
@@ -106,7 +110,7 @@ impl Guests {
     }
 
     pub(super) fn with_key(&self, key: KeyHash) -> Option<u64> {
-        self.keys.iter().find(|(_, known)| **known == key).map(|(number, _)| *number)
+        self.keys.iter().find(|(_, candidate)| **candidate == key).map(|(number, _)| *number)
     }
 
     pub(super) fn get(&self, number: u64) -> Option<&Guest> {
@@ -118,10 +122,10 @@ impl Guests {
     }
 
     /// Returns the guest warden at this location, or `None` for home or an unknown location.
-    pub(super) fn at(&self, seat: Option<Seat>) -> Option<&Guest> {
-        match seat {
-            Some(Seat::Guest(Incarnation(number))) => self.get(number),
-            Some(Seat::Home) | None => None,
+    pub(super) fn at(&self, location: Option<Location>) -> Option<&Guest> {
+        match location {
+            Some(Location::Guest(Incarnation(number))) => self.get(number),
+            Some(Location::Home) | None => None,
         }
     }
 
@@ -133,14 +137,14 @@ impl Guests {
     ///
     /// # Errors
     /// Fails if the guest warden has been dismissed.
-    pub(super) fn say(&self, number: u64, message: ToGuest) -> Result<(), String> {
-        self.get(number).ok_or(GONE)?.control.send(message, Bytes::new());
+    pub(super) fn send(&self, number: u64, message: ToGuest) -> Result<(), String> {
+        self.get(number).ok_or(GUEST_GONE)?.control.send(message, Bytes::new());
         Ok(())
     }
 
     /// Closes the streams to a thread that has exited or called `execve`.
-    pub(super) fn hang_up(&mut self, tid: u32) {
-        self.connected.values_mut().for_each(|guest| drop(guest.lines.remove(&tid)));
+    pub(super) fn close_stream(&mut self, tid: u32) {
+        self.connected.values_mut().for_each(|guest| drop(guest.call_streams.remove(&tid)));
     }
 
     /// Dismisses a guest warden, telling it to discard any bodies of this epoch or an earlier one.
@@ -148,19 +152,19 @@ impl Guests {
         self.keys.remove(&number);
         let Some(guest) = self.connected.remove(&number) else { return };
         guest.control.send(ToGuest::Discard { epoch }, Bytes::new());
-        self.parting.retain(|connection| connection.end().is_none());
-        self.parting.push(guest.connection);
+        self.closing.retain(|connection| connection.close_reason().is_none());
+        self.closing.push(guest.connection);
     }
 
     /// Drops all guest wardens except `kept`.
-    pub(super) fn forget_others(&mut self, kept: Option<u64>) {
+    pub(super) fn retain_only(&mut self, kept: Option<u64>) {
         self.keys.retain(|number, _| Some(*number) == kept);
         self.connected.retain(|number, _| Some(*number) == kept);
     }
 
     /// Waits until all dismissed guest wardens have closed their connections.
-    pub(super) async fn part(&self) {
-        for connection in &self.parting {
+    pub(super) async fn wait_for_dismissed(&self) {
+        for connection in &self.closing {
             connection.closed().await;
         }
     }
@@ -168,25 +172,25 @@ impl Guests {
 
 impl HomeWarden {
     pub(super) fn is_away(&self) -> bool {
-        self.residence().seat() != Seat::Home
+        self.placement().location() != Location::Home
     }
 
     /// Returns the guest warden that has the body, or `None` if the family is at home.
-    pub(super) fn present(&self) -> Option<&Guest> {
-        self.guests.at(Some(self.residence().present()))
+    pub(super) fn current_guest(&self) -> Option<&Guest> {
+        self.guests.at(Some(self.placement().body_location()))
     }
 
     /// Returns whether this guest warden is active, so that its messages are accepted.
-    pub(super) fn hears(&self, number: u64) -> bool {
-        self.decisions.hears(Incarnation(number))
+    pub(super) fn is_active_guest(&self, number: u64) -> bool {
+        self.decisions.is_active(Incarnation(number))
     }
 
     /// Dismisses a guest warden and drops its queued replies.
     pub(super) fn dismiss(&mut self, number: u64, epoch: Epoch) {
-        self.unclaimed.retain(|(other, _)| *other != number);
+        self.queued_replies.retain(|(other, _)| *other != number);
         self.guests.dismiss(number, epoch);
     }
 }
 
 /// Error for a request to a guest warden that has exited or been dismissed.
-pub(super) const GONE: &str = "the guest warden has exited or disconnected";
+pub(super) const GUEST_GONE: &str = "the guest warden has exited or disconnected";

@@ -5,191 +5,205 @@ use std::sync::Arc;
 
 use ipc_home::deputy::{Deputy, Leases};
 use migration::cpu::{Level, linker};
-use migration::leave::capture::{Access, capture};
+use migration::leave::capture::{Injection, capture};
 use migration::leave::deputize::deputize;
 use migration::leave::sharers::Sharers;
-use migration::process::foothold::Foothold;
-use migration::process::landing::HealingArea;
+use migration::process::call_site::RecoveryArea;
+use migration::process::reserved_region::ReservedRegion;
 use migration::sys::signal;
 use migration::travel::handoff::Digest;
 use migration::travel::image::{FamilyImage, Layout, ProcessImage};
 use migration::travel::layout::{self, Side};
-use migration::travel::pages::Changed;
-use migration::travel::reports::Reports;
-use migration::travel::tracking::SharedWritten;
+use migration::travel::pages::DirtyCriterion;
+use migration::travel::tracking::SharedWriteHistory;
+use migration::travel::uffd_events::UffdEvents;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::leavers::{Leaver, Leaving, go_on};
-use super::peer::COPY_LIMIT;
+use super::departing::{DepartingProcess, DepartingProcesses, thaw_all};
+use super::peer::COPY_TIMEOUT;
 use super::{HomeWarden, claims};
-use crate::bulk::{Rest, Source};
+use crate::bulk::{FinalPass, Source};
 use crate::common::describe;
 
 impl HomeWarden {
     /// Chooses the address range that homing reserves in every process of the family.
-    pub(super) fn choose_foothold(&mut self) -> Result<(), String> {
-        self.sharers = Sharers::of(self.pid).map_err(describe)?;
-        self.under_way()?.claims = claims::take(&self.sharers.pids).map_err(|busy| busy.to_string())?;
-        let mut taken = Layout::default();
+    pub(super) fn choose_reserved_region(&mut self) -> Result<(), String> {
+        self.sharers = Sharers::for_process(self.pid).map_err(describe)?;
+        self.current_move()?.claims = claims::take(&self.sharers.pids).map_err(|busy| busy.to_string())?;
+        let mut occupied = Layout::default();
         for pid in &self.sharers.pids {
             let layout = movable_layout(*pid, &Side::Home);
-            if layout.is_err() && self.has_dropped_out(*pid) {
+            if layout.is_err() && self.is_exiting_sharer(*pid) {
                 continue;
             }
             let mut layout = layout?;
-            taken.vmas.append(&mut layout.vmas);
-            taken.special.append(&mut layout.special);
+            occupied.vmas.append(&mut layout.vmas);
+            occupied.special.append(&mut layout.special);
         }
-        self.foothold = Some(Foothold::find(&taken).ok_or("no free address range for homing's reserved region")?);
+        self.reserved_region = Some(
+            ReservedRegion::find(&occupied).ok_or("no free address range for homing's reserved region")?,
+        );
         Ok(())
     }
 
     /// Pre-copies memory while the processes run.
-    pub(super) async fn copy_out(&mut self) -> Result<(), String> {
-        let moving = self.under_way()?;
-        let (pages, transfer) = (moving.pages.ok_or("the destination node has not been prepared")?, moving.transfer);
-        let next = self.guests.at(self.residence().destination()).ok_or("the migration has no destination guest")?;
+    pub(super) async fn precopy_from_home(&mut self) -> Result<(), String> {
+        let moving = self.current_move()?;
+        let (pages, transfer) =
+            (moving.pages.ok_or("the destination node has not been prepared")?, moving.transfer);
+        let next =
+            self.guests.at(self.placement().destination()).ok_or("the migration has no destination guest")?;
         if self.sharers.shares_memory() {
             next.check_sharing()?;
         }
-        let (pages, key) = (next.reach(pages), next.accept.key);
+        let (pages, key) = (next.reachable_address(pages), next.accept.key);
         let dialled = self.bulk()?.dial(pages, key);
-        self.sent(dialled).await?;
-        let (mut leavers, mut sources) = (Vec::new(), Vec::new());
+        self.wait_for_bulk(dialled).await?;
+        let (mut processes, mut sources) = (Vec::new(), Vec::new());
         for pid in self.sharers.pids.clone() {
             // Yield, because this thread also serves the connections.
             tokio::task::yield_now().await;
-            let tracked = self.track(pid);
-            if tracked.is_err() && self.has_dropped_out(pid) {
+            let tracked = self.track_writes(pid);
+            if tracked.is_err() && self.is_exiting_sharer(pid) {
                 continue;
             }
             let (tracker, area) = tracked?.map_or((None, None), |(reports, area)| (reports, Some(area)));
-            sources.push(Source { reader: self.reader(), ..source(pid, area.as_ref(), tracker) });
-            leavers.push(Leaver { pid, area, ..Leaver::default() });
+            sources.push(Source { reader_uid: self.reader_uid(), ..source(pid, area.as_ref(), tracker) });
+            processes.push(DepartingProcess { pid, area, ..DepartingProcess::default() });
         }
         let copied = self.bulk()?.copy(transfer, sources);
-        let sent = timeout(COPY_LIMIT, self.sent(copied)).await;
-        let sent = sent.map_err(|_| format!("the network is too slow: copying memory did not finish within {} min", COPY_LIMIT.as_secs() / 60))??;
-        let moving = self.under_way()?;
+        let sent = timeout(COPY_TIMEOUT, self.wait_for_bulk(copied)).await;
+        let sent = sent.map_err(|_| {
+            format!(
+                "the network is too slow: copying memory did not finish within {} min",
+                COPY_TIMEOUT.as_secs() / 60
+            )
+        })??;
+        let moving = self.current_move()?;
         moving.sent += sent;
-        moving.leaving = Leaving(leavers);
-        self.is_soon_sent()
+        moving.departing = DepartingProcesses(processes);
+        self.check_downtime()
     }
 
     pub(super) fn stop_programs(&mut self) -> Result<(), String> {
-        self.keep_files()?;
-        let mut leaving = std::mem::take(&mut self.under_way()?.leaving);
+        self.lease_mapped_files()?;
+        let mut leaving = std::mem::take(&mut self.current_move()?.departing);
         let stopped = self.stop_all(&mut leaving);
         if stopped.is_err() {
-            go_on(std::mem::take(&mut leaving));
+            thaw_all(std::mem::take(&mut leaving));
         }
-        self.under_way()?.leaving = leaving;
+        self.current_move()?.departing = leaving;
         stopped
     }
 
     /// Captures the processes and sends their remaining memory. Returns the digest of the image and the memory.
-    pub(super) async fn take_programs_out(&mut self) -> Result<Digest, String> {
-        let mut leaving = std::mem::take(&mut self.under_way()?.leaving);
-        let taken = self.capture_programs(&mut leaving);
-        let moving = self.under_way()?;
-        let images = leaving.0.iter().filter_map(|leaver| leaver.image.clone());
+    pub(super) async fn capture_and_send(&mut self) -> Result<Digest, String> {
+        let mut leaving = std::mem::take(&mut self.current_move()?.departing);
+        let captured = self.capture_programs(&mut leaving);
+        let moving = self.current_move()?;
+        let images = leaving.0.iter().filter_map(|process| process.image.clone());
         moving.family = FamilyImage { processes: images.collect() };
-        moving.leaving = leaving;
+        moving.departing = leaving;
         self.rseq_bytes = moving.family.threads().map(|thread| thread.rseq.size).max().unwrap_or(0);
-        let (sent, sum) = self.sent(taken?).await?;
-        let moving = self.under_way()?;
+        let (sent, memory_digest) = self.wait_for_bulk(captured?).await?;
+        let moving = self.current_move()?;
         moving.sent += sent;
-        sum.with(&moving.family).map(Digest).map_err(describe)
+        memory_digest.finish_with(&moving.family).map(Digest).map_err(describe)
     }
 
     fn capture_programs(
         &mut self,
-        Leaving(leavers): &mut Leaving,
-    ) -> Result<oneshot::Receiver<Result<Rest, String>>, String> {
-        self.keep_files()?;
-        let taken = self.foothold.ok_or("homing's reserved address range has not been chosen")?.range();
+        DepartingProcesses(processes): &mut DepartingProcesses,
+    ) -> Result<oneshot::Receiver<Result<FinalPass, String>>, String> {
+        self.lease_mapped_files()?;
+        let reserved =
+            self.reserved_region.ok_or("homing's reserved address range has not been chosen")?.range();
         let mut memory = Vec::new();
-        for Leaver { pid, area, .. } in &*leavers {
+        for DepartingProcess { pid, area, .. } in &*processes {
             let layout = movable_layout(*pid, &Side::HomeTracked)?;
-            if layout.vmas.iter().any(|vma| vma.start < taken.end && taken.start < vma.end) {
+            if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
                 return Err(
-                    "the program has just mapped memory in homing's reserved address range; try again".to_owned()
+                    "the program has just mapped memory in homing's reserved address range; try again"
+                        .to_owned(),
                 );
             }
-            linker::make_room(*pid).map_err(describe)?;
-            self.shared.keep(*pid, &layout).map_err(describe)?;
+            linker::enlarge_save_area(*pid).map_err(describe)?;
+            self.shared.open_mapped(*pid, &layout).map_err(describe)?;
             memory.push((source(*pid, area.as_ref(), None), layout));
         }
-        let is_confined = !self.takes_back();
+        let is_confined = !self.accepts_recall();
         self.shared
             .protect_all(self.pid, &mut self.leases, is_confined)
             .map_err(|reason| reason.to_string())?;
-        self.hear_of_openings();
+        self.watch_shared_opens();
         if self.shared.has_files() {
             // From here on, any process that opens the shared memory blocks.
-            let has_grown = self.sharers.have_grown().map_err(describe)?;
+            let has_grown = self.sharers.add_new_members().map_err(describe)?;
             if has_grown || !self.sharers.obstacles().is_empty() {
-                return Err("another process has just opened the program's shared memory; try again".to_owned());
+                return Err(
+                    "another process has just opened the program's shared memory; try again".to_owned()
+                );
             }
         }
         let layouts: Vec<Layout> = memory.iter().map(|(_, layout)| layout.clone()).collect();
-        let transfer = self.under_way()?.transfer;
+        let transfer = self.current_move()?.transfer;
         // The pages thread reads memory while this one reads registers.
-        let rest = self.bulk()?.rest(transfer, memory);
+        let final_pass = self.bulk()?.send_final(transfer, memory);
         self.level = common_level(&self.sharers.pids).map_err(describe)?;
-        for (leaver, layout) in leavers.iter_mut().zip(layouts) {
-            let standing = leaver.frozen.as_mut().zip(leaver.area.as_ref());
-            let (frozen, area) = standing.ok_or("cannot capture the program because it is not frozen")?;
-            let image = capture(frozen, layout, Access::Healing(area), &self.waiter).map_err(describe)?;
+        for (process, layout) in processes.iter_mut().zip(layouts) {
+            let stopped = process.frozen.as_mut().zip(process.area.as_ref());
+            let (frozen, area) = stopped.ok_or("cannot capture the program because it is not frozen")?;
+            let image =
+                capture(frozen, layout, Injection::Recoverable(area), &self.waiter).map_err(describe)?;
             self.check_level(&image)?;
-            leaver.image = Some(image);
+            process.image = Some(image);
         }
         self.bounds = self.bounds_at_home().map_err(describe)?;
-        Ok(rest)
+        Ok(final_pass)
     }
 
     /// Resumes the processes at home and discards all state of the aborted migration.
-    pub(super) fn go_on_at_home(&mut self) {
-        if let Ok(moving) = self.under_way() {
-            go_on(std::mem::take(&mut moving.leaving));
+    pub(super) fn resume_at_home(&mut self) {
+        if let Ok(moving) = self.current_move() {
+            thaw_all(std::mem::take(&mut moving.departing));
         }
-        self.plain_again();
+        self.clear_migration_state();
     }
 
-    pub(super) fn plain_again(&mut self) {
+    pub(super) fn clear_migration_state(&mut self) {
         if let Some(bulk) = &self.bulk {
             bulk.stop();
         }
-        self.foothold = None;
+        self.reserved_region = None;
         self.leases = Leases::default();
-        (self.shared, self.openings) = Default::default();
-        self.forget_early();
+        (self.shared, self.open_watcher) = Default::default();
+        self.clear_deferred();
     }
 
     /// Turns the processes at home into deputies once their bodies run at the guest. They drop their memory and execute
     /// the bodies' calls.
     pub(super) fn become_deputies(&mut self) -> Result<(), String> {
-        let Leaving(leavers) = std::mem::take(&mut self.under_way()?.leaving);
-        let pids: Vec<u32> = leavers.iter().map(|leaver| leaver.pid).collect();
-        if let Err(reason) = self.deputize(leavers) {
+        let DepartingProcesses(processes) = std::mem::take(&mut self.current_move()?.departing);
+        let pids: Vec<u32> = processes.iter().map(|process| process.pid).collect();
+        if let Err(reason) = self.deputize(processes) {
             tracing::error!(reason, "cannot turn the process at home into a deputy; terminating its family");
             // The processes here can no longer run the program, and the bodies cannot continue without deputies.
             for pid in pids {
                 // The process may have exited already.
                 let _ = signal::kill(pid, libc::SIGKILL);
             }
-            if let Some(number) = self.present().map(|guest| guest.number) {
-                self.dismiss(number, self.residence().promised());
+            if let Some(number) = self.current_guest().map(|guest| guest.number) {
+                self.dismiss(number, self.placement().highest_issued());
             }
             return Err(reason);
         }
         self.shared().free();
         // A process may already be blocked opening the shared memory.
-        self.on_opening();
+        self.on_shared_open();
         // Stop tracking only now: the kernel drops tracking at once for memory that was moved aside, but needs 14 ms
         // per 256 MiB otherwise.
-        self.bulk()?.settle();
+        self.bulk()?.stop_tracking();
         Ok(())
     }
 
@@ -198,21 +212,25 @@ impl HomeWarden {
     pub(super) fn check_level(&self, image: &ProcessImage) -> Result<(), String> {
         let Some(level) = self.level else { return Ok(()) };
         if image.threads.iter().any(|thread| level.is_exceeded(&thread.xstate)) {
-            return Err(format!("it was started for {}, but is currently using CPU features beyond that level", level.name()));
+            return Err(format!(
+                "it was started for {}, but is currently using CPU features beyond that level",
+                level.name()
+            ));
         }
         Ok(())
     }
 
-    fn deputize(&mut self, leavers: Vec<Leaver>) -> Result<(), String> {
-        let foothold = self.foothold.ok_or("homing's reserved address range has not been chosen")?;
+    fn deputize(&mut self, processes: Vec<DepartingProcess>) -> Result<(), String> {
+        let reserved_region =
+            self.reserved_region.ok_or("homing's reserved address range has not been chosen")?;
         let (shared, leases) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.leases));
-        let mut deputy = Deputy::new(foothold, Rc::clone(&self.waiter), shared, leases);
+        let mut deputy = Deputy::new(reserved_region, Rc::clone(&self.waiter), shared, leases);
         // A signal can arrive before the body's first call, and the terms decide which side dumps core.
-        deputy.serve(self.present().map(|guest| guest.terms).unwrap_or_default());
-        for Leaver { frozen, image, area, .. } in leavers {
+        deputy.set_terms(self.current_guest().map(|guest| guest.terms).unwrap_or_default());
+        for DepartingProcess { frozen, image, area, .. } in processes {
             let all = frozen.zip(image).zip(area);
             let ((frozen, image), area) = all.ok_or("the program has not been captured")?;
-            let shadows = deputize(frozen, &image, &area, foothold, &self.waiter).map_err(describe)?;
+            let shadows = deputize(frozen, &image, &area, reserved_region, &self.waiter).map_err(describe)?;
             deputy.adopt(&image, shadows).map_err(describe)?;
         }
         if let Some(bounds) = self.bounds.take() {
@@ -224,13 +242,13 @@ impl HomeWarden {
 }
 
 fn movable_layout(pid: u32, side: &Side) -> Result<Layout, String> {
-    let (layout, ties) = layout::read(pid, side).map_err(describe)?;
-    ties.first().map_or(Ok(layout), |tie| Err(tie.to_string()))
+    let (layout, obstacles) = layout::read(pid, side).map_err(describe)?;
+    obstacles.first().map_or(Ok(layout), |obstacle| Err(obstacle.to_string()))
 }
 
 /// Returns the CPU level that the processes were started with, if it is the same for all.
 pub(super) fn common_level(pids: &[u32]) -> std::io::Result<Option<Level>> {
-    let mut levels = pids.iter().map(|pid| Level::of(*pid));
+    let mut levels = pids.iter().map(|pid| Level::for_process(*pid));
     let first = levels.next().transpose()?.flatten();
     for level in levels {
         if level? != first {
@@ -241,15 +259,15 @@ pub(super) fn common_level(pids: &[u32]) -> std::io::Result<Option<Level>> {
 }
 
 /// Describes a process at home for the pages thread.
-pub(super) fn source(pid: u32, area: Option<&HealingArea>, reports: Option<Reports>) -> Source {
+pub(super) fn source(pid: u32, area: Option<&RecoveryArea>, reports: Option<UffdEvents>) -> Source {
     Source {
         pid,
-        outer: pid,
+        host_pid: pid,
         side: Side::HomeTracked,
-        changed: Changed::Copied,
+        changed: DirtyCriterion::Copied,
         reports: reports.map(Arc::new),
-        written: SharedWritten::default(),
-        left_out: area.map_or_else(Vec::new, |area| area.pages().collect()),
-        reader: None,
+        written: SharedWriteHistory::default(),
+        excluded_pages: area.map_or_else(Vec::new, |area| area.pages().collect()),
+        reader_uid: None,
     }
 }

@@ -4,45 +4,47 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
-use machine::exit::JOB_LOST;
+use machine::exit::JOB_LOST_STATUS;
 use tokio::time::{Instant, sleep, timeout};
-use transport::version::WITH_FACTS;
+use transport::version::WITH_CAPABILITIES;
 
 use super::events::Event;
 use super::{HomeWarden, guests::Guest};
 use crate::common::follow_address;
 use crate::handoff::ToGuest;
-use crate::lease::{Contact, patience_of_home};
+use crate::lease::{Contact, home_timeout};
 
 impl Guest {
     /// Returns the address at which home reaches one of this guest warden's sockets, regardless of the IP that it is
     /// bound to.
-    pub(super) fn reach(&self, bound: SocketAddr) -> SocketAddr {
+    pub(super) fn reachable_address(&self, bound: SocketAddr) -> SocketAddr {
         let mut reached = self.connection.remote_address();
         reached.set_port(bound.port());
         reached
     }
 
     /// Returns the address that home can connect to for fetching memory, if this guest's version supports that.
-    pub(super) fn way_back(&self) -> Option<SocketAddr> {
-        self.pages.filter(|_| self.connection.version() >= WITH_FACTS).map(|pages| self.reach(pages))
+    pub(super) fn pull_address(&self) -> Option<SocketAddr> {
+        self.pages
+            .filter(|_| self.connection.version() >= WITH_CAPABILITIES)
+            .map(|pages| self.reachable_address(pages))
     }
 }
 
 impl HomeWarden {
     /// Handles a change in the link state of the guest warden with this number.
-    pub(super) fn contact(&mut self, number: u64, contact: Contact) {
-        if contact != Contact::Kept {
+    pub(super) fn on_contact(&mut self, number: u64, contact: Contact) {
+        if contact != Contact::Alive {
             self.follow_address();
             // The message has no content, but forces an acknowledgement. Ignore the error for a dismissed guest warden.
-            let _ = self.guests.say(number, ToGuest::Here);
-        } else if self.under_way.is_none() && !self.programs.are_starting() {
-            self.renew_pages(number);
+            let _ = self.guests.send(number, ToGuest::Pong);
+        } else if self.current_move.is_none() && !self.programs.are_starting() {
+            self.reconnect_pages(number);
         }
         let silence = self.guests.get(number).map_or(Duration::ZERO, |guest| guest.link.silence());
-        if silence >= patience_of_home(self.lease()) {
+        if silence >= home_timeout(self.lease()) {
             tracing::warn!(number, ?silence, "giving up on an unresponsive guest warden");
-            self.guests.given_up = number;
+            self.guests.timed_out = number;
             // Sending cannot fail, because this warden owns the receiver.
             let _ = self.events.send(Event::Control(number, None));
         }
@@ -58,54 +60,54 @@ impl HomeWarden {
 
     /// Reopens the memory connection to a guest that is reachable again, possibly at a new address, so that new
     /// programs can follow the family.
-    fn renew_pages(&self, number: u64) {
-        if let (Some(bulk), Some(guest)) = (&self.bulk, self.present())
+    fn reconnect_pages(&self, number: u64) {
+        if let (Some(bulk), Some(guest)) = (&self.bulk, self.current_guest())
             && let Some(pages) = guest.pages.filter(|_| guest.number == number)
         {
             // A failure is reported when the connection is next used.
-            drop(bulk.dial(guest.reach(pages), guest.accept.key));
+            drop(bulk.dial(guest.reachable_address(pages), guest.accept.key));
         }
     }
 
     /// Tries an additional address for a node, at which the agent has just reached it.
-    pub(super) fn node_is_at(&self, node: &str, ip: IpAddr) {
+    pub(super) fn on_node_address(&self, node: &str, ip: IpAddr) {
         for guest in self.guests.iter().filter(|guest| guest.node == node) {
-            self.endpoint.try_also(&guest.connection, ip);
+            self.endpoint.add_candidate_address(&guest.connection, ip);
         }
     }
 
     /// Probes the family's guest warden. Returns an explanation for the user if it does not respond.
-    pub(super) async fn unheard(&mut self) -> Option<String> {
-        let guest = self.present()?;
+    pub(super) async fn unreachable_reason(&mut self) -> Option<String> {
+        let guest = self.current_guest()?;
         let (number, node, connection) = (guest.number, guest.node.clone(), guest.connection.clone());
         self.follow_address();
-        let (asked, endpoint) = (Instant::now(), Rc::clone(&self.endpoint));
-        self.guests.say(number, ToGuest::Here).ok()?;
+        let (probed_at, endpoint) = (Instant::now(), Rc::clone(&self.endpoint));
+        self.guests.send(number, ToGuest::Pong).ok()?;
         let answered = async {
-            while endpoint.answered(&connection).is_none_or(|sent| sent < asked.into_std()) {
-                sleep(ANSWER_LOOK).await;
+            while endpoint.check_acks(&connection).is_none_or(|sent| sent < probed_at.into_std()) {
+                sleep(PROBE_POLL_INTERVAL).await;
             }
             true
         };
-        let is_there = async { timeout(ANSWER_MAX, answered).await.unwrap_or(false) };
-        let is_gone = |home: &mut HomeWarden| (!home.hears(number)).then_some(false);
-        if self.meanwhile(is_there, is_gone).await.ok()? {
+        let is_reachable = async { timeout(PROBE_TIMEOUT, answered).await.unwrap_or(false) };
+        let is_gone = |home: &mut HomeWarden| (!home.is_active_guest(number)).then_some(false);
+        if self.run_until(is_reachable, is_gone).await.ok()? {
             return None;
         }
         let silence = self.guests.get(number)?.link.silence();
-        let rest = self.lease().saturating_sub(silence);
+        let remaining = self.lease().saturating_sub(silence);
         Some(format!(
             "its warden at {node} has not answered for {} s; unless it responds within {} s, the \
-             program exits with status {JOB_LOST} (check that the machines can reach each other on \
+             program exits with status {JOB_LOST_STATUS} (check that the machines can reach each other on \
              the wardens' UDP ports)",
             silence.as_secs(),
-            rest.as_secs(),
+            remaining.as_secs(),
         ))
     }
 }
 
 /// Timeout for a probe. It allows for a guest noticing an address change, and for retransmissions on a lossy link.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Interval between checks for the probe's acknowledgement.
-const ANSWER_LOOK: Duration = Duration::from_millis(2);
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(2);

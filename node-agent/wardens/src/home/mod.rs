@@ -1,32 +1,32 @@
 //! The home warden, which supervises the deputies of one family and is the only source of its epochs.
 
-mod asks;
+mod agent_requests;
+mod auto_recall;
+mod call_streams;
+mod channels;
 mod claims;
-mod end;
+mod cooldown;
+mod departing;
 mod epoch;
+mod event_loop;
 mod events;
 mod footprint;
 mod guests;
 mod leave;
-mod leavers;
-mod lines;
 mod link;
-mod openings;
-mod pace;
+mod loss;
+mod mapped_files;
 mod peer;
+mod privileges;
 mod probes;
 mod program;
-mod readers;
 mod recall;
 mod refused;
 mod relocate;
-mod rights;
 mod shared;
+mod shared_opens;
 mod state;
-mod stays;
 mod steps;
-mod summons;
-mod ways;
 
 use std::collections::{HashMap, VecDeque};
 use std::future::pending;
@@ -37,15 +37,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipc_home::confinement::Bounds;
+use ipc_home::confinement::ConfinementPolicy;
 use ipc_home::deputy::{Deputy, Leases, SharedMemory};
-use ipc_home::residence::Residence;
-use machine::alert::Alert;
+use ipc_home::placement::Placement;
 use machine::config::home_warden_file;
+use machine::spin::AdaptiveSpin;
 use migration::back::staging::Staging;
 use migration::cpu::Level;
 use migration::leave::sharers::Sharers;
-use migration::process::foothold::Foothold;
+use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
 use migration::procfs;
 use tokio::sync::mpsc;
@@ -54,20 +54,20 @@ use transport::ProcessId;
 use transport::endpoint::WardenEndpoint;
 use transport::identity::WardenKey;
 
-use self::asks::Visitors;
-use self::epoch::Record;
+use self::agent_requests::AgentConnections;
+use self::auto_recall::AutoRecall;
+use self::call_streams::CallStreams;
+use self::epoch::EpochRecord;
+use self::event_loop::InboxClosed;
 use self::events::Event;
 use self::guests::Guests;
-use self::lines::Lines;
-use self::openings::Openings;
-use self::pace::Over;
-use self::program::Programs;
-use self::refused::Refused;
+use self::program::PendingPrograms;
+use self::refused::RefusedCalls;
 use self::relocate::Move;
-use self::summons::Summons;
+use self::shared_opens::OpenWatcher;
 use crate::bulk::{Bulk, Progress};
-use crate::common::{Asked, Readiness, describe, for_calls, listen, watch};
-use crate::decide::turn::{self, Turn};
+use crate::common::{AgentRequest, Readiness, call_connection_options, describe, listen, watch};
+use crate::decide::schedule::{self, NextTask};
 use crate::decide::{self, HomeAction, HomeEvent};
 use crate::handoff::ToHome;
 use crate::settings::Settings;
@@ -85,21 +85,21 @@ struct HomeWarden {
     progress: Arc<Progress>,
     inbox: mpsc::UnboundedReceiver<Event>,
     events: mpsc::UnboundedSender<Event>,
-    record: Record,
+    record: EpochRecord,
     decisions: decide::Home,
     /// Actions from the state machine that have not been performed yet.
-    due: VecDeque<HomeAction>,
-    under_way: Option<Move>,
+    pending_actions: VecDeque<HomeAction>,
+    current_move: Option<Move>,
     guests: Guests,
     deputy: Option<Deputy>,
-    foothold: Option<Foothold>,
-    lines: Lines,
+    reserved_region: Option<ReservedRegion>,
+    call_streams: CallStreams,
     /// Processes that have exited at home and whose bodies the guest has not been told to kill yet.
-    gone: Vec<u32>,
-    unclaimed: VecDeque<(u64, ToHome)>,
-    programs: Programs,
+    exited_pids: Vec<u32>,
+    queued_replies: VecDeque<(u64, ToHome)>,
+    programs: PendingPrograms,
     /// Agent requests that are waiting to be served.
-    waiting: VecDeque<Asked>,
+    queued_requests: VecDeque<AgentRequest>,
     call_bytes: u64,
     /// Number of calls with lasting side effects that were executed before the last migration.
     effects_before: u64,
@@ -107,8 +107,8 @@ struct HomeWarden {
     transfers: u64,
     /// The staging mappings in each deputy that receive memory for a migration home.
     staging: HashMap<u32, Staging>,
-    refused: Refused,
-    summons: Summons,
+    refused: RefusedCalls,
+    auto_recall: AutoRecall,
     /// Whether the agent wants the family to split while it is away.
     splits: bool,
     /// File leases on the program's mapped files, until the deputies take them over.
@@ -117,18 +117,18 @@ struct HomeWarden {
     sharers: Sharers,
     /// The family's shared memory, until the deputies take it over.
     shared: SharedMemory,
-    openings: Openings,
-    loans: ways::Loans,
+    open_watcher: OpenWatcher,
+    offloads: channels::Offloads,
     /// The CPU level that the migrated program is limited to, if it was started with one.
     level: Option<Level>,
     /// The largest rseq area of the family when it left home.
     rseq_bytes: u32,
     /// The restrictions that apply to the departing program's calls at home, if it is confined.
-    bounds: Option<Bounds>,
+    bounds: Option<ConfinementPolicy>,
     /// Timer for the next check for idle shadow threads.
-    doze: Option<Pin<Box<Sleep>>>,
-    visitors: Visitors,
-    alert: Alert,
+    idle_timer: Option<Pin<Box<Sleep>>>,
+    agent_connections: AgentConnections,
+    spinner: AdaptiveSpin,
 }
 
 /// Runs the home warden until the family has exited, or is back at home with no agent connected.
@@ -139,22 +139,22 @@ pub(super) async fn run(pid: u32, settings: &Settings) -> Result<(), String> {
     let waiter = Rc::new(Waiter::new().map_err(describe)?);
     let start_ticks = procfs::stat_field(pid, 22).map_err(describe)?;
     // The socket's name includes the start time of the intended process, which detects PID reuse.
-    let wardens = settings.control.parent().unwrap_or(Path::new("/"));
-    if settings.control != home_warden_file(wardens, pid, start_ticks, "sock") {
+    let wardens_dir = settings.control.parent().unwrap_or(Path::new("/"));
+    if settings.control != home_warden_file(wardens_dir, pid, start_ticks, "sock") {
         return Err(format!("process {pid} has ended, and its PID was reused"));
     }
     let key = Arc::new(WardenKey::generate().map_err(describe)?);
-    let (ports, options) = (settings.ports.clone(), for_calls(settings.lease));
+    let (ports, options) = (settings.ports.clone(), call_connection_options(settings.lease));
     let endpoint = WardenEndpoint::bind_with(&key, settings.ip, ports, options).map_err(describe)?;
     let (events, inbox) = mpsc::unbounded_channel();
-    let (ask, visits) = (events.clone(), events.clone());
+    let (request_events, connection_events) = (events.clone(), events.clone());
     listen(
         &settings.control,
-        move |asked| drop(ask.send(Event::Asked(asked))),
-        move |visit| drop(visits.send(Event::Visit(visit))),
+        move |agent_request| drop(request_events.send(Event::AgentRequest(agent_request))),
+        move |change| drop(connection_events.send(Event::AgentConnection(change))),
     )
     .map_err(|error| format!("cannot listen on {}: {error}", settings.control.display()))?;
-    let record = Record::read(&settings.control);
+    let record = EpochRecord::read(&settings.control);
     let mut warden = HomeWarden {
         pid,
         process: ProcessId { home: settings.node_id, pid, start_ticks },
@@ -169,38 +169,38 @@ pub(super) async fn run(pid: u32, settings: &Settings) -> Result<(), String> {
         events,
         record,
         decisions: decide::Home::new(record.up_to),
-        due: VecDeque::new(),
-        under_way: None,
+        pending_actions: VecDeque::new(),
+        current_move: None,
         guests: Guests::default(),
         deputy: None,
-        foothold: None,
-        lines: Lines::default(),
-        gone: Vec::new(),
-        unclaimed: VecDeque::new(),
-        programs: Programs::default(),
-        waiting: VecDeque::new(),
+        reserved_region: None,
+        call_streams: CallStreams::default(),
+        exited_pids: Vec::new(),
+        queued_replies: VecDeque::new(),
+        programs: PendingPrograms::default(),
+        queued_requests: VecDeque::new(),
         call_bytes: 0,
         effects_before: 0,
         transfers: 0,
         staging: HashMap::new(),
-        refused: Refused::default(),
-        summons: Summons::default(),
+        refused: RefusedCalls::default(),
+        auto_recall: AutoRecall::default(),
         splits: false,
         leases: Leases::default(),
         sharers: Sharers::default(),
         shared: SharedMemory::default(),
-        openings: Openings::default(),
-        loans: ways::Loans::default(),
+        open_watcher: OpenWatcher::default(),
+        offloads: channels::Offloads::default(),
         level: None,
         rseq_bytes: 0,
         bounds: None,
-        doze: None,
-        visitors: Visitors::default(),
-        alert: Alert::default(),
+        idle_timer: None,
+        agent_connections: AgentConnections::default(),
+        spinner: AdaptiveSpin::default(),
     };
     let ended = warden.serve().await;
     let _ = std::fs::remove_file(&settings.control);
-    warden.part().await;
+    warden.wait_for_dismissed().await;
     // Closing the endpoint informs any guest warden that has not been dismissed yet.
     warden.endpoint.close().await;
     ended
@@ -208,14 +208,14 @@ pub(super) async fn run(pid: u32, settings: &Settings) -> Result<(), String> {
 
 impl HomeWarden {
     /// Returns the family's placement.
-    fn residence(&self) -> &Residence {
-        self.decisions.residence()
+    fn placement(&self) -> &Placement {
+        self.decisions.placement()
     }
 
     /// Feeds an event to the state machine and queues the resulting actions.
     fn decide(&mut self, event: HomeEvent) {
         let actions = self.decisions.step(event);
-        self.due.extend(actions);
+        self.pending_actions.extend(actions);
     }
 
     /// Returns how long the family may live while it is unreachable.
@@ -231,61 +231,61 @@ impl HomeWarden {
             Readiness::Drained
         })
         .map_err(describe)?;
-        self.hear_of_writers()?;
-        if let Err(error) = self.prepare_ways() {
+        self.watch_lease_breaks()?;
+        if let Err(error) = self.init_channels() {
             tracing::warn!(%error, "cannot set up direct channels; this family's pipes and sockets will go through home");
         }
         loop {
-            match self.meanwhile(pending(), HomeWarden::turn).await {
-                Ok(Turn::Programs) => self.send_programs().await,
-                Ok(Turn::ComeHome) => self.follow_summons().await,
-                Ok(Turn::EndFamily) => {
-                    let reason = self.end_family().await;
-                    self.end_ways().await;
+            match self.run_until(pending(), HomeWarden::next_task).await {
+                Ok(NextTask::SendPrograms) => self.send_programs().await,
+                Ok(NextTask::ComeHome) => self.perform_recall().await,
+                Ok(NextTask::EndFamily) => {
+                    let reason = self.terminate_family().await;
+                    self.shut_down_channels().await;
                     return Err(reason);
                 }
-                Ok(Turn::Answer) => {
-                    if let Some(asked) = self.waiting.pop_front() {
-                        self.answer(asked).await;
+                Ok(NextTask::ServeRequest) => {
+                    if let Some(agent_request) = self.queued_requests.pop_front() {
+                        self.serve_request(agent_request).await;
                     }
                 }
-                Ok(Turn::Leave) => {
-                    self.end_ways().await;
-                    if let Some(number) = self.present().map(|guest| guest.number) {
+                Ok(NextTask::Exit) => {
+                    self.shut_down_channels().await;
+                    if let Some(number) = self.current_guest().map(|guest| guest.number) {
                         self.fetch_outliving(number).await;
-                        self.dismiss(number, self.residence().promised());
+                        self.dismiss(number, self.placement().highest_issued());
                     }
                     return Ok(());
                 }
-                Err(Over) => return Ok(()),
+                Err(InboxClosed) => return Ok(()),
             }
         }
     }
 
     /// Returns the next task for an idle warden.
-    fn turn(&mut self) -> Option<Turn> {
-        turn::next(turn::Standing {
+    fn next_task(&mut self) -> Option<NextTask> {
+        schedule::next(schedule::WardenState {
             has_programs: self.programs.are_waiting(),
-            is_lost: self.residence().is_lost(),
-            is_summoned: self.summons.is_there(),
-            has_questions: !self.waiting.is_empty(),
-            is_away: self.present().is_some(),
+            is_lost: self.placement().is_lost(),
+            needs_recall: self.auto_recall.is_pending(),
+            has_requests: !self.queued_requests.is_empty(),
+            is_away: self.current_guest().is_some(),
             has_ended: self.deputy.as_ref().is_some_and(Deputy::is_empty),
             // An agent that has just connected may still be in the inbox, uncounted.
-            is_alone: self.visitors.have_left() && self.inbox.is_empty(),
+            agents_have_left: self.agent_connections.have_left() && self.inbox.is_empty(),
         })
     }
 
     fn bulk(&mut self) -> Result<&Bulk, String> {
         if self.bulk.is_none() {
             let (key, ports) = (Arc::clone(&self.key), self.settings.ports.clone());
-            let (bulk, mut orders) =
+            let (bulk, mut mapping_requests) =
                 Bulk::start(key, self.settings.ip, ports, self.settings.lease, Arc::clone(&self.progress))
                     .map_err(describe)?;
             let events = self.events.clone();
             tokio::task::spawn_local(async move {
-                while let Some(order) = orders.recv().await {
-                    drop(events.send(Event::Memory(order)));
+                while let Some(mapping_request) = mapping_requests.recv().await {
+                    drop(events.send(Event::Memory(mapping_request)));
                 }
             });
             self.bulk = Some(bulk);

@@ -7,7 +7,7 @@ use migration::procfs;
 use migration::sys::ptrace;
 
 use super::HomeWarden;
-use super::leavers::thaw;
+use super::departing::thaw;
 use crate::control::Requirements;
 
 impl HomeWarden {
@@ -16,8 +16,9 @@ impl HomeWarden {
         if self.deputy.is_some() {
             return None;
         }
-        let pid = self.pids().into_iter().find(|pid| timers::may_run_in(*pid) && self.runs_timer(*pid))?;
-        Some(self.of_sharer(pid, &capture::CaptureError::Timer.to_string()))
+        let pid =
+            self.pids().into_iter().find(|pid| timers::is_likely_in_use(*pid) && self.runs_timer(*pid))?;
+        Some(self.sharer_reason(pid, &capture::CaptureError::CpuTimer.to_string()))
     }
 
     /// Returns whether a process runs a CPU-time interval timer. If the probe fails, the migration reports the reason
@@ -37,13 +38,13 @@ impl HomeWarden {
         let ids = pids.iter().flat_map(|pid| procfs::threads(*pid).unwrap_or_default());
         let rseq_bytes = match self.deputy {
             Some(_) => self.rseq_bytes,
-            None if with_rseq => self.rseq_of(self.pid).unwrap_or(0),
+            None if with_rseq => self.probe_rseq_bytes(self.pid).unwrap_or(0),
             None => 0,
         };
         Requirements { highest_id: ids.max().unwrap_or(self.pid), rseq_bytes }
     }
 
-    fn rseq_of(&self, pid: u32) -> Option<u32> {
+    fn probe_rseq_bytes(&self, pid: u32) -> Option<u32> {
         let (frozen, _) = self.stop_at_home(pid, None).ok()?;
         let areas = frozen.threads.iter().filter_map(|thread| ptrace::rseq_area(thread.task.tid()).ok());
         let bytes = areas.map(|area| area.size).max();

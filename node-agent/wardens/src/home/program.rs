@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use migration::arrive::vessel::settled_stop;
+use migration::arrive::stub::wait_for_interrupt_stop;
 use migration::back::signals;
-use migration::leave::capture::{Access, capture};
+use migration::leave::capture::{Injection, capture};
 use migration::leave::deputize::deputize;
-use migration::leave::freeze::Frozen;
+use migration::leave::freeze::FrozenProcess;
 use migration::leave::waits::Waits;
-use migration::process::foothold::Foothold;
-use migration::process::landing::HealingArea;
+use migration::process::call_site::RecoveryArea;
+use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Stopped;
 use migration::sys::signal;
 use migration::travel::handoff::Digest;
@@ -19,19 +19,19 @@ use migration::travel::layout::{self, Side};
 
 use super::HomeWarden;
 use super::leave::source;
-use super::peer::STEP_LIMIT;
+use super::peer::STEP_TIMEOUT;
 use crate::common::describe;
 use crate::handoff::{ToGuest, ToHome};
 
 /// Processes of the family that have called `execve` and whose new program has not started yet.
 #[derive(Default)]
-pub(super) struct Programs {
+pub(super) struct PendingPrograms {
     waiting: VecDeque<(u32, Stopped)>,
     /// PID of the program being sent to the guest, and its transfer ID once sending has begun.
     starting: Option<(u32, Option<u64>)>,
 }
 
-impl Programs {
+impl PendingPrograms {
     pub(super) fn add(&mut self, pid: u32, task: Stopped) {
         self.waiting.push_back((pid, task));
     }
@@ -45,7 +45,7 @@ impl Programs {
     }
 
     /// Returns whether this process has a new program that has not started yet.
-    pub(super) fn concern(&self, pid: u32) -> bool {
+    pub(super) fn contains(&self, pid: u32) -> bool {
         let starting = self.starting.iter().map(|(pid, _)| pid);
         self.waiting.iter().map(|(pid, _)| pid).chain(starting).any(|started| *started == pid)
     }
@@ -56,7 +56,7 @@ impl Programs {
 }
 
 /// Where a new program starts running.
-enum Start {
+enum StartLocation {
     AtGuest,
     /// At home, as a native process that has left the family.
     AtHome,
@@ -72,70 +72,76 @@ impl HomeWarden {
             let transfer = self.programs.transfer();
             self.programs.starting = None;
             match sent {
-                Ok(Start::AtGuest) => continue,
-                Ok(Start::AtHome) => tracing::debug!(pid, "the newly executed program leaves its family and stays at home"),
+                Ok(StartLocation::AtGuest) => continue,
+                Ok(StartLocation::AtHome) => {
+                    tracing::debug!(pid, "the newly executed program leaves its family and stays at home")
+                }
                 Err(reason) => {
                     tracing::info!(pid, %reason, "the newly executed program cannot follow its family and continues at home");
                     if self.shared().is_open_in(pid) {
-                        self.summon("shared memory used by a program that stayed at home".into());
+                        self.request_recall("shared memory used by a program that stayed at home".into());
                     }
                 }
             }
-            if let Some(guest) = self.guests.at(self.residence().runs_at()) {
-                guest.control.send(ToGuest::End { pid, transfer }, Bytes::new());
+            if let Some(guest) = self.guests.at(self.placement().runs_at()) {
+                guest.control.send(ToGuest::KillBody { pid, transfer }, Bytes::new());
             }
         }
     }
 
-    async fn send_program(&mut self, pid: u32, task: Stopped) -> Result<Start, String> {
-        tracing::debug!(pid, moving = self.under_way.is_some(), "a process of the family executed a new program");
+    async fn send_program(&mut self, pid: u32, task: Stopped) -> Result<StartLocation, String> {
+        tracing::debug!(
+            pid,
+            moving = self.current_move.is_some(),
+            "a process of the family executed a new program"
+        );
         let ignores_trap = self.deputy.as_ref().is_some_and(|deputy| deputy.ignores_trap(pid));
         if let Some(deputy) = &mut self.deputy {
             deputy.forget(pid);
         }
         let task = task.resume_to_stop().map_err(describe)?;
-        let mut thread = settled_stop(&self.waiter, task).map_err(describe)?;
+        let mut thread = wait_for_interrupt_stop(&self.waiter, task).map_err(describe)?;
         if ignores_trap {
             thread.task = signals::ignore_trap(thread.task, &self.waiter).map_err(describe)?;
         }
-        let mut frozen = Frozen { pid, threads: vec![thread], waits: Waits::default() };
-        let Some(foothold) = self.foothold else {
+        let mut frozen = FrozenProcess { pid, threads: vec![thread], waits: Waits::default() };
+        let Some(reserved_region) = self.reserved_region else {
             frozen.thaw();
             return Err("the family is already at home".to_owned());
         };
         // The first process identifies the family and this warden, so it cannot split off.
-        let may_part = self.splits && pid != self.pid;
-        if may_part && self.deputy.as_ref().is_some_and(|deputy| deputy.keeps_new_program(pid)) {
-            plain(frozen);
-            return Ok(Start::AtHome);
+        let may_split = self.splits && pid != self.pid;
+        if may_split && self.deputy.as_ref().is_some_and(|deputy| deputy.keeps_new_program(pid)) {
+            release_native(frozen);
+            return Ok(StartLocation::AtHome);
         }
-        let built = self.offer_program(&mut frozen, foothold).await;
+        let built = self.offer_program(&mut frozen, reserved_region).await;
         match built {
             Ok((image, area)) => {
-                let taken = self.take_program(frozen, (&image, &area), foothold);
-                if taken.is_err() {
+                let deputized = self.deputize_program(frozen, (&image, &area), reserved_region);
+                if deputized.is_err() {
                     // The body already runs at the guest, so the process here must not continue. It may have exited
                     // already.
                     let _ = signal::kill(pid, libc::SIGKILL);
                 }
-                self.catch_up();
-                taken.map(|()| Start::AtGuest)
+                self.replay_deferred();
+                deputized.map(|()| StartLocation::AtGuest)
             }
             Err(reason) => {
-                plain(frozen);
+                release_native(frozen);
                 Err(reason)
             }
         }
     }
 
     /// Turns the process at home into the deputy of the new program's body, which now runs at the guest.
-    fn take_program(
+    fn deputize_program(
         &mut self,
-        frozen: Frozen,
-        (image, area): (&ProcessImage, &HealingArea),
-        foothold: Foothold,
+        frozen: FrozenProcess,
+        (image, area): (&ProcessImage, &RecoveryArea),
+        reserved_region: ReservedRegion,
     ) -> Result<(), String> {
-        let shadows = deputize(frozen, image, area, foothold, &self.waiter).map_err(describe)?;
+        let shadows = deputize(frozen, image, area, reserved_region, &self.waiter).map_err(describe)?;
         match &mut self.deputy {
             Some(deputy) => deputy.adopt(image, shadows).map_err(describe),
             None => Ok(()),
@@ -144,32 +150,34 @@ impl HomeWarden {
 
     pub(super) async fn offer_program(
         &mut self,
-        frozen: &mut Frozen,
-        foothold: Foothold,
-    ) -> Result<(ProcessImage, HealingArea), String> {
+        frozen: &mut FrozenProcess,
+        reserved_region: ReservedRegion,
+    ) -> Result<(ProcessImage, RecoveryArea), String> {
         let pid = frozen.pid;
         self.check_frozen(frozen)?;
-        let (layout, ties) = layout::read(pid, &Side::Home).map_err(describe)?;
-        if let Some(tie) = ties.first() {
-            return Err(tie.to_string());
+        let (layout, obstacles) = layout::read(pid, &Side::Home).map_err(describe)?;
+        if let Some(obstacle) = obstacles.first() {
+            return Err(obstacle.to_string());
         }
-        let taken = foothold.range();
-        if layout.vmas.iter().any(|vma| vma.start < taken.end && taken.start < vma.end) {
+        let reserved = reserved_region.range();
+        if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
             return Err("the new program has a mapping in homing's reserved address range".to_owned());
         }
-        let area = HealingArea::find(pid).map_err(describe)?;
+        let area = RecoveryArea::find(pid).map_err(describe)?;
         let transfer = self.next_transfer();
         self.programs.starting = Some((pid, Some(transfer)));
-        let rest = self.bulk()?.rest(transfer, vec![(source(pid, Some(&area), None), layout.clone())]);
-        let image = capture(frozen, layout, Access::Healing(&area), &self.waiter).map_err(describe)?;
-        let guest = self.guests.at(self.residence().runs_at()).ok_or("the family is not running on a guest")?.number;
-        let (_, sum) = self.sent(rest).await?;
-        self.bulk()?.settle();
-        let digest = sum.with(&image).map(Digest).map_err(describe)?;
-        self.guests.say(guest, ToGuest::NewProgram { image: Box::new(image.clone()), transfer, digest })?;
-        self.hear(guest, STEP_LIMIT, move |message| match message {
-            ToHome::ProgramRuns { transfer: of } if *of == transfer => Some(Ok(())),
-            ToHome::ProgramFailed { transfer: of, reason } if *of == transfer => {
+        let final_pass =
+            self.bulk()?.send_final(transfer, vec![(source(pid, Some(&area), None), layout.clone())]);
+        let image = capture(frozen, layout, Injection::Recoverable(&area), &self.waiter).map_err(describe)?;
+        let guest =
+            self.guests.at(self.placement().runs_at()).ok_or("the family is not running on a guest")?.number;
+        let (_, memory_digest) = self.wait_for_bulk(final_pass).await?;
+        self.bulk()?.stop_tracking();
+        let digest = memory_digest.finish_with(&image).map(Digest).map_err(describe)?;
+        self.guests.send(guest, ToGuest::NewProgram { image: Box::new(image.clone()), transfer, digest })?;
+        self.wait_for_message(guest, STEP_TIMEOUT, move |message| match message {
+            ToHome::ProgramRuns { transfer: id } if *id == transfer => Some(Ok(())),
+            ToHome::ProgramFailed { transfer: id, reason } if *id == transfer => {
                 Some(Err(reason.to_string()))
             }
             _ => None,
@@ -180,7 +188,7 @@ impl HomeWarden {
 }
 
 /// Releases a process that has left the family to run natively.
-pub(super) fn plain(frozen: Frozen) {
+pub(super) fn release_native(frozen: FrozenProcess) {
     for thread in &frozen.threads {
         let _ = thread.task.set_options(migration::sys::ptrace::OPTIONS);
     }

@@ -4,30 +4,30 @@ use std::collections::BTreeMap;
 
 /// Counts of refused calls, by call name.
 #[derive(Debug, Default)]
-pub(super) struct Refused {
+pub(super) struct RefusedCalls {
     /// Totals from earlier guest wardens.
-    before: BTreeMap<String, u64>,
+    earlier: BTreeMap<String, u64>,
     /// The number of the current guest warden, and its counts.
-    now: (u64, Vec<(String, u64)>),
+    current: (u64, Vec<(String, u64)>),
 }
 
-impl Refused {
+impl RefusedCalls {
     /// Replaces the counts of a guest warden with its latest report.
     pub(super) fn update(&mut self, peer: u64, mut counts: Vec<(String, u64)>) {
         counts.retain(|(name, _)| name.len() <= NAME_BYTES_MAX);
         counts.truncate(NAMES_MAX);
-        if self.now.0 != peer {
-            for (name, count) in std::mem::take(&mut self.now.1) {
-                add(&mut self.before, name, count);
+        if self.current.0 != peer {
+            for (name, count) in std::mem::take(&mut self.current.1) {
+                add(&mut self.earlier, name, count);
             }
         }
-        self.now = (peer, counts);
+        self.current = (peer, counts);
     }
 
     /// Returns the total counts, by call name.
     pub(super) fn total(&self) -> Vec<(String, u64)> {
-        let mut total = self.before.clone();
-        for (name, count) in &self.now.1 {
+        let mut total = self.earlier.clone();
+        for (name, count) in &self.current.1 {
             add(&mut total, name.clone(), *count);
         }
         total.into_iter().collect()
@@ -54,8 +54,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guests_cannot_make_up_any_number_of_calls() {
-        let mut refused = Refused::default();
+    fn number_of_call_names_is_bounded() {
+        let mut refused = RefusedCalls::default();
         for peer in 0..5 {
             let names = (0..2 * NAMES_MAX).map(|number| (format!("{peer}-{number}"), 1));
             refused.update(peer, names.chain([("x".repeat(NAME_BYTES_MAX + 1), 1)]).collect());
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn counts_of_one_guest_replace_each_other_and_those_of_several_add_up() {
-        let mut refused = Refused::default();
+        let mut refused = RefusedCalls::default();
         refused.update(1, vec![("shmget".into(), 1)]);
         refused.update(1, vec![("ptrace".into(), 1), ("shmget".into(), 3)]);
         refused.update(2, vec![("shmget".into(), 2)]);

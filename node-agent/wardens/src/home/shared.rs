@@ -8,9 +8,9 @@ use machine::config::LOST_FILE;
 use migration::travel::shared;
 
 use super::HomeWarden;
-use super::peer::STEP_LIMIT;
+use super::peer::STEP_TIMEOUT;
 use crate::common::describe;
-use crate::handoff::{Stretch, ToGuest, ToHome};
+use crate::handoff::{SharedChunk, ToGuest, ToHome};
 
 impl HomeWarden {
     /// Tells the guest which objects are kept alive only by their mappings. Must not be called while memory is being
@@ -19,10 +19,10 @@ impl HomeWarden {
         let family: Vec<u32> = self.deputy.iter().flat_map(Deputy::pids).collect();
         let unreachable = self.shared().unreachable(&family);
         if let Some(guest) =
-            self.present().filter(|guest| guest.terms.shares_memory && !unreachable.is_empty())
+            self.current_guest().filter(|guest| guest.terms.shares_memory && !unreachable.is_empty())
         {
             // A dismissed guest warden has nothing to free.
-            let _ = self.guests.say(guest.number, ToGuest::Release(unreachable));
+            let _ = self.guests.send(guest.number, ToGuest::Release(unreachable));
         }
     }
 
@@ -31,31 +31,37 @@ impl HomeWarden {
     pub(super) async fn fetch_outliving(&mut self, guest: u64) {
         for (memory, bytes) in self.shared().outliving() {
             if let Err(reason) = self.fetch_shared(guest, memory, bytes).await {
-                self.leave(
+                self.write_report(
                     LOST_FILE,
-                    &format!("some of the data that it wrote to shared memory could not be copied home: {reason}"),
+                    &format!(
+                        "some of the data that it wrote to shared memory could not be copied home: {reason}"
+                    ),
                 );
             }
         }
         // Unblock the processes that are waiting to open it.
-        (self.openings, *self.shared()) = Default::default();
+        (self.open_watcher, *self.shared()) = Default::default();
     }
 
     async fn fetch_shared(&mut self, guest: u64, memory: u64, bytes: u64) -> Result<(), String> {
-        let Some(file) = self.shared().place(memory, false, &[]).map_err(describe)? else { return Ok(()) };
-        let answer = |message: &ToHome| match message {
-            ToHome::Shared(stretch) => Some(Ok(stretch.clone())),
+        let Some(file) = self.shared().prepare_restore(memory, false, &[]).map_err(describe)? else {
+            return Ok(());
+        };
+        let match_chunk = |message: &ToHome| match message {
+            ToHome::Shared(chunk) => Some(Ok(chunk.clone())),
             _ => None,
         };
         let mut from = 0;
         while from < bytes {
-            self.guests.say(guest, ToGuest::ReadShared { memory, from })?;
-            let Some(Stretch { start, mut content }) = self.hear(guest, STEP_LIMIT, answer).await? else {
+            self.guests.send(guest, ToGuest::ReadShared { memory, from })?;
+            let Some(SharedChunk { start, mut content }) =
+                self.wait_for_message(guest, STEP_TIMEOUT, match_chunk).await?
+            else {
                 break;
             };
             let start = if content.is_empty() { bytes } else { start.clamp(from, bytes) };
             content.truncate(usize::try_from(bytes - start).unwrap_or(usize::MAX));
-            shared::free(&file, from..start)
+            shared::punch_hole(&file, from..start)
                 .and_then(|()| file.write_all_at(&content, start))
                 .map_err(describe)?;
             from = start + content.len() as u64;

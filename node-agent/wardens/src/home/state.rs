@@ -4,33 +4,35 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use ipc_home::confinement::Bounds;
+use ipc_home::confinement::ConfinementPolicy;
 use ipc_home::deputy::Deputy;
-use migration::cpu::{CpuNeeds, Level};
+use migration::cpu::{CpuFeatures, Level};
 use migration::leave::obstacles;
 use migration::leave::sharers::Sharers;
 use migration::procfs;
 use migration::travel::layout::{self, Side};
 use rustix::process::{Pid, getpriority_process};
-use transport::text::few;
+use transport::text::first_reasons;
 
 use super::claims;
 use super::footprint::Footprint;
 use super::leave::common_level;
-use super::{HomeWarden, readers};
-use crate::bulk::Sent;
+use super::{HomeWarden, mapped_files};
+use crate::bulk::TransferStats;
 use crate::common::describe;
 use crate::confined;
 use crate::control::{FromWarden, MoveReport, Needs, Offer, ProcessStatus, WardenRole, WardenStatus};
 
 impl HomeWarden {
     pub(super) async fn offer(&mut self) -> FromWarden {
-        let deadline = Instant::now() + VFORK_PATIENCE;
+        let deadline = Instant::now() + VFORK_TIMEOUT;
         let mut needs = self.needs().await;
-        while needs.as_ref().is_err_and(|reasons| reasons.iter().all(|reason| obstacles::is_passing(reason)))
+        while needs
+            .as_ref()
+            .is_err_and(|reasons| reasons.iter().all(|reason| obstacles::is_transient(reason)))
             && Instant::now() < deadline
         {
-            tokio::time::sleep(VFORK_LOOK).await;
+            tokio::time::sleep(VFORK_POLL_INTERVAL).await;
             needs = self.needs().await;
         }
         self.user = needs.as_ref().ok().map(|needs| needs.uid).or(self.user);
@@ -39,21 +41,21 @@ impl HomeWarden {
                 process: self.process,
                 home_name: self.settings.node_name.clone(),
                 command: procfs::command(self.pid).unwrap_or_default(),
-                epoch: self.residence().promised().next(),
+                epoch: self.placement().highest_issued().next(),
                 home_key: self.key.hash(),
                 needs,
             }),
-            Err(reasons) => FromWarden::Refused(few(reasons)),
+            Err(reasons) => FromWarden::Refused(first_reasons(reasons)),
         }
     }
 
     /// Returns the family's resource needs, or the reasons why it cannot migrate. No process is stopped for this.
     async fn needs(&mut self) -> Result<Needs, Vec<String>> {
-        let unreadable = |error: std::io::Error| vec![explain(self.living(), describe(error))];
-        let pid = self.living();
+        let unreadable = |error: std::io::Error| vec![explain(self.representative_pid(), describe(error))];
+        let pid = self.representative_pid();
         let uid = procfs::user_of(pid).map_err(unreadable)?;
         let mut needs = Needs {
-            memory_bytes: Footprint::of(pid).map_err(unreadable)?.total_bytes,
+            memory_bytes: Footprint::read(pid).map_err(unreadable)?.total_bytes,
             processes: 1,
             threads: u32::try_from(procfs::threads(pid).map_err(unreadable)?.len()).unwrap_or(u32::MAX),
             uid,
@@ -64,31 +66,31 @@ impl HomeWarden {
             needs.processes = u32::try_from(deputy.pids().count()).unwrap_or(u32::MAX);
             return Ok(needs);
         }
-        let sharers = Sharers::of(pid).map_err(unreadable)?;
+        let sharers = Sharers::for_process(pid).map_err(unreadable)?;
         claims::check(&sharers.pids).map_err(|busy| vec![busy.to_string()])?;
-        let mut reasons = self.ties(pid).await.map_err(unreadable)?;
-        reasons.extend(self.stays());
+        let mut reasons = self.process_obstacles(pid).await.map_err(unreadable)?;
+        reasons.extend(self.cooldown_reason());
         for other in sharers.pids.iter().copied().filter(|other| *other != pid) {
-            let ties = match self.ties(other).await {
-                Ok(ties) => ties,
+            let obstacles_found = match self.process_obstacles(other).await {
+                Ok(obstacles_found) => obstacles_found,
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(unreadable(error)),
                 // A process that has exited no longer shares anything.
                 Err(_) => continue,
             };
-            if !ties.is_empty() && self.has_dropped_out(other) {
+            if !obstacles_found.is_empty() && self.is_exiting_sharer(other) {
                 continue;
             }
-            reasons.extend(ties.iter().map(|reason| self.of_sharer(other, reason)));
+            reasons.extend(obstacles_found.iter().map(|reason| self.sharer_reason(other, reason)));
             needs.processes += 1;
             needs.threads +=
                 procfs::threads(other).map_or(0, |threads| u32::try_from(threads.len()).unwrap_or(0));
-            needs.memory_bytes += Footprint::of(other).unwrap_or_default().total_bytes;
+            needs.memory_bytes += Footprint::read(other).unwrap_or_default().total_bytes;
         }
         if sharers.shares_memory() {
             reasons.extend(sharers.obstacles());
             // Each process's footprint includes the shared pages that it touched, so count those only once.
             let counted: u64 =
-                sharers.pids.iter().map(|pid| Footprint::of(*pid).unwrap_or_default().shared_bytes).sum();
+                sharers.pids.iter().map(|pid| Footprint::read(*pid).unwrap_or_default().shared_bytes).sum();
             needs.memory_bytes = needs.memory_bytes.saturating_sub(counted) + sharers.shared_bytes();
         }
         if !reasons.is_empty() {
@@ -100,13 +102,13 @@ impl HomeWarden {
     }
 
     /// Returns the reasons why one process cannot leave home.
-    async fn ties(&self, pid: u32) -> io::Result<Vec<String>> {
+    async fn process_obstacles(&self, pid: u32) -> io::Result<Vec<String>> {
         // Inspect on another thread, so that progress reports to the agent continue for a large family.
-        let inspection = tokio::task::spawn_blocking(move || ties(pid));
-        let mut reasons = tokio::time::timeout(INSPECTION_MAX, inspection).await???;
+        let inspection = tokio::task::spawn_blocking(move || inspect_obstacles(pid));
+        let mut reasons = tokio::time::timeout(INSPECTION_TIMEOUT, inspection).await???;
         if let Some(bounds) = self.bounds_at_home()? {
-            reasons.extend(bounds.ties(pid)?);
-            reasons.extend(super::openings::confined_tie(pid)?);
+            reasons.extend(bounds.migration_blockers(pid)?);
+            reasons.extend(super::shared_opens::confined_obstacle(pid)?);
         }
         reasons.extend(self.differences(pid)?);
         Ok(reasons)
@@ -114,12 +116,13 @@ impl HomeWarden {
 
     /// Returns the reasons why a process cannot be in the same family as the first process.
     pub(super) fn differences(&self, pid: u32) -> io::Result<Vec<String>> {
-        let (mut reasons, wardens) = (Vec::new(), self.settings.control.parent().unwrap_or(Path::new("/")));
+        let (mut reasons, wardens_dir) =
+            (Vec::new(), self.settings.control.parent().unwrap_or(Path::new("/")));
         if pid != self.pid {
             if procfs::user_of(pid)? != procfs::user_of(self.pid)? {
                 reasons.push("it belongs to another user".to_owned());
             }
-            if confined::bounds(wardens, pid)? != self.bounds_at_home()? {
+            if confined::bounds(wardens_dir, pid)? != self.bounds_at_home()? {
                 reasons.push("it has different confinement settings".to_owned());
             }
         }
@@ -127,7 +130,7 @@ impl HomeWarden {
     }
 
     /// Formats a reason why a process cannot leave, naming the process if it is not the first.
-    pub(super) fn of_sharer(&self, pid: u32, reason: &str) -> String {
+    pub(super) fn sharer_reason(&self, pid: u32, reason: &str) -> String {
         if pid == self.pid {
             return reason.to_owned();
         }
@@ -136,7 +139,7 @@ impl HomeWarden {
     }
 
     /// Returns the process that represents the family: the first one, or another if the first has exited.
-    fn living(&self) -> u32 {
+    fn representative_pid(&self) -> u32 {
         let pids = || self.deputy.iter().flat_map(Deputy::pids);
         pids().find(|pid| *pid == self.pid).or_else(|| pids().next()).unwrap_or(self.pid)
     }
@@ -151,14 +154,16 @@ impl HomeWarden {
     }
 
     /// Returns the number of calls with lasting side effects since the last migration.
-    fn left_behind(&self) -> u64 {
-        self.deputy.as_ref().map_or(0, |deputy| deputy.lasting_calls().saturating_sub(self.effects_before))
+    fn side_effect_count(&self) -> u64 {
+        self.deputy
+            .as_ref()
+            .map_or(0, |deputy| deputy.side_effect_calls().saturating_sub(self.effects_before))
     }
 
     /// Returns the CPU features that the family needs: those of its CPU level, or else all that home has.
-    fn cpu(&self) -> CpuNeeds {
-        let all = machine::proc::cpu().as_listed();
-        if let Some(level) = self.level() { level.part_of(all) } else { all }
+    fn cpu(&self) -> CpuFeatures {
+        let all = machine::proc::cpu_features().only_listed_in_cpuinfo();
+        if let Some(level) = self.level() { level.restrict(all) } else { all }
     }
 
     /// Returns the CPU level that the program was started with.
@@ -168,21 +173,27 @@ impl HomeWarden {
     }
 
     /// Returns the restrictions that the program was started with, if it is confined.
-    pub(super) fn bounds_at_home(&self) -> io::Result<Option<Bounds>> {
+    pub(super) fn bounds_at_home(&self) -> io::Result<Option<ConfinementPolicy>> {
         confined::bounds(self.settings.control.parent().unwrap_or(Path::new("/")), self.pid)
     }
 
     /// Builds the reply for a failed request.
     pub(super) fn failure(&self, reason: String) -> FromWarden {
         // If the body is lost, the deputies at home are about to exit.
-        let goes_on = how_it_ended(self.living()).is_none() && !self.residence().is_lost();
-        FromWarden::Failed { goes_on, reason: explain(self.living(), reason).into() }
+        let still_runs = describe_exit(self.representative_pid()).is_none() && !self.placement().is_lost();
+        FromWarden::Failed { still_runs, reason: explain(self.representative_pid(), reason).into() }
     }
 
-    pub(super) fn report(&self, at: &str, started: Instant, pause: Duration, sent: Sent) -> MoveReport {
+    pub(super) fn report(
+        &self,
+        at: &str,
+        started: Instant,
+        pause: Duration,
+        sent: TransferStats,
+    ) -> MoveReport {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         MoveReport {
-            epoch: self.residence().epoch(),
+            epoch: self.placement().epoch(),
             at: at.to_owned(),
             bytes_sent: sent.wire_bytes,
             bytes_resident: sent.raw_bytes,
@@ -201,9 +212,11 @@ impl HomeWarden {
             role: WardenRole::Home,
             process: self.process,
             home_name: self.settings.node_name.clone(),
-            at: self.present().map_or_else(|| self.settings.node_name.clone(), |guest| guest.node.clone()),
-            epoch: self.residence().epoch(),
-            moving: self.under_way.is_some(),
+            at: self
+                .current_guest()
+                .map_or_else(|| self.settings.node_name.clone(), |guest| guest.node.clone()),
+            epoch: self.placement().epoch(),
+            moving: self.current_move.is_some(),
             processes: pids
                 .into_iter()
                 .map(|pid| ProcessStatus {
@@ -216,7 +229,7 @@ impl HomeWarden {
                 .collect(),
             calls: self.deputy.as_ref().map_or(0, Deputy::calls),
             call_bytes: self.call_bytes,
-            effects: self.left_behind(),
+            effects: self.side_effect_count(),
             refused_calls: self.refused_calls(),
         }
     }
@@ -232,11 +245,11 @@ impl HomeWarden {
 
 /// Why a step failed: if the program has ended, then probably for that.
 fn explain(pid: u32, reason: String) -> String {
-    how_it_ended(pid).map_or(reason, |how| format!("process {pid} {how} while it was being moved"))
+    describe_exit(pid).map_or(reason, |how| format!("process {pid} {how} while it was being moved"))
 }
 
 /// Describes how a process exited, or returns `None` if it is still alive.
-pub(super) fn how_it_ended(pid: u32) -> Option<String> {
+pub(super) fn describe_exit(pid: u32) -> Option<String> {
     let Ok(state) = procfs::state(&pid.to_string()) else { return Some("ended".to_owned()) };
     if !matches!(state, 'Z' | 'X') {
         return None;
@@ -251,29 +264,29 @@ pub(super) fn how_it_ended(pid: u32) -> Option<String> {
 /// `exit_code` in proc(5)'s list for `stat`.
 const EXIT_STATUS_FIELD: usize = 52;
 
-pub(super) fn ties(pid: u32) -> std::io::Result<Vec<String>> {
-    let mut reasons = obstacles::of(pid)?;
+pub(super) fn inspect_obstacles(pid: u32) -> std::io::Result<Vec<String>> {
+    let mut reasons = obstacles::find(pid)?;
     reasons.extend(layout::read(pid, &Side::Home)?.1.iter().map(ToString::to_string));
     // A file with a writable shared mapping has already been reported above.
     if reasons.is_empty() {
-        reasons.extend(readers::tie(pid)?);
+        reasons.extend(mapped_files::obstacle(pid)?);
     }
     Ok(reasons)
 }
 
 /// How long to wait for a vfork(2) child to call `execve`. One that takes longer may never do so.
-const VFORK_PATIENCE: Duration = Duration::from_secs(1);
+const VFORK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for inspecting one process, whose mapped files may be on an unresponsive file system.
-const INSPECTION_MAX: Duration = Duration::from_secs(30);
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval between checks of a vfork child.
-const VFORK_LOOK: Duration = Duration::from_millis(5);
+const VFORK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the nice value of a program's first thread, clamped so that a guest never raises its priority.
 fn nice(pid: u32) -> u8 {
-    let of = i32::try_from(pid).ok().and_then(Pid::from_raw);
-    let nice = of.and_then(|of| getpriority_process(Some(of)).ok());
+    let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
+    let nice = process.and_then(|process| getpriority_process(Some(process)).ok());
     nice.and_then(|nice| u8::try_from(nice).ok()).unwrap_or(0).min(NICE_MAX)
 }
 

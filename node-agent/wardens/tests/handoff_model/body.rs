@@ -37,23 +37,23 @@ impl Thread {
     }
 
     /// Records that the current call has returned.
-    pub(crate) fn learn(&mut self, choice: bool) {
+    pub(crate) fn complete_call(&mut self, choice: bool) {
         self.history.push(choice);
         self.outstanding = None;
     }
 
     /// Returns whether the thread is consistent with `log`: at most the reply to its current call is still missing.
-    pub(crate) fn agrees_with(mut self, log: History) -> bool {
+    pub(crate) fn is_consistent_with(mut self, log: History) -> bool {
         if let Some(choice) = self.outstanding
             && self.history.calls < log.calls
         {
-            self.learn(choice);
+            self.complete_call(choice);
         }
         self.history == log
     }
 
     /// Returns the thread with its most recent change lost.
-    fn damaged(mut self) -> Thread {
+    fn corrupted(mut self) -> Thread {
         if self.outstanding.take().is_none() && self.history.calls > 0 {
             self.history.calls -= 1;
             self.history.bits &= (1 << self.history.calls) - 1;
@@ -64,11 +64,11 @@ impl Thread {
 
 /// The complete state of a modelled body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Content {
+pub(crate) struct BodyState {
     pub(crate) threads: [Thread; THREADS_MAX],
 }
 
-impl Content {
+impl BodyState {
     pub(crate) fn digest(self) -> Digest {
         let packed = self.threads.iter().fold(0, |packed, Thread { history, outstanding }| {
             let outstanding = outstanding.map_or(0, |choice| 1 + u64::from(choice));
@@ -78,14 +78,14 @@ impl Content {
     }
 
     /// Decodes a received image. In this model the digest encodes the whole image.
-    pub(crate) fn of(digest: Digest) -> Content {
+    pub(crate) fn from_digest(digest: Digest) -> BodyState {
         let mut packed = digest.0;
         let mut take = || {
             let byte = u8::try_from(packed & 0xff).unwrap_or(0);
             packed >>= 8;
             byte
         };
-        let mut content = Content::default();
+        let mut content = BodyState::default();
         for thread in content.threads.iter_mut().rev() {
             thread.outstanding = take().checked_sub(1).map(|choice| choice == 1);
             thread.history.bits = take();
@@ -94,13 +94,13 @@ impl Content {
         content
     }
 
-    pub(crate) fn damaged(mut self) -> Content {
-        self.threads = self.threads.map(Thread::damaged);
+    pub(crate) fn corrupted(mut self) -> BodyState {
+        self.threads = self.threads.map(Thread::corrupted);
         self
     }
 
     /// Returns the body with its memory zeroed. Each thread's current call survives, because it is held in registers.
-    pub(crate) fn hollow(mut self) -> Content {
+    pub(crate) fn with_zeroed_memory(mut self) -> BodyState {
         for thread in &mut self.threads {
             thread.history = History::default();
         }

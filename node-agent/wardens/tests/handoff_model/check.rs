@@ -1,19 +1,21 @@
 //! Safety invariants that are checked in every state.
 
-use ipc_home::residence::Residence;
-use migration::travel::handoff::{Ask, Seat};
+use ipc_home::placement::Placement;
+use migration::travel::handoff::{HandoffRequest, Location};
 
-use crate::world::{Original, Packet, World};
+use crate::world::{OriginalProcess, Packet, World};
 
 impl World {
-    pub(crate) fn check(self) -> Result<World, String> {
-        self.one_body_counts()?;
-        self.the_body_that_counts_is_the_one_of_the_log()?;
-        if self.is_lucky && self.home.residence().is_lost() {
+    pub(crate) fn check_invariants(self) -> Result<World, String> {
+        self.check_single_current_body()?;
+        self.check_current_body_matches_log()?;
+        if self.is_fault_free && self.home.placement().is_lost() {
             return Err("a family was lost although no warden crashed or was suspected".to_owned());
         }
         let granted = self.network.iter().filter_map(|packet| match packet {
-            Packet::Ask(to, Ask::Start(epoch) | Ask::GoOn { epoch, .. }) => Some((*epoch, *to)),
+            Packet::Request(to, HandoffRequest::Start(epoch) | HandoffRequest::Resume { epoch, .. }) => {
+                Some((*epoch, *to))
+            }
             _ => None,
         });
         let granted: Vec<_> = granted.collect();
@@ -26,40 +28,45 @@ impl World {
         }
     }
 
-    fn one_body_counts(&self) -> Result<(), String> {
-        let present = self.home.residence().epoch();
+    fn check_single_current_body(&self) -> Result<(), String> {
+        let current_epoch = self.home.placement().epoch();
         let mut running = self
             .wardens
             .iter()
-            .filter(|warden| warden.lives && warden.guest.keeper().runs_in() == Some(present))
+            .filter(|warden| warden.is_alive && warden.guest.keeper().running_epoch() == Some(current_epoch))
             .count();
-        if let Original::Runs(_) = self.original {
-            if self.home.residence().seat() != Seat::Home {
+        if let OriginalProcess::Running(_) = self.original {
+            if self.home.placement().location() != Location::Home {
                 return Err("the original process runs although the family is placed at a guest".to_owned());
             }
             running += 1;
         }
         if running > 1 {
-            return Err(format!("{running} bodies run in epoch {present}"));
+            return Err(format!("{running} bodies run in epoch {current_epoch}"));
         }
         Ok(())
     }
 
-    fn the_body_that_counts_is_the_one_of_the_log(&self) -> Result<(), String> {
-        let counts = |residence: &Residence, seat| residence.seat() == seat && !residence.is_lost();
+    fn check_current_body_matches_log(&self) -> Result<(), String> {
+        let is_current =
+            |placement: &Placement, location| placement.location() == location && !placement.is_lost();
         let at_guests = self.incarnations().filter(|(incarnation, warden)| {
-            let seat = Seat::Guest(*incarnation);
-            let present = Some(self.home.residence().epoch());
-            warden.lives && warden.guest.keeper().runs_in() == present && counts(self.home.residence(), seat)
+            let location = Location::Guest(*incarnation);
+            let current_epoch = Some(self.home.placement().epoch());
+            warden.is_alive
+                && warden.guest.keeper().running_epoch() == current_epoch
+                && is_current(self.home.placement(), location)
         });
         let mut bodies: Vec<_> = at_guests.map(|(_, warden)| warden.body).collect();
-        if let Original::Runs(content) = self.original {
+        if let OriginalProcess::Running(content) = self.original {
             bodies.push(content);
         }
         for body in bodies {
             let mut pairs = body.threads.iter().zip(self.log);
-            if let Some((thread, log)) = pairs.find(|(thread, log)| !thread.agrees_with(*log)) {
-                return Err(format!("the current body's thread is at {thread:?}, but the call log is at {log:?}"));
+            if let Some((thread, log)) = pairs.find(|(thread, log)| !thread.is_consistent_with(*log)) {
+                return Err(format!(
+                    "the current body's thread is at {thread:?}, but the call log is at {log:?}"
+                ));
             }
         }
         Ok(())

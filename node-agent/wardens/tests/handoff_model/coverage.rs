@@ -3,35 +3,35 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use ipc_home::residence::{Phase, Verdict};
-use migration::travel::handoff::{Answer, Ask, Seat, State};
+use ipc_home::placement::{Phase, Verdict};
+use migration::travel::handoff::{HandoffReply, HandoffRequest, Location, State};
 use wardens::decide::{GuestEvent, HomeEvent};
 
 /// The names of a state and an event.
-pub(crate) type Pair = (&'static str, &'static str);
+pub(crate) type StateEventPair = (&'static str, &'static str);
 
 /// An input to the home state machine.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Heard {
+pub(crate) enum HomeInput {
     Event(HomeEvent),
     Call(Verdict),
 }
 
 thread_local! {
-    static SEEN: RefCell<(BTreeSet<Pair>, BTreeSet<Pair>)> = RefCell::default();
+    static COVERED: RefCell<(BTreeSet<StateEventPair>, BTreeSet<StateEventPair>)> = RefCell::default();
 }
 
 /// Returns and resets the pairs that this thread's searches have covered, for home and for the guests.
-pub(crate) fn seen() -> (BTreeSet<Pair>, BTreeSet<Pair>) {
-    SEEN.take()
+pub(crate) fn take_covered() -> (BTreeSet<StateEventPair>, BTreeSet<StateEventPair>) {
+    COVERED.take()
 }
 
-pub(crate) fn decided(phase: Phase, heard: Heard) {
-    SEEN.with_borrow_mut(|(home, _)| home.insert((phase_name(phase), heard_name(heard))));
+pub(crate) fn record_home_input(phase: Phase, input: HomeInput) {
+    COVERED.with_borrow_mut(|(home, _)| home.insert((phase_name(phase), input_name(input))));
 }
 
-pub(crate) fn kept(state: State, event: GuestEvent) {
-    SEEN.with_borrow_mut(|(_, guests)| guests.insert((state_name(state), event_name(event))));
+pub(crate) fn record_guest_event(state: State, event: GuestEvent) {
+    COVERED.with_borrow_mut(|(_, guests)| guests.insert((state_name(state), event_name(event))));
 }
 
 fn phase_name(phase: Phase) -> &'static str {
@@ -44,7 +44,7 @@ fn phase_name(phase: Phase) -> &'static str {
         Phase::Taking => "Taking",
         Phase::Accepting => "Accepting",
         Phase::Starting => "Starting",
-        Phase::Bound => "Bound",
+        Phase::Irreversible => "Bound",
         Phase::Resuming => "Resuming",
         Phase::Lost => "Lost",
     }
@@ -64,32 +64,32 @@ pub(crate) const PHASES: [&str; 11] = [
     "Lost",
 ];
 
-fn heard_name(heard: Heard) -> &'static str {
-    match heard {
-        Heard::Event(HomeEvent::Ordered(Seat::Home)) => "order home",
-        Heard::Event(HomeEvent::Ordered(Seat::Guest(_))) => "order away",
-        Heard::Event(HomeEvent::Recorded) => "recorded",
-        Heard::Event(HomeEvent::NotRecorded) => "not recorded",
+fn input_name(input: HomeInput) -> &'static str {
+    match input {
+        HomeInput::Event(HomeEvent::MoveRequested(Location::Home)) => "order home",
+        HomeInput::Event(HomeEvent::MoveRequested(Location::Guest(_))) => "order away",
+        HomeInput::Event(HomeEvent::Recorded) => "recorded",
+        HomeInput::Event(HomeEvent::NotRecorded) => "not recorded",
         // This event alone changes no state.
-        Heard::Event(HomeEvent::Joined(_)) => "joined",
-        Heard::Event(HomeEvent::Gone(_)) => "gone",
-        Heard::Event(HomeEvent::Heard(_, answer)) => match answer {
-            Answer::Prepared(_) => "Prepared",
-            Answer::Copied(_) => "Copied",
-            Answer::Stopped(_) => "Stopped",
-            Answer::Taken(..) => "Taken",
-            Answer::Accepted(..) => "Accepted",
-            Answer::Runs(_) => "Runs",
-            Answer::Failed(_) => "Failed",
+        HomeInput::Event(HomeEvent::Joined(_)) => "joined",
+        HomeInput::Event(HomeEvent::Gone(_)) => "gone",
+        HomeInput::Event(HomeEvent::Replied(_, reply)) => match reply {
+            HandoffReply::Prepared(_) => "Prepared",
+            HandoffReply::Copied(_) => "Copied",
+            HandoffReply::Stopped(_) => "Stopped",
+            HandoffReply::Taken(..) => "Taken",
+            HandoffReply::Accepted(..) => "Accepted",
+            HandoffReply::Running(_) => "Runs",
+            HandoffReply::Failed(_) => "Failed",
         },
-        Heard::Event(HomeEvent::Failed(..)) => "Failed",
-        Heard::Call(Verdict::Execute) => "call that counts",
-        Heard::Call(Verdict::Keep) => "call that may count",
-        Heard::Call(Verdict::Fence) => "call of another body",
+        HomeInput::Event(HomeEvent::Failed(..)) => "Failed",
+        HomeInput::Call(Verdict::Execute) => "call that counts",
+        HomeInput::Call(Verdict::Defer) => "call that may count",
+        HomeInput::Call(Verdict::Fence) => "call of another body",
     }
 }
 
-pub(crate) const HEARD: [&str; 15] = [
+pub(crate) const HOME_INPUTS: [&str; 15] = [
     "order home",
     "order away",
     "recorded",
@@ -112,7 +112,7 @@ fn state_name(state: State) -> &'static str {
         State::Empty => "Empty",
         State::Prepared(_) => "Prepared",
         State::Accepted(..) => "Accepted",
-        State::Runs(_) => "Runs",
+        State::Running(_) => "Runs",
         State::Stopped(_) => "Stopped",
         State::Taken(..) => "Taken",
         State::Ended => "Ended",
@@ -122,29 +122,29 @@ fn state_name(state: State) -> &'static str {
 pub(crate) const STATES: [&str; 7] = ["Empty", "Prepared", "Accepted", "Runs", "Stopped", "Taken", "Ended"];
 
 fn event_name(event: GuestEvent) -> &'static str {
-    let [asked, did, could_not] = match event {
+    let [requested, completed, failed] = match event {
         GuestEvent::Fenced(_) => return "fenced",
-        GuestEvent::Asked(ask) | GuestEvent::Did(ask, _) | GuestEvent::CouldNot(ask) => {
-            EVENTS[match ask {
-                Ask::Prepare(_) => 0,
-                Ask::Copy(_) => 1,
-                Ask::Stop(_) => 2,
-                Ask::Take(_) => 3,
-                Ask::Accept(..) => 4,
-                Ask::Start(_) => 5,
-                Ask::GoOn { .. } => 6,
-                Ask::Discard(_) => 7,
+        GuestEvent::Requested(request) | GuestEvent::Completed(request, _) | GuestEvent::Failed(request) => {
+            EVENTS[match request {
+                HandoffRequest::Prepare(_) => 0,
+                HandoffRequest::Copy(_) => 1,
+                HandoffRequest::Stop(_) => 2,
+                HandoffRequest::Take(_) => 3,
+                HandoffRequest::Accept(..) => 4,
+                HandoffRequest::Start(_) => 5,
+                HandoffRequest::Resume { .. } => 6,
+                HandoffRequest::Discard(_) => 7,
             }]
         }
         // The model has no clock and no link timeouts.
-        GuestEvent::Silent(..) | GuestEvent::Heard | GuestEvent::Holds | GuestEvent::Orphaned => {
+        GuestEvent::Silent(..) | GuestEvent::HomeResponded | GuestEvent::Paused | GuestEvent::Orphaned => {
             return "time";
         }
     };
     match event {
-        GuestEvent::Asked(_) => asked,
-        GuestEvent::Did(..) => did,
-        _ => could_not,
+        GuestEvent::Requested(_) => requested,
+        GuestEvent::Completed(..) => completed,
+        _ => failed,
     }
 }
 
@@ -161,25 +161,34 @@ pub(crate) const EVENTS: [[&str; 3]; 8] = [
 ];
 
 /// Asserts that every pair was either reached or is listed as unreachable, but not both.
-pub(crate) fn check() {
-    let (home, guests) = seen();
+pub(crate) fn assert_full_coverage() {
+    let (home, guests) = take_covered();
     let events: Vec<_> = EVENTS.into_iter().flatten().chain(["fenced"]).collect();
-    compare(&PHASES, &HEARD, &home, HOME_NEVER);
-    compare(&STATES, &events, &guests, GUESTS_NEVER);
+    compare(&PHASES, &HOME_INPUTS, &home, HOME_UNREACHABLE);
+    compare(&STATES, &events, &guests, GUEST_UNREACHABLE);
 }
 
-fn compare(states: &[&'static str], events: &[&'static str], seen: &BTreeSet<Pair>, never: &[Row]) {
-    let (mut reached, mut listed, mut wrong) = (0, 0, Vec::new());
+fn compare(
+    states: &[&'static str],
+    events: &[&'static str],
+    covered: &BTreeSet<StateEventPair>,
+    unreachable_pairs: &[UnreachablePairs],
+) {
+    let (mut reached, mut listed, mut mismatches) = (0, 0, Vec::new());
     for state in states {
         for event in events {
-            let row =
-                never.iter().find(|(states, events, _)| states.contains(state) && events.contains(event));
-            match (row, seen.contains(&(*state, *event))) {
+            let row = unreachable_pairs
+                .iter()
+                .find(|(states, events, _)| states.contains(state) && events.contains(event));
+            match (row, covered.contains(&(*state, *event))) {
                 (Some((.., reason)), true) => {
-                    wrong.push(format!("{event} in {state} was reached, but is listed as unreachable: {reason}"));
+                    mismatches.push(format!(
+                        "{event} in {state} was reached, but is listed as unreachable: {reason}"
+                    ));
                 }
                 (None, false) => {
-                    wrong.push(format!("{event} in {state} was not reached and is not listed as unreachable"));
+                    mismatches
+                        .push(format!("{event} in {state} was not reached and is not listed as unreachable"));
                 }
                 (Some(_), false) => listed += 1,
                 (None, true) => reached += 1,
@@ -187,13 +196,13 @@ fn compare(states: &[&'static str], events: &[&'static str], seen: &BTreeSet<Pai
         }
     }
     println!("{reached} state/event pairs reached, {listed} listed as unreachable");
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 /// A set of states, the events that cannot occur in them, and the reason.
-type Row = (&'static [&'static str], &'static [&'static str], &'static str);
+type UnreachablePairs = (&'static [&'static str], &'static [&'static str], &'static str);
 
-const HOME_NEVER: &[Row] = &[
+const HOME_UNREACHABLE: &[UnreachablePairs] = &[
     (
         &["Recording"],
         &["Copied", "Stopped", "Taken", "call that counts", "call of another body"],
@@ -224,7 +233,7 @@ const HOME_NEVER: &[Row] = &[
     ),
 ];
 
-const GUESTS_NEVER: &[Row] = &[
+const GUEST_UNREACHABLE: &[UnreachablePairs] = &[
     (&STATES, &["did Discard", "could not Discard"], "Discard is not carried out by the driver"),
     (&STATES, &["could not Start", "could not GoOn"], "Start and GoOn complete immediately and cannot fail"),
     (
@@ -260,7 +269,11 @@ const GUESTS_NEVER: &[Row] = &[
     (&["Empty"], &["Accept"], "home sends Accept only to a prepared guest"),
     (&["Empty", "Prepared"], &["Start"], "home sends Start only to a guest that has accepted the image"),
     (&["Empty", "Prepared", "Accepted"], &["fenced"], "the body has not made a call yet"),
-    (&["Stopped"], &["Discard", "fenced"], "the body remains the current one until its image is captured completely"),
+    (
+        &["Stopped"],
+        &["Discard", "fenced"],
+        "the body remains the current one until its image is captured completely",
+    ),
     (
         &["Ended"],
         &["GoOn"],

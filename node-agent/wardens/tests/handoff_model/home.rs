@@ -1,42 +1,42 @@
 //! The effect of each step at home, with the invariants checked along the way.
 
-use ipc_home::replies::Asked;
-use ipc_home::residence::Verdict;
-use migration::travel::handoff::{Answer, Ask, Incarnation, Seat};
+use ipc_home::placement::Verdict;
+use ipc_home::replies::CallStatus;
+use migration::travel::handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
 use transport::Epoch;
 use wardens::decide::{self, HomeAction, HomeEvent};
 
-use crate::body::{Content, Thread};
+use crate::body::{BodyState, Thread};
 use crate::coverage;
 use crate::weaken::Weakening;
-use crate::world::{Original, Packet, World};
+use crate::world::{OriginalProcess, Packet, World};
 
 impl World {
     /// Feeds an event to the home state machine and carries out the resulting actions.
-    pub(crate) fn decide(&mut self, event: HomeEvent) {
-        if !self.home_is_gone {
-            coverage::decided(self.home.residence().phase(), coverage::Heard::Event(event));
+    pub(crate) fn handle_home_event(&mut self, event: HomeEvent) {
+        if !self.home_is_dead {
+            coverage::record_home_input(self.home.placement().phase(), coverage::HomeInput::Event(event));
             let actions = self.home.step(event);
-            self.act(actions);
+            self.run_home_actions(actions);
         }
     }
 
-    fn act(&mut self, actions: Vec<HomeAction>) {
+    fn run_home_actions(&mut self, actions: Vec<HomeAction>) {
         for action in actions {
             match action {
-                HomeAction::Record(epoch) if self.left.failures.is_some() => {
+                HomeAction::Record(epoch) if self.remaining.failures.is_some() => {
                     self.recording = Some(epoch);
                 }
                 HomeAction::Record(epoch) => {
                     self.recorded = epoch;
-                    self.decide(HomeEvent::Recorded);
+                    self.handle_home_event(HomeEvent::Recorded);
                 }
-                HomeAction::Tell(Seat::Guest(to), ask) => {
-                    self.lend_what_leaves(to, ask);
-                    self.tell(to, ask);
+                HomeAction::Send(Location::Guest(to), request) => {
+                    self.retain_postcopy_memory(to, request);
+                    self.send_request(to, request);
                 }
-                HomeAction::Tell(Seat::Home, ask) => self.begin_at_home(ask),
-                HomeAction::Dismiss(guest, epoch) => self.tell(guest, Ask::Discard(epoch)),
+                HomeAction::Send(Location::Home, request) => self.start_home_request(request),
+                HomeAction::Dismiss(guest, epoch) => self.send_request(guest, HandoffRequest::Discard(epoch)),
                 HomeAction::Moved
                 | HomeAction::Refused(_)
                 | HomeAction::NotMoved(_)
@@ -46,133 +46,141 @@ impl World {
     }
 
     /// In post-copy, retains the body's memory at home until the guest has all of it.
-    fn lend_what_leaves(&mut self, to: Incarnation, ask: Ask) {
-        if let (true, Ask::Accept(..), Original::Stands(content)) =
-            (self.left.is_postcopy, ask, self.original)
+    fn retain_postcopy_memory(&mut self, to: Incarnation, request: HandoffRequest) {
+        if let (true, HandoffRequest::Accept(..), OriginalProcess::Frozen(content)) =
+            (self.remaining.is_postcopy, request, self.original)
         {
-            self.lent = Some((to, content));
-            self.warden(to).borrows = true;
+            self.retained_memory = Some((to, content));
+            self.warden(to).uses_postcopy = true;
         }
     }
 
-    fn begin_at_home(&mut self, ask: Ask) {
-        let is_slow = match ask {
-            Ask::Prepare(_) | Ask::Copy(_) | Ask::Stop(_) | Ask::Take(_) | Ask::Accept(..) => {
-                self.left.failures.is_some()
-            }
-            Ask::Start(_) | Ask::GoOn { .. } | Ask::Discard(_) => false,
+    fn start_home_request(&mut self, request: HandoffRequest) {
+        let is_slow = match request {
+            HandoffRequest::Prepare(_)
+            | HandoffRequest::Copy(_)
+            | HandoffRequest::Stop(_)
+            | HandoffRequest::Take(_)
+            | HandoffRequest::Accept(..) => self.remaining.failures.is_some(),
+            HandoffRequest::Start(_) | HandoffRequest::Resume { .. } | HandoffRequest::Discard(_) => false,
         };
-        self.hands = is_slow.then_some(ask);
+        self.pending_request = is_slow.then_some(request);
         if !is_slow {
-            self.do_at_home(ask);
+            self.complete_home_request(request);
         }
     }
 
-    fn do_at_home(&mut self, ask: Ask) {
-        if let Some(answer) = self.come_of(ask) {
-            self.decide(HomeEvent::Heard(Seat::Home, answer));
+    fn complete_home_request(&mut self, request: HandoffRequest) {
+        if let Some(reply) = self.execute_home_request(request) {
+            self.handle_home_event(HomeEvent::Replied(Location::Home, reply));
         }
     }
 
-    pub(crate) fn home_did(&mut self, is_done: bool) {
-        let Some(ask) = self.hands.take() else { return };
-        if is_done {
-            self.do_at_home(ask);
+    pub(crate) fn finish_home_request(&mut self, succeeded: bool) {
+        let Some(request) = self.pending_request.take() else { return };
+        if succeeded {
+            self.complete_home_request(request);
         } else {
-            self.left.failures = self.left.failures.map(|failures| failures - 1);
-            self.decide(HomeEvent::Heard(Seat::Home, Answer::Failed(ask)));
+            self.remaining.failures = self.remaining.failures.map(|failures| failures - 1);
+            self.handle_home_event(HomeEvent::Replied(Location::Home, HandoffReply::Failed(request)));
         }
     }
 
-    pub(crate) fn written(&mut self, is_written: bool) {
+    pub(crate) fn finish_record_write(&mut self, is_written: bool) {
         let Some(epoch) = self.recording.take() else { return };
         if is_written {
             self.recorded = epoch;
-            self.decide(HomeEvent::Recorded);
+            self.handle_home_event(HomeEvent::Recorded);
         } else {
-            self.left.failures = self.left.failures.map(|failures| failures - 1);
-            self.decide(HomeEvent::NotRecorded);
+            self.remaining.failures = self.remaining.failures.map(|failures| failures - 1);
+            self.handle_home_event(HomeEvent::NotRecorded);
         }
     }
 
-    fn come_of(&mut self, ask: Ask) -> Option<Answer> {
-        Some(match (ask, self.original) {
-            (Ask::Prepare(epoch), _) => Answer::Prepared(epoch),
-            (Ask::Copy(epoch), _) => Answer::Copied(epoch),
-            (Ask::Stop(epoch), Original::Runs(content)) => {
-                self.original = Original::Stands(content);
-                Answer::Stopped(epoch)
+    fn execute_home_request(&mut self, request: HandoffRequest) -> Option<HandoffReply> {
+        Some(match (request, self.original) {
+            (HandoffRequest::Prepare(epoch), _) => HandoffReply::Prepared(epoch),
+            (HandoffRequest::Copy(epoch), _) => HandoffReply::Copied(epoch),
+            (HandoffRequest::Stop(epoch), OriginalProcess::Running(content)) => {
+                self.original = OriginalProcess::Frozen(content);
+                HandoffReply::Stopped(epoch)
             }
-            (Ask::Take(epoch), Original::Stands(content)) => Answer::Taken(epoch, content.digest()),
-            (Ask::Accept(epoch, digest), Original::Deputy) => {
-                self.arrived = Some(Content::of(digest));
-                Answer::Accepted(epoch, digest)
+            (HandoffRequest::Take(epoch), OriginalProcess::Frozen(content)) => {
+                HandoffReply::Taken(epoch, content.digest())
             }
-            (Ask::Start(epoch), Original::Deputy) => {
+            (HandoffRequest::Accept(epoch, digest), OriginalProcess::Deputy) => {
+                self.arrived = Some(BodyState::from_digest(digest));
+                HandoffReply::Accepted(epoch, digest)
+            }
+            (HandoffRequest::Start(epoch), OriginalProcess::Deputy) => {
                 let mut content = self.arrived.take()?;
                 // A call that was already executed returns now; any other is made natively.
                 for (thread, log) in content.threads.iter_mut().zip(self.log) {
                     if let Some(choice) = log.choice(thread.seq()) {
-                        thread.learn(choice);
+                        thread.complete_call(choice);
                     }
                 }
-                self.original = Original::Runs(content);
-                Answer::Runs(epoch)
+                self.original = OriginalProcess::Running(content);
+                HandoffReply::Running(epoch)
             }
-            (Ask::GoOn { epoch, .. }, Original::Stands(content) | Original::Runs(content)) => {
-                self.original = Original::Runs(content);
-                if self.weakening != Some(Weakening::MemoryIsLentWhileItChanges) {
-                    self.lent = None;
+            (
+                HandoffRequest::Resume { epoch, .. },
+                OriginalProcess::Frozen(content) | OriginalProcess::Running(content),
+            ) => {
+                self.original = OriginalProcess::Running(content);
+                if self.weakening != Some(Weakening::MemoryIsServedAfterResume) {
+                    self.retained_memory = None;
                 }
-                Answer::Runs(epoch)
+                HandoffReply::Running(epoch)
             }
-            (Ask::Discard(_), Original::Deputy) => {
+            (HandoffRequest::Discard(_), OriginalProcess::Deputy) => {
                 self.arrived = None;
                 return None;
             }
-            (Ask::Discard(_), _) => {
-                self.original = Original::Deputy;
+            (HandoffRequest::Discard(_), _) => {
+                self.original = OriginalProcess::Deputy;
                 if self.weakening == Some(Weakening::MemoryIsDroppedEarly) {
-                    self.lent = self.lent.map(|(to, content)| (to, content.hollow()));
+                    self.retained_memory =
+                        self.retained_memory.map(|(to, content)| (to, content.with_zeroed_memory()));
                 }
                 return None;
             }
-            _ => return Some(Answer::Failed(ask)),
+            _ => return Some(HandoffReply::Failed(request)),
         })
     }
 
     /// Serves a body's request for the memory that it left at home.
-    pub(crate) fn lend(&mut self, borrower: Incarnation) {
-        if let Some((to, content)) = self.lent.filter(|(to, _)| *to == borrower) {
+    pub(crate) fn serve_memory_fetch(&mut self, requester: Incarnation) {
+        if let Some((to, content)) = self.retained_memory.filter(|(to, _)| *to == requester) {
             let content = match self.original {
-                Original::Runs(present) => present,
-                Original::Stands(_) | Original::Deputy => content,
+                OriginalProcess::Running(current) => current,
+                OriginalProcess::Frozen(_) | OriginalProcess::Deputy => content,
             };
             self.send(Packet::Memory(to, content));
         }
     }
 
-    pub(crate) fn serve(
+    pub(crate) fn serve_call(
         &mut self,
         from: Incarnation,
         epoch: Epoch,
         thread: u8,
         caller: Thread,
     ) -> Result<(), String> {
-        if self.home_is_gone {
+        if self.home_is_dead {
             return Ok(());
         }
-        let phase = self.home.residence().phase();
-        let (verdict, actions) = self.home.called(from, epoch);
-        coverage::decided(phase, coverage::Heard::Call(verdict));
-        self.act(actions);
-        match self.weakening.map_or(verdict, |weakening| weakening.misjudged(verdict)) {
+        let phase = self.home.placement().phase();
+        let (verdict, actions) = self.home.on_call(from, epoch);
+        coverage::record_home_input(phase, coverage::HomeInput::Call(verdict));
+        self.run_home_actions(actions);
+        match self.weakening.map_or(verdict, |weakening| weakening.weaken_verdict(verdict)) {
             Verdict::Fence => {
                 self.send(Packet::Fenced(from, epoch));
                 return Ok(());
             }
             // The network will deliver the call again.
-            Verdict::Keep => return Ok(()),
+            Verdict::Defer => return Ok(()),
             Verdict::Execute => {}
         }
         self.execute(from, thread, caller)
@@ -184,17 +192,20 @@ impl World {
         if self.weakening == Some(Weakening::RepliesAreForgotten) {
             self.replies = Default::default();
         }
-        let kept = if self.weakening == Some(Weakening::RepliesAreShared) { 0 } else { number };
-        let reply = match self.replies[kept].asked(u64::from(seq), false) {
-            Asked::Answered(reply) => *reply,
-            Asked::UnderWay | Asked::Stale => return Ok(()),
-            Asked::New => {
+        let cache_index = if self.weakening == Some(Weakening::RepliesAreShared) { 0 } else { number };
+        let reply = match self.replies[cache_index].on_call(u64::from(seq), false) {
+            CallStatus::Answered(reply) => *reply,
+            CallStatus::InProgress | CallStatus::Stale => return Ok(()),
+            CallStatus::New => {
                 let log = &mut self.log[number];
                 if caller.history != *log {
-                    return Err(format!("executed a call for a thread with history {:?}, but the call log is {log:?}", caller.history));
+                    return Err(format!(
+                        "executed a call for a thread with history {:?}, but the call log is {log:?}",
+                        caller.history
+                    ));
                 }
                 log.push(choice);
-                self.replies[kept].answered(u64::from(seq), choice);
+                self.replies[cache_index].store(u64::from(seq), choice);
                 choice
             }
         };
@@ -203,37 +214,40 @@ impl World {
     }
 
     pub(crate) fn call_at_home(&mut self, thread: u8, choice: bool) -> Result<(), String> {
-        let Original::Runs(mut content) = self.original else { return Ok(()) };
+        let OriginalProcess::Running(mut content) = self.original else { return Ok(()) };
         let number = usize::from(thread);
         let (caller, log) = (&mut content.threads[number], &mut self.log[number]);
         if caller.history != *log {
-            return Err(format!("executed a call for a thread with history {:?}, but the call log is {log:?}", caller.history));
+            return Err(format!(
+                "executed a call for a thread with history {:?}, but the call log is {log:?}",
+                caller.history
+            ));
         }
         // If the thread was in a call while it was away, it makes that call now.
         let choice = caller.outstanding.unwrap_or(choice);
         log.push(choice);
-        self.replies[number].answered(u64::from(caller.seq()), choice);
-        caller.learn(choice);
-        self.original = Original::Runs(content);
+        self.replies[number].store(u64::from(caller.seq()), choice);
+        caller.complete_call(choice);
+        self.original = OriginalProcess::Running(content);
         Ok(())
     }
 
     /// Crashes the home warden. A process that still has its memory recovers and continues; a deputy dies with the
     /// warden.
     pub(crate) fn crash_home(&mut self) {
-        self.left.home_crashes -= 1;
-        self.is_lucky = false;
-        (self.hands, self.recording, self.lent) = (None, None, None);
+        self.remaining.home_crashes -= 1;
+        self.is_fault_free = false;
+        (self.pending_request, self.recording, self.retained_memory) = (None, None, None);
         match self.original {
-            Original::Runs(content) | Original::Stands(content) => {
+            OriginalProcess::Running(content) | OriginalProcess::Frozen(content) => {
                 let recorded =
                     if self.weakening == Some(Weakening::EpochsAreReused) { Epoch(0) } else { self.recorded };
-                self.original = Original::Runs(content);
+                self.original = OriginalProcess::Running(content);
                 self.home = decide::Home::new(recorded);
                 self.replies = Default::default();
                 self.arrived = None;
             }
-            Original::Deputy => self.home_is_gone = true,
+            OriginalProcess::Deputy => self.home_is_dead = true,
         }
     }
 }

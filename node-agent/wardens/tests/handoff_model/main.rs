@@ -10,183 +10,184 @@ mod body;
 mod check;
 mod coverage;
 mod explore;
-mod happen;
 mod home;
+mod transitions;
 mod weaken;
 mod world;
 
-use explore::{Found, Scope, explore};
+use explore::{SearchResult, SearchScope, explore};
 use weaken::Weakening;
 use world::{Budget, World};
 
-const WHOLE: Budget = Budget {
+const FULL: Budget = Budget {
     threads: 1,
     calls: 1,
     epochs: 3,
     guest_crashes: 1,
     home_crashes: 1,
-    suspicions: 1,
-    damages: 0,
+    false_suspicions: 1,
+    corruptions: 0,
     failures: None,
     is_postcopy: false,
 };
 
 /// A budget small enough for the liveness check that every family terminates.
-const SMALL: Budget = Budget { epochs: 2, damages: 1, ..WHOLE };
+const SMALL: Budget = Budget { epochs: 2, corruptions: 1, ..FULL };
 
-const THREADS: Budget = Budget { threads: 2, epochs: 2, suspicions: 0, ..WHOLE };
+const THREADS: Budget = Budget { threads: 2, epochs: 2, false_suspicions: 0, ..FULL };
 
-const POSTCOPY: Budget = Budget { calls: 2, epochs: 2, is_postcopy: true, ..WHOLE };
+const POSTCOPY: Budget = Budget { calls: 2, epochs: 2, is_postcopy: true, ..FULL };
 
 /// A budget in which driver operations and disk writes take time, and one of them fails.
 const SLOW: Budget =
-    Budget { calls: 0, epochs: 2, guest_crashes: 0, home_crashes: 0, failures: Some(1), ..WHOLE };
+    Budget { calls: 0, epochs: 2, guest_crashes: 0, home_crashes: 0, failures: Some(1), ..FULL };
 
 const SLOW_CALL: Budget = Budget { calls: 1, epochs: 1, ..SLOW };
 
-const SAFETY: Scope = Scope { states_max: 20_000_000, liveness: false };
+const SAFETY: SearchScope = SearchScope { states_max: 20_000_000, liveness: false };
 /// Scope for variants that are too large to search exhaustively.
-const BOUNDED: Scope = Scope { states_max: 40_000, liveness: false };
-const LIVENESS: Scope = Scope { states_max: 20_000_000, liveness: true };
+const BOUNDED: SearchScope = SearchScope { states_max: 40_000, liveness: false };
+const LIVENESS: SearchScope = SearchScope { states_max: 20_000_000, liveness: true };
 
-fn run(budget: Budget, weakening: Option<Weakening>, scope: Scope) -> Found {
-    let found = explore(&World::new(budget, weakening), scope);
-    let Found { states, transitions, depth, is_whole, .. } = found;
+fn run(budget: Budget, weakening: Option<Weakening>, scope: SearchScope) -> SearchResult {
+    let result = explore(&World::new(budget, weakening), scope);
+    let SearchResult { states, transitions, depth, is_exhaustive, .. } = result;
     println!(
         "{budget:?}, weakening {weakening:?}: {states} states, {transitions} transitions, depth \
-         {depth}, exhaustive: {is_whole}"
+         {depth}, exhaustive: {is_exhaustive}"
     );
-    found
+    result
 }
 
-fn holds(budget: Budget, scope: Scope) {
-    let found = run(budget, None, scope);
-    if let Some((wrong, way)) = found.violation {
-        panic!("{wrong}\n{}", way.join("\n"));
+fn assert_no_violation(budget: Budget, scope: SearchScope) {
+    let result = run(budget, None, scope);
+    if let Some((violation, trace)) = result.violation {
+        panic!("{violation}\n{}", trace.join("\n"));
     }
-    assert!(found.is_whole);
+    assert!(result.is_exhaustive);
 }
 
 /// Asserts that there is no violation within the scope's state limit.
-fn holds_so_far(budget: Budget, scope: Scope) {
-    let found = run(budget, None, scope);
-    if let Some((wrong, way)) = found.violation {
-        panic!("{wrong}\n{}", way.join("\n"));
+fn assert_no_violation_in_scope(budget: Budget, scope: SearchScope) {
+    let result = run(budget, None, scope);
+    if let Some((violation, trace)) = result.violation {
+        panic!("{violation}\n{}", trace.join("\n"));
     }
-    assert!(found.is_whole || found.states > scope.states_max);
+    assert!(result.is_exhaustive || result.states > scope.states_max);
 }
 
 /// Disables one protocol rule and asserts that the search finds a violation.
-fn shows_without(budget: Budget, weakening: Weakening, scope: Scope) {
-    let (wrong, way) =
-        run(budget, Some(weakening), scope).violation.expect("the search must find a violation when a rule is disabled");
-    println!("{wrong}\n  {}", way.join("\n  "));
+fn assert_weakening_is_detected(budget: Budget, weakening: Weakening, scope: SearchScope) {
+    let (violation, trace) = run(budget, Some(weakening), scope)
+        .violation
+        .expect("the search must find a violation when a rule is disabled");
+    println!("{violation}\n  {}", trace.join("\n  "));
 }
 
 #[test]
-fn nothing_goes_wrong_with_one_call_and_three_epochs_and_every_pair_of_state_and_event_is_known() {
-    holds(WHOLE, SAFETY);
-    holds_so_far(SLOW, BOUNDED);
-    holds_so_far(SLOW_CALL, BOUNDED);
-    coverage::check();
+fn one_call_and_three_epochs_are_safe_with_full_event_coverage() {
+    assert_no_violation(FULL, SAFETY);
+    assert_no_violation_in_scope(SLOW, BOUNDED);
+    assert_no_violation_in_scope(SLOW_CALL, BOUNDED);
+    coverage::assert_full_coverage();
 }
 
 #[test]
-fn every_family_comes_to_an_end() {
-    holds(SMALL, LIVENESS);
+fn every_family_can_terminate() {
+    assert_no_violation(SMALL, LIVENESS);
 }
 
 #[test]
-fn two_threads_each_have_their_calls() {
-    holds(THREADS, SAFETY);
+fn two_threads_are_safe() {
+    assert_no_violation(THREADS, SAFETY);
 }
 
 #[test]
-fn postcopy_holds() {
-    holds(POSTCOPY, SAFETY);
+fn postcopy_is_safe() {
+    assert_no_violation(POSTCOPY, SAFETY);
 }
 
 #[test]
 fn epochs_are_never_reused() {
-    shows_without(WHOLE, Weakening::EpochsAreReused, SAFETY);
+    assert_weakening_is_detected(FULL, Weakening::EpochsAreReused, SAFETY);
 }
 
 #[test]
-fn bodies_that_do_not_count_are_fenced() {
-    shows_without(WHOLE, Weakening::NobodyIsFenced, SAFETY);
+fn stale_bodies_are_fenced() {
+    assert_weakening_is_detected(FULL, Weakening::NoFencing, SAFETY);
 }
 
 #[test]
-fn replies_are_kept() {
-    shows_without(WHOLE, Weakening::RepliesAreForgotten, SAFETY);
+fn replies_are_cached() {
+    assert_weakening_is_detected(FULL, Weakening::RepliesAreForgotten, SAFETY);
 }
 
 #[test]
-fn the_source_stands_still() {
-    shows_without(WHOLE, Weakening::SourceRunsOn, SAFETY);
+fn the_source_is_frozen() {
+    assert_weakening_is_detected(FULL, Weakening::SourceKeepsRunning, SAFETY);
 }
 
 #[test]
-fn what_has_come_is_compared_with_what_was_sent() {
-    shows_without(SMALL, Weakening::DamageIsAccepted, SAFETY);
+fn the_received_image_is_verified() {
+    assert_weakening_is_detected(SMALL, Weakening::CorruptionIsAccepted, SAFETY);
 }
 
 #[test]
-fn going_on_takes_a_new_epoch() {
-    shows_without(SMALL, Weakening::LateWordsCount, LIVENESS);
+fn resuming_needs_a_new_epoch() {
+    assert_weakening_is_detected(SMALL, Weakening::StaleRequestsAreObeyed, LIVENESS);
 }
 
 #[test]
-fn nothing_is_taken_back_after_a_call() {
-    shows_without(WHOLE, Weakening::TakenBackAfterCalls, SAFETY);
+fn no_rollback_after_a_call() {
+    assert_weakening_is_detected(FULL, Weakening::RollbackAfterCalls, SAFETY);
 }
 
 #[test]
-fn the_source_waits_until_the_family_has_begun() {
-    shows_without(SMALL, Weakening::SourceForgetsEarly, LIVENESS);
+fn the_source_is_kept_until_the_target_runs() {
+    assert_weakening_is_detected(SMALL, Weakening::SourceDiscardsEarly, LIVENESS);
 }
 
 #[test]
-fn each_life_of_a_warden_is_another() {
-    shows_without(WHOLE, Weakening::AnyIncarnationHears, SAFETY);
+fn warden_incarnations_are_distinguished() {
+    assert_weakening_is_detected(FULL, Weakening::IncarnationIsIgnored, SAFETY);
 }
 
 #[test]
-fn calls_under_way_travel() {
-    shows_without(WHOLE, Weakening::CallsStayBehind, SAFETY);
+fn pending_calls_migrate_with_the_body() {
+    assert_weakening_is_detected(FULL, Weakening::PendingCallsAreLost, SAFETY);
 }
 
 #[test]
-fn each_thread_has_replies_of_its_own() {
-    shows_without(THREADS, Weakening::RepliesAreShared, SAFETY);
+fn each_thread_has_its_own_reply_cache() {
+    assert_weakening_is_detected(THREADS, Weakening::RepliesAreShared, SAFETY);
 }
 
 #[test]
-fn a_reply_finds_its_thread() {
-    shows_without(THREADS, Weakening::RepliesGoAstray, SAFETY);
+fn replies_go_to_the_calling_thread() {
+    assert_weakening_is_detected(THREADS, Weakening::RepliesAreMisrouted, SAFETY);
 }
 
 #[test]
-fn every_thread_stands_still() {
-    shows_without(THREADS, Weakening::OneThreadRunsOn, SAFETY);
+fn every_thread_is_frozen() {
+    assert_weakening_is_detected(THREADS, Weakening::OneThreadKeepsRunning, SAFETY);
 }
 
 #[test]
 fn no_body_outlives_its_warden() {
-    shows_without(POSTCOPY, Weakening::NobodyEndsTheFamily, SAFETY);
+    assert_weakening_is_detected(POSTCOPY, Weakening::BodyOutlivesWarden, SAFETY);
 }
 
 #[test]
-fn home_keeps_the_memory_until_all_of_it_is_there() {
-    shows_without(POSTCOPY, Weakening::MemoryIsDroppedEarly, SAFETY);
+fn home_keeps_the_memory_until_postcopy_completes() {
+    assert_weakening_is_detected(POSTCOPY, Weakening::MemoryIsDroppedEarly, SAFETY);
 }
 
 #[test]
-fn only_what_is_whole_goes_on_to_the_next_seat() {
-    shows_without(POSTCOPY, Weakening::TakenWithHoles, SAFETY);
+fn only_a_complete_body_migrates_again() {
+    assert_weakening_is_detected(POSTCOPY, Weakening::CapturedWithMissingPages, SAFETY);
 }
 
 #[test]
-fn memory_that_changes_is_not_lent() {
-    shows_without(POSTCOPY, Weakening::MemoryIsLentWhileItChanges, SAFETY);
+fn memory_of_a_resumed_process_is_not_served() {
+    assert_weakening_is_detected(POSTCOPY, Weakening::MemoryIsServedAfterResume, SAFETY);
 }

@@ -1,8 +1,8 @@
 //! Protocol rules that are disabled on purpose; the search must detect each omission. The state machines are unchanged,
-//! but the model around them behaves as if the rule did not exist. The rule numbers refer to [`ipc_home::residence`].
+//! but the model around them behaves as if the rule did not exist. The rule numbers refer to [`ipc_home::placement`].
 
-use ipc_home::residence::Verdict;
-use migration::travel::handoff::{Ask, State};
+use ipc_home::placement::Verdict;
+use migration::travel::handoff::{HandoffRequest, State};
 use wardens::decide::GuestEvent;
 
 use crate::world::Warden;
@@ -13,43 +13,43 @@ pub(crate) enum Weakening {
     /// R1: an epoch that was granted before a crash is granted again.
     EpochsAreReused,
     /// R2: home executes the calls of any body, even a stale one.
-    NobodyIsFenced,
+    NoFencing,
     /// R3: home executes a repeated call again.
     RepliesAreForgotten,
     /// R3: all threads share one reply cache.
     RepliesAreShared,
     /// R3: a reply goes to any thread that is waiting.
-    RepliesGoAstray,
+    RepliesAreMisrouted,
     /// R4: the source does not freeze the family before it sends the remaining state.
-    SourceRunsOn,
+    SourceKeepsRunning,
     /// R4: the source freezes only the first thread.
-    OneThreadRunsOn,
+    OneThreadKeepsRunning,
     /// R4: the target does not verify the digest of the received image.
-    DamageIsAccepted,
+    CorruptionIsAccepted,
     /// R5: a source that has resumed still obeys requests from an earlier epoch.
-    LateWordsCount,
+    StaleRequestsAreObeyed,
     /// R6: a migration is rolled back although the family has made calls at the target.
-    TakenBackAfterCalls,
+    RollbackAfterCalls,
     /// R6: the source discards the family at the commit.
-    SourceForgetsEarly,
+    SourceDiscardsEarly,
     /// R7: a warden accepts messages addressed to another incarnation.
-    AnyIncarnationHears,
+    IncarnationIsIgnored,
     /// R8: a thread's pending call is not migrated.
-    CallsStayBehind,
+    PendingCallsAreLost,
     /// R9: a body outlives its warden.
-    NobodyEndsTheFamily,
+    BodyOutlivesWarden,
     /// Post-copy: home frees the memory as soon as the body runs, before all of it is transferred.
     MemoryIsDroppedEarly,
     /// Post-copy: a body migrates again before all its memory has arrived.
-    TakenWithHoles,
+    CapturedWithMissingPages,
     /// Post-copy: home keeps serving memory after the family has resumed at home.
-    MemoryIsLentWhileItChanges,
+    MemoryIsServedAfterResume,
 }
 
 impl Weakening {
-    pub(crate) fn misjudged(self, verdict: Verdict) -> Verdict {
+    pub(crate) fn weaken_verdict(self, verdict: Verdict) -> Verdict {
         match (self, verdict) {
-            (Weakening::NobodyIsFenced, Verdict::Fence) | (Weakening::TakenBackAfterCalls, Verdict::Keep) => {
+            (Weakening::NoFencing, Verdict::Fence) | (Weakening::RollbackAfterCalls, Verdict::Defer) => {
                 Verdict::Execute
             }
             _ => verdict,
@@ -57,14 +57,14 @@ impl Weakening {
     }
 
     /// Returns the event as a warden with this weakening would interpret it.
-    pub(crate) fn misheard(self, warden: &Warden, event: GuestEvent) -> GuestEvent {
-        let State::Runs(present) = warden.guest.keeper().state() else { return event };
+    pub(crate) fn weaken_event(self, warden: &Warden, event: GuestEvent) -> GuestEvent {
+        let State::Running(current_epoch) = warden.guest.keeper().state() else { return event };
         match (self, event) {
-            (Weakening::LateWordsCount, GuestEvent::Asked(Ask::Stop(_))) => {
-                GuestEvent::Asked(Ask::Stop(present))
+            (Weakening::StaleRequestsAreObeyed, GuestEvent::Requested(HandoffRequest::Stop(_))) => {
+                GuestEvent::Requested(HandoffRequest::Stop(current_epoch))
             }
-            (Weakening::LateWordsCount, GuestEvent::Asked(Ask::Discard(_))) => {
-                GuestEvent::Asked(Ask::Discard(present))
+            (Weakening::StaleRequestsAreObeyed, GuestEvent::Requested(HandoffRequest::Discard(_))) => {
+                GuestEvent::Requested(HandoffRequest::Discard(current_epoch))
             }
             _ => event,
         }

@@ -11,6 +11,6 @@ use tokio::time::timeout;
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Awaits the future, and fails the test if it takes too long.
-async fn soon<F: Future>(future: F) -> F::Output {
+async fn with_timeout<F: Future>(future: F) -> F::Output {
     timeout(Duration::from_secs(20), future).await.expect("the operation timed out")
 }

@@ -10,35 +10,35 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, Error, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::{algorithms, owns_its_key, provider};
+use super::{algorithms, provider, verify_key_ownership};
 use crate::addr::NodeId;
 use crate::endpoint::EndpointError;
-use crate::identity::{AuthorityPin, NodeCertificate};
+use crate::identity::{CaPin, NodeCertificate};
 
 /// A server certificate verifier that accepts any node of the cluster, or only the expected one.
 #[derive(Debug)]
-pub(in crate::endpoint) struct ClusterNode {
-    anchor: Anchor,
+pub(in crate::endpoint) struct NodeVerifier {
+    anchor: TrustAnchor,
     expected: Option<NodeId>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 /// The trust anchor with which the peer's certificate is verified.
 #[derive(Debug)]
-pub(in crate::endpoint) enum Anchor {
+pub(in crate::endpoint) enum TrustAnchor {
     /// The CA certificate, or two during a CA rotation.
     Certificates(Vec<CertificateDer<'static>>),
     /// The CA pin from a join token. The peer must send the matching CA certificate in its chain.
-    Pin(AuthorityPin),
+    Pin(CaPin),
 }
 
-impl ClusterNode {
-    pub(in crate::endpoint) fn new(anchor: Anchor, expected: Option<NodeId>) -> ClusterNode {
-        ClusterNode { anchor, expected, algorithms: algorithms() }
+impl NodeVerifier {
+    pub(in crate::endpoint) fn new(anchor: TrustAnchor, expected: Option<NodeId>) -> NodeVerifier {
+        NodeVerifier { anchor, expected, algorithms: algorithms() }
     }
 }
 
-impl ServerCertVerifier for ClusterNode {
+impl ServerCertVerifier for NodeVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -48,10 +48,10 @@ impl ServerCertVerifier for ClusterNode {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let authorities = match &self.anchor {
-            Anchor::Certificates(certificates) => certificates.as_slice(),
-            Anchor::Pin(pin) => intermediates
+            TrustAnchor::Certificates(certificates) => certificates.as_slice(),
+            TrustAnchor::Pin(pin) => intermediates
                 .iter()
-                .find(|certificate| AuthorityPin::of_certificate(certificate) == *pin)
+                .find(|certificate| CaPin::from_certificate(certificate) == *pin)
                 .map(std::slice::from_ref)
                 .ok_or(CertificateError::UnknownIssuer)?,
         };
@@ -63,7 +63,7 @@ impl ServerCertVerifier for ClusterNode {
         Ok(ServerCertVerified::assertion())
     }
 
-    owns_its_key!();
+    verify_key_ownership!();
 }
 
 /// Checks that a certificate is signed by one of these CAs and is valid at `now`.
@@ -73,17 +73,17 @@ pub(in crate::endpoint) fn check_signed(
     now: UnixTime,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<(), Error> {
-    let roots = roots(authorities)?;
+    let roots = root_store(authorities)?;
     let parsed = ParsedCertificate::try_from(certificate)?;
     verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms.all)
 }
 
 /// Returns a client certificate verifier that accepts cluster members and also peers without a certificate. What the
 /// latter may do is decided later, once the requested protocol is known.
-pub(in crate::endpoint) fn members_or_joiners(
+pub(in crate::endpoint) fn member_or_joiner_verifier(
     authorities: &[CertificateDer<'_>],
 ) -> Result<Arc<dyn ClientCertVerifier>, EndpointError> {
-    let roots = Arc::new(roots(authorities).map_err(EndpointError::Key)?);
+    let roots = Arc::new(root_store(authorities).map_err(EndpointError::Key)?);
     WebPkiClientVerifier::builder_with_provider(roots, provider())
         .clear_root_hint_subjects()
         .allow_unauthenticated()
@@ -91,10 +91,10 @@ pub(in crate::endpoint) fn members_or_joiners(
         .map_err(|error| EndpointError::Key(Error::General(error.to_string())))
 }
 
-fn roots(authorities: &[CertificateDer<'_>]) -> Result<RootCertStore, Error> {
-    let mut roots = RootCertStore::empty();
+fn root_store(authorities: &[CertificateDer<'_>]) -> Result<RootCertStore, Error> {
+    let mut root_store = RootCertStore::empty();
     for authority in authorities {
-        roots.add(authority.clone().into_owned())?;
+        root_store.add(authority.clone().into_owned())?;
     }
-    Ok(roots)
+    Ok(root_store)
 }

@@ -1,7 +1,7 @@
 //! Mutual TLS 1.3, without session resumption, early data or SNI.
 
 mod cluster;
-mod exact;
+mod pinned;
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::{CipherSuite, ClientConfig, ServerConfig};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-pub(in crate::endpoint) use cluster::{Anchor, ClusterNode, check_signed, members_or_joiners};
-pub(in crate::endpoint) use exact::ExactKeys;
+pub(in crate::endpoint) use cluster::{NodeVerifier, TrustAnchor, check_signed, member_or_joiner_verifier};
+pub(in crate::endpoint) use pinned::PinnedKeys;
 
 use super::EndpointError;
 
@@ -28,7 +28,7 @@ pub(in crate::endpoint) struct Credentials {
 pub(in crate::endpoint) fn server(
     credentials: Credentials,
     verifier: Arc<dyn ClientCertVerifier>,
-    offers: Vec<Vec<u8>>,
+    alpn_ids: Vec<Vec<u8>>,
 ) -> Result<ServerConfig, EndpointError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -36,7 +36,7 @@ pub(in crate::endpoint) fn server(
         .with_client_cert_verifier(verifier)
         .with_single_cert(credentials.chain, credentials.key)
         .map_err(EndpointError::Key)?;
-    config.alpn_protocols = offers;
+    config.alpn_protocols = alpn_ids;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
@@ -46,7 +46,7 @@ pub(in crate::endpoint) fn server(
 pub(in crate::endpoint) fn client(
     credentials: Option<Credentials>,
     verifier: Arc<dyn ServerCertVerifier>,
-    offers: Vec<Vec<u8>>,
+    alpn_ids: Vec<Vec<u8>>,
 ) -> Result<ClientConfig, EndpointError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -59,7 +59,7 @@ pub(in crate::endpoint) fn client(
         }
         None => builder.with_no_client_auth(),
     };
-    config.alpn_protocols = offers;
+    config.alpn_protocols = alpn_ids;
     config.enable_sni = false;
     config.resumption = Resumption::disabled();
     Ok(config)
@@ -84,7 +84,7 @@ pub(in crate::endpoint) fn algorithms() -> WebPkiSupportedAlgorithms {
 }
 
 /// Implements the methods that all verifiers share, which check that the peer has the private key of its certificate.
-macro_rules! owns_its_key {
+macro_rules! verify_key_ownership {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -109,4 +109,4 @@ macro_rules! owns_its_key {
         }
     };
 }
-use owns_its_key;
+use verify_key_ownership;

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn read_fills_what_the_result_says_and_no_more() {
+fn read_copies_back_only_the_returned_length() {
     let body = Body::new();
     let buf = body.put(64, &[UNTOUCHED; 16]);
     let result = forward(libc::SYS_read, [3, buf, 16, 0, 0, 0], &body, |args, slot| {
@@ -34,7 +34,7 @@ fn write_carries_its_bytes() {
 }
 
 #[test]
-fn vectors_lie_in_one_buffer_at_home() {
+fn iovecs_are_contiguous_at_home() {
     let body = Body::new();
     let (first, second) = (body.put(0, b"abc"), body.put(100, b"defgh"));
     let iov = body.put(200, &words(&[first, 3, 0, 0, second, 5]));
@@ -72,7 +72,7 @@ fn poll_brings_the_events_back() {
 }
 
 #[test]
-fn select_has_words_of_bits_and_a_sinking_timeout() {
+fn select_copies_fd_sets_and_updates_the_timeout() {
     let body = Body::new();
     let (read, timeout) = (body.put(0, &words(&[7, 1])), body.put(100, &words(&[5, 0])));
     let args = [65, read, 0, 0, timeout, 0];
@@ -95,13 +95,13 @@ fn select_has_words_of_bits_and_a_sinking_timeout() {
 }
 
 #[test]
-fn a_timeout_in_read_only_memory_does_not_spoil_the_result() {
+fn read_only_timeout_does_not_change_the_result() {
     let body = Body::read_only();
     assert_eq!(forward(libc::SYS_select, [0, 0, 0, 0, BODY_BASE, 0], &body, |_, _| 0), 0);
 }
 
 #[test]
-fn pselect_has_a_pair_of_pointer_and_size() {
+fn pselect_forwards_sigset_pointer_and_size() {
     let body = Body::new();
     let set = body.put(0, &words(&[0x1234]));
     let pair = body.put(64, &words(&[set, 8]));
@@ -130,7 +130,7 @@ fn epoll_wait_counts_items() {
 }
 
 #[test]
-fn the_event_of_a_deletion_is_not_looked_at() {
+fn epoll_ctl_del_ignores_the_event_pointer() {
     let body = Body::new();
     let wild = 0x10;
     assert_eq!(forward(libc::SYS_epoll_ctl, [3, 2, 4, wild, 0, 0], &body, |_, _| 0), 0);
@@ -138,7 +138,7 @@ fn the_event_of_a_deletion_is_not_looked_at() {
 }
 
 #[test]
-fn a_sleep_tells_the_rest_only_when_interrupted() {
+fn sleep_writes_remaining_time_only_when_interrupted() {
     let body = Body::new();
     let (time, rest) = (body.put(0, &words(&[10, 0])), body.put(64, &[]));
     let untouched = || [UNTOUCHED; 16].to_vec();
@@ -179,15 +179,15 @@ fn stat_getdents_and_readlink() {
 }
 
 #[test]
-fn paths_end_at_a_mapping_or_are_too_long() {
+fn paths_at_mapping_end_and_overlong_paths_are_handled() {
     let body = Body::new();
     let last = body.put(BODY_BYTES - 4, b"end\0");
     forward(libc::SYS_unlink, [last, 0, 0, 0, 0, 0], &body, |args, slot| {
         assert_eq!(slot.read(args[0], 4), b"end\0");
         0
     });
-    let no_end = body.put(BODY_BYTES - 4, b"endx");
-    assert_eq!(errno(libc::SYS_unlink, [no_end, 0, 0, 0, 0, 0], &body), libc::EFAULT);
+    let unterminated = body.put(BODY_BYTES - 4, b"endx");
+    assert_eq!(errno(libc::SYS_unlink, [unterminated, 0, 0, 0, 0, 0], &body), libc::EFAULT);
     let longest = body.put(0, &[b'a'; 4095]);
     body.put(4095, &[0]);
     assert!(gather(87, &[longest, 0, 0, 0, 0, 0], &body).is_ok());
@@ -203,7 +203,7 @@ fn paths_end_at_a_mapping_or_are_too_long() {
 }
 
 #[test]
-fn a_program_has_arguments_and_an_environment() {
+fn execve_forwards_argv_and_envp() {
     let body = Body::new();
     let (path, arg) = (body.put(0, b"/bin/ls\0"), body.put(100, b"-l\0"));
     let argv = body.put(200, &words(&[path, arg, 0]));
@@ -217,7 +217,7 @@ fn a_program_has_arguments_and_an_environment() {
 }
 
 #[test]
-fn the_terminal_has_36_bytes() {
+fn tcgets_copies_back_36_bytes() {
     let body = Body::new();
     let termios = body.put(0, &[]);
     forward(libc::SYS_ioctl, [0, 0x5401, termios, 0, 0, 0], &body, |args, slot| {
@@ -228,7 +228,7 @@ fn the_terminal_has_36_bytes() {
 }
 
 #[test]
-fn unknown_ioctls_go_by_their_encoding() {
+fn unknown_ioctls_use_their_encoded_size_and_direction() {
     let body = Body::new();
     let arg = body.put(0, &[1, 2, 3, 4]);
     let reads_and_writes_4 = 0xc004_7a01;
@@ -238,8 +238,8 @@ fn unknown_ioctls_go_by_their_encoding() {
         0
     });
     assert_eq!(body.get(arg, 5), [8, 8, 8, 8, UNTOUCHED]);
-    for says_nothing_or_has_pointers in [0x7a01, 0xc020_660b, 0x4004_ae01] {
-        let args = [0, says_nothing_or_has_pointers, arg, 0, 0, 0];
+    for unsupported_command in [0x7a01, 0xc020_660b, 0x4004_ae01] {
+        let args = [0, unsupported_command, arg, 0, 0, 0];
         let refused = gather(16, &args, &body).unwrap_err();
         assert!(matches!(refused, GatherError::Refused(libc::ENOTTY | libc::EOPNOTSUPP)), "{refused:?}");
     }
@@ -260,7 +260,7 @@ fn a_failed_call_may_still_write() {
 }
 
 #[test]
-fn what_the_table_refuses_gets_its_errno() {
+fn refused_calls_get_the_errno_from_the_table() {
     let body = Body::new();
     assert_eq!(errno(libc::SYS_prctl, [199, 0, 0, 0, 0, 0], &body), libc::EINVAL);
     assert_eq!(errno(libc::SYS_ioctl, [0, 0x7a01, 0, 0, 0, 0], &body), libc::ENOTTY);
@@ -270,7 +270,7 @@ fn what_the_table_refuses_gets_its_errno() {
 }
 
 #[test]
-fn a_thread_name_is_cut() {
+fn thread_name_is_truncated() {
     let body = Body::new();
     let name = body.put(0, b"a-name-of-more-than-fifteen\0");
     forward(libc::SYS_prctl, [15, name, 0, 0, 0, 0], &body, |args, slot| {
@@ -280,10 +280,10 @@ fn a_thread_name_is_cut() {
 }
 
 #[test]
-fn mail_has_a_long_before_its_bytes() {
+fn sysv_message_has_a_type_before_its_text() {
     let body = Body::new();
-    let mail = body.put(0, &[words(&[7]), b"text".to_vec()].concat());
-    forward(libc::SYS_msgsnd, [1, mail, 4, 0, 0, 0], &body, |args, slot| {
+    let message = body.put(0, &[words(&[7]), b"text".to_vec()].concat());
+    forward(libc::SYS_msgsnd, [1, message, 4, 0, 0, 0], &body, |args, slot| {
         assert_eq!(slot.read(args[1], 12), [&7u64.to_le_bytes()[..], b"text"].concat());
         0
     });

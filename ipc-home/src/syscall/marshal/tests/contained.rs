@@ -1,43 +1,43 @@
-use super::fuzz::{calls, memory, small};
+use super::fuzz::{calls, fuzz_memory, memory};
 use super::*;
 
 const SLOT: std::ops::Range<u64> = SLOT_BASE..SLOT_BASE + SLOT_BYTES as u64;
 
-fn is_contained(nr: u32, placed: &Placed) -> bool {
-    Contained::check(nr, &mut placed.clone(), SLOT).is_some()
+fn is_contained(nr: u32, placed: &PlacedCall) -> bool {
+    ContainedCall::check(nr, &mut placed.clone(), SLOT).is_some()
 }
 
 /// Also checks that redirecting any pointer out of the slot is detected.
 #[test]
-fn what_is_gathered_is_contained() {
+fn gathered_calls_stay_inside_the_slot() {
     for (nr, args) in calls() {
         let nr = nr.parse().unwrap();
-        let plan = gather(nr, &args, &small(&memory())).unwrap();
-        let pointers: Vec<Place> = plan.request.fixups.iter().map(|fixup| fixup.place).collect();
+        let plan = gather(nr, &args, &fuzz_memory(&memory())).unwrap();
+        let pointers: Vec<PointerSite> = plan.request.fixups.iter().map(|fixup| fixup.place).collect();
         let placed = place(plan.request, &plan.image, SLOT_BASE, SLOT_BYTES).unwrap();
         assert!(is_contained(nr, &placed), "{}", crate::syscall::name(nr));
         for pointer in pointers {
-            let mut bent = placed.clone();
+            let mut tampered = placed.clone();
             for elsewhere in [0x1000, SLOT.start - 1, SLOT.end + 1, u64::MAX] {
                 match pointer {
-                    Place::Arg(arg) => bent.args[usize::from(arg)] = elsewhere,
-                    Place::Cell(cell) => {
-                        bent.bytes[cell as usize..][..8].copy_from_slice(&elsewhere.to_le_bytes());
+                    PointerSite::Arg(arg) => tampered.args[usize::from(arg)] = elsewhere,
+                    PointerSite::Cell(cell) => {
+                        tampered.bytes[cell as usize..][..8].copy_from_slice(&elsewhere.to_le_bytes());
                     }
                 }
                 // Buffers that the kernel only reads may be anywhere, so nested pointers matter only for calls that
                 // write.
                 let reads = ["writev", "execve", "sendmsg", "sendmmsg", "pselect6"]
                     .contains(&crate::syscall::name(nr));
-                let matters = matches!(pointer, Place::Arg(_)) || !reads;
-                assert!(!matters || !is_contained(nr, &bent), "{} {pointer:?}", crate::syscall::name(nr));
+                let matters = matches!(pointer, PointerSite::Arg(_)) || !reads;
+                assert!(!matters || !is_contained(nr, &tampered), "{} {pointer:?}", crate::syscall::name(nr));
             }
         }
     }
 }
 
 #[test]
-fn the_kernel_is_not_told_of_more_room_than_there_is() {
+fn length_larger_than_the_slot_is_rejected() {
     let plan = gather(0, &[3, BODY_BASE, 64, 0, 0, 0], &Body::new()).unwrap();
     let mut placed = place(plan.request, &plan.image, SLOT_BASE, SLOT_BYTES).unwrap();
     placed.args[2] = u64::from(SLOT_BYTES) + 1;
@@ -47,13 +47,13 @@ fn the_kernel_is_not_told_of_more_room_than_there_is() {
 }
 
 #[test]
-fn a_text_is_replaced_by_a_longer_one() {
+fn string_argument_can_be_replaced_by_a_longer_one() {
     let body = Body::new();
     let path = body.put(0, b"a\0");
     let plan = gather(4, &[path, BODY_BASE + 64, 0, 0, 0, 0], &body).unwrap();
     let mut placed = place(plan.request, &plan.image, SLOT_BASE, SLOT_BYTES).unwrap();
     let output = placed.args[1];
-    let mut call = Contained::check(4, &mut placed, SLOT).unwrap();
+    let mut call = ContainedCall::check(4, &mut placed, SLOT).unwrap();
     assert_eq!(call.text(0), Some(&b"a"[..]));
     assert!(call.set_text(0, b"/a/longer/path"));
     assert_eq!(call.text(0), Some(&b"/a/longer/path"[..]));

@@ -3,15 +3,15 @@
 
 use std::cell::Cell;
 
-use fuzzing::{Outcome, choice, chosen, codec, target};
+use fuzzing::{Outcome, choice, choice_input, codec, target};
 use serde::Serialize;
 use transport::wire::{self, MESSAGE_BYTES_MAX, WireError};
 
 use super::*;
-use crate::protocol::{FileClass, FromBody, Issue, ToBody};
+use crate::protocol::{Attempt, FileClass, FromBody, ToBody};
 
 /// Fake program memory, filled with the rest of the fuzz input.
-pub(super) struct Small {
+pub(super) struct FuzzMemory {
     bytes: RefCell<Vec<u8>>,
     written: Cell<usize>,
 }
@@ -19,7 +19,7 @@ pub(super) struct Small {
 /// Base address of the fake memory: a round number that the mutator is likely to produce.
 const BASE: u64 = 0x1_0000;
 
-impl Small {
+impl FuzzMemory {
     fn range(&self, addr: u64, len: usize) -> Result<std::ops::Range<usize>, Fault> {
         let start =
             addr.checked_sub(BASE).and_then(|start| usize::try_from(start).ok()).ok_or(Fault { addr })?;
@@ -28,7 +28,7 @@ impl Small {
     }
 }
 
-impl Memory for Small {
+impl Memory for FuzzMemory {
     fn read(&self, addr: u64, buf: &mut [u8]) -> Result<(), Fault> {
         let range = self.range(addr, buf.len())?;
         buf.copy_from_slice(&self.bytes.borrow()[range]);
@@ -42,14 +42,14 @@ impl Memory for Small {
         Ok(())
     }
 
-    fn room(&self, addr: u64, len: u64) -> Result<u64, Fault> {
+    fn writable_len(&self, addr: u64, len: u64) -> Result<u64, Fault> {
         let end = BASE + self.bytes.borrow().len() as u64;
         Ok(if addr < BASE { 0 } else { end.saturating_sub(addr).min(len) })
     }
 }
 
 /// Parses fuzz input into a call number, the bytes transferred by earlier pieces, the arguments and the memory.
-fn taken_apart(input: &[u8]) -> (u32, u64, [u64; 6], &[u8]) {
+fn parse_input(input: &[u8]) -> (u32, u64, [u64; 6], &[u8]) {
     let (nr, rest) = input.split_first_chunk().unwrap_or((&[0; 2], &[]));
     let (words, memory) = rest.split_first_chunk::<56>().unwrap_or((&[0; 56], rest));
     let mut words = words.chunks_exact(8).map(|word| u64::from_le_bytes(word.try_into().unwrap()));
@@ -102,8 +102,8 @@ pub(super) fn memory() -> Vec<u8> {
     memory
 }
 
-pub(super) fn small(memory: &[u8]) -> Small {
-    Small { bytes: RefCell::new(memory.to_vec()), written: Cell::new(0) }
+pub(super) fn fuzz_memory(memory: &[u8]) -> FuzzMemory {
+    FuzzMemory { bytes: RefCell::new(memory.to_vec()), written: Cell::new(0) }
 }
 
 fn encoded<T: Serialize>(message: &T) -> Result<Vec<u8>, WireError> {
@@ -112,7 +112,7 @@ fn encoded<T: Serialize>(message: &T) -> Result<Vec<u8>, WireError> {
 }
 
 #[test]
-fn fault_f45_calls_of_programs_and_answers_of_homes() {
+fn fault_f45_fuzz_call_arguments_and_replies() {
     let valid = || {
         let call = |(nr, args): (String, [u64; 6])| {
             let number = nr.parse::<u16>().unwrap().to_le_bytes();
@@ -121,9 +121,9 @@ fn fault_f45_calls_of_programs_and_answers_of_homes() {
         calls().into_iter().map(call).collect()
     };
     // A program can request large buffers, both in its own memory and in the slot at home.
-    target!("gather").valid(valid).run(|input| {
-        let (nr, from, args, content) = taken_apart(input);
-        let body = small(content);
+    target!("gather").valid_inputs(valid).run(|input| {
+        let (nr, from, args, content) = parse_input(input);
+        let body = fuzz_memory(content);
         let plan = match gather_piece(nr, &args, from, &body) {
             Ok(plan) => plan,
             Err(error) => return Outcome::refused(&(nr, error)),
@@ -136,8 +136,8 @@ fn fault_f45_calls_of_programs_and_answers_of_homes() {
             plan.request.fixups.len().min(8),
             plan.split.map(|split| split.kind),
         );
-        let placed =
-            place(plan.request, &plan.image, SLOT_BASE, SLOT_BYTES).expect("home must accept every gathered request");
+        let placed = place(plan.request, &plan.image, SLOT_BASE, SLOT_BYTES)
+            .expect("home must accept every gathered request");
         let result = i64::from(content.len().to_le_bytes()[0]) - 4;
         // Apply a malformed reply first, then a valid one.
         let hostile = plan.scatter.apply(result, &content[content.len() / 2..], &body);
@@ -146,8 +146,10 @@ fn fault_f45_calls_of_programs_and_answers_of_homes() {
             part.fill(9);
             Ok::<(), std::convert::Infallible>(())
         });
-        let applied =
-            plan.scatter.apply(result, &honest.unwrap(), &body).expect("the guest must accept every collected reply");
+        let applied = plan
+            .scatter
+            .apply(result, &honest.unwrap(), &body)
+            .expect("the guest must accept every collected reply");
         assert!(applied == result || applied == -i64::from(libc::EFAULT));
         assert!(body.written.get() <= 2 * SLOT_BYTES as usize);
         if let Some(split) = plan.split {
@@ -158,17 +160,17 @@ fn fault_f45_calls_of_programs_and_answers_of_homes() {
 }
 
 #[test]
-fn requests_of_guests() {
+fn fuzz_guest_requests() {
     let valid = || {
         let request = |(nr, args): (String, [u64; 6])| {
-            let plan = gather(nr.parse().unwrap(), &args, &small(&memory())).unwrap();
+            let plan = gather(nr.parse().unwrap(), &args, &fuzz_memory(&memory())).unwrap();
             let header = encoded(&plan.request).unwrap();
             let length = u16::try_from(header.len()).unwrap().to_le_bytes();
             (nr, [&2i64.to_le_bytes()[..], &[8], &length, &header, &plan.image].concat())
         };
         calls().into_iter().map(request).collect()
     };
-    target!("place").valid(valid).length_max(64 * 1024).run(|input| {
+    target!("place").valid_inputs(valid).length_max(64 * 1024).run(|input| {
         let (result, rest) = input.split_first_chunk().unwrap_or((&[0; 8], &[]));
         let (noise, rest) = rest.split_first().unwrap_or((&0, &[]));
         let (length, rest) = rest.split_first_chunk().unwrap_or((&[0; 2], &[]));
@@ -185,7 +187,7 @@ fn requests_of_guests() {
         let slot = SLOT_BASE..=SLOT_BASE + u64::from(SLOT_BYTES);
         assert!(placed.bytes.len() <= SLOT_BYTES as usize);
         for fixup in fixups {
-            if let Place::Arg(arg) = fixup.place {
+            if let PointerSite::Arg(arg) = fixup.place {
                 assert!(slot.contains(&placed.args[usize::from(arg)]));
             }
         }
@@ -203,33 +205,36 @@ fn requests_of_guests() {
 }
 
 #[test]
-fn messages_of_threads() {
+fn fuzz_thread_messages() {
     let valid = || {
-        let plan = gather(7, &[BASE + 256, 2, 100, 0, 0, 0], &small(&memory())).unwrap();
+        let plan = gather(7, &[BASE + 256, 2, 100, 0, 0, 0], &fuzz_memory(&memory())).unwrap();
         let action = migration::travel::image::SignalAction { handler: 0x5555, ..Default::default() };
         let from = [
             FromBody::Attach { pid: 7, tid: 8, epoch: transport::Epoch(3) },
-            FromBody::Call { seq: 1, request: plan.request.clone(), issue: Issue::Again },
+            FromBody::Call { seq: 1, request: plan.request.clone(), attempt: Attempt::Retry },
             FromBody::MapFile { seq: 2, args: [0x7f00, 4096, 1, 18, 3, 0] },
-            FromBody::Birth { seq: 3, flags: 0x1200_0000, exit_signal: 17 },
+            FromBody::Spawn { seq: 3, flags: 0x1200_0000, exit_signal: 17 },
             FromBody::Exec { seq: 4, request: plan.request },
-            FromBody::Mask(u64::MAX),
-            FromBody::Action(10, action),
+            FromBody::SignalMask(u64::MAX),
+            FromBody::SignalAction(10, action),
             FromBody::ProcessExit(-1),
-            FromBody::Settle { seq: 5 },
+            FromBody::FinishPending { seq: 5 },
         ];
         let to = [
             ToBody::Return { seq: 1, result: -516, file: FileClass::Stream },
             ToBody::Signal { number: 1, info: vec![1; 128] },
             ToBody::Stop,
         ];
-        let from =
-            from.iter().enumerate().map(|(n, m)| (format!("from-{n}"), chosen(0, &encoded(m).unwrap())));
-        let to = to.iter().enumerate().map(|(n, m)| (format!("to-{n}"), chosen(1, &encoded(m).unwrap())));
+        let from = from
+            .iter()
+            .enumerate()
+            .map(|(n, m)| (format!("from-{n}"), choice_input(0, &encoded(m).unwrap())));
+        let to =
+            to.iter().enumerate().map(|(n, m)| (format!("to-{n}"), choice_input(1, &encoded(m).unwrap())));
         from.chain(to).collect()
     };
     target!("threads")
-        .valid(valid)
+        .valid_inputs(valid)
         .length_max(MESSAGE_BYTES_MAX)
         .run(choice([codec(wire::decode::<FromBody>, encoded), codec(wire::decode::<ToBody>, encoded)]));
 }

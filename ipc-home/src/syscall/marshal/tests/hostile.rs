@@ -8,7 +8,7 @@ fn request(outputs: Vec<Output>, fixups: Vec<Fixup>) -> Request {
 }
 
 fn output(offset: u32, capacity: u32) -> Output {
-    Output { offset, capacity, filled: Filled::Whole, when: When::Always }
+    Output { offset, capacity, filled: OutputLength::Whole, when: OutputCondition::Always }
 }
 
 fn refusal(request: Request) -> Refusal {
@@ -28,12 +28,14 @@ fn calls_that_stay_at_the_guest_are_not_executed_at_home() {
 #[test]
 fn pointers_stay_in_the_slot() {
     let fixup = |place, target| request(vec![], vec![Fixup { place, target }]);
-    assert!(place(fixup(Place::Cell(56), 4096), &[0; 64], SLOT_BASE, SLOT_BYTES).is_ok());
+    assert!(place(fixup(PointerSite::Cell(56), 4096), &[0; 64], SLOT_BASE, SLOT_BYTES).is_ok());
     let outside = Refusal::FixupOutside { index: 0 };
-    for place in [Place::Cell(57), Place::Cell(u32::MAX), Place::Arg(6), Place::Arg(255)] {
+    for place in
+        [PointerSite::Cell(57), PointerSite::Cell(u32::MAX), PointerSite::Arg(6), PointerSite::Arg(255)]
+    {
         assert_eq!(refusal(fixup(place, 0)), outside);
     }
-    assert_eq!(refusal(fixup(Place::Arg(0), 4097)), outside);
+    assert_eq!(refusal(fixup(PointerSite::Arg(0), 4097)), outside);
 }
 
 #[test]
@@ -42,7 +44,7 @@ fn outputs_stay_in_the_slot_and_within_its_size() {
     assert_eq!(refusal(request(vec![output(4000, 97)], vec![])), outside(0));
     assert_eq!(refusal(request(vec![output(u32::MAX, 2)], vec![])), outside(0));
     assert_eq!(refusal(request(vec![output(0, 4096), output(0, 1)], vec![])), outside(1));
-    let cell = Output { filled: Filled::Cell { offset: 4093 }, ..output(0, 8) };
+    let cell = Output { filled: OutputLength::Cell { offset: 4093 }, ..output(0, 8) };
     assert_eq!(refusal(request(vec![cell], vec![])), outside(0));
 }
 
@@ -57,14 +59,14 @@ fn sizes_are_bounded() {
 }
 
 #[test]
-fn fault_f45_replies_are_bounded_by_the_programs_room() {
+fn fault_f45_replies_are_bounded_by_the_buffer_size() {
     let body = Body::new();
     let scatter = gather(0, &[0, BODY_BASE, 8, 0, 0, 0], &body).unwrap().scatter;
     let apply = |reply: &[u8]| scatter.apply(8, reply, &body);
     assert_eq!(apply(&[]), Err(BadReply::Short { output: 0 }));
     assert_eq!(apply(&[8, 0, 0, 0, 1]), Err(BadReply::Short { output: 0 }));
     let long = [[9, 0, 0, 0].as_slice(), &[1; 9]].concat();
-    assert_eq!(apply(&long), Err(BadReply::TooLong { output: 0, len: 9, room: 8 }));
+    assert_eq!(apply(&long), Err(BadReply::TooLong { output: 0, len: 9, capacity: 8 }));
     assert_eq!(apply(&[1, 0, 0, 0, 1, 1]), Err(BadReply::Trailing { len: 1 }));
     assert_eq!(apply(&[1, 0, 0, 0, 1]), Ok(8));
 }
@@ -85,11 +87,11 @@ fn content() -> impl Strategy<Value = Vec<u64>> {
     proptest::collection::vec(argument(), 64)
 }
 
-fn place_of_fixup() -> impl Strategy<Value = Place> {
+fn place_of_fixup() -> impl Strategy<Value = PointerSite> {
     prop_oneof![
-        any::<u8>().prop_map(Place::Arg),
-        (0..5000u32).prop_map(Place::Cell),
-        any::<u32>().prop_map(Place::Cell)
+        any::<u8>().prop_map(PointerSite::Arg),
+        (0..5000u32).prop_map(PointerSite::Cell),
+        any::<u32>().prop_map(PointerSite::Cell)
     ]
 }
 
@@ -99,15 +101,15 @@ fn number() -> impl Strategy<Value = u32> {
 
 fn any_output() -> impl Strategy<Value = Output> {
     let filled = prop_oneof![
-        Just(Filled::Whole),
-        (number(), number()).prop_map(|(unit, plus)| Filled::Result { unit, plus }),
-        number().prop_map(|offset| Filled::Cell { offset }),
+        Just(OutputLength::Whole),
+        (number(), number()).prop_map(|(unit, plus)| OutputLength::Result { unit, plus }),
+        number().prop_map(|offset| OutputLength::Cell { offset }),
     ];
     let when = prop_oneof![
-        Just(When::Success),
-        Just(When::Interrupted),
-        Just(When::Always),
-        any::<u32>().prop_map(When::Beyond)
+        Just(OutputCondition::Success),
+        Just(OutputCondition::Interrupted),
+        Just(OutputCondition::Always),
+        any::<u32>().prop_map(OutputCondition::ResultAbove)
     ];
     (number(), number(), filled, when).prop_map(|(offset, capacity, filled, when)| Output {
         offset,
@@ -122,7 +124,7 @@ proptest! {
 
     /// For any arguments, home accepts the gathered request and the outputs fit in the program's buffers.
     #[test]
-    fn every_call_goes_the_whole_way(
+    fn every_gathered_call_round_trips(
         nr in 0..NR_END,
         args in proptest::array::uniform6(argument()),
         content in content(),

@@ -15,7 +15,7 @@ fn a_short_address_buffer_is_not_overrun() {
 }
 
 #[test]
-fn a_long_address_buffer_keeps_its_end() {
+fn unused_end_of_an_address_buffer_is_untouched() {
     let body = Body::new();
     let (name, len) = (body.put(0, &[]), body.put(200, &128u32.to_le_bytes()));
     forward(libc::SYS_accept4, [3, name, len, 0, 0, 0], &body, |args, slot| {
@@ -27,12 +27,12 @@ fn a_long_address_buffer_keeps_its_end() {
 }
 
 #[test]
-fn the_kernel_is_never_told_of_more_room_than_the_slot_has() {
+fn option_length_is_capped_to_the_slot() {
     let body = Body::new();
     let (value, len) = (body.put(0, &[]), body.put(BODY_BYTES - 4, &i32::MAX.to_le_bytes()));
     forward(libc::SYS_getsockopt, [3, 1, 3, value, len, 0], &body, |args, slot| {
-        let told = slot.u32(args[4]) as usize;
-        slot.write(args[3], &vec![1; told]);
+        let option_len = slot.u32(args[4]) as usize;
+        slot.write(args[3], &vec![1; option_len]);
         slot.write(args[4], &8u32.to_le_bytes());
         0
     });
@@ -144,7 +144,7 @@ fn the_length_of_an_absent_name_is_left_alone() {
 }
 
 #[test]
-fn recvmmsg_brings_back_the_messages_that_came() {
+fn recvmmsg_copies_back_only_received_messages() {
     let body = Body::new();
     let payloads = [body.put(0, &[]), body.put(100, &[]), body.put(200, &[])];
     for (i, payload) in payloads.into_iter().enumerate() {
@@ -190,7 +190,7 @@ fn sendmmsg_takes_as_many_messages_as_fit() {
 }
 
 #[test]
-fn bytes_that_a_socket_drops_leave_the_buffer_as_it_was() {
+fn discarding_with_msg_trunc_leaves_the_buffer_unchanged() {
     let body = Body::new();
     let buffer = body.put(0, b"before");
     let dropped = [3, buffer, 6, libc::MSG_TRUNC as u64, 0, 0];

@@ -1,28 +1,28 @@
 use super::*;
 
-const NOTHING: u64 = 0x5000;
+const UNMAPPED: u64 = 0x5000;
 const EBADF: i64 = -(libc::EBADF as i64);
 
 #[test]
-fn home_finds_its_own_error_first() {
+fn kernel_errors_take_precedence_over_efault() {
     let body = Body::new();
-    let iov = body.put(0, &words(&[NOTHING, 5]));
+    let iov = body.put(0, &words(&[UNMAPPED, 5]));
     for (nr, args) in [
-        (libc::SYS_write, [99, NOTHING, 5, 0, 0, 0]),
-        (libc::SYS_read, [99, NOTHING, 5, 0, 0, 0]),
-        (libc::SYS_writev, [99, NOTHING, 1, 0, 0, 0]),
+        (libc::SYS_write, [99, UNMAPPED, 5, 0, 0, 0]),
+        (libc::SYS_read, [99, UNMAPPED, 5, 0, 0, 0]),
+        (libc::SYS_writev, [99, UNMAPPED, 1, 0, 0, 0]),
         (libc::SYS_writev, [99, iov, 2000, 0, 0, 0]),
-        (libc::SYS_sendmsg, [99, NOTHING, 0, 0, 0, 0]),
-        (libc::SYS_accept, [99, BODY_BASE, NOTHING, 0, 0, 0]),
+        (libc::SYS_sendmsg, [99, UNMAPPED, 0, 0, 0, 0]),
+        (libc::SYS_accept, [99, BODY_BASE, UNMAPPED, 0, 0, 0]),
         (libc::SYS_setsockopt, [99, 1, 2, BODY_BASE, u64::MAX, 0]),
-        (libc::SYS_wait4, [99, NOTHING, 0, 0, 0, 0]),
+        (libc::SYS_wait4, [99, UNMAPPED, 0, 0, 0, 0]),
     ] {
         assert_eq!(forward(nr, args, &body, |_, _| EBADF), EBADF, "call {nr}");
     }
 }
 
 #[test]
-fn nothing_is_taken_for_memory_that_cannot_be_written() {
+fn no_data_is_consumed_for_an_unwritable_buffer() {
     let body = Body::read_only();
     let outside = |address: u64| !(SLOT_BASE..SLOT_BASE + u64::from(SLOT_BYTES)).contains(&address);
     forward(libc::SYS_read, [3, BODY_BASE, 16, 0, 0, 0], &body, |args, _| {
@@ -38,7 +38,7 @@ fn nothing_is_taken_for_memory_that_cannot_be_written() {
 }
 
 #[test]
-fn what_comes_before_a_hole_is_moved() {
+fn bytes_before_unmapped_memory_are_transferred() {
     let body = Body::new();
     let edge = body.put(BODY_BYTES - 5, b"edges");
     let plan = gather(1, &[3, edge, 100, 0, 0, 0], &body).unwrap();
@@ -52,7 +52,7 @@ fn what_comes_before_a_hole_is_moved() {
 }
 
 #[test]
-fn what_no_program_can_have_is_refused_at_once() {
+fn addresses_beyond_user_space_stay_beyond_it() {
     let body = Body::new();
     let seen = |args| {
         let mut seen = 0;
@@ -64,11 +64,11 @@ fn what_no_program_can_have_is_refused_at_once() {
     };
     assert!(seen([3, BODY_BASE, u64::MAX, 0, 0, 0]) > 1 << 47);
     assert!(seen([3, 1 << 60, 16, 0, 0, 0]) > 1 << 47);
-    assert!(seen([3, NOTHING, 16, 0, 0, 0]) < 1 << 16);
+    assert!(seen([3, UNMAPPED, 16, 0, 0, 0]) < 1 << 16);
 }
 
 #[test]
-fn a_call_that_was_not_made_has_no_outputs() {
+fn unexecuted_call_has_no_outputs() {
     let body = Body::new();
     let timeout = body.put(0, &words(&[5, 0]));
     let plan = gather(23, &[0, 0, 0, 0, timeout, 0], &body).unwrap();
@@ -77,7 +77,7 @@ fn a_call_that_was_not_made_has_no_outputs() {
 }
 
 #[test]
-fn the_bytes_between_entries_stay() {
+fn padding_between_directory_entries_is_preserved() {
     let body = Body::new();
     let buffer = body.put(0, &[]);
     let result = forward(libc::SYS_getdents64, [3, buffer, 64, 0, 0, 0], &body, |args, slot| {
@@ -88,7 +88,7 @@ fn the_bytes_between_entries_stay() {
 }
 
 #[test]
-fn what_the_kernel_reads_and_writes_must_be_writable() {
+fn in_out_buffers_must_be_writable() {
     let body = Body::read_only();
     for (nr, args) in [
         (libc::SYS_socketpair, [1, 1, 0, BODY_BASE, 0, 0]),
@@ -103,7 +103,7 @@ fn what_the_kernel_reads_and_writes_must_be_writable() {
 }
 
 #[test]
-fn what_was_read_before_a_fault_is_there() {
+fn bytes_read_before_a_fault_are_copied_back() {
     let body = Body::new();
     let edge = body.put(BODY_BYTES - 5, b"edges");
     let plan = gather(0, &[3, edge, 100, 0, 0, 0], &body).unwrap();
@@ -115,7 +115,7 @@ fn what_was_read_before_a_fault_is_there() {
 }
 
 #[test]
-fn an_option_may_be_longer_than_its_value() {
+fn option_length_may_exceed_the_readable_value() {
     let body = Body::new();
     let value = body.put(BODY_BYTES - 4, &[1, 0, 0, 0]);
     forward(libc::SYS_setsockopt, [3, 1, 9, value, i32::MAX as u64, 0], &body, |args, slot| {
@@ -125,7 +125,7 @@ fn an_option_may_be_longer_than_its_value() {
 }
 
 #[test]
-fn a_set_is_read_as_far_as_there_is_one() {
+fn fd_set_is_read_up_to_the_end_of_the_mapping() {
     let body = Body::new();
     let set = body.put(BODY_BYTES - 16, &words(&[7, 0]));
     forward(libc::SYS_select, [1 << 20, set, 0, 0, 0, 0], &body, |args, slot| {

@@ -2,15 +2,15 @@
 
 use std::fmt;
 
-use machine::exit::JOB_LOST;
-use machine::proc::mib;
+use machine::exit::JOB_LOST_STATUS;
+use machine::proc::format_mib;
 use serde::{Deserialize, Serialize};
 
 use super::reason_bytes_max;
 
 /// The way in which an attempt ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum End {
+pub enum AttemptEnd {
     /// The program exited with this code.
     Exit(u8),
     /// The program was killed by this signal.
@@ -36,20 +36,24 @@ pub enum End {
     },
 }
 
-impl End {
+impl AttemptEnd {
     /// Returns the result of an attempt that exceeded its memory limit.
     ///
     /// This type is replicated and stored, so it cannot gain a variant. `NotStarted` is the one that carries a status
     /// and a reason and counts as a failure in every release.
     #[must_use]
-    pub fn out_of_memory(used_bytes: u64, limit_bytes: u64) -> End {
-        let reason = format!("out of memory: {} used, limit {}", mib(used_bytes), mib(limit_bytes));
-        End::NotStarted { code: OUT_OF_MEMORY_CODE, reason }
+    pub fn out_of_memory(used_bytes: u64, limit_bytes: u64) -> AttemptEnd {
+        let reason =
+            format!("out of memory: {} used, limit {}", format_mib(used_bytes), format_mib(limit_bytes));
+        AttemptEnd::NotStarted { code: OUT_OF_MEMORY_CODE, reason }
     }
 
     /// Truncates the reason to the size that is allowed in a job with `count` tasks.
-    pub(in crate::queue) fn shortened(mut self, count: u32) -> End {
-        if let End::NotStarted { reason, .. } | End::Cancelled { reason } | End::Lost { reason } = &mut self {
+    pub(in crate::queue) fn shortened(mut self, count: u32) -> AttemptEnd {
+        if let AttemptEnd::NotStarted { reason, .. }
+        | AttemptEnd::Cancelled { reason }
+        | AttemptEnd::Lost { reason } = &mut self
+        {
             let end = (0..=reason_bytes_max(count)).rev().find(|at| reason.is_char_boundary(*at));
             reason.truncate(end.unwrap_or(0));
         }
@@ -59,16 +63,16 @@ impl End {
     /// Returns whether the program exited with status 0.
     #[must_use]
     pub fn is_success(&self) -> bool {
-        *self == End::Exit(0)
+        *self == AttemptEnd::Exit(0)
     }
 
     /// Returns the one-word name of the result.
     #[must_use]
-    pub fn word(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
-            End::Exit(0) => "done",
-            End::Cancelled { .. } => "cancelled",
-            End::Lost { .. } => "lost",
+            AttemptEnd::Exit(0) => "done",
+            AttemptEnd::Cancelled { .. } => "cancelled",
+            AttemptEnd::Lost { .. } => "lost",
             _ => "failed",
         }
     }
@@ -77,24 +81,24 @@ impl End {
     #[must_use]
     pub fn code(&self) -> u8 {
         match self {
-            End::Exit(code) | End::NotStarted { code, .. } => *code,
-            End::Signal(signal) => 128_u8.saturating_add(u8::try_from(*signal).unwrap_or(0)),
-            End::TimeLimit => TIME_LIMIT_CODE,
-            End::Cancelled { .. } => CANCELLED_CODE,
-            End::Lost { .. } => u8::try_from(JOB_LOST).unwrap_or(1),
+            AttemptEnd::Exit(code) | AttemptEnd::NotStarted { code, .. } => *code,
+            AttemptEnd::Signal(signal) => 128_u8.saturating_add(u8::try_from(*signal).unwrap_or(0)),
+            AttemptEnd::TimeLimit => TIME_LIMIT_CODE,
+            AttemptEnd::Cancelled { .. } => CANCELLED_CODE,
+            AttemptEnd::Lost { .. } => u8::try_from(JOB_LOST_STATUS).unwrap_or(1),
         }
     }
 }
 
-impl fmt::Display for End {
+impl fmt::Display for AttemptEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            End::Exit(code) => write!(f, "exit status {code}"),
-            End::Signal(signal) => write!(f, "ended by signal {signal}"),
-            End::TimeLimit => f.write_str("its time limit was over"),
-            End::NotStarted { code: OUT_OF_MEMORY_CODE, reason } => f.write_str(reason),
-            End::NotStarted { reason, .. } => write!(f, "could not be started: {reason}"),
-            End::Cancelled { reason } | End::Lost { reason } => f.write_str(reason),
+            AttemptEnd::Exit(code) => write!(f, "exit status {code}"),
+            AttemptEnd::Signal(signal) => write!(f, "ended by signal {signal}"),
+            AttemptEnd::TimeLimit => f.write_str("its time limit was over"),
+            AttemptEnd::NotStarted { code: OUT_OF_MEMORY_CODE, reason } => f.write_str(reason),
+            AttemptEnd::NotStarted { reason, .. } => write!(f, "could not be started: {reason}"),
+            AttemptEnd::Cancelled { reason } | AttemptEnd::Lost { reason } => f.write_str(reason),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use policy::balance::{NodeNumber, Random};
 use policy::gossip::MESSAGE_BYTES;
 
-use crate::swim::{Action, Datagram, Event, Start, Swim, Verdict};
+use crate::swim::{Action, Datagram, Event, Liveness, MemberId, Swim};
 
 /// A simulated cluster. Each node's number is its index in `nodes`.
 pub(super) struct Net {
@@ -15,36 +15,36 @@ pub(super) struct Net {
     pub(super) members: Vec<NodeNumber>,
     pub(super) now: Duration,
     /// Fraction of datagrams that are dropped.
-    pub(super) lost: f64,
+    pub(super) loss_rate: f64,
     /// Pairs of nodes that cannot exchange datagrams, with the lower number first.
-    pub(super) cut: HashSet<(usize, usize)>,
+    pub(super) blocked_links: HashSet<(usize, usize)>,
     /// Total bytes sent.
-    pub(super) bytes: usize,
+    pub(super) bytes_sent: usize,
     /// Reported deaths: the dead node, the reporting node and the time.
     pub(super) deaths: Vec<(usize, usize, Duration)>,
     random: Random,
     queue: BinaryHeap<Reverse<(Duration, u64)>>,
-    due: BTreeMap<u64, Due>,
+    scheduled: BTreeMap<u64, ScheduledEvent>,
 }
 
-enum Due {
+enum ScheduledEvent {
     Tick(usize),
     Arrival { to: usize, bytes: Vec<u8> },
 }
 
 impl Net {
-    pub(super) fn new(nodes: usize, lost: f64, seed: u64) -> Net {
+    pub(super) fn new(nodes: usize, loss_rate: f64, seed: u64) -> Net {
         let mut net = Net {
             nodes: (0..nodes).map(|_| None).collect(),
             members: (0..).take(nodes).map(NodeNumber).collect(),
             now: Duration::ZERO,
-            lost,
-            cut: HashSet::new(),
-            bytes: 0,
+            loss_rate,
+            blocked_links: HashSet::new(),
+            bytes_sent: 0,
             deaths: Vec::new(),
             random: Random::new(seed),
             queue: BinaryHeap::new(),
-            due: BTreeMap::new(),
+            scheduled: BTreeMap::new(),
         };
         (0..nodes).for_each(|node| net.start(node, 1000));
         net
@@ -52,11 +52,11 @@ impl Net {
 
     /// Starts a node's agent, replacing any agent that is running there.
     pub(super) fn start(&mut self, node: usize, incarnation: u32) {
-        let me = Start { node: self.members[node], incarnation };
-        let mut swim = Swim::new(me, self.now, self.random.bits());
+        let me = MemberId { node: self.members[node], incarnation };
+        let mut swim = Swim::new(me, self.now, self.random.next_bits());
         swim.step(Event::Members(&self.members));
         self.nodes[node] = Some(swim);
-        self.plan(node);
+        self.schedule_tick(node);
     }
 
     pub(super) fn run(&mut self, time: Duration) {
@@ -64,11 +64,12 @@ impl Net {
         while let Some(Reverse((time, number))) = self.queue.peek().copied().filter(|next| next.0.0 <= end) {
             self.queue.pop();
             self.now = time;
-            match self.due.remove(&number).unwrap() {
+            match self.scheduled.remove(&number).unwrap() {
                 // Skip a stale tick: the node may have been ticked earlier, or restarted.
-                Due::Tick(node) if self.nodes[node].as_ref().is_none_or(|swim| swim.next_due() > time) => {}
-                Due::Tick(node) => self.step(node, Event::Tick { now: time }),
-                Due::Arrival { to, bytes } => {
+                ScheduledEvent::Tick(node)
+                    if self.nodes[node].as_ref().is_none_or(|swim| swim.next_due() > time) => {}
+                ScheduledEvent::Tick(node) => self.step(node, Event::Tick { now: time }),
+                ScheduledEvent::Arrival { to, bytes } => {
                     let datagram = Datagram::decode(&bytes).unwrap();
                     self.step(to, Event::Received { now: time, datagram });
                 }
@@ -78,38 +79,41 @@ impl Net {
     }
 
     /// Runs until `condition` holds, and returns the elapsed virtual time.
-    pub(super) fn run_until(&mut self, is_so: impl Fn(&Net) -> bool) -> Duration {
+    pub(super) fn run_until(&mut self, condition: impl Fn(&Net) -> bool) -> Duration {
         let begin = self.now;
-        while !is_so(self) {
+        while !condition(self) {
             self.run(Duration::from_millis(20));
-            assert!(self.now - begin < Duration::from_secs(120), "condition not met within 120 s of virtual time");
+            assert!(
+                self.now - begin < Duration::from_secs(120),
+                "condition not met within 120 s of virtual time"
+            );
         }
         self.now - begin
     }
 
-    pub(super) fn verdict(&self, by: usize, of: usize) -> Option<Verdict> {
-        self.nodes[by].as_ref()?.verdict(self.members[of])
+    pub(super) fn liveness(&self, observer: usize, subject: usize) -> Option<Liveness> {
+        self.nodes[observer].as_ref()?.liveness(self.members[subject])
     }
 
     /// Returns all running nodes other than `except`.
-    pub(super) fn others(&self, than: usize) -> impl Iterator<Item = usize> {
-        (0..self.nodes.len()).filter(move |by| *by != than && self.nodes[*by].is_some())
+    pub(super) fn others(&self, except: usize) -> impl Iterator<Item = usize> {
+        (0..self.nodes.len()).filter(move |observer| *observer != except && self.nodes[*observer].is_some())
     }
 
     /// Returns whether all other running nodes report the given liveness for node `subject`.
-    pub(super) fn all_say(&self, of: usize, verdict: Verdict) -> bool {
-        self.others(of).all(|by| self.verdict(by, of) == Some(verdict))
+    pub(super) fn all_report(&self, subject: usize, liveness: Liveness) -> bool {
+        self.others(subject).all(|observer| self.liveness(observer, subject) == Some(liveness))
     }
 
-    fn at(&mut self, time: Duration, due: Due) {
-        let number = self.due.last_key_value().map_or(0, |(number, _)| number + 1);
+    fn schedule(&mut self, time: Duration, scheduled: ScheduledEvent) {
+        let number = self.scheduled.last_key_value().map_or(0, |(number, _)| number + 1);
         self.queue.push(Reverse((time, number)));
-        self.due.insert(number, due);
+        self.scheduled.insert(number, scheduled);
     }
 
-    fn plan(&mut self, node: usize) {
+    fn schedule_tick(&mut self, node: usize) {
         if let Some(swim) = &self.nodes[node] {
-            self.at(swim.next_due(), Due::Tick(node));
+            self.schedule(swim.next_due(), ScheduledEvent::Tick(node));
         }
     }
 
@@ -118,7 +122,7 @@ impl Net {
         let (ticked, before) = (matches!(event, Event::Tick { .. }), swim.next_due());
         let actions = swim.step(event);
         if ticked || swim.next_due() < before {
-            self.plan(node);
+            self.schedule_tick(node);
         }
         for action in actions {
             match action {
@@ -130,10 +134,12 @@ impl Net {
 
     fn send(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
         assert!(bytes.len() <= MESSAGE_BYTES);
-        self.bytes += bytes.len();
-        if self.random.unit() >= self.lost && !self.cut.contains(&(from.min(to), from.max(to))) {
-            let travel = Duration::from_micros(100 + self.random.below(2000) as u64);
-            self.at(self.now + travel, Due::Arrival { to, bytes });
+        self.bytes_sent += bytes.len();
+        if self.random.next_fraction() >= self.loss_rate
+            && !self.blocked_links.contains(&(from.min(to), from.max(to)))
+        {
+            let latency = Duration::from_micros(100 + self.random.below(2000) as u64);
+            self.schedule(self.now + latency, ScheduledEvent::Arrival { to, bytes });
         }
     }
 }

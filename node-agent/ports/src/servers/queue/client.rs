@@ -14,8 +14,9 @@ use super::take_line;
 ///
 /// # Errors
 /// Fails if the queue refuses the message, or if the connection fails; in that case the message may have been enqueued.
-pub fn put(queue: &Port, priority: u16, body: &[u8], patience: Option<Duration>) -> io::Result<bool> {
-    Ok(ask(queue, &[format!("put {priority}\n").as_bytes(), body].concat(), patience, "ok")?.is_some())
+pub fn put(queue: &Port, priority: u16, body: &[u8], max_wait: Option<Duration>) -> io::Result<bool> {
+    Ok(send_request(queue, &[format!("put {priority}\n").as_bytes(), body].concat(), max_wait, "ok")?
+        .is_some())
 }
 
 /// Receives the next message from the sender `from`, or from any sender if that is empty, without removing it. Returns
@@ -23,35 +24,38 @@ pub fn put(queue: &Port, priority: u16, body: &[u8], patience: Option<Duration>)
 ///
 /// # Errors
 /// Fails if the connection fails.
-pub fn get(queue: &Port, from: &str, patience: Option<Duration>) -> io::Result<Option<(String, Vec<u8>)>> {
-    ask(queue, format!("get {from}").as_bytes(), patience, "message ")
+pub fn get(queue: &Port, from: &str, max_wait: Option<Duration>) -> io::Result<Option<(String, Vec<u8>)>> {
+    send_request(queue, format!("get {from}").as_bytes(), max_wait, "message ")
 }
 
 /// Acknowledges the last received message, which removes it from the queue.
 ///
 /// # Errors
 /// Fails if the connection fails. The message may then be delivered again.
-pub fn done(queue: &Port) -> io::Result<()> {
-    ask(queue, b"done", None, "ok").map(drop)
+pub fn acknowledge(queue: &Port) -> io::Result<()> {
+    send_request(queue, b"done", None, "ok").map(drop)
 }
 
-fn ask(
+fn send_request(
     queue: &Port,
     request: &[u8],
-    patience: Option<Duration>,
+    max_wait: Option<Duration>,
     expected: &str,
 ) -> io::Result<Option<(String, Vec<u8>)>> {
     queue.send(request, &[])?;
-    if let Some(patience) = patience.and_then(|patience| Timespec::try_from(patience).ok())
-        && retry_on_intr(|| poll(&mut [PollFd::new(queue, PollFlags::IN)], Some(&patience)))? == 0
+    if let Some(max_wait) = max_wait.and_then(|max_wait| Timespec::try_from(max_wait).ok())
+        && retry_on_intr(|| poll(&mut [PollFd::new(queue, PollFlags::IN)], Some(&max_wait)))? == 0
     {
         queue.send(b"cancel", &[])?;
     }
     let mut body = queue.reply()?.body;
     match take_line(&mut body) {
-        head if head == "cancelled" => Ok(None),
-        head => Ok(Some((
-            head.strip_prefix(expected).ok_or_else(|| io::Error::other("the port is not a queue"))?.to_owned(),
+        header if header == "cancelled" => Ok(None),
+        header => Ok(Some((
+            header
+                .strip_prefix(expected)
+                .ok_or_else(|| io::Error::other("the port is not a queue"))?
+                .to_owned(),
             body,
         ))),
     }

@@ -13,14 +13,14 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{ioctl_fionbio, retry_on_intr};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use state::{Client, Letter, Outcome, Queue};
+use state::{ClientId, Outcome, Queue, QueuedMessage};
 
 pub mod client;
 mod state;
 
 /// Capacity limits of a queue.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct QueueLimits {
     /// Maximum number of stored messages. Further senders block; with 0, each sender waits for a receiver.
     pub messages: u64,
     /// Maximum total size in bytes. Messages beyond it are refused.
@@ -29,7 +29,7 @@ pub struct Bounds {
 
 struct Server {
     queue: Queue<Message>,
-    clients: BTreeMap<Client, Connection>,
+    clients: BTreeMap<ClientId, Connection>,
 }
 
 struct Connection {
@@ -42,34 +42,34 @@ struct Connection {
 ///
 /// # Errors
 /// Fails if polling or setting up the clients' sockets fails.
-pub fn serve(root: &Path, listener: &Listener, bounds: Bounds) -> io::Result<()> {
+pub fn serve(root: &Path, listener: &Listener, limits: QueueLimits) -> io::Result<()> {
     let descriptors = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: descriptors.maximum, ..descriptors })?;
-    let mut server = Server { queue: Queue::new(bounds), clients: BTreeMap::new() };
+    let mut server = Server { queue: Queue::new(limits), clients: BTreeMap::new() };
     // When descriptors run out, stop accepting until an existing client becomes ready.
-    let mut accepts = PollFlags::IN;
+    let mut listener_events = PollFlags::IN;
     for next in 0.. {
         let clients = server.clients.values().map(|client| PollFd::new(&client.port, PollFlags::IN));
-        let mut asked: Vec<_> = clients.chain([PollFd::new(&listener.0, accepts)]).collect();
-        retry_on_intr(|| poll(&mut asked, None))?;
+        let mut poll_fds: Vec<_> = clients.chain([PollFd::new(&listener.0, listener_events)]).collect();
+        retry_on_intr(|| poll(&mut poll_fds, None))?;
         let numbers = server.clients.keys().copied().chain([next]);
-        let ready: Vec<Client> = numbers
-            .zip(asked)
-            .filter(|(_, asked)| !asked.revents().is_empty())
+        let ready: Vec<ClientId> = numbers
+            .zip(poll_fds)
+            .filter(|(_, poll_fds)| !poll_fds.revents().is_empty())
             .map(|(client, _)| client)
             .collect();
-        accepts = PollFlags::IN;
+        listener_events = PollFlags::IN;
         for client in ready {
             if client != next {
-                server.attend(client);
+                server.serve_client(client);
             } else if let Ok(port) = listener.accept() {
                 ioctl_fionbio(&port, true)?;
                 server.clients.insert(
                     next,
-                    Connection { address: super::address(root, &port), port, awaits_outcome: false },
+                    Connection { address: super::client_address(root, &port), port, awaits_outcome: false },
                 );
             } else {
-                accepts = PollFlags::empty();
+                listener_events = PollFlags::empty();
             }
         }
     }
@@ -77,55 +77,61 @@ pub fn serve(root: &Path, listener: &Listener, bounds: Bounds) -> io::Result<()>
 }
 
 impl Server {
-    fn attend(&mut self, client: Client) {
-        if self.hear(client).is_none() {
-            self.dismiss(client);
+    fn serve_client(&mut self, client: ClientId) {
+        if self.handle_request(client).is_none() {
+            self.disconnect(client);
         }
         while let Some((client, outcome)) = self.queue.outcomes.pop_front() {
-            if self.tell(client, outcome).is_none() {
-                self.dismiss(client);
+            if self.send_outcome(client, outcome).is_none() {
+                self.disconnect(client);
             }
         }
     }
 
     /// Handles one request. Returns `None` if the client has disconnected or did not wait for its previous reply.
-    fn hear(&mut self, client: Client) -> Option<()> {
+    fn handle_request(&mut self, client: ClientId) -> Option<()> {
         let connection = self.clients.get_mut(&client)?;
         let mut message = connection.port.recv().ok()??;
-        let head = take_line(&mut message.body);
-        match head.split_once(' ').unwrap_or((&head, "")) {
+        let header = take_line(&mut message.body);
+        match header.split_once(' ').unwrap_or((&header, "")) {
             ("cancel", "") => {
                 self.queue.cancel(client);
                 return Some(());
             }
             _ if connection.awaits_outcome => return None,
             // Refuse a message that would be too large to deliver once the header is prepended.
-            _ if message.body.len() as u64 + LETTER_BYTES > BODY_BYTES_MAX
+            _ if message.body.len() as u64 + MESSAGE_OVERHEAD_BYTES > BODY_BYTES_MAX
                 || message.rights.len() >= homing_port::RIGHTS_MAX =>
             {
                 return connection.port.refuse("the message is too large for a queue").ok();
             }
             ("put", priority) if let Ok(priority @ ..=PRIORITY_MAX) = priority.parse() => {
-                let (from, bytes) = (connection.address.clone(), message.body.len() as u64 + LETTER_BYTES);
-                self.queue.put(client, Letter { priority, from, bytes, content: message });
+                let (from, bytes) =
+                    (connection.address.clone(), message.body.len() as u64 + MESSAGE_OVERHEAD_BYTES);
+                self.queue.put(client, QueuedMessage { priority, from, bytes, content: message });
             }
             ("get", from) => self.queue.get(client, from.to_owned()),
-            ("done", "") => self.queue.done(client),
-            _ => return connection.port.refuse("this port is a queue; use homing port send or homing port recv").ok(),
+            ("done", "") => self.queue.acknowledge(client),
+            _ => {
+                return connection
+                    .port
+                    .refuse("this port is a queue; use homing port send or homing port recv")
+                    .ok();
+            }
         }
         connection.awaits_outcome = true;
         Some(())
     }
 
-    fn tell(&mut self, client: Client, outcome: Outcome) -> Option<()> {
+    fn send_outcome(&mut self, client: ClientId, outcome: Outcome) -> Option<()> {
         let Connection { port, awaits_outcome, .. } = self.clients.get_mut(&client)?;
         *awaits_outcome = false;
         let sent = match outcome {
             Outcome::Done => port.send(b"ok", &[]),
             Outcome::Cancelled => port.send(b"cancelled", &[]),
             Outcome::NoMemory => port.refuse("the queue has used up its memory"),
-            Outcome::Lent => {
-                let Letter { priority, from, content, .. } = self.queue.lent_to(client)?;
+            Outcome::Delivered => {
+                let QueuedMessage { priority, from, content, .. } = self.queue.unacked_message(client)?;
                 let rights: Vec<_> = content.rights.iter().map(AsFd::as_fd).collect();
                 port.send(
                     &[format!("message {priority} {from}\n").as_bytes(), &content.body].concat(),
@@ -136,9 +142,9 @@ impl Server {
         sent.ok()
     }
 
-    fn dismiss(&mut self, client: Client) {
+    fn disconnect(&mut self, client: ClientId) {
         self.clients.remove(&client);
-        self.queue.leave(client);
+        self.queue.remove_client(client);
     }
 }
 
@@ -152,4 +158,4 @@ fn take_line(body: &mut Vec<u8>) -> String {
 pub const PRIORITY_MAX: u16 = 32_767;
 
 /// Overhead that is charged for each message in addition to its body.
-const LETTER_BYTES: u64 = 256;
+const MESSAGE_OVERHEAD_BYTES: u64 = 256;

@@ -6,12 +6,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
-use super::Bounds;
+use super::QueueLimits;
 
-pub(super) type Client = u64;
+pub(super) type ClientId = u64;
 
 #[derive(Debug)]
-pub(super) struct Letter<T> {
+pub(super) struct QueuedMessage<T> {
     pub(super) priority: u16,
     /// The sender's address, `HOME/PID`.
     pub(super) from: String,
@@ -23,81 +23,86 @@ pub(super) struct Letter<T> {
 pub(super) enum Outcome {
     Done,
     /// A message is ready for the receiver; see [`Queue::unacked_message`].
-    Lent,
+    Delivered,
     Cancelled,
     NoMemory,
 }
 
 pub(super) struct Queue<T> {
-    bounds: Bounds,
+    limits: QueueLimits,
     stored: BTreeMap<(Reverse<u16>, u64), Entry<T>>,
     /// Messages that wait for capacity, in arrival order.
     waiting: VecDeque<Entry<T>>,
-    lent: BTreeMap<Client, Entry<T>>,
+    unacked: BTreeMap<ClientId, Entry<T>>,
     /// Waiting receivers, each with the sender that it asks for, or an empty string for any sender.
-    receivers: VecDeque<(Client, String)>,
+    receivers: VecDeque<(ClientId, String)>,
     /// Number of messages that use capacity: stored ones, and unacknowledged ones that came from the store.
-    held: u64,
+    used_capacity: u64,
     bytes: u64,
     serial: u64,
-    pub(super) outcomes: VecDeque<(Client, Outcome)>,
+    pub(super) outcomes: VecDeque<(ClientId, Outcome)>,
 }
 
 struct Entry<T> {
-    letter: Letter<T>,
+    message: QueuedMessage<T>,
     serial: u64,
     /// The sender, while it is still waiting for its outcome.
-    sender: Option<Client>,
+    sender: Option<ClientId>,
     /// Whether the sender cancelled while the message was unacknowledged. The cancellation takes effect if the message
     /// is requeued.
-    is_recalled: bool,
+    is_cancelled: bool,
 }
 
 impl<T> Queue<T> {
-    pub(super) fn new(bounds: Bounds) -> Queue<T> {
-        let (stored, waiting, lent, receivers, outcomes) = Default::default();
-        Queue { bounds, stored, waiting, lent, receivers, held: 0, bytes: 0, serial: 0, outcomes }
+    pub(super) fn new(limits: QueueLimits) -> Queue<T> {
+        let (stored, waiting, unacked, receivers, outcomes) = Default::default();
+        Queue { limits, stored, waiting, unacked, receivers, used_capacity: 0, bytes: 0, serial: 0, outcomes }
     }
 
-    pub(super) fn put(&mut self, client: Client, letter: Letter<T>) {
-        if self.bytes + letter.bytes > self.bounds.bytes {
+    pub(super) fn put(&mut self, client: ClientId, message: QueuedMessage<T>) {
+        if self.bytes + message.bytes > self.limits.bytes {
             return self.outcomes.push_back((client, Outcome::NoMemory));
         }
-        (self.bytes, self.serial) = (self.bytes + letter.bytes, self.serial + 1);
+        (self.bytes, self.serial) = (self.bytes + message.bytes, self.serial + 1);
         self.waiting.push_back(Entry {
-            letter,
+            message,
             serial: self.serial,
             sender: Some(client),
-            is_recalled: false,
+            is_cancelled: false,
         });
-        self.settle();
+        self.dispatch();
     }
 
-    pub(super) fn get(&mut self, client: Client, from: String) {
-        self.take_back(client);
+    pub(super) fn get(&mut self, client: ClientId, from: String) {
+        self.requeue_unacked(client);
         self.receivers.push_back((client, from));
-        self.settle();
+        self.dispatch();
     }
 
-    pub(super) fn lent_to(&self, client: Client) -> Option<&Letter<T>> {
-        self.lent.get(&client).map(|entry| &entry.letter)
+    pub(super) fn unacked_message(&self, client: ClientId) -> Option<&QueuedMessage<T>> {
+        self.unacked.get(&client).map(|entry| &entry.message)
     }
 
     /// Acknowledges the message that was delivered to `client`.
-    pub(super) fn done(&mut self, client: Client) {
-        if let Some(entry) = self.lent.remove(&client) {
-            self.held -= u64::from(entry.sender.is_none());
+    pub(super) fn acknowledge(&mut self, client: ClientId) {
+        if let Some(entry) = self.unacked.remove(&client) {
+            self.used_capacity -= u64::from(entry.sender.is_none());
             self.finish(&entry, Outcome::Done);
         }
         self.outcomes.push_back((client, Outcome::Done));
-        self.settle();
+        self.dispatch();
     }
 
     /// Cancels the client's pending request. Does nothing if its outcome is already decided.
-    pub(super) fn cancel(&mut self, client: Client) {
-        let is_his = |entry: &Entry<T>| entry.sender == Some(client);
-        self.lent.values_mut().filter(|entry| is_his(entry)).for_each(|entry| entry.is_recalled = true);
-        if let Some(entry) = self.waiting.iter().position(is_his).and_then(|at| self.waiting.remove(at)) {
+    pub(super) fn cancel(&mut self, client: ClientId) {
+        let is_from_client = |entry: &Entry<T>| entry.sender == Some(client);
+        self.unacked
+            .values_mut()
+            .filter(|entry| is_from_client(entry))
+            .for_each(|entry| entry.is_cancelled = true);
+        if let Some(entry) =
+            self.waiting.iter().position(is_from_client).and_then(|at| self.waiting.remove(at))
+        {
             self.finish(&entry, Outcome::Cancelled);
         }
         if let Some(at) = self.receivers.iter().position(|(receiver, _)| *receiver == client) {
@@ -106,15 +111,15 @@ impl<T> Queue<T> {
         }
     }
 
-    pub(super) fn leave(&mut self, client: Client) {
+    pub(super) fn remove_client(&mut self, client: ClientId) {
         self.cancel(client);
-        self.take_back(client);
-        self.settle();
+        self.requeue_unacked(client);
+        self.dispatch();
     }
 
-    fn take_back(&mut self, client: Client) {
-        match self.lent.remove(&client) {
-            Some(entry) if entry.is_recalled => self.finish(&entry, Outcome::Cancelled),
+    fn requeue_unacked(&mut self, client: ClientId) {
+        match self.unacked.remove(&client) {
+            Some(entry) if entry.is_cancelled => self.finish(&entry, Outcome::Cancelled),
             Some(entry) if entry.sender.is_some() => self.waiting.push_front(entry),
             Some(entry) => self.store(entry),
             None => {}
@@ -122,34 +127,35 @@ impl<T> Queue<T> {
     }
 
     fn finish(&mut self, entry: &Entry<T>, outcome: Outcome) {
-        self.bytes -= entry.letter.bytes;
+        self.bytes -= entry.message.bytes;
         self.outcomes.extend(entry.sender.map(|sender| (sender, outcome)));
     }
 
     fn store(&mut self, entry: Entry<T>) {
-        self.stored.insert((Reverse(entry.letter.priority), entry.serial), entry);
+        self.stored.insert((Reverse(entry.message.priority), entry.serial), entry);
     }
 
-    fn settle(&mut self) {
-        while self.held < self.bounds.messages
+    fn dispatch(&mut self) {
+        while self.used_capacity < self.limits.messages
             && let Some(mut entry) = self.waiting.pop_front()
         {
-            self.held += 1;
+            self.used_capacity += 1;
             self.outcomes.extend(entry.sender.take().map(|sender| (sender, Outcome::Done)));
             self.store(entry);
         }
         for (receiver, from) in std::mem::take(&mut self.receivers) {
-            let fits = |entry: &Entry<T>| from.is_empty() || entry.letter.from == from;
-            let stored = self.stored.extract_if(.., |_, entry| fits(entry)).next().map(|(_, entry)| entry);
-            let by_hand = || {
-                let fitting = self.waiting.iter().enumerate().filter(|(_, entry)| fits(entry));
-                let (at, _) = fitting.min_by_key(|(_, entry)| Reverse(entry.letter.priority))?;
+            let is_wanted = |entry: &Entry<T>| from.is_empty() || entry.message.from == from;
+            let stored =
+                self.stored.extract_if(.., |_, entry| is_wanted(entry)).next().map(|(_, entry)| entry);
+            let from_blocked_sender = || {
+                let wanted = self.waiting.iter().enumerate().filter(|(_, entry)| is_wanted(entry));
+                let (at, _) = wanted.min_by_key(|(_, entry)| Reverse(entry.message.priority))?;
                 self.waiting.remove(at)
             };
-            match stored.or_else(by_hand) {
+            match stored.or_else(from_blocked_sender) {
                 Some(entry) => {
-                    self.lent.insert(receiver, entry);
-                    self.outcomes.push_back((receiver, Outcome::Lent));
+                    self.unacked.insert(receiver, entry);
+                    self.outcomes.push_back((receiver, Outcome::Delivered));
                 }
                 None => self.receivers.push_back((receiver, from)),
             }
@@ -170,40 +176,40 @@ mod tests {
 
         /// Senders have even IDs and send their ID as the message; receivers have odd IDs.
         #[test]
-        fn ch3_a_message_arrives_once_exactly_if_its_sender_is_told_so(
+        fn ch3_a_message_arrives_exactly_once_iff_its_put_succeeds(
             messages in 0..3u64,
             steps in prop::collection::vec((0..5u8, 0..6u64), 200),
         ) {
-            let mut queue = Queue::new(Bounds { messages, bytes: 8 });
-            let (mut senders, mut receivers, mut taken) = (0u64, 0u64, BTreeSet::new());
-            for (step, back) in steps {
-                let receiver = receivers.saturating_sub(back) * 2 + 1;
+            let mut queue = Queue::new(QueueLimits { messages, bytes: 8 });
+            let (mut senders, mut receivers, mut delivered) = (0u64, 0u64, BTreeSet::new());
+            for (step, age) in steps {
+                let receiver = receivers.saturating_sub(age) * 2 + 1;
                 match step {
                     0 => {
                         senders += 1;
-                        let priority = u16::from(back > 2);
-                        queue.put(senders * 2, Letter { priority, from: String::new(), bytes: 1, content: senders * 2 });
+                        let priority = u16::from(age > 2);
+                        queue.put(senders * 2, QueuedMessage { priority, from: String::new(), bytes: 1, content: senders * 2 });
                     }
                     1 => {
                         receivers += 1;
                         queue.get(receivers * 2 + 1, String::new());
                     }
-                    2 => queue.cancel(senders.saturating_sub(back) * 2),
-                    3 => queue.leave(receiver),
+                    2 => queue.cancel(senders.saturating_sub(age) * 2),
+                    3 => queue.remove_client(receiver),
                     _ => {
-                        prop_assert!(queue.lent_to(receiver).is_none_or(|letter| taken.insert(letter.content)));
-                        queue.done(receiver);
+                        prop_assert!(queue.unacked_message(receiver).is_none_or(|message| delivered.insert(message.content)));
+                        queue.acknowledge(receiver);
                     }
                 }
                 prop_assert!(queue.stored.len() as u64 <= messages);
             }
-            (0..2 * senders.max(receivers) + 2).for_each(|client| queue.leave(client));
+            (0..2 * senders.max(receivers) + 2).for_each(|client| queue.remove_client(client));
             prop_assert_eq!(queue.bytes, queue.stored.len() as u64);
-            prop_assert!(queue.stored.values().all(|entry| taken.insert(entry.letter.content)));
+            prop_assert!(queue.stored.values().all(|entry| delivered.insert(entry.message.content)));
             for sender in (1..=senders).map(|number| number * 2) {
-                let told: Vec<_> = queue.outcomes.iter().filter(|(client, _)| *client == sender).collect();
-                prop_assert_eq!(told.len(), 1);
-                prop_assert_eq!(told[0].1 == Outcome::Done, taken.contains(&sender));
+                let outcomes: Vec<_> = queue.outcomes.iter().filter(|(client, _)| *client == sender).collect();
+                prop_assert_eq!(outcomes.len(), 1);
+                prop_assert_eq!(outcomes[0].1 == Outcome::Done, delivered.contains(&sender));
             }
         }
     }

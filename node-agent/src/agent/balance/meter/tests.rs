@@ -4,44 +4,52 @@ use std::process::{Child, Command, Stdio};
 use transport::NodeId;
 
 use super::*;
-use machine::proc::processor_time;
+use machine::proc::thread_cpu_time;
 
-fn subject(pids: Vec<u32>) -> Subject {
+fn metered_family(pids: Vec<u32>) -> MeteredFamily {
     let process = ProcessId { home: NodeId([1; 32]), pid: pids[0], start_ticks: 1 };
-    Subject { process, pids, calls_per_s: None, told: None, lived: None, rests: false, rested_until: None }
+    MeteredFamily {
+        process,
+        pids,
+        calls_per_s: None,
+        reported: None,
+        lifetime: None,
+        is_idle: false,
+        idle_until: None,
+    }
 }
 
-struct Program(Child);
+struct ChildGuard(Child);
 
-impl Drop for Program {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         self.0.kill().unwrap();
         self.0.wait().unwrap();
     }
 }
 
-fn shell(script: &str) -> Program {
+fn shell(script: &str) -> ChildGuard {
     let mut command = Command::new("sh");
-    Program(command.args(["-c", script]).stdout(Stdio::null()).stdin(Stdio::piped()).spawn().unwrap())
+    ChildGuard(command.args(["-c", script]).stdout(Stdio::null()).stdin(Stdio::piped()).spawn().unwrap())
 }
 
 #[test]
-fn who_computes_asks_for_a_processor_and_who_sleeps_for_none() {
+fn busy_process_demands_a_core_and_idle_process_none() {
     let (busy, idle) = (shell("while :; do :; done"), shell("read x"));
     // Wait until the shell is past the reads of its startup, which would count as calls.
     while machine::proc::process(busy.0.id()).is_none_or(|process| process.cpu_ticks < 5) {
         std::thread::sleep(Duration::from_millis(5));
     }
-    let subjects = [subject(vec![busy.0.id()]), subject(vec![idle.0.id()])];
-    let (mut meter, began) = (Meter::default(), std::time::Instant::now());
+    let families = [metered_family(vec![busy.0.id()]), metered_family(vec![idle.0.id()])];
+    let (mut meter, start) = (Meter::default(), std::time::Instant::now());
     // Run-queue time is accounted only when the wait ends, so on a busy machine it takes a few samples to distinguish
     // it from sleep.
     let [busy, idle] = loop {
-        meter.look(began.elapsed(), &subjects);
-        let [busy, idle] = subjects.each_ref().map(|subject| *meter.get(&subject.process).unwrap());
+        meter.measure(start.elapsed(), &families);
+        let [busy, idle] = families.each_ref().map(|subject| *meter.get(&subject.process).unwrap());
         // Preemption by other processes looks like blocking calls.
         let is_busy = busy.demand > 0.6 && busy.calls_per_cpu_s() < 1000.0;
-        if is_busy && idle.demand < 0.1 || began.elapsed() > Duration::from_secs(60) {
+        if is_busy && idle.demand < 0.1 || start.elapsed() > Duration::from_secs(60) {
             break [busy, idle];
         }
         std::thread::sleep(Duration::from_millis(500));
@@ -49,52 +57,57 @@ fn who_computes_asks_for_a_processor_and_who_sleeps_for_none() {
     assert!(busy.demand > 0.6 && busy.age_s > 0.0 && busy.mem_mib > 0.0, "{busy:?}");
     assert!(busy.calls_per_cpu_s() < 1000.0, "{busy:?}");
     assert!(idle.demand < 0.1, "{idle:?}");
-    meter.look(began.elapsed(), &[]);
+    meter.measure(start.elapsed(), &[]);
     assert_eq!(meter.demand(), 0.0);
 }
 
 #[test]
-fn who_has_just_begun_counts_as_it_has_begun() {
+fn new_process_is_estimated_from_its_lifetime_counters() {
     let (busy, idle) = (shell("while :; do :; done"), shell("read x"));
     let ticks =
-        |program: &Program| machine::proc::process(program.0.id()).map_or(0, |process| process.cpu_ticks);
-    let began = std::time::Instant::now();
+        |program: &ChildGuard| machine::proc::process(program.0.id()).map_or(0, |process| process.cpu_ticks);
+    let start = std::time::Instant::now();
     while ticks(&busy) < 20 {
         std::thread::sleep(Duration::from_millis(5));
     }
     let mut meter = Meter::default();
-    let lived = Some(began.elapsed());
-    let subjects = [&busy, &idle].map(|program| Subject { lived, ..subject(vec![program.0.id()]) });
-    meter.look(Duration::from_secs(1), &subjects);
-    let [busy, idle] = subjects.map(|subject| meter.get(&subject.process).unwrap().demand);
+    let lifetime = Some(start.elapsed());
+    let families =
+        [&busy, &idle].map(|program| MeteredFamily { lifetime, ..metered_family(vec![program.0.id()]) });
+    meter.measure(Duration::from_secs(1), &families);
+    let [busy, idle] = families.map(|subject| meter.get(&subject.process).unwrap().demand);
     assert!(busy > 0.6 && idle < 0.3, "{busy} {idle}");
 }
 
 #[test]
-fn who_has_just_come_counts_as_its_last_node_said() {
+fn new_arrival_uses_the_reported_demand() {
     let idle = shell("read x");
-    let told = Some(Appetite::told(1.0, 30.0));
-    let subject = Subject { told, ..subject(vec![idle.0.id()]) };
+    let reported = Some(Measurement::from_report(1.0, 30.0));
+    let subject = MeteredFamily { reported, ..metered_family(vec![idle.0.id()]) };
     let mut meter = Meter::default();
-    meter.look(Duration::from_secs(1), std::slice::from_ref(&subject));
+    meter.measure(Duration::from_secs(1), std::slice::from_ref(&subject));
     assert_eq!(meter.demand(), 1.0);
     assert!(meter.get(&subject.process).unwrap().age_s >= 30.0);
 }
 
 #[test]
-fn waiting_for_calls_away_from_home_is_no_idleness() {
+fn waiting_for_forwarded_calls_is_not_counted_as_idle() {
     let idle = shell("read x");
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
-    while !migration::procfs::text(format!("/proc/{}/syscall", idle.0.id())).unwrap().starts_with("0 0x0 ") {
+    while !migration::procfs::read_text(format!("/proc/{}/syscall", idle.0.id()))
+        .unwrap()
+        .starts_with("0 0x0 ")
+    {
         assert!(std::time::Instant::now() < deadline, "the shell never blocked reading its input");
         std::thread::yield_now();
     }
-    let demand = |calls_per_s, told| {
-        let told = Some(Appetite::told(told, 30.0));
-        let subject = Subject { told, calls_per_s: Some(calls_per_s), ..subject(vec![idle.0.id()]) };
+    let demand = |calls_per_s, reported| {
+        let reported = Some(Measurement::from_report(reported, 30.0));
+        let subject =
+            MeteredFamily { reported, calls_per_s: Some(calls_per_s), ..metered_family(vec![idle.0.id()]) };
         let mut meter = Meter::default();
         for second in 0..20 {
-            meter.look(Duration::from_secs(second), std::slice::from_ref(&subject));
+            meter.measure(Duration::from_secs(second), std::slice::from_ref(&subject));
         }
         meter.demand()
     };
@@ -104,33 +117,35 @@ fn waiting_for_calls_away_from_home_is_no_idleness() {
 }
 
 #[test]
-fn what_was_done_after_a_rest_is_counted_from_its_end() {
+fn activity_after_idling_is_counted_from_the_wakeup() {
     let busy = shell("read x; while :; do :; done");
-    let subject = |rests, rested_until| Subject { rests, rested_until, ..subject(vec![busy.0.id()]) };
-    let (mut meter, began) = (Meter::default(), std::time::Instant::now());
-    meter.look(Duration::ZERO, &[subject(false, None)]);
+    let subject =
+        |is_idle, idle_until| MeteredFamily { is_idle, idle_until, ..metered_family(vec![busy.0.id()]) };
+    let (mut meter, start) = (Meter::default(), std::time::Instant::now());
+    meter.measure(Duration::ZERO, &[subject(false, None)]);
     // On the meter's clock the process is idle for a minute, and then computes for as long as it does in real time.
-    let rested_until = Duration::from_secs(60);
-    (1..=60).for_each(|second| meter.look(Duration::from_secs(second), &[subject(true, None)]));
+    let idle_until = Duration::from_secs(60);
+    (1..=60).for_each(|second| meter.measure(Duration::from_secs(second), &[subject(true, None)]));
     busy.0.stdin.as_ref().unwrap().write_all(b"\n").unwrap();
-    let woken = began.elapsed();
+    let woken = start.elapsed();
     std::thread::sleep(Duration::from_millis(500));
-    meter.look(rested_until + (began.elapsed() - woken), &[subject(false, Some(rested_until))]);
-    let seen = meter.get(&subject(false, None).process).unwrap();
-    assert!(seen.asked_s > 0.3 && seen.asked_s < 0.7, "{seen:?}");
+    meter.measure(idle_until + (start.elapsed() - woken), &[subject(false, Some(idle_until))]);
+    let measured = meter.get(&subject(false, None).process).unwrap();
+    assert!(measured.demanded_s > 0.3 && measured.demanded_s < 0.7, "{measured:?}");
 }
 
 /// Prints the cost of one measurement, which is taken once a second.
 #[test]
-fn a_hundred_families_cost_less_than_a_hundredth_of_a_processor() {
-    let programs: Vec<Program> = (0..100).map(|_| shell("read x")).collect();
-    let subjects: Vec<Subject> = programs.iter().map(|program| subject(vec![program.0.id()])).collect();
+fn measuring_100_families_costs_under_one_percent_of_a_core() {
+    let programs: Vec<ChildGuard> = (0..100).map(|_| shell("read x")).collect();
+    let families: Vec<MeteredFamily> =
+        programs.iter().map(|program| metered_family(vec![program.0.id()])).collect();
     let mut meter = Meter::default();
     let mut costs = Vec::new();
     for second in 0..10 {
-        let before = processor_time();
-        meter.look(Duration::from_secs(second), &subjects);
-        costs.push(processor_time() - before);
+        let before = thread_cpu_time();
+        meter.measure(Duration::from_secs(second), &families);
+        costs.push(thread_cpu_time() - before);
     }
     costs.sort_unstable();
     println!("measuring 100 families takes {:.1?}", costs[5]);

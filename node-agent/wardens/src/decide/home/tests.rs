@@ -1,40 +1,41 @@
-use ipc_home::residence::Phase;
+use ipc_home::placement::Phase;
 use migration::travel::handoff::Digest;
 
 use super::*;
 
 const A: Incarnation = Incarnation(1);
 const B: Incarnation = Incarnation(2);
-const WHOLE: Digest = Digest(7);
+const DIGEST: Digest = Digest(7);
 
-fn answer(ask: Ask) -> Option<Answer> {
-    Some(match ask {
-        Ask::Prepare(epoch) => Answer::Prepared(epoch),
-        Ask::Copy(epoch) => Answer::Copied(epoch),
-        Ask::Stop(epoch) => Answer::Stopped(epoch),
-        Ask::Take(epoch) => Answer::Taken(epoch, WHOLE),
-        Ask::Accept(epoch, digest) => Answer::Accepted(epoch, digest),
-        Ask::Start(epoch) | Ask::GoOn { epoch, .. } => Answer::Runs(epoch),
-        Ask::Discard(_) => return None,
+fn guest_reply(request: HandoffRequest) -> Option<HandoffReply> {
+    Some(match request {
+        HandoffRequest::Prepare(epoch) => HandoffReply::Prepared(epoch),
+        HandoffRequest::Copy(epoch) => HandoffReply::Copied(epoch),
+        HandoffRequest::Stop(epoch) => HandoffReply::Stopped(epoch),
+        HandoffRequest::Take(epoch) => HandoffReply::Taken(epoch, DIGEST),
+        HandoffRequest::Accept(epoch, digest) => HandoffReply::Accepted(epoch, digest),
+        HandoffRequest::Start(epoch) | HandoffRequest::Resume { epoch, .. } => HandoffReply::Running(epoch),
+        HandoffRequest::Discard(_) => return None,
     })
 }
 
 /// Requests a migration and replies to each step immediately, up to the request named `until`. Returns all actions.
-fn order(home: &mut Home, to: Seat, until: &str) -> Vec<HomeAction> {
-    if let Seat::Guest(guest) = to {
+fn run_move(home: &mut Home, to: Location, until: &str) -> Vec<HomeAction> {
+    if let Location::Guest(guest) = to {
         home.step(HomeEvent::Joined(guest));
     }
-    let mut due = home.step(HomeEvent::Ordered(to));
+    let mut pending = home.step(HomeEvent::MoveRequested(to));
     let mut done = Vec::new();
-    while !due.is_empty() {
-        let action = due.remove(0);
+    while !pending.is_empty() {
+        let action = pending.remove(0);
         done.push(action);
         match action {
-            HomeAction::Record(_) => due.extend(home.step(HomeEvent::Recorded)),
-            HomeAction::Tell(_, ask) if ask.name() == until => return done,
-            HomeAction::Tell(seat, ask) => {
-                let answer = answer(ask).map(|answer| home.step(HomeEvent::Heard(seat, answer)));
-                due.extend(answer.into_iter().flatten());
+            HomeAction::Record(_) => pending.extend(home.step(HomeEvent::Recorded)),
+            HomeAction::Send(_, request) if request.name() == until => return done,
+            HomeAction::Send(location, request) => {
+                let answer =
+                    guest_reply(request).map(|answer| home.step(HomeEvent::Replied(location, answer)));
+                pending.extend(answer.into_iter().flatten());
             }
             _ => {}
         }
@@ -42,129 +43,138 @@ fn order(home: &mut Home, to: Seat, until: &str) -> Vec<HomeAction> {
     done
 }
 
-fn at(guest: Incarnation) -> Home {
+fn home_with_family_at(guest: Incarnation) -> Home {
     let mut home = Home::new(Epoch(0));
-    assert!(order(&mut home, Seat::Guest(guest), "").contains(&HomeAction::Moved));
+    assert!(run_move(&mut home, Location::Guest(guest), "").contains(&HomeAction::Moved));
     home
 }
 
 /// Returns the pending request and its recipient.
-fn asked(home: &Home) -> (Seat, Ask) {
-    home.residence().asked().expect("a request must be pending")
+fn pending_request(home: &Home) -> (Location, HandoffRequest) {
+    home.placement().pending_request().expect("a request must be pending")
 }
 
 #[test]
-fn whoever_the_family_has_left_is_dismissed_behind_its_arrival() {
-    let mut home = at(A);
-    let done = order(&mut home, Seat::Guest(B), "");
-    let dismissed = HomeAction::Dismiss(A, home.residence().promised());
+fn source_is_dismissed_after_the_family_arrives() {
+    let mut home = home_with_family_at(A);
+    let done = run_move(&mut home, Location::Guest(B), "");
+    let dismissed = HomeAction::Dismiss(A, home.placement().highest_issued());
     assert_eq!(done[done.len() - 2..], [dismissed, HomeAction::Moved]);
-    assert!(home.hears(B) && !home.hears(A));
+    assert!(home.is_active(B) && !home.is_active(A));
 }
 
 #[test]
-fn a_second_order_is_refused_and_does_not_concern_the_first() {
+fn second_move_request_is_refused_without_affecting_the_first() {
     let mut home = Home::new(Epoch(0));
-    order(&mut home, Seat::Guest(A), "copy");
-    let copying = asked(&home);
+    run_move(&mut home, Location::Guest(A), "copy");
+    let copying = pending_request(&home);
     assert_eq!(
-        order(&mut home, Seat::Guest(B), ""),
+        run_move(&mut home, Location::Guest(B), ""),
         [HomeAction::Dismiss(B, Epoch(1)), HomeAction::Refused(Reason::Busy)]
     );
-    assert!(home.awaits(copying.0, copying.1) && home.hears(A));
-    assert_eq!(home.step(HomeEvent::Ordered(Seat::Guest(A))), [HomeAction::Refused(Reason::Busy)]);
-    assert!(home.hears(A), "the first migration still needs this guest warden");
+    assert!(home.awaits(copying.0, copying.1) && home.is_active(A));
+    assert_eq!(home.step(HomeEvent::MoveRequested(Location::Guest(A))), [HomeAction::Refused(Reason::Busy)]);
+    assert!(home.is_active(A), "the first migration still needs this guest warden");
 }
 
 #[test]
-fn a_seat_that_cannot_do_its_part_undoes_the_move() {
+fn failed_step_rolls_back_the_move() {
     for step in ["prepare", "copy", "stop", "take", "accept"] {
-        let mut home = at(A);
-        order(&mut home, Seat::Guest(B), step);
-        let (seat, ask) = asked(&home);
-        let mut done = home.step(HomeEvent::Failed(seat, ask));
-        assert!(!home.awaits(seat, ask), "{step}");
-        if let Some((seat, ask @ Ask::GoOn { epoch, .. })) = home.residence().asked() {
-            assert_eq!((seat, ask.name()), (Seat::Guest(A), "go on"));
-            done.extend(home.step(HomeEvent::Heard(seat, Answer::Runs(epoch))));
+        let mut home = home_with_family_at(A);
+        run_move(&mut home, Location::Guest(B), step);
+        let (location, request) = pending_request(&home);
+        let mut done = home.step(HomeEvent::Failed(location, request));
+        assert!(!home.awaits(location, request), "{step}");
+        if let Some((location, request @ HandoffRequest::Resume { epoch, .. })) =
+            home.placement().pending_request()
+        {
+            assert_eq!((location, request.name()), (Location::Guest(A), "go on"));
+            done.extend(home.step(HomeEvent::Replied(location, HandoffReply::Running(epoch))));
         }
-        assert!(done.contains(&HomeAction::NotMoved(Reason::Failed(seat, ask))), "{step}: {done:?}");
-        assert!(home.hears(A) && !home.hears(B), "{step}");
-        assert_eq!(home.residence().phase(), Phase::Settled);
+        assert!(done.contains(&HomeAction::NotMoved(Reason::Failed(location, request))), "{step}: {done:?}");
+        assert!(home.is_active(A) && !home.is_active(B), "{step}");
+        assert_eq!(home.placement().phase(), Phase::Settled);
     }
 }
 
 #[test]
-fn a_family_that_counts_at_the_next_seat_is_taken_back_if_that_does_not_begin() {
-    let mut home = at(A);
-    order(&mut home, Seat::Guest(B), "start");
-    let (seat, start) = asked(&home);
-    assert_eq!(seat, Seat::Guest(B));
-    home.step(HomeEvent::Failed(seat, start));
-    assert_eq!((asked(&home).0, asked(&home).1.name()), (Seat::Guest(A), "go on"));
+fn committed_move_is_rolled_back_if_start_fails() {
+    let mut home = home_with_family_at(A);
+    run_move(&mut home, Location::Guest(B), "start");
+    let (location, start) = pending_request(&home);
+    assert_eq!(location, Location::Guest(B));
+    home.step(HomeEvent::Failed(location, start));
+    assert_eq!((pending_request(&home).0, pending_request(&home).1.name()), (Location::Guest(A), "go on"));
 }
 
 #[test]
-fn with_nobody_to_take_it_back_the_next_seat_is_asked_again() {
-    let mut home = at(A);
-    order(&mut home, Seat::Guest(B), "start");
-    let (seat, start) = asked(&home);
+fn start_is_retried_when_the_source_is_gone() {
+    let mut home = home_with_family_at(A);
+    run_move(&mut home, Location::Guest(B), "start");
+    let (location, start) = pending_request(&home);
     assert_eq!(home.step(HomeEvent::Gone(A)), []);
-    assert!(home.awaits(seat, start), "the start request must still be pending");
-    assert_eq!(home.step(HomeEvent::Failed(seat, start)), [HomeAction::Tell(seat, start)]);
-    assert!(matches!(home.step(HomeEvent::Gone(B))[..], [HomeAction::Lost(Reason::Gone(_))]));
+    assert!(home.awaits(location, start), "the start request must still be pending");
+    assert_eq!(home.step(HomeEvent::Failed(location, start)), [HomeAction::Send(location, start)]);
+    assert!(matches!(home.step(HomeEvent::Gone(B))[..], [HomeAction::Lost(Reason::LocationGone(_))]));
 }
 
 #[test]
-fn only_the_death_of_the_body_s_own_warden_ends_a_family() {
-    let mut home = at(A);
+fn family_is_lost_only_if_the_warden_hosting_it_dies() {
+    let mut home = home_with_family_at(A);
     assert_eq!(home.step(HomeEvent::Gone(B)), []);
-    order(&mut home, Seat::Guest(B), "copy");
+    run_move(&mut home, Location::Guest(B), "copy");
     let undone = home.step(HomeEvent::Gone(B));
-    assert!(matches!(undone[..], [HomeAction::Tell(Seat::Guest(A), Ask::GoOn { .. })]), "{undone:?}");
-    assert_eq!(home.step(HomeEvent::Gone(A)), [HomeAction::Lost(Reason::Gone(Seat::Guest(A)))]);
+    assert!(
+        matches!(undone[..], [HomeAction::Send(Location::Guest(A), HandoffRequest::Resume { .. })]),
+        "{undone:?}"
+    );
+    assert_eq!(home.step(HomeEvent::Gone(A)), [HomeAction::Lost(Reason::LocationGone(Location::Guest(A)))]);
     assert_eq!(home.step(HomeEvent::Gone(A)), [], "a warden's death must be handled only once");
-    assert_eq!(order(&mut home, Seat::Guest(B), "").last(), Some(&HomeAction::Refused(Reason::Lost)));
-    assert!(!home.hears(B));
+    assert_eq!(run_move(&mut home, Location::Guest(B), "").last(), Some(&HomeAction::Refused(Reason::Lost)));
+    assert!(!home.is_active(B));
 }
 
 #[test]
-fn a_program_that_does_not_become_a_deputy_ends_its_family() {
+fn family_is_lost_if_the_deputy_cannot_be_created() {
     let mut home = Home::new(Epoch(0));
-    order(&mut home, Seat::Guest(A), "start");
-    let (seat, Ask::Start(epoch)) = asked(&home) else { panic!("expected a pending start request") };
-    let moved = home.step(HomeEvent::Heard(seat, Answer::Runs(epoch)));
-    let [HomeAction::Tell(Seat::Home, discard @ Ask::Discard(_)), HomeAction::Moved] = moved[..] else {
+    run_move(&mut home, Location::Guest(A), "start");
+    let (location, HandoffRequest::Start(epoch)) = pending_request(&home) else {
+        panic!("expected a pending start request")
+    };
+    let moved = home.step(HomeEvent::Replied(location, HandoffReply::Running(epoch)));
+    let [HomeAction::Send(Location::Home, discard @ HandoffRequest::Discard(_)), HomeAction::Moved] =
+        moved[..]
+    else {
         panic!("{moved:?}")
     };
-    assert!(matches!(home.step(HomeEvent::Failed(Seat::Home, discard))[..], [HomeAction::Lost(_)]));
+    assert!(matches!(home.step(HomeEvent::Failed(Location::Home, discard))[..], [HomeAction::Lost(_)]));
 }
 
 #[test]
-fn the_words_of_who_was_dismissed_count_no_more() {
-    let mut home = at(A);
-    order(&mut home, Seat::Guest(B), "");
-    assert_eq!(home.called(A, Epoch(1)).0, Verdict::Fence);
-    assert_eq!(home.called(B, home.residence().epoch()).0, Verdict::Execute);
-    assert_eq!(home.step(HomeEvent::Heard(Seat::Guest(A), Answer::Runs(Epoch(1)))), []);
+fn messages_from_a_dismissed_warden_are_ignored() {
+    let mut home = home_with_family_at(A);
+    run_move(&mut home, Location::Guest(B), "");
+    assert_eq!(home.on_call(A, Epoch(1)).0, Verdict::Fence);
+    assert_eq!(home.on_call(B, home.placement().epoch()).0, Verdict::Execute);
+    assert_eq!(home.step(HomeEvent::Replied(Location::Guest(A), HandoffReply::Running(Epoch(1)))), []);
 }
 
 #[test]
-fn a_call_tells_as_much_as_a_word() {
-    let mut home = at(A);
-    order(&mut home, Seat::Guest(B), "stop");
-    let (seat, stop) = asked(&home);
-    home.step(HomeEvent::Failed(seat, stop));
-    let (verdict, actions) = home.called(A, home.residence().epoch());
+fn call_in_the_new_epoch_counts_as_a_runs_reply() {
+    let mut home = home_with_family_at(A);
+    run_move(&mut home, Location::Guest(B), "stop");
+    let (location, stop) = pending_request(&home);
+    home.step(HomeEvent::Failed(location, stop));
+    let (verdict, actions) = home.on_call(A, home.placement().epoch());
     assert_eq!(verdict, Verdict::Execute);
-    assert_eq!(actions, [HomeAction::NotMoved(Reason::Failed(seat, stop))]);
+    assert_eq!(actions, [HomeAction::NotMoved(Reason::Failed(location, stop))]);
 }
 
 #[test]
-fn without_a_record_nothing_is_asked_for() {
+fn nothing_is_sent_if_recording_fails() {
     let mut home = Home::new(Epoch(0));
     home.step(HomeEvent::Joined(A));
-    assert_eq!(home.step(HomeEvent::Ordered(Seat::Guest(A))), [HomeAction::Record(Epoch(2))]);
+    assert_eq!(home.step(HomeEvent::MoveRequested(Location::Guest(A))), [HomeAction::Record(Epoch(2))]);
     let refused = [HomeAction::Dismiss(A, Epoch(0)), HomeAction::NotMoved(Reason::NotRecorded)];
     assert_eq!(home.step(HomeEvent::NotRecorded), refused);
 }

@@ -1,0 +1,183 @@
+//! Fixtures of the fault tests: a cluster that checks for leaks, and a self-checking program.
+
+use std::collections::BTreeSet;
+use std::ops::{Deref, DerefMut};
+use std::path::PathBuf;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use cluster_tests::lab::{
+    Backend, Lab, Program, RunningProgram, User, control_groups, is_cgroup_empty, programs_dir,
+};
+use cluster_tests::support::{self, WAIT_TIMEOUT, location_and_state, migrate, no_process_is_away, wait_for};
+
+/// Starts a cluster of `count` nodes that is checked for leaks when the test ends.
+pub(crate) fn cluster(backend: Backend, count: u8) -> LeakCheckedLab {
+    cluster_with(backend, count, |lab| lab.start_cluster().unwrap())
+}
+
+/// Like [`cluster`], but `start` sets up the cluster.
+pub(crate) fn cluster_with(backend: Backend, count: u8, start: impl FnOnce(&Lab)) -> LeakCheckedLab {
+    let groups = control_groups();
+    let lab = Lab::new(backend, count).unwrap();
+    start(&lab);
+    let mount_counts = count_mounts(&lab);
+    LeakCheckedLab { lab: Some(lab), groups, mount_counts }
+}
+
+/// The lab of one test. When dropped after a successful test, it checks that exited programs left nothing at the nodes,
+/// and that the nodes left nothing on this machine.
+pub(crate) struct LeakCheckedLab {
+    lab: Option<Lab>,
+    /// The cgroups that existed before the lab was created.
+    groups: BTreeSet<PathBuf>,
+    /// Number of mounts at each node when the test started.
+    mount_counts: Vec<usize>,
+}
+
+impl Deref for LeakCheckedLab {
+    type Target = Lab;
+
+    fn deref(&self) -> &Lab {
+        self.lab.as_ref().expect("the lab is only taken on drop")
+    }
+}
+
+impl DerefMut for LeakCheckedLab {
+    fn deref_mut(&mut self) -> &mut Lab {
+        self.lab.as_mut().expect("the lab is only taken on drop")
+    }
+}
+
+impl Drop for LeakCheckedLab {
+    fn drop(&mut self) {
+        let Some(lab) = self.lab.take() else { return };
+        if thread::panicking() {
+            return;
+        }
+        wait_for("all wardens and bodies to exit", || {
+            no_process_is_away(&lab) && lab.nodes().iter().all(|node| node.home_wardens().is_empty())
+        });
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        loop {
+            let held: Vec<String> =
+                lab.nodes().iter().flat_map(|node| node.family_resources().unwrap()).collect();
+            if held.is_empty() {
+                break;
+            }
+            assert!(Instant::now() < deadline, "resources still held after {RELEASE_TIMEOUT:?}: {held:#?}");
+            thread::sleep(Duration::from_millis(20));
+        }
+        assert_eq!(count_mounts(&lab), self.mount_counts, "the number of mounts at the nodes has changed");
+        let traces = lab.host_resources().unwrap();
+        drop(lab);
+        let leaked = traces.remaining_after(support::WAIT_TIMEOUT);
+        assert!(leaked.is_empty(), "leaked on this machine: {leaked:?}");
+        // Cgroups of concurrent tests are either in use or about to be removed.
+        let leaked = || -> Vec<PathBuf> {
+            let new = control_groups().into_iter().filter(|group| !self.groups.contains(group));
+            new.filter(|group| is_cgroup_empty(group)).collect()
+        };
+        wait_for(&format!("removal of the cgroups {:?}", leaked()), || leaked().is_empty());
+    }
+}
+
+fn count_mounts(lab: &Lab) -> Vec<usize> {
+    lab.nodes().iter().map(|node| node.mount_count().unwrap()).collect()
+}
+
+/// A self-checking program whose home is `n1`. It writes numbered records to a file, a pipe and a connection until the
+/// stop file appears.
+pub(crate) struct Ledger<'a> {
+    lab: &'a Lab,
+    running: RunningProgram,
+}
+
+impl<'a> Ledger<'a> {
+    /// Starts the program at home.
+    pub(crate) fn start(lab: &'a Lab) -> Ledger<'a> {
+        let home = lab.node(1);
+        home.install(&programs_dir().unwrap().join("ledger"), "/tmp/ledger").unwrap();
+        home.run(&["rm", "-f", STOP_FILE]).unwrap();
+        let ledger = Program::new("/tmp/ledger").args(&["/tmp/records", RECORDS_MAX, STOP_FILE]);
+        let running = home.exec(&ledger.user(User::Worker)).unwrap();
+        Ledger { lab, running }
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.running.pid()
+    }
+
+    /// Returns the number of records written so far.
+    pub(crate) fn written(&self) -> usize {
+        self.running.output_so_far().iter().filter(|&&byte| byte == b'\n').count()
+    }
+
+    /// Returns whether the program has exited.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.running.main_process().has_exited()
+    }
+
+    /// Waits until the program has written ten more records.
+    #[track_caller]
+    pub(crate) fn wait_for_progress(&self) {
+        let target_count = self.written() + 10;
+        wait_for("more records", || self.written() >= target_count);
+    }
+
+    /// Brings the program home if it is away, and waits for its home warden to exit, so that the next migration starts
+    /// a new one.
+    #[track_caller]
+    pub(crate) fn bring_home(&self) {
+        if location_and_state(self.lab, self.pid()).is_none_or(|(at, _)| at != "n1") {
+            migrate(self.lab, self.pid(), "home");
+        }
+        wait_for("the home warden to exit", || self.lab.node(1).home_wardens().is_empty());
+    }
+
+    /// Observes the program for `time` and returns the longest gap between two records.
+    pub(crate) fn longest_gap(&self, time: Duration) -> Duration {
+        let (started, mut last, mut seen, mut longest) = (Instant::now(), Instant::now(), 0, Duration::ZERO);
+        while started.elapsed() < time {
+            let written = self.written();
+            if written != seen {
+                longest = longest.max(last.elapsed());
+                (seen, last) = (written, Instant::now());
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        longest.max(last.elapsed())
+    }
+
+    /// Migrates the program once more, brings it home and stops it. Asserts that its output is correct and that nothing
+    /// is left.
+    pub(crate) fn finish_and_verify(self) {
+        self.wait_for_progress();
+        for to in ["n3", "home"] {
+            migrate(self.lab, self.pid(), to);
+            self.wait_for_progress();
+        }
+        let Ledger { lab, running } = self;
+        lab.node(1).write_file(STOP_FILE, b"").unwrap();
+        let finished = running.finish(WAIT_TIMEOUT).unwrap();
+        let text = finished.text();
+        let lines: Vec<&str> = text.lines().collect();
+        let (last, records) = lines.split_last().unwrap();
+        let errors = String::from_utf8_lossy(&finished.stderr);
+        assert_eq!((finished.code, *last), (0, format!("end {}", records.len()).as_str()), "{errors}");
+        let numbers = records.iter().map(|line| line.split(' ').nth(1).and_then(|word| word.parse().ok()));
+        assert!(numbers.eq((1..=records.len()).map(Some)), "records are missing, duplicated or out of order");
+        wait_for("all wardens and bodies to exit", || {
+            no_process_is_away(lab) && lab.nodes().iter().all(|node| node.home_wardens().is_empty())
+        });
+    }
+}
+
+/// Time allowed for a family's resources to be released after it exits.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// File whose creation stops the ledger program.
+const STOP_FILE: &str = "/tmp/enough";
+
+/// Number of records after which the program exits even without the stop file.
+const RECORDS_MAX: &str = "10000000";

@@ -1,0 +1,143 @@
+//! Migrates programs between two kinds of machine.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use cluster_tests::check::Difference;
+use cluster_tests::lab::{self, Backend, Lab, LabNode, Program, RunningProgram, User};
+use cluster_tests::programs::LinesProgram;
+use cluster_tests::support::{migrate, repetitions, wait_for};
+use tempfile::TempDir;
+
+/// Migrates each program from `home` to `guest`, then to a node with the host's kernel, and back home.
+pub(crate) fn migrate_between(home: Backend, guest: Backend, programs: &[LinesProgram]) {
+    let lab = Lab::mixed(&[home, guest, Backend::Namespaces]).unwrap();
+    lab.start_cluster().unwrap();
+    run_round_trips(&lab, programs);
+}
+
+/// Migrates programs in a cluster in which first the home, then the guest runs another version of homing.
+pub(crate) fn with_another_version(program: &Path) {
+    let shared = lab::programs_dir().unwrap().join("lab-another-version");
+    fs::copy(program, &shared).unwrap();
+    for number in [1, 2] {
+        let lab = Lab::new(Backend::Namespaces, 3).unwrap();
+        lab.node(number).set_homing_binary(shared.clone());
+        lab.start_cluster().unwrap();
+        run_round_trips(&lab, &[LinesProgram::Clock, LinesProgram::Threads, LinesProgram::Pipes]);
+        // One version executes these system calls at home, the other at the guest.
+        let script = "import os, resource; print(flush=True); input(); \
+                      os.sched_getaffinity(0), os.sched_getscheduler(0), os.times(), resource.getrusage(-1)";
+        let mut caller = lab.node(1).exec(&Program::new("python3").args(&["-c", script])).unwrap();
+        caller.wait_for_output(TIMEOUT, |output| !output.is_empty()).unwrap();
+        migrate(&lab, caller.pid(), "n2");
+        caller.feed(b"\n".to_vec(), Duration::ZERO);
+        assert_eq!(caller.finish(TIMEOUT).unwrap().code, 0);
+    }
+}
+
+fn run_round_trips(lab: &Lab, programs: &[LinesProgram]) {
+    let directory = TempDir::new().unwrap();
+    for &program in programs {
+        let started = Instant::now();
+        let migrated = MigratedProgram::start(lab, program, directory.path());
+        for _ in 0..repetitions(1, 20) {
+            for to in ["n2", "n3", "home"] {
+                migrated.migrate_to(to);
+            }
+        }
+        let lines = migrated.finish_and_verify();
+        println!("{}: {lines} lines, {:.1?}", program.file(), started.elapsed());
+    }
+}
+
+struct MigratedProgram<'a> {
+    lab: &'a Lab,
+    program: LinesProgram,
+    file: std::path::PathBuf,
+    running: RunningProgram,
+}
+
+impl MigratedProgram<'_> {
+    fn start<'a>(lab: &'a Lab, program: LinesProgram, directory: &std::path::Path) -> MigratedProgram<'a> {
+        let (home, file) = (lab.node(1), program.build(directory).unwrap());
+        let installed_path = format!("/tmp/{}", program.file());
+        home.install(&file, &installed_path).unwrap();
+        home.run(&["rm", "-f", STOP_FILE]).unwrap();
+        // The machines have different CPUs.
+        let run =
+            Program::new(home.homing_path().unwrap()).args(&["run", "--cpu-baseline", "x86-64-v2", "--"]);
+        let run = program.interpreter().into_iter().fold(run, |run, interpreter| run.args(&[interpreter]));
+        let run = run.args(&[&installed_path, LINES_MAX, STOP_FILE]).user(User::Worker);
+        let migrated = MigratedProgram { lab, program, file, running: home.exec(&run).unwrap() };
+        migrated.wait_for_progress("before the first migration");
+        migrated
+    }
+
+    #[track_caller]
+    fn migrate_to(&self, to: &str) {
+        let pid = self.running.pid();
+        let moved = self.lab.node(1).homing(&["move", &pid.to_string(), to]).unwrap();
+        let stderr = String::from_utf8_lossy(&moved.stderr).into_owned();
+        if moved.code != 0 {
+            self.fail(&format!("failed to migrate to {to}: exit code {}, {stderr}", moved.code));
+        }
+        // The old body exits only after its warden has learned of the move.
+        wait_for(&format!("{} to have a body only at {to}", self.program.file()), || {
+            self.lab.nodes()[1..].iter().all(|node| has_body(node, pid) == (node.name() == to))
+        });
+        println!("{} is at {to}: {}", self.program.file(), moved.text());
+        self.wait_for_progress(to);
+    }
+
+    /// Waits until the program has written more lines.
+    fn wait_for_progress(&self, location: &str) {
+        let lines = |output: &[u8]| output.iter().filter(|&&byte| byte == b'\n').count();
+        let target_count = lines(&self.running.output_so_far()) + LINES_PER_STAY;
+        if self.running.wait_for_output(TIMEOUT, |output| lines(output) >= target_count).is_err() {
+            let written = lines(&self.running.output_so_far());
+            self.fail(&format!("stalled ({location}): wrote {written} lines, expected {target_count}"));
+        }
+    }
+
+    /// Stops the program, asserts that its output matches a native run, and returns the number of lines.
+    fn finish_and_verify(self) -> usize {
+        self.lab.node(1).write_file(STOP_FILE, b"").unwrap();
+        let finished = self.running.finish(TIMEOUT).unwrap();
+        let errors = String::from_utf8_lossy(&finished.stderr);
+        assert_eq!(finished.code, 0, "{}: {errors}", self.program.file());
+        // Do not count the final `end` line.
+        let lines = finished.output.iter().filter(|&&byte| byte == b'\n').count().saturating_sub(1);
+        let native = self.program.native_output(&self.file, lines).unwrap();
+        if let Some(difference) = Difference::between(&native, &finished.output) {
+            panic!("the output of {} differs from the native run: {difference}", self.program.file());
+        }
+        lines
+    }
+
+    fn fail(&self, problem: &str) -> ! {
+        self.lab.nodes().iter().for_each(|node| println!("{}", node.logs()));
+        let output = self.running.output_so_far();
+        let last = String::from_utf8_lossy(&output[output.len().saturating_sub(200)..]).into_owned();
+        panic!("{} {problem}; its last output: {last}", self.program.file());
+    }
+}
+
+/// Returns whether a process in a nested PID namespace of the node has this PID there.
+fn has_body(node: &LabNode, pid: u32) -> bool {
+    let pattern = format!("^NSpid:.*[[:space:]][0-9]+[[:space:]]{pid}$");
+    let search = format!("grep -qsE '{pattern}' /proc/[0-9]*/status");
+    node.run(&["sh", "-c", &search]).is_ok()
+}
+
+/// File whose creation stops the program.
+const STOP_FILE: &str = "/tmp/enough";
+
+/// Number of lines after which the program exits even without the stop file.
+const LINES_MAX: &str = "10000000";
+
+const LINES_PER_STAY: usize = 2;
+
+/// Generous timeout: emulated machines are slow and share the host's CPUs.
+const TIMEOUT: Duration = Duration::from_secs(120);

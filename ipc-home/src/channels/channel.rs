@@ -1,0 +1,170 @@
+//! One end of a direct channel at its guest.
+
+use std::time::{Duration, Instant};
+
+use super::protocol::{ChannelReport, Content, Descriptor, EndConfig, LinkMessage, Partner, Watch};
+use super::queue::{Capacity, Queue};
+
+/// The lifecycle phase of a channel end. Calls block in every phase unless noted otherwise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Phase {
+    /// The guests are not connected yet, and calls are still forwarded to home.
+    Linking,
+    /// Calls that are pending at home are being recalled.
+    Recalling,
+    /// Waiting for home to send the buffered content.
+    Held,
+    /// This end has its content, but the other end does not yet.
+    Filled,
+    /// Calls are served at this guest.
+    Open,
+    /// The channel is falling back, and the remaining content has been sent home.
+    FallingBack,
+    /// The fallback is taking so long that the other guest may be unreachable. The end polls as neither readable nor
+    /// writable, so that a server can continue with its other clients.
+    Stalled,
+}
+
+#[derive(Debug)]
+pub(crate) struct DirectChannel {
+    pub(crate) end: EndConfig,
+    pub(crate) partner: Partner,
+    pub(crate) phase: Phase,
+    pub(crate) inbound: Queue,
+    pub(crate) outbound: Queue,
+    pub(crate) watches: Vec<Watch>,
+    /// Whether home has yet to send the watches, or to acknowledge their latest change.
+    pub(crate) awaits_watches: bool,
+    pub(super) calls: u64,
+    /// Estimated round trips that the program waits for: one per reply, plus one per full buffer of data.
+    pub(super) round_trips: f64,
+    awaits_reply: bool,
+    /// Whether bytes written to this end arrived after the other end had fallen back.
+    pub(super) was_missed: bool,
+    is_partner_open: bool,
+    /// Buffer space freed by reads that have not been acknowledged to the writer yet.
+    unacked_charge: usize,
+    /// The last observed phase and call count, and the time since which they are unchanged.
+    unchanged: Option<((Phase, u64), Instant)>,
+}
+
+impl DirectChannel {
+    pub(super) fn new(end: EndConfig, partner: Partner) -> DirectChannel {
+        DirectChannel {
+            inbound: Queue::new(end.inbound),
+            outbound: Queue::new(end.outbound),
+            end,
+            partner,
+            phase: Phase::Linking,
+            watches: Vec::new(),
+            awaits_watches: true,
+            calls: 0,
+            round_trips: 0.0,
+            awaits_reply: false,
+            was_missed: false,
+            is_partner_open: false,
+            unacked_charge: 0,
+            unchanged: None,
+        }
+    }
+
+    pub(super) fn fill(&mut self, content: Content) {
+        self.inbound.push(&content.inbound.bytes);
+        self.outbound.push(&content.outbound.bytes);
+        (self.watches, self.awaits_watches) = (content.watches, false);
+        self.phase = if self.is_partner_open { Phase::Open } else { Phase::Filled };
+    }
+
+    pub(super) fn on_partner_opened(&mut self) {
+        self.is_partner_open = true;
+        if self.phase == Phase::Filled {
+            self.phase = Phase::Open;
+        }
+    }
+
+    /// Starts the fallback and returns the report for home. Returns `None` if it has already started.
+    pub(super) fn fall_back(&mut self) -> Option<ChannelReport> {
+        if self.phase >= Phase::FallingBack {
+            return None;
+        }
+        let content = (self.phase >= Phase::Filled).then(|| Content {
+            inbound: self.inbound.to_chunk(),
+            outbound: self.outbound.to_chunk(),
+            watches: self.watches.clone(),
+        });
+        self.phase = Phase::FallingBack;
+        Some(ChannelReport::Remainder { content, calls: self.calls })
+    }
+
+    /// Keeps a copy of written bytes until the reader acknowledges them.
+    pub(super) fn record_write(&mut self, bytes: &[u8]) {
+        self.outbound.push(bytes);
+        self.awaits_reply = true;
+        self.count(bytes.len(), self.end.outbound);
+    }
+
+    pub(super) fn consume(&mut self, bytes: usize) {
+        let before = self.inbound.charge();
+        self.inbound.consume(bytes);
+        self.unacked_charge += before - self.inbound.charge();
+        self.round_trips += f64::from(std::mem::take(&mut self.awaits_reply));
+        self.count(bytes, self.end.inbound);
+    }
+
+    fn count(&mut self, bytes: usize, capacity: Capacity) {
+        self.calls += 1;
+        self.round_trips += bytes as f64 / capacity.bytes_max() as f64;
+    }
+
+    /// Returns a read acknowledgement for the writer. Unless the writer requested one, it is deferred while the
+    /// writer's queue is nearly empty anyway.
+    pub(super) fn read_ack(&mut self, is_requested: bool) -> Option<LinkMessage> {
+        let writer_may_block = self.unacked_charge + self.inbound.charge() >= NEARLY_EMPTY_BYTES;
+        (self.unacked_charge > 0 && (is_requested || writer_may_block)).then(|| {
+            self.unacked_charge = 0;
+            LinkMessage::Read(self.partner.channel, self.inbound.position)
+        })
+    }
+
+    /// Returns whether the channel has made no progress for too long. An idle channel would only tie two families
+    /// together.
+    pub(super) fn is_overdue(&mut self, now: Instant) -> bool {
+        let current = (self.phase, self.calls);
+        self.unchanged.take_if(|(former, _)| *former != current);
+        let (_, since) = self.unchanged.get_or_insert((current, now));
+        now - *since >= if self.phase == Phase::Open { IDLE_TIMEOUT } else { PHASE_TIMEOUT }
+    }
+
+    pub(crate) fn blocks(&self, descriptor: Descriptor) -> bool {
+        self.end.holders.contains(&(descriptor, true))
+    }
+
+    /// Returns those of the `wanted` poll events that are ready.
+    pub(crate) fn ready(&self, wanted: u16) -> u16 {
+        let readable = if self.inbound.front().is_some() { READABLE } else { 0 };
+        let writable = if self.outbound.is_writable() { self.write_events() } else { 0 };
+        if self.phase == Phase::Open { (readable | writable) & wanted } else { 0 }
+    }
+
+    /// Returns whether `wanted` includes a write event that is not ready because the queue is full.
+    pub(crate) fn is_write_blocked(&self, wanted: u16) -> bool {
+        self.phase == Phase::Open && wanted & self.write_events() != 0 && !self.outbound.is_writable()
+    }
+
+    fn write_events(&self) -> u16 {
+        match self.end.outbound {
+            Capacity::None => 0,
+            Capacity::Pipe(_) => WRITABLE,
+            Capacity::Stream(_) | Capacity::Packets(_) => WRITABLE | libc::POLLWRBAND.cast_unsigned(),
+        }
+    }
+}
+
+const READABLE: u16 = (libc::POLLIN | libc::POLLRDNORM).cast_unsigned();
+const WRITABLE: u16 = (libc::POLLOUT | libc::POLLWRNORM).cast_unsigned();
+
+/// Below this fill level, a queue of any supported capacity is writable.
+const NEARLY_EMPTY_BYTES: usize = 16 << 10;
+
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const PHASE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,0 +1,114 @@
+//! The link between two guest wardens: an ordered message queue shared by all direct channels between them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use transport::KeyHash;
+
+use super::protocol::{ChannelId, LinkMessage};
+
+/// A ping to another guest. Once it is acknowledged, all earlier writes have arrived there and all earlier reads there
+/// are known here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Probe {
+    pub(super) key: KeyHash,
+    pub(super) number: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum LinkState {
+    #[default]
+    Connecting,
+    Connected,
+    Lost,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Link {
+    pub(super) state: LinkState,
+
+    /// Frames waiting to be sent, each with its payload.
+    pub(super) unsent: VecDeque<(Vec<LinkMessage>, Vec<u8>)>,
+    pub(super) last_ping: u64,
+    pub(super) last_pong: u64,
+    /// Number of the first ping after the last write, or `None` if it has not been sent yet.
+    pub(super) ping_after_writes: Option<u64>,
+    /// Version of the [`HomeClock`] that was last sent to the peer.
+    sent_version: u64,
+    /// Number of the last pong, and the time since which no newer one has arrived.
+    silent_since: Option<(u64, Instant)>,
+}
+
+impl Link {
+    /// Creates a link. Ping numbers up to `pings` were used by earlier links.
+    pub(super) fn new(pings: u64) -> Link {
+        Link { last_ping: pings, last_pong: pings, ping_after_writes: Some(pings), ..Link::default() }
+    }
+
+    pub(super) fn send(&mut self, message: LinkMessage) {
+        self.current_frame().0.push(message);
+    }
+
+    pub(super) fn write(&mut self, channel: ChannelId, bytes: &[u8], home_clock: &HomeClock) {
+        let sent_version = std::mem::replace(&mut self.sent_version, home_clock.version);
+        for (key, (count, _)) in home_clock.counts.iter().filter(|(_, (_, version))| *version > sent_version)
+        {
+            self.send(LinkMessage::HomeCount(*key, *count));
+        }
+        let (messages, tail) = self.current_frame();
+        messages.push(LinkMessage::Written(channel, bytes.len()));
+        tail.extend_from_slice(bytes);
+        self.ping_after_writes = None;
+    }
+
+    fn current_frame(&mut self) -> &mut (Vec<LinkMessage>, Vec<u8>) {
+        if self
+            .unsent
+            .back()
+            .is_none_or(|(messages, tail)| messages.len() >= FRAME_MESSAGES || tail.len() >= FRAME_BYTES)
+        {
+            self.unsent.push_back(Default::default());
+        }
+        self.unsent.back_mut().expect("a frame was just added")
+    }
+
+    /// Returns whether no pong has arrived for `SILENCE_TIMEOUT`. A link without channels is not pinged, so it also
+    /// expires this way.
+    pub(super) fn is_silent(&mut self, now: Instant) -> bool {
+        self.silent_since.take_if(|(pong, _)| *pong != self.last_pong);
+        now - self.silent_since.get_or_insert((self.last_pong, now)).1 >= SILENCE_TIMEOUT
+    }
+}
+
+/// A vector clock of how many messages each guest warden has received from home, limited to those that may have
+/// influenced the bytes received here. While it is unchanged, the family cannot know of any change at home.
+#[derive(Debug, Default)]
+pub(super) struct HomeClock {
+    /// Incremented on every change.
+    pub(super) version: u64,
+    /// Each warden's count, with the version at which it last changed.
+    counts: BTreeMap<KeyHash, (u64, u64)>,
+}
+
+impl HomeClock {
+    pub(super) fn update(&mut self, key: KeyHash, count: u64) {
+        if self.counts.get(&key).is_some_and(|(current, _)| *current >= count) {
+            return;
+        }
+        self.version += 1;
+        self.counts.insert(key, (count, self.version));
+        if self.counts.len() > WARDENS_MAX {
+            let oldest = self.counts.values().map(|(_, version)| *version).min();
+            self.counts.retain(|_, (_, version)| Some(*version) != oldest);
+        }
+    }
+}
+
+// A new frame is started once either of these limits is reached.
+const FRAME_MESSAGES: usize = 1024;
+const FRAME_BYTES: usize = 256 << 10;
+
+const WARDENS_MAX: usize = 256;
+
+/// A link that is silent for this long is dropped and its channels fall back, since home may still reach both guests.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);

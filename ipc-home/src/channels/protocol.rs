@@ -1,0 +1,158 @@
+//! Messages between the four wardens (two home, two guest) that take part in a direct channel.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use transport::KeyHash;
+use transport::text::Text;
+
+use super::queue::{Capacity, StreamChunk};
+
+/// ID of one end of a direct channel, assigned by its home warden.
+pub type ChannelId = u64;
+
+/// A file descriptor of a process at home.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Descriptor {
+    /// PID of the process that holds the descriptor.
+    pub pid: u32,
+    /// Descriptor number.
+    pub fd: i32,
+}
+
+/// All state that calls on one end depend on. The channel falls back before any of it changes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndConfig {
+    /// The descriptors that refer to this end, each with whether it is blocking.
+    pub holders: Vec<(Descriptor, bool)>,
+    /// The epoll instances that may watch this end: those that belong to its holders, have a single descriptor, and are
+    /// not watched by another instance.
+    pub epolls: Vec<Descriptor>,
+    /// Capacity of the direction that this end reads.
+    pub inbound: Capacity,
+    /// Capacity of the direction that this end writes.
+    pub outbound: Capacity,
+    /// The other end's `sockaddr`, as `recvmsg` returns it.
+    pub sender: Vec<u8>,
+}
+
+/// Identifies the other end of a channel and its guest warden.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Partner {
+    /// Channel ID of the other end.
+    pub channel: ChannelId,
+    /// Key hash of the other end's guest warden.
+    pub key: KeyHash,
+    /// IP address at which home reaches that guest warden.
+    pub ip: IpAddr,
+    /// Name of the other end's guest node.
+    pub node: Text,
+}
+
+/// An entry of an epoll instance. The guest maintains it while the channel is open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Watch {
+    /// The epoll instance.
+    pub epoll: Descriptor,
+    /// The watched descriptor, in the same process.
+    pub fd: i32,
+    /// Event mask (`EPOLLIN` and so on). `EPOLLET` and `EPOLLONESHOT` lie outside these 16 bits.
+    pub events: u16,
+    /// User data that the program receives with the events.
+    pub data: u64,
+}
+
+/// The buffered data and epoll watches of one end. They are taken from home's kernel on offload and returned on
+/// fallback.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Content {
+    /// Bytes that this end has not read yet.
+    pub inbound: StreamChunk,
+    /// Bytes that this end has written and the other end may not have read.
+    pub outbound: StreamChunk,
+    /// The epoll entries that watch this end.
+    pub watches: Vec<Watch>,
+}
+
+/// A channel command from a home warden to its guest warden.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChannelCommand {
+    /// Connect to the partner, then stop forwarding calls on this end to home.
+    Hold(EndConfig, Partner),
+    /// Connect to the partner, which listens on this UDP port.
+    Dial(u16),
+    /// Start serving calls locally, with this initial content.
+    Open(Content),
+    /// Stop serving calls, and send the remaining content home.
+    FallBack,
+    /// The fallback is complete: forward calls to home again.
+    FellBack,
+    /// Acknowledges that a `Watches` report arrived in time.
+    WatchesAck,
+}
+
+/// A channel report from a guest warden to its home warden.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChannelReport {
+    /// The guest is listening for the partner on this UDP port.
+    Listening(u16),
+    /// No call on this end is pending at home, and no more will be sent.
+    Held,
+    /// The guest has stopped serving calls and returns the remaining content.
+    Remainder {
+        /// The remaining content, or `None` if the guest never received `Open`.
+        content: Option<Content>,
+        /// Number of reads and writes that the guest served.
+        calls: u64,
+    },
+    /// Replaces the watches sent with `Remainder`, unless home has already restored those.
+    Watches(Vec<Watch>),
+}
+
+/// A message between two home wardens, sent directly or through two relays. The format is frozen: no variant may gain
+/// fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PartnerMessage {
+    /// The sender's end can be offloaded.
+    Offer {
+        /// A descriptor of the receiver's end.
+        receiver_descriptor: Descriptor,
+        /// Inode of the receiver's end.
+        inode: u64,
+        /// Capacities of the receiver's end, inbound first.
+        capacities: [Capacity; 2],
+        /// Location of the sender's end.
+        sender_end: Partner,
+    },
+    /// The sender's guest is listening on this UDP port.
+    Listening(u16),
+    /// The sender's guest has stopped forwarding calls on its end.
+    Held,
+    /// Bytes that the receiver's end had written and the sender's end has not read yet.
+    Drained(StreamChunk),
+    /// The channel is falling back; these are the last bytes that the sender's end wrote.
+    Remainder(StreamChunk),
+    /// The sender's end has all its unread data back, and the sender has closed its descriptors.
+    Restored,
+}
+
+/// A message between two guest wardens. A frame carries a list of them. Channel IDs are the receiver's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LinkMessage {
+    /// The sender's end is ready to receive bytes.
+    Opened(ChannelId),
+    /// This many bytes of the frame's tail were written to the channel.
+    Written(ChannelId, usize),
+    /// All bytes before this position have been read.
+    Read(ChannelId, u64),
+    /// Bytes arrived after the sender's end had fallen back. They are delivered only once the receiver's end falls back
+    /// too.
+    Missed(ChannelId),
+    /// Requests a `Pong`, to be sent after all pending `Read` messages.
+    Ping(u64),
+    /// Everything sent before the `Ping` with this number has arrived.
+    Pong(u64),
+    /// A vector clock entry: the following bytes were written after this guest warden's count of messages from home had
+    /// reached this value.
+    HomeCount(KeyHash, u64),
+}

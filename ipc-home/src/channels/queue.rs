@@ -1,0 +1,190 @@
+//! The queue of unread bytes for one direction of a channel, with a model of the kernel's buffer limits.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+/// The type of a kernel object with its buffer size: `F_GETPIPE_SZ`, or the sender's `SO_SNDBUF`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Capacity {
+    /// The unused direction of a pipe.
+    None,
+    /// A pipe.
+    Pipe(usize),
+    /// A stream socket.
+    Stream(usize),
+    /// A seqpacket socket. In a queue, each packet is prefixed with its length.
+    Packets(usize),
+}
+
+impl Capacity {
+    /// Returns whether a direct channel supports this size. The remaining data of both directions must fit in one
+    /// message.
+    #[must_use]
+    pub fn is_supported(self) -> bool {
+        match self {
+            Capacity::None => true,
+            Capacity::Pipe(size) => (64 << 10..=512 << 10).contains(&size),
+            Capacity::Stream(size) => (128 << 10..=440 << 10).contains(&size),
+            Capacity::Packets(size) => (128 << 10..=240 << 10).contains(&size),
+        }
+    }
+
+    /// Returns a lower bound on the buffer space that the kernel would charge for these queued bytes.
+    #[must_use]
+    pub fn charge(self, bytes: &[u8]) -> usize {
+        let count = if let Capacity::Packets(_) = self { packets(bytes).count() } else { 0 };
+        bytes.len() + count * PACKET_CHARGE_BYTES
+    }
+
+    /// Returns the maximum number of bytes that a queue can hold.
+    #[must_use]
+    pub fn bytes_max(self) -> usize {
+        match self {
+            Capacity::None => 0,
+            Capacity::Pipe(size) => size,
+            Capacity::Stream(size) => size + STREAM_EXCESS_BYTES,
+            Capacity::Packets(size) => 2 * size,
+        }
+    }
+}
+
+/// A range of bytes from one direction of a channel, with its stream position.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamChunk {
+    /// Stream position of the first byte, counted from the opening of the channel.
+    pub position: u64,
+    /// The data.
+    #[serde(with = "transport::wire::bytes")]
+    pub bytes: Vec<u8>,
+}
+
+impl StreamChunk {
+    /// Appends the part of `later` that follows this chunk, unless the total exceeds what any writer could have queued.
+    pub(super) fn extend(&mut self, later: &StreamChunk, capacity: Capacity) {
+        let overlap = self.position.saturating_add(self.bytes.len() as u64).checked_sub(later.position);
+        let new = overlap.and_then(|overlap| later.bytes.get(usize::try_from(overlap).ok()?..));
+        let fits = |new: &&[u8]| capacity.charge(&self.bytes) + capacity.charge(new) <= capacity.bytes_max();
+        self.bytes.extend_from_slice(new.filter(fits).unwrap_or_default());
+    }
+}
+
+/// Encodes a packet for a queue by prefixing its length.
+#[must_use]
+pub fn packet(bytes: &[u8]) -> Vec<u8> {
+    [&u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes(), bytes].concat()
+}
+
+/// Iterates over the complete length-prefixed packets at the start of `bytes`.
+pub fn packets(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (length, rest) = bytes.split_first_chunk()?;
+        let packet;
+        (packet, bytes) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        Some(packet)
+    })
+}
+
+/// The unread bytes of one direction. The writer and the reader each keep a copy.
+#[derive(Debug)]
+pub struct Queue {
+    pub(crate) capacity: Capacity,
+    /// Stream position of the first unread byte.
+    pub(super) position: u64,
+    bytes: Vec<u8>,
+    /// Number of leading bytes in `bytes` that have already been read.
+    skipped: usize,
+    /// End position of each queued packet.
+    ends: VecDeque<u64>,
+}
+
+impl Queue {
+    /// Creates an empty queue at position 0.
+    #[must_use]
+    pub fn new(capacity: Capacity) -> Queue {
+        Queue { capacity, position: 0, bytes: Vec::new(), skipped: 0, ends: VecDeque::new() }
+    }
+
+    /// Returns all unread bytes.
+    #[must_use]
+    pub fn unread(&self) -> &[u8] {
+        &self.bytes[self.skipped..]
+    }
+
+    pub(super) fn to_chunk(&self) -> StreamChunk {
+        StreamChunk { position: self.position, bytes: self.unread().to_vec() }
+    }
+
+    /// Adds bytes, or whole [packets](packet).
+    pub fn push(&mut self, bytes: &[u8]) {
+        if let Capacity::Packets(_) = self.capacity {
+            let mut end = self.position + self.unread().len() as u64;
+            for packet in packets(bytes) {
+                end += (LENGTH_BYTES + packet.len()) as u64;
+                self.ends.push_back(end);
+            }
+        }
+        if self.skipped >= self.unread().len() {
+            self.bytes.drain(..std::mem::take(&mut self.skipped));
+        }
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    /// Returns the data available to one read: the next packet, or all bytes.
+    pub(crate) fn front(&self) -> Option<&[u8]> {
+        match self.capacity {
+            Capacity::Packets(_) => packets(self.unread()).next(),
+            _ => Some(self.unread()).filter(|bytes| !bytes.is_empty()),
+        }
+    }
+
+    /// Removes the `bytes` that a read returned. The rest of a partly read packet is dropped.
+    pub(super) fn consume(&mut self, bytes: usize) {
+        self.advance(self.ends.front().copied().unwrap_or(self.position + bytes as u64));
+    }
+
+    /// Marks everything before position `to` as read.
+    pub(super) fn advance(&mut self, to: u64) {
+        let bytes =
+            usize::try_from(to.saturating_sub(self.position)).unwrap_or(usize::MAX).min(self.unread().len());
+        self.skipped += bytes;
+        self.position += bytes as u64;
+        while self.ends.pop_front_if(|end| *end <= self.position).is_some() {}
+    }
+
+    /// Returns a lower bound on the buffer space that the kernel would charge, so that a program that never blocks at
+    /// home does not block here.
+    pub(super) fn charge(&self) -> usize {
+        self.unread().len() + self.ends.len() * PACKET_CHARGE_BYTES
+    }
+
+    /// Returns how many of `wanted` bytes a write can queue without blocking.
+    #[must_use]
+    pub fn accepted_len(&self, wanted: usize) -> usize {
+        let free = self.capacity.bytes_max().saturating_sub(self.charge());
+        match self.capacity {
+            Capacity::Packets(size) if self.charge() < size => wanted,
+            Capacity::Packets(_) => 0,
+            Capacity::Pipe(_) if free < wanted.min(libc::PIPE_BUF) => 0,
+            Capacity::Stream(size) if self.charge() >= size => 0,
+            _ => wanted.min(free),
+        }
+    }
+
+    /// Returns whether `poll` would report the queue as writable.
+    pub(crate) fn is_writable(&self) -> bool {
+        match self.capacity {
+            Capacity::None => false,
+            Capacity::Pipe(size) => self.charge() + libc::PIPE_BUF <= size,
+            Capacity::Stream(size) | Capacity::Packets(size) => self.charge() <= size / 4,
+        }
+    }
+}
+
+const LENGTH_BYTES: usize = 4;
+
+/// A nearly full stream socket accepts one more buffer, which is smaller than this.
+const STREAM_EXCESS_BYTES: usize = 40 << 10;
+
+/// The kernel's minimum overhead per packet. It charges at most twice the sum of this and the packet's length.
+const PACKET_CHARGE_BYTES: usize = 572;

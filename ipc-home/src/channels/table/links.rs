@@ -1,0 +1,184 @@
+//! Sends and receives the messages on links to other guest wardens.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use transport::KeyHash;
+
+use super::{Channels, Output};
+use crate::channels::channel::{DirectChannel, Phase};
+use crate::channels::link::{LinkState, Probe};
+use crate::channels::protocol::{ChannelId, LinkMessage};
+
+impl Channels {
+    /// Handles a new connection to the guest warden with this key.
+    pub fn on_connected(&mut self, key: KeyHash) {
+        let Some(link) = self.links.get_mut(&key).filter(|link| link.state != LinkState::Lost) else {
+            return;
+        };
+        (link.state, self.has_changed) = (LinkState::Connected, true);
+        for channel in self.channels.values_mut().filter(|channel| channel.partner.key == key) {
+            channel.phase = channel.phase.max(Phase::Recalling);
+        }
+    }
+
+    /// Handles the loss of the connection to a guest warden: all channels to it fall back.
+    pub fn on_disconnected(&mut self, key: KeyHash) {
+        let Some(link) = self.links.get_mut(&key).filter(|link| link.state != LinkState::Lost) else {
+            return;
+        };
+        link.state = LinkState::Lost;
+        self.outputs.push_back(Output::HangUp(key));
+        for (id, channel) in self.channels.iter_mut().filter(|(_, channel)| channel.partner.key == key) {
+            self.outputs.extend(channel.fall_back().map(|remainder| Output::Report(*id, remainder)));
+        }
+    }
+
+    /// Handles a frame from another guest warden. It can affect only the channels shared with that warden.
+    pub fn on_frame(&mut self, key: KeyHash, messages: &[LinkMessage], mut tail: &[u8]) {
+        self.has_changed = true;
+        for message in messages {
+            match *message {
+                LinkMessage::Opened(id) => {
+                    self.channel_to(key, id).into_iter().for_each(DirectChannel::on_partner_opened)
+                }
+                LinkMessage::Written(id, length) => {
+                    let Some(bytes) = tail.split_off(..length) else { return self.on_disconnected(key) };
+                    let Some(channel) = self.channel_to(key, id) else { continue };
+                    if channel.phase != Phase::Open {
+                        let missed = LinkMessage::Missed(channel.partner.channel);
+                        self.links.entry(key).and_modify(|link| link.send(missed));
+                        continue;
+                    }
+                    if channel.inbound.charge() + channel.end.inbound.charge(bytes)
+                        > channel.end.inbound.bytes_max()
+                    {
+                        return self.on_disconnected(key);
+                    }
+                    channel.inbound.push(bytes);
+                }
+                LinkMessage::Read(id, to) => {
+                    self.channel_to(key, id).into_iter().for_each(|channel| channel.outbound.advance(to))
+                }
+                LinkMessage::Missed(id) => {
+                    self.channel_to(key, id).into_iter().for_each(|channel| channel.was_missed = true)
+                }
+                LinkMessage::Ping(number) => {
+                    self.send_read_acks(key, true);
+                    self.links.entry(key).and_modify(|link| link.send(LinkMessage::Pong(number)));
+                }
+                LinkMessage::Pong(number) => {
+                    drop(self.links.entry(key).and_modify(|link| link.last_pong = number))
+                }
+                LinkMessage::HomeCount(warden, count) if warden != self.key => {
+                    self.home_clock.update(warden, count)
+                }
+                LinkMessage::HomeCount(..) => {}
+            }
+        }
+    }
+
+    fn channel_to(&mut self, key: KeyHash, id: ChannelId) -> Option<&mut DirectChannel> {
+        self.channels.get_mut(&id).filter(|channel| channel.partner.key == key)
+    }
+
+    fn send_read_acks(&mut self, key: KeyHash, is_requested: bool) {
+        let Some(link) = self.links.get_mut(&key) else { return };
+        let channels = self.channels.values_mut().filter(|channel| channel.partner.key == key);
+        channels.filter_map(|channel| channel.read_ack(is_requested)).for_each(|message| link.send(message));
+    }
+
+    pub(crate) fn probe(&mut self, key: KeyHash) -> Probe {
+        self.pings += 1;
+        if let Some(link) = self.links.get_mut(&key) {
+            link.last_ping = self.pings;
+            link.ping_after_writes.get_or_insert(self.pings);
+            link.send(LinkMessage::Ping(self.pings));
+        }
+        Probe { key, number: self.pings }
+    }
+
+    /// Returns the probes that must be acknowledged before the family may send anything else. The link `except` is
+    /// skipped, because it preserves order by itself.
+    pub(crate) fn barrier(&mut self, except: Option<KeyHash>) -> Vec<Probe> {
+        let others = self.links.iter().filter(|(key, _)| **key != self.key && Some(**key) != except);
+        let unconfirmed = others.filter(|(key, link)| {
+            link.ping_after_writes.is_none_or(|number| number > link.last_pong) || self.has_missed(**key)
+        });
+        let unconfirmed: Vec<_> = unconfirmed.map(|(key, link)| (*key, link.ping_after_writes)).collect();
+        unconfirmed
+            .into_iter()
+            .map(|(key, ping)| ping.map_or_else(|| self.probe(key), |number| Probe { key, number }))
+            .collect()
+    }
+
+    /// Returns whether every probe is acknowledged, or is obsolete because its channels have stalled while falling back
+    /// through home.
+    pub(crate) fn are_acknowledged(&self, probes: &[Probe]) -> bool {
+        probes.iter().all(|Probe { key, number }| {
+            self.links.get(key).is_none_or(|link| link.last_pong >= *number) && !self.has_missed(*key)
+                || self
+                    .iter()
+                    .all(|(_, channel)| channel.partner.key != *key || channel.phase == Phase::Stalled)
+        })
+    }
+
+    fn has_missed(&self, key: KeyHash) -> bool {
+        self.channels.values().any(|channel| {
+            channel.was_missed && channel.partner.key == key && channel.phase != Phase::Stalled
+        })
+    }
+
+    pub(super) fn maintain_links(&mut self, now: Instant) {
+        for key in self.links.keys().copied().collect::<Vec<_>>() {
+            let is_used = self.channels.values().any(|channel| channel.partner.key == key);
+            let Some(link) = self.links.get_mut(&key) else { continue };
+            let is_silent = link.is_silent(now);
+            match link.state {
+                _ if !is_used && (key == self.key || link.state == LinkState::Lost) => {
+                    drop(self.links.remove(&key))
+                }
+                _ if key == self.key => {}
+                _ if is_silent => self.on_disconnected(key),
+                LinkState::Connected if is_used && link.last_ping == link.last_pong => drop(self.probe(key)),
+                _ => {}
+            }
+        }
+    }
+
+    /// Delivers messages on channels within the family. Returns whether a blocked call may have become ready since the
+    /// last check.
+    pub(crate) fn take_change(&mut self) -> bool {
+        self.send_read_acks(self.key, true);
+        while let Some((messages, tail)) =
+            self.links.get_mut(&self.key).and_then(|link| link.unsent.pop_front())
+        {
+            self.on_frame(self.key, &messages, &tail);
+        }
+        std::mem::take(&mut self.has_changed)
+    }
+
+    /// Returns whether enough has been written or read that the other end should be notified immediately.
+    #[must_use]
+    pub fn is_urgent(&self) -> bool {
+        self.moved_bytes >= URGENT_BYTES
+    }
+
+    /// Takes all pending outputs. Calling this less often batches more messages into each frame.
+    pub fn take_outputs(&mut self) -> VecDeque<Output> {
+        self.moved_bytes = 0;
+        for channel in self.channels.values_mut() {
+            if let Some(message) = channel.read_ack(false) {
+                self.links.entry(channel.partner.key).and_modify(|link| link.send(message));
+            }
+        }
+        for (key, link) in self.links.iter_mut().filter(|(key, _)| **key != self.key) {
+            self.outputs
+                .extend(link.unsent.drain(..).map(|(messages, tail)| Output::Send(*key, messages, tail)));
+        }
+        std::mem::take(&mut self.outputs)
+    }
+}
+
+/// Half of a default pipe buffer, so that both ends stay busy.
+const URGENT_BYTES: usize = 32 << 10;

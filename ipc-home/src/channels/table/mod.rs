@@ -1,0 +1,227 @@
+//! The guest's table of a family's direct channels and the links that carry them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use transport::KeyHash;
+
+use super::channel::{DirectChannel, Phase};
+use super::link::{HomeClock, Link, LinkState};
+use super::protocol::{
+    ChannelCommand, ChannelId, ChannelReport, Descriptor, EndConfig, LinkMessage, Partner, Watch,
+};
+use super::queue::{Capacity, packet};
+
+mod links;
+
+/// An action that the guest warden must perform for the channel table.
+#[derive(Debug)]
+pub enum Output {
+    /// Send a report to home.
+    Report(ChannelId, ChannelReport),
+    /// Accept a connection from this guest warden, and [report](ChannelReport::Listening) the UDP port. The warden with
+    /// the higher key listens.
+    Listen(ChannelId, KeyHash),
+    /// Connect to a guest warden, unless a connection attempt is in progress.
+    Dial(KeyHash, SocketAddr),
+    /// Send a frame to a guest warden.
+    Send(KeyHash, Vec<LinkMessage>, Vec<u8>),
+    /// Close the connection to a guest warden.
+    HangUp(KeyHash),
+}
+
+/// All direct channels of a family at its guest; see [the module documentation](super).
+#[derive(Debug)]
+pub struct Channels {
+    /// This warden's own key. Channels within the family use a link from the warden to itself.
+    key: KeyHash,
+    channels: BTreeMap<ChannelId, DirectChannel>,
+    by_descriptor: BTreeMap<Descriptor, ChannelId>,
+    links: BTreeMap<KeyHash, Link>,
+    pings: u64,
+    /// Bytes read or written since the outputs were last taken.
+    moved_bytes: usize,
+    home_clock: HomeClock,
+    outputs: VecDeque<Output>,
+    /// Whether a blocked call may have become ready.
+    has_changed: bool,
+}
+
+impl Channels {
+    /// Creates an empty table for the guest warden with this key.
+    #[must_use]
+    pub fn new(key: KeyHash) -> Channels {
+        Channels {
+            key,
+            channels: BTreeMap::new(),
+            by_descriptor: BTreeMap::new(),
+            links: BTreeMap::new(),
+            pings: 0,
+            moved_bytes: 0,
+            home_clock: HomeClock::default(),
+            outputs: VecDeque::new(),
+            has_changed: false,
+        }
+    }
+
+    /// Handles a command from home.
+    pub fn command(&mut self, id: ChannelId, command: ChannelCommand) {
+        self.has_changed = true;
+        match command {
+            ChannelCommand::Hold(end, partner) => self.hold(id, end, partner),
+            ChannelCommand::Open(content) => {
+                let Some(channel) = self.channels.get_mut(&id).filter(|channel| channel.phase == Phase::Held)
+                else {
+                    return;
+                };
+                channel.fill(content);
+                self.links
+                    .entry(channel.partner.key)
+                    .and_modify(|link| link.send(LinkMessage::Opened(channel.partner.channel)));
+            }
+            ChannelCommand::Dial(port) => {
+                let channel = self.channels.get(&id).filter(|channel| channel.phase == Phase::Linking);
+                self.outputs.extend(
+                    channel
+                        .map(|channel| Output::Dial(channel.partner.key, (channel.partner.ip, port).into())),
+                );
+            }
+            ChannelCommand::WatchesAck => {
+                self.channels.get_mut(&id).into_iter().for_each(|channel| channel.awaits_watches = false)
+            }
+            ChannelCommand::FallBack => self.fall_back(id),
+            ChannelCommand::FellBack => {
+                self.channels.remove(&id);
+                self.by_descriptor.retain(|_, channel| *channel != id);
+            }
+        }
+    }
+
+    fn hold(&mut self, id: ChannelId, end: EndConfig, partner: Partner) {
+        let is_taken = end.holders.iter().any(|(descriptor, _)| self.by_descriptor.contains_key(descriptor));
+        if is_taken
+            || self.channels.len() >= Channels::MAX
+            || !end.inbound.is_supported()
+            || !end.outbound.is_supported()
+        {
+            return self
+                .outputs
+                .push_back(Output::Report(id, ChannelReport::Remainder { content: None, calls: 0 }));
+        }
+        let key = partner.key;
+        let link = self.links.entry(key).or_insert_with(|| Link::new(self.pings));
+        let link_state = if key == self.key { LinkState::Connected } else { link.state };
+        self.by_descriptor.extend(end.holders.iter().map(|(descriptor, _)| (*descriptor, id)));
+        self.channels.insert(id, DirectChannel::new(end, partner));
+        match link_state {
+            LinkState::Connecting => self.outputs.extend((key < self.key).then_some(Output::Listen(id, key))),
+            LinkState::Connected => self.on_connected(key),
+            LinkState::Lost => self.fall_back(id),
+        }
+    }
+
+    /// Notes that no call on this channel is pending at home any more, and reports `Held`.
+    pub(crate) fn on_calls_recalled(&mut self, id: ChannelId) {
+        if let Some(channel) = self.channels.get_mut(&id).filter(|channel| channel.phase == Phase::Recalling)
+        {
+            channel.phase = Phase::Held;
+            self.outputs.push_back(Output::Report(id, ChannelReport::Held));
+        }
+    }
+
+    pub(crate) fn fall_back(&mut self, id: ChannelId) {
+        if let Some(remainder) = self.channels.get_mut(&id).and_then(DirectChannel::fall_back) {
+            self.outputs.push_back(Output::Report(id, remainder));
+        }
+    }
+
+    /// Writes bytes to a channel. The caller has checked that the queue accepts them.
+    pub(crate) fn write(&mut self, id: ChannelId, bytes: Vec<u8>) {
+        let Some(channel) = self.channels.get_mut(&id) else { return };
+        let bytes = if let Capacity::Packets(_) = channel.end.outbound { packet(&bytes) } else { bytes };
+        channel.record_write(&bytes);
+        self.moved_bytes += bytes.len();
+        self.links
+            .entry(channel.partner.key)
+            .and_modify(|link| link.write(channel.partner.channel, &bytes, &self.home_clock));
+    }
+
+    /// Removes the `bytes` that a read returned.
+    pub(crate) fn consume(&mut self, id: ChannelId, bytes: usize) {
+        self.channels.entry(id).and_modify(|channel| channel.consume(bytes));
+        self.moved_bytes += bytes;
+    }
+
+    /// Handles timeouts. Call it a few times per second unless the table [is idle](Channels::is_idle).
+    pub(crate) fn tick(&mut self, now: Instant) {
+        self.has_changed = true;
+        for (id, channel) in &mut self.channels {
+            if channel.is_overdue(now) {
+                match channel.fall_back() {
+                    Some(remainder) => self.outputs.push_back(Output::Report(*id, remainder)),
+                    None => channel.phase = Phase::Stalled,
+                }
+            }
+        }
+        self.maintain_links(now);
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.links.is_empty()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.channels.is_empty()
+    }
+
+    /// Iterates over the channels whose calls are no longer forwarded to home.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (ChannelId, &DirectChannel)> {
+        self.channels
+            .iter()
+            .filter(|(_, channel)| channel.phase != Phase::Linking)
+            .map(|(id, channel)| (*id, channel))
+    }
+
+    /// Returns the channel for this descriptor, if its calls are no longer forwarded to home.
+    pub(crate) fn find(&self, descriptor: Descriptor) -> Option<(ChannelId, &DirectChannel)> {
+        let id = *self.by_descriptor.get(&descriptor)?;
+        self.get(id).filter(|channel| channel.phase != Phase::Linking).map(|channel| (id, channel))
+    }
+
+    pub(crate) fn get(&self, id: ChannelId) -> Option<&DirectChannel> {
+        self.channels.get(&id)
+    }
+
+    /// Replaces the epoll watches of an open or stalled channel.
+    pub(crate) fn set_watches(&mut self, id: ChannelId, watches: Vec<Watch>) {
+        let Some(channel) = self.channels.get_mut(&id) else { return };
+        channel.awaits_watches = channel.phase == Phase::Stalled;
+        self.outputs.extend(
+            channel.awaits_watches.then(|| Output::Report(id, ChannelReport::Watches(watches.clone()))),
+        );
+        (channel.watches, self.has_changed) = (watches, true);
+    }
+
+    /// Records that the family has received information from home.
+    pub(crate) fn on_home_message(&mut self) {
+        self.has_changed = true;
+        self.home_clock.update(self.key, self.home_clock.version + 1);
+    }
+
+    /// Returns a number that stays the same as long as the family cannot know of any change at home.
+    pub(crate) fn home_clock_version(&self) -> u64 {
+        self.home_clock.version
+    }
+
+    /// Returns, for each channel to another family, the other guest's name and the estimated round trips since the last
+    /// call.
+    pub fn take_round_trips(&mut self) -> impl Iterator<Item = (String, f64)> {
+        let outward = self.channels.values_mut().filter(|channel| channel.partner.key != self.key);
+        outward.map(|channel| (channel.partner.node.to_string(), std::mem::take(&mut channel.round_trips)))
+    }
+
+    /// Maximum number of channels per family. Each uses up to 2 MiB in the guest warden and five descriptors in the
+    /// home warden.
+    pub const MAX: usize = 128;
+}

@@ -1,0 +1,146 @@
+//! The state transitions of a shadow thread after a ptrace stop, as a pure function.
+//!
+//! | state | requested stop | job control stop | signal with a handler | other signal | call completed |
+//! |---|---|---|---|---|---|
+//! | idle | parks if there is work | listens | parks | resumes | |
+//! | in a call | resumes, or aborts the call if requested | listens | ends the call | resumes | ends the call |
+
+use migration::sys::wait::Event;
+
+/// The state that a thread was in when it stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PriorState {
+    /// Parked and ready for work. Events other than exec are ignored.
+    Parked,
+    /// Idle, waiting for signals.
+    Idle {
+        /// The thread has queued work.
+        has_work: bool,
+    },
+    /// Executing a call for its body.
+    Calling {
+        /// The call must be aborted, because a signal handler is about to run in the body.
+        is_aborting: bool,
+    },
+    /// Executing exit(2).
+    Exiting,
+    /// The thread had not responded in time and has now stopped.
+    Lost,
+}
+
+/// The reason for a ptrace stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StopReason {
+    /// The stop was requested with PTRACE_INTERRUPT, or the process was continued by job control.
+    Stop,
+    /// Job control has stopped the process.
+    JobStop,
+    /// A signal is about to be delivered.
+    Signal {
+        /// The program has a handler for it, which runs in the body.
+        is_caught: bool,
+    },
+    /// The call has completed and the thread has reached the trap after it.
+    CallEnd,
+    /// The process has called exec.
+    Exec,
+    /// An event that needs no action, such as the creation of another thread.
+    Other,
+}
+
+impl StopReason {
+    /// Classifies an event. Signals count as uncaught here, because only the program's signal actions can tell
+    /// otherwise.
+    pub(super) fn from_event(event: Event) -> StopReason {
+        match event {
+            Event::Stop(libc::SIGTRAP) => StopReason::Stop,
+            Event::Stop(_) => StopReason::JobStop,
+            Event::Signal(_) => StopReason::Signal { is_caught: false },
+            Event::Exec => StopReason::Exec,
+            _ => StopReason::Other,
+        }
+    }
+}
+
+/// The action to take after a stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Transition {
+    /// Leave the thread as it is.
+    Stay,
+    /// Park the thread, ready for work.
+    Park,
+    /// Put the thread back into pause(2).
+    GoIdle,
+    /// Keep the thread in the group-stop until SIGCONT (PTRACE_LISTEN).
+    Listen,
+    /// Resume the thread, and let the kernel deliver any signal normally.
+    Resume,
+    /// Complete the call with the result in the registers.
+    EndCall,
+    /// Report the exec, so that the new program can migrate to its family.
+    HandleExec,
+}
+
+pub(super) fn transition(state: PriorState, reason: StopReason) -> Transition {
+    match (state, reason) {
+        (_, StopReason::Exec) => Transition::HandleExec,
+        (PriorState::Parked, _) => Transition::Stay,
+        (PriorState::Lost, _) => Transition::Park,
+        (PriorState::Exiting, _) => Transition::Resume,
+        (_, StopReason::JobStop) => Transition::Listen,
+        (PriorState::Idle { has_work: true }, StopReason::Stop) => Transition::Park,
+        (PriorState::Idle { has_work: false }, StopReason::Stop) => Transition::GoIdle,
+        (PriorState::Idle { .. }, StopReason::Signal { is_caught: true }) => Transition::Park,
+        (PriorState::Calling { is_aborting: true }, StopReason::Stop) => Transition::EndCall,
+        (PriorState::Calling { .. }, StopReason::CallEnd | StopReason::Signal { is_caught: true }) => {
+            Transition::EndCall
+        }
+        _ => Transition::Resume,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const IDLE: PriorState = PriorState::Idle { has_work: false };
+    const CALLING: PriorState = PriorState::Calling { is_aborting: false };
+    const CAUGHT: StopReason = StopReason::Signal { is_caught: true };
+    const UNCAUGHT: StopReason = StopReason::Signal { is_caught: false };
+
+    #[test]
+    fn every_state_and_stop_reason_has_a_transition() {
+        let seen = [
+            StopReason::Stop,
+            StopReason::JobStop,
+            CAUGHT,
+            UNCAUGHT,
+            StopReason::CallEnd,
+            StopReason::Exec,
+            StopReason::Other,
+        ];
+        use Transition::{EndCall, GoIdle, HandleExec, Listen, Park, Resume, Stay};
+        for (state, expect) in [
+            (PriorState::Parked, [Stay, Stay, Stay, Stay, Stay, HandleExec, Stay]),
+            (IDLE, [GoIdle, Listen, Park, Resume, Resume, HandleExec, Resume]),
+            (PriorState::Idle { has_work: true }, [Park, Listen, Park, Resume, Resume, HandleExec, Resume]),
+            (CALLING, [Resume, Listen, EndCall, Resume, EndCall, HandleExec, Resume]),
+            (
+                PriorState::Calling { is_aborting: true },
+                [EndCall, Listen, EndCall, Resume, EndCall, HandleExec, Resume],
+            ),
+            (PriorState::Exiting, [Resume, Resume, Resume, Resume, Resume, HandleExec, Resume]),
+            (PriorState::Lost, [Park, Park, Park, Park, Park, HandleExec, Park]),
+        ] {
+            assert_eq!(seen.map(|seen| transition(state, seen)), expect, "{state:?}");
+        }
+    }
+
+    #[test]
+    fn wait_events_map_to_stop_reasons() {
+        assert_eq!(StopReason::from_event(Event::Stop(libc::SIGTRAP)), StopReason::Stop);
+        assert_eq!(StopReason::from_event(Event::Stop(libc::SIGTSTP)), StopReason::JobStop);
+        assert_eq!(StopReason::from_event(Event::Signal(libc::SIGUSR1)), UNCAUGHT);
+        assert_eq!([Event::Clone, Event::Fork].map(StopReason::from_event), [StopReason::Other; 2]);
+    }
+}

@@ -1,0 +1,196 @@
+//! Handles calls that only the program itself can make at home. The thread waits before the call, the family requests
+//! to come home, and the call is restarted there. For home this is an ordinary migration. If it fails, the threads
+//! resume here and the call requests it again.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use migration::process::remote::Remote;
+use migration::process::tracee::{Running, Stopped};
+use migration::sys::ptrace::{RESTART_ALWAYS, Registers};
+use migration::sys::seccomp::NotificationReply;
+
+use super::calls::{rewind_to_syscall, skip_call};
+use super::effect::Effect;
+use super::state::{PendingCall, PendingKind, ThreadState, TrapWait};
+use super::{Guest, trapped_state};
+use crate::protocol::FileClass;
+use crate::syscall::at_home::{self, Reach};
+use crate::syscall::marshal::{Split, SplitKind};
+use crate::syscall::{describe, name};
+
+/// The features that home and guest have negotiated for a family. The first protocol version has none of them.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Terms {
+    /// Home takes the family back on request.
+    pub allows_coming_home: bool,
+    /// Home mirrors the memory that processes share on the guest.
+    pub shares_memory: bool,
+    /// Home lets a program access the memory of other processes of its user.
+    pub allows_process_vm: bool,
+    /// Home executes the calls listed in [`syscalls::earlier`], and accepts supplements to images and to files under
+    /// `/proc`.
+    pub supplements: bool,
+    /// Home offloads pipes and connections to [direct channels](crate::ways).
+    pub direct_channels: bool,
+    /// Home's deputies unmap what their bodies have unmapped.
+    pub unmaps: bool,
+    /// The guest applies the initial content of shared memory only the first time and ignores it in later replies.
+    pub fills_once: bool,
+    /// The guest can map shared memory so that `mprotect` cannot make it writable.
+    pub maps_read_only: bool,
+    /// The guest holds a thread before a fork when home replies with `ComeHome`.
+    pub waits_at_forks: bool,
+    /// Home accepts the commands of [`syscalls::earlier::ioctl_class`].
+    pub more_ioctls: bool,
+    /// Home accepts a list of mappings in several frames.
+    pub long_layouts: bool,
+}
+
+impl Guest {
+    /// Brings the family home for a call that is waiting in a seccomp notification. `reason` is shown by `homing why`;
+    /// if it is just the call's name, the responsible argument is added. A program that may not come home gets `errno`.
+    pub(super) fn come_home_for_call(
+        &mut self,
+        tid: u32,
+        task: Running,
+        call: PendingCall,
+        (reason, errno): (&'static str, i32),
+    ) -> ThreadState {
+        if reason == name(call.nr) && self.can_come_home(tid) {
+            self.request_come_home(describe(call.nr, &call.args));
+        }
+        if self.try_come_home(tid, reason) {
+            return ThreadState::Waiting(task, PendingCall { kind: PendingKind::ComingHome, ..call });
+        }
+        self.reply(tid, task, call.notification, NotificationReply::Return(-i64::from(errno)))
+    }
+
+    /// Like `come_home_for_call`, for a thread in a seccomp stop.
+    pub(super) fn come_home_for_trap(
+        &mut self,
+        tid: u32,
+        task: Stopped,
+        registers: &Registers,
+        (reason, errno): (&'static str, i32),
+    ) -> ThreadState {
+        if !self.try_come_home(tid, reason) {
+            return skip_call(task, registers, -i64::from(errno));
+        }
+        wait_for_home(task, registers)
+    }
+
+    /// Handles home's reply that only the program itself can make this call.
+    pub(super) fn on_come_home_reply(&mut self, tid: u32, seq: u64) {
+        self.direct.recalled.remove(&tid);
+        let Some(thread) = self.threads.get_mut(&tid).filter(|thread| thread.seq == seq) else { return };
+        let next = match std::mem::replace(&mut thread.state, ThreadState::Lost) {
+            ThreadState::Waiting(task, call) => {
+                let reason = match call.kind {
+                    PendingKind::Forwarded {
+                        split: Some(Split { kind: SplitKind::Write | SplitKind::Send, .. }),
+                        ..
+                    } => "a write of more than 256 KiB that must stay whole",
+                    _ => name(call.nr),
+                };
+                self.come_home_for_call(tid, task, call, (reason, libc::EIO))
+            }
+            ThreadState::Trapped(task, TrapWait::Map { addr, length, at_exit }) => self.come_home_for_mmap(
+                tid,
+                task,
+                at_exit.then_some((addr, length)),
+                ("mmap of a shared writable file", libc::ENODEV),
+            ),
+            // Home recalls the family by itself in this case, so no request is needed.
+            ThreadState::Trapped(task, TrapWait::Clone(pending_clone)) if pending_clone.tid == 0 => {
+                wait_for_home(task, &pending_clone.registers)
+            }
+            // The thread is frozen. Restart the call wherever it resumes.
+            other => {
+                thread.state = other;
+                return self.on_reply(tid, seq, RESTART_ALWAYS, FileClass::Other, &Bytes::new());
+            }
+        };
+        self.set_state(tid, next);
+    }
+
+    /// Unmaps the addresses reserved for a mapping, if any, and brings the family home so that the program makes the
+    /// `mmap` there.
+    pub(super) fn come_home_for_mmap(
+        &mut self,
+        tid: u32,
+        task: Stopped,
+        reserved: Option<(u64, u64)>,
+        requirement: (&'static str, i32),
+    ) -> ThreadState {
+        let (waiter, code) = (Rc::clone(&self.waiter), self.reserved_region.code());
+        let task = match reserved {
+            None => Ok(task),
+            Some((start, length)) => Remote::trapping(&waiter, task, code).and_then(|mut remote| {
+                remote.call_checked(
+                    "unmapping the reserved addresses",
+                    libc::SYS_munmap,
+                    [start, length, 0, 0, 0, 0],
+                )?;
+                remote.restore()
+            }),
+        };
+        let registers = task.and_then(|task| Ok((task.registers()?, task)));
+        let Ok((registers, task)) = registers else { return ThreadState::Lost };
+        self.come_home_for_trap(tid, task, &registers, requirement)
+    }
+
+    /// Returns whether this thread may bring the family home. A `vfork` child may not, because its parent is blocked
+    /// until the exec and could not migrate.
+    pub(super) fn can_come_home(&self, tid: u32) -> bool {
+        self.terms.allows_coming_home
+            && self.process_of(tid).is_some_and(|process| !process.shares_parent_memory)
+    }
+
+    /// Requests to come home. Returns false, and counts the refusal, if this thread may not.
+    pub(super) fn try_come_home(&mut self, tid: u32, reason: &'static str) -> bool {
+        if !self.can_come_home(tid) {
+            *self.refused.entry(reason).or_default() += 1;
+            return false;
+        }
+        self.request_come_home(reason.to_owned());
+        true
+    }
+
+    /// Sends the request to come home, unless one was already sent. Only the first reason is reported.
+    pub(super) fn request_come_home(&mut self, reason: String) {
+        if !std::mem::replace(&mut self.has_requested_home, true) {
+            self.effects.push_back(Effect::ComeHome { reason });
+        }
+    }
+}
+
+/// Rewinds a thread in a seccomp stop and holds it until the family is home.
+pub(super) fn wait_for_home(task: Stopped, registers: &Registers) -> ThreadState {
+    rewind_to_syscall(task, registers)
+        .map_or(ThreadState::Lost, |task| trapped_state(task, TrapWait::ComingHome))
+}
+
+/// Returns why a call that could be forwarded must still be made by the program itself, and the errno if it may not
+/// come home.
+pub(super) fn home_requirement(nr: u32, image: &[u8]) -> Option<(&'static str, i32)> {
+    if opens_memory(nr, image) {
+        return Some(("/proc/self/mem", libc::ENOENT));
+    }
+    has_notify_cookie(nr, image).then_some(("mq_notify", libc::ENOSYS))
+}
+
+/// Returns whether a call may open `/proc/PID/mem`, by any path. Writes to that file must reach the memory that the
+/// program runs in. For confined programs, home itself denies the open.
+fn opens_memory(nr: u32, image: &[u8]) -> bool {
+    let is_open = || at_home::at_home(nr).is_some_and(|call| matches!(call.reach, Reach::File(_)));
+    let is_mem_path = |path: &[u8]| path == b"mem" || path.ends_with(b"/mem") && path != b"/dev/mem";
+    image.len() >= 3 && is_open() && image.split(|byte| *byte == 0).any(is_mem_path)
+}
+
+/// Returns whether this is an `mq_notify` with `SIGEV_THREAD`, whose event points to a cookie that the kernel reads
+/// from the program's memory.
+fn has_notify_cookie(nr: u32, image: &[u8]) -> bool {
+    let notify = image.get(12..16).and_then(|word| word.try_into().ok()).map(i32::from_le_bytes);
+    i64::from(nr) == libc::SYS_mq_notify && notify == Some(libc::SIGEV_THREAD)
+}

@@ -1,0 +1,255 @@
+//! Queries home for its part of a `poll` or `epoll_wait`, as rarely as possible without the program noticing.
+//!
+//! A reply that nothing is ready at home is cached briefly, until the family receives anything from home, directly or
+//! through a channel. No call returns an empty result based on that cache.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::polling::{Poll, PollKind};
+use super::{Outcome, Progress};
+use crate::guest::Guest;
+use crate::guest::memory::MemoryView;
+use crate::guest::state::{PendingCall, PendingKind, ThreadState};
+use crate::protocol::{Attempt, FromBody};
+use crate::syscall::marshal::{
+    Fixup, Output, OutputCondition, OutputLength, PointerSite, Request, Scatter, gather,
+};
+
+/// A `pollfd` without `revents`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PollEntry {
+    pub(super) fd: i32,
+    pub(super) events: u16,
+}
+
+impl PollEntry {
+    pub(super) fn from_bytes([a, b, c, d, e, f, ..]: [u8; 8]) -> PollEntry {
+        PollEntry { fd: i32::from_le_bytes([a, b, c, d]), events: u16::from_le_bytes([e, f]) }
+    }
+
+    pub(super) fn to_bytes(self, ready: u16) -> [u8; 8] {
+        (u64::from(self.fd.cast_unsigned()) | u64::from(self.events) << 32 | u64::from(ready) << 48)
+            .to_le_bytes()
+    }
+}
+
+/// A query in progress: a call that the guest warden has made the shadow thread execute.
+#[derive(Debug)]
+pub(super) struct HomeQuery {
+    entries: Vec<PollEntry>,
+    blocks: bool,
+    home_activity: u64,
+    sent_at: Instant,
+    /// The output buffers, if the query is an `epoll_wait`. That consumes its events, so unlike a `poll` it cannot be
+    /// cancelled and never blocks.
+    scatter: Option<Scatter>,
+}
+
+/// Home's reply to a query.
+#[derive(Debug, Default)]
+pub(super) struct QueryReply {
+    entries: Vec<PollEntry>,
+    pub(super) count: usize,
+    /// The `revents` of each `poll` entry. The events of an `epoll_wait` are already in the program's memory.
+    pub(super) events: Vec<u16>,
+    has_failed: bool,
+}
+
+/// State that a thread keeps between polls.
+#[derive(Debug, Default)]
+pub(in crate::guest) struct PollCache {
+    /// Entries that were not ready at home, with the activity counter at that time and the expiry of this result.
+    not_ready: Option<(Vec<PollEntry>, u64, Instant)>,
+    /// Something was ready at home recently, so home is queried on every call until this time.
+    busy_until: Option<Instant>,
+    /// Whether home gets the extra slot when an odd number of events is split between home and the channels.
+    is_homes_turn: bool,
+    /// Descriptor of the last reported channel event, for round-robin order.
+    pub(super) last_fd: i32,
+}
+
+impl QueryReply {
+    /// Returns the number of epoll events that the query has consumed at home, if any.
+    pub(super) fn consumed_events(&self) -> Option<i64> {
+        (self.count > 0 && self.events.is_empty()).then_some((self.count as u64).cast_signed())
+    }
+}
+
+impl Progress {
+    pub(super) fn is_consuming_events(&self) -> bool {
+        self.query.as_ref().is_some_and(|query| query.scatter.is_some())
+    }
+
+    pub(super) fn consumed_events(&self) -> Option<i64> {
+        self.reply.as_ref()?.consumed_events()
+    }
+}
+
+impl Guest {
+    /// Returns home's part of the result, or the outcome for the call while it waits for that. `should_return` is set
+    /// if a channel `is_ready` or the timeout has expired.
+    pub(super) fn query_home(
+        &mut self,
+        tid: u32,
+        poll: &Poll,
+        (is_ready, should_return): (bool, bool),
+        progress: &mut Progress,
+    ) -> Result<QueryReply, Outcome> {
+        let mut blocks = !should_return;
+        match progress.reply.take().filter(|reply| reply.entries == poll.at_home) {
+            Some(reply) if reply.has_failed => return Err(Outcome::Home(poll.channels.clone())),
+            Some(reply)
+                if reply.count > 0
+                    && reply.consumed_events().is_none()
+                    && matches!(poll.kind, PollKind::Epoll(..)) =>
+            {
+                blocks = false
+            }
+            Some(reply) if reply.count > 0 || should_return => return Ok(reply),
+            _ => {}
+        }
+        let waiting_outcome = |due| if blocks { Outcome::Sleeps(due) } else { Outcome::Pending };
+        if progress
+            .query
+            .as_ref()
+            .is_some_and(|pending| pending.entries == poll.at_home && (blocks || !pending.blocks))
+        {
+            return Err(waiting_outcome(None));
+        }
+        self.cancel_query(tid, progress);
+        let (home_activity, poll_cache) = (
+            self.direct.channels.home_clock_version(),
+            &mut self.threads.get_mut(&tid).ok_or(Outcome::Pending)?.poll_cache,
+        );
+        poll_cache.not_ready.take_if(|(entries, cached_activity, until)| {
+            *entries != poll.at_home || *cached_activity != home_activity || *until <= Instant::now()
+        });
+        if poll.at_home.is_empty() || poll_cache.not_ready.is_some() && (blocks || is_ready) {
+            return if blocks {
+                Err(waiting_outcome(poll_cache.not_ready.as_ref().map(|(.., until)| *until)))
+            } else {
+                Ok(QueryReply::default())
+            };
+        }
+        let (request, image, scatter) = match poll.kind {
+            PollKind::Epoll(epoll, max_events) if !blocks => {
+                poll_cache.is_homes_turn ^= true;
+                let share = if is_ready {
+                    (max_events + usize::from(poll_cache.is_homes_turn)) / 2
+                } else {
+                    max_events
+                };
+                if share == 0 {
+                    return Ok(QueryReply::default());
+                }
+                let view = MemoryView::new(self.process_of(tid).ok_or(Outcome::Pending)?);
+                let call = Request::plain(
+                    libc::SYS_epoll_wait,
+                    [epoll.fd.unsigned_abs().into(), poll.addr, share as u64, 0, 0, 0],
+                );
+                let plan = gather(call.nr, &call.args, &view).ok().filter(|plan| plan.inexact.is_none());
+                let plan = plan.ok_or_else(|| {
+                    view.missing_page().map_or(Outcome::Home(poll.channels.clone()), Outcome::Missing)
+                })?;
+                (plan.request, plan.image, Some(plan.scatter))
+            }
+            _ => (
+                poll_request(&poll.at_home, blocks),
+                poll.at_home.iter().flat_map(|entry| entry.to_bytes(0)).collect(),
+                None,
+            ),
+        };
+        self.send_call(tid, request, image.into(), Attempt::First);
+        progress.query = Some(HomeQuery {
+            entries: poll.at_home.clone(),
+            blocks,
+            home_activity,
+            sent_at: Instant::now(),
+            scatter,
+        });
+        Err(waiting_outcome(None))
+    }
+
+    /// Cancels a query without waiting. Its reply is ignored, because its sequence number will be stale.
+    pub(super) fn cancel_query(&mut self, tid: u32, progress: &mut Progress) {
+        progress.reply = None;
+        if let (Some(_), Some(thread)) = (progress.query.take(), self.threads.get_mut(&tid)) {
+            let seq = thread.seq;
+            thread.seq += 1;
+            self.send(tid, FromBody::Interrupt { seq }, Bytes::new());
+        }
+    }
+
+    /// Handles a reply from home if it belongs to a query, and returns whether it did.
+    pub(in crate::guest) fn handle_query_reply(&mut self, tid: u32, result: i64, tail: &[u8]) -> bool {
+        let Some(thread) = self.threads.get_mut(&tid) else { return false };
+        let ThreadState::Waiting(_, PendingCall { kind: PendingKind::Direct(progress), .. }) =
+            &mut thread.state
+        else {
+            return false;
+        };
+        let (Some(query), Some(process)) = (progress.query.take(), self.processes.get(&thread.pid)) else {
+            return true;
+        };
+        let (result, events) = match &query.scatter {
+            Some(scatter) => (
+                scatter.apply(result, tail, &MemoryView::new(process)).unwrap_or(-i64::from(libc::EIO)),
+                Vec::new(),
+            ),
+            None => {
+                let entries = tail.get(LENGTH_BYTES..).unwrap_or_default().as_chunks::<8>().0;
+                (result, entries.iter().map(|[.., low, high]| u16::from_le_bytes([*low, *high])).collect())
+            }
+        };
+        let (poll_cache, now) = (&mut thread.poll_cache, Instant::now());
+        if result > 0 {
+            poll_cache.busy_until = Some(now + BUSY_PERIOD);
+            self.direct.channels.on_home_message();
+        } else if result == 0 && poll_cache.busy_until.is_none_or(|until| until <= now) {
+            poll_cache.not_ready = Some((
+                query.entries.clone(),
+                query.home_activity,
+                now + ((now - query.sent_at) * CACHE_ROUND_TRIPS).min(CACHE_TIME_MAX),
+            ));
+        }
+        let reply = QueryReply {
+            entries: query.entries,
+            count: usize::try_from(result).unwrap_or(0),
+            events,
+            has_failed: result < 0,
+        };
+        progress.reply = Some(reply).filter(|_| !super::recall::was_interrupted(result));
+        self.direct.waiters.insert(tid, Some(now));
+        true
+    }
+}
+
+fn poll_request(entries: &[PollEntry], blocks: bool) -> Request {
+    let bytes = u32::try_from(entries.len() * 8).unwrap_or(u32::MAX);
+    Request {
+        fixups: vec![Fixup { place: PointerSite::Arg(0), target: 0 }],
+        slot_bytes: bytes,
+        outputs: vec![Output {
+            offset: 0,
+            capacity: bytes,
+            filled: OutputLength::Whole,
+            when: OutputCondition::Success,
+        }],
+        ..Request::plain(
+            libc::SYS_poll,
+            [0, entries.len() as u64, if blocks { u64::MAX } else { 0 }, 0, 0, 0],
+        )
+    }
+}
+
+/// Size of the length prefix of each output in a reply.
+const LENGTH_BYTES: usize = 4;
+
+/// A "not ready" reply is cached for this multiple of the query's round-trip time. The first event at home can be
+/// delayed by that much.
+const CACHE_ROUND_TRIPS: u32 = 20;
+const CACHE_TIME_MAX: Duration = Duration::from_millis(10);
+
+const BUSY_PERIOD: Duration = Duration::from_millis(50);

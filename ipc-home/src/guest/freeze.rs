@@ -1,0 +1,317 @@
+//! Freezes a family on its guest, so that it can migrate elsewhere.
+
+use std::os::fd::AsFd;
+
+use migration::leave::freeze::{FrozenProcess, FrozenThread};
+use migration::leave::waits::Waits;
+use migration::process::tracee::{Running, Stopped, TraceError};
+use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, SigInfo};
+use migration::sys::seccomp::{self, NotificationReply};
+use migration::sys::wait::Event;
+use migration::travel::image::{ProcessImage, RemainingTimeout, ThreadImage};
+
+use super::calls::rewind_to_syscall;
+use super::replies::wait_until_asleep;
+use super::signals::original_siginfo;
+use super::state::{InFlight, InterruptedCall, PendingCall, PendingKind, ThreadState, TrapWait};
+use super::thread::Thread;
+use super::{Guest, state_after_resume};
+use crate::protocol::FileClass;
+use crate::syscall::rest;
+
+impl Guest {
+    /// Returns whether a thread is in an operation that must finish before a freeze: a clone, an exec, a mapping, a
+    /// call on a direct channel, or the entry to a signal handler.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        if self.direct.is_busy() {
+            return true;
+        }
+        self.threads.values().any(|thread| {
+            thread.pending_clone.is_some()
+                || thread.vfork_child.is_some()
+                // The thread has two signal masks at this point, but an image can hold only one.
+                || thread.delivery_mask.or(thread.saved_mask).is_some()
+                || match &thread.state {
+                    ThreadState::Trapped(_, TrapWait::ComingHome) => false,
+                    ThreadState::Trapped(..)
+                    | ThreadState::Mapping(..)
+                    | ThreadState::EnteringHandler(..)
+                    | ThreadState::New(_) => true,
+                    ThreadState::Waiting(_, call) => {
+                        !matches!(call.kind, PendingKind::Forwarded { .. } | PendingKind::ComingHome)
+                    }
+                    _ => false,
+                }
+        })
+    }
+
+    /// Returns whether any thread is in a split call. Such a call can be interrupted at any point, but a program that
+    /// migrates home then sees a short count, so it is better to let the call finish.
+    #[must_use]
+    pub fn split_calls(&self) -> SplitCalls {
+        let calls = self.threads.values().filter_map(|thread| match &thread.state {
+            ThreadState::Waiting(_, call)
+                if matches!(call.kind, PendingKind::Forwarded { split: Some(_), .. }) =>
+            {
+                Some(call.file)
+            }
+            _ => None,
+        });
+        calls.fold(SplitCalls::None, |all, file| match file {
+            Some(FileClass::Regular) => SplitCalls::WillFinish,
+            _ if all == SplitCalls::None => SplitCalls::MayBlock,
+            _ => all,
+        })
+    }
+
+    /// Starts stopping every thread; [`Guest::is_frozen`] reports when all have stopped. It does not wait, because a
+    /// thread may be blocked in the kernel on a page that must still be fetched.
+    ///
+    /// Forwarded calls keep running at home. Unless home replies first, their threads reissue them with the same
+    /// sequence number. A split call continues after its last piece, except when migrating home, where the thread makes
+    /// its own calls: there it returns the bytes transferred so far.
+    ///
+    /// # Errors
+    /// Fails if a thread cannot be interrupted for an unexpected reason.
+    pub fn freeze(&mut self, to_home: bool) -> Result<(), TraceError> {
+        self.freezing = true;
+        self.going_home = to_home;
+        for thread in self.threads.values_mut() {
+            match std::mem::replace(&mut thread.state, ThreadState::Lost) {
+                ThreadState::Running(task) => {
+                    interrupt(&task)?;
+                    thread.state = ThreadState::Running(task);
+                }
+                ThreadState::Waiting(task, call) => {
+                    interrupt(&task)?;
+                    if let PendingKind::Forwarded { scatter, split } = call.kind {
+                        thread.in_flight = Some(InFlight { scatter, split });
+                        let PendingCall { nr, args, transferred, .. } = call;
+                        thread.interrupted_call = Some(InterruptedCall {
+                            nr,
+                            args,
+                            remaining_timeout: RemainingTimeout::Whole,
+                            transferred,
+                            has_started: true,
+                            is_unresolved: true,
+                        });
+                    }
+                    if let Some(process) = self.processes.get(&thread.pid) {
+                        let restart = NotificationReply::Return(RESTART_ALWAYS);
+                        wait_until_asleep(task.tid());
+                        // ENOENT means that the thread was killed. Its exit is reported separately.
+                        let _ = seccomp::reply(process.listener.as_fd(), call.notification, restart);
+                    }
+                    thread.state = ThreadState::Running(task);
+                }
+                ThreadState::Trapped(task, TrapWait::ComingHome) => thread.state = ThreadState::Frozen(task),
+                other => thread.state = other,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a freeze is in progress or complete.
+    #[must_use]
+    pub fn is_freezing(&self) -> bool {
+        self.freezing
+    }
+
+    /// Returns whether a freeze was started and every thread has stopped.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        let is_stopped = |thread: &Thread| matches!(thread.state, ThreadState::Frozen(_) | ThreadState::Lost);
+        self.freezing && self.threads.values().all(is_stopped)
+    }
+
+    /// Handles a stop during a freeze by keeping the thread stopped.
+    pub(super) fn hold_for_freeze(&mut self, tid: u32, task: Stopped, event: Event) -> ThreadState {
+        match prepare_for_capture(task, event, &mut self.original_siginfos) {
+            Ok((task, held)) => {
+                // Not at a seccomp stop, where the kernel would execute the call that the registers specify.
+                let task = if event == Event::Seccomp { Ok(task) } else { self.reenter_open_call(tid, task) };
+                let Ok(task) = task else { return ThreadState::Lost };
+                let Some(thread) = self.threads.get_mut(&tid) else { return ThreadState::Lost };
+                if held.is_some() {
+                    thread.held_signal = held;
+                }
+                match thread.early_reply.take() {
+                    Some((result, file, tail)) => {
+                        self.complete_frozen_call(tid, task, self.going_home, (result, file, &tail))
+                    }
+                    None => ThreadState::Frozen(task),
+                }
+            }
+            Err(_) => ThreadState::Lost,
+        }
+    }
+
+    /// Returns the TID and sequence number of each call that home has yet to reply to, for logs.
+    #[must_use]
+    pub fn calls_in_flight(&self) -> Vec<(u32, u64)> {
+        let threads = self.threads.iter().filter(|(_, thread)| thread.in_flight.is_some());
+        threads.map(|(tid, thread)| (*tid, thread.seq)).collect()
+    }
+
+    /// Describes the state of each thread, for logs.
+    #[must_use]
+    pub fn thread_states(&self) -> Vec<String> {
+        let all = self.threads.iter();
+        all.map(|(tid, thread)| format!("thread {tid} of process {}: {:?}", thread.pid, thread.state))
+            .collect()
+    }
+
+    /// Hands the threads of a frozen process over to the caller, for capturing.
+    pub fn take_threads(&mut self, pid: u32) -> Option<FrozenProcess> {
+        let outer_pid = self.processes.get(&pid)?.outer_pid;
+        let mut threads = Vec::new();
+        let mut tids: Vec<u32> =
+            self.threads.iter().filter(|(_, thread)| thread.pid == pid).map(|(tid, _)| *tid).collect();
+        tids.sort_unstable_by_key(|tid| (*tid != pid, *tid));
+        for tid in tids {
+            let thread = self.threads.get_mut(&tid)?;
+            if let ThreadState::Frozen(task) = std::mem::replace(&mut thread.state, ThreadState::Lost) {
+                threads.push(FrozenThread { task, signal: thread.held_signal.take() });
+            }
+        }
+        Some(FrozenProcess { pid: outer_pid, threads, waits: Waits::default() })
+    }
+
+    /// Takes back the threads that [`Guest::take_threads`] handed out.
+    pub fn return_threads(&mut self, frozen: FrozenProcess) {
+        for FrozenThread { task, signal } in frozen.threads {
+            let Some(tid) = self.tid_by_outer_tid.get(&task.tid()) else { continue };
+            if let Some(thread) = self.threads.get_mut(tid) {
+                thread.state = ThreadState::Frozen(task);
+                thread.held_signal = signal;
+            }
+        }
+    }
+
+    /// Adds the state that only the guest knows to a process image. Signals that arrive from now on belong to the next
+    /// guest.
+    pub fn complete_image(&mut self, pid: u32, image: &mut ProcessImage) {
+        self.captured = true;
+        image.pid = pid;
+        self.add_ignored_trap(image);
+        self.restore_original_siginfo(&mut image.pending);
+        self.complete_account(pid, &mut image.supplement.account);
+        image.threads.iter_mut().for_each(|thread_image| self.complete_thread(thread_image));
+    }
+
+    /// Adds a thread's TID at home and its call progress to its image. A call in flight is reissued with its current
+    /// sequence number.
+    fn complete_thread(&self, thread_image: &mut ThreadImage) {
+        let Some(&tid) = self.tid_by_outer_tid.get(&thread_image.tid) else { return };
+        let Some(thread) = self.threads.get(&tid) else { return };
+        thread_image.tid = tid;
+        thread_image.calls = thread.seq - u64::from(thread.in_flight.is_some());
+        thread_image.signals = thread.signals;
+        self.restore_original_siginfo(&mut thread_image.pending);
+        self.add_crash(thread.pid, thread_image);
+        if let Some(interrupted) = thread.interrupted_call {
+            (thread_image.remaining_timeout, thread_image.bytes_transferred) =
+                (interrupted.remaining_timeout, interrupted.transferred);
+        }
+    }
+
+    /// Replaces queued signals with the original `siginfo_t` from home. The lookup table is kept, because the migration
+    /// may still be aborted.
+    fn restore_original_siginfo(&self, pending: &mut [Vec<u8>]) {
+        for queued in pending {
+            if let Some(from_home) = SigInfo::from_bytes(queued)
+                .and_then(|info| original_siginfo(&self.original_siginfos, &info).copied())
+            {
+                *queued = from_home.0.to_vec();
+            }
+        }
+    }
+
+    /// Resumes a frozen family here after an aborted migration. Calls in flight are reissued with their sequence
+    /// numbers.
+    pub fn thaw(&mut self) {
+        self.freezing = false;
+        self.pressure.thawed();
+        let was_captured = std::mem::take(&mut self.captured);
+        self.has_requested_home = false;
+        self.kill_crashed();
+        for thread in self.threads.values_mut() {
+            if was_captured {
+                // Home may have adopted the mask in the image, which can be that of a signal handler.
+                (thread.sent_mask, thread.blocked_at_home) = (None, 0);
+            }
+            thread.early_reply = None;
+            if thread.in_flight.take().is_some() {
+                thread.seq -= 1;
+            }
+            // If the thread has died, its exit is reported separately.
+            if let ThreadState::Frozen(task) = &thread.state
+                && let Ok(Some(interrupted)) = reissue_with_home_timeout(task)
+            {
+                thread.interrupted_call = Some(interrupted);
+            }
+        }
+        // Home has already sent these signals and is waiting for their acknowledgment.
+        for (tid, number, info) in std::mem::take(&mut self.late_signals) {
+            self.on_signal(tid, number, &info);
+        }
+        // Resume into another stop, so that the kernel reports again which threads are stopped by job control.
+        self.start_with(|task| state_after_resume(task.resume_to_stop()));
+    }
+}
+
+/// Requests a thread to stop. A dead thread is not an error, because its exit is reported separately.
+fn interrupt(task: &Running) -> Result<(), TraceError> {
+    match task.interrupt() {
+        Err(TraceError::Died(_)) => Ok(()),
+        other => other,
+    }
+}
+
+/// Makes a thread that was to resume from its restart block at home reissue the call from here, with the timeout that
+/// remains at home.
+fn reissue_with_home_timeout(task: &Stopped) -> Result<Option<InterruptedCall>, TraceError> {
+    let registers = task.registers()?;
+    if registers.rax.cast_signed() != RESTART_BLOCK || !rest::has_restart_block_at_home(registers.orig_rax) {
+        return Ok(None);
+    }
+    let restart_registers = Registers { rax: RESTART_WITHOUT_HANDLER.cast_unsigned(), ..registers };
+    task.set_registers(&restart_registers)?;
+    Ok(InterruptedCall::from_registers(&restart_registers, RemainingTimeout::AtHome, 0))
+}
+
+/// Whether split calls are in progress, and of which kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SplitCalls {
+    /// No split call is in progress.
+    None,
+    /// At least one is in progress, and it may block on a peer indefinitely.
+    MayBlock,
+    /// At least one is on a regular file, and so will finish by itself.
+    WillFinish,
+}
+
+/// Prepares a stopped thread for capture. One in a seccomp stop is rewound to its `syscall` instruction. A signal that
+/// was about to be delivered is returned with its original `siginfo_t`.
+fn prepare_for_capture(
+    task: Stopped,
+    event: Event,
+    signals: &mut std::collections::HashMap<i32, SigInfo>,
+) -> Result<(Stopped, Option<SigInfo>), TraceError> {
+    match event {
+        Event::Seccomp => {
+            let registers = task.registers()?;
+            Ok((rewind_to_syscall(task, &registers)?, None))
+        }
+        Event::Signal(_) => {
+            let info = task.signal_info()?;
+            let from_home = original_siginfo(signals, &info).copied();
+            if from_home.is_some() {
+                signals.remove(&info.value());
+            }
+            Ok((task, Some(from_home.unwrap_or(info))))
+        }
+        _ => Ok((task, None)),
+    }
+}

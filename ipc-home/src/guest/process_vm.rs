@@ -1,0 +1,93 @@
+//! Emulates process_vm_readv(2) and process_vm_writev(2) between processes of the family, as used by MPI and similar
+//! libraries.
+
+use migration::process::tracee::Running;
+use migration::sys::seccomp::NotificationReply;
+
+use super::memory::MemoryView;
+use super::state::{PendingCall, ThreadState};
+use super::{Guest, low_u32};
+use crate::syscall::marshal::Memory;
+use crate::syscall::name;
+
+/// A range of memory, decoded from a `struct iovec`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct IoRange {
+    start: u64,
+    bytes: u64,
+}
+
+impl Guest {
+    /// Handles either call. A target process that is not on this guest, or a missing page, brings the family home.
+    pub(super) fn copy_between(&mut self, tid: u32, task: Running, call: PendingCall) -> ThreadState {
+        let [pid, ..] = call.args;
+        let other = self.processes.get(&low_u32(pid)).filter(|_| self.terms.allows_process_vm);
+        let (Some(own), Some(other)) = (self.process_of(tid), other) else {
+            let reason = name(call.nr);
+            return self.come_home_for_call(tid, task, call, (reason, libc::ENOSYS));
+        };
+        let (own, other) = (MemoryView::new(own), MemoryView::new(other));
+        let result = copy(&own, &other, &call);
+        if own.missing_page().or(other.missing_page()).is_some() {
+            let reason = name(call.nr);
+            return self.come_home_for_call(tid, task, call, (reason, libc::ENOSYS));
+        }
+        let result = result.map_or_else(|errno| -i64::from(errno), u64::cast_signed);
+        self.reply(tid, task, call.notification, NotificationReply::Return(result))
+    }
+}
+
+/// Copies as many bytes as both vectors cover, stopping at the first fault.
+fn copy(own: &impl Memory, other: &impl Memory, call: &PendingCall) -> Result<u64, i32> {
+    let [_, own_vector, own_count, other_vector, other_count, flags] = call.args;
+    if flags != 0 {
+        return Err(libc::EINVAL);
+    }
+    let reads = i64::from(call.nr) == libc::SYS_process_vm_readv;
+    let mut local_ranges = read_iovecs(own, own_vector, own_count)?.into_iter();
+    let mut remote_ranges = read_iovecs(own, other_vector, other_count)?.into_iter();
+    let (mut buffer, mut done) = (Vec::new(), 0);
+    let (mut local_range, mut remote_range) = (local_ranges.next(), remote_ranges.next());
+    while let (Some(local), Some(remote)) = (&mut local_range, &mut remote_range) {
+        let bytes = local.bytes.min(remote.bytes).min(CHUNK_BYTES);
+        buffer.resize(usize::try_from(bytes).unwrap_or(0), 0);
+        let copied = match reads {
+            true => other.read(remote.start, &mut buffer).and_then(|()| own.write(local.start, &buffer)),
+            false => own.read(local.start, &mut buffer).and_then(|()| other.write(remote.start, &buffer)),
+        };
+        if copied.is_err() {
+            return if done > 0 { Ok(done) } else { Err(libc::EFAULT) };
+        }
+        done += bytes;
+        for (range, next) in [(&mut local_range, &mut local_ranges), (&mut remote_range, &mut remote_ranges)]
+        {
+            let Some(part) = range else { continue };
+            (part.start, part.bytes) = (part.start + bytes, part.bytes - bytes);
+            if part.bytes == 0 {
+                *range = next.next();
+            }
+        }
+    }
+    Ok(done)
+}
+
+/// Reads an iovec array and returns its non-empty ranges.
+fn read_iovecs(memory: &impl Memory, address: u64, count: u64) -> Result<Vec<IoRange>, i32> {
+    if count > IOVECS_MAX {
+        return Err(libc::EINVAL);
+    }
+    let mut bytes = vec![0; usize::try_from(count).unwrap_or(0) * 16];
+    if !bytes.is_empty() {
+        memory.read(address, &mut bytes).map_err(|_| libc::EFAULT)?;
+    }
+    let words: Vec<u64> = bytes.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
+    let all = words.as_chunks::<2>().0.iter().map(|[start, bytes]| IoRange { start: *start, bytes: *bytes });
+    let all: Vec<IoRange> = all.filter(|range| range.bytes > 0).collect();
+    let is_valid = all.iter().all(|range| i64::try_from(range.bytes).is_ok());
+    is_valid.then_some(all).ok_or(libc::EINVAL)
+}
+
+/// Maximum number of bytes copied in one step.
+const CHUNK_BYTES: u64 = 1 << 20;
+/// The kernel's `UIO_MAXIOV`.
+const IOVECS_MAX: u64 = 1024;

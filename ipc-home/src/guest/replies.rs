@@ -1,0 +1,291 @@
+//! Delivers home's replies to the threads that wait for them, in whatever state those threads are by now.
+
+use std::os::fd::AsFd;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use migration::process::tracee::{Running, Stopped};
+use migration::procfs;
+use migration::sys::ptrace::{
+    NO_CALL, RESTART_ALWAYS, RESTART_BLOCK, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers, Resume,
+};
+use migration::sys::seccomp::{self, NotificationReply};
+use migration::travel::image::RemainingTimeout;
+
+use super::calls::{rewind_to_syscall, skip_call};
+use super::memory::MemoryView;
+use super::state::{InFlight, InterruptedCall, PendingCall, PendingKind, ThreadState, TrapWait};
+use super::{Guest, low_u32, state_after_resume, trapped_state};
+use crate::protocol::{FileClass, SharedMapping};
+use crate::syscall::marshal::{FileKind, NextStep, Scatter};
+use crate::syscall::rest;
+
+impl Guest {
+    /// Handles home's reply to call `seq` of a thread.
+    pub(super) fn on_reply(&mut self, tid: u32, seq: u64, result: i64, file: FileClass, tail: &Bytes) {
+        self.call_bytes += tail.len() as u64;
+        if self.threads.get(&tid).is_none_or(|thread| thread.seq != seq) {
+            return tracing::debug!(tid, seq, "ignoring a reply with a stale sequence number");
+        }
+        if self.handle_query_reply(tid, result, tail) {
+            return;
+        }
+        self.channels().on_home_message();
+        let Some(thread) = self.threads.get_mut(&tid) else { return };
+        let next = match std::mem::replace(&mut thread.state, ThreadState::Lost) {
+            ThreadState::Waiting(task, call) => self.complete_call(tid, task, call, result, file, tail),
+            ThreadState::Trapped(task, TrapWait::CallOutcome(signal)) => {
+                match self.complete_frozen_call(tid, task, true, (result, file, tail)) {
+                    ThreadState::Frozen(task) => self.enter_handler(tid, task, signal),
+                    other => other,
+                }
+            }
+            ThreadState::Trapped(task, awaited) => self.complete_trap(tid, task, awaited, (result, tail)),
+            ThreadState::Frozen(task) => {
+                self.complete_frozen_call(tid, task, self.going_home, (result, file, tail))
+            }
+            ThreadState::Running(task) if thread.in_flight.is_some() => {
+                thread.early_reply = Some((result, file, tail.clone()));
+                ThreadState::Running(task)
+            }
+            other => other,
+        };
+        self.set_state(tid, next);
+    }
+
+    pub(super) fn complete_call(
+        &mut self,
+        tid: u32,
+        task: Running,
+        mut call: PendingCall,
+        result: i64,
+        file: FileClass,
+        tail: &Bytes,
+    ) -> ThreadState {
+        if self.must_reroute(tid, &mut call, result) {
+            return self.route(tid, task, call);
+        }
+        let id = call.notification;
+        match &call.kind {
+            PendingKind::Gathering(_) | PendingKind::ComingHome | PendingKind::Direct(_) => {
+                ThreadState::Waiting(task, call)
+            }
+            PendingKind::Mirrored if result >= 0 => self.reply(tid, task, id, NotificationReply::Continue),
+            PendingKind::Mirrored => self.reply(tid, task, id, NotificationReply::Return(result)),
+            // A signal interrupted the check. It is queued now, but there may be more, so check again.
+            PendingKind::AwaitingSignals if is_restart(result) => {
+                self.wait_for_pending_signals(tid, task, call)
+            }
+
+            PendingKind::AwaitingSignals => self.reply(tid, task, id, NotificationReply::Continue),
+            PendingKind::Forwarded { .. }
+                if call.is_unresolved && (is_restart(result) || result == -i64::from(libc::EINTR)) =>
+            {
+                self.forward(tid, task, PendingCall { is_unresolved: false, ..call })
+            }
+            PendingKind::Forwarded { scatter, split } => {
+                let Some(result) =
+                    self.write_outputs(tid, scatter, (call.nr, &call.args), (result, file, tail))
+                else {
+                    return ThreadState::Lost;
+                };
+                match split.map_or(NextStep::Done(result), |split| split.next(result, kind_of(file))) {
+                    NextStep::Piece(transferred) => {
+                        self.forward(tid, task, PendingCall { transferred, file: Some(file), ..call })
+                    }
+                    NextStep::Done(result) => {
+                        self.on_call_completed(tid, call.nr, &call.args, result);
+                        self.reply(tid, task, id, NotificationReply::Return(result))
+                    }
+                }
+            }
+        }
+    }
+
+    /// Applies the local effects of a call that home has completed: resource limits and CPU accounting.
+    fn on_call_completed(&mut self, tid: u32, nr: u32, args: &[u64; 6], result: i64) {
+        if result == 0 {
+            self.mirror_rlimit(tid, nr, args);
+        }
+        self.adjust_forwarded_usage(tid, nr, args, result);
+    }
+
+    /// Writes the outputs of a call into the body, and returns the result for the program; `None` if the body is gone.
+    fn write_outputs(
+        &self,
+        tid: u32,
+        scatter: &Scatter,
+        (nr, args): (u32, &[u64; 6]),
+        (result, file, tail): (i64, FileClass, &Bytes),
+    ) -> Option<i64> {
+        let corrected = self.with_counters(nr, args, file, tail);
+        let (result, tail) = corrected.as_ref().map_or((result, tail), |(result, tail)| (*result, tail));
+        Some(scatter.apply(result, tail, &MemoryView::new(self.process_of(tid)?)).unwrap_or_else(|error| {
+            tracing::error!(tid, %error, "home's reply does not match the call's output buffers");
+            -i64::from(libc::EIO)
+        }))
+    }
+
+    /// Completes the call of a thread that has been frozen since, by writing the result to its registers. If
+    /// `end_split_call` is set, a split call ends with the bytes transferred so far.
+    pub(super) fn complete_frozen_call(
+        &mut self,
+        tid: u32,
+        task: Stopped,
+        end_split_call: bool,
+        (result, file, tail): (i64, FileClass, &Bytes),
+    ) -> ThreadState {
+        let Some(thread) = self.threads.get_mut(&tid) else { return ThreadState::Lost };
+        let Some(InFlight { scatter, split }) = thread.in_flight.take() else {
+            return ThreadState::Frozen(task);
+        };
+        thread.interrupted_call = None;
+        let Ok(before) = task.registers() else { return ThreadState::Lost };
+        let (nr, args) = (low_u32(before.orig_rax), before.arguments());
+        let Some(result) = self.write_outputs(tid, &scatter, (nr, &args), (result, file, tail)) else {
+            return ThreadState::Lost;
+        };
+        let (result, moved) =
+            match split.map_or(NextStep::Done(result), |split| split.next(result, kind_of(file))) {
+                NextStep::Done(result) => (result, 0),
+                // Return a partial count, as when a signal interrupts the call.
+                NextStep::Piece(moved) if end_split_call => (moved.cast_signed(), 0),
+                NextStep::Piece(moved) => (RESTART_ALWAYS, moved),
+            };
+        self.on_call_completed(tid, nr, &args, result);
+        // The restart block is usable only at home.
+        let going_home = self.going_home;
+        let result = if result == RESTART_BLOCK && !going_home { RESTART_WITHOUT_HANDLER } else { result };
+        let after = registers_after_call(&before, before.orig_rax, result);
+        if let Some(thread) = self.threads.get_mut(&tid) {
+            thread.interrupted_call = InterruptedCall::from_registers(&after, RemainingTimeout::Whole, moved)
+                .map(|interrupted| InterruptedCall { is_unresolved: moved > 0, ..interrupted });
+        }
+        match task.set_registers(&after) {
+            Ok(()) => ThreadState::Frozen(task),
+            Err(_) => ThreadState::Lost,
+        }
+    }
+
+    /// Responds to a seccomp notification. For a restart code the thread is also interrupted, because the kernel
+    /// handles restarts only on the way through a stop or signal.
+    pub(super) fn reply(
+        &mut self,
+        tid: u32,
+        task: Running,
+        id: u64,
+        reply: NotificationReply,
+    ) -> ThreadState {
+        let reply = match reply {
+            NotificationReply::Return(RESTART_BLOCK) => NotificationReply::Return(RESTART_WITHOUT_HANDLER),
+            other => other,
+        };
+        let Some(thread) = self.threads.get_mut(&tid) else { return ThreadState::Lost };
+        let restarts = matches!(reply, NotificationReply::Return(result) if is_restart(result));
+        // A call that home never started does not count as interrupted.
+        thread.interrupted_at_home = restarts && reply != NotificationReply::Return(RESTART_ALWAYS);
+        let interrupts = restarts || thread.delivery_mask.is_some();
+        let is_awake = std::mem::take(&mut thread.was_woken) || interrupts;
+        if interrupts && task.interrupt().is_err() {
+            return ThreadState::Lost;
+        }
+        let Some(process) = self.processes.get(&thread.pid) else { return ThreadState::Lost };
+        if is_awake {
+            wait_until_asleep(task.tid());
+        }
+        // ENOENT means that the caller was killed. Its exit is reported separately.
+        let _ = seccomp::reply(process.listener.as_fd(), id, reply);
+        ThreadState::Running(task)
+    }
+
+    pub(super) fn complete_trap(
+        &mut self,
+        tid: u32,
+        task: Stopped,
+        awaited: TrapWait,
+        (result, tail): (i64, &[u8]),
+    ) -> ThreadState {
+        let Ok(registers) = task.registers() else { return ThreadState::Lost };
+        let has_taken_effect = matches!(
+            &awaited,
+            TrapWait::FailedClone | TrapWait::SigReturn | TrapWait::CoreLimit(_) | TrapWait::Unmap(_)
+        ) || matches!(&awaited, TrapWait::Clone(pending_clone) if pending_clone.tid != 0);
+        if is_restart(result) && !has_taken_effect {
+            // Home has forwarded a signal, which has already arrived. Its handler runs first, and then the call is
+            // restarted.
+            return state_after_resume(
+                rewind_to_syscall(task, &registers).and_then(|task| task.resume(Resume::Cont, 0)),
+            );
+        }
+        match awaited {
+            TrapWait::Exec | TrapWait::ExecStrings(_) => skip_call(task, &registers, result),
+            TrapWait::CallOutcome(signal) | TrapWait::OutputPage(signal, _) => {
+                self.enter_handler(tid, task, signal)
+            }
+            TrapWait::CoreLimit(signal) => self.on_core_limit(tid, task, signal, (result, tail)),
+            TrapWait::ComingHome => trapped_state(task, awaited),
+            TrapWait::SigReturn if is_restart(result) => {
+                self.request_pending_signals(tid);
+                trapped_state(task, awaited)
+            }
+            TrapWait::FailedClone | TrapWait::SigReturn => state_after_resume(task.resume(Resume::Cont, 0)),
+            TrapWait::Clone(pending_clone) => self.on_clone_reply(tid, task, *pending_clone, result),
+            TrapWait::FailedMap(_) if result == -i64::from(libc::EBADF) => {
+                skip_call(task, &registers, result)
+            }
+            TrapWait::FailedMap(failure) => skip_call(task, &registers, failure),
+            TrapWait::Unmap(mut parts) => {
+                // If a signal interrupted the request, keep the range and send it again.
+                parts.pop_if(|_| !is_restart(result));
+                self.unmap_at_home(tid, task, parts)
+            }
+            TrapWait::Map { addr, length, at_exit } => {
+                self.on_map_reply(tid, task, (addr, length, at_exit), (result, SharedMapping::decode(tail)))
+            }
+        }
+    }
+}
+
+/// Waits until a thread that a signal or stop woke during a forwarded call is asleep again, now uninterruptibly.
+/// Kernels before 6.12.53 and 6.17.3 lose a response that arrives in between, and the call would be executed twice.
+pub(super) fn wait_until_asleep(outer_tid: u32) {
+    let started_at = Instant::now();
+    while procfs::is_runnable(outer_tid) && started_at.elapsed() < SLEEP_TIMEOUT {
+        thread::yield_now();
+    }
+}
+
+/// Returns the registers of a frozen thread whose call has completed or must be restarted.
+fn registers_after_call(before: &Registers, nr: u64, result: i64) -> Registers {
+    match result {
+        // The remaining sleep time is kept in the shadow thread's restart block.
+        RESTART_BLOCK if rest::has_restart_block_at_home(nr) => {
+            Registers { rax: result.cast_unsigned(), orig_rax: nr, ..*before }
+        }
+        RESTART_BLOCK => Registers { rax: RESTART_ALWAYS.cast_unsigned(), orig_rax: nr, ..*before },
+        _ if is_restart(result) => Registers { rax: result.cast_unsigned(), orig_rax: nr, ..*before },
+        _ => Registers { rax: result.cast_unsigned(), orig_rax: NO_CALL, ..*before },
+    }
+}
+
+fn kind_of(file: FileClass) -> FileKind {
+    match file {
+        FileClass::Regular => FileKind::Regular,
+        FileClass::Stream => FileKind::Stream,
+        FileClass::Other | FileClass::Counters(..) => FileKind::Other,
+    }
+}
+
+/// Returns whether the thread's call fails with EINTR if a handler without SA_RESTART runs next.
+pub(super) fn is_interrupted(registers: &Registers) -> bool {
+    registers.rax.cast_signed() == RESTART_IF_WANTED
+}
+
+/// Returns whether `result` is one of the kernel's internal restart codes (`ERESTART*`).
+pub(super) fn is_restart(result: i64) -> bool {
+    (RESTART_BLOCK..=-512).contains(&result)
+}
+
+/// Timeout for a woken thread to sleep again. It takes only microseconds if a CPU is free.
+const SLEEP_TIMEOUT: Duration = Duration::from_secs(1);

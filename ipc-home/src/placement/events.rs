@@ -1,0 +1,93 @@
+//! Inputs and outputs of the placement state machine.
+
+use migration::travel::handoff::{HandoffReply, HandoffRequest, Location};
+use transport::Epoch;
+
+/// An input to the placement state machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Event {
+    /// A migration to this location was requested.
+    MoveRequested(Location),
+    /// The requested epoch record has been written to disk.
+    Recorded,
+    /// The epoch record could not be written.
+    NotRecorded,
+    /// A location replied. Steps that home performs itself reply as [`Location::Home`].
+    Replied(Location, HandoffReply),
+    /// The current step timed out or was cancelled.
+    TimedOut,
+    /// The warden of this location has exited, and its bodies died with it.
+    LocationGone(Location),
+}
+
+/// An action that the placement state machine asks its driver to perform.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Action {
+    /// Record on disk that all epochs up to this one may be in use, then report [`Event::Recorded`].
+    Record(Epoch),
+    /// Send a request to a location. The latest request is repeated until it gets a reply or is superseded.
+    Send(Location, HandoffRequest),
+    /// The migration succeeded.
+    Moved,
+    /// The migration failed, and the family continues at its source.
+    NotMoved(Reason),
+    /// The family is lost, and its job terminates with this [`Reason`].
+    Lost(Reason),
+}
+
+/// The reason why a migration failed or a family was lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Reason {
+    /// Another migration is in progress.
+    Busy,
+    /// The family is already at the destination.
+    AlreadyThere,
+    /// The epoch cannot be recorded.
+    NotRecorded,
+    /// This location failed to carry out this request.
+    Failed(Location, HandoffRequest),
+    /// This request timed out.
+    TimedOut(HandoffRequest),
+    /// The warden of this location has exited.
+    LocationGone(Location),
+    /// The family had already been lost.
+    Lost,
+}
+
+/// Home's decision about an incoming call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Verdict {
+    /// The call comes from the valid body and is executed.
+    Execute,
+    /// Hold the call, and decide again once the family runs at the destination or resumes at the source.
+    Defer,
+    /// The call comes from a stale body and is rejected.
+    Fence,
+}
+
+/// The phase of a migration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Phase {
+    /// No migration is in progress.
+    Settled,
+    /// The epoch record is being written to disk.
+    Recording,
+    /// The destination is preparing to receive the family.
+    Preparing,
+    /// Memory is sent while the family runs.
+    Copying,
+    /// The family's threads are being stopped.
+    Stopping,
+    /// The remaining memory and the registers are being sent.
+    Taking,
+    /// The destination is assembling the bodies.
+    Accepting,
+    /// The migration is committed, and the destination is starting the family.
+    Starting,
+    /// Like `Starting`, but the source is gone, so rollback is impossible.
+    Irreversible,
+    /// The migration was aborted, and the family is resuming at its source.
+    Resuming,
+    /// The family has been lost.
+    Lost,
+}

@@ -1,0 +1,283 @@
+//! Tracks where a family runs and drives its migrations. This is the deciding side of the handoff protocol.
+//!
+//! Home writes an epoch to disk before it sends that epoch to any location, so no number is ever used twice. One record
+//! covers every epoch that one migration may need. The commit itself is a transition of this state machine, which is
+//! the only source of truth at home.
+//!
+//! ```text
+//! on     MoveRequested      Recorded       Prepared      Copied       Stopped      Taken      Accepted
+//! Settled ───────▶ Recording ─────▶ Preparing ────▶ Copying ───▶ Stopping ───▶ Taking ───▶ Accepting ─┐
+//! ▲                     │ nothing to undo │             │            │            │            │       │ commit
+//! │◀────────────────────┴─────────────────┴─────────────┘            └──────┬─────┴────────────┘       ▼
+//! │                               Runs, or a call                    new epoch for the source         Starting
+//! │◀──────────────────────────────────────────────────────────────── Resuming ◀──────────────────────────┤
+//! │◀─────────────────────────────────────────────────────────────────────────────── Runs, or a call ─────┘
+//! ```
+//! Between the commit and the destination's report that the family is running, the migration can still be rolled back
+//! to the source. Calls from both bodies wait until it is known which body is the valid one.
+//!
+//! | phase | the family | on failure |
+//! |---|---|---|
+//! | `Recording`, `Preparing` | runs undisturbed | nothing to undo; the destination is discarded |
+//! | `Copying` | runs | the source resumes in a new epoch, and the destination is discarded |
+//! | `Stopping`, `Taking`, `Accepting` | is frozen | the same |
+//! | `Starting` | is about to run at the destination | the same, since no call of the new epoch was executed |
+//! | `Irreversible`: the source is gone | the same | the start request is repeated until the family runs or is lost |
+//!
+//! # Why home decides, using epochs
+//!
+//! Without its home a family has no files or connections, so home must be available anyway. Involving the Raft servers
+//! would only add machines that can fail. A lease cannot determine which body is valid, because clocks drift and
+//! packets can be delayed indefinitely. The epoch can, because home checks it before each call.
+//!
+//! # The rules
+//!
+//! The model checker in `node-agent/wardens/tests/handoff_model` disables each rule in turn and finds the resulting
+//! failure.
+//!
+//! | | rule | without it |
+//! |---|---|---|
+//! | R1 | Only home grants epochs. Each is new, and is recorded before any location receives it. | After a crash of the home warden, a stale body becomes valid again. |
+//! | R2 | Home rejects calls from a stale body. | A partitioned body keeps running alongside its successor. |
+//! | R3 | Home caches the [last reply](crate::replies) to each thread and resends it on a retry. | A call whose reply was lost takes effect twice. |
+//! | R4 | All threads are frozen before the remaining memory is sent, and home commits only once the destination has all of it. | The new body misses the old body's last writes, or runs with corrupt memory. |
+//! | R5 | A family that resumes at its source does so in a new epoch. | A delayed `Stop` or `Discard` hits the valid body. |
+//! | R6 | The source keeps the family until it runs at the destination, and resumes it only before its first call there. | The family is lost with the destination, or repeats work that it has done. |
+//! | R7 | A message for one guest warden is never delivered to another. | A restarted node obeys messages meant for its previous incarnation. |
+//! | R8 | A thread's pending call migrates with it and is retried under the same sequence number. | The call is made twice, or never. |
+//! | R9 | A body is killed when its warden exits. | It keeps running with zeroed pages and failing calls. |
+
+mod events;
+mod moving;
+
+pub use events::{Action, Event, Phase, Reason, Verdict};
+
+use migration::travel::handoff::{Digest, HandoffReply, HandoffRequest, Location};
+use transport::Epoch;
+
+/// State machine that tracks a family's location, its epoch and any migration in progress.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Placement {
+    location: Location,
+    epoch: Epoch,
+    /// The highest epoch that has been sent to any location.
+    highest_issued: Epoch,
+    /// The highest epoch that the on-disk record covers.
+    recorded: Epoch,
+    state: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum State {
+    Settled,
+    Moving(Move),
+    /// A migration was aborted, and the family is resuming at its source.
+    Resuming {
+        former: Epoch,
+        reason: Reason,
+    },
+    Lost,
+}
+
+/// A migration in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Move {
+    to: Location,
+    next: Epoch,
+    step: Step,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Step {
+    Recording,
+    Preparing,
+    Copying,
+    Stopping,
+    Taking,
+    Accepting(Digest),
+    /// The migration is committed. The source keeps its copy until the family has started at the destination.
+    Starting {
+        from: Option<Location>,
+        former: Epoch,
+    },
+}
+
+impl Placement {
+    /// Creates the placement of a family that is at home. `recorded` is the last epoch recorded on disk, or 0 if there
+    /// is none.
+    #[must_use]
+    pub fn at_home(recorded: Epoch) -> Placement {
+        Placement {
+            location: Location::Home,
+            epoch: recorded,
+            highest_issued: recorded,
+            recorded,
+            state: State::Settled,
+        }
+    }
+
+    /// Returns the family's committed location.
+    #[must_use]
+    pub fn location(&self) -> Location {
+        self.location
+    }
+
+    /// Returns the current epoch.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.epoch
+    }
+
+    /// Returns where the body is. During a migration this is the source, until the body runs at the destination.
+    #[must_use]
+    pub fn body_location(&self) -> Location {
+        match self.state {
+            State::Moving(Move { step: Step::Starting { from: Some(from), .. }, .. }) => from,
+            _ => self.location,
+        }
+    }
+
+    /// Returns the destination of the migration in progress, if any.
+    #[must_use]
+    pub fn destination(&self) -> Option<Location> {
+        match self.state {
+            State::Moving(Move { to, .. }) => Some(to),
+            _ => None,
+        }
+    }
+
+    /// Returns where the family is running, or `None` while it is frozen for a migration.
+    #[must_use]
+    pub fn runs_at(&self) -> Option<Location> {
+        match self.state {
+            State::Moving(Move {
+                step: Step::Taking | Step::Accepting(_) | Step::Starting { .. }, ..
+            }) => None,
+            _ => Some(self.location),
+        }
+    }
+
+    /// Returns the location that receives call results and signals. While the family is frozen between two guests there
+    /// is none, and the destination retries the calls. On a migration home the source keeps receiving them, so that
+    /// pending calls complete first.
+    #[must_use]
+    pub fn reply_target(&self) -> Option<Location> {
+        match self.state {
+            State::Moving(Move { to: Location::Home, step: Step::Taking | Step::Accepting(_), .. }) => {
+                Some(self.location)
+            }
+            _ => self.runs_at(),
+        }
+    }
+
+    /// Returns the request that awaits a reply, and the location it was sent to.
+    #[must_use]
+    pub fn pending_request(&self) -> Option<(Location, HandoffRequest)> {
+        match self.state {
+            State::Moving(moving) => self.step_request(moving),
+            State::Resuming { former, .. } => {
+                Some((self.location, HandoffRequest::Resume { former, epoch: self.epoch }))
+            }
+            State::Settled | State::Lost => None,
+        }
+    }
+
+    /// Returns whether the family is in place, with no migration in progress.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.state == State::Settled
+    }
+
+    /// Returns the phase of the current migration.
+    #[must_use]
+    pub fn phase(&self) -> Phase {
+        let step = match self.state {
+            State::Settled => return Phase::Settled,
+            State::Resuming { .. } => return Phase::Resuming,
+            State::Lost => return Phase::Lost,
+            State::Moving(Move { step, .. }) => step,
+        };
+        match step {
+            Step::Recording => Phase::Recording,
+            Step::Preparing => Phase::Preparing,
+            Step::Copying => Phase::Copying,
+            Step::Stopping => Phase::Stopping,
+            Step::Taking => Phase::Taking,
+            Step::Accepting(_) => Phase::Accepting,
+            Step::Starting { from: Some(_), .. } => Phase::Starting,
+            Step::Starting { from: None, .. } => Phase::Irreversible,
+        }
+    }
+
+    /// Returns whether the family has been lost.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.state == State::Lost
+    }
+
+    /// Returns the highest epoch that has been sent to any location.
+    #[must_use]
+    pub fn highest_issued(&self) -> Epoch {
+        self.highest_issued
+    }
+
+    /// Handles one event and returns the actions to perform, in order.
+    pub fn step(&mut self, event: Event) -> Vec<Action> {
+        match (event, self.state) {
+            (Event::MoveRequested(_), State::Lost) => vec![Action::NotMoved(Reason::Lost)],
+            (Event::MoveRequested(to), State::Settled) => self.start_move(to),
+            (Event::MoveRequested(_), _) => vec![Action::NotMoved(Reason::Busy)],
+            (_, State::Lost) => Vec::new(),
+            (Event::LocationGone(location), state) => self.on_location_gone(location, state),
+            (_, State::Settled) => Vec::new(),
+            (event, State::Moving(moving)) => self.moving(event, moving),
+            (Event::Replied(location, HandoffReply::Running(epoch)), State::Resuming { reason, .. })
+                if location == self.location && epoch == self.epoch =>
+            {
+                self.settle(Action::NotMoved(reason))
+            }
+            (Event::TimedOut, State::Resuming { former, .. }) => {
+                vec![Action::Send(self.location, HandoffRequest::Resume { former, epoch: self.epoch })]
+            }
+            (_, State::Resuming { .. }) => Vec::new(),
+        }
+    }
+
+    /// Decides how to handle an incoming call. The first call of the epoch in which the family resumes counts as a
+    /// `Running` reply; the returned actions must be performed before the call is executed.
+    ///
+    /// A location is one incarnation of one warden, so any call from the current location comes from the valid body.
+    /// That includes calls from an earlier epoch, made before an aborted migration. No location can know a later epoch
+    /// than home.
+    pub fn on_call(&mut self, location: Location, epoch: Epoch) -> (Verdict, Vec<Action>) {
+        if let State::Moving(Move { to, step, .. }) = self.state {
+            let is_undecided = matches!(step, Step::Starting { from, .. } if from == Some(location));
+            if is_undecided || location == to {
+                return (Verdict::Defer, Vec::new());
+            }
+        }
+        if location != self.location || epoch > self.epoch || self.state == State::Lost {
+            return (Verdict::Fence, Vec::new());
+        }
+        let has_resumed = matches!(self.state, State::Resuming { .. }) && epoch == self.epoch;
+        let actions = if has_resumed {
+            self.step(Event::Replied(location, HandoffReply::Running(epoch)))
+        } else {
+            Vec::new()
+        };
+        (Verdict::Execute, actions)
+    }
+
+    fn settle(&mut self, last: Action) -> Vec<Action> {
+        self.state = State::Settled;
+        vec![last]
+    }
+
+    fn mark_lost(&mut self, reason: Reason) -> Vec<Action> {
+        self.state = State::Lost;
+        vec![Action::Lost(reason)]
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,196 @@
+use migration::travel::handoff::Incarnation;
+
+use super::*;
+
+const B: Location = Location::Guest(Incarnation(1));
+const C: Location = Location::Guest(Incarnation(2));
+const DIGEST: Digest = Digest(7);
+
+/// Runs a migration, replying to each request immediately, and stops at the first request that matches `until`.
+fn move_until(
+    placement: &mut Placement,
+    to: Location,
+    until: Option<fn(&HandoffRequest) -> bool>,
+) -> Vec<Action> {
+    let mut actions = placement.step(Event::MoveRequested(to));
+    let mut all = Vec::new();
+    while !actions.is_empty() {
+        let mut next = Vec::new();
+        for action in actions {
+            all.push(action);
+            match action {
+                Action::Record(_) => next.extend(placement.step(Event::Recorded)),
+                Action::Send(_, request) if until.is_some_and(|is_match| is_match(&request)) => return all,
+                Action::Send(location, request) => {
+                    if let Some(reply) = reply_to(request) {
+                        next.extend(placement.step(Event::Replied(location, reply)));
+                    }
+                }
+                Action::Moved | Action::NotMoved(_) | Action::Lost(_) => {}
+            }
+        }
+        actions = next;
+    }
+    all
+}
+
+fn reply_to(request: HandoffRequest) -> Option<HandoffReply> {
+    Some(match request {
+        HandoffRequest::Prepare(epoch) => HandoffReply::Prepared(epoch),
+        HandoffRequest::Copy(epoch) => HandoffReply::Copied(epoch),
+        HandoffRequest::Stop(epoch) => HandoffReply::Stopped(epoch),
+        HandoffRequest::Take(epoch) => HandoffReply::Taken(epoch, DIGEST),
+        HandoffRequest::Accept(epoch, digest) => HandoffReply::Accepted(epoch, digest),
+        HandoffRequest::Start(epoch) | HandoffRequest::Resume { epoch, .. } => HandoffReply::Running(epoch),
+        HandoffRequest::Discard(_) => return None,
+    })
+}
+
+#[test]
+fn migrates_to_two_guests_and_back_home() {
+    let mut placement = Placement::at_home(Epoch(0));
+    for (to, epoch) in [(B, 1), (C, 2), (Location::Home, 3)] {
+        let actions = move_until(&mut placement, to, None);
+        assert_eq!(actions.last(), Some(&Action::Moved), "{actions:?}");
+        assert_eq!((placement.location(), placement.epoch()), (to, Epoch(epoch)));
+        assert!(placement.is_settled());
+    }
+}
+
+#[test]
+fn replies_have_no_target_while_frozen_between_guests() {
+    let at =
+        |placement: &Placement| (placement.body_location(), placement.runs_at(), placement.reply_target());
+    let mut placement = Placement::at_home(Epoch(0));
+    move_until(&mut placement, B, None);
+    for (to, listener) in [(C, None), (Location::Home, Some(B))] {
+        let mut moving = placement.clone();
+        move_until(&mut moving, to, Some(|request| matches!(request, HandoffRequest::Stop(_))));
+        assert_eq!(at(&moving), (B, Some(B), Some(B)));
+        moving.step(Event::Replied(B, HandoffReply::Stopped(Epoch(1))));
+        assert_eq!(at(&moving), (B, None, listener));
+        moving.step(Event::Replied(B, HandoffReply::Taken(Epoch(1), DIGEST)));
+        moving.step(Event::Replied(to, HandoffReply::Accepted(Epoch(2), DIGEST)));
+        assert_eq!(at(&moving), (B, None, None));
+        moving.step(Event::Replied(to, HandoffReply::Running(Epoch(2))));
+        assert_eq!(at(&moving), (to, Some(to), Some(to)));
+    }
+}
+
+#[test]
+fn epoch_is_recorded_first_and_covers_a_rollback() {
+    let mut placement = Placement::at_home(Epoch(4));
+    assert_eq!(placement.step(Event::MoveRequested(B)), [Action::Record(Epoch(6))]);
+    assert_eq!(placement.step(Event::Recorded), [Action::Send(B, HandoffRequest::Prepare(Epoch(5)))]);
+}
+
+#[test]
+fn nothing_is_sent_if_recording_fails() {
+    let mut placement = Placement::at_home(Epoch(0));
+    placement.step(Event::MoveRequested(B));
+    assert_eq!(placement.step(Event::NotRecorded), [Action::NotMoved(Reason::NotRecorded)]);
+    assert!(placement.is_settled());
+}
+
+#[test]
+fn timeout_while_preparing_needs_no_rollback() {
+    let mut placement = Placement::at_home(Epoch(0));
+    move_until(&mut placement, B, Some(|request| matches!(request, HandoffRequest::Prepare(_))));
+    let timed_out = Reason::TimedOut(HandoffRequest::Prepare(Epoch(1)));
+    assert_eq!(
+        placement.step(Event::TimedOut),
+        [Action::NotMoved(timed_out), Action::Send(B, HandoffRequest::Discard(Epoch(1)))]
+    );
+    assert_eq!(move_until(&mut placement, B, None).last(), Some(&Action::Moved));
+}
+
+#[test]
+fn stopped_source_resumes_in_a_new_epoch() {
+    let mut placement = Placement::at_home(Epoch(0));
+    move_until(&mut placement, B, None);
+    move_until(&mut placement, C, Some(|request| matches!(request, HandoffRequest::Stop(_))));
+    let actions = placement.step(Event::TimedOut);
+    let resume = HandoffRequest::Resume { former: Epoch(1), epoch: Epoch(3) };
+    assert_eq!(actions, [Action::Send(B, resume), Action::Send(C, HandoffRequest::Discard(Epoch(2)))]);
+    // A call made before the stop comes from the valid body, but does not prove that the body has resumed.
+    assert_eq!(placement.on_call(B, Epoch(1)), (Verdict::Execute, Vec::new()));
+    assert_eq!(placement.on_call(B, Epoch(4)).0, Verdict::Fence);
+    let timed_out = Reason::TimedOut(HandoffRequest::Stop(Epoch(1)));
+    assert_eq!(
+        placement.step(Event::Replied(B, HandoffReply::Running(Epoch(3)))),
+        [Action::NotMoved(timed_out)]
+    );
+    assert_eq!(placement.on_call(B, Epoch(3)).0, Verdict::Execute);
+}
+
+#[test]
+fn nothing_is_committed_without_the_right_digest() {
+    let mut placement = Placement::at_home(Epoch(0));
+    move_until(&mut placement, B, Some(|request| matches!(request, HandoffRequest::Accept(..))));
+    assert_eq!(placement.step(Event::Replied(B, HandoffReply::Accepted(Epoch(1), Digest(8)))), []);
+    assert_eq!(placement.location(), Location::Home);
+}
+
+#[test]
+fn rollback_after_commit_is_possible_only_before_the_family_runs() {
+    let run_until_start = |placement: &mut Placement| {
+        move_until(placement, B, None);
+        move_until(placement, C, Some(|request| matches!(request, HandoffRequest::Start(_))));
+        assert_eq!(placement.location(), C);
+    };
+    let mut idle = Placement::at_home(Epoch(0));
+    run_until_start(&mut idle);
+    let resume = HandoffRequest::Resume { former: Epoch(1), epoch: Epoch(3) };
+    assert_eq!(idle.step(Event::LocationGone(C))[0], Action::Send(B, resume));
+    assert_eq!(idle.on_call(C, Epoch(2)).0, Verdict::Fence);
+
+    let mut active = Placement::at_home(Epoch(0));
+    run_until_start(&mut active);
+    for location in [B, C] {
+        assert_eq!(
+            active.on_call(location, Epoch(1)),
+            (Verdict::Defer, Vec::new()),
+            "calls must wait until it is known which body is valid"
+        );
+    }
+    let actions = active.step(Event::Replied(C, HandoffReply::Running(Epoch(2))));
+    assert_eq!(actions, [Action::Send(B, HandoffRequest::Discard(Epoch(1))), Action::Moved]);
+    assert_eq!(
+        [B, C].map(|location| active.on_call(location, Epoch(1)).0),
+        [Verdict::Fence, Verdict::Execute]
+    );
+    assert_eq!(active.step(Event::LocationGone(C)), [Action::Lost(Reason::LocationGone(C))]);
+}
+
+#[test]
+fn start_is_retried_when_the_source_is_gone() {
+    let mut placement = Placement::at_home(Epoch(0));
+    move_until(&mut placement, B, None);
+    move_until(&mut placement, C, Some(|request| matches!(request, HandoffRequest::Start(_))));
+    assert_eq!(placement.step(Event::LocationGone(B)), []);
+    assert_eq!(placement.step(Event::TimedOut), [Action::Send(C, HandoffRequest::Start(Epoch(2)))]);
+    assert_eq!(placement.step(Event::Replied(C, HandoffReply::Running(Epoch(2)))), [Action::Moved]);
+}
+
+#[test]
+fn rejected_move_requests_change_nothing() {
+    let mut placement = Placement::at_home(Epoch(0));
+    assert_eq!(
+        placement.step(Event::MoveRequested(Location::Home)),
+        [Action::NotMoved(Reason::AlreadyThere)]
+    );
+    placement.step(Event::MoveRequested(B));
+    assert_eq!(placement.step(Event::MoveRequested(C)), [Action::NotMoved(Reason::Busy)]);
+    placement.step(Event::Recorded);
+    assert_eq!(placement.step(Event::LocationGone(C)), []);
+    assert!(matches!(placement.step(Event::LocationGone(B))[0], Action::NotMoved(Reason::LocationGone(_))));
+}
+
+#[test]
+fn a_lost_family_stays_lost() {
+    let mut placement = Placement::at_home(Epoch(0));
+    move_until(&mut placement, B, None);
+    assert_eq!(placement.step(Event::LocationGone(B)), [Action::Lost(Reason::LocationGone(B))]);
+    assert_eq!(placement.on_call(B, Epoch(1)).0, Verdict::Fence);
+    assert_eq!(placement.step(Event::MoveRequested(C)), [Action::NotMoved(Reason::Lost)]);
+}

@@ -1,0 +1,242 @@
+//! Per-family cgroups, which limit the resources that a family may use on its guest.
+//!
+//! ```text
+//! the group that systemd delegates; without one, the nearest above the warden that may have limited subgroups
+//! └── homing-guest-NODE-WARDEN   one family: its memory limit, task limit and CPU weight
+//! ```
+//! A family's first process enters the cgroups before it starts any other. It is also the last to exit, and then leaves
+//! and removes them, so they disappear with the family however its warden ended. Where no cgroup can be created, as in
+//! most containers, only the per-process resource limits apply; `homing doctor` reports this.
+//!
+//! The cgroup v1 and v2 interfaces are just a few files, so no crate is used: `cgroups-rs` needs about ninety packages
+//! including a D-Bus client, `libcgroups` needs the container formats, and `controlgroup` supports only v1.
+
+mod delegation;
+mod hierarchy;
+mod mount;
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::fd::{AsRawFd, RawFd};
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{AtFlags, unlinkat};
+use rustix::io::Errno;
+use transport::NodeId;
+
+pub use delegation::{Delegation, GUESTS_UNIT, accept_delegation, is_systemd_booted};
+pub use hierarchy::CONTROLLERS;
+use hierarchy::{Hierarchy, groups_of, hierarchies, hierarchies_with};
+pub use mount::{CgroupMount, membership_file};
+
+/// The cgroups of one family: one in each hierarchy that has a relevant controller.
+#[derive(Debug, Default)]
+pub struct FamilyCgroups {
+    hierarchies: Vec<Hierarchy>,
+    /// Name of the cgroup, the same in every hierarchy.
+    name: String,
+    limits: Vec<(&'static str, String)>,
+    nice: u8,
+}
+
+impl FamilyCgroups {
+    /// Describes the cgroups for the family of this warden process, with the given memory limit and nice value (at most
+    /// 19). Nothing is created yet.
+    #[must_use]
+    pub fn for_family(node: NodeId, memory_bytes: u64, nice: u8) -> FamilyCgroups {
+        let nice = nice.min(19);
+        let name = format!("{PREFIX}{node}-{}", std::process::id());
+        let (memory, tasks) = (memory_bytes.to_string(), TASKS_MAX.to_string());
+        let limits = vec![
+            ("memory.max", memory.clone()),
+            ("memory.swap.max", "0".to_owned()),
+            ("memory.limit_in_bytes", memory.clone()),
+            // Limit for memory plus swap.
+            ("memory.memsw.limit_in_bytes", memory),
+            ("pids.max", tasks),
+            // CPU time is divided between cgroups by these weights, not by the nice values of their processes.
+            ("cpu.weight.nice", nice.to_string()),
+            ("cpu.shares", shares(nice).to_string()),
+        ];
+        FamilyCgroups { hierarchies: hierarchies(), name, limits, nice }
+    }
+
+    /// Returns the initial nice value of the family's processes.
+    pub(crate) fn nice(&self) -> i32 {
+        self.nice.into()
+    }
+
+    /// Returns how many of the family's processes the OOM killer has killed.
+    #[must_use]
+    pub fn oom_kills(&self) -> u64 {
+        let dirs = self.hierarchies.iter().map(|hierarchy| hierarchy.parent.join(&self.name));
+        let files = dirs.flat_map(|dir| MEMORY_EVENTS.map(|file| dir.join(file)));
+        files.filter_map(|file| parse_oom_kills(&fs::read_to_string(file).ok()?)).sum()
+    }
+
+    /// Creates the cgroups and moves this process, and so all its future children, into them. Where that fails, the
+    /// family runs without those limits.
+    pub(crate) fn enter(&self) -> CgroupExit {
+        remove_stale();
+        let handles = self.hierarchies.iter().filter_map(|hierarchy| {
+            // Retry, because a concurrent cleanup may remove the new cgroup as stale.
+            let tried = (1..ATTEMPTS_MAX).map(|_| self.enter_one(hierarchy)).find(Result::is_ok);
+            let handle = tried.unwrap_or_else(|| self.enter_one(hierarchy));
+            let dir = hierarchy.parent.display();
+            handle.inspect_err(|error| tracing::warn!(%dir, %error, "cannot create a cgroup for the family; its limits do not apply")).ok()
+        });
+        CgroupExit(handles.collect())
+    }
+
+    fn enter_one(&self, Hierarchy { parent, own: original, .. }: &Hierarchy) -> io::Result<ExitHandle> {
+        let dir = parent.join(&self.name);
+        fs::create_dir_all(&dir)?;
+        enable_controllers(parent);
+        for (file, value) in &self.limits {
+            write_if_exists(&dir.join(file), value)?;
+        }
+        let handle = ExitHandle {
+            parent: File::open(parent)?,
+            name: self.name.clone(),
+            original: File::options().write(true).open(membership_file(original))?,
+        };
+        fs::write(membership_file(&dir), "0")?;
+        Ok(handle)
+    }
+}
+
+/// Open handles with which a process can leave and remove a family's cgroups after it has lost access to their paths.
+#[derive(Debug)]
+pub(crate) struct CgroupExit(Vec<ExitHandle>);
+
+#[derive(Debug)]
+struct ExitHandle {
+    parent: File,
+    name: String,
+    /// Takes processes out of the family's group.
+    original: File,
+}
+
+impl CgroupExit {
+    /// Returns the descriptors that must be kept open.
+    pub(crate) fn descriptors(&self) -> impl Iterator<Item = RawFd> {
+        self.0.iter().flat_map(|handle| [handle.parent.as_raw_fd(), handle.original.as_raw_fd()])
+    }
+
+    /// Leaves the cgroups, and removes them as soon as the family's last process has exited.
+    pub(crate) fn leave(self) {
+        let deadline = Instant::now() + REMOVE_TIMEOUT;
+        for ExitHandle { parent, name, mut original } in self.0 {
+            // If leaving fails, the cgroup remains until the next family cleans it up.
+            let _ = original.write_all(b"0");
+            while unlinkat(&parent, &name, AtFlags::REMOVEDIR) == Err(Errno::BUSY)
+                && Instant::now() < deadline
+            {
+                thread::sleep(REMOVE_RETRY_INTERVAL);
+            }
+        }
+    }
+}
+
+/// Removes stale cgroups of families that were killed together with the process responsible for removing them.
+pub fn remove_stale() {
+    // Wardens of versions that ignore systemd create their groups as if there were none.
+    let all =
+        [Delegation::current(), Delegation::Unmanaged].into_iter().flat_map(|one| hierarchies_with(&one));
+    let parents: BTreeSet<PathBuf> = all.map(|hierarchy| hierarchy.parent).collect();
+    let groups = parents.into_iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
+    // The kernel refuses to remove cgroups that still contain a process.
+    groups.filter(|group| is_family(group)).for_each(|group| drop(fs::remove_dir(group)));
+}
+
+/// Throttles the families of these bodies to almost no CPU time, or lifts the throttle. It takes effect immediately,
+/// whichever cgroup their wardens were started in.
+///
+/// This uses a quota and not a weight. A weight counts only among sibling cgroups, and could make threads wait seconds
+/// for the CPU time that they need to stop for a migration.
+///
+/// # Errors
+/// Fails if a cgroup file cannot be written.
+pub fn throttle_cpu(bodies: impl Iterator<Item = u32>, throttled: bool) -> io::Result<()> {
+    let [quota_v2, quota_v1] = if throttled { THROTTLED_QUOTA } else { UNLIMITED_QUOTA };
+    let families: BTreeSet<PathBuf> = bodies.flat_map(family_groups).collect();
+    families.into_iter().try_for_each(|group| {
+        write_if_exists(&group.join("cpu.max"), quota_v2)?;
+        write_if_exists(&group.join("cpu.cfs_quota_us"), quota_v1)
+    })
+}
+
+/// Returns the cgroups of the family that a body belongs to.
+fn family_groups(body: u32) -> impl Iterator<Item = PathBuf> {
+    let groups = groups_of(body).into_iter();
+    groups.filter_map(|group| group.ancestors().find(|dir| is_family(dir)).map(Path::to_owned))
+}
+
+/// Returns those of [`CONTROLLERS`] that are usable on this node.
+#[must_use]
+pub fn controllers() -> Vec<&'static str> {
+    let found = hierarchies();
+    let is_available = |name: &&str| found.iter().any(|hierarchy| hierarchy.controllers.contains(name));
+    CONTROLLERS.into_iter().filter(is_available).collect()
+}
+
+/// Returns how many more bytes all guests together may use, if their unit has a `MemoryMax=`.
+#[must_use]
+pub fn memory_left_bytes() -> Option<u64> {
+    let delegation @ Delegation::Unit(_) = Delegation::current() else { return None };
+    hierarchies_with(&delegation).iter().find_map(|hierarchy| memory_left_in(&hierarchy.parent))
+}
+
+fn memory_left_in(group: &Path) -> Option<u64> {
+    let number = |file| fs::read_to_string(group.join(file)).ok()?.trim().parse::<u64>().ok();
+    let versions = [("memory.max", "memory.current"), ("memory.limit_in_bytes", "memory.usage_in_bytes")];
+    versions.into_iter().find_map(|(limit, usage)| Some(number(limit)?.saturating_sub(number(usage)?)))
+}
+
+/// Returns whether a cgroup directory belongs to a family.
+fn is_family(group: &Path) -> bool {
+    group.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(PREFIX.as_bytes()))
+}
+
+/// Converts a nice value to `cpu.shares`. Each step lowers the weight by a fifth, as in the kernel's own table.
+fn shares(nice: u8) -> u64 {
+    ((0..nice).fold(1_024_000, |thousandths, _| thousandths * 4 / 5) + 500) / 1000
+}
+
+/// Enables the controllers for the children of this cgroup (v2 only).
+fn enable_controllers(dir: &Path) {
+    for controller in CONTROLLERS {
+        // If a controller is unavailable, the child cgroup just lacks its files.
+        let _ = write_if_exists(&dir.join("cgroup.subtree_control"), &format!("+{controller}"));
+    }
+}
+
+/// Writes a control file if it exists. A missing file belongs to the other cgroup version or to another hierarchy.
+fn write_if_exists(file: &Path, value: &str) -> io::Result<()> {
+    if file.exists() { fs::write(file, value) } else { Ok(()) }
+}
+
+/// Parses the OOM kill count from one of the [`MEMORY_EVENTS`] files.
+fn parse_oom_kills(events: &str) -> Option<u64> {
+    events.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok())
+}
+
+/// CPU quota of 5 % of one core for cgroup v2 and v1, in microseconds per default period of 100 ms.
+const THROTTLED_QUOTA: [&str; 2] = ["5000 100000", "5000"];
+const UNLIMITED_QUOTA: [&str; 2] = ["max 100000", "-1"];
+
+/// Maximum number of tasks in a family, the same as `RLIMIT_NPROC` of the family's user.
+pub(crate) const TASKS_MAX: u64 = 4096 + 256;
+const PREFIX: &str = "homing-guest-";
+/// The files that contain the OOM kill count, in cgroup v1 and v2.
+const MEMORY_EVENTS: [&str; 2] = ["memory.oom_control", "memory.events"];
+const ATTEMPTS_MAX: u32 = 5;
+/// How long to wait for the kernel to kill a family's last processes.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(10);
+const REMOVE_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,80 @@
+//! The subtree of control groups that systemd delegates to homing.
+//!
+//! systemd is the only writer of its tree, except below a unit with `Delegate=` (its `docs/CGROUP_DELEGATION.md`). The agent's
+//! own unit cannot be that one: each start of a unit disables the controllers of its subgroups, which would remove the limits
+//! of running guests. So guests have a unit that is never restarted:
+//!
+//! ```text
+//! ├── system.slice/homing.service     the agent, wardens and jobs; no subgroups
+//! └── homing-guests.service           delegated
+//!     ├── idle                        the process that keeps the unit active
+//!     └── homing-guest-NODE-WARDEN    one family
+//! ```
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use super::hierarchy::{Hierarchy, delegated};
+use super::{enable_controllers, membership_file};
+
+/// The part of this machine's control groups that homing may write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Delegation {
+    /// The unit for guests is active. Holds the text of `/proc/PID/cgroup` with which its process was started.
+    Unit(String),
+    /// systemd manages the groups and has delegated none. homing creates groups near its own all the same, because guests
+    /// without limits would be worse than groups that systemd may undo.
+    Missing,
+    /// There is no systemd, so homing creates groups near its own.
+    Unmanaged,
+}
+
+impl Delegation {
+    /// Returns the state of this machine.
+    #[must_use]
+    pub fn current() -> Delegation {
+        match fs::read_to_string(RECORD) {
+            Ok(groups) => Delegation::Unit(groups),
+            Err(_) if is_systemd_booted() => Delegation::Missing,
+            Err(_) => Delegation::Unmanaged,
+        }
+    }
+}
+
+/// Returns whether systemd manages this machine, by the test of sd_booted(3).
+#[must_use]
+pub fn is_systemd_booted() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+/// Makes the groups of this process the subtree for guests, and publishes that for wardens.
+///
+/// # Errors
+/// When this is not the main process of a unit, or a group cannot be written.
+pub fn accept_delegation() -> io::Result<()> {
+    let (mounts, groups) =
+        (fs::read_to_string("/proc/self/mountinfo")?, fs::read_to_string("/proc/self/cgroup")?);
+    let hierarchies: Vec<Hierarchy> = mounts.lines().filter_map(|mount| delegated(mount, &groups)).collect();
+    if hierarchies.is_empty() {
+        return Err(io::Error::other(format!("this process is not in the control group of {GUESTS_UNIT}")));
+    }
+    for Hierarchy { parent, own, .. } in &hierarchies {
+        // In version 2, a group with processes cannot enable controllers for its subgroups.
+        fs::create_dir_all(own)?;
+        fs::write(membership_file(own), "0")?;
+        enable_controllers(parent);
+    }
+    let draft = Path::new(RECORD).with_extension("new");
+    fs::write(&draft, groups)?;
+    fs::rename(draft, RECORD)
+}
+
+/// The unit whose subtree holds the guests.
+pub const GUESTS_UNIT: &str = "homing-guests.service";
+
+/// The subgroup for processes of the unit that belong to no family.
+pub(super) const IDLE: &str = "idle";
+
+/// In the unit's `RuntimeDirectory=`, which systemd removes when the unit ends.
+const RECORD: &str = "/run/homing-guests/cgroup";

@@ -1,0 +1,197 @@
+//! Finds the cgroup hierarchies in which this process can create cgroups.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, access};
+
+use super::delegation::{Delegation, GUESTS_UNIT, IDLE};
+use super::mount::CgroupMount;
+
+/// A cgroup hierarchy with at least one relevant controller.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Hierarchy {
+    /// The cgroup under which family cgroups are created.
+    pub(super) parent: PathBuf,
+    /// Where the last process of a family goes in order to remove the family's group.
+    pub(super) own: PathBuf,
+    /// Those of [`CONTROLLERS`] that this hierarchy has.
+    pub(super) controllers: Vec<&'static str>,
+}
+
+/// Returns all hierarchies in which this process may create cgroups.
+pub(super) fn hierarchies() -> Vec<Hierarchy> {
+    hierarchies_with(&Delegation::current())
+}
+
+/// Returns those that this process could use with this delegation.
+pub(super) fn hierarchies_with(delegation: &Delegation) -> Vec<Hierarchy> {
+    let (mounts, own) = (read_or_empty("/proc/self/mountinfo"), read_or_empty("/proc/self/cgroup"));
+    let usable = |hierarchy: &Hierarchy| access(&hierarchy.parent, Access::WRITE_OK).is_ok();
+    mounts.lines().filter_map(|line| choose(line, &own, delegation)).filter(usable).collect()
+}
+
+/// Chooses where families get their groups in one mounted tree, for a process in the groups `own`.
+fn choose(mount: &str, own: &str, delegation: &Delegation) -> Option<Hierarchy> {
+    match delegation {
+        Delegation::Unit(groups) => delegated(mount, groups),
+        Delegation::Missing | Delegation::Unmanaged => hierarchy(mount, own),
+    }
+}
+
+/// Returns the subtree of the unit for guests, whose process was started in `groups`.
+pub(super) fn delegated(mount: &str, groups: &str) -> Option<Hierarchy> {
+    let Group { path: parent, controllers, .. } = group(mount, groups)?;
+    let controllers = controllers
+        .unwrap_or_else(|| relevant_controllers(&read_or_empty(parent.join("cgroup.controllers"))));
+    // In a tree of version 1 whose controller is not delegated, the process is in one of systemd's own groups.
+    parent.ends_with(GUESTS_UNIT).then(|| Hierarchy { own: parent.join(IDLE), parent, controllers })
+}
+
+/// Returns the cgroups of a process in all hierarchies that have a relevant controller.
+pub(super) fn groups_of(pid: u32) -> Vec<PathBuf> {
+    let (mounts, own) = (read_or_empty("/proc/self/mountinfo"), read_or_empty(format!("/proc/{pid}/cgroup")));
+    mounts.lines().filter_map(|line| group(line, &own)).map(|group| group.path).collect()
+}
+
+/// The cgroup of a process in one hierarchy.
+struct Group<'a> {
+    path: PathBuf,
+    /// Mount point of the hierarchy.
+    mount_point: &'a Path,
+    /// The controllers in cgroup v1, where they belong to the whole hierarchy. `None` in v2.
+    controllers: Option<Vec<&'static str>>,
+}
+
+/// Finds a process's cgroup from a line of `/proc/self/mountinfo` (proc_pid_mountinfo(5)) and the text of its
+/// `/proc/PID/cgroup`.
+fn group<'a>(mount: &'a str, groups: &str) -> Option<Group<'a>> {
+    let tree = CgroupMount::parse(mount)?;
+    let v1_controllers = relevant_controllers(tree.options);
+    let inside = tree.relative_path(groups, |controller_list| match tree.is_version_2 {
+        true => controller_list.is_empty(),
+        false => v1_controllers.iter().any(|name| relevant_controllers(controller_list).contains(name)),
+    })?;
+    let path = tree.mount_point.join(inside).components().collect();
+    Some(Group {
+        path,
+        mount_point: tree.mount_point,
+        controllers: (!tree.is_version_2).then_some(v1_controllers),
+    })
+}
+
+fn hierarchy(mount: &str, groups: &str) -> Option<Hierarchy> {
+    let Group { path: own, mount_point, controllers } = group(mount, groups)?;
+    let (parent, controllers) = if let Some(controllers) = controllers {
+        (own.clone(), controllers)
+    } else {
+        let parent = own
+            .ancestors()
+            .take_while(|dir| dir.starts_with(mount_point))
+            .find(|dir| can_limit_children(dir))?;
+        (parent.to_owned(), relevant_controllers(&read_or_empty(parent.join("cgroup.controllers"))))
+    };
+    Some(Hierarchy { parent, own, controllers })
+}
+
+/// Returns whether a v2 cgroup can limit its children. Except for the root, a cgroup that contains processes cannot.
+fn can_limit_children(dir: &Path) -> bool {
+    let is_root = !dir.join("cgroup.type").exists();
+    let has_controllers = !relevant_controllers(&read_or_empty(dir.join("cgroup.controllers"))).is_empty();
+    has_controllers && (is_root || read_or_empty(dir.join("cgroup.procs")).is_empty())
+}
+
+/// Returns those of [`CONTROLLERS`] that occur in a list.
+fn relevant_controllers(list: &str) -> Vec<&'static str> {
+    let has = |wanted: &&str| list.split([',', ' ', '\n']).any(|one| one == *wanted);
+    CONTROLLERS.into_iter().filter(has).collect()
+}
+
+fn read_or_empty(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+/// The cgroup controllers that homing uses.
+pub const CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: &str = "9:name=systemd:/\n8:pids:/\n5:cpu,cpuacct:/\n4:memory:/job/7\n0::/service/agent\n";
+
+    #[test]
+    fn hierarchies_of_version_1_are_found_by_their_controllers() {
+        let found = |line| hierarchy(line, OWN).map(|found| (found.parent, found.controllers));
+        for (line, parent, controller) in [
+            (
+                "30 20 0:27 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory",
+                "/sys/fs/cgroup/memory/job/7",
+                "memory",
+            ),
+            ("30 20 0:27 /job /mnt rw,relatime shared:5 - cgroup cgroup rw,memory", "/mnt/7", "memory"),
+            ("31 20 0:28 / /sys/fs/cgroup/pids rw - cgroup none rw,pids", "/sys/fs/cgroup/pids", "pids"),
+            ("32 20 0:29 / /cpu rw - cgroup none rw,cpu,cpuacct", "/cpu", "cpu"),
+        ] {
+            assert_eq!(found(line), Some((parent.into(), vec![controller])), "{line}");
+        }
+        for other in [
+            "33 20 0:30 / /sys/fs/cgroup/systemd rw - cgroup none rw,xattr,name=systemd",
+            "34 20 0:31 / /proc rw - proc proc rw",
+            "35 20 0:27 /elsewhere /mnt rw - cgroup cgroup rw,memory",
+            "",
+        ] {
+            assert_eq!(found(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn only_the_delegated_subtree_is_used_if_there_is_one() {
+        let root = tempfile::tempdir().unwrap();
+        let unit = root.path().join(GUESTS_UNIT);
+        for group in [root.path().join("system.slice"), unit.clone()] {
+            fs::create_dir(&group).unwrap();
+            fs::write(group.join("cgroup.controllers"), "io memory pids\n").unwrap();
+        }
+        let mount = format!("36 20 0:32 / {} rw - cgroup2 cgroup2 rw,nsdelegate", root.path().display());
+        let found = |delegation| choose(&mount, "0::/system.slice/homing.service\n", &delegation);
+        assert_eq!(found(Delegation::Unmanaged).unwrap().parent, root.path().join("system.slice"));
+        assert_eq!(found(Delegation::Missing), found(Delegation::Unmanaged));
+        let expected =
+            Hierarchy { own: unit.join("idle"), parent: unit, controllers: vec!["memory", "pids"] };
+        assert_eq!(found(Delegation::Unit("0::/homing-guests.service\n".into())), Some(expected));
+    }
+
+    #[test]
+    fn in_version_1_only_delegated_controllers_are_used() {
+        let unit = Delegation::Unit("8:pids:/homing-guests.service\n4:memory:/system.slice\n".into());
+        let found = |mount| choose(mount, OWN, &unit).map(|found| found.parent);
+        let pids = found("31 20 0:28 / /pids rw - cgroup none rw,pids");
+        assert_eq!(pids, Some("/pids/homing-guests.service".into()));
+        assert_eq!(found("30 20 0:27 / /memory rw - cgroup none rw,memory"), None);
+    }
+
+    /// As a container manager starts it: its own group has the agent's below it, and no process.
+    #[test]
+    fn in_version_2_the_nearest_group_without_processes_is_used() {
+        let root = tempfile::tempdir().unwrap();
+        let put = |dir: &str, file: &str, text: &str| {
+            let dir = root.path().join(dir);
+            fs::create_dir_all(&dir).unwrap();
+            fs::write(dir.join(file), text).unwrap();
+        };
+        let line = format!("36 20 0:32 / {} rw - cgroup2 cgroup2 rw,nsdelegate", root.path().display());
+        let found = || hierarchy(&line, OWN).map(|found| (found.parent, found.controllers));
+        for dir in ["service", "service/agent"] {
+            put(dir, "cgroup.controllers", "cpuset cpu memory pids\n");
+            put(dir, "cgroup.type", "domain\n");
+            put(dir, "cgroup.procs", "");
+        }
+        put("service/agent", "cgroup.procs", "12\n");
+        assert_eq!(found(), Some((root.path().join("service"), vec!["memory", "pids", "cpu"])));
+        put("service", "cgroup.procs", "13\n");
+        assert_eq!(found(), None);
+        put(".", "cgroup.controllers", "memory\n");
+        assert_eq!(found(), Some((root.path().to_owned(), vec!["memory"])));
+    }
+}

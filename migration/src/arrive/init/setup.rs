@@ -1,0 +1,224 @@
+//! Creates a family's namespaces.
+//!
+//! A short-lived creator process makes the user namespace and, inside it, all the others, so that it owns them. Its
+//! parent stays in the node's user namespace, joins the other namespaces, and then becomes the spawner.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use rustix::process::setpriority_process;
+
+use super::status::{report_result, send_done, wait_for_done};
+use super::{ClockOffsets, InitError, run_init, run_spawner};
+use crate::arrive::cgroups::TASKS_MAX;
+use crate::arrive::confinement::FAMILY_USERNS_FD;
+use crate::arrive::sharing::{READABLE_FD, SharedMemory, WRITABLE_FD};
+use crate::procfs;
+use crate::sys::confine;
+use crate::sys::namespaces::{self, ChildPid, Flags};
+use crate::sys::{Errno, fds, signal, spawn};
+
+/// Sets up the namespaces and runs the spawner in a child of the warden, until the warden exits. Inherited descriptors
+/// are closed, except those in `left_open`.
+pub(super) fn set_up_family(
+    offsets: ClockOffsets,
+    (user, nice): (u32, i32),
+    (warden, init_socket): (BorrowedFd<'_>, BorrowedFd<'_>),
+    shared: &SharedMemory,
+    left_open: impl Iterator<Item = RawFd>,
+) -> Result<(), InitError> {
+    set_process_title().map_err(step("setting the process title of the family's helper"))?;
+    // The warden may run at a raised priority, which its family must not inherit.
+    let _ = setpriority_process(None, nice);
+    // Do this before entering the family's namespaces, where no file system can be created.
+    let stub = spawn::stub_executable().map_err(step("creating the executable for stub processes"))?;
+    let (parent_end, child_end) = socket_pair()?;
+    let creator = namespaces::fork_child(|| {
+        let created = create_namespaces(offsets, user, child_end.as_fd(), init_socket);
+        report_result(child_end.as_fd(), created)
+    })?;
+    drop(child_end);
+    wait_for_done(parent_end.as_fd(), creator, "creating a user namespace")?;
+    let line = format!("{user} {user} 1");
+    for map in ["gid_map", "uid_map"] {
+        fs::write(format!("/proc/{}/{map}", creator.get()), &line)
+            .map_err(step("writing the ID maps of the family's user namespace"))?;
+    }
+    send_done(parent_end.as_fd())?;
+    wait_for_done(parent_end.as_fd(), creator, "creating the family's other namespaces")?;
+    // When memory runs out, the OOM killer should pick guest processes first.
+    let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE);
+    let user_namespace = join_namespaces(creator)?;
+    send_done(parent_end.as_fd())?;
+    namespaces::wait_child(creator)?;
+    // Drop this now, so that it is not closed a second time after `close_others` below.
+    drop(parent_end);
+    let own_fds = [warden.as_raw_fd(), user_namespace.as_raw_fd(), stub.as_raw_fd()];
+    let shared = shared.descriptors();
+    spawn::close_others(&left_open.chain(own_fds).chain(shared).collect::<Vec<RawFd>>())
+        .map_err(step("closing inherited descriptors"))?;
+    spawn::dup_inheritable(user_namespace.as_raw_fd(), FAMILY_USERNS_FD)
+        .map_err(step("keeping the user namespace open"))?;
+    for (descriptor, number) in shared.into_iter().zip([WRITABLE_FD, READABLE_FD]) {
+        spawn::dup_inheritable(descriptor, number).map_err(step("keeping the shared memory open"))?;
+    }
+    // Let the kernel reap the children; their exit statuses are not needed.
+    signal::ignore_children().map_err(step("ignoring SIGCHLD"))?;
+    confine::set_no_new_privs().map_err(step("setting no_new_privs"))?;
+    confine::set_not_dumpable().map_err(step("clearing the dumpable flag"))?;
+    LIMITS.into_iter().try_for_each(confine::set_limit).map_err(step("lowering the resource limits"))?;
+    SOFT_LIMITS
+        .into_iter()
+        .try_for_each(confine::set_soft_limit)
+        .map_err(step("lowering the soft resource limits"))?;
+    send_done(warden)?;
+    run_spawner(warden, stub.as_fd());
+    Ok(())
+}
+
+/// Overwrites this process's command line, so that tools that search for wardens by command line do not match their
+/// helpers.
+fn set_process_title() -> io::Result<()> {
+    let own_pid = std::process::id();
+    let stat_field = |field| procfs::stat_field(own_pid, field);
+    let (start, end) = (stat_field(ARG_START)?, stat_field(ARG_END)?);
+    let mut line = PROCESS_TITLE.to_vec();
+    line.resize(usize::try_from(end.saturating_sub(start)).unwrap_or(0), 0);
+    File::options().write(true).open("/proc/self/mem")?.write_all_at(&line, start)
+}
+
+/// Runs the creator process: creates the namespaces and their init, and stays alive until the spawner has joined them.
+fn create_namespaces(
+    offsets: ClockOffsets,
+    user: u32,
+    spawner: BorrowedFd<'_>,
+    init_socket: BorrowedFd<'_>,
+) -> Result<(), InitError> {
+    // Close the inherited other end of the socket, or this process would never see EOF when the spawner exits.
+    keep_only([spawner, init_socket])?;
+    namespaces::unshare(Flags::USER)?;
+    send_done(spawner)?;
+    wait_for_spawner(spawner)?;
+    let all = Flags::PID | Flags::TIME | Flags::NET | Flags::MOUNT | Flags::IPC | Flags::UTS | Flags::CGROUP;
+    namespaces::unshare(all)?;
+    write_offsets(offsets).map_err(step("setting the family's clock offsets"))?;
+    namespaces::sethostname("homing-family")?;
+    // Switch users only now, because the files under /proc that are written above belong to root.
+    confine::become_user(user, user, &[]).map_err(step("switching to the family's user ID"))?;
+    let (parent_end, child_end) = socket_pair()?;
+    let init = namespaces::fork_child(|| {
+        let sealed = keep_only([child_end.as_fd(), init_socket]).and_then(|()| seal());
+        let sealed = sealed.and_then(|()| send_done(child_end.as_fd()));
+        if sealed.is_ok() { run_init(init_socket) } else { report_result(child_end.as_fd(), sealed) }
+    })?;
+    drop(child_end);
+    wait_for_done(parent_end.as_fd(), init, "starting the family's init")?;
+    send_done(spawner)?;
+    // Stay alive until the spawner has joined the namespaces, which it opens through this process.
+    wait_for_spawner(spawner)
+}
+
+fn keep_only(sockets: [BorrowedFd<'_>; 2]) -> Result<(), InitError> {
+    spawn::close_others(&sockets.map(|socket| socket.as_raw_fd()))
+        .map_err(step("closing inherited descriptors"))
+}
+
+/// Enters all of the family's namespaces except the user namespace, and returns a descriptor for that one.
+fn join_namespaces(creator: ChildPid) -> Result<File, InitError> {
+    let open = |name: &str| {
+        File::open(format!("/proc/{}/ns/{name}", creator.get()))
+            .map_err(step("opening the family's namespaces"))
+    };
+    let user = open("user")?;
+    // Enter the mount namespace last, because /proc is not visible in it.
+    let kinds = [
+        ("pid_for_children", Flags::PID),
+        ("time_for_children", Flags::TIME),
+        ("net", Flags::NET),
+        ("ipc", Flags::IPC),
+        ("uts", Flags::UTS),
+        ("cgroup", Flags::CGROUP),
+        ("mnt", Flags::MOUNT),
+    ];
+    for (name, kind) in kinds {
+        namespaces::setns(open(name)?.as_fd(), kind)?;
+    }
+    Ok(user)
+}
+
+/// Runs in the init: replaces the root with an empty 4 KiB file system, which hides the node, and forbids further
+/// namespaces.
+fn seal() -> Result<(), InitError> {
+    confine::set_not_dumpable().map_err(step("clearing the dumpable flag"))?;
+    confine::set_no_new_privs().map_err(step("setting no_new_privs"))?;
+    for kind in ["user", "pid", "mnt", "net", "ipc", "uts", "cgroup", "time"] {
+        // In a container /proc/sys may be read-only. The seccomp filter stops bodies from creating namespaces anyway.
+        let _ = fs::write(format!("/proc/sys/user/max_{kind}_namespaces"), "0");
+    }
+    namespaces::make_mounts_private()?;
+    namespaces::mount("tmpfs", Path::new("/proc"), "size=4k,mode=555")?;
+    fs::create_dir("/proc/old").map_err(step("creating the mount point for the old root"))?;
+    let pivoted = namespaces::pivot_root(Path::new("/proc"), Path::new("/proc/old"));
+    let old_root = if pivoted.is_ok() { "/old" } else { "/proc/old" };
+    if pivoted.is_ok() {
+        namespaces::umount(Path::new(old_root))?;
+    }
+    fs::remove_dir(old_root).map_err(step("removing the mount point of the old root"))?;
+    if let Err(pivot_error) = pivoted {
+        // `pivot_root` fails on a machine that runs directly from its initramfs, because that root cannot be moved.
+        // Mount over it instead.
+        namespaces::cover_root(Path::new("/proc")).map_err(|_| pivot_error)?;
+    }
+    namespaces::remount_restricted(Path::new("/"))?;
+    Ok(())
+}
+
+fn write_offsets(offsets: ClockOffsets) -> io::Result<()> {
+    let line = |clock, ns: i64| format!("{clock} {} {}\n", ns.div_euclid(NS_PER_S), ns.rem_euclid(NS_PER_S));
+    let text = line("monotonic", offsets.monotonic_ns) + &line("boottime", offsets.boottime_ns);
+    fs::write("/proc/self/timens_offsets", text)
+}
+
+/// Waits for the spawner's go-ahead. Fails if the spawner has exited.
+fn wait_for_spawner(spawner: BorrowedFd<'_>) -> Result<(), InitError> {
+    let step = || step("waiting for the parent process");
+    match fds::receive(spawner, &mut [0]).map_err(step())? {
+        (1, _) => Ok(()),
+        _ => Err(step()(Errno(libc::EPIPE))),
+    }
+}
+
+fn socket_pair() -> Result<(OwnedFd, OwnedFd), InitError> {
+    fds::socket_pair().map_err(step("creating a socket pair"))
+}
+
+fn step<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitError {
+    InitError::step(what)
+}
+
+/// Hard resource limits for every process of a family, on every node, even without cgroups. They guard against a
+/// misbehaving body; memory is limited separately by the guest ([`crate::arrive::cgroups`]).
+const LIMITS: [confine::Limit; 7] = [
+    (confine::CORE_BYTES, 0),
+    (confine::FILE_BYTES, 0),
+    (confine::QUEUE_BYTES, 0),
+    (confine::REALTIME, 0),
+    (confine::NICE, 0),
+    (confine::TASKS, TASKS_MAX),
+    // Needed only briefly, to create a userfaultfd or a seccomp listener; a body holds no descriptors of its own.
+    (confine::DESCRIPTORS, 16),
+];
+/// Default soft limits for bodies whose home does not send their own ([`crate::process::limits`]). With an unlimited
+/// stack, the kernel would place mappings in a different order.
+const SOFT_LIMITS: [confine::Limit; 2] = [(confine::LOCKED_BYTES, 8 << 20), (confine::STACK_BYTES, 1 << 30)];
+/// Half of the maximum `oom_score_adj`, so that guest processes are killed before the node's own programs.
+const OOM_SCORE: &str = "500";
+/// The process title that `ps` shows.
+const PROCESS_TITLE: &[u8] = b"homing-family";
+/// Fields of `/proc/PID/stat`, proc_pid_stat(5).
+const ARG_START: usize = 48;
+const ARG_END: usize = 49;
+const NS_PER_S: i64 = 1_000_000_000;

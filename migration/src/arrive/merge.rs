@@ -1,0 +1,80 @@
+//! Merges a mapping that has ended up split into several VMAs.
+//!
+//! A mapping that the program created during the pre-copy may span two earlier ones. The receiver has kept pages of
+//! both, and the kernel never merges memory whose pages were first written in different mappings. The program would
+//! notice, because `mremap` across both parts fails with EFAULT. In this rare case the mapping is recreated and its
+//! pages are copied.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+use crate::arrive::huge_pages;
+use crate::arrive::mappings::{map, restore, staging_mapping};
+use crate::arrive::stub::BuildError;
+use crate::process::batch::Batch;
+use crate::process::remote::{Remote, mremap_args};
+use crate::procfs;
+use crate::sys::pagemap::{self, PRESENT, Query, SWAPPED, ZERO};
+use crate::travel::image::{Backing, Layout, Vma};
+use crate::travel::pages;
+
+/// Checks every anonymous mapping of a stopped process, and recreates those that are split.
+///
+/// # Errors
+/// Fails if the process dies or runs out of memory.
+pub(crate) fn merge_split_mappings(
+    remote: &mut Remote<'_>,
+    pid: u32,
+    layout: &Layout,
+) -> Result<(), BuildError> {
+    let starts: Vec<u64> = procfs::maps(pid)?.into_iter().map(|map| map.start).collect();
+    let is_split = |vma: &&Vma| {
+        let next = starts.get(starts.partition_point(|start| *start <= vma.start));
+        vma.backing == Backing::Zero && next.is_some_and(|start| *start < vma.end)
+    };
+    layout.vmas.iter().filter(is_split).try_for_each(|vma| recreate_mapping(remote, pid, vma))
+}
+
+fn recreate_mapping(remote: &mut Remote<'_>, pid: u32, vma: &Vma) -> Result<(), BuildError> {
+    let temp_address = TEMP_BASE + vma.start % ALIGN;
+    let mut map_batch = Batch::default();
+    map(&mut map_batch, &staging_mapping(vma, temp_address..temp_address + vma.len()));
+    map_batch.run(remote)?;
+    let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
+    let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
+    let content = Query { inverted: ZERO, mask: ZERO, any_of: PRESENT | SWAPPED, ..Query::default() };
+    let content = pagemap::without_guards(content);
+    let mut runs = Vec::new();
+    let regions = pagemap::scan(&pagemap, vma.start, vma.end, content);
+    for region in regions.map_err(BuildError::Descriptor)? {
+        pages::push(&mut runs, region.start, region.end);
+    }
+    let is_sparse = runs.iter().map(|run| run.bytes() as u64).sum::<u64>() < vma.len() / 2;
+    let huge_pages = if is_sparse { huge_pages::disable(remote)? } else { None };
+    for batch in pages::batches(&runs, BATCH_PAGES) {
+        let data = pages::read(pid, &memory, &batch)?;
+        let mut rest = &data[..];
+        for run in batch {
+            let (part, remainder) = rest.split_at(run.bytes());
+            memory.write_all_at(part, run.start - vma.start + temp_address)?;
+            rest = remainder;
+        }
+    }
+    let mut batch = Batch::default();
+    if let Some(restore) = huge_pages {
+        batch.push_optional(libc::SYS_prctl, restore);
+    }
+    batch.push_required(
+        "moving a merged mapping into place",
+        libc::SYS_mremap,
+        mremap_args(temp_address, vma.len(), vma.start),
+    );
+    restore(&mut batch, vma);
+    Ok(batch.run(remote)?)
+}
+
+/// Temporary address for the copy. It lies below the reserved regions and the staging area, where programs map nothing.
+const TEMP_BASE: u64 = 0x1100_0000_0000;
+const ALIGN: u64 = 1 << 30;
+/// Number of pages copied per batch (1 MiB).
+const BATCH_PAGES: u32 = 256;

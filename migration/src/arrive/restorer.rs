@@ -1,0 +1,165 @@
+//! Restores the kernel state of a process and its threads. Used both at a guest and at home.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+
+use crate::arrive::stub::BuildError;
+use crate::arrive::{advice, mappings};
+use crate::cpu::tiles;
+use crate::process::batch::Batch;
+use crate::process::remote::Remote;
+use crate::process::reserved_region::ReservedRegion;
+use crate::sys::signal::bit;
+use crate::travel::image::{MmFields, ProcessImage, SignalAction, ThreadImage};
+
+/// Restores kernel state with calls injected into a traced process, using scratch memory for their arguments.
+#[derive(Debug)]
+pub struct Restorer<'w> {
+    /// The thread that makes the injected calls.
+    pub remote: Remote<'w>,
+    /// The open `/proc/PID/mem` of the process.
+    pub memory: fs::File,
+    /// The reserved region that contains the scratch memory.
+    pub reserved_region: ReservedRegion,
+}
+
+impl Restorer<'_> {
+    /// Restores the process-wide state; call it on the thread group leader. The actions of the signals in `kept` are
+    /// not changed.
+    pub(crate) fn restore_process(&mut self, image: &ProcessImage, kept: u64) -> Result<(), BuildError> {
+        self.restore_mm_and_name(&image.mm, &image.command)?;
+        let mut batch = Batch::default();
+        self.restore_signal_actions(&mut batch, &image.actions, kept)?;
+        // Registrations belong to the address space, which is new.
+        for command in MEMBARRIER_REGISTRATIONS.into_iter().filter(|command| image.membarrier & command != 0)
+        {
+            batch.push_required(
+                "registering a membarrier",
+                libc::SYS_membarrier,
+                [command.into(), 0, 0, 0, 0, 0],
+            );
+        }
+        if image.supplement.may_use_tiles {
+            tiles::request(&mut batch);
+        }
+        advice::restore(&mut batch, &image.layout, self.reserved_region);
+        mappings::lock(&mut batch, &image.layout);
+        batch.run(&mut self.remote)?;
+        self.queue_signals(libc::SYS_rt_sigqueueinfo, &[image.pid.into()], &image.pending)
+    }
+
+    /// Restores the program break, and the addresses and command name that `/proc` and `ps` show.
+    fn restore_mm_and_name(&mut self, mm: &MmFields, command: &str) -> Result<(), BuildError> {
+        let auxv_at = self.reserved_region.scratch() + AUXV_OFFSET;
+        let fields = [
+            mm.start_code,
+            mm.end_code,
+            mm.start_data,
+            mm.end_data,
+            mm.start_brk,
+            mm.brk,
+            mm.start_stack,
+            mm.arg_start,
+            mm.arg_end,
+            mm.env_start,
+            mm.env_end,
+            auxv_at,
+            mm.auxv.len() as u64 | NO_EXE_FD,
+        ];
+        self.write_scratch(0, &fields.map(u64::to_le_bytes).concat())?;
+        self.write_scratch(AUXV_OFFSET, &mm.auxv)?;
+        let scratch = self.reserved_region.scratch();
+        let args = [PR_SET_MM, PR_SET_MM_MAP, scratch, MM_MAP_BYTES, 0, 0];
+        self.remote.call_checked("restoring the memory map fields (PR_SET_MM_MAP)", libc::SYS_prctl, args)?;
+        let mut name = command.as_bytes().to_vec();
+        name.truncate(COMMAND_BYTES_MAX);
+        name.push(0);
+        self.write_scratch(0, &name)?;
+        let args = [libc::PR_SET_NAME as u64, scratch, 0, 0, 0, 0];
+        self.remote.call_checked("setting the process name", libc::SYS_prctl, args)?;
+        Ok(())
+    }
+
+    /// Restores the listed signal actions and resets all others, except those in `kept`, to the default.
+    fn restore_signal_actions(
+        &self,
+        batch: &mut Batch,
+        actions: &[(i32, SignalAction)],
+        kept: u64,
+    ) -> Result<(), BuildError> {
+        let mut encoded = Vec::new();
+        let kept = kept | bit(libc::SIGKILL) | bit(libc::SIGSTOP);
+        for signal in (1..=64).filter(|signal| kept & bit(*signal) == 0) {
+            let args = [
+                u64::from(signal.unsigned_abs()),
+                self.reserved_region.scratch() + encoded.len() as u64,
+                0,
+                8,
+                0,
+                0,
+            ];
+            batch.push_required("setting a signal action", libc::SYS_rt_sigaction, args);
+            let action = actions.iter().find(|(number, _)| *number == signal);
+            encoded.extend(action.map(|(_, action)| *action).unwrap_or_default().to_bytes());
+        }
+        self.write_scratch(0, &encoded)
+    }
+
+    /// Queues signals to the thread or its process. The thread sends them itself, because only then is every `si_code`
+    /// allowed.
+    fn queue_signals(&mut self, nr: i64, target_ids: &[u64], signals: &[Vec<u8>]) -> Result<(), BuildError> {
+        for info in signals {
+            let mut number = [0; 4];
+            number.copy_from_slice(&info[..4]);
+            self.write_scratch(0, info)?;
+            let mut args = [0; 6];
+            args[..target_ids.len()].copy_from_slice(target_ids);
+            args[target_ids.len()] = u64::from(u32::from_le_bytes(number));
+            args[target_ids.len() + 1] = self.reserved_region.scratch();
+            self.remote.call_checked("requeueing a pending signal", nr, args)?;
+        }
+        Ok(())
+    }
+
+    /// Restores a thread's kernel registrations and pending signals.
+    pub(crate) fn thread_state(&mut self, pid: u32, thread_state: &ThreadImage) -> Result<(), BuildError> {
+        let rseq = thread_state.rseq;
+        if rseq.pointer != 0 {
+            let args = [rseq.pointer, u64::from(rseq.size), 0, u64::from(rseq.signature), 0, 0];
+            self.remote.call_checked("registering rseq", libc::SYS_rseq, args)?;
+        }
+        let (head, length) = thread_state.robust;
+        if head != 0 {
+            self.remote.call_checked(
+                "setting the robust futex list",
+                libc::SYS_set_robust_list,
+                [head, length, 0, 0, 0, 0],
+            )?;
+        }
+        let args = [thread_state.tid_address, 0, 0, 0, 0, 0];
+        self.remote.call_checked("setting the thread id address", libc::SYS_set_tid_address, args)?;
+        let (pointer, flags, size) = thread_state.alternate_stack;
+        let words = [pointer, u64::from(flags.unsigned_abs()), size];
+        self.write_scratch(0, &words.map(u64::to_le_bytes).concat())?;
+        let args = [self.reserved_region.scratch(), 0, 0, 0, 0, 0];
+        self.remote.call_checked("setting the alternate signal stack", libc::SYS_sigaltstack, args)?;
+        let target_ids = [u64::from(pid), u64::from(thread_state.tid)];
+        self.queue_signals(libc::SYS_rt_tgsigqueueinfo, &target_ids, &thread_state.pending)
+    }
+
+    pub(crate) fn write_scratch(&self, offset: u64, data: &[u8]) -> Result<(), BuildError> {
+        Ok(self.memory.write_all_at(data, self.reserved_region.scratch() + offset)?)
+    }
+}
+
+const AUXV_OFFSET: u64 = 512;
+const COMMAND_BYTES_MAX: usize = 15;
+const PR_SET_MM: u64 = 35;
+const PR_SET_MM_MAP: u64 = 14;
+/// `sizeof(struct prctl_mm_map)`.
+const MM_MAP_BYTES: u64 = 104;
+/// `exe_fd = -1` in the upper half of the last word, which leaves `/proc/PID/exe` unchanged.
+const NO_EXE_FD: u64 = 0xffff_ffff << 32;
+/// The membarrier registration commands, which are also the bits of `MEMBARRIER_CMD_GET_REGISTRATIONS`
+/// (linux/membarrier.h).
+const MEMBARRIER_REGISTRATIONS: [u32; 4] = [1 << 2, 1 << 4, 1 << 6, 1 << 8];

@@ -1,0 +1,336 @@
+//! The stub process: an empty process with the right PID, in which the mappings of a body are recreated.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::unix::fs::FileExt;
+
+use crate::arrive::confinement::confine;
+use crate::arrive::init::FamilyInit;
+use crate::arrive::mappings::{advise, drop_pages, install_guards, map};
+use crate::arrive::relayout::{ExistingMapping, plan};
+use crate::arrive::sharing::SharedMemory;
+use crate::arrive::{huge_pages, merge};
+use crate::cpu::UnsupportedRegisters;
+use crate::leave::freeze::FrozenThread;
+use crate::process::batch::Batch;
+use crate::process::call_site::TRAP_CODE;
+use crate::process::remote::Remote;
+use crate::process::reserved_region::{ReservedRegion, SCRATCH_BYTES};
+use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
+use crate::procfs;
+
+use crate::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers};
+use crate::sys::wait::Event;
+use crate::sys::{Errno, pidfd, spawn, uffd};
+use crate::travel::image::{Backing, Layout, SpecialVma, Vma};
+use crate::travel::pages::PageRun;
+use crate::vdso::{self, TargetProcess, Vdso, place};
+
+/// An error from building a body. Terminating the family's init removes whatever was built.
+#[derive(Debug, thiserror::Error)]
+pub enum BuildError {
+    /// A process with this PID could not be started.
+    #[error("starting a process with pid {pid}")]
+    Spawn {
+        /// The requested PID.
+        pid: u32,
+        /// The kernel's error; EEXIST if the PID is still in use.
+        #[source]
+        errno: Errno,
+    },
+    /// Accessing a file under `/proc` or the new process's memory failed.
+    #[error("preparing the memory of the new process")]
+    Memory(#[source] io::Error),
+    /// An injected system call failed.
+    #[error("restoring the process")]
+    Trace(#[from] TraceError),
+    /// An operation on a descriptor of the new process failed.
+    #[error("fetching a descriptor of the new process")]
+    Descriptor(#[source] Errno),
+    /// The kernel's own mappings differ from those at home.
+    #[error(
+        "this node runs a different kernel than home, and home's version of homing does not send its \
+         {0} mapping; install the same version on both"
+    )]
+    KernelMapping(String),
+    /// The program uses registers that this CPU lacks.
+    #[error(transparent)]
+    Cpu(#[from] UnsupportedRegisters),
+}
+
+impl From<io::Error> for BuildError {
+    fn from(error: io::Error) -> BuildError {
+        BuildError::Memory(error)
+    }
+}
+
+/// A process that has its PID, mappings and userfaultfd, and a single stopped thread.
+#[derive(Debug)]
+pub struct Stub {
+    /// The PID at home.
+    pub pid: u32,
+    /// The PID in the warden's namespace.
+    pub outer_pid: u32,
+    /// A pidfd, which refers to the process without the risk of PID reuse.
+    pub pidfd: OwnedFd,
+    /// The open `/proc/PID/mem` of the process.
+    pub memory: File,
+    /// The userfaultfd that serves missing pages and tracks writes.
+    pub uffd: OwnedFd,
+    /// The current memory layout of the process.
+    pub layout: Layout,
+    /// Location of this kernel's vDSO code in the process.
+    pub vdso: Vdso,
+    pub(crate) reserved_region: ReservedRegion,
+    pub(crate) shared: SharedMemory,
+    pub(crate) leader: Stopped,
+}
+
+impl Stub {
+    /// Starts the process and creates all mappings of the layout, still without their pages. `home` is the vDSO that
+    /// the program was using, if home has sent it.
+    ///
+    /// # Errors
+    /// Fails if any step fails.
+    pub fn build(
+        init: &FamilyInit,
+        waiter: &Waiter,
+        pid: u32,
+        layout: Layout,
+        reserved_region: ReservedRegion,
+        home: Option<&vdso::Image>,
+    ) -> Result<Stub, BuildError> {
+        let pidfd = init.spawn(pid).map_err(|errno| BuildError::Spawn { pid, errno })?;
+        let outer_pid = pid_of_pidfd(&pidfd)?;
+        let task = Running::seize(outer_pid, OPTIONS | EXIT_KILL)?;
+        task.interrupt()?;
+        let mut task = wait_for_interrupt_stop(waiter, task)?.task;
+        let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{outer_pid}/mem"))?;
+        task = bootstrap_reserved_region(waiter, task, &memory, reserved_region)?;
+        let mut remote = Remote::trapping(waiter, task, reserved_region.code())?;
+        unmap_all(&mut remote, outer_pid, reserved_region)?;
+        let site = TargetProcess { outer_pid, memory: &memory, reserved_region };
+        let vdso = place(&mut remote, &site, &layout.special, home)?;
+        let mut batch = Batch::default();
+        layout.vmas.iter().for_each(|vma| map_any(&mut batch, vma, init.shared()));
+        batch.run(&mut remote)?;
+        let uffd = open_uffd(&mut remote, &pidfd)?;
+        confine(&mut remote, (&memory, reserved_region), init.user())?;
+        for vma in layout.vmas.iter().filter(|vma| vma.backing == Backing::Home) {
+            register_with_uffd(&uffd, vma)?;
+        }
+        init.keep(uffd.as_fd()).map_err(BuildError::Descriptor)?;
+        // A process that was created during the last round gets its layout only once, so install its guard pages now.
+        install_guards(&mut remote, &layout)?;
+        let leader = remote.release()?;
+        let shared = init.shared().clone();
+        Ok(Stub { pid, outer_pid, pidfd, memory, uffd, layout, vdso, reserved_region, shared, leader })
+    }
+
+    /// Updates the mappings to match a newer layout of the program, keeping the pages of mappings that remain.
+    /// `discarded` lists pages that no longer have content; `is_final` means that the layout will not change again.
+    ///
+    /// # Errors
+    /// Fails if any step fails.
+    pub fn apply_layout(
+        mut self,
+        waiter: &Waiter,
+        layout: Layout,
+        discarded: &[PageRun],
+        is_final: bool,
+    ) -> Result<Stub, BuildError> {
+        let mut remote = Remote::trapping(waiter, self.leader, self.reserved_region.code())?;
+        let existing: Vec<ExistingMapping> = self.layout.vmas.iter().map(ExistingMapping::from).collect();
+        let (mut batch, mut new) = (Batch::default(), Vec::new());
+        for step in plan(&existing, &layout.vmas) {
+            let Some(vma) = step.apply(&mut batch) else { continue };
+            map_any(&mut batch, &vma, &self.shared);
+            new.push(vma);
+        }
+        let before = &self.layout.vmas;
+        let is_unchanged =
+            |vma: &Vma| before.get(before.partition_point(|old| old.start < vma.start)) == Some(vma);
+        layout.vmas.iter().filter(|vma| !is_unchanged(vma)).for_each(|vma| advise(&mut batch, vma));
+        batch.run(&mut remote)?;
+        discard_pages(&mut remote, &layout, discarded)?;
+        new.iter()
+            .filter(|vma| vma.backing == Backing::Home)
+            .try_for_each(|vma| register_with_uffd(&self.uffd, vma))?;
+        if is_final {
+            merge::merge_split_mappings(&mut remote, self.outer_pid, &layout)?;
+            install_guards(&mut remote, &layout)?;
+        }
+        self.layout = layout;
+        self.leader = remote.release()?;
+        Ok(self)
+    }
+
+    /// Keeps these pages of a new stub unpopulated when their neighbours are written.
+    ///
+    /// # Errors
+    /// Fails if the process dies.
+    pub fn keep_empty(mut self, waiter: &Waiter, holes: &[PageRun]) -> Result<Stub, BuildError> {
+        if !holes.is_empty() {
+            let mut remote = Remote::trapping(waiter, self.leader, self.reserved_region.code())?;
+            discard_pages(&mut remote, &self.layout, holes)?;
+            self.leader = remote.release()?;
+        }
+        Ok(self)
+    }
+
+    /// Unmaps the previous program's memory, so that the process can be reused for a new program.
+    ///
+    /// # Errors
+    /// Fails if any step fails.
+    pub fn reset(
+        mut self,
+        waiter: &Waiter,
+        special: &[SpecialVma],
+        home: Option<&vdso::Image>,
+    ) -> Result<Stub, BuildError> {
+        let mut remote = Remote::trapping(waiter, self.leader, self.reserved_region.code())?;
+        unmap_all(&mut remote, self.outer_pid, self.reserved_region)?;
+        let site = TargetProcess {
+            outer_pid: self.outer_pid,
+            memory: &self.memory,
+            reserved_region: self.reserved_region,
+        };
+        self.vdso = place(&mut remote, &site, special, home)?;
+        self.layout = Layout { special: special.to_vec(), ..Layout::default() };
+        self.leader = remote.release()?;
+        Ok(self)
+    }
+
+    /// Kills a stub process that is no longer needed.
+    pub fn kill(self) {
+        // This fails only if the process has already exited.
+        let _ = pidfd::send_signal(self.pidfd.as_fd(), libc::SIGKILL);
+    }
+}
+
+/// Discards these pages, and prevents a huge page from populating them again.
+fn discard_pages(remote: &mut Remote<'_>, layout: &Layout, holes: &[PageRun]) -> Result<(), TraceError> {
+    huge_pages::prevent(remote, layout, holes)?;
+    let mut batch = Batch::default();
+    drop_pages(&mut batch, holes);
+    batch.run(remote)
+}
+
+/// Maps one VMA according to its backing.
+fn map_any(batch: &mut Batch, vma: &Vma, shared: &SharedMemory) {
+    match vma.backing {
+        Backing::Shared { .. } => shared.add_mapping(batch, vma, false),
+        Backing::Zero | Backing::Stack | Backing::Home => map(batch, vma),
+    }
+}
+
+fn register_with_uffd(uffd: &OwnedFd, vma: &Vma) -> Result<(), BuildError> {
+    uffd::register(uffd.as_fd(), vma.start, vma.len(), uffd::RegisterMode::MissingAndWrites)
+        .map_err(BuildError::Descriptor)
+}
+
+/// Returns the PID that a pidfd refers to, in this process's namespace.
+fn pid_of_pidfd(pidfd: &OwnedFd) -> io::Result<u32> {
+    let text = fs::read_to_string(format!("/proc/self/fdinfo/{}", pidfd.as_raw_fd()))?;
+    text.lines()
+        .find_map(|line| line.strip_prefix("Pid:")?.trim().parse().ok())
+        .ok_or_else(|| io::Error::other("the fdinfo of the pidfd has no Pid field"))
+}
+
+/// Waits for the stop that follows an interrupt. An exec event is skipped, because there the result of execve would
+/// still overwrite `rax`. A signal-delivery stop also counts, and its signal is returned so that it is not lost.
+///
+/// # Errors
+/// Fails if the task dies.
+pub fn wait_for_interrupt_stop(waiter: &Waiter, task: Running) -> Result<FrozenThread, TraceError> {
+    let mut task = task;
+    loop {
+        match waiter.next(task)? {
+            (task, Event::Stop(_)) => return Ok(FrozenThread { task, signal: None }),
+            (task, Event::Signal(_)) => {
+                let signal = Some(task.signal_info()?);
+                return Ok(FrozenThread { task, signal });
+            }
+            (other_stop, _) => task = other_stop.resume_to_stop()?,
+        }
+    }
+}
+
+/// Maps the reserved region (code page and scratch area), using code placed in the stub's only page.
+fn bootstrap_reserved_region(
+    waiter: &Waiter,
+    task: Stopped,
+    memory: &File,
+    reserved_region: ReservedRegion,
+) -> Result<Stopped, BuildError> {
+    let bootstrap_code = spawn::STUB_PAGE + spawn::STUB_BYTES / 2;
+    memory.write_all_at(&TRAP_CODE, bootstrap_code)?;
+    // The stub is blocked in pause(2). Clear the call number, or the kernel would restart the call with the injected
+    // registers.
+    task.set_registers(&Registers { orig_rax: NO_CALL, ..task.registers()? })?;
+    let mut remote = Remote::trapping(waiter, task, bootstrap_code)?;
+    map_reserved_region(&mut remote, memory, reserved_region)?;
+    Ok(remote.release()?)
+}
+
+/// Maps homing's code page and scratch area in a process and writes the code.
+///
+/// # Errors
+/// Fails if the address range is in use or the process dies.
+pub fn map_reserved_region(
+    remote: &mut Remote<'_>,
+    memory: &File,
+    reserved_region: ReservedRegion,
+) -> Result<(), BuildError> {
+    let fixed = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
+    let code = (libc::PROT_READ | libc::PROT_EXEC) as u64;
+    let data = (libc::PROT_READ | libc::PROT_WRITE) as u64;
+    let args = [reserved_region.code(), PAGE, code, fixed, u64::MAX, 0];
+    remote.call_checked("mapping the code page", libc::SYS_mmap, args)?;
+    let args = [reserved_region.scratch(), SCRATCH_BYTES, data, fixed, u64::MAX, 0];
+    remote.call_checked("mapping the scratch area", libc::SYS_mmap, args)?;
+    memory.write_all_at(&TRAP_CODE, reserved_region.code())?;
+    Ok(())
+}
+
+/// Unmaps everything except the reserved region and the kernel's own mappings.
+fn unmap_all(
+    remote: &mut Remote<'_>,
+    outer_pid: u32,
+    reserved_region: ReservedRegion,
+) -> Result<(), BuildError> {
+    for map in procfs::maps(outer_pid)? {
+        if !map.is_special() && !reserved_region.range().contains(&map.start) {
+            remote.call_checked(
+                "unmapping the stub's memory",
+                libc::SYS_munmap,
+                [map.start, map.end - map.start, 0, 0, 0, 0],
+            )?;
+        }
+    }
+    Ok(())
+}
+
+fn open_uffd(remote: &mut Remote<'_>, pidfd: &OwnedFd) -> Result<OwnedFd, BuildError> {
+    let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
+    let remote_fd =
+        remote.call_checked("opening a userfaultfd", libc::SYS_userfaultfd, [flags, 0, 0, 0, 0, 0])?;
+    let fd = take_fd(remote, pidfd, remote_fd)?;
+    uffd::enable(fd.as_fd(), uffd::Purpose::Serving).map_err(BuildError::Descriptor)?;
+    Ok(fd)
+}
+
+/// Moves a descriptor out of the traced process: duplicates it into this process and closes it there.
+pub(crate) fn take_fd(
+    remote: &mut Remote<'_>,
+    pidfd: &OwnedFd,
+    remote_fd: u64,
+) -> Result<OwnedFd, BuildError> {
+    let raw = RawFd::try_from(remote_fd).map_err(|_| BuildError::Descriptor(Errno(libc::EBADF)))?;
+    let fd = pidfd::get_fd(pidfd.as_fd(), raw).map_err(BuildError::Descriptor)?;
+    remote.call_checked("closing a descriptor", libc::SYS_close, [remote_fd, 0, 0, 0, 0, 0])?;
+    Ok(fd)
+}
+
+const PAGE: u64 = 4096;

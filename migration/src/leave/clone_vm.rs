@@ -1,0 +1,40 @@
+//! Finds CLONE_VM siblings: distinct processes that share one address space. Neither of them can migrate.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use super::sharers::all_pids;
+use crate::procfs;
+use crate::sys::kcmp;
+
+/// Searches all processes for a CLONE_VM sibling of `pid`.
+///
+/// # Errors
+/// Fails if the processes cannot be listed.
+pub(super) fn find_sibling(pid: u32) -> io::Result<Option<u32>> {
+    Ok(find_lasting_sibling(pid, all_pids()?))
+}
+
+/// Searches only the children of `pid`, which is fast enough to do while the process is frozen.
+pub(super) fn find_child_sibling(pid: u32) -> Option<u32> {
+    find_lasting_sibling(pid, procfs::children(pid))
+}
+
+/// Returns the first of `others` that keeps sharing the address space. It waits briefly to rule out a `vfork` child,
+/// which wakes its parent before it releases the memory.
+fn find_lasting_sibling(pid: u32, others: impl IntoIterator<Item = u32>) -> Option<u32> {
+    let started_at = Instant::now();
+    others.into_iter().filter(|other| *other != pid).find(|other| {
+        while kcmp::have_same_memory(pid, *other) {
+            if started_at.elapsed() > VFORK_TIMEOUT {
+                return true;
+            }
+            std::thread::sleep(VFORK_POLL_INTERVAL);
+        }
+        false
+    })
+}
+
+/// Time allowed for a `vfork` child to release the memory. It needs microseconds if it has a CPU.
+const VFORK_TIMEOUT: Duration = Duration::from_secs(1);
+const VFORK_POLL_INTERVAL: Duration = Duration::from_micros(100);

@@ -1,0 +1,87 @@
+//! The reserved region: an address range that homing uses in every process of a family, the same on every node.
+//!
+//! ```text
+//! base            +0x1000           +0x10000         + n * SLOT_BYTES
+//! code (r-x)      scratch (rw-)     slot 0 (rw-)     slot n ...
+//! ```
+//! A body has the code page and the scratch area, followed by the guest kernel's vDSO if needed. A deputy has the code
+//! page and one slot per shadow thread for the buffers of its calls.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use crate::travel::image::{InvalidMemoryRange, Layout, check_range};
+use crate::travel::layout;
+
+/// The location of the reserved region.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "UncheckedRegion")]
+pub struct ReservedRegion {
+    base: u64,
+}
+
+/// A reserved region as received from a peer, before its address is validated.
+#[derive(Deserialize)]
+struct UncheckedRegion {
+    base: u64,
+}
+
+impl TryFrom<UncheckedRegion> for ReservedRegion {
+    type Error = InvalidMemoryRange;
+
+    fn try_from(UncheckedRegion { base }: UncheckedRegion) -> Result<ReservedRegion, InvalidMemoryRange> {
+        check_range(base, base.saturating_add(RANGE_BYTES)).map(|()| ReservedRegion { base })
+    }
+}
+
+impl ReservedRegion {
+    /// Finds free addresses between the mappings of a process. Returns `None` if its address space is full.
+    #[must_use]
+    pub fn find(layout: &Layout) -> Option<ReservedRegion> {
+        layout::free_range(layout, RANGE_BYTES).map(|base| ReservedRegion { base })
+    }
+
+    /// Returns the address of the page that contains [`crate::process::call_site::TRAP_CODE`].
+    #[must_use]
+    pub fn code(self) -> u64 {
+        self.base
+    }
+
+    /// Returns the address of the scratch area for the arguments of injected calls.
+    #[must_use]
+    pub fn scratch(self) -> u64 {
+        self.base + PAGE
+    }
+
+    /// Returns the address of one shadow thread's call buffer.
+    #[must_use]
+    pub fn slot(self, index: u32) -> u64 {
+        self.base + SLOTS_OFFSET + u64::from(index) * SLOT_BYTES
+    }
+
+    /// Returns where a body keeps the guest's own vDSO if it differs from home's. This reuses the slots, which a body
+    /// does not need.
+    pub(crate) fn guest_vdso(self) -> u64 {
+        self.slot(0)
+    }
+
+    /// Returns the address range of the whole region.
+    #[must_use]
+    pub fn range(self) -> Range<u64> {
+        self.base..self.base + RANGE_BYTES
+    }
+}
+
+/// Size of the scratch area.
+pub const SCRATCH_BYTES: u64 = SLOTS_OFFSET - PAGE;
+
+/// Size of one slot: 256 KiB of payload, 128 KiB for everything else.
+pub const SLOT_BYTES: u64 = 384 * 1024;
+
+/// Maximum number of threads of one process that can be in forwarded calls at the same time.
+pub const SLOTS_MAX: u32 = 4096;
+
+const PAGE: u64 = 4096;
+const SLOTS_OFFSET: u64 = 0x10000;
+const RANGE_BYTES: u64 = SLOTS_OFFSET + SLOTS_MAX as u64 * SLOT_BYTES;

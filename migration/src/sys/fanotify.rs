@@ -1,0 +1,125 @@
+//! Delays other processes' opens of a file until they are allowed, using fanotify(7) permission events.
+
+use std::fs::File;
+use std::mem;
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::ptr;
+
+use super::{Errno, check};
+
+/// A blocked attempt to open a watched file.
+#[derive(Debug)]
+pub struct OpenRequest {
+    /// PID of the opening process, or 0 if it is not visible in this PID namespace.
+    pub pid: u32,
+    /// The file being opened. Its descriptor must stay open until the response is sent.
+    file: File,
+}
+
+impl OpenRequest {
+    /// Returns the file that the process is opening.
+    #[must_use]
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+}
+
+/// Creates a fanotify group. Closing it lets all blocked opens proceed.
+///
+/// # Errors
+/// The errno of fanotify_init(2); EPERM if this process is not root in the initial user namespace.
+pub fn create_group() -> Result<OwnedFd, Errno> {
+    let flags = libc::FAN_CLASS_CONTENT | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK;
+    // SAFETY: no memory is passed.
+    let group = check(i64::from(unsafe { libc::fanotify_init(flags, EVENT_OPEN_FLAGS.unsigned_abs()) }))?;
+    let group = RawFd::try_from(group).map_err(|_| Errno(libc::EBADF))?;
+    // SAFETY: the kernel has just returned this descriptor and nobody else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(group) })
+}
+
+/// Makes every future open of this file block until it is allowed, including opens by this process.
+///
+/// # Errors
+/// The errno of fanotify_mark(2).
+pub fn watch(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
+    mark(group, libc::FAN_MARK_ADD, file)
+}
+
+/// Undoes [`watch`].
+///
+/// # Errors
+/// The errno of fanotify_mark(2); ENOENT if the file is not watched.
+pub fn unwatch(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
+    mark(group, libc::FAN_MARK_REMOVE, file)
+}
+
+fn mark(group: BorrowedFd<'_>, action: u32, file: BorrowedFd<'_>) -> Result<(), Errno> {
+    let (group, file) = (group.as_raw_fd(), file.as_raw_fd());
+    // SAFETY: without a path the kernel reads no memory.
+    let marked = unsafe { libc::fanotify_mark(group, action, libc::FAN_OPEN_PERM, file, ptr::null()) };
+    check(i64::from(marked)).map(drop)
+}
+
+/// Returns the next blocked open, or `None` if there is none.
+///
+/// # Errors
+/// The errno of read(2).
+pub fn next_request(group: BorrowedFd<'_>) -> Result<Option<OpenRequest>, Errno> {
+    // SAFETY: the structure is plain data.
+    let mut event: libc::fanotify_event_metadata = unsafe { mem::zeroed() };
+    let size = mem::size_of_val(&event);
+    // SAFETY: the kernel writes at most `size` bytes, one event, to the local.
+    let got = unsafe { libc::read(group.as_raw_fd(), (&raw mut event).cast(), size) };
+    match check(got as i64) {
+        Ok(_) if event.fd >= 0 => {}
+        Ok(_) | Err(Errno(libc::EAGAIN)) => return Ok(None),
+        Err(errno) => return Err(errno),
+    }
+    // SAFETY: the kernel has just installed this descriptor for this process.
+    let file = unsafe { File::from_raw_fd(event.fd) };
+    Ok(Some(OpenRequest { pid: event.pid.unsigned_abs(), file }))
+}
+
+/// Allows a blocked open to proceed.
+///
+/// # Errors
+/// The errno of write(2).
+pub fn allow(group: BorrowedFd<'_>, request: &OpenRequest) -> Result<(), Errno> {
+    let response = libc::fanotify_response { fd: request.file.as_raw_fd(), response: libc::FAN_ALLOW };
+    // SAFETY: the kernel reads the local, of this size.
+    let written =
+        unsafe { libc::write(group.as_raw_fd(), (&raw const response).cast(), mem::size_of_val(&response)) };
+    check(written as i64).map(drop)
+}
+
+/// The flags with which the kernel opens the file descriptors that it passes in events.
+const EVENT_OPEN_FLAGS: i32 = libc::O_RDONLY | libc::O_CLOEXEC;
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsFd;
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn opening_a_watched_file_blocks_until_allowed() {
+        let Ok(group) = create_group() else {
+            return println!("skipped: fanotify needs root in the initial user namespace");
+        };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        watch(group.as_fd(), file.as_file().as_fd()).unwrap();
+        assert!(next_request(group.as_fd()).unwrap().is_none());
+        let path = file.path().to_owned();
+        let reader = thread::spawn(move || File::open(path).is_ok());
+        let request = loop {
+            if let Some(request) = next_request(group.as_fd()).unwrap() {
+                break request;
+            }
+            thread::yield_now();
+        };
+        assert_eq!((request.pid, reader.is_finished()), (std::process::id(), false));
+        allow(group.as_fd(), &request).unwrap();
+        assert!(reader.join().unwrap());
+    }
+}

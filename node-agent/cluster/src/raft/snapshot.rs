@@ -1,0 +1,125 @@
+//! Raft snapshots: creation, installation, log compaction, and validation of the stored log.
+
+use super::{FatalError, RaftCore};
+use crate::raft_types::{Batch, Disk, Entry, Snapshot, StoredHardState, StoredLog, VoterConfig};
+use crate::state::State;
+
+impl RaftCore {
+    /// Installs a snapshot from the leader, replacing the whole log.
+    pub(super) fn install(&mut self, snapshot: &Snapshot, batch: &mut Batch) -> Result<(), FatalError> {
+        self.state = decode(snapshot.index, &snapshot.state)?;
+        self.conf = snapshot.conf.clone();
+        self.snapshot_index = snapshot.index;
+        batch.clear = true;
+        batch.start = Some((snapshot.index, snapshot.term));
+        batch.snapshot = Some(snapshot.clone());
+        Ok(())
+    }
+
+    /// Replaces old entries with a snapshot once enough have accumulated. Keeps the most recent ones, so that a server
+    /// that was down briefly needs no snapshot.
+    pub(super) fn compact(&mut self, disk: &mut dyn Disk) -> Result<(), FatalError> {
+        let applied = self.state.applied();
+        if applied < self.snapshot_index + COMPACT_AFTER_ENTRIES {
+            return Ok(());
+        }
+        let Some(snapshot) = self.snapshot()? else {
+            // Let the log grow. Failing here would stop all commits, including those that delete jobs and shrink the
+            // state.
+            self.snapshot_index = applied;
+            return Ok(());
+        };
+        let start = applied.saturating_sub(ENTRIES_KEPT).max(self.node.store().start());
+        let term = self.node.store().term_at(start).unwrap_or(snapshot.term);
+        let hard_state = Some(self.node.store().hard_state.clone());
+        let batch =
+            Batch { snapshot: Some(snapshot), start: Some((start, term)), hard_state, ..Batch::default() };
+        self.snapshot_index = applied;
+        self.write(&batch, disk)
+    }
+
+    /// Returns a snapshot of the replicated state, or `None` if the state is too large to encode.
+    pub(super) fn snapshot(&self) -> Result<Option<Snapshot>, FatalError> {
+        let index = self.state.applied();
+        let mut state = Vec::new();
+        if let Err(error) = transport::wire::encode_long(&self.state, &mut state) {
+            tracing::error!(
+                "replicated state is too large for a snapshot, so the Raft log cannot be compacted: {error}"
+            );
+            return Ok(None);
+        }
+        let term = self
+            .node
+            .store()
+            .term_at(index)
+            .ok_or(FatalError::Corrupt(format!("log entry {index} is missing")))?;
+        Ok(Some(Snapshot { index, term, conf: self.conf.clone(), state }))
+    }
+}
+
+/// Returns the initial disk contents of a cluster's first server, with `state` as the replicated state.
+///
+/// The log starts with a snapshot, so that every joining server receives the state and the voters as a snapshot.
+///
+/// # Errors
+/// Fails if the state cannot be encoded.
+pub fn bootstrap_batch(id: u64, state: &State) -> Result<Batch, FatalError> {
+    let (index, term) = (state.applied(), 1);
+    let mut encoded = Vec::new();
+    transport::wire::encode_long(state, &mut encoded).map_err(|error| FatalError::Disk(error.to_string()))?;
+    let conf = VoterConfig { voters: vec![id], ..VoterConfig::default() };
+    let hard_state = StoredHardState { term, vote: 0, commit: index };
+    let snapshot = Snapshot { index, term, conf, state: encoded };
+    Ok(Batch {
+        snapshot: Some(snapshot),
+        start: Some((index, term)),
+        hard_state: Some(hard_state),
+        ..Batch::default()
+    })
+}
+
+/// Decodes the replicated state from the snapshot taken at `index`.
+///
+/// # Errors
+/// [`FatalError::Undecodable`] if the state is malformed or belongs to another index.
+pub fn decode(index: u64, encoded: &[u8]) -> Result<State, FatalError> {
+    let state: State = transport::wire::decode_long(encoded)
+        .map_err(|error| FatalError::Undecodable { index, reason: error.to_string() })?;
+    if state.applied() != index {
+        let reason = format!("snapshot at index {index} contains the state at index {}", state.applied());
+        return Err(FatalError::Undecodable { index, reason });
+    }
+    Ok(state)
+}
+
+/// Checks the stored log for gaps and out-of-range indices, on which the raft crate would panic and kill the agent.
+pub(super) fn validate_log(saved: &StoredLog) -> Result<(), String> {
+    let StoredLog { snapshot, start, entries, hard_state } = saved;
+    let mut expected = start.0;
+    for Entry { index, .. } in entries {
+        expected += 1;
+        if *index != expected {
+            return Err(format!("entry {expected} is missing"));
+        }
+    }
+    let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+    if snapshot_index < start.0 || snapshot_index > expected {
+        return Err(format!(
+            "snapshot index {snapshot_index} is outside the stored entries {} to {expected}",
+            start.0 + 1
+        ));
+    }
+    if hard_state.commit < snapshot_index || hard_state.commit > expected {
+        return Err(format!(
+            "commit index {} is out of range; the last stored index is {expected}",
+            hard_state.commit
+        ));
+    }
+    Ok(())
+}
+
+/// Number of entries applied since the last snapshot that triggers compaction.
+const COMPACT_AFTER_ENTRIES: u64 = 1024;
+
+/// Number of recent entries that compaction keeps.
+const ENTRIES_KEPT: u64 = 256;

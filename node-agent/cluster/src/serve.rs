@@ -1,0 +1,226 @@
+//! Serves the consensus streams that other agents open: Raft messages, proposals and subscriptions to the log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{broadcast, mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+use transport::NodeId;
+use transport::endpoint::CODE_DONE;
+use transport::frame::{FrameError, FrameReceiver, FrameSender};
+use transport::wire::{self, LONG_BYTES_MAX};
+
+use super::connections::ConsensusMessage;
+use super::driver::Input;
+use super::handle::{Handle, ProposeError};
+use super::membership::{self, Role, raft_id};
+use super::raft::{CommittedEntry, Status};
+use super::raft_types::Message;
+use super::request::Proposal;
+use super::send::send_chunks;
+use super::state::{Command, Refused, State};
+
+/// The handles that a Raft server needs to serve other nodes.
+#[derive(Clone, Debug)]
+pub(super) struct ServerContext {
+    pub(super) handle: Handle,
+    pub(super) inputs: mpsc::Sender<Input>,
+    pub(super) committed: broadcast::Sender<Arc<CommittedEntry>>,
+}
+
+/// Serves one stream opened by node `from`. `server` is `None` if this node is not a Raft server.
+pub(super) async fn serve(
+    from: NodeId,
+    mut sender: FrameSender,
+    mut receiver: FrameReceiver,
+    server: Option<ServerContext>,
+) {
+    let Ok(Ok(Some((first, _)))) = timeout(FIRST_FRAME_TIMEOUT, receiver.recv::<ConsensusMessage>()).await
+    else {
+        return sender.reset(CODE_DONE);
+    };
+    let Some(server) = server else {
+        // The client then tries another node.
+        let _ = sender.send(&ConsensusMessage::NotServer, &[]).await;
+        return sender.finish();
+    };
+    // Errors are ignored: the peer reopens a broken stream if it still needs it.
+    let _ = match first {
+        ConsensusMessage::Message(message) => {
+            server.receive_raft_messages(from, *message, sender, receiver).await
+        }
+        ConsensusMessage::Propose(proposal) => {
+            let reply_frame = server.propose(from, *proposal).await;
+            let sent = sender.send(&reply_frame, &[]).await;
+            sender.finish();
+            sent
+        }
+        ConsensusMessage::Follow => server.stream_commits(from, sender).await,
+        _ => {
+            sender.reset(CODE_DONE);
+            Ok(())
+        }
+    };
+}
+
+impl ServerContext {
+    fn state(&self) -> Arc<State> {
+        self.handle.state().borrow().clone()
+    }
+
+    /// Returns this server's Raft status, or `None` if its Raft driver is not running.
+    pub(super) async fn status(&self) -> Option<Status> {
+        let (reply, status) = oneshot::channel();
+        self.inputs.send(Input::Status(reply)).await.ok()?;
+        status.await.ok()
+    }
+
+    /// Returns whether this server would learn of new commits: its log is writable and it is in contact with a leader.
+    async fn has_leader_contact(&self) -> bool {
+        let status = timeout(STATUS_TIMEOUT, self.status()).await;
+        status.ok().flatten().is_some_and(|status| status.alive.contains(&status.leader))
+    }
+
+    /// Waits until node `id` is no longer in the Raft configuration. Returns false on timeout.
+    pub(super) async fn wait_until_deconfigured(&self, id: NodeId, limit: Duration) -> bool {
+        let deconfigured = async {
+            while self.status().await.is_none_or(|status| status.conf.contains(raft_id(id))) {
+                sleep(RETIRE_POLL_INTERVAL).await;
+            }
+        };
+        timeout(limit, deconfigured).await.is_ok()
+    }
+
+    async fn receive_raft_messages(
+        &self,
+        from: NodeId,
+        first: Message,
+        mut sender: FrameSender,
+        mut receiver: FrameReceiver,
+    ) -> Result<(), FrameError> {
+        let mut message = first;
+        // A retiring server has lost its role but may still be in the Raft configuration. Any other non-server would
+        // only use up resources.
+        let role = self.state().membership.nodes().get(&from).map(|node| node.role);
+        if role == Some(Role::Node)
+            && !self.status().await.is_some_and(|status| status.conf.contains(raft_id(from)))
+        {
+            sender.reset(CODE_DONE);
+            return Ok(());
+        }
+        loop {
+            if message.from != raft_id(from) || self.state().membership.removed().contains(&from) {
+                sender.reset(CODE_DONE);
+                return Ok(());
+            }
+            let is_snapshot = message.snapshot.is_some();
+            if let Some(snapshot) = &mut message.snapshot {
+                snapshot.state = receive_chunks(&mut receiver).await?;
+            }
+            if self.inputs.send(Input::Message(Box::new(message))).await.is_err() {
+                sender.reset(CODE_DONE);
+                return Ok(());
+            }
+            if is_snapshot {
+                sender.send(&ConsensusMessage::SnapshotEnd, &[]).await?;
+            }
+            match receiver.recv::<ConsensusMessage>().await? {
+                Some((ConsensusMessage::Message(next), _)) => message = *next,
+                _ => {
+                    sender.finish();
+                    return Ok(());
+                }
+            }
+        }
+    }
+
+    async fn propose(&self, from: NodeId, Proposal { request, command }: Proposal) -> ConsensusMessage {
+        if !self.state().may_propose(from, &command) {
+            return ConsensusMessage::Done(Err(Refused::NotAllowed));
+        }
+        if let Command::Membership(membership::Command::Remove { id }) = &command
+            && !self.wait_until_deconfigured(*id, RETIRE_TIMEOUT).await
+        {
+            return ConsensusMessage::NoQuorum("no other server has replaced it yet".into());
+        }
+        match self.handle.propose_as(request, command).await {
+            Ok(reply) => ConsensusMessage::Done(Ok(reply)),
+            Err(ProposeError::Refused(refused)) => ConsensusMessage::Done(Err(refused)),
+            Err(ProposeError::NoQuorum { reason, .. }) => ConsensusMessage::NoQuorum(reason),
+            Err(ProposeError::TooLarge | ProposeError::Stopped(_)) => ConsensusMessage::NotServer,
+        }
+    }
+
+    /// Sends the whole replicated state to a subscriber, and then each newly committed entry.
+    async fn stream_commits(&self, from: NodeId, mut sender: FrameSender) -> Result<(), FrameError> {
+        let is_removed = |state: &State| state.membership.removed().contains(&from);
+        'anew: loop {
+            let mut committed = self.committed.subscribe();
+            let state = self.state();
+            if is_removed(&state) {
+                sender.reset(CODE_DONE);
+                return Ok(());
+            }
+            let mut bytes = Vec::new();
+            wire::encode_long(&*state, &mut bytes).map_err(FrameError::Message)?;
+            let mut sent_index = state.applied();
+            sender.send(&ConsensusMessage::State(sent_index), &[]).await?;
+            send_chunks(&mut sender, &bytes).await?;
+            loop {
+                let Ok(next) = timeout(LEADER_CHECK_INTERVAL, committed.recv()).await else {
+                    if !self.has_leader_contact().await {
+                        // Close the stream, so that the subscriber tries another server, which may be more up to date.
+                        sender.finish();
+                        return Ok(());
+                    }
+                    if self.state().applied() > sent_index {
+                        continue 'anew;
+                    }
+                    continue;
+                };
+                match next {
+                    Ok(next) if next.index <= sent_index => {}
+                    Ok(next) if next.index == sent_index + 1 => {
+                        sent_index = next.index;
+                        let proposal = next.proposal.clone().map(Box::new);
+                        sender.send(&ConsensusMessage::Entry(sent_index, proposal), &[]).await?;
+                    }
+                    // The subscriber is too slow, or this server has installed a snapshot: send the whole state again.
+                    Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => continue 'anew,
+                    Err(broadcast::error::RecvError::Closed) => return Ok(()),
+                }
+            }
+        }
+    }
+}
+
+/// Receives a value sent by [`send_chunks`].
+pub(super) async fn receive_chunks(receiver: &mut FrameReceiver) -> Result<Vec<u8>, FrameError> {
+    let mut all = Vec::new();
+    loop {
+        match receiver.recv::<ConsensusMessage>().await? {
+            Some((ConsensusMessage::Chunk, tail)) if all.len() + tail.len() <= LONG_BYTES_MAX => {
+                all.extend_from_slice(&tail)
+            }
+            Some((ConsensusMessage::SnapshotEnd, _)) => return Ok(all),
+            _ => return Err(FrameError::Torn),
+        }
+    }
+}
+
+/// Time to wait for a retiring server to be replaced. After that the requester retries the removal.
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(2);
+
+const RETIRE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Time without a new commit after which a server checks that it is still in contact with a leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Timeout for a status request to the Raft driver; a healthy driver replies sooner.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for the first frame on a new stream, which states the stream's purpose.
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests;

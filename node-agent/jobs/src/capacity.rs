@@ -1,0 +1,263 @@
+//! Tracks node capacity for tasks. This is the only place that chooses a task's home.
+
+use std::cmp::Reverse;
+
+use cluster::queue::{Home, Spec};
+use machine::proc::format_mib;
+use transport::NodeId;
+
+mod cores;
+
+pub use cores::{ProgramKey, charge_running};
+
+/// A node's resources, as last reported.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeResources {
+    /// Number of CPU cores.
+    pub cores: u32,
+    /// Total memory in bytes.
+    pub memory_bytes: u64,
+    /// Memory in use, in bytes.
+    pub memory_used_bytes: u64,
+    /// Whether the node is reserved for its owner or accepts no guests.
+    pub is_closed: bool,
+    /// Whether writing a job record to the node's disk has failed recently.
+    pub is_disk_failing: bool,
+}
+
+/// A node's capacity, as seen by the task scheduler.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeCapacity {
+    /// Node ID.
+    pub id: NodeId,
+    /// Node name.
+    pub name: String,
+    /// Whether the node's agent responds.
+    pub is_reachable: bool,
+    /// Whether the node is being drained.
+    pub is_drained: bool,
+    /// Whether the node is reserved for its owner or accepts no guests.
+    pub is_closed: bool,
+    /// Whether writing a job record has failed recently. No cores are taken for a task that could start only there.
+    pub is_disk_failing: bool,
+    /// Whether the node has reported its resources.
+    pub is_known: bool,
+    /// Number of CPU cores.
+    pub cores: u32,
+    /// Cores without a task; negative if the node is overcommitted.
+    pub cores_free: i64,
+    /// Total memory in bytes.
+    pub memory_bytes: u64,
+    /// Memory in use, in bytes.
+    pub memory_used_bytes: u64,
+    /// Memory that the node's tasks have requested, whether or not they use it yet.
+    pub memory_reserved_bytes: u64,
+    /// Number of tasks whose home is this node.
+    pub tasks: usize,
+    /// Programs whose tasks were found to be unable to migrate from this node.
+    pub immobile: Vec<ProgramKey>,
+    /// Cores reserved by the running tasks of those programs.
+    pub immobile_cores: i64,
+}
+
+impl NodeCapacity {
+    /// Creates the capacity of a node with all its cores free.
+    #[must_use]
+    pub fn new(id: NodeId, name: &str, is_reachable: bool, resources: Option<NodeResources>) -> NodeCapacity {
+        let resources = resources.filter(|resources| resources.cores > 0);
+        let NodeResources { cores, memory_bytes, memory_used_bytes, is_closed, is_disk_failing } =
+            resources.unwrap_or_default();
+        NodeCapacity {
+            id,
+            name: name.to_owned(),
+            is_reachable: is_reachable && resources.is_some(),
+            is_drained: false,
+            is_closed,
+            is_disk_failing,
+            is_known: resources.is_some(),
+            cores,
+            cores_free: i64::from(cores),
+            memory_bytes,
+            memory_used_bytes,
+            memory_reserved_bytes: 0,
+            tasks: 0,
+            immobile: Vec::new(),
+            immobile_cores: 0,
+        }
+    }
+
+    /// Returns whether the node currently accepts new tasks of this job.
+    fn accepts(&self, spec: &Spec) -> bool {
+        let is_open = !self.is_closed || matches!(&spec.home, Home::Node(name) if *name == self.name);
+        is_open && self.may_keep(spec)
+    }
+
+    /// Returns whether the task would fit on this node if no other task were running.
+    fn could_run(&self, spec: &Spec) -> bool {
+        self.accepts(spec) && self.cores >= spec.cpus
+    }
+
+    /// Returns whether tasks of this job that started on the node may stay there.
+    fn may_keep(&self, spec: &Spec) -> bool {
+        self.is_reachable && !self.is_drained && spec.allows_node(&self.name)
+    }
+
+    fn memory_free_bytes(&self) -> u64 {
+        self.memory_bytes.saturating_sub(self.memory_used_bytes.max(self.memory_reserved_bytes))
+    }
+}
+
+/// Returns the default home of a job: the submitting node, because the job's files are there, unless that node is
+/// excluded or too small for the job.
+#[must_use]
+pub fn default_home(spec: &Spec, origin: &NodeCapacity) -> Home {
+    if spec.allows_node(&origin.name) && unmet_requirements(spec, origin).is_empty() {
+        Home::Node(origin.name.clone())
+    } else {
+        Home::Any
+    }
+}
+
+/// Chooses the home of a task and reserves the capacity that it needs.
+///
+/// A task starts at its home and migrates from there, so its cores must be free on one of the nodes that it may use,
+/// and its memory at its home. Processes that homing did not start are not charged: they share the cores fairly, and
+/// migration spreads the load.
+///
+/// # Errors
+/// Returns the reason why the task has to wait.
+pub fn reserve(spec: &Spec, nodes: &mut [NodeCapacity]) -> Result<NodeId, String> {
+    let home = find_home(spec, nodes)?;
+    cores::charge(home, spec, nodes);
+    Ok(home)
+}
+
+/// Returns whether a task that cannot be placed is only waiting for cores that other tasks use.
+#[must_use]
+pub fn waits_for_cores(spec: &Spec, nodes: &[NodeCapacity]) -> bool {
+    choose_home(spec, nodes).is_ok() && nodes.iter().any(|node| node.could_run(spec))
+}
+
+/// Holds back the free cores that a waiting task could use. Otherwise later, smaller tasks would take each core as soon
+/// as it is free.
+pub fn hold_back_cores(spec: &Spec, nodes: &mut [NodeCapacity]) {
+    let usable = nodes.iter_mut().filter(|node| node.could_run(spec));
+    usable.for_each(|node| node.cores_free = node.cores_free.min(0));
+}
+
+/// Chooses the home of a task without reserving capacity.
+///
+/// # Errors
+/// Returns the reason why the task has to wait.
+pub fn find_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, String> {
+    let home = choose_home(spec, nodes)?;
+    cores::check(spec, nodes)?;
+    Ok(home)
+}
+
+/// Returns, for each node, why it could never run the task. The result is empty if some node could, or if a node's
+/// resources are unknown.
+#[must_use]
+pub fn obstacles(spec: &Spec, nodes: &[NodeCapacity]) -> Vec<String> {
+    let mut all = Vec::new();
+    for node in nodes {
+        let reasons = unmet_requirements(spec, node);
+        if reasons.is_empty() {
+            return home_obstacles(spec, nodes);
+        }
+        all.push(format!("{}: {}", node.name, reasons.join(", ")));
+    }
+    all
+}
+
+fn choose_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, String> {
+    let has_memory = |node: &NodeCapacity| node.memory_free_bytes() >= spec.memory_bytes;
+    match &spec.home {
+        Home::Node(name) => {
+            let home = nodes.iter().find(|node| node.name == *name);
+            let Some(home) = home else { return Err(format!("its home {name} is not in the cluster")) };
+            if !home.is_reachable {
+                return Err(format!("its home {name} does not answer"));
+            }
+            if home.is_drained {
+                return Err(format!("its home {name} is drained"));
+            }
+            if home.tasks >= TASKS_MAX {
+                return Err(format!(
+                    "{name} is already the home of {} tasks, which is the limit",
+                    home.tasks
+                ));
+            }
+            if home.is_disk_failing {
+                return Err(format!("the disk of its home {name} is full or failing"));
+            }
+            if !has_memory(home) {
+                return Err(format!(
+                    "{} are free at {name}, it needs {}; with --home any it could start at another node",
+                    format_mib(home.memory_free_bytes()),
+                    format_mib(spec.memory_bytes)
+                ));
+            }
+            home.check_immobile(spec)?;
+            Ok(home.id)
+        }
+        Home::Any => {
+            let allowed = || nodes.iter().filter(|node| node.accepts(spec) && node.tasks < TASKS_MAX);
+            let large = || allowed().filter(|node| node.cores >= spec.cpus);
+            let with_memory = || large().filter(|node| has_memory(node));
+            // Do not rank by free memory: every node sees different values, and all must choose the same home.
+            let best = with_memory()
+                .filter(|node| !node.is_disk_failing && node.check_immobile(spec).is_ok())
+                .max_by_key(|node| (node.cores_free, Reverse(node.id)));
+            best.map(|node| node.id).ok_or_else(|| {
+                if with_memory().any(|node| !node.is_disk_failing) {
+                    return "all nodes with capacity for the task are busy with tasks that cannot leave them"
+                        .into();
+                }
+                if with_memory().next().is_some() {
+                    return "the disks of all nodes with capacity for the task are full or failing".into();
+                }
+                if allowed().next().is_none() {
+                    return "none of the nodes that the task may use is reachable and accepting tasks".into();
+                }
+                if large().next().is_none() {
+                    return format!("no reachable node that the task may use has {} cores", spec.cpus);
+                }
+                format!("no reachable node that the task may use has {} free", format_mib(spec.memory_bytes))
+            })
+        }
+    }
+}
+
+/// Checks that the task's home has enough memory, because the task starts there.
+fn home_obstacles(spec: &Spec, nodes: &[NodeCapacity]) -> Vec<String> {
+    let Home::Node(name) = &spec.home else { return Vec::new() };
+    let home = nodes.iter().find(|node| node.name == *name && node.is_known);
+    let small = home.filter(|node| node.memory_bytes < spec.memory_bytes);
+    small.map(|node| format!("{name}, its home: {}", memory_shortfall(spec, node))).into_iter().collect()
+}
+
+fn unmet_requirements(spec: &Spec, node: &NodeCapacity) -> Vec<String> {
+    let mut reasons = Vec::new();
+    if !spec.allows_node(&node.name) {
+        reasons.push("the job excludes this node".to_owned());
+    }
+    if node.is_known && node.cores < spec.cpus {
+        reasons.push(format!("{} cores, it needs {}", node.cores, spec.cpus));
+    }
+    if node.is_known && node.memory_bytes < spec.memory_bytes {
+        reasons.push(memory_shortfall(spec, node));
+    }
+    reasons
+}
+
+fn memory_shortfall(spec: &Spec, node: &NodeCapacity) -> String {
+    format!("{} of memory, it needs {}", format_mib(node.memory_bytes), format_mib(spec.memory_bytes))
+}
+
+/// Maximum number of running tasks with the same home. Without it, tasks that request no cores would be admitted
+/// without bound.
+const TASKS_MAX: usize = 1000;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,139 @@
+//! Core accounting for the queue: all cores of a running task are charged to one node.
+//!
+//! The accounting is rebuilt from the running tasks for every decision. It shows that a valid placement exists, not
+//! where the balancer has put the processes.
+
+use std::cmp::Reverse;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use cluster::queue::{ProgramSpec, Spec};
+use transport::NodeId;
+
+use super::NodeCapacity;
+
+/// Identifies the jobs that have the same command line and working directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProgramKey(u64);
+
+impl ProgramKey {
+    /// Computes the program key of a job.
+    #[must_use]
+    pub fn from_spec(spec: &Spec) -> ProgramKey {
+        let (ProgramSpec::Command(argv) | ProgramSpec::Lines(argv)) = &spec.program;
+        let mut hasher = DefaultHasher::new();
+        // Hash only a prefix, because a batch can be long and this runs for each of its tasks.
+        (argv.len(), &argv[..argv.len().min(ARGS_HASHED)], &spec.setting.dir).hash(&mut hasher);
+        ProgramKey(hasher.finish())
+    }
+}
+
+impl NodeCapacity {
+    fn is_immobile_here(&self, spec: &Spec) -> bool {
+        !self.immobile.is_empty() && self.immobile.contains(&ProgramKey::from_spec(spec))
+    }
+
+    /// Refuses a task if tasks that cannot migrate already use up this node's cores.
+    pub(super) fn check_immobile(&self, spec: &Spec) -> Result<(), String> {
+        let (name, advice) = (&self.name, "submit with --home any to use the other nodes");
+        match self.is_immobile_here(spec) {
+            _ if spec.cpus == 0 => Ok(()),
+            true if self.cores_free < i64::from(spec.cpus) => {
+                Err(format!("its tasks cannot leave {name}, whose cores are taken; {advice}"))
+            }
+            false if self.immobile_cores >= i64::from(self.cores) => Err(format!(
+                "tasks that cannot leave {name} need {} of its {} cores; {advice}",
+                self.immobile_cores, self.cores
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Checks that one node has enough cores for a task, and that the cluster still has them after subtracting
+/// overcommitted cores.
+pub(super) fn check(spec: &Spec, nodes: &[NodeCapacity]) -> Result<(), String> {
+    let needed = i64::from(spec.cpus);
+    let allowed = || nodes.iter().filter(|node| node.accepts(spec));
+    let balance = |node: &NodeCapacity| match node.accepts(spec) || !node.is_closed && !node.is_drained {
+        true => node.cores_free,
+        false => node.cores_free.min(0),
+    };
+    let in_cluster: i64 = nodes.iter().filter(|node| node.is_reachable).map(balance).sum();
+    let free = allowed().map(|node| node.cores_free.max(0)).sum::<i64>().min(in_cluster).max(0);
+    let cores: u64 = allowed().map(|node| u64::from(node.cores)).sum();
+    if free < needed {
+        return Err(format!("{free} of {cores} cores are free, it needs {needed}"));
+    }
+    if needed > 0 && allowed().all(|node| node.cores_free < needed) {
+        return Err(format!("{free} of {cores} cores are free, it needs {needed} on one node"));
+    }
+    Ok(())
+}
+
+/// Charges the running tasks, each given with its home, to nodes that have no charges yet.
+pub fn charge_running(mut running: Vec<(NodeId, &Spec)>, nodes: &mut [NodeCapacity]) {
+    // Charge the tasks with the fewest possible nodes first, and large ones before small ones.
+    running.sort_by_cached_key(|(home, spec)| {
+        let is_immobile = nodes.iter().any(|node| node.id == *home && node.is_immobile_here(spec));
+        (!is_immobile, nodes.iter().filter(|node| node.could_run(spec)).count(), Reverse(spec.cpus))
+    });
+    let charged: Vec<_> = running.iter().map(|(home, spec)| (charge(*home, spec, nodes), *spec)).collect();
+    // This greedy packing can fail although a valid one exists. Free cores are then unreliable on the nodes that the
+    // unplaced task could use, and transitively on the nodes that tasks charged to those could use.
+    let mut is_unreliable = vec![false; nodes.len()];
+    loop {
+        let previous = is_unreliable.clone();
+        for (charge, spec) in &charged {
+            if matches!(charge, Charge::Overflow) || matches!(charge, Charge::Node(index) if previous[*index])
+            {
+                is_unreliable.iter_mut().zip(&*nodes).for_each(|(flag, node)| *flag |= node.could_run(spec));
+            }
+        }
+        if is_unreliable == previous {
+            break;
+        }
+    }
+    for (node, _) in nodes.iter_mut().zip(is_unreliable).filter(|(_, is_unreliable)| *is_unreliable) {
+        node.cores_free = node.cores_free.min(0);
+    }
+}
+
+/// Where the cores of a task were charged.
+pub(super) enum Charge {
+    /// Charged to the node with this index, which had enough free cores.
+    Node(usize),
+    /// Charged to the task's home, because no node had enough free cores.
+    Overflow,
+    /// The task needs no cores or has no choice of node.
+    Fixed,
+}
+
+/// Charges one task: memory to its home, and cores to its home or else to the fullest node that has them.
+pub(super) fn charge(home: NodeId, spec: &Spec, nodes: &mut [NodeCapacity]) -> Charge {
+    let needed = i64::from(spec.cpus);
+    let Some(home_index) = nodes.iter().position(|node| node.id == home) else { return Charge::Fixed };
+    let home = &mut nodes[home_index];
+    home.memory_reserved_bytes = home.memory_reserved_bytes.saturating_add(spec.memory_bytes);
+    home.tasks += 1;
+    let is_immobile = home.is_immobile_here(spec);
+    if is_immobile {
+        home.immobile_cores += needed;
+    }
+    // What runs at a home that does not answer takes nothing from the others.
+    if needed == 0 || is_immobile || !home.is_reachable {
+        home.cores_free -= needed;
+        return Charge::Fixed;
+    }
+    let (home_keeps, home_fits) = (home.may_keep(spec), home.cores_free >= needed);
+    let others = nodes.iter().enumerate().filter(|(_, node)| node.accepts(spec) && node.cores_free >= needed);
+    let elsewhere = others.min_by_key(|(_, node)| (node.cores_free, node.id)).map(|(index, _)| index);
+    let chosen = if home_keeps && home_fits {
+        Some(home_index)
+    } else {
+        elsewhere.or(home_fits.then_some(home_index))
+    };
+    nodes[chosen.unwrap_or(home_index)].cores_free -= needed;
+    chosen.map_or(Charge::Overflow, Charge::Node)
+}
+
+const ARGS_HASHED: usize = 16;

@@ -1,0 +1,242 @@
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use super::*;
+
+fn capacity(number: u8, cores: u32, memory_bytes: u64) -> NodeCapacity {
+    let size = NodeResources { cores, memory_bytes, ..NodeResources::default() };
+    NodeCapacity::new(NodeId([number; 32]), &format!("n{number}"), true, Some(size))
+}
+
+fn spec(cpus: u32, memory_bytes: u64, home: Home) -> Spec {
+    Spec { cpus, memory_bytes, ..Spec::new(vec![b"x".to_vec()], b"/".to_vec(), home) }
+}
+
+fn home_at(name: &str) -> Home {
+    Home::Node(name.into())
+}
+
+#[test]
+fn tasks_start_at_their_home_as_long_as_the_cluster_has_cores() {
+    let mut nodes = [capacity(1, 2, 100), capacity(2, 2, 100)];
+    let spec = spec(1, 0, home_at("n1"));
+    for _ in 0..4 {
+        assert_eq!(reserve(&spec, &mut nodes), Ok(NodeId([1; 32])));
+    }
+    assert_eq!(nodes.iter().map(|room| room.cores_free).collect::<Vec<_>>(), [0, 0]);
+    assert!(reserve(&spec, &mut nodes).unwrap_err().contains("0 of 4 cores are free"));
+}
+
+#[test]
+fn cores_are_held_back_only_for_a_task_that_waits_for_cores() {
+    let mut nodes = [capacity(1, 4, 100), capacity(2, 4, 100)];
+    reserve(&spec(1, 0, home_at("n1")), &mut nodes).unwrap();
+    for unplaceable in [spec(5, 0, home_at("n1")), spec(4, 200, home_at("n1")), spec(4, 0, home_at("n3"))] {
+        assert!(!waits_for_cores(&unplaceable, &nodes));
+    }
+    assert!(waits_for_cores(&spec(4, 0, home_at("n1")), &nodes));
+    hold_back_cores(&spec(4, 0, home_at("n1")), &mut nodes);
+    assert!(reserve(&spec(1, 0, home_at("n2")), &mut nodes).is_err());
+    assert!(reserve(&spec(0, 0, home_at("n2")), &mut nodes).is_ok());
+}
+
+#[test]
+fn tasks_that_need_no_core_are_limited_too() {
+    let mut nodes = [capacity(1, 2, 100)];
+    for home in [home_at("n1"), Home::Any] {
+        let spec = spec(0, 0, home);
+        while nodes[0].tasks < TASKS_MAX {
+            assert!(reserve(&spec, &mut nodes).is_ok());
+        }
+        assert!(reserve(&spec, &mut nodes).is_err());
+    }
+}
+
+#[test]
+fn home_any_picks_the_node_with_most_free_cores() {
+    let mut nodes = [capacity(1, 2, 100), capacity(2, 4, 100), capacity(3, 8, 10)];
+    let spec = spec(1, 50, Home::Any);
+    assert_eq!(reserve(&spec, &mut nodes), Ok(NodeId([2; 32])));
+    assert_eq!(reserve(&spec, &mut nodes), Ok(NodeId([2; 32])));
+    assert_eq!(reserve(&spec, &mut nodes), Ok(NodeId([1; 32])));
+    assert!(reserve(&spec, &mut nodes).is_ok() && reserve(&spec, &mut nodes).is_err(), "no memory is left");
+}
+
+#[test]
+fn the_default_home_is_the_submitting_node_if_the_job_fits() {
+    let here = capacity(1, 2, 100);
+    assert_eq!(default_home(&spec(2, 100, Home::Any), &here), home_at("n1"));
+    let not_here = Spec { not_nodes: vec!["n1".into()], ..spec(1, 0, Home::Any) };
+    for elsewhere in [not_here, spec(3, 0, Home::Any), spec(1, 101, Home::Any)] {
+        assert_eq!(default_home(&elsewhere, &here), Home::Any);
+    }
+}
+
+#[test]
+fn reserved_memory_is_not_counted_again_when_used() {
+    let mut nodes = [capacity(1, 9, 100)];
+    let spec = spec(1, 40, home_at("n1"));
+    assert!(reserve(&spec, &mut nodes).is_ok());
+    nodes[0].memory_used_bytes = 45;
+    assert!(reserve(&spec, &mut nodes).is_ok());
+    assert!(reserve(&spec, &mut nodes).unwrap_err().contains("free at n1"));
+}
+
+#[test]
+fn a_task_waits_for_an_unreachable_home() {
+    let mut nodes = [NodeCapacity { is_reachable: false, ..capacity(1, 2, 100) }, capacity(2, 2, 100)];
+    assert!(reserve(&spec(1, 0, home_at("n1")), &mut nodes).unwrap_err().contains("n1 does not answer"));
+    assert!(reserve(&spec(1, 200, home_at("n2")), &mut nodes).unwrap_err().contains("free at n2"));
+    charge_running(vec![(NodeId([1; 32]), &spec(2, 0, home_at("n1")))], &mut nodes);
+    assert_eq!(nodes[1].cores_free, 2, "tasks on an unreachable node use no cores of other nodes");
+    nodes[1].is_drained = true;
+    assert!(reserve(&spec(1, 0, home_at("n2")), &mut nodes).unwrap_err().contains("n2 is drained"));
+    assert!(reserve(&spec(1, 0, Home::Any), &mut nodes).is_err());
+}
+
+#[test]
+fn a_node_with_a_failing_disk_is_not_chosen_as_home() {
+    let mut nodes = [NodeCapacity { is_disk_failing: true, ..capacity(1, 8, 100) }, capacity(2, 2, 100)];
+    for _ in 0..3 {
+        assert_eq!(
+            reserve(&spec(1, 0, Home::Any), &mut nodes),
+            Ok(NodeId([2; 32])),
+            "the cores of the node with the failing disk still count"
+        );
+    }
+    let why = |spec, nodes: &[NodeCapacity]| find_home(&spec, nodes).unwrap_err();
+    assert!(why(spec(1, 0, home_at("n1")), &nodes).contains("disk of its home n1"));
+    assert!(why(spec(4, 0, Home::Any), &nodes).contains("the disks of all nodes"));
+    assert!(why(spec(9, 0, Home::Any), &nodes).contains("has 9 cores"));
+}
+
+#[test]
+fn a_closed_node_accepts_only_tasks_that_name_it_as_home() {
+    let mut nodes = [NodeCapacity { is_closed: true, ..capacity(1, 8, 100) }, capacity(2, 2, 100)];
+    for expected in [Ok(NodeId([2; 32])), Ok(NodeId([2; 32]))] {
+        assert_eq!(reserve(&spec(1, 0, Home::Any), &mut nodes), expected);
+    }
+    assert!(reserve(&spec(1, 0, Home::Any), &mut nodes).unwrap_err().contains("0 of 2 cores"));
+    assert_eq!(reserve(&spec(1, 0, home_at("n1")), &mut nodes), Ok(NodeId([1; 32])));
+    // Tasks that started there earlier use that node's cores and no other's.
+    let mut nodes = [NodeCapacity { is_closed: true, ..capacity(1, 8, 100) }, capacity(2, 2, 100)];
+    charge_running(vec![(NodeId([1; 32]), &spec(4, 0, Home::Any))], &mut nodes);
+    assert_eq!(nodes.map(|room| room.cores_free), [4, 2]);
+}
+
+#[test]
+fn unmet_requirements_are_reported_for_each_node() {
+    let nodes = [capacity(1, 2, 100), capacity(2, 8, 10)];
+    assert!(obstacles(&spec(8, 0, home_at("n1")), &nodes).is_empty());
+    let both = obstacles(&spec(4, 50, Home::Any), &nodes);
+    assert!(
+        matches!(both.as_slice(), [one, two] if one.contains("n1: 2 cores, it needs 4") && two.contains("n2") && two.contains("memory")),
+        "{both:?}"
+    );
+    let home = obstacles(&spec(1, 50, home_at("n2")), &nodes);
+    assert!(matches!(home.as_slice(), [one] if one.contains("n2, its home")), "{home:?}");
+    let unknown = [nodes[0].clone(), NodeCapacity::new(NodeId([2; 32]), "n2", false, None)];
+    assert!(
+        obstacles(&spec(64, 0, Home::Any), &unknown).is_empty(),
+        "a node with unknown resources may come back"
+    );
+}
+
+#[test]
+fn cores_scattered_over_nodes_admit_no_task_that_needs_them_together() {
+    let mut nodes = [1, 2, 3, 4].map(|number| capacity(number, 2, 100));
+    let mut admitted = |spec: Spec, count| (0..count).filter(|_| reserve(&spec, &mut nodes).is_ok()).count();
+    assert_eq!(admitted(spec(1, 0, home_at("n1")), 5), 5);
+    assert_eq!(admitted(spec(2, 0, home_at("n1")), 40), 1);
+    let mut nodes = [capacity(1, 3, 100), capacity(2, 3, 100)];
+    let pair = spec(2, 0, home_at("n1"));
+    charge_running(vec![(NodeId([1; 32]), &pair); 2], &mut nodes);
+    assert_eq!(find_home(&pair, &nodes).unwrap_err(), "2 of 6 cores are free, it needs 2 on one node");
+}
+
+#[test]
+fn tasks_that_cannot_leave_start_only_within_the_cores_of_their_home() {
+    let stuck = Spec {
+        program: cluster::queue::ProgramSpec::Command(vec![b"db".to_vec()]),
+        ..spec(1, 0, home_at("n1"))
+    };
+    let with_running = |count| {
+        let home = NodeCapacity { immobile: vec![ProgramKey::from_spec(&stuck)], ..capacity(1, 2, 100) };
+        let mut nodes = [home, capacity(2, 4, 100)];
+        charge_running(vec![(NodeId([1; 32]), &stuck); count], &mut nodes);
+        nodes
+    };
+    assert!(find_home(&stuck, &with_running(1)).is_ok());
+    let why = find_home(&stuck, &with_running(2)).unwrap_err();
+    assert!(why.contains("cannot leave n1") && why.contains("--home any"), "{why}");
+    assert_eq!(find_home(&Spec { home: Home::Any, ..stuck.clone() }, &with_running(2)), Ok(NodeId([2; 32])));
+    let other = spec(1, 0, home_at("n1"));
+    assert!(find_home(&other, &with_running(1)).is_ok());
+    assert!(find_home(&other, &with_running(2)).unwrap_err().contains("need 2 of its 2 cores"));
+}
+
+/// Searches all assignments of tasks to nodes for one that overloads no node.
+fn can_be_placed(tasks: &[&Spec], nodes: &mut [NodeCapacity]) -> bool {
+    let Some((task, rest)) = tasks.split_first() else { return true };
+    let needed = i64::from(task.cpus);
+    (0..nodes.len()).any(|index| {
+        if !task.allows_node(&nodes[index].name) || nodes[index].cores_free < needed {
+            return false;
+        }
+        nodes[index].cores_free -= needed;
+        let fits = can_be_placed(rest, nodes);
+        nodes[index].cores_free += needed;
+        fits
+    })
+}
+
+/// A test step that submits a task (cores, memory, home, bitmask of excluded nodes), after ending the running task with
+/// the given index, if there is one.
+type Step = (u32, u64, u8, u8, usize);
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let excluded = prop_oneof![Just(0_u8), 0..16_u8];
+    prop::collection::vec((1..5_u32, 0..60_u64, 0..5_u8, excluded, 0..24_usize), 1..40)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 2000, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn the_queue_never_overcommits(
+        sizes in prop::collection::vec((1..6_u32, 50..200_u64), 1..5), steps in steps()
+    ) {
+        let empty: Vec<NodeCapacity> = (1..).zip(&sizes).map(|(number, size)| capacity(number, size.0, size.1)).collect();
+        let mut running: Vec<(NodeId, Spec)> = Vec::new();
+        for (cpus, memory_bytes, home, excluded, ended) in steps {
+            if ended < running.len() {
+                running.remove(ended);
+            }
+            let home = if home == 0 { Home::Any } else { home_at(&format!("n{home}")) };
+            let not_nodes = (1..5).filter(|node| excluded >> (node - 1) & 1 == 1).map(|node| format!("n{node}"));
+            let task = Spec { not_nodes: not_nodes.collect(), ..spec(cpus, memory_bytes, home) };
+            if task.check().is_err() {
+                continue;
+            }
+            let mut nodes = empty.clone();
+            charge_running(running.iter().map(|(home, spec)| (*home, spec)).collect(), &mut nodes);
+            match reserve(&task, &mut nodes) {
+                Ok(home) => running.push((home, task)),
+                Err(why) => {
+                    let is_home = |room: &NodeCapacity| task.allows_home(&room.name);
+                    let fits = |room: &NodeCapacity| is_home(room) && unmet_requirements(&task, room).is_empty();
+                    prop_assert!(!running.is_empty() || !empty.iter().any(fits), "an idle cluster refused a task that fits: {why}");
+                    continue;
+                }
+            }
+            let mut tasks: Vec<&Spec> = running.iter().map(|(_, spec)| spec).collect();
+            tasks.sort_by_key(|spec| Reverse(spec.cpus));
+            prop_assert!(tasks.iter().map(|spec| spec.cpus).sum::<u32>() <= sizes.iter().map(|size| size.0).sum());
+            prop_assert!(can_be_placed(&tasks, &mut empty.clone()));
+            for room in &empty {
+                let here = running.iter().filter(|(home, _)| *home == room.id);
+                prop_assert!(here.map(|(_, spec)| spec.memory_bytes).sum::<u64>() <= room.memory_bytes);
+            }
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Starts a job's program. Its identity is recorded before it executes its first instruction.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::fchown;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use cluster::queue::{AttemptEnd, Owner};
+use machine::exit::{ExitCode, Failure};
+use machine::proc::{self, Process};
+use migration::sys::{fds, readiness};
+use tokio::net::unix::pipe::Receiver;
+use tokio::time::{Instant, timeout_at};
+
+use super::PROGRAM_VERB;
+use crate::launch::{Launch, not_started};
+use crate::output::Stream;
+use crate::program;
+use crate::record::{Lock, Record, StartedProcess};
+
+/// A program that has been started.
+pub(super) struct RunningProgram {
+    pub(super) started: StartedProcess,
+    pub(super) outputs: [(Receiver, Stream); 2],
+    /// Deadline from the time limit, if there is one.
+    pub(super) ends_at: Option<Instant>,
+}
+
+/// Spawns the process that executes the program, and records its identity before the program's first instruction.
+///
+/// # Errors
+/// Fails if the process cannot be created. Nothing has started then, and the agent retries.
+pub(super) async fn start(
+    record: &Record,
+    lock: &Lock,
+    launch: &Launch,
+    parent: &Process,
+) -> io::Result<Result<RunningProgram, AttemptEnd>> {
+    let (parent_socket, child_socket) = fds::socket_pair()?;
+    let mut command = Command::new("/proc/self/exe");
+    command.arg(PROGRAM_VERB).arg(record.dir()).env_clear().current_dir("/");
+    command.stdin(Stdio::from(child_socket)).stdout(Stdio::null());
+    let mut child = command.spawn()?;
+    // Close the parent's copy of the child's end of the socket.
+    drop(command);
+    let result = handshake(record, lock, launch, (parent, child.id()), parent_socket).await;
+    if result.is_err() {
+        // The child normally exits by itself, but not if it never got the go message or hit its time limit.
+        let _ = child.kill().and_then(|()| child.wait());
+    }
+    Ok(result)
+}
+
+async fn handshake(
+    record: &Record,
+    lock: &Lock,
+    launch: &Launch,
+    (parent, pid): (&Process, u32),
+    socket: OwnedFd,
+) -> Result<RunningProgram, AttemptEnd> {
+    let not_found = || io::Error::from(io::ErrorKind::NotFound);
+    let process =
+        proc::process(pid).ok_or_else(not_found).map_err(failed("the program's process has disappeared"))?;
+    let (subreaper, owner) = (Some((parent.pid, parent.start_ticks)), Some(launch.owner.uid));
+    let started = StartedProcess { subreaper, owner, ..StartedProcess::from_process(&process) };
+    let (out, out_end) =
+        owned_pipe(&launch.owner).map_err(failed("cannot create a pipe for the job's output"))?;
+    let (err, err_end) =
+        owned_pipe(&launch.owner).map_err(failed("cannot create a pipe for the job's output"))?;
+    record.write_started(lock, &started).map_err(failed("cannot record the started process"))?;
+    let send = |message: &[u8], fd: Option<&OwnedFd>| {
+        fds::send(socket.as_fd(), message, fd.map(AsFd::as_fd)).map_err(io::Error::from)
+    };
+    send(program::STDOUT_MESSAGE, Some(&out_end))
+        .and_then(|()| send(program::STDERR_MESSAGE, Some(&err_end)))
+        .and_then(|()| send(program::GO_MESSAGE, None))
+        .map_err(failed("cannot send the start message to the program's process"))?;
+    drop((out_end, err_end));
+    // The time limit already applies, because the program may never start: its input can be a FIFO that no process
+    // opens.
+    let ends_at =
+        launch.time_limit_ms.and_then(|limit| Instant::now().checked_add(Duration::from_millis(limit)));
+    let reply = match ends_at {
+        Some(ends_at) => {
+            timeout_at(ends_at, recv_start_result(socket)).await.map_err(|_| AttemptEnd::TimeLimit)?
+        }
+        None => recv_start_result(socket).await,
+    };
+    match reply.map_err(failed("cannot read the start result from the program's process"))? {
+        None => Ok(RunningProgram { started, outputs: [(out, Stream::Out), (err, Stream::Err)], ends_at }),
+        Some(end) => Err(end),
+    }
+}
+
+/// Returns a function that turns an error into the result of an attempt that could not start.
+fn failed(what: &'static str) -> impl FnOnce(io::Error) -> AttemptEnd {
+    move |error| not_started(&Failure::new(ExitCode::NotStarted, what, error))
+}
+
+/// Waits for the child's report. Returns its failure, or `None` if the program was executed.
+async fn recv_start_result(socket: OwnedFd) -> io::Result<Option<AttemptEnd>> {
+    let socket = readiness::readable(socket)?;
+    drop(socket.readable().await?);
+    let mut bytes = vec![0; REPLY_BYTES_MAX];
+    let (length, _) = fds::receive(socket.get_ref().as_fd(), &mut bytes)?;
+    Ok((length > 0).then(|| program::decode_failure(&bytes[..length])))
+}
+
+/// Creates a pipe that belongs to `owner`, because opening `/dev/stdout` checks the permissions of the pipe.
+fn owned_pipe(owner: &Owner) -> io::Result<(Receiver, OwnedFd)> {
+    let (reader, writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
+    fchown(&writer, Some(owner.uid), Some(owner.gid))?;
+    Ok((Receiver::from_owned_fd(reader)?, writer))
+}
+
+const REPLY_BYTES_MAX: usize = 16 << 10;

@@ -1,0 +1,288 @@
+//! Reconciles one attempt of a task at its home: inspects its record and performs the [next action](crate::step).
+
+use std::fs::File;
+use std::io;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::queue::{AttemptEnd, Command, Job, TaskId};
+use cluster::{Handle, ProposeError, Refused};
+use machine::exit::{ExitCode, Failure, error_chain};
+use machine::proc::{self, unix_ms};
+use rustix::io::Errno;
+use tokio::process::{Child, Command as Process};
+use tokio::time::sleep;
+use transport::NodeId;
+
+use crate::launch::{Launch, not_started};
+use crate::parent::PARENT_VERB;
+use crate::record::{Record, RecordState, StartedProcess, Status};
+use crate::step::{AttemptAction, DesiredState, next_action};
+use crate::{propose, tree};
+
+/// Everything needed to reconcile one attempt.
+#[derive(Debug)]
+pub struct AttemptReconciler {
+    /// The job that the task belongs to.
+    pub job: Arc<Job>,
+    /// ID of the task.
+    pub task: TaskId,
+    /// Attempt number.
+    pub attempt: u32,
+    /// The state that the queue wants; `None` if this node has yet to claim the task.
+    pub desired: Option<DesiredState>,
+    /// The attempt's on-disk record.
+    pub record: Record,
+    /// This node's ID.
+    pub node: NodeId,
+    /// Path of the `homing` binary.
+    pub program: PathBuf,
+    /// Path of the agent's socket.
+    pub socket: PathBuf,
+    /// The wardens' directory, where lost processes are reported.
+    pub wardens: PathBuf,
+    /// Handle to the replicated state, which holds the queue.
+    pub handle: Handle,
+    /// Whether the job was submitted at another node, whose users must not gain root here.
+    pub is_remote_submission: bool,
+}
+
+/// The result of reconciling an attempt.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReconcileResult {
+    /// The program, if it is running.
+    pub program: Option<StartedProcess>,
+    /// The program, if it has exited and some of its descendants are still running.
+    pub leftovers: Option<StartedProcess>,
+    /// The reason why the action failed. It will be retried.
+    pub error: Option<ReconcileError>,
+}
+
+/// A temporary failure to reconcile an attempt.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReconcileError {
+    /// The disk is full or failing. That affects other tasks too, so another node is a better home.
+    #[error("its home node cannot {0}")]
+    Disk(String),
+    /// An operation on this attempt failed for another reason.
+    #[error("its home node cannot {0}")]
+    Record(String),
+    /// The update was not committed by a Raft quorum.
+    #[error("cannot update the cluster's queue: {0}")]
+    Cluster(String),
+}
+
+/// A job parent that this process has spawned. It outlives this process, but until then this process must reap it.
+#[derive(Debug)]
+pub struct ParentProcess(Child);
+
+impl ParentProcess {
+    /// Waits for the parent to exit, after which the task must be reconciled again.
+    pub async fn wait(mut self) {
+        if !self.0.wait().await.is_ok_and(|status| status.success()) {
+            // Back off, because the next parent may fail too, for example when memory is short.
+            sleep(RESTART_DELAY).await;
+        }
+    }
+}
+
+impl AttemptReconciler {
+    /// Performs the pending actions. If it spawned a parent, it also returns that, and the caller must wait for it.
+    pub async fn run(self) -> (ReconcileResult, Option<ParentProcess>) {
+        let (mut parent, mut leftovers) = (None, None);
+        let result = match self.reconcile(&mut parent, &mut leftovers).await {
+            Ok(program) => ReconcileResult { program, leftovers, error: None },
+            Err(error) => ReconcileResult { program: None, leftovers, error: Some(error) },
+        };
+        (result, parent)
+    }
+
+    async fn reconcile(
+        &self,
+        parent: &mut Option<ParentProcess>,
+        leftovers: &mut Option<StartedProcess>,
+    ) -> Result<Option<StartedProcess>, ReconcileError> {
+        let desired = match self.desired {
+            Some(desired) => desired,
+            None if self.claim_task().await? => DesiredState::Running { is_pid_reported: false },
+            None => return Ok(None),
+        };
+        loop {
+            let record = self.record.clone();
+            let state = run_disk_io("read its record", move || record.inspect()).await?;
+            match next_action(desired, state.phase()) {
+                AttemptAction::Start => {
+                    drop(state);
+                    let Some(end) = self.refusal() else {
+                        // A resource shortage is temporary, so the task waits here and does not fail.
+                        let started =
+                            self.start_parent().map_err(|error| classify_error("start it", &error))?;
+                        *parent = Some(started);
+                        return Ok(None);
+                    };
+                    let record = self.record.clone();
+                    let state = run_disk_io("read its record", move || record.inspect()).await?;
+                    self.record_end(state, end).await?;
+                }
+                AttemptAction::ReportStart => {
+                    let RecordState::Supervised(Some(started)) = state else { return Ok(None) };
+                    let (task, attempt, node, pid) = (self.task, self.attempt, self.node, started.pid);
+                    self.propose_update(Command::Started { task, attempt, node, pid }).await?;
+                    return Ok(Some(started));
+                }
+                AttemptAction::Stop => {
+                    let RecordState::Supervised(Some(started)) = state else { return Ok(None) };
+                    stop(&self.record, &started).await;
+                    return Ok(None);
+                }
+                AttemptAction::RecordEnd(end) => self.record_end(state, end).await?,
+                AttemptAction::ReportEnd(end) => {
+                    *leftovers = self.settle_leftovers(&state, desired).await?;
+                    let (task, attempt, node) = (self.task, self.attempt, self.node);
+                    self.propose_update(Command::Ended { task, attempt, node, end, at_unix_ms: unix_ms() })
+                        .await?;
+                    // A cancellation may have been committed just before, while the task still counted as running.
+                    if let Some(started) = leftovers.take_if(|_| self.is_cancelled()) {
+                        stop(&self.record, &started).await;
+                    }
+                    return Ok(None);
+                }
+                AttemptAction::Wait => {
+                    let RecordState::Supervised(started) = state else { return Ok(None) };
+                    return Ok(started);
+                }
+            }
+        }
+    }
+
+    /// Terminates the processes that outlive the program if the task is cancelled or will be retried. Returns the
+    /// program if they may keep running.
+    async fn settle_leftovers(
+        &self,
+        state: &RecordState,
+        desired: DesiredState,
+    ) -> Result<Option<StartedProcess>, ReconcileError> {
+        let RecordState::Ended(Status { end, has_leftovers: true, .. }) = state else { return Ok(None) };
+        let record = self.record.clone();
+        let Some(started) = run_disk_io("read its record", move || record.started()).await? else {
+            return Ok(None);
+        };
+        let will_retry =
+            self.job.stored_task(self.task.index).is_some_and(|task| self.job.will_retry(task, end));
+        if desired == DesiredState::Cancelled || will_retry {
+            stop(&self.record, &started).await;
+            return Ok(None);
+        }
+        Ok(Some(started))
+    }
+
+    fn is_cancelled(&self) -> bool {
+        let state = self.handle.state().borrow().clone();
+        let task = state.queue.job(self.task.job).and_then(|job| job.stored_task(self.task.index));
+        task.is_some_and(|task| task.cancel.is_some())
+    }
+
+    /// Creates the record and claims the task from the queue. Returns false if the queue refuses, for example because
+    /// another node has it.
+    async fn claim_task(&self) -> Result<bool, ReconcileError> {
+        let (record, launch) = (self.record.clone(), self.launch());
+        run_disk_io("prepare it", move || record.create(&launch)).await?;
+        let (task, attempt, node) = (self.task, self.attempt, self.node);
+        self.propose_update(Command::Take { task, attempt, node, at_unix_ms: unix_ms() }).await
+    }
+
+    fn launch(&self) -> Launch {
+        let mut launch =
+            Launch::for_attempt(&self.job, self.task.index, self.attempt, &self.socket, &self.wardens);
+        if self.is_remote_submission {
+            launch.owner.groups = proc::allowed_groups(launch.owner.uid, &launch.owner.groups);
+        }
+        launch
+    }
+
+    /// Returns the failure to record if this node must never start the task.
+    fn refusal(&self) -> Option<AttemptEnd> {
+        let refused = |why: &str| {
+            Some(not_started(&Failure::new(ExitCode::NotStarted, "its home node refuses to start it", why)))
+        };
+        let (uid, gid) = (self.job.owner.uid, self.job.owner.gid);
+        if self.is_remote_submission && uid == 0 {
+            return refused("it would run as root, and was submitted at another node");
+        }
+        if self.is_remote_submission && proc::allowed_groups(uid, &[gid]).is_empty() {
+            return refused(&format!(
+                "uid {uid} is not in group {gid} there, and it was submitted at another node"
+            ));
+        }
+        None
+    }
+
+    /// Spawns the parent, which notifies the agent once it has started the program.
+    fn start_parent(&self) -> io::Result<ParentProcess> {
+        let log = File::create(self.record.dir().join(PARENT_LOG_FILE))?;
+        let mut command = Process::new(&self.program);
+        command.arg(PARENT_VERB).arg(self.record.dir()).current_dir("/");
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        Ok(ParentProcess(command.spawn()?))
+    }
+
+    /// Kills any remaining processes and records the result, for an attempt without a parent.
+    async fn record_end(&self, state: RecordState, end: AttemptEnd) -> Result<(), ReconcileError> {
+        // If a parent holds the lock, it records the result itself.
+        let RecordState::Unsupervised(started, lock) = state else { return Ok(()) };
+        if let Some(started) = &started {
+            tree::kill_after(started, Duration::ZERO).await;
+        }
+        let (record, status) = (self.record.clone(), Status::from_end(end));
+        run_disk_io("record its result", move || record.write_status(&lock, &status)).await
+    }
+
+    /// Proposes a command to the queue. Returns false if the queue refuses it.
+    async fn propose_update(&self, command: Command) -> Result<bool, ReconcileError> {
+        match propose(&self.handle, command).await {
+            Ok(()) => Ok(true),
+            Err(ProposeError::Refused(Refused::Queue(refused))) => {
+                tracing::debug!("job {}: {refused}", self.task);
+                Ok(false)
+            }
+            Err(error) => Err(ReconcileError::Cluster(error_chain(&error))),
+        }
+    }
+}
+
+/// Terminates the process tree of an attempt. The parent completes this if the caller dies in the meantime.
+pub async fn stop(record: &Record, started: &StartedProcess) {
+    if let Err(error) = record.request_stop() {
+        tracing::warn!(%error, "{}: cannot notify the job's parent", record.dir().display());
+    }
+    tree::terminate(started).await;
+}
+
+/// Runs disk I/O on a blocking thread.
+async fn run_disk_io<T: Send + 'static>(
+    what: &str,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, ReconcileError> {
+    let result = tokio::task::spawn_blocking(work).await.map_err(io::Error::other);
+    result.and_then(|result| result).map_err(|error| classify_error(what, &error))
+}
+
+fn classify_error(what: &str, error: &io::Error) -> ReconcileError {
+    let why = format!("{what}: {error}");
+    if is_disk_failure(error) { ReconcileError::Disk(why) } else { ReconcileError::Record(why) }
+}
+
+/// Returns whether the error affects the whole disk and not just this record.
+fn is_disk_failure(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
+        || error.raw_os_error() == Some(Errno::IO.raw_os_error())
+}
+
+/// Name of the parent's log file in the record directory.
+const PARENT_LOG_FILE: &str = "parent.log";
+
+/// Delay before retrying after a parent has failed.
+const RESTART_DELAY: Duration = Duration::from_secs(1);

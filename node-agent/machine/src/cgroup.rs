@@ -1,0 +1,223 @@
+//! Escapes the cgroup that a service manager kills when it stops the agent.
+//!
+//! By default a service manager kills every process in the agent's cgroup, but wardens and job parents must survive. So
+//! each of them leaves that cgroup as soon as it starts:
+//!
+//! ```text
+//! services
+//! ├── homing              the manager's: the agent
+//! └── homing-outlives     wardens, job parents and their descendants
+//! ```
+//! The new cgroup is a sibling of the service's, so limits on their common parent still apply. The unit that ships with
+//! homing makes the manager kill only the agent, and declares that in [`KILL_MODE_VARIABLE`]. In that case all
+//! processes stay, and the unit's limits apply to all of them.
+//! systemd is asked for a scope instead, because it must be the only writer of its tree.
+//!
+//! Only hierarchies that managers use to track processes matter: the cgroup v2 hierarchy, and named v1 hierarchies
+//! without controllers.
+
+mod scope;
+
+use std::collections::BTreeSet;
+use std::env;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use migration::arrive::cgroups::{CgroupMount, is_systemd_booted, membership_file};
+
+/// Moves this process, and thus its future children, out of the cgroup that a service manager would kill with the
+/// agent. The new cgroup's path is recorded in `records` for later cleanup.
+///
+/// If that is not permitted, as in most containers, the process stays where it is.
+#[must_use]
+pub fn leave_agent_cgroup(records: &Path) -> CgroupGuard {
+    if env::var_os(KILL_MODE_VARIABLE).is_some_and(|mode| mode == KILL_MODE_AGENT_ONLY) {
+        return CgroupGuard(Vec::new());
+    }
+    if is_systemd_booted() {
+        if let Err(error) = scope::enter() {
+            tracing::warn!(%error, "no scope from systemd: stopping the agent's unit ends this process, too");
+        }
+        return CgroupGuard(Vec::new());
+    }
+    let text = |path| fs::read_to_string(path).unwrap_or_default();
+    let (mounts, groups) = (text("/proc/self/mountinfo"), text("/proc/self/cgroup"));
+    // Use a set, because a hierarchy may be mounted several times.
+    let moves: BTreeSet<CgroupMove> =
+        mounts.lines().filter_map(|mount| CgroupMove::plan(mount, &groups)).collect();
+    let joined_cgroups = moves.iter().filter_map(|planned| {
+        // Retry, because a concurrent cleanup may remove the new cgroup while it is still empty.
+        let attempt = (1..ATTEMPTS_MAX).map(|_| planned.perform()).find(Result::is_ok);
+        let joined = attempt.unwrap_or_else(|| planned.perform());
+        let from = planned.from.display();
+        joined.inspect_err(|error| tracing::warn!(%from, %error, "cannot leave the agent's cgroup; stopping the agent's service will kill this process too"))
+            .ok()
+    });
+    let joined_cgroups: Vec<JoinedCgroup> = joined_cgroups.collect();
+    if !joined_cgroups.is_empty() {
+        let paths: Vec<String> =
+            joined_cgroups.iter().map(|joined| format!("{}\n", joined.group.display())).collect();
+        let record = records.join(format!("{}.{RECORD_EXTENSION}", std::process::id()));
+        // Append, because an earlier process with this PID may have recorded another cgroup.
+        let written = File::options().create(true).append(true).open(&record);
+        if let Err(error) = written.and_then(|mut file| file.write_all(paths.concat().as_bytes())) {
+            tracing::warn!(%error, "cannot record the cgroup {}; it will not be cleaned up", paths.concat().trim_end());
+        }
+    }
+    CgroupGuard(joined_cgroups)
+}
+
+/// Removes the cgroups recorded in `records` that are empty.
+pub fn remove_empty(records: &Path) {
+    let files = fs::read_dir(records).into_iter().flatten().flatten().map(|entry| entry.path());
+    for record in files.filter(|path| path.extension().is_some_and(|kind| kind == RECORD_EXTENSION)) {
+        let paths = fs::read_to_string(&record).unwrap_or_default();
+        // The kernel refuses to remove a cgroup that contains a process.
+        let is_gone = |path: &str| match fs::remove_dir(path) {
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+            Ok(()) => true,
+        };
+        let remaining = paths.lines().filter(|path| !is_gone(path)).count();
+        if remaining == 0 {
+            // On failure, the next cleanup tries again.
+            let _ = fs::remove_file(record);
+        }
+    }
+}
+
+/// Guard that keeps this process outside the agent's cgroup. Dropping it at exit removes the new cgroup if this was its
+/// last process.
+#[derive(Debug)]
+pub struct CgroupGuard(Vec<JoinedCgroup>);
+
+#[derive(Debug)]
+struct JoinedCgroup {
+    group: PathBuf,
+    /// The open process list of the original cgroup, used to move back.
+    original_procs: File,
+}
+
+impl Drop for CgroupGuard {
+    fn drop(&mut self) {
+        for JoinedCgroup { group, original_procs } in &mut self.0 {
+            // A cgroup that has other processes, or cannot be left, remains for the agent to clean up.
+            let _ = original_procs.write_all(b"0").and_then(|()| fs::remove_dir(group));
+        }
+    }
+}
+
+/// A move from the service's cgroup to a sibling.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct CgroupMove {
+    from: PathBuf,
+    to: PathBuf,
+}
+
+impl CgroupMove {
+    /// Plans the move from a line of `/proc/self/mountinfo` (proc_pid_mountinfo(5)) and the contents of
+    /// `/proc/self/cgroup`. Returns `None` for a hierarchy that no manager uses for tracking, and for the root cgroup,
+    /// which is never killed.
+    fn plan(mount: &str, groups: &str) -> Option<CgroupMove> {
+        let tree = CgroupMount::parse(mount)?;
+        let name = match tree.is_version_2 {
+            true => "",
+            false => tree.options.split(',').find(|option| option.starts_with("name="))?,
+        };
+        let own: Vec<_> = tree.relative_path(groups, |controllers| controllers == name)?.iter().collect();
+        if own.contains(&OsStr::new("..")) {
+            return None;
+        }
+        let is_unit = |part: &&OsStr| {
+            UNIT_SUFFIXES.iter().any(|kind| part.as_encoded_bytes().ends_with(kind.as_bytes()))
+        };
+        // A unit may have child cgroups, which are killed with it, so move next to the unit itself.
+        let depth = own.iter().position(is_unit).or_else(|| own.len().checked_sub(1))?;
+        let parent = tree.mount_point.join(own[..depth].iter().collect::<PathBuf>());
+        Some(CgroupMove {
+            from: tree.mount_point.join(own.iter().collect::<PathBuf>()),
+            to: parent.join(CGROUP_NAME),
+        })
+    }
+
+    fn perform(&self) -> io::Result<JoinedCgroup> {
+        let original_procs = File::options().write(true).open(membership_file(&self.from))?;
+        fs::create_dir_all(&self.to)?;
+        fs::write(membership_file(&self.to), "0")?;
+        Ok(JoinedCgroup { group: self.to.clone(), original_procs })
+    }
+}
+
+/// Environment variable in which the service manager declares what it kills with the agent, like systemd's `KillMode`.
+pub const KILL_MODE_VARIABLE: &str = "HOMING_KILL_MODE";
+
+const KILL_MODE_AGENT_ONLY: &str = "process";
+
+const CGROUP_NAME: &str = "homing-outlives";
+
+/// Suffixes of the unit types whose cgroups systemd kills as a whole.
+const UNIT_SUFFIXES: [&str; 2] = [".service", ".scope"];
+
+/// Extension of the files that record cgroups.
+const RECORD_EXTENSION: &str = "groups";
+
+const ATTEMPTS_MAX: u32 = 5;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GROUPS: &str = "9:name=systemd:/system.slice/homing.service\n8:pids:/x\n0::/a/b.scope/c/d\n";
+
+    #[test]
+    fn the_target_is_a_sibling_of_the_service_cgroup() {
+        let to = |line: &str, groups: &str| CgroupMove::plan(line, groups).map(|planned| planned.to);
+        let systemd = "41 32 0:37 / /sys/fs/cgroup/systemd rw - cgroup cgroup rw,xattr,name=systemd";
+        let cgroup2 = "42 32 0:38 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw";
+        let found = CgroupMove::plan(systemd, GROUPS).unwrap();
+        assert_eq!(found.from, Path::new("/sys/fs/cgroup/systemd/system.slice/homing.service"));
+        assert_eq!(found.to, Path::new("/sys/fs/cgroup/systemd/system.slice/homing-outlives"));
+        for (groups, expected) in [
+            (GROUPS, Some("/sys/fs/cgroup/a/homing-outlives")),
+            (
+                "0::/user.slice/user@7.service/app.slice/x.service",
+                Some("/sys/fs/cgroup/user.slice/homing-outlives"),
+            ),
+            ("0::/lxc/agent", Some("/sys/fs/cgroup/lxc/homing-outlives")),
+            ("0::/agent", Some("/sys/fs/cgroup/homing-outlives")),
+            ("0::/homing-outlives", Some("/sys/fs/cgroup/homing-outlives")),
+            ("0::/", None),
+            ("0::/../elsewhere", None),
+            ("", None),
+        ] {
+            assert_eq!(to(cgroup2, groups), expected.map(PathBuf::from), "{groups}");
+        }
+        let part = "43 32 0:38 /a /mnt rw - cgroup2 cgroup2 rw";
+        assert_eq!(to(part, GROUPS), Some("/mnt/homing-outlives".into()));
+        for other in [
+            "40 32 0:36 / /sys/fs/cgroup/pids rw - cgroup cgroup rw,pids",
+            "34 20 0:31 / /proc rw - proc proc rw",
+            "43 32 0:38 /elsewhere /mnt rw - cgroup2 cgroup2 rw",
+            "",
+        ] {
+            assert_eq!(to(other, GROUPS), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn recorded_cgroups_are_removed_when_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let group = |name: &str| dir.path().join(name);
+        fs::create_dir_all(group("full/process")).unwrap();
+        fs::create_dir_all(group("empty")).unwrap();
+        let [kept, done] = ["1.groups", "2.groups"].map(group);
+        fs::write(&kept, format!("{}\n{}\n", group("full").display(), group("empty").display())).unwrap();
+        fs::write(&done, format!("{}\n", group("gone").display())).unwrap();
+        remove_empty(dir.path());
+        assert!(group("full").exists() && !group("empty").exists() && kept.exists() && !done.exists());
+        fs::remove_dir(group("full/process")).unwrap();
+        remove_empty(dir.path());
+        assert!(!group("full").exists() && !kept.exists());
+    }
+}

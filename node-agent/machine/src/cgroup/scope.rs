@@ -1,0 +1,78 @@
+//! Leaves the agent's unit on a machine with systemd, which alone may create groups beside its units.
+
+use std::fs;
+use std::io;
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// Asks systemd to move this process into a new scope, which it removes after the last process in it.
+///
+/// # Errors
+/// When systemd cannot be reached, refuses, or does not do it in time.
+pub(super) fn enter() -> io::Result<()> {
+    // In another PID namespace, as on a node of `homing dev`, this PID would name another process to systemd.
+    if fs::read_to_string("/proc/1/comm")?.trim_end() != "systemd" {
+        return Ok(());
+    }
+    let pid = std::process::id();
+    // The scope of an earlier process with this PID may still hold its descendants.
+    let name = format!("{}-{pid}-{}.scope", super::CGROUP_NAME, crate::proc::unix_ms());
+    let groups = || fs::read_to_string("/proc/self/cgroup");
+    let request = Command::new("busctl")
+        .args([&format!("--timeout={}", TIMEOUT.as_secs()), "call", "--"])
+        .args(["org.freedesktop.systemd1", "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"])
+        .args(["StartTransientUnit", "ssa(sv)a(sa(sv))", &name, "fail", "5"])
+        .args(["PIDs", "au", "1", &pid.to_string()])
+        .args(["Slice", "s", slice(&groups()?)])
+        .args(["CollectMode", "s", "inactive-or-failed"])
+        .args(["TasksMax", "t", &u64::MAX.to_string()])
+        // A delegated scope goes on after an OOM kill. systemd 252 does not know `OOMPolicy` for scopes.
+        .args(["DelegateControllers", "as", "0"])
+        // No auxiliary units.
+        .arg("0")
+        .stdin(Stdio::null())
+        .output()?;
+    if !request.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&request.stderr).trim().to_owned()));
+    }
+    // The reply only queues a job. A child that started before the move would stay behind.
+    let deadline = Instant::now() + TIMEOUT;
+    while !groups()?.contains(&name) {
+        if Instant::now() > deadline {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Returns the slice of the system's unit that a process is in, from its `/proc/PID/cgroup`.
+fn slice(groups: &str) -> &str {
+    let path = [":name=systemd:/", "0::/"]
+        .into_iter()
+        .find_map(|prefix| groups.lines().find_map(|line| Some(line.split_once(prefix)?.1)));
+    let parts = path.unwrap_or_default().split('/');
+    parts.take_while(|part| part.rsplit('.').next() == Some("slice")).last().unwrap_or("-.slice")
+}
+
+/// A move waits for this, so an unresponsive systemd must not use up its time.
+const TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_scope_stays_in_the_slice_of_the_agents_unit() {
+        for (groups, expected) in [
+            ("0::/system.slice/agent.service\n", "system.slice"),
+            ("0::/user.slice/user-7.slice/user@7.service/app.slice/x.scope\n", "user-7.slice"),
+            ("8:pids:/other.slice\n1:name=systemd:/a.slice/b.service\n0::/\n", "a.slice"),
+            ("0::/agent.service\n", "-.slice"),
+        ] {
+            assert_eq!(slice(groups), expected, "{groups}");
+        }
+    }
+}

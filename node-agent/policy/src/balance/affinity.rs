@@ -1,0 +1,101 @@
+//! A process's affinity to its home and to the nodes of the processes with which it communicates.
+
+use serde::{Deserialize, Serialize};
+
+use super::load::NodeNumber;
+
+/// Network distance between nodes.
+pub trait Distance {
+    /// Returns the measured round-trip time between two nodes, in seconds.
+    fn rtt_s(&self, a: NodeNumber, b: NodeNumber) -> f64;
+}
+
+/// A [`Distance`] with the same round-trip time, in seconds, between all nodes.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct UniformDistance(pub f64);
+
+impl Distance for UniformDistance {
+    fn rtt_s(&self, _: NodeNumber, _: NodeNumber) -> f64 {
+        self.0
+    }
+}
+
+/// Another process with which a process exchanges messages.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Peer {
+    /// Node on which the peer runs.
+    pub node: NodeNumber,
+    /// Messages per CPU-second.
+    pub messages_per_cpu_s: f64,
+}
+
+/// The home and the communication peers of one process.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Affinity<'a> {
+    /// The home node.
+    pub home: NodeNumber,
+    /// System calls that would be forwarded home, per CPU-second.
+    pub calls_per_cpu_s: f64,
+    /// The processes with which this one exchanges messages.
+    pub peers: &'a [Peer],
+}
+
+impl Affinity<'_> {
+    /// Returns the affinity of a process with no known calls or peers.
+    #[must_use]
+    pub fn home_only(home: NodeNumber) -> Affinity<'static> {
+        Affinity { home, calls_per_cpu_s: 0.0, peers: &[] }
+    }
+
+    /// Returns the seconds that one CPU-second takes on `node`, including waits for calls and messages. This is 1 if
+    /// all are local.
+    #[must_use]
+    pub fn network_slowdown_at(&self, node: NodeNumber, distance: &impl Distance) -> f64 {
+        let wait = |to: NodeNumber, per_cpu_s: f64| {
+            if to == node { 0.0 } else { per_cpu_s.max(0.0) * distance.rtt_s(node, to).max(RTT_MIN_S) }
+        };
+        let peers = self.peers.iter().take(PEERS_MAX);
+        let messages: f64 = peers.map(|peer| wait(peer.node, peer.messages_per_cpu_s)).sum();
+        1.0 + wait(self.home, self.calls_per_cpu_s) + messages
+    }
+
+    /// Returns whether the process, when on `node`, spends much of its time waiting for forwarded calls.
+    #[must_use]
+    pub fn is_call_bound(&self, node: NodeNumber, distance: &impl Distance) -> bool {
+        node != self.home
+            && self.calls_per_cpu_s * distance.rtt_s(node, self.home).max(RTT_MIN_S) > CALL_BOUND_WAIT_S
+    }
+
+    /// Returns the nodes that are candidates regardless of gossip: home and the nodes of the peers.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeNumber> + '_ {
+        std::iter::once(self.home).chain(self.peers.iter().take(PEERS_MAX).map(|peer| peer.node))
+    }
+}
+
+/// Lower bound on the round-trip time between two machines, in seconds.
+const RTT_MIN_S: f64 = 50e-6;
+
+/// Seconds of waiting per CPU-second above which a process counts as bound by forwarded calls.
+const CALL_BOUND_WAIT_S: f64 = 0.5;
+
+/// Maximum number of peers considered. The caller sorts the busiest first.
+pub const PEERS_MAX: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_and_messages_take_time_only_across_nodes() {
+        let peers = [Peer { node: NodeNumber(2), messages_per_cpu_s: 1000.0 }];
+        let affinity = Affinity { home: NodeNumber(1), calls_per_cpu_s: 20_000.0, peers: &peers };
+        let distance = UniformDistance(100e-6);
+        assert!((affinity.network_slowdown_at(NodeNumber(1), &distance) - 1.1).abs() < 1e-9);
+        assert!((affinity.network_slowdown_at(NodeNumber(2), &distance) - 3.0).abs() < 1e-9);
+        assert!((affinity.network_slowdown_at(NodeNumber(3), &distance) - 3.1).abs() < 1e-9);
+        assert!(
+            (affinity.network_slowdown_at(NodeNumber(2), &UniformDistance(0.0)) - 2.0).abs() < 1e-9,
+            "the round-trip time must have a lower bound"
+        );
+    }
+}

@@ -1,0 +1,102 @@
+//! Migrates processes away from a node that is running out of memory, regardless of its CPU load.
+
+use super::affinity::Distance;
+use super::decision::{Cause, Estimate};
+use super::load::NodeLoad;
+use super::migration::{Process, Proposal, RankContext};
+use super::reservations::{Refusal, ReservationRequest, Reservations};
+use super::tunables::Tunables;
+
+/// Indicators of memory pressure that the amount of used memory does not show.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct MemoryPressure {
+    /// Swap-in rate, in MiB/s.
+    pub swap_in_mib_s: f64,
+    /// Percentage of time in which some task stalled on memory (PSI `some avg10`).
+    pub stalled_percent: f64,
+}
+
+/// Returns whether the node must migrate processes away to free memory.
+#[must_use]
+pub fn is_needed(source: &NodeLoad, pressure: MemoryPressure, tunables: &Tunables) -> bool {
+    source.memory_share() > tunables.memory_evict_above
+        || pressure.swap_in_mib_s > SWAP_IN_MIB_S
+        || pressure.stalled_percent > STALLED_PERCENT
+}
+
+/// Returns the migrations that would free memory, best first: the smallest process that frees enough, or else the
+/// largest. Each process is paired with the targets that have capacity for it, best first. At most
+/// [`Tunables::max_attempts`] processes and as many targets per process are returned.
+#[must_use]
+pub fn rank<D: Distance>(
+    source: &NodeLoad,
+    processes: &[Process<'_>],
+    context: &RankContext<'_, D>,
+) -> Vec<Proposal> {
+    let tunables = context.tunables;
+    let excess_mib = source.mem_used_mib() - tunables.memory_evict_above * source.mem_total_mib();
+    let movable = |process: &&Process<'_>| {
+        process.movable && process.history.may_leave(Cause::Memory, context.now, tunables)
+    };
+    let mut leaving: Vec<&Process<'_>> = processes.iter().filter(movable).collect();
+    // Processes that free enough memory come first, smallest first; then the others, largest first.
+    leaving.sort_by(|a, b| {
+        let (enough_a, enough_b) = (a.mem_mib >= excess_mib, b.mem_mib >= excess_mib);
+        let size = a.mem_mib.total_cmp(&b.mem_mib);
+        enough_b.cmp(&enough_a).then(if enough_a { size } else { size.reverse() })
+    });
+    // A home or a peer's node may also be in the window; do not list it twice.
+    let affine_nodes =
+        context.affine_nodes.iter().filter(|node| !context.window.iter().any(|seen| seen.node == node.node));
+    let open = |target: &&NodeLoad| target.node != source.node && target.admission.is_open();
+    let open: Vec<&NodeLoad> = context.window.iter().chain(affine_nodes).filter(open).collect();
+    let mut proposals = Vec::new();
+    for process in leaving.into_iter().take(tunables.max_attempts) {
+        let estimate = |target: &NodeLoad| {
+            let (distance, limit) = (context.distance, context.benefit_min_s);
+            let estimate = super::migration::estimate(process, source, target, distance, limit, tunables);
+            Estimate { threshold_s: f64::NEG_INFINITY, ..estimate }
+        };
+        let targets = open.iter().filter(|target| {
+            process.history.may_go_to(target.node, Cause::Memory, context.now, tunables)
+                && has_capacity(target, process.demand, process.mem_mib, tunables)
+        });
+        let mut targets: Vec<(&NodeLoad, Estimate)> =
+            targets.map(|target| (*target, estimate(target))).collect();
+        targets.sort_by(|a, b| a.1.there_s.total_cmp(&b.1.there_s));
+        proposals.extend(targets.into_iter().take(tunables.max_attempts).map(|(target, estimate)| {
+            Proposal { process: process.number, cause: Cause::Memory, target: *target, estimate }
+        }));
+    }
+    proposals
+}
+
+/// Decides at the target whether to accept a process that was evicted for memory, and reserves capacity if so.
+///
+/// # Errors
+/// Returns the reason if the target refuses.
+pub fn admit(
+    reservations: &mut Reservations,
+    request: &ReservationRequest,
+    actual_load: &NodeLoad,
+    tunables: &Tunables,
+) -> Result<(), Refusal> {
+    reservations.admit(request, actual_load, tunables.memory_target_max, tunables, |reserved_load| {
+        has_capacity(reserved_load, request.demand, request.mem_mib, tunables)
+    })
+}
+
+fn has_capacity(target: &NodeLoad, demand: f64, mem_mib: f64, tunables: &Tunables) -> bool {
+    let after = target.plus_load(demand, mem_mib);
+    after.memory_share() <= tunables.memory_target_max
+        && after.demand() <= DEMAND_PER_CORE_MAX * after.cores()
+}
+
+/// Maximum demand per core on a target. It exceeds 1 because swapping is worse than waiting for a core.
+const DEMAND_PER_CORE_MAX: f64 = 2.0;
+
+/// Swap-in rate above which a node is short of memory, in MiB/s.
+const SWAP_IN_MIB_S: f64 = 1.0;
+
+/// Percentage of time stalled on memory above which a node is short of memory.
+const STALLED_PERCENT: f64 = 20.0;

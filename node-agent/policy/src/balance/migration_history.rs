@@ -1,0 +1,176 @@
+//! A process's recent migrations, and the restrictions that they put on the next one.
+
+use std::time::Duration;
+
+use super::decision::Cause;
+use super::load::NodeNumber;
+use super::tunables::Tunables;
+
+/// Migration history of one process. Its home keeps it, because home grants every migration.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MigrationHistory {
+    last_migration: Option<Duration>,
+    previous_nodes: Vec<(NodeNumber, Duration)>,
+    refusals: Vec<(NodeNumber, Duration)>,
+    failures: u8,
+    backoff_until: Option<Duration>,
+}
+
+impl MigrationHistory {
+    /// Records that the process migrated away from `from`.
+    pub fn record_migration(&mut self, from: NodeNumber, now: Duration) {
+        self.last_migration = Some(now);
+        self.failures = 0;
+        self.previous_nodes.retain(|(node, _)| *node != from);
+        if self.previous_nodes.len() == PREVIOUS_NODES_MAX {
+            self.previous_nodes.remove(0);
+        }
+        self.previous_nodes.push((from, now));
+    }
+
+    /// Returns whether the process has been migrated by the load balancer.
+    #[must_use]
+    pub fn has_moved(&self) -> bool {
+        self.last_migration.is_some()
+    }
+
+    /// Records a failed migration. After several failures the process is not migrated for a while.
+    pub fn record_failure(&mut self, now: Duration, tunables: &Tunables) {
+        self.failures = self.failures.saturating_add(1);
+        if self.failures >= tunables.failures_max {
+            self.failures = 0;
+            self.backoff_until = Some(now + tunables.backoff);
+        }
+    }
+
+    /// Records that node `by` refused this process regardless of capacity, so that it is skipped for a while.
+    pub fn record_refusal(&mut self, by: NodeNumber, now: Duration) {
+        self.refusals.retain(|(node, _)| *node != by);
+        if self.refusals.len() == REFUSALS_MAX {
+            self.refusals.remove(0);
+        }
+        self.refusals.push((by, now));
+    }
+
+    /// Records that the process cannot migrate in its current state, so that it is not tried for a while.
+    pub fn record_unmovable(&mut self, now: Duration, tunables: &Tunables) {
+        self.backoff_until = Some(now + tunables.backoff);
+    }
+
+    /// Returns the nodes that the process left and how long ago, to be passed on to its next node.
+    pub fn previous_nodes(&self, now: Duration) -> impl Iterator<Item = (NodeNumber, Duration)> + '_ {
+        self.previous_nodes.iter().map(move |(node, at)| (*node, now.saturating_sub(*at)))
+    }
+
+    /// Creates the history of a process that has just arrived, from the list that its home sent.
+    #[must_use]
+    pub fn on_arrival(
+        previous_nodes: impl Iterator<Item = (NodeNumber, Duration)>,
+        now: Duration,
+    ) -> MigrationHistory {
+        let previous_nodes = previous_nodes
+            .take(PREVIOUS_NODES_MAX)
+            .map(|(node, ago)| (node, now.saturating_sub(ago)))
+            .collect();
+        MigrationHistory { last_migration: Some(now), previous_nodes, ..MigrationHistory::default() }
+    }
+
+    /// Returns whether the process may migrate for this cause: it has stayed long enough and is not backing off after
+    /// failures.
+    #[must_use]
+    pub fn may_leave(&self, cause: Cause, now: Duration, tunables: &Tunables) -> bool {
+        let min_stay = match cause {
+            Cause::Benefit => tunables.min_residency,
+            Cause::Memory => MEMORY_PRESSURE_RESIDENCY.min(tunables.min_residency),
+            // A process that has already migrated is no longer new.
+            Cause::Start => Duration::MAX,
+            Cause::Owner | Cause::Drain | Cause::Recall => return true,
+        };
+        let stayed = self.last_migration.is_none_or(|moved| now.saturating_sub(moved) >= min_stay);
+        stayed && self.backoff_until.is_none_or(|until| now >= until)
+    }
+
+    /// Returns whether `node` is an allowed target: the process has neither left it nor been refused by it too
+    /// recently.
+    #[must_use]
+    pub fn may_go_to(&self, node: NodeNumber, cause: Cause, now: Duration, tunables: &Tunables) -> bool {
+        let within = |list: &[(NodeNumber, Duration)], time| {
+            list.iter().any(|(one, at)| *one == node && now.saturating_sub(*at) < time)
+        };
+        let refusal_backoff = match cause {
+            Cause::Benefit | Cause::Memory | Cause::Start => tunables.backoff,
+            // The process must go somewhere, and the reason for the refusal may have passed.
+            Cause::Owner | Cause::Drain | Cause::Recall => EVICTION_REFUSAL_BACKOFF,
+        };
+        !within(&self.refusals, refusal_backoff)
+            && (cause != Cause::Benefit || !within(&self.previous_nodes, tunables.no_return_period))
+    }
+}
+
+/// Maximum number of previous nodes remembered. A process that stays [`Tunables::min_residency`] on each cannot visit
+/// more within [`Tunables::no_return_period`].
+const PREVIOUS_NODES_MAX: usize = 16;
+
+/// Maximum number of refusing nodes remembered; more than are asked in one search.
+const REFUSALS_MAX: usize = 64;
+
+/// Time after which a process that must leave retries a node that refused it.
+const EVICTION_REFUSAL_BACKOFF: Duration = Duration::from_secs(30);
+
+/// Minimum stay on a node before a process can be migrated because of memory pressure.
+const MEMORY_PRESSURE_RESIDENCY: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_failures_cause_a_backoff() {
+        let tunables = Tunables::default();
+        let mut history = MigrationHistory::default();
+        for second in 0..5 {
+            assert!(history.may_leave(Cause::Benefit, Duration::from_secs(second), &tunables));
+            history.record_failure(Duration::from_secs(second), &tunables);
+        }
+        assert!(!history.may_leave(Cause::Memory, Duration::from_secs(303), &tunables));
+        assert!(
+            history.may_leave(Cause::Drain, Duration::from_secs(5), &tunables),
+            "a drain must override the backoff"
+        );
+        assert!(history.may_leave(Cause::Benefit, Duration::from_secs(304), &tunables));
+    }
+
+    #[test]
+    fn refusal_excludes_only_the_refusing_node() {
+        let (tunables, second) = (Tunables::default(), Duration::from_secs);
+        let mut history = MigrationHistory::default();
+        history.record_refusal(NodeNumber(2), second(10));
+        assert!(history.may_leave(Cause::Benefit, second(11), &tunables));
+        let may_go = |node, cause, at| history.may_go_to(NodeNumber(node), cause, second(at), &tunables);
+        assert!(may_go(3, Cause::Benefit, 11) && !may_go(2, Cause::Drain, 11));
+        assert!(may_go(2, Cause::Drain, 40) && !may_go(2, Cause::Benefit, 40));
+        assert!(may_go(2, Cause::Benefit, 310));
+    }
+
+    #[test]
+    fn history_is_passed_to_the_next_node() {
+        let (tunables, second) = (Tunables::default(), Duration::from_secs);
+        let mut home = MigrationHistory::default();
+        home.record_migration(NodeNumber(1), second(100));
+        // The next node's monotonic clock has a later origin.
+        let target = MigrationHistory::on_arrival(home.previous_nodes(second(110)), second(20));
+        let returns = |at| target.may_go_to(NodeNumber(1), Cause::Benefit, second(at), &tunables);
+        assert_eq!([returns(69), returns(70)], [false, true]);
+        assert!(
+            !target.may_leave(Cause::Benefit, second(24), &tunables),
+            "a process that has just arrived must stay"
+        );
+    }
+
+    #[test]
+    fn history_covers_the_whole_no_return_period() {
+        let tunables = Tunables::default();
+        let stays = tunables.no_return_period.as_secs() / tunables.min_residency.as_secs();
+        assert!(u64::try_from(PREVIOUS_NODES_MAX).unwrap() > stays);
+    }
+}

@@ -1,0 +1,230 @@
+//! Admission control at the target of a migration. Only the target knows its current load, so it makes the final
+//! decision, and the capacity that it reserves counts as load from then on.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::load::{NodeLoad, NodeNumber};
+use super::tunables::{self, Tunables};
+
+/// Key of a reservation: the requesting node and that node's ID for the process.
+pub type ReservationKey = (NodeNumber, u64);
+
+/// A request to reserve capacity for an incoming process.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct ReservationRequest {
+    /// The process for which the capacity is requested.
+    pub key: ReservationKey,
+    /// CPU demand, in cores.
+    pub demand: f64,
+    /// Memory, in MiB.
+    pub mem_mib: f64,
+    /// Time of the request, on the target's clock.
+    pub now: Duration,
+}
+
+/// Reason why a target refuses a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Refusal {
+    /// The node is draining or blocked, or its owner is using it.
+    Closed,
+    /// All slots for incoming migrations are in use.
+    NoSlot,
+    /// Too little memory would remain free.
+    Memory,
+    /// At the target's actual load, the migration is not worthwhile.
+    NotWorthIt,
+    /// The request contains invalid figures or comes from the wrong node.
+    InvalidRequest,
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Refusal::Closed => "it currently accepts no guest processes",
+            Refusal::NoSlot => "too many migrations are arriving at once",
+            Refusal::Memory => "too little free memory would remain",
+            Refusal::NotWorthIt => "its actual load is higher than the source assumed",
+            Refusal::InvalidRequest => "the capacity request is invalid",
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Reservation {
+    request: ReservationRequest,
+    /// Expiry time; `None` once the transfer has started, because the receiving warden then keeps the reservation
+    /// alive.
+    expires: Option<Duration>,
+}
+
+/// The capacity that a node has reserved for incoming processes.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Reservations {
+    entries: Vec<Reservation>,
+}
+
+impl Reservations {
+    /// Returns the total reserved for processes that have not arrived yet: cores, and memory in MiB.
+    #[must_use]
+    pub fn reserved(&self, now: Duration) -> (f64, f64) {
+        let valid = self.entries.iter().filter(|reservation| reservation.is_valid(now));
+        valid.fold((0.0, 0.0), |sum, reservation| {
+            (sum.0 + reservation.request.demand, sum.1 + reservation.request.mem_mib)
+        })
+    }
+
+    /// Returns the number of unexpired reservations.
+    #[must_use]
+    pub fn active_count(&self, now: Duration) -> usize {
+        self.entries.iter().filter(|reservation| reservation.is_valid(now)).count()
+    }
+
+    /// Returns the node's measured load plus all reservations.
+    #[must_use]
+    pub fn load(&self, measured: &NodeLoad, now: Duration) -> NodeLoad {
+        let (demand, mem_mib) = self.reserved(now);
+        measured.plus_load(demand, mem_mib)
+    }
+
+    /// Reserves capacity if the node is open, a slot is free, memory use stays within `memory_max`, and `is_worthwhile`
+    /// accepts the node's load including reservations. `measured` is the load without them.
+    ///
+    /// # Errors
+    /// Returns the refusal for the first of these checks that fails.
+    pub fn admit(
+        &mut self,
+        request: &ReservationRequest,
+        measured: &NodeLoad,
+        memory_max: f64,
+        tunables: &Tunables,
+        is_worthwhile: impl FnOnce(&NodeLoad) -> bool,
+    ) -> Result<(), Refusal> {
+        let ReservationRequest { key, demand, mem_mib, now } = *request;
+        if !(demand.is_finite() && mem_mib.is_finite() && demand >= 0.0 && mem_mib >= 0.0) {
+            return Err(Refusal::InvalidRequest);
+        }
+        // A retried request must not be counted against its own earlier reservation.
+        self.entries.retain(|reservation| reservation.is_valid(now) && reservation.request.key != key);
+        let actual_load = self.load(measured, now);
+        let slots_in_use: f64 =
+            self.entries.iter().map(|reservation| tunables.slot_share(reservation.request.mem_mib)).sum();
+        let slots = u32::try_from(tunables::in_slots(measured.cores())).unwrap_or(u32::MAX);
+        if !measured.admission.is_open() {
+            Err(Refusal::Closed)
+        } else if slots_in_use >= f64::from(slots) {
+            Err(Refusal::NoSlot)
+        } else if actual_load.plus_load(demand, mem_mib).memory_share() > memory_max {
+            Err(Refusal::Memory)
+        } else if !is_worthwhile(&actual_load) {
+            Err(Refusal::NotWorthIt)
+        } else {
+            self.entries
+                .push(Reservation { request: *request, expires: Some(now + tunables.reservation_timeout) });
+            Ok(())
+        }
+    }
+
+    /// Marks the transfer as started. Returns false if the reservation has expired, in which case the process must not
+    /// come.
+    pub fn start_transfer(&mut self, key: ReservationKey, now: Duration) -> bool {
+        let reservation = self
+            .entries
+            .iter_mut()
+            .find(|reservation| reservation.request.key == key && reservation.is_valid(now));
+        reservation.map(|reservation| reservation.expires = None).is_some()
+    }
+
+    /// Returns whether the migration may still be committed: the reservation is valid, the node is open, and memory use
+    /// including all reservations is within `memory_max`.
+    #[must_use]
+    pub fn may_commit(
+        &self,
+        key: ReservationKey,
+        measured: &NodeLoad,
+        memory_max: f64,
+        now: Duration,
+    ) -> bool {
+        let reserved = self
+            .entries
+            .iter()
+            .any(|reservation| reservation.request.key == key && reservation.is_valid(now));
+        reserved && measured.admission.is_open() && self.load(measured, now).memory_share() <= memory_max
+    }
+
+    /// Releases a reservation, because the process has arrived and is now measured, or is not coming.
+    pub fn release(&mut self, key: ReservationKey) {
+        self.entries.retain(|reservation| reservation.request.key != key);
+    }
+}
+
+impl Reservation {
+    fn is_valid(&self, now: Duration) -> bool {
+        self.expires.is_none_or(|expires| now < expires)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(process: u64, now_s: u64) -> ReservationRequest {
+        let now = Duration::from_secs(now_s);
+        ReservationRequest { key: (NodeNumber(9), process), demand: 1.0, mem_mib: 100.0, now }
+    }
+
+    fn admit(reservations: &mut Reservations, request: &ReservationRequest) -> Result<(), Refusal> {
+        let node = NodeLoad::new(NodeNumber(1), 4.0, 1.0, 1000.0).unwrap();
+        reservations.admit(request, &node, 0.9, &Tunables::default(), |_| true)
+    }
+
+    #[test]
+    fn retried_request_takes_one_slot() {
+        let mut reservations = Reservations::default();
+        assert_eq!(admit(&mut reservations, &request(1, 0)), Ok(()));
+        assert_eq!(admit(&mut reservations, &request(1, 1)), Ok(()));
+        assert_eq!(reservations.active_count(Duration::from_secs(1)), 1);
+        assert_eq!(reservations.reserved(Duration::from_secs(1)), (1.0, 100.0));
+    }
+
+    #[test]
+    fn started_transfer_keeps_its_reservation() {
+        let mut reservations = Reservations::default();
+        admit(&mut reservations, &request(1, 0)).unwrap();
+        admit(&mut reservations, &request(2, 0)).unwrap();
+        assert!(reservations.start_transfer(request(1, 0).key, Duration::from_secs(4)));
+        assert_eq!(reservations.active_count(Duration::from_secs(60)), 1);
+        assert!(
+            !reservations.start_transfer(request(2, 0).key, Duration::from_secs(60)),
+            "an expired reservation must not be usable"
+        );
+        reservations.release(request(1, 0).key);
+        assert_eq!(reservations.active_count(Duration::from_secs(60)), 0);
+    }
+
+    #[test]
+    fn small_arrivals_share_a_slot() {
+        let admitted = |mem_mib| {
+            let mut reservations = Reservations::default();
+            (0..40)
+                .filter(|process| {
+                    admit(&mut reservations, &ReservationRequest { mem_mib, ..request(*process, 0) }).is_ok()
+                })
+                .count()
+        };
+        assert_eq!([admitted(200.0), admitted(50.0), admitted(1.0)], [2, 4, 32]);
+    }
+
+    #[test]
+    fn invalid_requests_are_refused() {
+        let mut reservations = Reservations::default();
+        for (demand, mem_mib) in [(f64::NAN, 1.0), (1.0, f64::INFINITY), (-1.0, 1.0)] {
+            assert_eq!(
+                admit(&mut reservations, &ReservationRequest { demand, mem_mib, ..request(1, 0) }),
+                Err(Refusal::InvalidRequest)
+            );
+        }
+    }
+}

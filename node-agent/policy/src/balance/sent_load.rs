@@ -1,0 +1,63 @@
+//! Tracks the load sent to each node since its last load report. Without this, all programs that start at the same
+//! moment would go to the same node.
+
+use std::time::Duration;
+
+use super::load::{NodeLoad, NodeNumber};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct SentProcess {
+    to: NodeNumber,
+    demand: f64,
+    mem_mib: f64,
+    at: Duration,
+}
+
+/// The load that this node has recently sent to other nodes.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct SentLoad {
+    sent: Vec<SentProcess>,
+}
+
+impl SentLoad {
+    /// Records that a process or a new program was sent to node `to`.
+    pub fn record(&mut self, to: NodeNumber, demand: f64, mem_mib: f64, now: Duration) {
+        self.sent.retain(|sent| now.saturating_sub(sent.at) < RETENTION);
+        if self.sent.len() == RECORDS_MAX {
+            self.sent.remove(0);
+        }
+        self.sent.push(SentProcess { to, demand, mem_mib, at: now });
+    }
+
+    /// Returns `load`, which was reported `age` ago, plus the load sent to that node since then.
+    #[must_use]
+    pub fn add_unreported(&self, load: &NodeLoad, age: Duration, now: Duration) -> NodeLoad {
+        let seen_at = now.saturating_sub(age);
+        let since = self.sent.iter().filter(|sent| sent.to == load.node && sent.at >= seen_at);
+        since.fold(*load, |load, sent| load.plus_load(sent.demand, sent.mem_mib))
+    }
+}
+
+/// Time for which a record is kept; no gossip entry lives longer.
+const RETENTION: Duration = Duration::from_secs(30);
+
+/// Maximum number of records; the oldest is dropped first.
+const RECORDS_MAX: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sent_load_counts_until_the_next_load_report() {
+        let load = NodeLoad::new(NodeNumber(1), 4.0, 1.0, 1000.0).unwrap();
+        let mut sent_load = SentLoad::default();
+        sent_load.record(NodeNumber(1), 1.0, 100.0, Duration::from_secs(10));
+        let corrected =
+            |age_s| sent_load.add_unreported(&load, Duration::from_secs(age_s), Duration::from_secs(12));
+        assert_eq!(corrected(3).demand(), 1.0);
+        assert_eq!(corrected(1).demand(), 0.0);
+        let other = NodeLoad::new(NodeNumber(2), 4.0, 1.0, 1000.0).unwrap();
+        assert_eq!(sent_load.add_unreported(&other, Duration::from_secs(3), Duration::from_secs(12)), other);
+    }
+}

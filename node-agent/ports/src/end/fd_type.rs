@@ -1,0 +1,101 @@
+//! Classifies descriptors to decide which ones can be passed to another node.
+
+use std::os::fd::OwnedFd;
+use std::{fs, io};
+
+use homing_port::{BODY_BYTES_MAX, SEALS};
+use migration::sys::untrusted::Untrusted;
+use rustix::fs::{AtFlags, FileType, OFlags, StatxFlags, fcntl_get_seals, fcntl_getfl, statx};
+use rustix::net::sockopt::{socket_acceptconn, socket_domain, socket_type};
+use rustix::net::{AddressFamily, getpeername};
+use serde::{Deserialize, Serialize};
+
+use crate::names::SocketKind;
+use crate::unix;
+use crate::users::PeerProcess;
+
+/// The type of a passed descriptor.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum FdType {
+    End(EndType),
+    /// A listening socket. Each message on its relay connection carries one `Accepted` descriptor.
+    Listener(SocketKind),
+    Accepted(PeerProcess),
+    /// A sealed memfd. Its content follows on its relay connection.
+    Memfd {
+        position: u64,
+    },
+}
+
+/// The type of one end of a socket connection or pipe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum EndType {
+    Socket(SocketKind),
+    PipeReader,
+    PipeWriter,
+}
+
+/// Classifies the descriptors. The error names the first one that cannot be passed to another node.
+pub(crate) fn classify_all(descriptors: Vec<Untrusted>) -> io::Result<Vec<(FdType, Untrusted)>> {
+    let refuse = |descriptor: &OwnedFd| {
+        // Hide file paths, because every user can read the event log.
+        let description = fs::read_link(unix::proc_fd_path(descriptor))
+            .ok()
+            .filter(|description| description.is_relative());
+        let description =
+            description.map_or("a file".into(), |description| description.display().to_string());
+        io::Error::other(format!(
+            "{description} was sent along; only connected or listening Unix sockets, pipes and sealed memfds \
+             of up to 1 GiB can be passed between nodes"
+        ))
+    };
+    descriptors
+        .into_iter()
+        .map(|descriptor| Ok((classify(&descriptor).ok_or_else(|| refuse(&descriptor))?, descriptor)))
+        .collect()
+}
+
+fn classify(descriptor: &OwnedFd) -> Option<FdType> {
+    // The relay runs as root, so it must respect the access mode of the sender's descriptor.
+    let access = fcntl_getfl(descriptor).ok()? & (OFlags::RWMODE | OFlags::PATH);
+    // `fstat` could block on the server of a FUSE or network file system.
+    let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+    let file = statx(descriptor, "", cached, StatxFlags::TYPE | StatxFlags::SIZE).ok()?;
+    match FileType::from_raw_mode(file.stx_mode.into()) {
+        FileType::Fifo if access == OFlags::RDONLY => Some(FdType::End(EndType::PipeReader)),
+        FileType::Fifo if access == OFlags::WRONLY => Some(FdType::End(EndType::PipeWriter)),
+        FileType::Socket if socket_domain(descriptor) == Ok(AddressFamily::UNIX) => {
+            let kind = [SocketKind::Stream, SocketKind::Seqpacket]
+                .into_iter()
+                .find(|kind| socket_type(descriptor) == Ok((*kind).into()))?;
+            match socket_acceptconn(descriptor).ok()? {
+                true => Some(FdType::Listener(kind)),
+                false => getpeername(descriptor).ok().map(|_| FdType::End(EndType::Socket(kind))),
+            }
+        }
+        FileType::RegularFile
+            if fcntl_get_seals(descriptor).ok()?.contains(SEALS) && file.stx_size <= BODY_BYTES_MAX =>
+        {
+            Some(FdType::Memfd { position: rustix::fs::tell(descriptor).ok()? })
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{MemfdFlags, fcntl_add_seals, ftruncate, memfd_create};
+
+    use super::*;
+
+    #[test]
+    fn a_memfd_of_at_most_1_gib_crosses_nodes() {
+        let crosses = |bytes| {
+            let memory = memfd_create("sparse", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).unwrap();
+            ftruncate(&memory, bytes).unwrap();
+            fcntl_add_seals(&memory, SEALS).unwrap();
+            classify(&memory).is_some()
+        };
+        assert!(crosses(1 << 30) && !crosses((1 << 30) + 1));
+    }
+}

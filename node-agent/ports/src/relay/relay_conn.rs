@@ -1,0 +1,139 @@
+//! A relay connection carries one connection of programs between two relays. A shortcut can move it to another QUIC
+//! stream.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use homing_port::RIGHTS_MAX;
+use rustix::rand::{GetRandomFlags, getrandom};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::ledger::RouteAction;
+use super::link::{RecvHalf, Stream};
+use super::protocol::{Frame, PassedFd, Route, ShortcutToken, StreamHeader};
+use super::send_queue::SendQueue;
+use super::ticket::Ticket;
+use crate::end::CloseKind;
+
+/// One end of a relay connection. Dropping it makes the other relay's next send fail.
+pub(super) struct RelayConnection {
+    pub(super) send_queue: SendQueue,
+    recv_stream: RecvHalf,
+    /// Receives the stream of the relay that accepts this end's offer, with the time that it may lag behind the
+    /// acceptance.
+    pending_offer: Option<(oneshot::Receiver<Stream>, Duration)>,
+    /// Receiving streams of the offers that this end has accepted.
+    accepted_streams: VecDeque<RecvHalf>,
+}
+
+pub(super) enum Incoming {
+    /// A data message with its passed descriptors. Call [`RelayConnection::mark_delivered`] after delivering it.
+    Message(Bytes, Vec<(PassedFd, RelayConnection)>),
+    Control(Frame),
+    Closed(CloseKind),
+}
+
+impl RelayConnection {
+    pub(super) fn new((sending, recv_stream): Stream) -> RelayConnection {
+        RelayConnection {
+            send_queue: SendQueue::new(sending),
+            recv_stream,
+            pending_offer: None,
+            accepted_streams: VecDeque::new(),
+        }
+    }
+
+    /// Returns the name of the node at the other end.
+    pub(super) fn peer_name(&self) -> &str {
+        &self.recv_stream.link.node.name
+    }
+
+    /// Receives the next item. Not cancel-safe: a cancelled call leaves the connection unusable.
+    pub(super) async fn recv(&mut self) -> Incoming {
+        self.next().await.unwrap_or(Incoming::Closed(CloseKind::Reset))
+    }
+
+    pub(super) fn mark_delivered(&self) {
+        self.send_queue.ledger().record_delivered();
+    }
+
+    async fn next(&mut self) -> Option<Incoming> {
+        while !self.send_queue.is_flooded() {
+            let route = match self.recv_stream.frames.recv().await.ok()?? {
+                (Frame::Message(announced_fds), _) if announced_fds.len() > RIGHTS_MAX => return None,
+                (Frame::Message(announced_fds), bytes) => {
+                    self.send_queue.ledger().record_received();
+                    let mut fds = Vec::new();
+                    for (number, passed_fd) in announced_fds {
+                        fds.push((
+                            passed_fd,
+                            RelayConnection::new(self.recv_stream.claim_fd_stream(number).await?),
+                        ));
+                    }
+                    return Some(Incoming::Message(bytes, fds));
+                }
+                (Frame::Close { received }, _) => {
+                    return Some(Incoming::Closed(self.send_queue.ledger().on_peer_close(received)));
+                }
+                (Frame::Route(route), _) => route,
+                (frame, _) => return Some(Incoming::Control(frame)),
+            };
+            // Wait for the new stream first: computing the reply's message count and switching streams must be one
+            // atomic step.
+            let is_own_offer = self.send_queue.ledger().is_reply_to_own_offer(route);
+            let new_stream = match self.pending_offer.take_if(|_| is_own_offer) {
+                Some((stream, max_wait)) => Some(timeout(max_wait, stream).await.ok()?.ok()?),
+                None => None,
+            };
+            let action = self.send_queue.ledger().on_route(route);
+            match action {
+                RouteAction::OfferAccepted(last) => {
+                    let (sending, recv_stream) = new_stream?;
+                    self.send_queue.switch_stream(last, sending);
+                    self.recv_stream = recv_stream;
+                }
+                RouteAction::SwitchReceiver => self.recv_stream = self.accepted_streams.pop_front()?,
+                RouteAction::Duplicate => {}
+                RouteAction::PassThrough => return Some(Incoming::Control(Frame::Route(route))),
+            }
+        }
+        None
+    }
+
+    /// Performs this end's part in replacing a detour by a shortcut. The detour stays if the two ends cannot reach each
+    /// other.
+    pub(super) async fn reroute(&mut self, ticket: &Ticket, route: Route, is_leader: bool) {
+        let relay = &ticket.relay;
+        match route {
+            Route::Detour if is_leader => {
+                let mut token = ShortcutToken::default();
+                if getrandom(&mut token, GetRandomFlags::empty()).is_err() {
+                    return;
+                }
+                let offer = self.send_queue.ledger().offer(relay.settings.node_id, || {
+                    let (sender, receiver) = oneshot::channel();
+                    relay.offers.borrow_mut().insert(token, sender);
+                    self.pending_offer = Some((receiver, relay.settings.lease));
+                    token
+                });
+                self.send_queue.send_control(Frame::Route(offer));
+            }
+            Route::Offer { node, token, sent }
+                if !is_leader && self.accepted_streams.len() < ACCEPTED_OFFERS_MAX =>
+            {
+                if let Ok((sending, recv_stream)) =
+                    relay.open(node, ticket.uid(), StreamHeader::Shortcut(token)).await
+                {
+                    let last = self.send_queue.ledger().accept_offer(token, sent);
+                    self.send_queue.switch_stream(last, sending);
+                    self.accepted_streams.push_back(recv_stream);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+const ACCEPTED_OFFERS_MAX: usize = 16;

@@ -1,0 +1,149 @@
+//! The sending half of a relay connection.
+//!
+//! A separate task does the writing, so that the reader of the connection can reply without blocking. Otherwise two
+//! relays would deadlock when both directions are full.
+
+use std::cell::{Cell, RefCell, RefMut};
+use std::io;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use tokio::sync::{Notify, mpsc};
+use tokio::task::spawn_local;
+
+use super::ledger::Ledger;
+use super::link::SendHalf;
+use super::protocol::{Frame, PassedFd, Route};
+use super::relay_conn::RelayConnection;
+use crate::end::CloseKind;
+
+/// The send queue of a relay connection. If the last clone is dropped before [`SendQueue::close`], the connection is
+/// reset after the queued data.
+#[derive(Clone)]
+pub(super) struct SendQueue {
+    shared: Rc<Shared>,
+    queue: mpsc::UnboundedSender<Item>,
+}
+
+/// A descriptor to send, the user whom its stream is charged to, and a callback that receives its relay connection.
+pub(super) type OutgoingFd = (PassedFd, u32, Box<dyn FnOnce(RelayConnection)>);
+
+#[derive(Default)]
+struct Shared {
+    ledger: RefCell<Ledger>,
+    queued_bytes: Cell<usize>,
+    written: Notify,
+}
+
+enum Item {
+    Message(Bytes, Vec<OutgoingFd>),
+    Control(Frame),
+    Switch(SendHalf),
+    End,
+}
+
+impl SendQueue {
+    pub(super) fn new(stream: SendHalf) -> SendQueue {
+        let (shared, (queue, items)) = (Rc::<Shared>::default(), mpsc::unbounded_channel());
+        let send_queue = SendQueue { shared: Rc::clone(&shared), queue };
+        spawn_local(async move {
+            if let Err(error) = write_loop(stream, items, &shared).await {
+                tracing::debug!(%error, "cannot write to a relay connection");
+            }
+            shared.written.notify_waiters();
+        });
+        send_queue
+    }
+
+    /// Waits until the queue has space for a message. Returns false if the connection is closed.
+    pub(super) async fn wait_for_space(&self) -> bool {
+        while self.shared.queued_bytes.get() >= QUEUED_BYTES_SOFT_LIMIT && !self.queue.is_closed() {
+            self.shared.written.notified().await;
+        }
+        !self.queue.is_closed()
+    }
+
+    pub(super) fn send(&self, bytes: Bytes, fds: Vec<OutgoingFd>) {
+        self.ledger().record_sent();
+        self.push(Item::Message(bytes, fds));
+    }
+
+    pub(super) fn send_control(&self, frame: Frame) {
+        self.push(Item::Control(frame));
+    }
+
+    /// Sends `last` as the final frame on the old stream, then switches to `stream`.
+    pub(super) fn switch_stream(&self, last: Route, stream: SendHalf) {
+        self.send_control(Frame::Route(last));
+        self.push(Item::Switch(stream));
+    }
+
+    pub(super) fn close(&self, close_kind: CloseKind) {
+        let last = self.ledger().close_frame(close_kind);
+        last.into_iter().for_each(|last| self.send_control(last));
+        self.push(Item::End);
+    }
+
+    pub(super) fn ledger(&self) -> RefMut<'_, Ledger> {
+        self.shared.ledger.borrow_mut()
+    }
+
+    /// Returns whether the queue is over its hard limit, which happens only if the other relay requests replies without
+    /// reading them.
+    pub(super) fn is_flooded(&self) -> bool {
+        self.shared.queued_bytes.get() > QUEUED_BYTES_MAX
+    }
+
+    fn push(&self, item: Item) {
+        self.shared.queued_bytes.update(|bytes| bytes + item.charged_bytes());
+        // A message lost here is detected through the other end's message count.
+        let _ = self.queue.send(item);
+    }
+}
+
+impl Item {
+    fn charged_bytes(&self) -> usize {
+        match self {
+            Item::Message(bytes, fds) => bytes.len() + ITEM_OVERHEAD_BYTES * (1 + fds.len()),
+            _ => ITEM_OVERHEAD_BYTES,
+        }
+    }
+}
+
+async fn write_loop(
+    mut stream: SendHalf,
+    mut items: mpsc::UnboundedReceiver<Item>,
+    shared: &Shared,
+) -> io::Result<()> {
+    while let Some(item) = items.recv().await {
+        let charged_bytes = item.charged_bytes();
+        match item {
+            Item::Message(bytes, outgoing_fds) => {
+                let mut fds = Vec::new();
+                for (passed_fd, uid, start) in outgoing_fds {
+                    let (number, fd_stream) = stream.open_fd_stream(uid).await?;
+                    start(RelayConnection::new(fd_stream));
+                    fds.push((number, passed_fd));
+                }
+                stream.frames.send_bytes(&Frame::Message(fds), bytes).await.map_err(io::Error::other)?;
+            }
+            // The peer does not support direct channels, so drop the frame; the offer is never answered.
+            Item::Control(Frame::DirectChannel(_)) if !stream.supports_channels() => {}
+            Item::Control(frame) => stream.frames.send(&frame, &[]).await.map_err(io::Error::other)?,
+            Item::Switch(next) => stream = next,
+            Item::End => break,
+        }
+        shared.queued_bytes.update(|bytes| bytes - charged_bytes);
+        shared.written.notify_waiters();
+    }
+    Ok(())
+}
+
+/// Queue size at which the relay stops reading from the program.
+const QUEUED_BYTES_SOFT_LIMIT: usize = 128 << 10;
+
+/// Hard limit of the queue size, with room for a few of the longest messages above the soft limit.
+const QUEUED_BYTES_MAX: usize = 16 << 20;
+
+/// Overhead that is charged for each queued item in addition to its content.
+const ITEM_OVERHEAD_BYTES: usize = 1024;

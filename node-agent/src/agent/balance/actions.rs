@@ -1,0 +1,163 @@
+//! Connects the balancer to the rest of the agent, and executes the actions that it requests.
+
+use cluster::membership::node_number;
+use machine::exit::{ExitCode, Failure};
+use policy::balance::NodeNumber;
+use transport::{NodeId, ProcessId};
+use tui::model::EventLevel;
+use wardens::control::MoveReport;
+
+use super::messages::{CapacityRequest, RebalanceRequest};
+use super::{Action, Balancer, BalancerMessage, Context};
+use crate::agent::access::Caller;
+use crate::agent::log::EventSubject;
+use crate::agent::protocol::{PeerRequest, PeerResponse};
+use crate::agent::{Agent, Event, peers};
+use crate::api::{MoveRequest, Target};
+
+impl Agent {
+    /// Calls `operation` with the balancer and a view of the agent's current state, then executes the queued actions.
+    pub(in crate::agent) fn with_balancer<T>(
+        &mut self,
+        operation: impl FnOnce(&mut Balancer, &Context<'_>) -> T,
+    ) -> T {
+        let context = Context {
+            started: self.started,
+            now: self.started.elapsed(),
+            me: &self.node.me,
+            peers: &self.peers,
+            programs: &self.programs,
+            moves: &self.moves,
+            jobs: &self.jobs,
+            cluster_state: &self.consensus.state(),
+            sample: self.reporter.report.sample,
+        };
+        let result = operation(&mut self.balancer, &context);
+        for action in self.balancer.take_actions() {
+            self.execute_balancer_action(action);
+        }
+        result
+    }
+
+    fn execute_balancer_action(&mut self, action: Action) {
+        match action {
+            Action::Send { to, bytes } => {
+                let connections = self.peers.connections().filter(|(id, _)| to.contains(&node_number(*id)));
+                connections.for_each(|(_, connection)| connection.send_datagram(bytes.clone()));
+            }
+            Action::RequestRebalance(request) => self.send_rebalance_request(request),
+            Action::RequestCapacity { node, request: capacity_request } => {
+                self.send_capacity_request(node, capacity_request)
+            }
+            Action::Move { negotiation, decision } => {
+                let reason = decision.describe(|number| self.peers.name_of_number(number));
+                let started = self.start_balancing_move(negotiation.process(), decision.target.node, reason);
+                let to = started.then_some(decision.target.node);
+                self.with_balancer(|balancer, context| {
+                    balancer.finish_negotiation(*negotiation, to, context.now)
+                });
+            }
+            Action::Split { process, reason } => {
+                self.start_balancing_move(process, node_number(self.node.me.id), reason);
+            }
+            Action::LogEvent { pid, text } => {
+                let name = &self.node.me.name;
+                let about =
+                    pid.map_or_else(|| EventSubject::node(name), |pid| EventSubject::process(name, pid));
+                self.log_event(EventLevel::Info, about, text);
+            }
+        }
+    }
+
+    fn send_rebalance_request(&self, request: Box<RebalanceRequest>) {
+        let process = request.usage.process;
+        let (connection, events) = (self.peers.connection(process.home), self.events.clone());
+        tokio::spawn(async move {
+            let reply = match connection {
+                Ok(connection) => peers::send_request(&connection, &PeerRequest::ProposeMove(request)).await,
+                Err(refusal) => Err(refusal),
+            };
+            let to = match reply {
+                Ok(PeerResponse::Decided(to)) => to,
+                // This includes older agents, which do not know rebalance requests.
+                _ => None,
+            };
+            // Sending fails only if the agent is shutting down.
+            let _ = events.send(Event::Balance(BalancerMessage::Decided { process, to })).await;
+        });
+    }
+
+    fn send_capacity_request(&self, node: NodeId, request: Box<CapacityRequest>) {
+        let process = request.usage.process;
+        let (connection, events) = (self.peers.connection(node), self.events.clone());
+        tokio::spawn(async move {
+            let reply = match connection {
+                Ok(connection) => peers::send_request(&connection, &PeerRequest::Capacity(request)).await,
+                Err(refusal) => Err(refusal),
+            };
+            let reply = match reply {
+                Ok(PeerResponse::Capacity(reply)) => Some(*reply),
+                _ => None,
+            };
+            // Sending fails only if the agent is shutting down.
+            let _ = events.send(Event::Balance(BalancerMessage::CapacityReplied { process, reply })).await;
+        });
+    }
+
+    /// Starts a load-balancing migration. Returns false if it is not allowed or not needed.
+    fn start_balancing_move(&mut self, process: ProcessId, to: NodeNumber, reason: String) -> bool {
+        let target = Target::Node(self.peers.name_of_number(to));
+        let Some(pid) = self.programs.representative_pid(&process) else { return false };
+        let request = MoveRequest { pid, to: target, dry_run: false, wait: false };
+        match self.check_move(Caller { uid: 0, pid: None }, &request) {
+            Ok(Some((program, order))) => {
+                if to == node_number(self.node.me.id) {
+                    self.balancer.on_transfer_started(process, self.started.elapsed());
+                }
+                self.start_move(&program, order, false, None, Some(reason));
+                true
+            }
+            Ok(None) => false,
+            Err(failure) => {
+                self.on_move_failed(process, &failure, None);
+                false
+            }
+        }
+    }
+
+    /// Handles the completed migration of a process of this home. If a user requested it, the process is pinned at the
+    /// target.
+    pub(in crate::agent) fn on_move_completed(
+        &mut self,
+        process: ProcessId,
+        from: &str,
+        report: &MoveReport,
+        is_manual: bool,
+    ) {
+        self.with_balancer(|balancer, context| {
+            balancer.on_move_completed(context, process, from, report, is_manual)
+        });
+        if is_manual {
+            self.programs.pin(&process, true);
+        }
+    }
+
+    /// Handles a failed load-balancing migration of a process of this home.
+    pub(in crate::agent) fn on_move_failed(
+        &mut self,
+        process: ProcessId,
+        failure: &Failure,
+        refused_by: Option<NodeNumber>,
+    ) {
+        let is_unmovable =
+            refused_by.is_none() && matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed);
+        if let Some(observed) = self.programs.managed.last_reading(process.pid).filter(|_| is_unmovable) {
+            self.programs
+                .inspector
+                .record_refusal(observed.process.clone(), failure.why.first().cloned().unwrap_or_default());
+        }
+        self.with_balancer(|balancer, context| {
+            balancer.on_move_failed(process, failure, refused_by, context.now)
+        });
+    }
+}

@@ -1,0 +1,59 @@
+//! Balancer methods that open or close this node to incoming processes and announce the change.
+
+use machine::exit::{ExitCode, Failure};
+use policy::balance::AdmissionState;
+use tui::model::Closed;
+
+use super::{Balancer, Context};
+
+impl Balancer {
+    /// Returns whether this node accepts incoming processes, and if not, why.
+    pub(super) fn admission_state(&self, context: &Context<'_>) -> AdmissionState {
+        let is_draining = context.cluster_state.drains.get(context.me.id).is_some();
+        self.gate.admission_state(is_draining, context.jobs.is_current())
+    }
+
+    /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.
+    pub(in crate::agent) fn closed_reason(&self, context: &Context<'_>) -> Option<Closed> {
+        self.gate.closed_reason(self.admission_state(context))
+    }
+
+    /// Returns whether a process that comes home may stay, or be migrated again for load: balancing is on and the node
+    /// is not draining.
+    pub(in crate::agent) fn can_rebalance(&self, context: &Context<'_>) -> bool {
+        self.is_enabled() && !self.admission_state(context).draining
+    }
+
+    /// Persists whether this node is being drained, according to the replicated state.
+    pub(in crate::agent) fn persist_drain(&mut self, context: &Context<'_>) {
+        let is_draining = context.cluster_state.drains.get(context.me.id).is_some();
+        if is_draining || context.jobs.is_current() {
+            self.gate.persist_drain(is_draining);
+        }
+    }
+
+    /// Reclaims this machine for its owner, announces that immediately, and starts evicting guest processes.
+    pub(in crate::agent) fn reclaim(&mut self, context: &Context<'_>) {
+        self.gate.reclaim(context.now);
+        self.gossip_now(context);
+        self.run_eviction(context);
+    }
+
+    /// Blocks or unblocks new guest processes. Those already here stay.
+    ///
+    /// # Errors
+    /// Fails if the setting cannot be saved to disk, since it would be lost on restart.
+    pub(in crate::agent) fn set_blocked(
+        &mut self,
+        context: &Context<'_>,
+        blocked: bool,
+    ) -> Result<(), Failure> {
+        self.gate.set_blocked(blocked).map_err(|error| {
+            let summary =
+                if blocked { "cannot block guest processes" } else { "cannot unblock guest processes" };
+            Failure::new(ExitCode::Failed, summary, error)
+        })?;
+        self.gossip_now(context);
+        Ok(())
+    }
+}

@@ -1,0 +1,47 @@
+//! Gossips this node's load to other nodes.
+
+use cluster::membership::node_number;
+use policy::balance::NodeNumber;
+use policy::gossip::{self, LoadEntry};
+
+use super::{Action, Balancer, Context};
+
+impl Balancer {
+    /// Returns this node's load entry for gossip, including reservations.
+    pub(super) fn own_load_entry(&self, context: &Context<'_>) -> Option<LoadEntry> {
+        let now = context.now;
+        let Balancer { reservations, brake, gossip, tunables, .. } = self;
+        let load = LoadEntry::from_load(&reservations.load(&self.load(context)?, now));
+        Some(gossip.stamp_own_entry(LoadEntry { moves_30s: brake.recent_count(now, tunables), ..load }))
+    }
+
+    /// Sends a gossip round if one is due.
+    pub(super) fn gossip_if_due(&mut self, context: &Context<'_>) {
+        let now = context.now;
+        let Some(own) = self.own_load_entry(context) else { return };
+        let members: Vec<NodeNumber> = context.peers.connections().map(|(id, _)| node_number(id)).collect();
+        let tick = gossip::Event::Tick { now, own, members: &members };
+        let actions = self.gossip.step(tick);
+        self.send_gossip(actions);
+    }
+
+    fn send_gossip(&mut self, actions: Vec<gossip::Action>) {
+        for action in actions {
+            // Ignore connect and disconnect actions: agents keep a connection to every member anyway.
+            let gossip::Action::Send { to, message } = action else { continue };
+            match message.encode() {
+                Ok(bytes) => self.pending_actions.push(Action::Send { to, bytes }),
+                Err(error) => tracing::error!("cannot encode this node's load gossip: {error}"),
+            }
+        }
+    }
+
+    /// Sends an urgent gossip round immediately.
+    pub(super) fn gossip_now(&mut self, context: &Context<'_>) {
+        let now = context.now;
+        if let Some(own) = self.own_load_entry(context) {
+            let actions = self.gossip.step(gossip::Event::Urgent { now, own });
+            self.send_gossip(actions);
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Reads the kernel's counters for a family: thread times, system calls and memory.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use machine::proc::{self, TICKS_PER_S, read_small_file};
+use migration::procfs;
+
+use super::meter::MeteredFamily;
+
+/// Cumulative scheduler statistics of one thread. Times are in nanoseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct SchedStats {
+    pub(super) run_ns: u64,
+    pub(super) wait_ns: u64,
+    /// Number of time slices that the thread has run.
+    pub(super) timeslices: u64,
+    /// Number of voluntary context switches.
+    pub(super) sleeps: u64,
+    /// Whether the thread is currently running or waiting for a core.
+    pub(super) is_runnable: bool,
+}
+
+impl SchedStats {
+    pub(super) fn since(self, before: SchedStats) -> SchedStats {
+        SchedStats {
+            run_ns: self.run_ns.saturating_sub(before.run_ns),
+            wait_ns: self.wait_ns.saturating_sub(before.wait_ns),
+            timeslices: self.timeslices.saturating_sub(before.timeslices),
+            sleeps: self.sleeps.saturating_sub(before.sleeps),
+            is_runnable: self.is_runnable,
+        }
+    }
+
+    /// Returns the fraction of a core that the thread would use if it never had to wait for one.
+    pub(super) fn demand(self, elapsed_s: f64) -> f64 {
+        // The kernel accounts run-queue time only when the wait ends, and omits some of the time spent throttled by a
+        // CPU quota.
+        if self.is_runnable && self.sleeps <= SLEEPS_MAX + self.run_ns / BURST_NS_MIN {
+            return 1.0;
+        }
+        let (ran_s, waited_s) = (seconds(self.run_ns), seconds(self.wait_ns));
+        let sleep_s = (elapsed_s - ran_s - waited_s).max(0.0);
+        if ran_s > 0.0 { ran_s / (ran_s + sleep_s) } else { (waited_s / elapsed_s).min(1.0) }
+    }
+}
+
+pub(super) struct FamilyCounters {
+    pub(super) threads: BTreeMap<u32, SchedStats>,
+    pub(super) calls: u64,
+    pub(super) mem_mib: f64,
+}
+
+/// A family's activity during an interval.
+pub(super) struct Activity {
+    /// CPU-seconds used.
+    pub(super) ran_s: f64,
+    /// Cores that the family would have kept busy.
+    pub(super) demand: f64,
+    /// Calls per second that would be forwarded.
+    pub(super) calls_per_s: f64,
+}
+
+impl FamilyCounters {
+    /// Returns the activity of the last `elapsed_s` seconds, given each thread's earlier statistics and the earlier
+    /// call count.
+    pub(super) fn since(
+        &self,
+        before: impl Fn(u32, SchedStats) -> SchedStats,
+        calls: u64,
+        elapsed_s: f64,
+    ) -> Activity {
+        let (mut ran_s, mut demand, mut timeslices) = (0.0, 0.0, 0);
+        for (thread, stats) in &self.threads {
+            let is_whole_process = thread & WHOLE_PROCESS_FLAG != 0;
+            let since = stats.since(before(*thread, *stats));
+            let ran_since_s = seconds(since.run_ns);
+            // Cap a thread's run time: if it was previously counted as part of its whole process, its total is not all
+            // from this interval.
+            ran_s += if is_whole_process { ran_since_s } else { ran_since_s.min(elapsed_s) };
+            demand += if is_whole_process { ran_since_s / elapsed_s } else { since.demand(elapsed_s) };
+            timeslices += since.timeslices;
+        }
+        // A thread that gives up its core before its time slice ends is blocking, usually in a call that is counted as
+        // neither a read nor a write.
+        let blocking_calls = (to_f64(timeslices) - ran_s * TIMESLICES_PER_CPU_S).max(0.0);
+        Activity {
+            ran_s,
+            demand,
+            calls_per_s: (to_f64(self.calls.saturating_sub(calls)) + blocking_calls) / elapsed_s,
+        }
+    }
+}
+
+/// Reads the counters of a family. `last` holds its threads' statistics from the previous measurement.
+pub(super) fn read_counters(subject: &MeteredFamily, last: &BTreeMap<u32, SchedStats>) -> FamilyCounters {
+    let mut counters = FamilyCounters { threads: BTreeMap::new(), calls: 0, mem_mib: 0.0 };
+    for pid in &subject.pids {
+        let mut tids =
+            if has_one_thread(*pid) { vec![*pid] } else { procfs::threads(*pid).unwrap_or_default() };
+        if tids.len() > THREADS_MAX {
+            tids.clear();
+        }
+        let previous_len = counters.threads.len();
+        let stats = tids.iter().filter_map(|tid| Some((*tid, read_sched_stats(*pid, *tid, last.get(tid))?)));
+        counters.threads.extend(stats);
+        if counters.threads.len() == previous_len {
+            // There are too many threads, or the kernel has no schedstat: fall back to the CPU time of the whole
+            // process.
+            let ticks = proc::process(*pid).map_or(0, |process| process.cpu_ticks);
+            let run_ns = ticks.saturating_mul(1_000_000_000 / TICKS_PER_S);
+            counters
+                .threads
+                .insert(*pid | WHOLE_PROCESS_FLAG, SchedStats { run_ns, ..SchedStats::default() });
+        }
+        counters.mem_mib += resident_mib(*pid).unwrap_or(0.0);
+        if subject.calls_per_s.is_none() {
+            counters.calls += reads_and_writes(*pid).unwrap_or(0);
+        }
+    }
+    counters
+}
+
+fn has_one_thread(pid: u32) -> bool {
+    use std::os::unix::fs::MetadataExt;
+    // A directory's link count is two plus the number of its subdirectories.
+    fs::metadata(format!("/proc/{pid}/task")).is_ok_and(|tasks| tasks.nlink() == 3)
+}
+
+fn read_sched_stats(pid: u32, tid: u32, last: Option<&SchedStats>) -> Option<SchedStats> {
+    let text = read_small_file(&format!("/proc/{pid}/task/{tid}/schedstat"))?;
+    let mut numbers = text.split_whitespace().map_while(|number| number.parse().ok());
+    let times = SchedStats {
+        run_ns: numbers.next()?,
+        wait_ns: numbers.next()?,
+        timeslices: numbers.next()?,
+        ..SchedStats::default()
+    };
+    // `status` is slow to read, and cannot have changed for a thread that slept throughout.
+    if let Some(last) = last.filter(|last| !last.is_runnable && last.timeslices == times.timeslices) {
+        return Some(*last);
+    }
+    let status = procfs::read_text(format!("/proc/{pid}/task/{tid}/status")).ok()?;
+    let sleeps = procfs::parse_status(&status, "voluntary_ctxt_switches")?.parse().ok()?;
+    Some(SchedStats {
+        sleeps,
+        is_runnable: procfs::parse_status(&status, "State")?.starts_with('R'),
+        ..times
+    })
+}
+
+fn resident_mib(pid: u32) -> Option<f64> {
+    let pages: u32 =
+        read_small_file(&format!("/proc/{pid}/statm"))?.split_whitespace().nth(1)?.parse().ok()?;
+    Some(f64::from(pages) / PAGES_PER_MIB)
+}
+
+fn reads_and_writes(pid: u32) -> Option<u64> {
+    let text = read_small_file(&format!("/proc/{pid}/io"))?;
+    let number =
+        |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
+    Some(number("syscr:")? + number("syscw:")?)
+}
+
+pub(super) fn seconds(nanoseconds: u64) -> f64 {
+    to_f64(nanoseconds) / 1e9
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a load needs no more than 53 bits")]
+fn to_f64(count: u64) -> f64 {
+    count as f64
+}
+
+/// Time slices per CPU-second that a CPU-bound thread gets on an overloaded machine.
+const TIMESLICES_PER_CPU_S: f64 = 1000.0;
+
+/// A runnable thread counts as CPU-bound if it slept at most this often between two measurements.
+const SLEEPS_MAX: u64 = 3;
+
+/// A CPU-bound thread may sleep once more for each burst of this much CPU time, in nanoseconds.
+const BURST_NS_MIN: u64 = 2_000_000;
+
+/// Maximum number of threads per process that are measured individually.
+const THREADS_MAX: usize = 64;
+
+/// Flag on a PID that marks an entry for a whole process rather than a thread. No real PID has this bit.
+pub(super) const WHOLE_PROCESS_FLAG: u32 = 1 << 31;
+
+pub(super) const PAGES_PER_MIB: f64 = 256.0;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn demand_is_the_cpu_use_on_an_idle_machine() {
+        let times = |run_ns, wait_ns| SchedStats { run_ns, wait_ns, ..SchedStats::default() }.demand(1.0);
+        assert_eq!(times(1_000_000_000, 0), 1.0);
+        assert_eq!(
+            times(60_000_000, 940_000_000),
+            1.0,
+            "one of sixteen CPU-bound threads on one core must demand a whole core"
+        );
+        assert!(
+            (times(50_000_000, 500_000_000) - 0.1).abs() < 1e-9,
+            "a thread that mostly sleeps must demand a tenth of a core"
+        );
+        assert_eq!((times(0, 0), times(0, 1_000_000_000)), (0.0, 1.0));
+    }
+
+    #[test]
+    fn throttled_cpu_bound_thread_demands_a_whole_core() {
+        let throttled = |sleeps| {
+            SchedStats { run_ns: 10_000_000, sleeps, is_runnable: true, ..SchedStats::default() }.demand(1.0)
+        };
+        assert_eq!(throttled(0), 1.0);
+        assert!(throttled(100) < 0.02);
+    }
+}

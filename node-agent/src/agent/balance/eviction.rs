@@ -1,0 +1,150 @@
+//! Evicts the processes on this node to nodes with spare capacity, or to their homes if there is none.
+//!
+//! A drain evicts guest processes and this node's own unpinned programs. When the owner reclaims the machine, guest
+//! processes get almost no CPU time until they have left.
+
+use cluster::membership::node_number;
+use migration::arrive::cgroups;
+use migration::procfs;
+use policy::balance::decision::Estimate;
+use policy::balance::evict::{self, Evictee, Eviction};
+use policy::balance::{Cause, NodeLoad, NodeNumber};
+use policy::gossip::LoadEntry;
+use rustix::process::{Pid, getpriority_process, setpriority_process};
+
+use super::messages::{FamilyUsage, RebalanceRequest};
+use super::{Balancer, Context};
+use crate::agent::programs::families::Families;
+
+impl Balancer {
+    /// Migrates processes away, a few at a time, while this node is draining or reclaimed by its owner.
+    pub(super) fn run_eviction(&mut self, context: &Context<'_>) {
+        let now = context.now;
+        let has_guests = context.programs.families.guests().next().is_some();
+        self.gate.poll_owner(now, has_guests, |pid| context.programs.managed.get(pid).is_some());
+        let Some(local_load) = self.load(context) else { return };
+        let cause = match local_load.admission {
+            admission if admission.owner_active => Some(Cause::Owner),
+            admission if admission.draining => Some(Cause::Drain),
+            _ => None,
+        };
+        let former = self.eviction.take();
+        // Throttle on every pass, because a body may have arrived while the node was closing. Once all have left, lift
+        // the throttle so that exiting bodies free their memory quickly.
+        let throttle = cause == Some(Cause::Owner) && has_guests;
+        // A newly started agent does not know whether its predecessor left the throttle on.
+        if throttle || self.guests_throttled != Some(false) {
+            set_guests_throttled(&context.programs.families, throttle);
+            self.guests_throttled = Some(throttle);
+        }
+        let Some(cause) = cause else { return };
+        let former = former.filter(|(previous_cause, _)| *previous_cause == cause);
+        let mut eviction = former.map(|(_, eviction)| eviction).unwrap_or_else(|| {
+            self.eviction_end_logged = false;
+            self.log_eviction_event(context, "is being emptied: its processes are migrating away");
+            Eviction::new(local_load.node, cause)
+        });
+        let (usage, distance, tunables) = (self.family_usages(), self.distances(context), self.tunables);
+        for number in eviction.migrating().to_vec() {
+            match usage.iter().find(|usage| family_number(usage) == number) {
+                None => eviction.step(evict::Event::Departed(number), &distance, &tunables),
+                Some(usage) if self.leaving.contains_key(&usage.process) => continue,
+                Some(_) => eviction.step(evict::Event::Failed(number), &distance, &tunables),
+            };
+        }
+        // Reclaiming the machine does not evict this node's own programs.
+        let must_leave = |usage: &&FamilyUsage| cause == Cause::Drain || usage.process.home != context.me.id;
+        let may_leave = |usage: &&FamilyUsage| self.may_request_migration(context, &usage.process, cause);
+        let leaving = usage.iter().filter(must_leave).filter(may_leave).map(|usage| Evictee {
+            number: family_number(usage),
+            demand: usage.demand,
+            mem_mib: usage.mem_mib,
+            affinity: usage.affinity(),
+        });
+        let entries = self.gossip.table().freshest(now, usize::MAX);
+        let nodes: Vec<NodeLoad> = entries.iter().filter_map(|entry| entry.load().ok()).collect();
+        let tick = evict::Event::Tick { bodies: &leaving.collect::<Vec<_>>(), nodes: &nodes };
+        for action in eviction.step(tick, &distance, &tunables) {
+            match action {
+                evict::Action::Move { number, to } => {
+                    let usage = usage.iter().find(|usage| family_number(usage) == number).cloned();
+                    let Some(usage) = usage else { continue };
+                    // For its own processes this node knows the allowed targets; for a guest process, its home filters
+                    // them.
+                    let is_own = usage.process.home == context.me.id;
+                    let is_allowed_target =
+                        |node: &&NodeLoad| !is_own || context.may_run_on(&usage.process, node.node);
+                    let targets =
+                        eviction_targets(nodes.iter().filter(is_allowed_target), to, tunables.max_attempts);
+                    let (local_load, benefit_min_s) =
+                        (LoadEntry::from_load(&local_load), tunables.benefit_min_s);
+                    self.submit_request(
+                        context,
+                        RebalanceRequest { usage, cause, source: local_load, benefit_min_s, targets },
+                    );
+                }
+                // The eviction does not see guest processes that have just arrived or are backing off.
+                evict::Action::Empty if has_guests => {}
+                // Report only once: local processes that cannot leave are retried indefinitely.
+                evict::Action::Empty if std::mem::replace(&mut self.eviction_end_logged, true) => {}
+                evict::Action::Empty => {
+                    self.log_eviction_event(context, "no longer hosts any guest processes")
+                }
+                // All guest processes already have the lowest priority, and freezing them would break their
+                // connections.
+                evict::Action::Throttle | evict::Action::Freeze(_) => {}
+            }
+        }
+        self.eviction = Some((cause, eviction));
+    }
+
+    fn log_eviction_event(&mut self, context: &Context<'_>, text: &str) {
+        self.log_event(None, format!("{} {text}", context.me.name));
+    }
+}
+
+/// Gives all guest processes almost no CPU time, or restores their normal share.
+fn set_guests_throttled(families: &Families, throttle: bool) {
+    let bodies = || {
+        let guests = families.guests().flat_map(|family| &family.status.processes);
+        guests.map(|body| body.local_pid)
+    };
+    if let Err(error) = cgroups::throttle_cpu(bodies(), throttle) {
+        tracing::warn!(%error, "cannot change the CPU weight of guest processes; they may get more CPU time than intended");
+    }
+    // Also set nice values, which are the only means where no cgroup can be created.
+    let (former, priority) =
+        if throttle { (None, THROTTLED_NICE) } else { (Some(THROTTLED_NICE), DEFAULT_NICE) };
+    for thread in bodies().flat_map(|body| procfs::threads(body).unwrap_or_default()) {
+        let thread = i32::try_from(thread).ok().and_then(Pid::from_raw);
+        if former.is_none() || getpriority_process(thread).ok() == former {
+            // The thread may have just exited.
+            let _ = thread.map(|thread| setpriority_process(Some(thread), priority));
+        }
+    }
+}
+
+/// Returns the nodes to ask: `first`, followed by all other open nodes in case the process may not run on `first`.
+fn eviction_targets<'a>(
+    nodes: impl Iterator<Item = &'a NodeLoad>,
+    first: NodeNumber,
+    count: usize,
+) -> Vec<(LoadEntry, Estimate)> {
+    let mut order: Vec<&NodeLoad> =
+        nodes.filter(|node| node.node == first || node.admission.is_open()).collect();
+    order.sort_by(|a, b| {
+        (a.node != first).cmp(&(b.node != first)).then(a.slowdown().total_cmp(&b.slowdown()))
+    });
+    order.into_iter().take(count).map(|node| (LoadEntry::from_load(node), Estimate::default())).collect()
+}
+
+/// Returns a cluster-wide unique ID for a family.
+fn family_number(usage: &FamilyUsage) -> u64 {
+    let NodeNumber(home) = node_number(usage.process.home);
+    u64::from(home) << 32 | u64::from(usage.process.pid)
+}
+
+/// Nice value of throttled threads, which get about 1/70 of a normal share. No guest process has this value otherwise.
+const THROTTLED_NICE: i32 = 19;
+
+const DEFAULT_NICE: i32 = 0;

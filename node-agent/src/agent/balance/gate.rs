@@ -1,0 +1,142 @@
+//! Tracks whether this node is closed to guest processes, by its administrator, its owner or a drain.
+
+use std::io;
+use std::time::Duration;
+
+use machine::config::Dirs;
+use policy::balance::AdmissionState;
+use policy::balance::owner::{self, OwnerActivity, OwnerDetector};
+use tui::model::Closed;
+
+use super::BalancingOptions;
+use super::flag::PersistentFlag;
+use super::owner_activity::ActivityMonitor;
+
+/// The conditions that can close this node to guest processes.
+#[derive(Debug)]
+pub(super) struct AdmissionGate {
+    /// Whether automatic load balancing is enabled on this node.
+    balancing_enabled: bool,
+    owner: OwnerDetector,
+    owner_active: bool,
+    activity_monitor: ActivityMonitor,
+    /// Set while guest processes are blocked.
+    blocked: PersistentFlag,
+    /// Set when the owner has reclaimed this node.
+    reclaim: PersistentFlag,
+    /// Set if the node was draining in the last known replicated state.
+    drain: PersistentFlag,
+}
+
+impl AdmissionGate {
+    /// Restores the state that the previous agent saved.
+    pub(super) fn new(options: BalancingOptions, dirs: &Dirs) -> AdmissionGate {
+        let mut owner = OwnerDetector::default();
+        let reclaim = PersistentFlag::load(dirs.flag_file("reclaimed"));
+        let activity = OwnerActivity {
+            reclaim: reclaim.was_set_within(owner::EVICTION_TIMEOUT),
+            ..OwnerActivity::default()
+        };
+        let owner_active = owner.step(activity, Duration::ZERO);
+        AdmissionGate {
+            balancing_enabled: options.enabled,
+            owner,
+            owner_active,
+            activity_monitor: ActivityMonitor::new(options.owners),
+            blocked: PersistentFlag::load(dirs.flag_file("blocked")),
+            reclaim,
+            drain: PersistentFlag::load(dirs.flag_file("drained")),
+        }
+    }
+
+    /// Returns whether automatic load balancing is enabled on this node.
+    pub(super) fn balancing_enabled(&self) -> bool {
+        self.balancing_enabled
+    }
+
+    /// Persists whether this node is being drained.
+    pub(super) fn persist_drain(&mut self, is_draining: bool) {
+        if let Err(error) = self.drain.set(is_draining) {
+            tracing::warn!(%error, "cannot save this node's drain state; it will be lost if the agent restarts");
+        }
+    }
+
+    /// Returns whether this node accepts incoming processes, and if not, why. `is_draining` comes from the replicated
+    /// state, and `is_current` is whether that state has been synchronized since the agent started. Until then, the
+    /// drain flag saved by the previous agent also counts.
+    pub(super) fn admission_state(&self, is_draining: bool, is_current: bool) -> AdmissionState {
+        AdmissionState {
+            draining: is_draining || self.drain.is_set() && !is_current,
+            blocked: !self.balancing_enabled || self.blocked.is_set(),
+            owner_active: self.owner_active,
+        }
+    }
+
+    /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.
+    pub(super) fn closed_reason(&self, admission: AdmissionState) -> Option<Closed> {
+        match admission {
+            admission if admission.draining => Some(Closed::Drained),
+            admission if admission.owner_active => Some(Closed::Reclaimed),
+            _ => self.blocked.is_set().then_some(Closed::Blocked),
+        }
+    }
+
+    /// Blocks or unblocks new guest processes.
+    ///
+    /// # Errors
+    /// Fails if the setting cannot be saved to disk, since it would be lost on restart.
+    pub(super) fn set_blocked(&mut self, blocked: bool) -> io::Result<()> {
+        self.blocked.set(blocked)
+    }
+
+    /// Marks this machine as reclaimed by its owner.
+    pub(super) fn reclaim(&mut self, now: Duration) {
+        self.owner_active = self.owner.step(OwnerActivity { reclaim: true, ..OwnerActivity::default() }, now);
+        // Recreate the flag file, because its modification time matters.
+        if let Err(error) = self.reclaim.set(false).and_then(|()| self.reclaim.set(true)) {
+            tracing::warn!(%error, "cannot save that this node was reclaimed; this will be lost if the agent restarts");
+        }
+    }
+
+    /// Checks whether the owner is active. `has_guests` is whether guest processes still have to leave. Processes for
+    /// which `is_excluded` returns true do not count as owner activity.
+    pub(super) fn poll_owner(&mut self, now: Duration, has_guests: bool, is_excluded: impl Fn(u32) -> bool) {
+        let evicting = self.owner_active && has_guests;
+        let activity = self.activity_monitor.poll(now, is_excluded);
+        self.owner_active = self.owner.step(OwnerActivity { evicting, ..activity }, now);
+        if !self.owner_active {
+            // A failure is harmless: removal is retried on every poll, and the flag soon expires.
+            let _ = self.reclaim.set(false);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_survive_an_agent_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let dirs = Dirs { state: dir.path().join("state"), run: dir.path().join("run") };
+        dirs.create_state_dirs().unwrap();
+        let gate = || AdmissionGate::new(BalancingOptions::default(), &dirs);
+        let closed_reason =
+            |gate: &AdmissionGate, is_draining| gate.closed_reason(gate.admission_state(is_draining, true));
+        let mut first = gate();
+        assert_eq!(
+            (closed_reason(&first, false), closed_reason(&first, true)),
+            (None, Some(Closed::Drained))
+        );
+        first.set_blocked(true).unwrap();
+        assert_eq!(closed_reason(&gate(), false), Some(Closed::Blocked));
+        first.reclaim(Duration::ZERO);
+        assert_eq!(closed_reason(&gate(), false), Some(Closed::Reclaimed));
+        first.persist_drain(true);
+        assert!(
+            gate().admission_state(false, false).draining,
+            "the saved drain must apply until the replicated state is current"
+        );
+        assert!(!gate().admission_state(false, true).draining);
+    }
+}

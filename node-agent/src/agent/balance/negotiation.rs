@@ -1,0 +1,226 @@
+//! The home's side of load balancing: validates a rebalance request and finds a target that accepts the family. Only
+//! home may migrate it.
+
+use std::time::Duration;
+
+use policy::balance::decision::{Decision, DecisionOutcome, Estimate, LoadSummary};
+use policy::balance::placement;
+use policy::balance::reservations::Refusal;
+use policy::balance::search::{TargetQuery, TargetSearch};
+use policy::balance::{Cause, NodeNumber};
+use policy::gossip::{self, LoadEntry};
+use tokio::sync::oneshot;
+use transport::{NodeId, ProcessId};
+
+use super::messages::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
+use super::{Action, Balancer, Context};
+use crate::agent::protocol::PeerResponse;
+
+/// A rebalance request whose candidate targets are being asked for capacity.
+#[derive(Debug)]
+pub(in crate::agent) struct Negotiation {
+    request: RebalanceRequest,
+    /// Search over the request's candidate targets.
+    search: TargetSearch<LoadEntry>,
+    /// The target that is currently being asked.
+    current_query: Option<TargetQuery<LoadEntry>>,
+    /// Channel on which the guest waits for the decision.
+    reply: Option<oneshot::Sender<PeerResponse>>,
+}
+
+impl Negotiation {
+    /// Returns the family that is being negotiated for.
+    pub(super) fn process(&self) -> ProcessId {
+        self.request.usage.process
+    }
+
+    /// Returns the family's usage if `node` is currently being asked for capacity.
+    pub(super) fn usage_if_querying(&self, node: NodeNumber) -> Option<&FamilyUsage> {
+        self.current_query.filter(|sent_query| sent_query.node.node == node.0).map(|_| &self.request.usage)
+    }
+}
+
+impl Balancer {
+    /// Handles a rebalance request from node `from`, which must host the body, by asking the targets one after another.
+    pub(in crate::agent) fn start_negotiation(
+        &mut self,
+        context: &Context<'_>,
+        from: NodeId,
+        mut request: RebalanceRequest,
+        reply: Option<oneshot::Sender<PeerResponse>>,
+    ) {
+        let now = context.now;
+        let process = request.usage.process;
+        let tunables = self.tunables;
+        let negotiation = |mut request: RebalanceRequest| {
+            let search = TargetSearch::new(std::mem::take(&mut request.targets), tunables.max_attempts);
+            Negotiation { request, search, current_query: None, reply }
+        };
+        let is_valid = request.usage.is_valid() && context.is_hosted_by(from, &process);
+        if !is_valid || !self.may_migrate(context, &process, request.cause) {
+            return self.finish_negotiation(negotiation(request), None, now);
+        }
+        request.targets.truncate(tunables.max_attempts);
+        request.targets.retain(|(target, _)| context.may_run_on(&process, NodeNumber(target.node)));
+        let is_own = from == context.me.id;
+        let resident = self.tracked_family(process);
+        request.usage.dirty_mib_s = resident.dirty_mib_s;
+        if !is_own {
+            // Only for a remote family: a local one has measurements, which are better than the request's predicted
+            // usage.
+            resident.last_usage = Some(request.usage.clone());
+        }
+        let migration_history = &resident.migration_history;
+        if !migration_history.may_leave(request.cause, now, &tunables) {
+            request.targets.clear();
+        }
+        request.targets.retain(|(target, _)| {
+            migration_history.may_go_to(NodeNumber(target.node), request.cause, now, &tunables)
+        });
+        if resident.was_refused && request.cause != Cause::Benefit && !request.targets.is_empty() {
+            // Ask a random target first, because the best one may be the very one that always refuses this family.
+            let other = self.random.below(request.targets.len());
+            request.targets.swap(0, other);
+        }
+        self.negotiations.insert(process, negotiation(request));
+        self.query_next_target(context, process);
+    }
+
+    /// Asks the next target for capacity. If there is none, the family stays.
+    fn query_next_target(&mut self, context: &Context<'_>, process: ProcessId) {
+        let now = context.now;
+        let Some(mut negotiation) = self.negotiations.remove(&process) else { return };
+        negotiation.current_query = negotiation.search.next_query();
+        let Some(sent_query) = negotiation.current_query else {
+            return self.finish_negotiation(negotiation, None, now);
+        };
+        let RebalanceRequest { usage, cause, source, benefit_min_s, .. } = negotiation.request.clone();
+        let benefit_min_s = if cause == Cause::Start { sent_query.benefit_min_s } else { benefit_min_s };
+        // Send the nodes that the family left: by the time that it could return, home's agent may have forgotten them.
+        let current_node = std::iter::once((NodeNumber(source.node), Duration::ZERO));
+        let previous_nodes =
+            current_node.chain(self.tracked_family(process).migration_history.previous_nodes(now)).collect();
+        let capacity_request = CapacityRequest { usage, cause, source, benefit_min_s, previous_nodes };
+        self.negotiations.insert(process, negotiation);
+        let Some(id) = context.peers.id_of_number(NodeNumber(sent_query.node.node)) else {
+            return self.query_next_target(context, process);
+        };
+        if id == context.me.id {
+            let reply = self.on_capacity_request(context, id, &capacity_request);
+            return self.on_capacity_reply(context, process, reply);
+        }
+        self.pending_actions.push(Action::RequestCapacity { node: id, request: Box::new(capacity_request) });
+    }
+
+    pub(super) fn on_capacity_reply(
+        &mut self,
+        context: &Context<'_>,
+        process: ProcessId,
+        reply: Option<CapacityReply>,
+    ) {
+        let now = context.now;
+        let query = self.negotiations.get(&process).and_then(|negotiation| negotiation.current_query);
+        let Some(to) = query.map(|sent_query| NodeNumber(sent_query.node.node)) else { return };
+        let Some(reply) = reply.filter(|reply| reply.load.node == to.0) else {
+            return self.query_next_target(context, process);
+        };
+        self.gossip.step(gossip::Event::LoadReported { now, entry: reply.load });
+        let target_estimate = match reply.result {
+            Ok(target_estimate) => target_estimate,
+            Err(refusal) => {
+                if refusal == Refusal::NotWorthIt {
+                    self.record_actual_load(context, process, &reply.load);
+                }
+                return self.query_next_target(context, process);
+            }
+        };
+        let Some(negotiation) = self.negotiations.remove(&process) else { return };
+        let Some(decision) = build_decision(&negotiation, &reply, target_estimate) else {
+            return self.finish_negotiation(negotiation, None, now);
+        };
+        // The family may have been pinned or moved while waiting for the reply.
+        if !self.may_migrate(context, &process, decision.cause) {
+            return self.finish_negotiation(negotiation, None, now);
+        }
+        self.pending_actions
+            .push(Action::Move { negotiation: Box::new(negotiation), decision: Box::new(decision) });
+    }
+
+    /// Records that the queried target is busier than assumed. A new program may still go there if the other targets
+    /// are no better.
+    fn record_actual_load(&mut self, context: &Context<'_>, process: ProcessId, actual_load: &LoadEntry) {
+        let distance = self.distances(context);
+        let Balancer { negotiations, tunables, .. } = self;
+        let Some(Negotiation { request, search, current_query: Some(sent_query), .. }) =
+            negotiations.get_mut(&process)
+        else {
+            return;
+        };
+        if let (Cause::Start, Ok(source), Ok(target)) =
+            (request.cause, request.source.load(), actual_load.load())
+        {
+            let cost = placement::cost(
+                &request.usage.as_program(),
+                &target.snap_speed_to(&source),
+                &distance,
+                tunables,
+            );
+            let sent_query = TargetQuery { node: *actual_load, ..*sent_query };
+            search.record_refusal(sent_query, placement::estimate(sent_query.source_estimate.here_s, cost));
+        }
+    }
+
+    /// Ends a negotiation: the family migrates to `to`, or stays if that is `None`.
+    pub(in crate::agent) fn finish_negotiation(
+        &mut self,
+        negotiation: Negotiation,
+        to: Option<NodeNumber>,
+        now: Duration,
+    ) {
+        match negotiation.reply {
+            // If the guest has stopped waiting, it will send another request.
+            Some(reply) => drop(reply.send(PeerResponse::Decided(to))),
+            None if to.is_none() => self.cancel_departure(negotiation.request.usage.process, now),
+            None => {}
+        }
+    }
+
+    /// Returns whether a process of this home may migrate for this cause now: it is managed, not pinned, and not
+    /// already being negotiated for or migrated. Eviction from a guest overrides a pin.
+    pub(in crate::agent) fn may_migrate(
+        &self,
+        context: &Context<'_>,
+        process: &ProcessId,
+        cause: Cause,
+    ) -> bool {
+        let is_away = context.is_away(process);
+        let mut sharers = self.sharers.get(&process.pid).into_iter().flatten();
+        let is_pinned = context.programs.is_pinned(process)
+            || sharers.any(|pid| context.programs.is_process_pinned(*pid));
+        // A process that has exited is no longer managed, but its family may still be running away from home.
+        (is_away || !context.programs.managed_members(process).is_empty())
+            && (!is_pinned || !cause.is_load_balancing() && is_away)
+            && !self.negotiations.contains_key(process)
+            && !context.is_moving(process)
+    }
+}
+
+/// Builds the decision from the figures of both nodes. Returns `None` if they are invalid.
+fn build_decision(
+    negotiation: &Negotiation,
+    reply: &CapacityReply,
+    target_estimate: Estimate,
+) -> Option<Decision> {
+    let summarize = |entry: &LoadEntry| entry.load().ok().map(|load| LoadSummary::from(&load));
+    let TargetQuery { node: target, source_estimate, .. } = negotiation.current_query?;
+    Some(Decision {
+        process: u64::from(negotiation.request.usage.process.pid),
+        cause: negotiation.request.cause,
+        source: summarize(&negotiation.request.source)?,
+        target: summarize(&target)?,
+        actual_target: Some(summarize(&reply.load)?),
+        source_estimate,
+        target_estimate: Some(target_estimate),
+        outcome: DecisionOutcome::Migrate,
+    })
+}

@@ -1,0 +1,95 @@
+//! Places programs that have just started on an overloaded home. They migrate to a faster node long before their age
+//! alone would justify it.
+
+use machine::proc;
+use policy::balance::placement;
+use policy::balance::{Cause, NodeLoad};
+use policy::gossip::LoadEntry;
+
+use super::messages::{FamilyUsage, RebalanceRequest};
+use super::{Balancer, Context};
+use crate::agent::access::check_not_homing;
+
+impl Balancer {
+    /// Returns a rebalance request for the first new program that would run faster elsewhere.
+    pub(super) fn request_for_new_program(&mut self, context: &Context<'_>) -> Option<RebalanceRequest> {
+        let now = context.now;
+        let local_load = self.load_without_leaving(context)?;
+        let new_programs: Vec<FamilyUsage> = self
+            .family_usages()
+            .into_iter()
+            .filter(|usage| self.is_placement_candidate(context, usage))
+            .collect();
+        if new_programs.is_empty() {
+            return None;
+        }
+        let window = self.window(&local_load, now);
+        new_programs
+            .into_iter()
+            .find_map(|usage| self.placement_request(context, &local_load, &window, usage))
+    }
+
+    /// Returns a rebalance request for a new program if it would run faster on any node in `window` than here.
+    pub(in crate::agent) fn placement_request(
+        &mut self,
+        context: &Context<'_>,
+        local_load: &NodeLoad,
+        window: &[NodeLoad],
+        usage: FamilyUsage,
+    ) -> Option<RebalanceRequest> {
+        // Subtract the program's current usage from the local load; its predicted usage is added later. The target
+        // receives rounded figures, so home must use the same ones, or the two would disagree about home's cost.
+        let home = LoadEntry::from_load(&local_load.plus_load(-usage.demand, -usage.mem_mib));
+        let rounded_load = home.load().ok()?;
+        let usage = self.predicted_usage(usage);
+        let (distance, tunables) = (self.distances(context), self.tunables);
+        let offers = placement::rank(
+            &usage.as_program(),
+            &rounded_load,
+            window,
+            &distance,
+            &mut self.random,
+            &tunables,
+        );
+        let targets: Vec<_> = offers
+            .iter()
+            .map(|offer| {
+                (LoadEntry::from_load(&offer.node), placement::estimate(offer.home_cost, offer.cost))
+            })
+            .collect();
+        let benefit_min_s = tunables.benefit_min_s;
+        (!targets.is_empty()).then_some(RebalanceRequest {
+            usage,
+            cause: Cause::Start,
+            source: home,
+            benefit_min_s,
+            targets,
+        })
+    }
+
+    /// Returns whether a family started on this node, is CPU-bound, is too young for a regular migration, and may be
+    /// moved.
+    fn is_placement_candidate(&self, context: &Context<'_>, usage: &FamilyUsage) -> bool {
+        let now = context.now;
+        let tunables = &self.tunables;
+        let resident = self.tracked_families.get(&usage.process);
+        usage.process.home == context.me.id
+            && usage.age_s < tunables.age_min_s
+            && usage.demand >= DEMAND_MIN
+            && resident
+                .is_some_and(|resident| resident.migration_history.may_leave(Cause::Start, now, tunables))
+            && self.repays_migration(context, usage)
+            && self.may_request_migration(context, &usage.process, Cause::Start)
+            && self.has_execed(context, usage.process.pid)
+    }
+
+    /// Returns whether the process has executed its program; `homing run` registers before the `exec`.
+    fn has_execed(&self, context: &Context<'_>, pid: u32) -> bool {
+        proc::process(pid).is_some_and(|process| {
+            check_not_homing(&process, &context.programs.supervisor.program, &context.me.name).is_ok()
+        })
+    }
+}
+
+/// Minimum CPU demand, in cores, for a new program to be placed elsewhere.
+const DEMAND_MIN: f64 = 0.5;

@@ -1,0 +1,100 @@
+//! Updates the balancer's records after each measurement: arrivals, departures and program profiles.
+
+use std::time::Duration;
+
+use policy::balance::migration_history::MigrationHistory;
+use transport::ProcessId;
+
+use super::messages::FamilyUsage;
+use super::target::reservation_key;
+use super::{Arrival, Balancer, Context, TrackedFamily, history};
+
+impl Balancer {
+    /// Releases the reservations of families that have arrived or are overdue, and forgets families that have left.
+    pub(super) fn reconcile(&mut self, context: &Context<'_>) {
+        let now = context.now;
+        let present: Vec<ProcessId> = self.meter.iter().map(|(process, _)| *process).collect();
+        for process in &present {
+            let arrival = self.arrivals.get(process);
+            let migration_history = match arrival {
+                _ if process.home == context.me.id => MigrationHistory::default(),
+                Some(arrival) => arrival.migration_history.clone(),
+                None => MigrationHistory::on_arrival(std::iter::empty(), now),
+            };
+            let dirty_mib_s = arrival.map_or(0.0, |arrival| arrival.dirty_mib_s);
+            let new = TrackedFamily { migration_history, dirty_mib_s, ..TrackedFamily::default() };
+            self.tracked_families.entry(*process).or_insert(new);
+        }
+        let is_here = |process: &ProcessId| self.meter.get(process).is_some();
+        let is_finished = |(process, arrival): &(&ProcessId, &Arrival)| {
+            let tunables = &self.tunables;
+            let timeout =
+                if arrival.in_transfer { MIGRATION_START_TIMEOUT } else { tunables.reservation_timeout };
+            let is_late = now.saturating_sub(arrival.since) > timeout;
+            is_here(process) || is_late && !context.is_expected(process)
+        };
+        let finished = self.arrivals.iter().filter(is_finished).map(|(process, _)| *process);
+        for process in finished.collect::<Vec<_>>() {
+            self.reservations.release(reservation_key(&process));
+            self.arrivals.remove(&process);
+        }
+        let is_leaving = |process: &ProcessId, since: Duration| match process.home == context.me.id {
+            true => self.negotiations.contains_key(process) || context.is_moving(process),
+            false => {
+                is_here(process)
+                    && (now.saturating_sub(since) < MIGRATION_START_TIMEOUT || context.is_departing(process))
+            }
+        };
+        let departed = self.leaving.iter().filter(|(process, since)| !is_leaving(process, **since));
+        for process in departed.map(|(process, _)| *process).collect::<Vec<_>>() {
+            self.leaving.remove(&process);
+            match self.meter.get(&process) {
+                _ if process.home == context.me.id => {}
+                None => self.brake.record_migration(now),
+                // Home accepted the request but never started the migration. Let other families go first.
+                Some(_) => self.cancel_departure(process, now),
+            }
+        }
+        self.update_profiles(context);
+    }
+
+    /// Updates the usage records of this home's programs, and adds those that have exited to the profile store.
+    fn update_profiles(&mut self, context: &Context<'_>) {
+        let (me, managed, homing) =
+            (context.me.id, &context.programs.managed, &context.programs.supervisor.program);
+        let present = self.family_usages();
+        let Balancer { tracked_families, meter, profiles, sharers, .. } = self;
+        for usage in present.into_iter().filter(|usage| usage.process.home == me) {
+            let Some(tracked) = tracked_families.get_mut(&usage.process) else { continue };
+            let command =
+                managed.last_reading(usage.process.pid).map_or("", |observed| &observed.process.comm);
+            if tracked.program.is_none() || tracked.command != command {
+                (tracked.program, tracked.command) =
+                    (history::program_key(usage.process.pid, homing), command.to_owned());
+            }
+            tracked.has_sharers = sharers.contains_key(&usage.process.pid);
+            // When a family comes home, the meter restarts from the age that the guest reported.
+            if context.programs.away.cpu(&usage.process).is_zero() {
+                tracked.home_cpu_s = meter.get(&usage.process).map_or(0.0, |measurement| measurement.age_s);
+            }
+            let peak_mib =
+                tracked.last_usage.as_ref().map_or(0.0, |previous| previous.mem_mib).max(usage.mem_mib);
+            tracked.last_usage = Some(FamilyUsage { mem_mib: peak_mib, ..usage });
+        }
+        tracked_families.retain(|process, tracked| {
+            let is_running = meter.get(process).is_some()
+                || process.home == me && (managed.get(process.pid).is_some() || context.is_away(process));
+            if let (false, Some(program), Some(last)) = (is_running, &tracked.program, &tracked.last_usage) {
+                let age_s = tracked.home_cpu_s + context.programs.away.cpu(process).as_secs_f64();
+                // Guests of older versions report no CPU time, which would make the run look short.
+                if !tracked.migration_history.has_moved() || age_s > tracked.home_cpu_s {
+                    profiles.record_run(program, &FamilyUsage { age_s, ..last.clone() });
+                }
+            }
+            is_running
+        });
+    }
+}
+
+/// Timeout for an incoming family's guest warden to appear, and for an outgoing family to start migrating.
+const MIGRATION_START_TIMEOUT: Duration = Duration::from_secs(10);

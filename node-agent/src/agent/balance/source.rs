@@ -1,0 +1,213 @@
+//! The source's side of load balancing: finds the local families that would run faster on another node.
+
+use std::time::Duration;
+
+use cluster::membership::node_number;
+use policy::balance::migration::{self, Process, RankContext};
+use policy::balance::{Cause, NodeLoad, NodeNumber};
+use policy::balance::{memory_relief, payback};
+use policy::gossip::LoadEntry;
+use transport::ProcessId;
+
+use super::distance::Distances;
+use super::messages::{FamilyUsage, RebalanceRequest};
+use super::meter::Measurement;
+use super::{Action, Balancer, Context};
+
+impl Balancer {
+    /// Requests migrations for the families that would gain most and for new programs, while migration slots are free.
+    pub(super) fn request_migrations(&mut self, context: &Context<'_>) {
+        if !self.is_enabled() || self.eviction.is_some() {
+            return;
+        }
+        // A request that is refused immediately also frees its slot immediately, so the loop needs a bound.
+        for _ in 0..REQUESTS_MAX {
+            let leaving_mib = self.leaving.keys().map(|process| self.mem_mib_of(process));
+            if !self.tunables.has_out_slot(self.own_load.cores(), leaving_mib) {
+                return;
+            }
+            let Some(request) = self.best_request(context).or_else(|| self.request_for_new_program(context))
+            else {
+                return;
+            };
+            self.submit_request(context, request);
+        }
+    }
+
+    /// Returns the memory size of a family that is here or is leaving, in MiB.
+    fn mem_mib_of(&self, process: &ProcessId) -> f64 {
+        let reported_mib = || Some(self.tracked_families.get(process)?.last_usage.as_ref()?.mem_mib);
+        self.meter
+            .get(process)
+            .map(|measurement| measurement.mem_mib)
+            .or_else(reported_mib)
+            .unwrap_or(f64::INFINITY)
+    }
+
+    /// Sends a rebalance request to the family's home, or handles it directly if that is this node.
+    pub(super) fn submit_request(&mut self, context: &Context<'_>, request: RebalanceRequest) {
+        let now = context.now;
+        let process = request.usage.process;
+        self.leaving.insert(process, now);
+        if process.home == context.me.id {
+            return self.start_negotiation(context, context.me.id, request, None);
+        }
+        self.pending_actions.push(Action::RequestRebalance(Box::new(request)));
+    }
+
+    /// Handles home's decision about a guest family.
+    pub(super) fn on_decided(&mut self, process: ProcessId, to: Option<NodeNumber>, now: Duration) {
+        let Some(to) = to else { return self.cancel_departure(process, now) };
+        if let Some(measurement) = self.meter.get(&process) {
+            let (demand, mem_mib) = (measurement.demand, measurement.mem_mib);
+            self.sent_load.record(to, demand, mem_mib, now);
+        }
+    }
+
+    /// Cancels a family's planned departure, and delays the next request for it.
+    pub(super) fn cancel_departure(&mut self, process: ProcessId, now: Duration) {
+        self.leaving.remove(&process);
+        let tracked = self.tracked_family(process);
+        tracked.retry_after = tracked.retry_after.max(now + RETRY_DELAY);
+    }
+
+    /// Returns a rebalance request for the family that would gain most from a migration.
+    fn best_request(&self, context: &Context<'_>) -> Option<RebalanceRequest> {
+        let now = context.now;
+        let Balancer { tunables, gossip, brake, .. } = self;
+        let local_load = self.load_without_leaving(context)?;
+        let entries = gossip.table().freshest(now, tunables.window);
+        let benefit_min_s = brake.benefit_min_s(now, entries.iter().map(|entry| entry.moves_30s), tunables);
+        let load = |entry: &LoadEntry| self.adjusted_load(&local_load, entry, now);
+        let window: Vec<NodeLoad> = entries.iter().filter_map(load).collect();
+        let usage = self.family_usages();
+        let processes: Vec<Process<'_>> = (0..)
+            .zip(&usage)
+            .filter_map(|(number, usage)| {
+                let tracked = self.tracked_families.get(&usage.process)?;
+                let movable = self.may_request_migration(context, &usage.process, Cause::Benefit);
+                Some(usage.as_process(number, &tracked.migration_history, movable))
+            })
+            .collect();
+        let affine_numbers =
+            migration::affine_node_numbers(&processes).into_iter().filter(|node| *node != local_load.node);
+        let affine_nodes: Vec<NodeLoad> =
+            affine_numbers.filter_map(|node| load(&gossip.table().get(node, now)?)).collect();
+        let distance = self.distances(context);
+        let rank_context = RankContext {
+            window: &window,
+            affine_nodes: &affine_nodes,
+            distance: &distance,
+            now,
+            benefit_min_s,
+            tunables,
+        };
+        // Relieving memory pressure takes priority over migrations for CPU load.
+        let is_low_on_memory = memory_relief::is_needed(&local_load, self.own_load.pressure(), tunables);
+        let mut proposals = if is_low_on_memory {
+            memory_relief::rank(&local_load, &processes, &rank_context)
+        } else {
+            Vec::new()
+        };
+        let repaying = processes.iter().filter(|process| {
+            let usage = usize::try_from(process.number).ok().and_then(|index| usage.get(index));
+            process.movable && usage.is_some_and(|usage| self.repays_migration(context, usage))
+        });
+        proposals.extend(migration::rank(&local_load, &repaying.copied().collect::<Vec<_>>(), &rank_context));
+        let best = proposals.first()?;
+        let matching = proposals.iter().filter(|one| one.process == best.process && one.cause == best.cause);
+        Some(RebalanceRequest {
+            usage: usage.get(usize::try_from(best.process).ok()?)?.clone(),
+            cause: best.cause,
+            source: LoadEntry::from_load(&local_load),
+            benefit_min_s,
+            targets: matching
+                .map(|proposal| (LoadEntry::from_load(&proposal.target), proposal.estimate))
+                .collect(),
+        })
+    }
+
+    /// Returns the loads of the other nodes that a decision considers, adjusted for comparison with this node.
+    pub(super) fn window(&self, local_load: &NodeLoad, now: Duration) -> Vec<NodeLoad> {
+        let entries = self.gossip.table().freshest(now, self.tunables.window);
+        entries.iter().filter_map(|entry| self.adjusted_load(local_load, entry, now)).collect()
+    }
+
+    /// Returns another node's reported load, plus the load sent there since and the load that it is being asked to
+    /// take.
+    fn adjusted_load(&self, local_load: &NodeLoad, entry: &LoadEntry, now: Duration) -> Option<NodeLoad> {
+        let load = self.sent_load.add_unreported(&entry.load().ok()?, entry.age(), now);
+        let requested =
+            self.negotiations.values().filter_map(|negotiation| negotiation.usage_if_querying(load.node));
+        Some(
+            requested
+                .fold(load, |load, usage| load.plus_load(usage.demand, usage.mem_mib))
+                .snap_speed_to(local_load),
+        )
+    }
+
+    /// Returns this node's load including reservations, but excluding the families that are leaving.
+    pub(super) fn load_without_leaving(&self, context: &Context<'_>) -> Option<NodeLoad> {
+        let now = context.now;
+        let Balancer { reservations, leaving, meter, .. } = self;
+        let leaving = leaving.keys().filter_map(|process| meter.get(process));
+        let all = reservations.load(&self.load(context)?, now);
+        Some(leaving.fold(all, |load, family| load.plus_load(-family.demand, -family.mem_mib)))
+    }
+
+    /// Returns the usage of every family on this node.
+    pub(super) fn family_usages(&self) -> Vec<FamilyUsage> {
+        let Balancer { meter, tunables, tracked_families, .. } = self;
+        let speed = self.own_load.speed();
+        // On an overloaded node processes accumulate little CPU time. One that has waited this long is unlikely to exit
+        // soon either.
+        let age_from_waiting = |measurement: &Measurement| {
+            (measurement.demanded_s / payback::DEMAND_PER_AGE).min(tunables.age_min_s)
+        };
+        meter
+            .iter()
+            .map(|(process, measurement)| FamilyUsage {
+                process: *process,
+                demand: measurement.demand,
+                age_s: (measurement.age_s * speed).max(age_from_waiting(measurement)),
+                mem_mib: measurement.mem_mib,
+                dirty_mib_s: tracked_families.get(process).map_or(0.0, |tracked| tracked.dirty_mib_s),
+                calls_per_cpu_s: measurement.calls_per_cpu_s(),
+                peers: self.peers.get(process).cloned().unwrap_or_default(),
+            })
+            .collect()
+    }
+
+    /// Returns whether this node may request a migration for a family: it is not backing off, and no other migration is
+    /// pending.
+    pub(super) fn may_request_migration(
+        &self,
+        context: &Context<'_>,
+        process: &ProcessId,
+        cause: Cause,
+    ) -> bool {
+        let now = context.now;
+        let Balancer { tracked_families, leaving, .. } = self;
+        let is_backing_off = tracked_families.get(process).is_none_or(|tracked| now < tracked.retry_after);
+        if is_backing_off || leaving.contains_key(process) {
+            return false;
+        }
+        if process.home == context.me.id {
+            return self.may_migrate(context, process, cause)
+                && context.programs.inspector.is_settled(process.pid);
+        }
+        let mut guests =
+            context.programs.families.guests().filter(|family| family.status.process == *process);
+        guests.next().is_some_and(|family| !family.status.moving)
+    }
+
+    pub(super) fn distances(&self, context: &Context<'_>) -> Distances {
+        Distances::new(node_number(context.me.id), self.round_trips.all())
+    }
+}
+
+/// Maximum number of rebalance requests in one pass.
+const REQUESTS_MAX: usize = 64;
+
+/// Delay before a refused family is requested again, so that other families get their turn.
+const RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -1,0 +1,147 @@
+//! The balancer's periodic work, and its handling of messages from other nodes.
+
+use std::collections::HashSet;
+
+use cluster::membership::node_number;
+use machine::proc;
+use policy::balance::{NodeLoad, NodeNumber, Peer, payback};
+use policy::gossip;
+use transport::ProcessId;
+
+use super::meter::{Measurement, MeteredFamily};
+use super::{Balancer, BalancerMessage, Context, FAST_POLL_INTERVAL};
+
+impl Balancer {
+    /// Does the periodic work that is due: measures and gossips this node's load, and searches for better nodes for its
+    /// families.
+    pub(in crate::agent) fn tick(&mut self, context: &Context<'_>) {
+        let now = context.now;
+        let is_poll_due = self.is_poll_due(now);
+        if is_poll_due {
+            let jitter = 1.0 + POLL_JITTER * (2.0 * self.random.next_fraction() - 1.0);
+            let tick = if now < self.fast_poll_until { FAST_POLL_INTERVAL } else { self.tunables.tick };
+            self.next_poll = now + tick.mul_f64(jitter);
+            if self.own_load.is_due(now) || context.programs.scanner.has_new_processes() {
+                self.measure(context);
+            }
+        }
+        self.gossip_if_due(context);
+        if is_poll_due {
+            // A drain or reclaim evicts processes regardless of load.
+            self.run_eviction(context);
+        }
+        if is_poll_due {
+            self.request_migrations(context);
+            self.split_overloaded_family(context);
+        }
+        // A gossip round that could not be sent waits for the next poll.
+        let round = self.gossip.next_round().filter(|round| *round > now);
+        self.next_wakeup = round.map_or(self.next_poll, |round| round.min(self.next_poll));
+    }
+
+    /// Handles a message from another node.
+    pub(in crate::agent) fn handle_message(&mut self, context: &Context<'_>, update: BalancerMessage) {
+        let now = context.now;
+        match update {
+            BalancerMessage::Gossip { mut message } => {
+                // Peers may send stale entries for dead nodes, or entries for nodes that do not exist.
+                let members: HashSet<u32> =
+                    context.peers.members.iter().map(|member| node_number(member.id).0).collect();
+                message.entries.retain(|entry| {
+                    members.contains(&entry.node) && !context.peers.is_dead(NodeNumber(entry.node))
+                });
+                self.gossip.step(gossip::Event::Received { now, message: &message });
+            }
+            BalancerMessage::CapacityReplied { process, reply } => {
+                self.on_capacity_reply(context, process, reply)
+            }
+            BalancerMessage::Decided { process, to } => self.on_decided(process, to, now),
+        }
+    }
+
+    /// Forgets the load of a node that is disconnected or dead, so that nothing migrates there.
+    pub(in crate::agent) fn forget_node(&mut self, node: NodeNumber) {
+        self.gossip.step(gossip::Event::Left(node));
+    }
+
+    fn measure(&mut self, context: &Context<'_>) {
+        let now = context.now;
+        self.sharers =
+            context.programs.inspector.groups().into_iter().map(|group| (group[0], group)).collect();
+        let subjects = self.families_to_measure(context);
+        let connections = context.peers.connections();
+        self.round_trips
+            .update(connections.map(|(id, connection)| (node_number(id), connection.rtt().as_secs_f64())));
+        self.meter.measure(now, &subjects);
+        let guests = context.programs.families.guests();
+        self.peers = guests
+            .filter_map(|family| {
+                Some((
+                    family.status.process,
+                    communication_peers(context, &family.partners, self.meter.get(&family.status.process)?),
+                ))
+            })
+            .collect();
+        if self.own_load.is_due(now) {
+            let calls_per_s: f32 = context.programs.families.homes().map(|family| family.calls_per_s).sum();
+            self.own_load.measure(now, self.meter.demand(), f64::from(calls_per_s) * payback::CALL_COST_S);
+        }
+        self.reconcile(context);
+        self.profiles.save_if_due(now);
+    }
+
+    /// Returns the families that run here: managed local processes, each with those that share its memory, and guest
+    /// families.
+    fn families_to_measure(&self, context: &Context<'_>) -> Vec<MeteredFamily> {
+        let reported = |process: &ProcessId| self.arrivals.get(process).map(|arrival| arrival.reported);
+        let followers: HashSet<u32> = self.sharers.values().flat_map(|group| &group[1..]).copied().collect();
+        let at_home = context.programs.pids_at_home().into_iter().filter(|pid| !followers.contains(pid));
+        let local_families = at_home.filter_map(|pid| {
+            let start_ticks = context.programs.managed.get(pid)?.start_ticks;
+            let process = ProcessId { home: context.me.id, pid, start_ticks };
+            let reported = reported(&process);
+            // The age of a process that has come home says nothing about how long it has run here.
+            let lifetime = proc::age(start_ticks).filter(|_| reported.is_none());
+            let pids = self.sharers.get(&pid).cloned().unwrap_or_else(|| vec![pid]);
+            let readings = || pids.iter().map(|pid| context.programs.managed.last_reading(*pid));
+            let is_idle = readings().all(|observed| observed.is_some_and(|observed| !observed.has_changed()));
+            let idle_until = readings().map(|observed| observed?.idle_until).min().flatten();
+            let idle_until = idle_until.map(|until| until.saturating_duration_since(context.started));
+            Some(MeteredFamily { process, pids, calls_per_s: None, reported, lifetime, is_idle, idle_until })
+        });
+        let guests = context.programs.families.guests().filter(|family| !family.status.processes.is_empty());
+        let guests = guests.map(|family| MeteredFamily {
+            process: family.status.process,
+            pids: family.status.processes.iter().map(|process| process.local_pid).collect(),
+            calls_per_s: Some(f64::from(family.calls_per_s)),
+            reported: reported(&family.status.process),
+            lifetime: None,
+            is_idle: false,
+            idle_until: None,
+        });
+        local_families.chain(guests).collect()
+    }
+
+    /// Returns this node's current load without reservations, or `None` until everything has been measured once.
+    pub(super) fn load(&self, context: &Context<'_>) -> Option<NodeLoad> {
+        let load = self.own_load.load(node_number(context.me.id), self.meter.demand(), context.sample)?;
+        Some(load.with_admission(self.admission_state(context)))
+    }
+}
+
+fn communication_peers(
+    context: &Context<'_>,
+    partners: &[(String, f64)],
+    measurement: &Measurement,
+) -> Vec<Peer> {
+    let peer = |(name, per_s): &(String, f64)| {
+        let id = if *name == context.me.name { context.me.id } else { context.peers.id_of(name).ok()? };
+        Some(Peer { node: node_number(id), messages_per_cpu_s: measurement.per_cpu_s(*per_s) })
+    };
+    let mut peers: Vec<Peer> = partners.iter().filter_map(peer).collect();
+    peers.sort_by(|one, other| other.messages_per_cpu_s.total_cmp(&one.messages_per_cpu_s));
+    peers
+}
+
+/// Maximum deviation of a poll from its schedule, as a fraction of the interval, so that nodes do not poll in step.
+const POLL_JITTER: f64 = 0.1;

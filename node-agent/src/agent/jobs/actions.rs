@@ -1,0 +1,64 @@
+//! Connects the job manager to the rest of the agent.
+
+use cluster::queue::TaskId;
+use tui::model::EventLevel;
+
+use super::{Context, Jobs, ReconcileResult};
+use crate::agent::Agent;
+use crate::agent::log::EventSubject;
+use crate::agent::programs::runs::Attempt;
+use crate::agent::protocol::NodeSample;
+
+impl Agent {
+    /// Calls `operation` with the job manager and a view of the agent's current state.
+    pub(in crate::agent) fn with_jobs<T>(
+        &mut self,
+        operation: impl FnOnce(&mut Jobs, &Context<'_>) -> T,
+    ) -> T {
+        // Use the current disk state, which may be newer than the last report.
+        let sample = NodeSample { disk_fails: self.is_disk_failing(), ..self.reporter.report.sample };
+        operation(&mut self.jobs, &Context { peers: &self.peers, programs: &self.programs, sample })
+    }
+
+    /// Returns whether disk errors keep jobs from starting here: writing a task record has failed, or writing the Raft
+    /// log has, in which case this server learns of no new jobs.
+    pub(in crate::agent) fn is_disk_failing(&self) -> bool {
+        self.jobs.has_disk_error() || self.consensus.participant.fault().is_some()
+    }
+
+    pub(in crate::agent) fn on_task_reconciled(
+        &mut self,
+        task: TaskId,
+        number: u32,
+        mut result: ReconcileResult,
+    ) {
+        let leftovers = result.leftovers.take();
+        let newly_started = self.with_jobs(|jobs, context| jobs.on_reconciled(context, task, result));
+        let is_over = leftovers.is_some();
+        let (Some(started), Some(job)) =
+            (leftovers.or(newly_started), self.jobs.cluster_state().queue.job(task.job).cloned())
+        else {
+            return;
+        };
+        let (is_new, label) = (self.programs.attempt_of(started.pid).is_none(), job.label(task.index));
+        if is_new && !is_over {
+            let text = format!("job {label} runs as {}", started.pid);
+            self.log_event(
+                EventLevel::Info,
+                EventSubject::process(&self.node.me.name.clone(), started.pid),
+                text,
+            );
+        }
+        let attempt = Attempt { task, number, label, subreaper: started.subreaper, is_over };
+        self.programs.start_job_run(&started, job.owner.uid, attempt);
+    }
+
+    /// Sums the resource usage of this home's tasks, and kills those that exceed their memory limit.
+    pub(in crate::agent) fn account_jobs(&mut self) {
+        let (state, balancing_enabled) = (self.jobs.cluster_state(), self.balancer.is_enabled());
+        self.jobs.usage.update(&self.programs, &self.peers, &state, balancing_enabled);
+        for (pid, text) in self.jobs.enforce_memory_limits(&self.programs, &state) {
+            self.log_event(EventLevel::Warning, EventSubject::process(&self.node.me.name.clone(), pid), text);
+        }
+    }
+}

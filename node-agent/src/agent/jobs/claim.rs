@@ -1,0 +1,138 @@
+//! Decides which waiting tasks this node claims.
+
+use std::cmp::Reverse;
+
+use cluster::State as ClusterState;
+use cluster::queue::Job;
+use tui::model::NodeState;
+
+use super::{Context, Jobs};
+use crate::agent::protocol::NodeSample;
+use jobs::capacity::{self, NodeCapacity, NodeResources, ProgramKey};
+use machine::proc::unix_ms;
+
+/// The first job in the queue that has no running task because too few cores are free.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct QueueHead {
+    /// The job's position in the queue order.
+    position: (Reverse<u8>, u64),
+    /// Whether cores are currently reserved for the job.
+    has_reservation: bool,
+}
+
+impl QueueHead {
+    /// Returns the ID of this head job if `job` is behind it and must leave the reserved cores free.
+    pub(super) fn blocking_job(self, job: &Job) -> Option<u64> {
+        (self.position < job.sort_key() && self.has_reservation).then_some(self.position.1)
+    }
+}
+
+impl Jobs {
+    /// Claims every startable task that fits and is placed on this node. If two nodes claim the same task, the queue
+    /// assigns it to the first.
+    pub(super) fn claim_tasks(&mut self, context: &Context<'_>, cluster_state: &ClusterState) {
+        self.queue_head = None;
+        let ready = cluster_state.queue.ready();
+        if ready.is_empty() {
+            return;
+        }
+        let mut capacities = self.node_capacities(context, cluster_state);
+        let mut claimed = 0;
+        for (job, count) in ready {
+            for (task, attempt) in job.waiting().take(usize::try_from(count).unwrap_or(usize::MAX)) {
+                if let Some(local) = self
+                    .local_tasks
+                    .get_mut(&task)
+                    .filter(|local| local.is_reconciling || local.error.is_some())
+                {
+                    // The previous attempt may still be finishing; reconcile this one afterwards.
+                    local.is_dirty = true;
+                    continue;
+                }
+                // Also account for the tasks that other nodes will claim, so that higher-priority jobs go first.
+                let Ok(home) = capacity::reserve(&job.spec, &mut capacities) else {
+                    if self.queue_head.is_none()
+                        && job.active_count() == 0
+                        && capacity::waits_for_cores(&job.spec, &capacities)
+                    {
+                        self.reserve_for_queue_head(job, &mut capacities);
+                    }
+                    break;
+                };
+                if home == self.me.id {
+                    self.reconcile_task(job, task, attempt, None);
+                    claimed += 1;
+                }
+                if claimed == CLAIMS_PER_PASS_MAX {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Makes `job` the queue head and reserves cores for it, but only in alternate periods, which are the same on all
+    /// nodes. The cores might otherwise never become free, if they are held by a task that waits for this very job.
+    fn reserve_for_queue_head(&mut self, job: &Job, capacities: &mut [NodeCapacity]) {
+        let has_reservation =
+            (unix_ms().saturating_sub(job.at_unix_ms) / RESERVATION_PERIOD_MS).is_multiple_of(2);
+        if has_reservation {
+            capacity::hold_back_cores(&job.spec, capacities);
+        }
+        self.queue_head = Some(QueueHead { position: job.sort_key(), has_reservation });
+    }
+
+    /// Returns the capacity of every node, minus what its tasks occupy.
+    pub(super) fn node_capacities(
+        &self,
+        context: &Context<'_>,
+        cluster_state: &ClusterState,
+    ) -> Vec<NodeCapacity> {
+        let local = NodeCapacity::new(self.me.id, &self.me.name, true, Some(node_resources(&context.sample)));
+        let others = context.peers.members.iter().map(|member| {
+            let peer = context.peers.get(member.id);
+            let resources =
+                peer.and_then(|peer| peer.report.as_ref()).map(|report| node_resources(&report.sample));
+            let is_up = context.peers.state_of(member.id) == NodeState::Ok;
+            NodeCapacity::new(member.id, &member.name, is_up, resources)
+        });
+        let mut capacities: Vec<NodeCapacity> = std::iter::once(local).chain(others).collect();
+        capacities
+            .iter_mut()
+            .for_each(|capacity| capacity.is_drained = cluster_state.drains.get(capacity.id).is_some());
+        for capacity in &mut capacities {
+            let reported =
+                context.peers.details(capacity.id).into_iter().flat_map(|details| &details.immobile);
+            let local = self.usage.immobile.keys().filter(|_| capacity.id == self.me.id);
+            let jobs =
+                reported.map(|(job, _)| job).chain(local).filter_map(|job| cluster_state.queue.job(*job));
+            capacity.immobile = jobs.map(|job| ProgramKey::from_spec(&job.spec)).collect();
+        }
+        let claimed =
+            cluster_state.queue.active().filter_map(|(_, job, task)| Some((task.state.node()?, &job.spec)));
+        let being_claimed =
+            self.local_tasks.iter().filter(|(_, local)| local.is_reconciling).filter_map(|(id, _)| {
+                let job = cluster_state.queue.job(id.job)?;
+                let is_committed = job.stored_task(id.index).is_some_and(|task| task.state.node().is_some());
+                (!is_committed).then_some((self.me.id, &job.spec))
+            });
+        capacity::charge_running(claimed.chain(being_claimed).collect(), &mut capacities);
+        capacities
+    }
+}
+
+/// Returns the resources that a node offers to jobs.
+fn node_resources(sample: &NodeSample) -> NodeResources {
+    NodeResources {
+        cores: sample.cpus,
+        memory_bytes: sample.mem_total_bytes,
+        memory_used_bytes: sample.mem_used_bytes,
+        is_closed: sample.closed.is_some(),
+        is_disk_failing: sample.disk_fails,
+    }
+}
+
+/// Length of the alternating periods in which cores are and are not reserved for the queue head.
+const RESERVATION_PERIOD_MS: u64 = 600_000;
+
+/// Maximum number of tasks claimed in one pass. The rest follow once these are committed.
+const CLAIMS_PER_PASS_MAX: usize = 64;

@@ -1,0 +1,45 @@
+//! Tracks whether this node's replicated state includes everything committed before its agent started.
+//!
+//! An agent that was killed just after acknowledging a job may restart with an older state. Until it has seen a new
+//! proposal of its own committed, it delays requests about jobs instead of replying that the job does not exist.
+
+use std::time::Duration;
+
+use cluster::{Command, Handle, membership};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::members::Member;
+
+/// How up to date this node's replicated state is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Freshness {
+    /// The state may be older than it was before the agent started.
+    MaybeStale,
+    /// No quorum is reachable, so no better state is available.
+    NoQuorum,
+    /// The state includes everything committed before the agent started.
+    Current,
+}
+
+pub(super) fn watch_freshness(handle: Handle, me: Member) -> watch::Receiver<Freshness> {
+    let (sender, receiver) = watch::channel(Freshness::MaybeStale);
+    tokio::spawn(async move {
+        // Use this harmless command as a read barrier: it is committed after everything that was committed earlier.
+        let listen = Command::Membership(membership::Command::SetAddress { id: me.id, addr: me.addr });
+        while !sender.is_closed() {
+            if let Ok(request) = handle.new_request_id().await
+                && handle.propose_and_wait_applied(request, listen.clone()).await.is_ok()
+            {
+                sender.send_replace(Freshness::Current);
+                return;
+            }
+            sender.send_replace(Freshness::NoQuorum);
+            sleep(RETRY_DELAY).await;
+        }
+    });
+    receiver
+}
+
+/// Delay between attempts, each of which also waits for its own timeout.
+const RETRY_DELAY: Duration = Duration::from_secs(1);

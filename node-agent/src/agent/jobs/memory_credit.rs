@@ -1,0 +1,69 @@
+//! A migration turns the pages that related processes have shared since `fork` into private copies. This module
+//! estimates those bytes for each process and credits them, so that they do not count against its job's memory. When in
+//! doubt, it errs in favour of the job.
+
+use machine::proc::{self, ProcessMemory};
+use migration::procfs;
+
+use crate::agent::{Agent, Event};
+
+impl Agent {
+    /// Credits the memory that a job's process, and those that migrate with it, share with other processes before they
+    /// leave home.
+    pub(in crate::agent) fn credit_departure(&self, pid: u32) {
+        if self.programs.attempt_of(pid).is_none() {
+            return;
+        }
+        let group = self.programs.inspector.groups().into_iter().find(|group| group.contains(&pid));
+        self.measure_and_credit(group.unwrap_or_else(|| vec![pid]), |pid| {
+            // Shared memory segments are not copied, so they earn no credit.
+            let shmem_bytes = proc::process(pid)?.shmem_bytes;
+            Some(ProcessMemory::measure(pid)?.shared_bytes.saturating_sub(shmem_bytes))
+        });
+    }
+
+    /// Credits the memory of the children that a job's family forked on guest `from`, after the family has left that
+    /// guest.
+    pub(in crate::agent) fn credit_forks(&mut self, members: &[u32], from: &str) {
+        if !members.iter().any(|pid| self.programs.attempt_of(*pid).is_some()) {
+            return;
+        }
+        // Rescan, because the newest children may have been forked after the warden's last status report.
+        self.programs.find_descendants();
+        let parent = |pid| Some(self.programs.managed.last_reading(pid)?.process.parent);
+        let is_member = |pid: &u32| members.contains(pid);
+        let children = self
+            .programs
+            .managed
+            .iter()
+            .map(|(pid, _)| pid)
+            .filter(|pid| parent(*pid).is_some_and(|pid| is_member(&pid)));
+        let forked: Vec<u32> = children.filter(|pid| procfs::is_forked_worker(*pid)).collect();
+        if members.iter().all(|pid| self.programs.families.by_home_pid(*pid).is_none()) {
+            return self.measure_and_credit(forked, |pid| {
+                let child = proc::process(pid)?;
+                let private_bytes =
+                    child.own_bytes().saturating_sub(ProcessMemory::measure(pid)?.shared_bytes);
+                Some(private_bytes.min(proc::process(child.parent)?.anon_bytes))
+            });
+        }
+        let report = self.peers.id_of(from).ok().and_then(|guest| self.peers.get(guest)?.report.as_ref());
+        let size = |pid| {
+            let mut bodies = report?.bodies.iter().filter(|body| body.family.home == self.node.me.id);
+            Some(bodies.find(|body| body.pid == pid)?.rss_bytes)
+        };
+        let credit = |pid| Some((pid, size(parent(pid)?)?.min(size(pid).unwrap_or(u64::MAX))));
+        for (pid, bytes) in forked.into_iter().filter(is_member).filter_map(credit).collect::<Vec<_>>() {
+            self.programs.managed.record_copied(pid, bytes);
+        }
+    }
+
+    fn measure_and_credit(&self, pids: Vec<u32>, measure: fn(u32) -> Option<u64>) {
+        let events = self.events.clone();
+        tokio::task::spawn_blocking(move || {
+            let copies = pids.into_iter().filter_map(|pid| Some((pid, measure(pid)?))).collect();
+            // Sending fails only if the agent is shutting down.
+            let _ = events.blocking_send(Event::SharedMemoryMeasured(copies));
+        });
+    }
+}

@@ -1,0 +1,259 @@
+//! Drives the movers, and executes the actions that they request.
+
+use std::sync::Arc;
+
+use cluster::membership::node_number;
+use machine::exit::{ExitCode, Failure};
+use machine::proc::{self, Process};
+use tui::model::EventLevel;
+use wardens::control::{FromWarden, MoveReport, Offer};
+
+use super::{ActiveMove, MoveOrigin, failure_line, limits, send_response};
+use crate::agent::access::Caller;
+use crate::agent::log::EventSubject;
+use crate::agent::programs::warden_events::fetch_first_status;
+use crate::agent::protocol::{PeerRequest, PeerResponse};
+use crate::agent::warden_tasks::relay_home_warden;
+use crate::agent::{Agent, Event, Reply, peers};
+use crate::api::{MoveRequest, Response};
+use crate::mover::{self, Action, MoveCommand, Outcome, Refusal};
+
+impl Agent {
+    /// Starts a move that a client requested, or replies with the reason why it cannot start.
+    pub(in crate::agent) fn handle_move_request(
+        &mut self,
+        caller: Caller,
+        request: &MoveRequest,
+        reply: Reply,
+    ) {
+        self.process_homecomings();
+        match self.check_move(caller, request) {
+            Ok(Some((process, order))) => {
+                self.start_move(&process, order, request.wait, Some(reply), None);
+            }
+            Ok(None) => {
+                // Like any manual move, this pins the process where the user wants it.
+                if let Some(observed) =
+                    self.programs.managed.last_reading(request.pid).filter(|_| !request.dry_run)
+                {
+                    let first = self.programs.process_id(self.programs.family_leader(&observed.process));
+                    self.programs.pin(&first, true);
+                }
+                let location = self.programs.current_node(request.pid);
+                send_response(&reply, Response::AlreadyThere { at: location });
+            }
+            Err(failure) => send_response(&reply, Response::Failed(failure)),
+        }
+    }
+
+    /// Checks whether the requested move is allowed. Returns `None` if the process is already on the target.
+    pub(in crate::agent) fn check_move(
+        &self,
+        caller: Caller,
+        request: &MoveRequest,
+    ) -> Result<Option<(Process, MoveCommand)>, Failure> {
+        let process = self.find_process(request.pid, caller)?;
+        let cluster_state = self.consensus.state();
+        let may_run_on = |node: &str| self.programs.may_run_at(&cluster_state, process.pid, node);
+        let order = self.moves.check(&process, request, &self.programs, &self.peers, may_run_on)?;
+        Ok(order.map(|order| (process, order)))
+    }
+
+    /// Passes an event to a mover, and executes the resulting actions.
+    pub(in crate::agent) fn on_move(&mut self, ticket: u64, event: mover::Event) {
+        if matches!(event, mover::Event::WardenFound)
+            && let Some(active) = self.moves.active.get(&ticket)
+        {
+            let (pid, start_ticks) = active.origin.first;
+            let is_dry_run = active.mover.command().dry_run;
+            let socket = self.programs.supervisor.home_socket(pid, start_ticks);
+            tokio::spawn(fetch_first_status(socket, self.events.clone()));
+            if !is_dry_run {
+                self.update_splitting_of(self.programs.process_id((pid, start_ticks)));
+            }
+        }
+        let is_failure = matches!(
+            event,
+            mover::Event::WardenLost(_) | mover::Event::WardenMessage(FromWarden::Refused(_))
+        );
+        let active = self.moves.active.get(&ticket).filter(|_| is_failure);
+        let has_exited = active.is_some_and(|active| proc::has_exited(active.mover.command().pid));
+        let event = if has_exited { mover::Event::ProcessExited } else { event };
+        let allow_root = self.programs.supervisor.allow_root;
+        let actions = self.moves.step(ticket, self.started.elapsed(), event, allow_root);
+        self.execute_mover_actions(ticket, actions);
+    }
+
+    /// Sends a tick to every mover, so that those past their deadline time out.
+    pub(in crate::agent) fn tick_moves(&mut self) {
+        for ticket in self.moves.tickets() {
+            self.on_move(ticket, mover::Event::Tick);
+        }
+    }
+
+    /// Starts a move: either a manual one with a client's `reply` channel, or an automatic one with a `reason`.
+    pub(in crate::agent) fn start_move(
+        &mut self,
+        process: &Process,
+        order: MoveCommand,
+        wait: bool,
+        reply: Option<Reply>,
+        reason: Option<String>,
+    ) {
+        if !order.dry_run {
+            if reason.is_none() {
+                self.programs.managed.manage(process);
+            }
+            if order.from == order.home {
+                self.credit_departure(process.pid);
+            }
+            if let Some(reply) = &reply {
+                let (from, to) = (order.from.clone(), order.to.clone());
+                let text = format!("{} {}: moving {from} -> {to}", order.pid, process.comm);
+                self.log_event(EventLevel::Info, EventSubject::process(&order.home, order.pid), text);
+                if !wait {
+                    send_response(reply, Response::Started { from, to });
+                }
+            }
+        }
+        let (first, command) = (self.programs.family_leader(process), process.comm.clone());
+        let id = self.programs.process_id(first);
+        let was_pinned = (reason.is_none() && !order.dry_run).then(|| self.programs.has_own_pin(&id));
+        if was_pinned.is_some() {
+            // Pin now: an agent that restarts during the move would not know that a user requested it.
+            self.programs.pin(&id, true);
+        }
+        let origin = MoveOrigin { command, first, uid: process.uids[0], reply, wait, reason, was_pinned };
+        let (ticket, actions) = self.moves.begin(order, origin, self.started.elapsed());
+        self.execute_mover_actions(ticket, actions);
+    }
+
+    fn execute_mover_actions(&mut self, ticket: u64, actions: Vec<Action>) {
+        for mut action in actions {
+            if let Action::Place { offer, .. } | Action::Check { offer, .. } = &mut action {
+                let order = self.moves.active.get(&ticket).map(|active| active.mover.command());
+                let away_bytes = order.map_or(0, |order| self.programs.body_bytes(order.pid, &self.peers));
+                offer.needs.memory_bytes = offer.needs.memory_bytes.max(away_bytes);
+            }
+            let Some(active) = self.moves.active.get_mut(&ticket) else { return };
+            match action {
+                Action::FindWarden => {
+                    let (supervisor, events) = (Arc::clone(&self.programs.supervisor), self.events.clone());
+                    tokio::spawn(relay_home_warden(
+                        supervisor,
+                        active.origin.first,
+                        active.open_warden_channel(),
+                        ticket,
+                        events,
+                    ));
+                }
+                Action::SendToWarden(message) => active.send_to_warden(message),
+                Action::Place { node, offer } => {
+                    active.progress.bytes_total = Some(offer.needs.memory_bytes);
+                    self.send_offer_to_target(ticket, &node, offer, PeerRequest::Place);
+                }
+                Action::Check { node, offer } => {
+                    self.send_offer_to_target(ticket, &node, offer, PeerRequest::Check)
+                }
+                Action::Progress { round, bytes_sent } => active.report_progress(round, bytes_sent),
+                Action::Finish(outcome) => self.finish_move(ticket, outcome),
+            }
+        }
+    }
+
+    fn send_offer_to_target(
+        &self,
+        ticket: u64,
+        node: &str,
+        offer: Box<Offer>,
+        request: fn(Box<Offer>) -> PeerRequest,
+    ) {
+        let id = self
+            .peers
+            .id_of(node)
+            .map_err(|failure| Refusal::Unreachable { reason: failure.to_string().into() });
+        let cached_limits = id.as_ref().map(|id| limits::cached_limits(&self.peers, *id)).unwrap_or_default();
+        let connection = id.and_then(|id| self.peers.connection(id));
+        let socket = self.programs.supervisor.home_socket(offer.process.pid, offer.process.start_ticks);
+        let events = self.events.clone();
+        tokio::spawn(async move {
+            let response = match connection {
+                Ok(connection) => {
+                    let requirements = limits::requirements(&socket, &[cached_limits]).await;
+                    match limits::check(&connection, cached_limits, &offer.needs, requirements).await {
+                        refusals if refusals.is_empty() => {
+                            peers::send_request(&connection, &request(offer)).await
+                        }
+                        refusals => Ok(PeerResponse::Refused(refusals)),
+                    }
+                }
+                Err(refusal) => Err(refusal),
+            };
+            let event = match response {
+                Ok(PeerResponse::Accepted(accept)) => mover::Event::Placed(accept),
+                Ok(PeerResponse::Refused(refusals)) => mover::Event::Checked(refusals),
+                Ok(_) => {
+                    let reason = "the node sent an unexpected reply".into();
+                    mover::Event::Checked(vec![Refusal::Unreachable { reason }])
+                }
+                Err(refusal) => mover::Event::Checked(vec![refusal]),
+            };
+            // Sending fails only if the agent is shutting down.
+            let _ = events.send(Event::Move { ticket, event }).await;
+        });
+    }
+
+    fn finish_move(&mut self, ticket: u64, outcome: Outcome) {
+        let Some(ActiveMove { mover, origin, .. }) = self.moves.active.remove(&ticket) else { return };
+        let order = mover.command();
+        let subject = EventSubject::process(&order.home, order.pid);
+        let process = self.programs.process_id(origin.first);
+        let response = match outcome {
+            Outcome::Moved(report) => {
+                let members = self.programs.families.members_of(origin.first.0);
+                self.programs.record_migration(order.pid, origin.first, &origin.command, &report);
+                if order.from != order.home {
+                    self.credit_forks(&members, &order.from);
+                }
+                self.on_move_completed(process, &order.from, &report, origin.reason.is_none());
+                let text = move_event_text(order, &origin.command, &report, origin.reason.as_deref());
+                self.log_event(EventLevel::Info, subject, text);
+                Response::Moved { from: order.from.clone(), report }
+            }
+            Outcome::Possible(plan) => Response::Plan(plan),
+            Outcome::Failed(failure) => {
+                if failure.code != ExitCode::UnderWay {
+                    self.programs.families.record_failed_migration(order.pid);
+                    if let Some(was_pinned) = origin.was_pinned {
+                        self.programs.pin(&process, was_pinned);
+                    }
+                }
+                if origin.reason.is_some() {
+                    let refusing_node =
+                        mover.is_refused_by_target().then(|| self.peers.id_of(&order.to).ok());
+                    self.on_move_failed(process, &failure, refusing_node.flatten().map(node_number));
+                } else if !order.dry_run {
+                    let text = format!("{} {}: {}", order.pid, origin.command, failure_line(&failure));
+                    self.log_event(EventLevel::Warning, subject, text);
+                }
+                Response::Failed(failure)
+            }
+        };
+        if let Some(reply) = origin.reply.filter(|_| origin.wait || order.dry_run) {
+            send_response(&reply, response);
+        }
+        self.poll_wardens();
+    }
+}
+
+fn move_event_text(order: &MoveCommand, command: &str, report: &MoveReport, reason: Option<&str>) -> String {
+    let MoveCommand { pid, from, to, .. } = order;
+    #[expect(clippy::cast_precision_loss, reason = "shown with one decimal")]
+    let pause_ms = report.pause_us as f64 / 1000.0;
+    let text =
+        format!("{pid} {command}: moved {from} -> {to}, epoch {}, pause {pause_ms:.1} ms", report.epoch);
+    match reason {
+        Some(reason) => format!("{text}, by itself: {reason}"),
+        None => text,
+    }
+}

@@ -1,0 +1,142 @@
+//! Handles a report that this machine's disk is a clone. The agent verifies it, prints an error and exits, before it
+//! touches anything that belongs to the original machine.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::Participant;
+use machine::address::is_local;
+use machine::exit::{ExitCode, Failure};
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+use transport::NodeId;
+use transport::endpoint::{AgentEndpoint, Connection};
+use tui::model::EventLevel;
+
+use super::Node;
+use crate::agent::log::Notice;
+use crate::agent::peers::newcomers::CLOSE_COPY_PREFIX;
+use crate::agent::protocol::{Hello, Machine, PeerRequest, PeerResponse};
+use crate::agent::{AgentError, Event, peers};
+
+/// Whether peers report that this node is running on another machine, and at which address.
+#[derive(Debug, Default)]
+pub(in crate::agent) enum CloneSuspicion {
+    /// No peer has reported a clone.
+    #[default]
+    NotReported,
+    /// A peer has reported the original at this address, which has yet to be probed.
+    Reported(SocketAddr),
+    /// The address is being probed, or the probe found nothing.
+    Unconfirmed(SocketAddr),
+}
+
+impl Node {
+    /// Checks whether the reason with which member `peer_name` closed a connection reports this machine as a clone.
+    pub(in crate::agent) fn on_clone_report(&mut self, peer_name: &str, reason: &str) -> Option<Notice> {
+        let addr = reason.strip_prefix(CLOSE_COPY_PREFIX)?.parse().ok()?;
+        let is_first_report = matches!(self.clone_suspicion, CloneSuspicion::NotReported);
+        self.clone_suspicion = CloneSuspicion::Reported(addr);
+        is_first_report.then(|| {
+            let text = format!(
+                "{peer_name} reports that {} is running at {addr}, and that this machine is a copy of it: {CLONE_HINT}",
+                self.me.name
+            );
+            (EventLevel::Error, text)
+        })
+    }
+
+    /// Returns a newly reported address of the original, which must be probed: a peer's report alone does not stop the
+    /// agent.
+    pub(in crate::agent) fn take_address_to_probe(&mut self) -> Option<SocketAddr> {
+        let CloneSuspicion::Reported(addr) = self.clone_suspicion else { return None };
+        self.clone_suspicion = CloneSuspicion::Unconfirmed(addr);
+        Some(addr)
+    }
+
+    /// Fails if this machine may be a clone, because leaving under the shared identity would expel the original.
+    ///
+    /// # Errors
+    /// `Refused` if this machine may be a clone.
+    pub(in crate::agent) fn check_not_clone(&self, summary: &str) -> Result<(), Failure> {
+        let (CloneSuspicion::Reported(addr) | CloneSuspicion::Unconfirmed(addr)) = self.clone_suspicion
+        else {
+            return Ok(());
+        };
+        let reason = format!("{} is running at {addr}, and this machine is a copy of it", self.me.name);
+        Err(Failure::new(ExitCode::Refused, summary, reason).next(CLONE_HINT))
+    }
+}
+
+/// Checks whether the node is still running at its previous address, before this agent contacts any peer. Peers would
+/// mistake a clone for a restart, and kill the processes that they share with the node.
+///
+/// # Errors
+/// [`AgentError::ClonedDisk`] if another machine replies there with this node's identity.
+pub(in crate::agent) async fn check_former_address(
+    endpoint: &AgentEndpoint,
+    former: SocketAddr,
+    me: &Hello,
+) -> Result<(), AgentError> {
+    if former == me.member.addr || is_local(former.ip()) {
+        return Ok(());
+    }
+    match timeout(PROBE_TIMEOUT, is_running_at(endpoint, former, me)).await {
+        Ok(true) => Err(AgentError::ClonedDisk { name: me.member.name.clone(), addr: former }),
+        _ => Ok(()),
+    }
+}
+
+/// Probes `addr` in the background, and sends [`Event::CloneConfirmed`] if the node is really running there.
+pub(in crate::agent) fn probe_original(
+    endpoint: &Arc<AgentEndpoint>,
+    addr: SocketAddr,
+    me: Hello,
+    events: mpsc::Sender<Event>,
+) {
+    let endpoint = Arc::clone(endpoint);
+    tokio::spawn(async move {
+        if is_running_at(&endpoint, addr, &me).await {
+            // Sending fails only if the agent is shutting down.
+            let _ = events.send(Event::CloneConfirmed(addr)).await;
+        }
+    });
+}
+
+/// Serves a peer that has this node's own key, reporting only which machine this is.
+pub(in crate::agent) fn serve_own_identity(
+    connection: &Connection,
+    me: NodeId,
+    participant: Participant,
+    events: mpsc::Sender<Event>,
+) {
+    let closed = watch::channel(None).1;
+    let serving = peers::serve(connection.clone(), me, closed, participant, events);
+    tokio::spawn(timeout(OWN_IDENTITY_SERVE_TIMEOUT, serving));
+}
+
+/// Returns whether another machine replies at `addr` with this node's identity.
+async fn is_running_at(endpoint: &AgentEndpoint, addr: SocketAddr, me: &Hello) -> bool {
+    let Ok(connection) = endpoint.connect(addr, Some(me.member.id)).await else { return false };
+    match peers::send_request(&connection, &PeerRequest::Hello(me.clone())).await {
+        Ok(PeerResponse::Hello(other)) => is_other_machine(&me.machine, &other.machine),
+        // Agents of older versions close a connection that presents their own key. This agent does not, so it is
+        // another machine.
+        _ => connection.close_reason().is_some(),
+    }
+}
+
+/// Returns whether the reply came from another machine; a router may have forwarded the probe back to this one.
+fn is_other_machine(own: &Machine, other: &Machine) -> bool {
+    own != other
+}
+
+/// Advice for the user of a machine with a cloned disk.
+pub(crate) const CLONE_HINT: &str =
+    "to make this machine a separate node: homing leave --force, then join again";
+
+/// Timeout for probing the previous address; a running agent replies sooner.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+const OWN_IDENTITY_SERVE_TIMEOUT: Duration = Duration::from_secs(5);

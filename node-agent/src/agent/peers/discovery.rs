@@ -1,0 +1,273 @@
+//! Peer discovery: nodes exchange their identities, capabilities and member lists.
+
+use std::net::{IpAddr, SocketAddr};
+
+use cluster::MEMBERS_MAX;
+use cluster::membership::{Membership, Role, node_number};
+use tokio::sync::oneshot;
+use transport::endpoint::{CODE_DONE, Connection};
+use transport::{Capabilities, NodeId};
+use tui::model::EventLevel;
+
+use super::probe::SUPPORTS_ECHO;
+use super::{CLOSE_REMOVED, DialError, Peer, capabilities, send_request};
+use crate::agent::details::MANAGES_TREES;
+use crate::agent::flows::{REPORTS_OFFLOADED_ENDS, REPORTS_OPEN_ENDS};
+use crate::agent::identity::MachineIdentity;
+use crate::agent::jobs::Jobs;
+use crate::agent::log::EventSubject;
+use crate::agent::ports::HAS_PORTS;
+use crate::agent::protocol::{Hello, PeerRequest, PeerResponse};
+use crate::agent::{Agent, Event};
+use crate::members::Member;
+use crate::mover::limits::Limits;
+
+impl Agent {
+    pub(in crate::agent) fn on_unreachable(&mut self, id: NodeId, error: DialError) {
+        let reason = error.to_string();
+        if self.peers.on_dial_failed(id, error)
+            && let Some(member) = self.peers.members.get(id)
+        {
+            let name = member.name.clone();
+            self.log_event(
+                EventLevel::Warning,
+                EventSubject::node(&name),
+                format!("cannot reach {name}: {reason}"),
+            );
+        }
+    }
+
+    pub(in crate::agent) fn on_closed(&mut self, id: NodeId, serial: u64) {
+        let Some(reason) = self.peers.on_closed(id, serial) else { return };
+        self.consensus.participant.connections().remove(id);
+        self.balancer.forget_node(node_number(id));
+        self.check_copy_rejection(id, &reason);
+        if let Some(member) = self.peers.members.get(id) {
+            let name = member.name.clone();
+            let text = match reason.as_str() {
+                CLOSE_REMOVED => {
+                    let me = &self.node.me.name;
+                    format!(
+                        "{name} reports that {me} was removed from the cluster; to join again, first \
+                         run: homing leave --force"
+                    )
+                }
+                "" => format!("{name} is no longer connected; wardens on both nodes keep running"),
+                reason => {
+                    format!("{name} is no longer connected ({reason}); wardens on both nodes keep running")
+                }
+            };
+            self.log_event(EventLevel::Warning, EventSubject::node(&name), text);
+        }
+    }
+
+    /// Exchanges `Hello` messages with a peer, fetches its capabilities and sends it the latest report.
+    pub(in crate::agent) fn send_hello(&self, id: NodeId, connection: Connection) {
+        let (hello, events) = (self.hello(), self.events.clone());
+        let report = self.reporter.report.clone().bounded();
+        tokio::spawn(async move {
+            if let Ok(PeerResponse::Hello(hello)) =
+                send_request(&connection, &PeerRequest::Hello(hello)).await
+            {
+                // Sending fails only if the agent is shutting down.
+                let _ = events.send(Event::PeerGreeted { id, hello }).await;
+            }
+            let capabilities = capabilities::fetch(&connection).await;
+            let _ = events.send(Event::PeerCapabilities { id, capabilities }).await;
+            // Send the report now, so that the peer need not wait for the next periodic one.
+            let _ = send_request(&connection, &PeerRequest::Report(Box::new(report))).await;
+        });
+    }
+
+    pub(in crate::agent) fn hello(&self) -> Hello {
+        let members = self.peers.members.iter().cloned().collect();
+        let has_ca_key = self.credentials.admitter.has_ca_key();
+        Hello { member: self.node.me.clone(), machine: self.node.machine.clone(), members, has_ca_key }
+    }
+
+    /// Returns the capabilities that this node advertises.
+    pub(in crate::agent) fn own_capabilities(&self) -> Capabilities {
+        let capabilities =
+            self.node.machine_identity.add_to_capabilities(Limits::local().publish(Capabilities::default()));
+        capabilities
+            .with(ADDRESSES, &self.node.addresses.alternatives())
+            .with(SUPPORTS_ECHO, &true)
+            .with(HAS_PORTS, &true)
+            .with(REPORTS_OPEN_ENDS, &true)
+            .with(REPORTS_OFFLOADED_ENDS, &true)
+            .with(MANAGES_TREES, &true)
+    }
+
+    pub(in crate::agent) fn on_hello(&mut self, id: NodeId, hello: Hello) {
+        let peer = self.peers.entry(id);
+        if peer.machine.as_ref().is_some_and(|known| *known != hello.machine) {
+            // Stale message: it was in flight when another machine took over this identity.
+            return;
+        }
+        if hello.member.id != id || peer.name.as_ref() != Some(&hello.member.name) {
+            tracing::warn!(
+                "ignoring hello from {id}: it claims to be {} {}, which does not match its certificate",
+                hello.member.id,
+                hello.member.name
+            );
+            return;
+        }
+        // Only Raft servers hold the CA key.
+        let state = self.consensus.state();
+        let nodes = state.membership.nodes();
+        let may_sign = nodes.is_empty() || nodes.get(&id).is_some_and(|node| node.role == Role::Server);
+        let peer = self.peers.entry(id);
+        peer.has_ca_key = hello.has_ca_key && may_sign;
+        peer.machine = Some(hello.machine.clone());
+        let presence = MachineIdentity::from_report(hello.machine, hello.member.addr, &peer.capabilities);
+        self.peers.remember_presence(id, presence);
+        // A node's address comes from the node itself or from the replicated state. Addresses from third parties may be
+        // older or newer, so they are only candidates.
+        let members = hello.members.into_iter().take(MEMBERS_MAX);
+        let (known, unknown): (Vec<Member>, Vec<Member>) =
+            members.partition(|member| self.peers.members.get(member.id).is_some());
+        for member in known.iter().filter(|member| member.id != self.node.me.id) {
+            self.peers.members.add_third_party_addr(member.id, member.addr);
+        }
+        let unknown = unknown.into_iter().filter_map(|member| validate_member(&state.membership, member));
+        self.merge_members(std::iter::once(hello.member).chain(unknown));
+    }
+
+    pub(in crate::agent) fn on_capabilities(&mut self, id: NodeId, capabilities: Capabilities) {
+        if let (Some(machine), Some(member)) =
+            (self.peers.get(id).and_then(|peer| peer.machine.clone()), self.peers.members.get(id))
+        {
+            let presence = MachineIdentity::from_report(machine, member.addr, &capabilities);
+            self.peers.remember_presence(id, presence);
+        }
+        for addr in capabilities.get::<Vec<SocketAddr>>(ADDRESSES).into_iter().flatten() {
+            self.peers.members.add_alternative_addr(id, addr);
+        }
+        self.peers.set_capabilities(id, capabilities);
+        self.peers.probe_advertised_address(id, &self.events);
+    }
+
+    /// Adds or updates members. If anything changed, saves the list and sends it to all peers.
+    pub(in crate::agent) fn merge_members(&mut self, members: impl IntoIterator<Item = Member>) {
+        let mut changed = false;
+        let state = self.consensus.state();
+        let is_removed = |id: &NodeId| state.membership.removed().contains(id);
+        for member in
+            members.into_iter().filter(|member| member.id != self.node.me.id && !is_removed(&member.id))
+        {
+            changed |= self.peers.members.upsert(member);
+        }
+        if !changed {
+            return;
+        }
+        self.save_members();
+        for (id, connection) in self.peers.connections() {
+            self.send_hello(id, connection.clone());
+        }
+    }
+
+    pub(in crate::agent) fn save_members(&self) {
+        if let Err(error) = self.peers.members.save(&self.node.dirs.members_file()) {
+            tracing::warn!("cannot save the member list, so it will be lost on restart: {error}");
+        }
+    }
+
+    /// Applies the membership in the replicated state. Without a quorum, the list on disk remains in effect.
+    pub(in crate::agent) fn on_state_committed(&mut self) {
+        let state = self.consensus.state();
+        let nodes = state.membership.nodes();
+        let members = nodes
+            .iter()
+            .filter_map(|(id, node)| Some(Member { id: *id, name: node.name.clone(), addr: node.addr? }))
+            // A connected node has reported its own address, which takes precedence.
+            .filter(|member| !self.peers.get(member.id).is_some_and(Peer::has_sent_hello));
+        let members: Vec<Member> = members.collect();
+        self.merge_members(members);
+        let mut removed_any = false;
+        for id in state.membership.removed() {
+            let name = self.peers.members.get(*id).map(|member| member.name.clone());
+            self.consensus.participant.connections().remove(*id);
+            if self.peers.forget(*id) {
+                removed_any = true;
+                let name = name.unwrap_or_default();
+                self.notify_node_gone(&name);
+                let text = format!("{name} was removed from the cluster");
+                self.log_event(EventLevel::Warning, EventSubject::node(&name), text);
+            }
+        }
+        if removed_any {
+            self.save_members();
+        }
+        self.consensus.publish_address(&self.node.me, &self.events);
+        self.follow_rotation();
+        self.with_jobs(Jobs::reconcile);
+    }
+
+    /// Checks whether a member closed the connection because it considers this node a copy, and logs that.
+    pub(super) fn check_copy_rejection(&mut self, from: NodeId, reason: &str) {
+        let peer_name = self.peers.members.get(from).map_or("a node", |member| &member.name);
+        let notice = self.node.on_clone_report(peer_name, reason);
+        self.log_notices(notice);
+    }
+
+    /// Detects that the machine has lost its IP address, and switches to another one if possible.
+    pub(in crate::agent) fn check_own_address(&mut self) {
+        let peers = &self.peers;
+        let peer_ip = || peers.connections().next().map(|(_, connection)| connection.remote_address().ip());
+        let Some((notice, new_ip)) = self.node.check_address(peer_ip) else { return };
+        self.log_notices([notice]);
+        let Some(ip) = new_ip else { return };
+        self.programs.supervisor.set_ip(ip);
+        // Peers that dialled this node know only the old address. Close their connections, so that this node redials
+        // them from the new one.
+        let (dialled, others): (Vec<_>, Vec<_>) =
+            self.peers.connections_with_direction().partition(|(_, _, dialled)| *dialled);
+        others
+            .into_iter()
+            .for_each(|(_, connection, _)| connection.close(CODE_DONE, "the node's address has changed"));
+        for (id, connection, _) in dialled {
+            self.send_hello(id, connection);
+        }
+        self.consensus.publish_address(&self.node.me, &self.events);
+    }
+
+    /// Warns that a member can reach this node but is unreachable at its advertised address.
+    pub(in crate::agent) fn on_one_way_link(&mut self, id: NodeId, advertised: SocketAddr, from: IpAddr) {
+        let Some(member) = self.peers.members.get(id) else { return };
+        let (name, ports) = (member.name.clone(), self.programs.supervisor.ports.to_string());
+        let text = format!(
+            "{name} says that it is at {advertised}, but that address does not answer and its packets come \
+             from {from}: it cannot host guest processes. If it is behind a router, forward UDP {} \
+             and {ports}, and run on {name}: homing agent --announce {from}",
+            advertised.port()
+        );
+        self.log_event(EventLevel::Warning, EventSubject::node(&name), text);
+    }
+
+    /// Replies to a peer whose machine has not passed the identity check yet.
+    pub(in crate::agent) fn on_unverified_request(
+        &self,
+        request: &PeerRequest,
+        reply: oneshot::Sender<PeerResponse>,
+    ) {
+        let response = match request {
+            PeerRequest::Capabilities => PeerResponse::Capabilities(self.own_capabilities()),
+            _ => PeerResponse::Hello(self.hello()),
+        };
+        // Sending fails only if the peer has disconnected and no longer waits for the reply.
+        let _ = reply.send(response);
+    }
+}
+
+/// Validates a member that a peer has listed in its `Hello`. Any member is accepted while this node has no replicated
+/// membership. After that, only committed members are, under their committed names.
+fn validate_member(membership: &Membership, reported: Member) -> Option<Member> {
+    if membership.nodes().is_empty() {
+        return Some(reported);
+    }
+    let node = membership.nodes().get(&reported.id)?;
+    Some(Member { name: node.name.clone(), ..reported })
+}
+
+/// Name of the capability that lists a node's other addresses.
+const ADDRESSES: &str = "other addresses";

@@ -1,0 +1,129 @@
+//! Failure detection: runs this node's part of SWIM and derives the state of each member from it.
+
+use std::time::Duration;
+
+use cluster::membership::node_number;
+use cluster::swim::{Action, Datagram, Event, Liveness};
+use policy::balance::NodeNumber;
+use transport::NodeId;
+use tui::model::NodeState;
+
+use super::{Peer, Peers};
+
+impl Peers {
+    /// Returns when [`Peers::ping`] is due next, on the same clock as its `now` argument.
+    pub(in crate::agent) fn next_ping(&self) -> Duration {
+        self.swim.next_due()
+    }
+
+    /// Advances the SWIM timers, which sends pings and detects missed replies. Returns the nodes that were newly
+    /// declared dead.
+    pub(in crate::agent) fn ping(&mut self, now: Duration) -> Vec<NodeNumber> {
+        let actions = self.swim.step(Event::Tick { now });
+        self.apply_swim_actions(actions)
+    }
+
+    /// Sets the nodes that SWIM monitors to the current members. Returns the nodes that were newly declared dead.
+    pub(in crate::agent) fn sync_swim_members(&mut self) -> Vec<NodeNumber> {
+        let members: Vec<NodeNumber> = self.members.iter().map(|member| node_number(member.id)).collect();
+        let actions = self.swim.step(Event::Members(&members));
+        self.apply_swim_actions(actions)
+    }
+
+    /// Handles a SWIM datagram from a member. Returns the nodes that were newly declared dead.
+    pub(in crate::agent) fn on_swim_datagram(
+        &mut self,
+        now: Duration,
+        datagram: Datagram,
+    ) -> Vec<NodeNumber> {
+        let actions = self.swim.step(Event::Received { now, datagram });
+        self.apply_swim_actions(actions)
+    }
+
+    fn apply_swim_actions(&self, actions: Vec<Action>) -> Vec<NodeNumber> {
+        let mut dead = Vec::new();
+        for action in actions {
+            match action {
+                Action::Send { to, bytes } => {
+                    if let Some((_, connection)) = self.connections().find(|(id, _)| node_number(*id) == to) {
+                        connection.send_datagram(bytes);
+                    }
+                }
+                // The node's wardens and guest processes may still be running: either their leases expire, or the node
+                // returns.
+                Action::Died(node) => dead.extend((!self.is_reporting(node)).then_some(node)),
+            }
+        }
+        dead
+    }
+
+    /// Returns the state of a member, based on its own reports and on SWIM's verdict.
+    pub(in crate::agent) fn state_of(&self, id: NodeId) -> NodeState {
+        let Some(peer) = self.get(id) else { return NodeState::Lost };
+        // If no peer is reporting to this node, SWIM's verdicts are stale.
+        let verdict = self.swim.liveness(node_number(id)).filter(|_| self.is_any_peer_reporting());
+        self.peer_state(peer, verdict)
+    }
+
+    /// Returns whether a member is reporting to this node. If so, it is alive regardless of SWIM's verdict.
+    pub(in crate::agent) fn is_reporting(&self, node: NodeNumber) -> bool {
+        let mut members = self.members.iter().filter(|member| node_number(member.id) == node);
+        members.any(|member| self.state_of(member.id) == NodeState::Ok)
+    }
+
+    /// Returns whether SWIM has declared a member dead and it is not reporting to this node.
+    pub(in crate::agent) fn is_dead(&self, node: NodeNumber) -> bool {
+        self.swim.liveness(node) == Some(Liveness::Dead) && !self.is_reporting(node)
+    }
+
+    fn is_any_peer_reporting(&self) -> bool {
+        let mut peers = self.members.iter().filter_map(|member| self.get(member.id));
+        peers.any(|peer| self.peer_state(peer, None) == NodeState::Ok)
+    }
+
+    fn peer_state(&self, peer: &Peer, verdict: Option<Liveness>) -> NodeState {
+        // In a large cluster, each node's reports arrive less often.
+        let silence = peer.since_last_report().map(|silence| silence / self.report_cycle_s());
+        classify(peer.is_connected(), silence, verdict)
+    }
+}
+
+/// Derives a node's state from this node's own observations and SWIM's verdict.
+fn classify(connected: bool, silence: Option<Duration>, verdict: Option<Liveness>) -> NodeState {
+    let reported_within = |time| silence.is_some_and(|silence| silence <= time);
+    match verdict {
+        // A node that is reporting is alive, regardless of SWIM's verdict.
+        _ if connected && reported_within(SUSPECT_AFTER) => NodeState::Ok,
+        Some(Liveness::Dead) => NodeState::Lost,
+        Some(Liveness::Suspect) => NodeState::Suspect,
+        _ if reported_within(LOST_AFTER) || connected && silence.is_none() => NodeState::Suspect,
+        Some(Liveness::Alive) => NodeState::Unreached,
+        None => NodeState::Lost,
+    }
+}
+
+/// Silence after which a node is suspect: three missed reports.
+const SUSPECT_AFTER: Duration = Duration::from_secs(3);
+
+/// Silence after which a node counts as lost, unless SWIM still considers it alive or only suspect.
+const LOST_AFTER: Duration = Duration::from_secs(10);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_observations_override_the_swim_verdict() {
+        let verdicts = [None, Some(Liveness::Alive), Some(Liveness::Suspect), Some(Liveness::Dead)];
+        let states = |connected, silence_s: Option<u64>| {
+            verdicts.map(|verdict| classify(connected, silence_s.map(Duration::from_secs), verdict))
+        };
+        use NodeState::{Lost, Ok, Suspect, Unreached};
+        assert_eq!(states(true, Some(1)), [Ok; 4]);
+        assert_eq!(states(false, Some(1)), [Suspect, Suspect, Suspect, Lost]);
+        assert_eq!(states(true, Some(5)), [Suspect, Suspect, Suspect, Lost]);
+        assert_eq!(states(true, Some(11)), [Lost, Unreached, Suspect, Lost]);
+        assert_eq!(states(true, None), [Suspect, Suspect, Suspect, Lost]);
+        assert_eq!(states(false, None), [Lost, Unreached, Suspect, Lost]);
+    }
+}

@@ -1,0 +1,154 @@
+//! Handles requests from other agents.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use machine::proc;
+use migration::arrive::cgroups;
+use tokio::sync::oneshot;
+use transport::NodeId;
+use wardens::control::Offer;
+
+use crate::agent::Agent;
+use crate::agent::jobs::OutputPosition;
+use crate::agent::protocol::{BodySample, PeerRequest, PeerResponse};
+use crate::agent::warden_tasks::{start_guest_warden, wardens_ip};
+use crate::api::Reason;
+use crate::mover::Refusal;
+use crate::mover::place::{Capacity, check};
+use machine::proc::unix_ms;
+
+impl Agent {
+    pub(in crate::agent) fn on_peer_request(
+        &mut self,
+        id: NodeId,
+        request: PeerRequest,
+        reply: oneshot::Sender<PeerResponse>,
+    ) {
+        let response = match request {
+            PeerRequest::Hello(hello) => {
+                let own_hello = self.hello();
+                self.on_hello(id, hello);
+                PeerResponse::Hello(own_hello)
+            }
+            PeerRequest::Echo { nonce } => {
+                PeerResponse::Echo(self.peers.open_echo(&self.programs.supervisor, id, nonce))
+            }
+            PeerRequest::Capabilities => PeerResponse::Capabilities(self.own_capabilities()),
+            PeerRequest::Report(report) => {
+                self.log.merge(id, report.incarnation, &report.events);
+                self.peers.entry(id).record_report(report.bounded(), unix_ms());
+                PeerResponse::Ack
+            }
+            PeerRequest::Details(details) => {
+                self.on_details(id, *details);
+                PeerResponse::Ack
+            }
+            PeerRequest::KillLeftovers { job, index, uid } => {
+                let ended = self.jobs.kill_leftovers_for_peer(id, job, index, uid);
+                tokio::spawn(async move { reply.send(PeerResponse::LeftoversKilled(ended.await)) });
+                return;
+            }
+            PeerRequest::Ports(listing) => {
+                if let Some(ports) = &self.ports {
+                    ports.registrar.on_listing(id, listing);
+                }
+                PeerResponse::Ack
+            }
+            PeerRequest::Ends => {
+                let ends = self.open_ends();
+                tokio::spawn(async move { reply.send(PeerResponse::Ends(ends.await)) });
+                return;
+            }
+            PeerRequest::OffloadedEnds => {
+                let inodes = self.offloaded_ends();
+                tokio::spawn(async move { reply.send(PeerResponse::OffloadedEnds(inodes.await)) });
+                return;
+            }
+            PeerRequest::WardenGone { process, key } => {
+                self.on_peer_warden_gone(id, process, key);
+                PeerResponse::Ack
+            }
+            PeerRequest::Certify { request_der } => {
+                PeerResponse::Certified(self.credentials.admitter.renew(id, &request_der))
+            }
+            PeerRequest::Check(offer) => PeerResponse::Refused(self.check_offer(id, &offer)),
+            PeerRequest::Place(mut offer) => {
+                // The guest warden and this node's events use the name in the home's certificate, not the one that the
+                // offer claims.
+                if let Some(name) = self.peers.get(id).and_then(|peer| peer.name.clone()) {
+                    offer.home_name = name;
+                }
+                let refusals = self.check_offer(id, &offer);
+                if refusals.is_empty() {
+                    self.balancer.on_transfer_started(offer.process, self.started.elapsed());
+                    let (supervisor, events) = (Arc::clone(&self.programs.supervisor), self.events.clone());
+                    let advertised_ip = self.peers.members.get(id).map(|member| member.addr.ip());
+                    let home = wardens_ip(self.peers.get(id), advertised_ip);
+                    tokio::spawn(async move {
+                        reply.send(start_guest_warden(supervisor, offer, home, events).await)
+                    });
+                    return;
+                }
+                PeerResponse::Refused(refusals)
+            }
+            PeerRequest::ProposeMove(proposal) => {
+                return self.with_balancer(|balancer, context| {
+                    balancer.start_negotiation(context, id, *proposal, Some(reply))
+                });
+            }
+            PeerRequest::Capacity(capacity_request) => {
+                match self.with_balancer(|balancer, context| {
+                    balancer.on_capacity_request(context, id, &capacity_request)
+                }) {
+                    Some(own_hello) => PeerResponse::Capacity(Box::new(own_hello)),
+                    None => return,
+                }
+            }
+            PeerRequest::Output { task, attempt, stream, offset, uid } => {
+                let wanted = OutputPosition { stream, offset };
+                return self.jobs.on_peer_output(id, (task, attempt), wanted, uid, reply);
+            }
+            PeerRequest::Signal { task, attempt, signal, uid } => {
+                let allowed = self.jobs.check_peer(id, task);
+                let signalled = self.jobs.signal_local_task((task, attempt), signal, uid, Instant::now());
+                let signalled = async move {
+                    allowed?;
+                    signalled.await
+                };
+                tokio::spawn(async move { reply.send(PeerResponse::Signalled(signalled.await)) });
+                return;
+            }
+        };
+        // Sending fails only if the peer has disconnected and no longer waits for the reply.
+        let _ = reply.send(response);
+    }
+
+    fn check_offer(&mut self, from: NodeId, offer: &Offer) -> Vec<Refusal> {
+        if offer.process.home != from {
+            return vec![Refusal::NotHome];
+        }
+        if self.with_balancer(|balancer, context| balancer.closed_reason(context)).is_some() {
+            return vec![Refusal::Closed];
+        }
+        if let Some(Reason { text, .. }) = self.programs.supervisor.obstacles.get().coming {
+            return vec![Refusal::Warden { reason: text.into() }];
+        }
+        if let Err(error) = self.programs.supervisor.port_shares.claim(offer.needs.uid) {
+            return vec![Refusal::Warden { reason: error.to_string().into() }];
+        }
+        let node_capacity = Capacity {
+            cpu: proc::cpu_features(),
+            memory_free_bytes: proc::memory_free_bytes()
+                .min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)),
+            families: self.programs.families.guests().count(),
+            allow_root: self.programs.supervisor.allow_root,
+        };
+        let is_here = |body: &&BodySample| {
+            self.programs.families.guests().any(|family| family.status.process == body.family)
+        };
+        let guests_bytes =
+            self.reporter.report.bodies.iter().filter(is_here).map(|body| body.rss_bytes).sum();
+        check(&offer.needs, &self.programs.supervisor.reserve.offered(node_capacity, guests_bytes))
+    }
+}

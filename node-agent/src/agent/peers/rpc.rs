@@ -1,0 +1,97 @@
+//! RPC between agents: each request and its response use a stream of their own.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::Participant;
+use machine::exit::error_chain;
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::time::timeout;
+use transport::NodeId;
+use transport::channel::Channel;
+use transport::endpoint::{CODE_DONE, Connection};
+use transport::text::Text;
+
+use crate::agent::Event;
+use crate::agent::protocol::{PeerRequest, PeerResponse};
+use crate::mover::Refusal;
+
+/// Sends a request to another agent and returns its response.
+///
+/// # Errors
+/// [`Refusal::Unreachable`], with the reason why no response arrived.
+pub(in crate::agent) async fn send_request(
+    connection: &Connection,
+    request: &PeerRequest,
+) -> Result<PeerResponse, Refusal> {
+    let exchange = async {
+        let (mut sender, mut receiver) = connection.open(Channel::Agent).await?;
+        sender.send(request, &[]).await?;
+        sender.finish();
+        receiver.recv::<PeerResponse>().await
+    };
+    let reason = match timeout(REQUEST_TIMEOUT, exchange).await {
+        Ok(Ok(Some((response, _)))) => return Ok(response),
+        Ok(Ok(None)) => Text::from("the peer closed the stream"),
+        Ok(Err(error)) => error_chain(&error).into(),
+        Err(_) => format!("no reply within {} s", REQUEST_TIMEOUT.as_secs()).into(),
+    };
+    Err(Refusal::Unreachable { reason })
+}
+
+/// Serves the other agent's requests until the connection closes. Until `gate` opens, only `Hello` and `Capabilities`
+/// requests are answered; all others wait.
+pub(in crate::agent) async fn serve(
+    connection: Connection,
+    id: NodeId,
+    mut gate: watch::Receiver<Option<u64>>,
+    consensus: Participant,
+    events: mpsc::Sender<Event>,
+) {
+    let read_slots = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
+    while let Some((channel, mut sender, mut receiver)) = connection.accept().await {
+        let (consensus, events, mut gate) = (consensus.clone(), events.clone(), gate.clone());
+        let read_slots = Arc::clone(&read_slots);
+        tokio::spawn(async move {
+            if channel == Channel::Cluster && gate.wait_for(Option::is_some).await.is_ok() {
+                return consensus.serve_stream(id, sender, receiver).await;
+            }
+            if channel != Channel::Agent {
+                return sender.reset(CODE_DONE);
+            }
+            let read_request = async {
+                let _permit = read_slots.acquire().await.ok()?;
+                timeout(REQUEST_TIMEOUT, receiver.recv::<PeerRequest>()).await.ok()?.ok()?
+            };
+            let Some((request, _)) = read_request.await else { return sender.reset(CODE_DONE) };
+            let (reply, response) = oneshot::channel();
+            let is_introduction = matches!(request, PeerRequest::Hello(_) | PeerRequest::Capabilities);
+            let event = if is_introduction && gate.borrow().is_none() {
+                Event::UnverifiedPeerRequest { request, reply }
+            } else if gate.wait_for(Option::is_some).await.is_ok() {
+                Event::PeerRequested { id, request, reply }
+            } else {
+                return sender.reset(CODE_DONE);
+            };
+            let queued = events.send(event).await;
+            if let (Ok(()), Ok(response)) = (queued, response.await)
+                && sender.send(&response, &[]).await.is_ok()
+            {
+                sender.finish();
+            }
+        });
+    }
+    // The connection can close before it is admitted, so wait for the admission: nothing else would report the close.
+    let serial = gate.wait_for(Option::is_some).await.ok().and_then(|serial| *serial);
+    if let Some(serial) = serial {
+        // Sending fails only if the agent is shutting down.
+        let _ = events.send(Event::PeerClosed { id, serial }).await;
+    }
+}
+
+/// Maximum number of requests that are read from one member at a time. Each can have the maximum message size, and a
+/// member can open a thousand streams.
+const CONCURRENT_READS_MAX: usize = 32;
+
+/// Timeout for a request to another agent, which may have to start a warden before it replies.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

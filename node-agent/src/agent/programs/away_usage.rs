@@ -1,0 +1,176 @@
+//! CPU time and memory of families that are away: guests measure them, and their homes add them up.
+
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
+
+use machine::mark::RunMark;
+use machine::proc::{self, ProcessMemory};
+use transport::{NodeId, ProcessId};
+use wardens::control::CpuTime;
+
+use super::Programs;
+use super::families::Families;
+use crate::agent::background::BackgroundMeasurement;
+use crate::agent::details::GuestUsage;
+
+/// Measures the resource usage of the guest families on this node.
+#[derive(Debug, Default)]
+pub(in crate::agent) struct GuestMeter {
+    by_home: HashMap<NodeId, BackgroundMeasurement<Vec<(u32, MemorySample)>>>,
+    /// The last memory measurement of each guest family, keyed by the PID of its guest warden.
+    measured: HashMap<u32, MemorySample>,
+    /// Final figures of families that have left. They are repeated until every home has been sent a report.
+    ended: Vec<(GuestUsage, Instant)>,
+}
+
+impl GuestMeter {
+    /// Returns the usage of the current guest families, and of those that left within `repeat_for`.
+    pub(in crate::agent) fn measure(
+        &mut self,
+        families: &Families,
+        published: Vec<(CpuTime, bool)>,
+        repeat_for: Duration,
+    ) -> Vec<GuestUsage> {
+        let mut cpu_ms = HashMap::new();
+        for (time, is_final) in published {
+            let CpuTime { family, warden, .. } = time;
+            cpu_ms.insert(warden, time.cpu_ms);
+            if is_final {
+                self.ended.push((
+                    GuestUsage { family, warden, cpu_ms: time.cpu_ms, memory_bytes: None },
+                    Instant::now(),
+                ));
+            }
+        }
+        self.measure_memory(families);
+        self.ended.retain(|(_, at)| at.elapsed() < repeat_for);
+        let current = families.guests().map(|family| GuestUsage {
+            family: family.status.process,
+            warden: family.status.pid,
+            cpu_ms: cpu_ms.get(&family.status.pid).copied().unwrap_or(0),
+            memory_bytes: self.measured.get(&family.status.pid).map(|measured| measured.bytes),
+        });
+        current.chain(self.ended.iter().map(|(stay, _)| *stay)).collect()
+    }
+
+    fn measure_memory(&mut self, families: &Families) {
+        self.measured
+            .extend(self.by_home.values_mut().filter_map(BackgroundMeasurement::take_result).flatten());
+        let wardens: HashSet<u32> = families.guests().map(|family| family.status.pid).collect();
+        self.measured.retain(|warden, _| wardens.contains(warden));
+        let mut due: HashMap<NodeId, Vec<(u32, u64, Vec<u32>)>> = HashMap::new();
+        for status in
+            families.guests().map(|family| &family.status).filter(|status| !status.processes.is_empty())
+        {
+            let pids: Vec<u32> = status.processes.iter().map(|body| body.local_pid).collect();
+            let resident_bytes: u64 =
+                pids.iter().filter_map(|pid| proc::process(*pid)).map(|body| body.rss_bytes).sum();
+            // Among several processes, a write can turn a shared page into two without changing any resident size.
+            let is_unchanged = |last: &MemorySample| {
+                pids.len() == 1 && last.resident_bytes.abs_diff(resident_bytes) <= resident_bytes / 100
+            };
+            if !self.measured.get(&status.pid).is_some_and(is_unchanged) {
+                due.entry(status.process.home).or_default().push((status.pid, resident_bytes, pids));
+            }
+        }
+        self.by_home
+            .retain(|home, background| due.contains_key(home) || !background.is_ready(MEMORY_DIVISOR));
+        for (home, stays) in due {
+            let background = self.by_home.entry(home).or_default();
+            if background.is_ready(MEMORY_DIVISOR) {
+                let measure = |(warden, resident_bytes, pids): (u32, u64, Vec<u32>)| {
+                    (
+                        warden,
+                        MemorySample {
+                            resident_bytes,
+                            bytes: pids.into_iter().filter_map(ProcessMemory::body_pss_bytes).sum(),
+                        },
+                    )
+                };
+                background.start(move || stays.into_iter().map(measure).collect());
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+struct MemorySample {
+    /// The family's resident size at the time of the measurement.
+    resident_bytes: u64,
+    bytes: u64,
+}
+
+/// The usage that guests have reported for the families of this home.
+#[derive(Debug, Default)]
+pub(in crate::agent) struct AwayAccounts(HashMap<ProcessId, Account>);
+
+#[derive(Debug)]
+struct Account {
+    run: Option<RunMark>,
+    /// The last reported CPU time of each of the family's stays at a guest, keyed by the guest and its warden's PID.
+    stays: HashMap<(NodeId, u32), u64>,
+    /// The last reported memory usage, and the node that reported it.
+    memory: Option<(String, u64)>,
+    last_away: Instant,
+}
+
+impl AwayAccounts {
+    /// Opens the account of a family that is away, or keeps it open.
+    pub(in crate::agent) fn open(&mut self, family: ProcessId, run: Option<RunMark>) {
+        let now = Instant::now();
+        let account = self.0.entry(family).or_insert(Account {
+            run,
+            stays: HashMap::new(),
+            memory: None,
+            last_away: now,
+        });
+        (account.run, account.last_away) = (account.run.or(run), now);
+    }
+
+    /// Closes the accounts of families that have not been away for so long that their final figures must have arrived.
+    pub(in crate::agent) fn close_old(&mut self) {
+        self.0.retain(|_, account| account.last_away.elapsed() < ACCOUNT_TTL);
+    }
+
+    /// Returns the CPU time that a family has used at guests.
+    pub(in crate::agent) fn cpu(&self, family: &ProcessId) -> Duration {
+        let stays = self.0.get(family).into_iter().flat_map(|account| account.stays.values());
+        Duration::from_millis(stays.fold(0, |sum, cpu_ms| cpu_ms.saturating_add(sum)))
+    }
+
+    /// Returns the memory of a family at the guest `node`, if that guest has reported it.
+    pub(in crate::agent) fn memory_bytes(&self, family: &ProcessId, node: &str) -> Option<u64> {
+        self.0.get(family)?.memory.as_ref().filter(|(from, _)| from == node).map(|(_, bytes)| *bytes)
+    }
+}
+
+impl Programs {
+    /// Adds a guest's figures to the accounts of this home's families.
+    pub(in crate::agent) fn on_stays(&mut self, guest: NodeId, name: &str, stays: &[GuestUsage]) {
+        for stay in stays {
+            let Some(account) = self.away.0.get_mut(&stay.family) else { continue };
+            let is_at_guest =
+                self.families.by_first_process(&stay.family).is_some_and(|family| family.status.at == name);
+            if let Some(bytes) = stay.memory_bytes.filter(|_| is_at_guest) {
+                account.memory = Some((name.to_owned(), bytes));
+            }
+            if account.stays.len() >= STAYS_MAX && !account.stays.contains_key(&(guest, stay.warden)) {
+                continue;
+            }
+            let counted_ms = account.stays.entry((guest, stay.warden)).or_default();
+            let added_ms = stay.cpu_ms.saturating_sub(*counted_ms);
+            *counted_ms += added_ms;
+            if let Some(run) = account.run {
+                self.runs.add_away_cpu(run, added_ms);
+            }
+        }
+    }
+}
+
+/// Measuring the guest processes of one home takes at most 2 % of a core.
+const MEMORY_DIVISOR: u32 = 50;
+
+const ACCOUNT_TTL: Duration = Duration::from_secs(60);
+
+/// Maximum number of stays at guests that are accounted for one family.
+const STAYS_MAX: usize = 4096;

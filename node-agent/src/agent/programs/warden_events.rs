@@ -1,0 +1,255 @@
+//! Polls this node's wardens and sends them notifications. The agent notices a killed warden immediately and notifies
+//! its peers. The family's other warden would otherwise see only silence, which it cannot distinguish from a network
+//! failure.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use machine::config::HOME_UNREACHABLE_FILE;
+use machine::exit::JOB_LOST_STATUS;
+use machine::proc;
+use migration::sys::{pidfd, readiness};
+use tokio::sync::mpsc;
+use transport::{KeyHash, NodeId, ProcessId};
+use tui::model::EventLevel;
+use wardens::control::{ToWarden, WardenRole, WardenStatus};
+
+use crate::agent::log::EventSubject;
+use crate::agent::peers;
+use crate::agent::protocol::PeerRequest;
+use crate::agent::supervisor::{self, Homecoming, WardenError};
+use crate::agent::{Agent, Event};
+use crate::api::CAME_HOME;
+
+/// Requests the first status of a newly started warden, so that the agent can watch for its exit.
+pub(in crate::agent) async fn fetch_first_status(socket: PathBuf, events: mpsc::Sender<Event>) {
+    for _ in 0..FIRST_STATUS_ATTEMPTS {
+        match supervisor::status(&socket).await {
+            Err(WardenError::Gone) => return,
+            // A guest warden replies only once the home warden has connected.
+            Err(_) => {}
+            Ok(status) => {
+                // Sending fails only if the agent is shutting down.
+                let _ = events.send(Event::WardenStatusReceived { socket, status: Ok(status) }).await;
+                return;
+            }
+        }
+    }
+}
+
+impl Agent {
+    /// Requests the status of every warden that has a socket, including those that a previous agent started.
+    pub(in crate::agent) fn poll_wardens(&mut self) {
+        for (pid, reason) in self.programs.supervisor.take_losses() {
+            let about = EventSubject::process(&self.node.me.name.clone(), pid);
+            self.log_event(EventLevel::Error, about, format!("{pid}: {reason}"));
+        }
+
+        self.process_homecomings();
+        let sockets = self.programs.supervisor.sockets();
+        self.programs
+            .families
+            .retain_sockets(&sockets)
+            .iter()
+            .for_each(|socket| self.programs.supervisor.sweep(socket));
+        for socket in sockets {
+            let events = self.events.clone();
+            tokio::spawn(async move {
+                let status = supervisor::status(&socket).await;
+                let is_guest = status.as_ref().is_ok_and(|status| status.role == WardenRole::Guest);
+                // Sending fails only if the agent is shutting down.
+                let _ = events.send(Event::WardenStatusReceived { socket: socket.clone(), status }).await;
+                if is_guest {
+                    let round_trips_per_s = supervisor::partners(&socket).await;
+                    let _ = events.send(Event::ChannelTraffic { socket, round_trips_per_s }).await;
+                }
+            });
+        }
+    }
+
+    /// Records the programs that came home on their own, overriding the last status of their wardens.
+    pub(in crate::agent) fn process_homecomings(&mut self) {
+        for Homecoming { pid, command, reason } in self.programs.supervisor.take_homecomings() {
+            let (members, from) = (self.programs.families.members_of(pid), self.programs.current_node(pid));
+            self.programs.families.record_homecoming(pid);
+            self.credit_forks(&members, &from);
+            let about = EventSubject::process(&self.node.me.name.clone(), pid);
+            self.log_event(EventLevel::Info, about, format!("{pid} {command}: {CAME_HOME}{reason}"));
+        }
+    }
+
+    pub(in crate::agent) fn on_warden_status(
+        &mut self,
+        socket: &Path,
+        status: Result<WardenStatus, WardenError>,
+    ) {
+        match status {
+            Ok(status) => {
+                if status.role == WardenRole::Home
+                    && status.epoch.0 > 0
+                    && self.programs.managed.get(status.process.pid).is_none()
+                    && let Some(process) = proc::process(status.process.pid)
+                {
+                    self.programs.managed.manage(&process);
+                }
+                let pid = status.pid;
+                if self.programs.families.update(socket, status, Instant::now()) {
+                    self.watch_warden(socket, pid);
+                }
+            }
+            Err(WardenError::Gone) => match self.programs.families.status(socket).map(|status| status.pid) {
+                // Peers must be notified of the warden's death even if a status poll detects it before the pidfd
+                // watcher does.
+                Some(pid) if proc::process(pid).is_none_or(|process| process.zombie) => {
+                    self.on_warden_exited(socket, pid);
+                }
+                // The warden is exiting.
+                Some(_) => {}
+                None => self.programs.supervisor.sweep(socket),
+            },
+            // The warden is busy or about to exit; the next poll will show which.
+            Err(error) => tracing::debug!(
+                "cannot get the status of warden {}: {}",
+                socket.display(),
+                error.with_causes()
+            ),
+        }
+    }
+
+    /// Spawns a task that waits for a warden to exit, using the PID from its first status.
+    fn watch_warden(&self, socket: &Path, pid: u32) {
+        let watched = pidfd::open(pid).map(readiness::readable);
+        let (socket, events) = (socket.to_owned(), self.events.clone());
+        tokio::spawn(async move {
+            let is_gone = match watched {
+                Ok(Ok(watched)) => watched.readable().await.is_ok(),
+                // The warden has exited already.
+                Err(errno) => errno.is_task_gone(),
+                Ok(Err(_)) => false,
+            };
+            if is_gone {
+                // Sending fails only if the agent is shutting down.
+                let _ = events.send(Event::WardenExited { socket, pid }).await;
+            }
+        });
+    }
+
+    pub(in crate::agent) fn on_warden_exited(&mut self, socket: &Path, pid: u32) {
+        let Some(status) = self.programs.families.status(socket).filter(|status| status.pid == pid).cloned()
+        else {
+            return;
+        };
+        self.programs.families.remove(socket);
+        // A warden that exits cleanly removes its socket once it has notified its peer. A new warden may already be
+        // listening on the same path.
+        if !socket.exists() || supervisor::is_listening(socket) {
+            return;
+        }
+        let lease_expired = fs::remove_file(socket.with_extension(HOME_UNREACHABLE_FILE)).is_ok();
+        self.programs.supervisor.sweep(socket);
+        let WardenStatus { role, process, key, home_name, at, .. } = status;
+        let text = match role {
+            WardenRole::Home if at == home_name => {
+                format!("{}: its home warden was killed; the process continues at home", process.pid)
+            }
+            WardenRole::Home => {
+                format!("{}: its home warden was killed, and so was the process", process.pid)
+            }
+            WardenRole::Guest if lease_expired => {
+                format!(
+                    "{} of {home_name}: terminated here because its home warden did not answer before \
+                     the lease expired",
+                    process.pid
+                )
+            }
+            WardenRole::Guest => format!("{} of {home_name}: its guest warden was killed", process.pid),
+        };
+        self.log_event(EventLevel::Warning, EventSubject::process(&home_name, process.pid), text);
+        let affected_peers =
+            self.peers.connections().filter(|(id, _)| role == WardenRole::Home || *id == process.home);
+        for (_, connection) in affected_peers {
+            let connection = connection.clone();
+            tokio::spawn(async move {
+                // If the notification fails, the peer finds out when the connection between the wardens times out.
+                let _ = peers::send_request(&connection, &PeerRequest::WardenGone { process, key }).await;
+            });
+        }
+    }
+
+    /// Handles a peer's report that its warden with this key was killed, by notifying this node's wardens of that
+    /// family. For a family whose home is another node, only that home's report is accepted.
+    pub(in crate::agent) fn on_peer_warden_gone(&mut self, from: NodeId, process: ProcessId, key: KeyHash) {
+        if ![self.node.me.id, from].contains(&process.home) {
+            tracing::warn!(
+                "ignoring report from {from} about a warden of process {}, whose home is a third node",
+                process.pid
+            );
+            return;
+        }
+        if process.home == self.node.me.id {
+            let node = self.peers.members.get(from).map_or("a node", |member| &member.name).to_owned();
+            let away = self
+                .programs
+                .families
+                .by_home_pid(process.pid)
+                .is_some_and(|family| family.status.at == node);
+            let text = if away {
+                format!(
+                    "{}: its guest warden at {node} is gone; the process was running there, so it \
+                     exits with status {JOB_LOST_STATUS}",
+                    process.pid
+                )
+            } else {
+                format!(
+                    "{}: its guest warden at {node} is gone; the process had not migrated there yet",
+                    process.pid
+                )
+            };
+            self.log_event(
+                EventLevel::Warning,
+                EventSubject::process(&self.node.me.name.clone(), process.pid),
+                text,
+            );
+        }
+        for socket in self.programs.supervisor.sockets_of(process) {
+            spawn_notify(socket, ToWarden::PeerGone { key });
+        }
+    }
+
+    /// Handles a node that is back after losing power or otherwise losing all its processes. Nothing that ran there
+    /// survived, and its wardens could not notify their peers.
+    pub(in crate::agent) fn on_node_restarted(&mut self, name: &str) {
+        let text = format!("{name} has restarted: its own programs and the guest processes there are lost");
+        self.log_event(EventLevel::Warning, EventSubject::node(name), text);
+        self.notify_node_gone(name);
+    }
+
+    /// Sends a newly connected node's IP address to the local wardens, which may be trying to reach their peers on that
+    /// node.
+    pub(in crate::agent) fn notify_node_address(&self, name: &str, ip: IpAddr) {
+        for socket in self.programs.supervisor.sockets() {
+            spawn_notify(socket, ToWarden::NodeAt { node: name.to_owned(), ip });
+        }
+    }
+
+    /// Notifies the local wardens that a node is gone. Bodies on that node are given up, and its guest processes on
+    /// this node are terminated.
+    pub(in crate::agent) fn notify_node_gone(&self, name: &str) {
+        for socket in self.programs.supervisor.sockets() {
+            spawn_notify(socket, ToWarden::NodeGone { node: name.to_owned() });
+        }
+    }
+}
+
+fn spawn_notify(socket: PathBuf, message: ToWarden) {
+    tokio::spawn(async move {
+        if let Err(error) = supervisor::notify(&socket, &message).await {
+            tracing::debug!("cannot notify warden {}: {}", socket.display(), error.with_causes());
+        }
+    });
+}
+
+/// Attempts to get a new warden's first status. Each waits at most a second.
+const FIRST_STATUS_ATTEMPTS: u32 = 10;

@@ -1,0 +1,316 @@
+//! Starts wardens, finds those that a previous agent started, and connects to them.
+//!
+//! Each warden runs in its own session with its own log file, so that it survives its agent. Each request uses a new
+//! connection; a move keeps one connection from `Prepare` to its end.
+
+use std::fs::{self, File};
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use machine::config::{HOME_UNREACHABLE_FILE, UdpPortRange, home_warden_file};
+use machine::shares::Claim;
+use machine::{address, proc};
+use tokio::process::{Child, Command};
+use tokio::sync::{Mutex, RwLock};
+use tokio::time::{Instant, sleep, timeout_at};
+use transport::frame::{Reader, Writer};
+use transport::{NodeId, ProcessId};
+use wardens::control::{Accept, Offer};
+
+use crate::members::node_id_to_hex;
+use crate::mover::place::Reserve;
+use crate::self_test::SelfTestStatus;
+use client::connect_if_alive;
+
+mod client;
+mod udp_ports;
+mod warden_files;
+
+pub(super) use client::{
+    WardenConnection, WardenError, is_listening, notify, partners, requirements, status,
+};
+pub(super) use udp_ports::{NoUdpPorts, UdpPorts};
+pub(super) use warden_files::Homecoming;
+
+/// Starts and finds this node's wardens, and holds the settings that they are started with.
+#[derive(Debug)]
+pub(super) struct WardenSupervisor {
+    /// Path of the `homing` binary.
+    pub(super) program: PathBuf,
+    /// Directory of the wardens' control sockets.
+    pub(super) dir: PathBuf,
+    /// The IP address that is advertised to peers.
+    pub(super) ip: std::sync::RwLock<IpAddr>,
+    /// Wildcard address to which wardens bind their UDP sockets, if no address was configured.
+    pub(super) wildcard_ip: Option<IpAddr>,
+    /// External address at which peers reach the wardens, if it differs from the local one.
+    pub(super) external_ip: Option<IpAddr>,
+    /// Range of UDP ports for wardens.
+    pub(super) ports: UdpPortRange,
+    /// Each user's share of the wardens' UDP ports.
+    pub(super) port_shares: UdpPorts,
+    /// Name of this node.
+    pub(super) node_name: String,
+    /// ID of this node.
+    pub(super) node_id: NodeId,
+    /// Whether processes of UID 0 may migrate.
+    pub(super) allow_root: bool,
+    /// Lease duration for this home's families while they are away, in seconds.
+    pub(super) lease_s: u32,
+    /// Resources that this node withholds from guest processes.
+    pub(super) reserve: Reserve,
+    /// Maximum memory that one guest family may use on this node, in bytes.
+    pub(super) family_memory_bytes: u64,
+    /// Known reasons why processes cannot migrate to or from this machine.
+    pub(super) obstacles: SelfTestStatus,
+    /// Locks, selected by PID, that are held while a home warden starts, so that no process gets two competing wardens.
+    pub(super) home_start_locks: [Mutex<()>; 32],
+    /// Read-locked while any warden starts, so that a cleanup cannot mistake its new socket for a dead warden's.
+    pub(super) spawn_lock: RwLock<()>,
+}
+
+impl WardenSupervisor {
+    /// Returns the address to which newly started wardens bind their UDP sockets.
+    pub(super) fn bind_ip(&self) -> IpAddr {
+        self.wildcard_ip.unwrap_or_else(|| self.ip())
+    }
+
+    /// Returns the address at which a peer with address `peer` can reach this node's wardens.
+    pub(super) fn ip_for_peer(&self, peer: Option<IpAddr>) -> IpAddr {
+        let routed_ip = || peer.filter(|_| self.wildcard_ip.is_some()).and_then(address::source_address_for);
+        // With an external address, the router is assumed to forward the UDP ports unchanged.
+        self.external_ip.or_else(routed_ip).unwrap_or_else(|| self.ip())
+    }
+
+    fn ip(&self) -> IpAddr {
+        *self.ip.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the address that is advertised to peers.
+    pub(super) fn set_ip(&self, ip: IpAddr) {
+        *self.ip.write().unwrap_or_else(PoisonError::into_inner) = ip;
+    }
+
+    /// Returns the socket path of a process's home warden. The start time guards against PID reuse.
+    #[must_use]
+    pub(super) fn home_socket(&self, pid: u32, start_ticks: u64) -> PathBuf {
+        home_warden_file(&self.dir, pid, start_ticks, "sock")
+    }
+
+    /// Returns an unused socket path for a guest warden. The epoch separates a family's next stay from its previous
+    /// one, and the attempt number separates a retry from a warden that is still waiting for a failed attempt.
+    fn guest_socket(&self, process: ProcessId, epoch: u64) -> PathBuf {
+        let ProcessId { home, pid, start_ticks } = process;
+        let name = format!("guest-{home}-{pid}-{start_ticks}-{epoch}");
+        let sockets = (1..=ATTEMPTS_MAX).map(|attempt| self.dir.join(format!("{name}.{attempt}.sock")));
+        let is_free = |socket: &PathBuf| {
+            remove_stale_files(socket);
+            !socket.exists()
+        };
+        sockets.clone().find(is_free).or_else(|| sockets.last()).unwrap_or_default()
+    }
+
+    /// Connects to the home warden of a process, starting it if there is none.
+    ///
+    /// # Errors
+    /// Fails with the warden's last log line if it exits, or if it is not listening by `deadline`.
+    pub(super) async fn connect_home_warden(
+        &self,
+        pid: u32,
+        start_ticks: u64,
+        deadline: Instant,
+    ) -> Result<WardenConnection, WardenError> {
+        let _start_guard = self.home_start_locks[pid as usize % self.home_start_locks.len()].lock().await;
+        let _spawn_guard = self.spawn_lock.read().await;
+        let socket = self.home_socket(pid, start_ticks);
+        if let Some(connection) = connect_if_alive(&socket, deadline).await? {
+            return Ok(connection);
+        }
+        remove_stale_files(&socket);
+        // If the process is gone, its warden reports that and exits.
+        let ports = self.port_shares.claim(proc::process(pid).map_or(0, |process| process.uids[0]))?;
+        let start = async || {
+            let mut command = self.command("home", &socket)?;
+            command.args(["--pid", &pid.to_string()]).stdin(Stdio::null()).stdout(Stdio::null());
+            spawn(command).await
+        };
+        let mut child = start().await?;
+        loop {
+            match connect_if_alive(&socket, deadline).await {
+                Ok(None) => {}
+                Ok(Some(connection)) => {
+                    reap(child, ports);
+                    return Ok(connection);
+                }
+                Err(error) => {
+                    kill_unused_warden(child, &socket).await;
+                    return Err(error);
+                }
+            }
+            let exit_status = child.try_wait().map_err(WardenError::Start)?;
+            if exit_status.is_some_and(|status| status.success()) && Instant::now() < deadline {
+                // A status query connected to the new socket first and disconnected, so the warden considered itself
+                // idle and exited. Start it again.
+                child = start().await?;
+            } else if exit_status.is_some() {
+                let error = exit_error(&socket);
+                remove_stale_files(&socket);
+                return Err(error);
+            }
+            if Instant::now() >= deadline {
+                kill_unused_warden(child, &socket).await;
+                return Err(WardenError::Timeout);
+            }
+            sleep(CONNECT_RETRY).await;
+        }
+    }
+
+    /// Starts a guest warden for an offer. Returns its acceptance, its PID and its socket path.
+    ///
+    /// # Errors
+    /// Fails with the warden's last log line if it exits, or if it does not reply by `deadline`.
+    pub(super) async fn start_guest_warden(
+        &self,
+        offer: &Offer,
+        deadline: Instant,
+    ) -> Result<(Accept, u32, PathBuf), WardenError> {
+        let _spawn_guard = self.spawn_lock.read().await;
+        let ports = self.port_shares.claim(offer.needs.uid)?;
+        let socket = self.guest_socket(offer.process, offer.epoch.0);
+        let mut command = self.command("guest", &socket)?;
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = spawn(command).await?;
+        let (Some(stdin), Some(stdout), Some(pid)) = (child.stdin.take(), child.stdout.take(), child.id())
+        else {
+            return Err(WardenError::Start(io::Error::other("the warden's stdin and stdout are not piped")));
+        };
+        let exchange = async {
+            Writer::new(stdin).send(offer, &[]).await.map_err(WardenError::Transport)?;
+            let reply = Reader::new(stdout).recv::<Accept>().await.map_err(WardenError::Transport)?;
+            reply.map(|(accept, _)| accept).ok_or_else(|| exit_error(&socket))
+        };
+        match timeout_at(deadline, exchange).await {
+            Ok(Ok(accept)) => {
+                reap(child, ports);
+                Ok((accept, pid, socket))
+            }
+            // If the warden has exited, its log explains more than a broken pipe does.
+            Ok(Err(error)) => {
+                let has_exited = timeout_at(deadline, child.wait()).await.is_ok();
+                let error = if has_exited { exit_error(&socket) } else { error };
+                kill_unused_warden(child, &socket).await;
+                Err(error)
+            }
+            Err(_) => {
+                kill_unused_warden(child, &socket).await;
+                Err(WardenError::Timeout)
+            }
+        }
+    }
+
+    /// Removes the files of a dead warden, unless any warden is starting. In that case the next periodic sweep does it.
+    pub(super) fn sweep(&self, socket: &Path) {
+        if let Ok(_no_spawn_guard) = self.spawn_lock.try_write() {
+            remove_stale_files(socket);
+        }
+    }
+
+    /// Returns the socket paths of this node's wardens for one family.
+    #[must_use]
+    pub(super) fn sockets_of(&self, process: ProcessId) -> Vec<PathBuf> {
+        let ProcessId { home, pid, start_ticks } = process;
+        let (home_warden, guests) =
+            (self.home_socket(pid, start_ticks), format!("guest-{home}-{pid}-{start_ticks}-"));
+        let belongs_to_family = |socket: &PathBuf| {
+            let name = socket.file_name().unwrap_or_default().to_string_lossy();
+            name.starts_with(&guests) || home == self.node_id && *socket == home_warden
+        };
+        self.sockets().into_iter().filter(belongs_to_family).collect()
+    }
+
+    /// Returns the socket paths of all wardens.
+    #[must_use]
+    pub(super) fn sockets(&self) -> Vec<PathBuf> {
+        self.files("sock").collect()
+    }
+
+    /// Returns the files with this extension in the wardens' directory.
+    fn files(&self, wanted_extension: &'static str) -> impl Iterator<Item = PathBuf> {
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        entries.filter(move |path| path.extension().is_some_and(|extension| extension == wanted_extension))
+    }
+
+    fn command(&self, role: &str, socket: &Path) -> Result<Command, WardenError> {
+        let log = File::create(log_file(socket)).map_err(WardenError::Start)?;
+        let mut command = Command::new(&self.program);
+        command.args(["warden", role, "--control"]).arg(socket);
+        command.args(["--ip", &self.bind_ip().to_string(), "--ports", &self.ports.to_string()]);
+        command.args(["--node-name", &self.node_name, "--node-id", &node_id_to_hex(self.node_id)]);
+        command.args(["--lease", &self.lease_s.to_string()]);
+        command.args(["--family-memory", &self.family_memory_bytes.to_string()]);
+        if self.allow_root {
+            command.arg("--allow-root");
+        }
+        command.current_dir("/").stderr(log);
+        Ok(command)
+    }
+}
+
+/// Spawns a warden off the agent's thread: spawning waits for the child's `exec`, which takes a scheduling round on an
+/// overloaded node.
+async fn spawn(mut command: Command) -> Result<Child, WardenError> {
+    let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
+    spawned.map_err(io::Error::other).and_then(|child| child).map_err(WardenError::Start)
+}
+
+/// Removes the socket, log and other files of a warden, unless it is still listening.
+fn remove_stale_files(socket: &Path) {
+    if is_listening(socket) {
+        return;
+    }
+    // The files may already be gone. Any that remain are removed with the next warden of this name.
+    let _ = fs::remove_file(socket);
+    let _ = fs::remove_file(log_file(socket));
+    let _ = fs::remove_file(socket.with_extension(HOME_UNREACHABLE_FILE));
+}
+
+fn log_file(socket: &Path) -> PathBuf {
+    socket.with_extension("log")
+}
+
+fn exit_error(socket: &Path) -> WardenError {
+    let log = fs::read_to_string(log_file(socket)).unwrap_or_default();
+    let last = log.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("its log is empty");
+    WardenError::Exited(last.trim().chars().take(LOG_LINE_CHARS_MAX).collect())
+}
+
+/// Reaps the warden when it exits, and releases its UDP ports. A warden can outlive its agent, but until then the agent
+/// is its parent.
+fn reap(mut child: Child, ports: Claim) {
+    tokio::spawn(async move {
+        let _ = child.wait().await;
+        drop(ports);
+    });
+}
+
+/// Kills a warden that has not been given any work yet, and removes its files.
+async fn kill_unused_warden(mut child: Child, socket: &Path) {
+    // It may already have exited.
+    let _ = child.kill().await;
+    remove_stale_files(socket);
+}
+
+/// Maximum number of guest wardens that can exist at once for one family and epoch.
+const ATTEMPTS_MAX: u32 = 16;
+
+const CONNECT_RETRY: Duration = Duration::from_millis(5);
+
+/// Maximum number of characters of a warden's last log line that are included in an error.
+const LOG_LINE_CHARS_MAX: usize = 400;
+
+#[cfg(test)]
+mod tests;

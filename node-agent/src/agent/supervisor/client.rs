@@ -1,0 +1,164 @@
+//! The agent's client for the control sockets of wardens.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use machine::exit::error_chain;
+use thiserror::Error;
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::time::{Instant, timeout_at};
+use transport::frame::{FrameError, Reader, Writer};
+use wardens::control::{FromWarden, Requirements, ToWarden, WardenStatus};
+
+/// A connection to a warden.
+#[derive(Debug)]
+pub(in crate::agent) struct WardenConnection {
+    reader: Reader<OwnedReadHalf>,
+    writer: Writer<OwnedWriteHalf>,
+}
+
+impl WardenConnection {
+    /// Connects to a warden's control socket.
+    ///
+    /// # Errors
+    /// If no warden is listening on the socket.
+    pub(in crate::agent) async fn connect(socket: &Path) -> io::Result<WardenConnection> {
+        let (reader, writer) = UnixStream::connect(socket).await?.into_split();
+        Ok(WardenConnection { reader: Reader::new(reader), writer: Writer::new(writer) })
+    }
+
+    /// Sends a request to the warden.
+    ///
+    /// # Errors
+    /// If the warden has closed the connection.
+    pub(in crate::agent) async fn send(&mut self, message: &ToWarden) -> Result<(), WardenError> {
+        self.writer.send(message, &[]).await.map_err(WardenError::Transport)
+    }
+
+    /// Receives the next message from the warden.
+    ///
+    /// # Errors
+    /// If the warden has closed the connection or its message cannot be decoded.
+    pub(in crate::agent) async fn recv(&mut self) -> Result<FromWarden, WardenError> {
+        let message = self.reader.recv().await.map_err(WardenError::Transport)?;
+        message.map(|(message, _)| message).ok_or(WardenError::Closed)
+    }
+}
+
+/// Connects to a warden and waits for its first reply. Returns `None` if there is no warden or it is exiting: the
+/// socket of an exiting warden still queues connections after its last `accept`.
+pub(super) async fn connect_if_alive(
+    socket: &Path,
+    deadline: Instant,
+) -> Result<Option<WardenConnection>, WardenError> {
+    let Ok(mut connection) = WardenConnection::connect(socket).await else { return Ok(None) };
+    let first_reply = async {
+        connection.send(&ToWarden::Status).await?;
+        connection.recv().await
+    };
+    match timeout_at(deadline, first_reply).await {
+        Ok(Ok(_)) => Ok(Some(connection)),
+        Ok(Err(_)) => Ok(None),
+        Err(_) => Err(WardenError::Timeout),
+    }
+}
+
+/// Returns whether a warden is listening on `socket`. A new warden for a process reuses the socket path of the previous
+/// one.
+pub(in crate::agent) fn is_listening(socket: &Path) -> bool {
+    std::os::unix::net::UnixStream::connect(socket).is_ok()
+}
+
+/// Requests the status of a warden's family.
+///
+/// # Errors
+/// [`WardenError::Gone`] if the warden no longer listens; another error if it listens but returns no status in time.
+pub(in crate::agent) async fn status(socket: &Path) -> Result<WardenStatus, WardenError> {
+    match send_request(socket, &ToWarden::Status).await? {
+        FromWarden::Status(status) => Ok(status),
+        _ => Err(WardenError::UnexpectedReply),
+    }
+}
+
+/// Asks a guest warden which nodes its family has direct channels to. Returns an empty list if it does not reply.
+pub(in crate::agent) async fn partners(socket: &Path) -> Vec<(String, f64)> {
+    match send_request(socket, &ToWarden::Partners).await {
+        Ok(FromWarden::Partners(partners)) => partners,
+        _ => Vec::new(),
+    }
+}
+
+/// Asks a home warden which kernel features its family requires. Returns no requirements if it does not reply.
+pub(in crate::agent) async fn requirements(socket: &Path, with_rseq: bool) -> Requirements {
+    match send_request(socket, &ToWarden::Requirements { with_rseq }).await {
+        Ok(FromWarden::Requirements(requirements)) => requirements,
+        _ => Requirements::default(),
+    }
+}
+
+/// Notifies a warden of an event that happened elsewhere.
+///
+/// # Errors
+/// The same errors as [`status`].
+pub(in crate::agent) async fn notify(socket: &Path, message: &ToWarden) -> Result<(), WardenError> {
+    send_request(socket, message).await.map(drop)
+}
+
+async fn send_request(socket: &Path, request: &ToWarden) -> Result<FromWarden, WardenError> {
+    let exchange = async {
+        let mut connection = match WardenConnection::connect(socket).await {
+            Ok(connection) => connection,
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => return Err(WardenError::Gone),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(WardenError::Gone),
+            Err(error) => return Err(WardenError::Connect(error)),
+        };
+        connection.send(request).await?;
+        connection.recv().await
+    };
+    timeout_at(Instant::now() + REQUEST_TIMEOUT, exchange).await.unwrap_or(Err(WardenError::Timeout))
+}
+
+/// A failure to start a warden or to communicate with it.
+#[derive(Debug, Error)]
+pub(in crate::agent) enum WardenError {
+    /// The warden process could not be spawned.
+    #[error("cannot start the warden")]
+    Start(#[source] io::Error),
+    /// The warden was not started because the user's share of UDP ports is used up.
+    #[error(transparent)]
+    NoUdpPorts(#[from] super::NoUdpPorts),
+    /// The warden exited prematurely, with this message.
+    #[error("the warden exited: {0}")]
+    Exited(String),
+    /// The warden did not start or reply before the deadline.
+    #[error("the warden did not reply in time")]
+    Timeout,
+    /// No process is listening on the warden's socket.
+    #[error("the warden is no longer running")]
+    Gone,
+    /// Connecting to the warden's socket failed for another reason.
+    #[error("cannot connect to the warden")]
+    Connect(#[source] io::Error),
+    /// Sending or receiving a message failed.
+    #[error("cannot communicate with the warden")]
+    Transport(#[source] FrameError),
+    /// The warden closed the connection.
+    #[error("the warden closed the connection")]
+    Closed,
+    /// The reply does not match the request.
+    #[error("the warden sent an unexpected reply")]
+    UnexpectedReply,
+}
+
+impl WardenError {
+    /// Formats the error and its causes on one line.
+    #[must_use]
+    pub(in crate::agent) fn with_causes(&self) -> String {
+        error_chain(self)
+    }
+}
+
+/// Timeout for a request to a warden. It is shorter than the interval at which the agent polls the status.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);

@@ -1,0 +1,79 @@
+//! Reports that wardens leave in files, so that they survive a restart of the agent.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use machine::config::{CAME_HOME_FILE, CPU_TIME_FILE, KNOWN_LOST_FILE, LOST_FILE};
+use machine::proc;
+use transport::wire;
+use wardens::control::CpuTime;
+
+use super::WardenSupervisor;
+
+/// A program that migrated home on its own because it needed something that works only there.
+#[derive(Debug)]
+pub(in crate::agent) struct Homecoming {
+    pub(in crate::agent) pid: u32,
+    /// Command name, without arguments.
+    pub(in crate::agent) command: String,
+    /// The operation that required it to come home.
+    pub(in crate::agent) reason: String,
+}
+
+impl WardenSupervisor {
+    /// Returns the families that were lost since the last call, as the PID of the first process and the reason. Each
+    /// loss is returned once, even if no agent was running when it happened.
+    #[must_use]
+    pub(in crate::agent) fn take_losses(&self) -> Vec<(u32, String)> {
+        let take = |path: PathBuf| {
+            let (pid, start_ticks) = parse_file_name(&path)?;
+            // Keep the file while the process exists: a process that waits for it reads the reason first.
+            if proc::process(pid).is_some_and(|process| process.start_ticks == start_ticks) {
+                return None;
+            }
+            let reason = fs::read_to_string(&path).ok()?;
+            fs::remove_file(&path).ok()?;
+            Some((pid, reason))
+        };
+        self.files(KNOWN_LOST_FILE).filter_map(take).for_each(drop);
+        self.files(LOST_FILE).filter_map(take).collect()
+    }
+
+    /// Returns the CPU times that guest wardens have published, each with whether it is final. A final one is returned once.
+    #[must_use]
+    pub(in crate::agent) fn cpu_times(&self) -> Vec<(CpuTime, bool)> {
+        let read = |path: PathBuf| {
+            // A warden writes the file for the last time before it removes its socket.
+            let is_final = !path.with_extension("sock").exists();
+            let bytes = fs::read(&path).ok()?;
+            if is_final {
+                fs::remove_file(&path).ok()?;
+            }
+            Some((wire::decode(&bytes).ok()?, is_final))
+        };
+        self.files(CPU_TIME_FILE).filter_map(read).collect()
+    }
+
+    /// Returns the programs that came home on their own since the last call. Each is returned once, even if no agent
+    /// was running at the time.
+    #[must_use]
+    pub(in crate::agent) fn take_homecomings(&self) -> Vec<Homecoming> {
+        let take = |path: PathBuf| {
+            let text = fs::read_to_string(&path).ok()?;
+            fs::remove_file(&path).ok()?;
+            let (command, reason) = text.split_once('\n')?;
+            Some(Homecoming {
+                pid: parse_file_name(&path)?.0,
+                command: command.to_owned(),
+                reason: reason.to_owned(),
+            })
+        };
+        self.files(CAME_HOME_FILE).filter_map(take).collect()
+    }
+}
+
+/// Parses the PID and start time of a process from the name of one of its home warden's files.
+fn parse_file_name(file: &Path) -> Option<(u32, u64)> {
+    let mut name = file.file_stem()?.to_str()?.split('-').skip(1);
+    Some((name.next()?.parse().ok()?, name.next()?.parse().ok()?))
+}

@@ -1,0 +1,126 @@
+//! Background tasks that communicate with wardens on behalf of the agent's event loop.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use transport::Epoch;
+use wardens::control::{Accept, Offer, ToWarden, WardenRole, WardenStatus};
+
+use super::Event;
+use super::peers::Peer;
+use super::protocol::PeerResponse;
+use super::supervisor::WardenSupervisor;
+use crate::mover::{self, PREPARE_TIMEOUT, Refusal};
+
+/// Relays commands and replies between a mover and the home warden for one move, starting the warden if necessary.
+pub(super) async fn relay_home_warden(
+    supervisor: Arc<WardenSupervisor>,
+    (pid, start_ticks): (u32, u64),
+    mut commands: mpsc::Receiver<ToWarden>,
+    ticket: u64,
+    events: mpsc::Sender<Event>,
+) {
+    let notify_mover = async |event| {
+        // Sending fails only if the agent is shutting down.
+        let _ = events.send(Event::Move { ticket, event }).await;
+    };
+    let deadline = Instant::now() + PREPARE_TIMEOUT;
+    let mut connection = match supervisor.connect_home_warden(pid, start_ticks, deadline).await {
+        Ok(connection) => connection,
+        Err(error) => return notify_mover(mover::Event::WardenLost(error.with_causes())).await,
+    };
+    notify_mover(mover::Event::WardenFound).await;
+    // An idle warden whose family is at home exits, possibly just as we connect. In that case reconnect once.
+    let mut first_command: Option<ToWarden> = None;
+    let mut may_be_exiting = true;
+    loop {
+        let received = tokio::select! {
+            command = commands.recv() => match command {
+                None => return,
+                Some(command) => {
+                    let sent = connection.send(&command).await.map(|()| None);
+                    first_command.get_or_insert(command);
+                    sent
+                }
+            },
+            received = connection.recv() => received.map(Some),
+        };
+        match received {
+            Ok(None) => {}
+            Ok(Some(message)) => {
+                may_be_exiting = false;
+                notify_mover(mover::Event::WardenMessage(message)).await;
+            }
+            Err(_) if may_be_exiting && matches!(first_command, None | Some(ToWarden::Prepare)) => {
+                may_be_exiting = false;
+                let reconnect = async {
+                    connection = supervisor.connect_home_warden(pid, start_ticks, deadline).await?;
+                    match &first_command {
+                        Some(prepare) => connection.send(prepare).await,
+                        None => Ok(()),
+                    }
+                };
+                if let Err(error) = reconnect.await {
+                    return notify_mover(mover::Event::WardenLost(error.with_causes())).await;
+                }
+            }
+            Err(error) => return notify_mover(mover::Event::WardenLost(error.with_causes())).await,
+        }
+    }
+}
+
+/// Returns the IP address of a node's wardens. This is the address from which its agent connected, unless that is of
+/// another address family than `advertised`, the address that the node advertises.
+pub(super) fn wardens_ip(home: Option<&Peer>, advertised: Option<IpAddr>) -> Option<IpAddr> {
+    let observed = home.and_then(Peer::active_connection).map(|connection| connection.remote_address().ip());
+    observed
+        .filter(|observed| advertised.is_none_or(|advertised| advertised.is_ipv4() == observed.is_ipv4()))
+        .or(advertised)
+}
+
+/// Handles a peer's request to start a guest warden here. `home_ip` is the address of the peer's wardens.
+pub(super) async fn start_guest_warden(
+    supervisor: Arc<WardenSupervisor>,
+    offer: Box<Offer>,
+    home_ip: Option<IpAddr>,
+    events: mpsc::Sender<Event>,
+) -> PeerResponse {
+    let deadline = Instant::now() + GUEST_START_TIMEOUT;
+    match supervisor.start_guest_warden(&offer, deadline).await {
+        Ok((mut accept, pid, socket)) => {
+            accept.addr.set_ip(supervisor.ip_for_peer(home_ip));
+            // Register the warden now, so that its exit is noticed even before it reports its first status.
+            let status = initial_status(&supervisor, &offer, accept, pid);
+            // Sending fails only if the agent is shutting down.
+            let _ = events.send(Event::WardenStatusReceived { socket, status: Ok(status) }).await;
+            PeerResponse::Accepted(accept)
+        }
+        Err(error) => PeerResponse::Refused(vec![Refusal::Warden { reason: error.with_causes().into() }]),
+    }
+}
+
+/// Returns the status of a guest warden that has not received anything from home yet.
+fn initial_status(supervisor: &WardenSupervisor, offer: &Offer, accept: Accept, pid: u32) -> WardenStatus {
+    WardenStatus {
+        pid,
+        key: accept.key,
+        role: WardenRole::Guest,
+        process: offer.process,
+        home_name: offer.home_name.clone(),
+        at: supervisor.node_name.clone(),
+        epoch: Epoch(0),
+        moving: true,
+        processes: Vec::new(),
+        calls: 0,
+        call_bytes: 0,
+        effects: 0,
+        refused_calls: Vec::new(),
+    }
+}
+
+/// Timeout for starting a guest warden. It is shorter than the requester's timeout, so that the error still reaches the
+/// requester.
+const GUEST_START_TIMEOUT: Duration = Duration::from_secs(4);

@@ -1,0 +1,106 @@
+//! `homing ca`: shows and rotates the cluster's certificate authority.
+
+use std::time::Duration;
+
+use machine::exit::Failure;
+
+use super::args::{Common, RotateArgs};
+use super::{connect, print, print_json, print_status, table};
+use crate::api::client::unexpected;
+use crate::api::{CaReport, Request, Response, RotationReport};
+use machine::proc::unix_ms;
+
+pub(super) async fn show(common: &Common, json: bool) -> Result<(), Failure> {
+    let report = fetch_report(common).await?;
+    if json {
+        print_json(&serde_json::json!({ "v": 1, "ca": report }))
+    } else {
+        print(&format_report(&report))
+    }
+}
+
+pub(super) async fn rotate(common: &Common, args: &RotateArgs) -> Result<(), Failure> {
+    match connect(common).await?.request(&Request::RotateCa, |_, _| {}).await? {
+        Response::Ack => print_status(
+            common,
+            "CA rotation started; unused join tokens become invalid as soon as every node trusts the \
+             new CA",
+        ),
+        other => return Err(unexpected(&other)),
+    }
+    if args.no_wait {
+        return Ok(());
+    }
+    let mut last_progress = None;
+    while let Some(rotation) = fetch_report(common).await?.rotation {
+        let progress = progress(&rotation);
+        if last_progress.as_ref() != Some(&progress) {
+            print_status(common, &progress);
+            last_progress = Some(progress);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    print_status(
+        common,
+        "done: every node has a certificate from the new CA and no longer trusts the old one",
+    );
+    Ok(())
+}
+
+async fn fetch_report(common: &Common) -> Result<CaReport, Failure> {
+    match connect(common).await?.request(&Request::CaStatus, |_, _| {}).await? {
+        Response::CaStatus(report) => Ok(report),
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn format_report(report: &CaReport) -> String {
+    let now = unix_ms() / 1000;
+    let mut text = String::new();
+    for (pin, expires_unix_s) in &report.authorities {
+        let left = Duration::from_secs(expires_unix_s.saturating_sub(now));
+        text.push_str(&format!("CA {pin}, valid for another {}\n", table::duration(left)));
+    }
+    text.push_str(match report.signs_here {
+        true => "its key is here: this node creates join tokens and signs certificates\n",
+        false => "its key is on another node\n",
+    });
+    if let Some(rotation) = &report.rotation {
+        text.push_str(&format!("rotation in progress: {}\n", progress(rotation)));
+    }
+    text
+}
+
+fn progress(rotation: &RotationReport) -> String {
+    let step =
+        if rotation.shows { "to present a certificate from the new CA" } else { "to trust the new CA" };
+    match rotation.waits_for.as_slice() {
+        [] => "committing the next step of the rotation".into(),
+        names => format!(
+            "waiting for {} {step}; if a node is permanently lost, run: homing node revoke NAME",
+            names.join(", ")
+        ),
+    }
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_lists_the_nodes_that_a_rotation_waits_for() {
+        let authorities = vec![("5f3c".into(), 0), ("91aa".into(), u64::MAX)];
+        let rotation = RotationReport { shows: true, waits_for: vec!["bravo".into(), "charlie".into()] };
+        let mut report = CaReport { authorities, signs_here: true, rotation: Some(rotation) };
+        let output = format_report(&report);
+        assert!(output.starts_with("CA 5f3c, valid for another 0"), "{output}");
+        assert!(
+            output.contains("waiting for bravo, charlie to present a certificate from the new CA"),
+            "{output}"
+        );
+        report.rotation = None;
+        assert_eq!(format_report(&report).lines().count(), 3);
+    }
+}

@@ -1,0 +1,149 @@
+//! Resolves the numbers on the command line. A number can be both a job number and a PID, and a user who confuses the
+//! two would kill the wrong thing.
+
+use std::io::IsTerminal;
+
+use machine::exit::{ExitCode, Failure};
+use machine::proc;
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{send_job_request, unexpected};
+use crate::api::client::Client;
+use crate::api::jobs::{JobRequest, JobResponse, JobRow};
+use crate::cli::args::Common;
+use crate::cli::output::{confirm, warn};
+use crate::cli::{connect, print_status, show};
+
+/// Describes a job in one line, for messages to the user.
+pub(super) fn describe_job(row: &JobRow) -> String {
+    let name = row.name.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
+    format!("job {}, {name}{}", row.id, row.command)
+}
+
+/// Whether a verb's effect on a job can be undone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Effect {
+    /// The effect can be undone.
+    Reversible,
+    /// The effect is permanent. On a terminal, the user must confirm if a process has the same number.
+    Irreversible,
+}
+
+/// Sends the request for each job and prints which job it was. Continues after a failure, and returns the last one.
+pub(super) async fn apply_to_jobs(
+    common: &Common,
+    jobs: Vec<String>,
+    effect: Effect,
+    request: impl Fn(String) -> JobRequest,
+) -> Result<(), Failure> {
+    let mut client = connect(common).await?;
+    let mut result = Ok(());
+    for job in jobs {
+        if let Err(failure) = apply_to_job(common, &mut client, &job, effect, &request).await {
+            record_failure(common, &mut result, failure);
+        }
+    }
+    result
+}
+
+/// Stores `failure` as the result, and prints the previously stored one.
+fn record_failure(common: &Common, result: &mut Result<(), Failure>, failure: Failure) {
+    if let Err(earlier) = std::mem::replace(result, Err(failure)) {
+        warn(common, &earlier);
+    }
+}
+
+async fn apply_to_job(
+    common: &Common,
+    client: &mut Client,
+    job: &str,
+    effect: Effect,
+    request: impl Fn(String) -> JobRequest,
+) -> Result<(), Failure> {
+    let found = send_job_request(client, JobRequest::Find { job: job.to_owned() }).await;
+    let row = match found {
+        Ok(JobResponse::Row(row)) => *row,
+        Ok(other) => return Err(unexpected(&other)),
+        Err(failure) if failure.code == ExitCode::NotFound && effect == Effect::Irreversible => {
+            let process = process_with_same_number(client, job).await?;
+            return Err(match process {
+                Some(process) => {
+                    failure.next(format!("that number is {process}; to signal it: homing kill --pid {job}"))
+                }
+                None => failure,
+            });
+        }
+        Err(failure) => return Err(failure),
+    };
+    let description = describe_job(&row);
+    if effect == Effect::Irreversible
+        && std::io::stdin().is_terminal()
+        && std::io::stderr().is_terminal()
+        && let Some(process) = process_with_same_number(client, job).await?
+        && !confirm(&format!("{job} is {description}, and also {process}. Do you mean the job?"))
+    {
+        let failure =
+            Failure::new(ExitCode::Refused, format!("nothing was done to {description}"), "you answered no");
+        return Err(failure.next(format!("for the process: homing kill --pid {job}")));
+    }
+    // Use the ID, since the name may have been reused by another job.
+    send_job_request(client, request(row.id)).await?;
+    print_status(common, &description);
+    Ok(())
+}
+
+/// Describes the managed process of this node whose PID equals the job number, if there is one.
+async fn process_with_same_number(client: &mut Client, job: &str) -> Result<Option<String>, Failure> {
+    let Ok(pid) = job.parse::<u32>() else { return Ok(None) };
+    let view = show::view(client, false).await?;
+    let process = view.processes.iter().find(|process| process.pid == pid && process.home == view.node);
+    Ok(process.map(|process| format!("process {pid}, {}", process.command)))
+}
+
+/// Sends a signal to processes of this node, with the caller's own permissions.
+pub(super) async fn kill_processes(common: &Common, pids: &[String], signal: i32) -> Result<(), Failure> {
+    let mut client = connect(common).await?;
+    let node = show::view(&mut client, false).await?.node;
+    let mut result = Ok(());
+    for pid in pids {
+        let killed = match client.shares_pid_namespace() {
+            true => kill_local(pid, signal, &node),
+            false => {
+                let what = format!("cannot send a signal to process {pid} of {node}");
+                let why = "its PID is different here, because the node runs in a separate PID namespace";
+                Err(Failure::new(ExitCode::NotFound, what, why).next("run the command on that node"))
+            }
+        };
+        match killed {
+            Ok(description) => print_status(common, &description),
+            Err(failure) => record_failure(common, &mut result, failure),
+        }
+    }
+    result
+}
+
+/// Sends a signal to a local process and returns a description of that process.
+fn kill_local(pid: &str, signal: i32, node: &str) -> Result<String, Failure> {
+    let what = format!("cannot send a signal to process {pid} of {node}");
+    let failed = |code, why: &str| Failure::new(code, what.as_str(), why);
+    let missing =
+        || failed(ExitCode::NotFound, "there is no such process").next("list all processes: homing ps --all");
+    let number = pid
+        .parse::<u32>()
+        .map_err(|_| failed(ExitCode::Usage, "the argument is not a PID").next("homing ps"))?;
+    let process = proc::process(number).filter(|process| !process.zombie).ok_or_else(missing)?;
+    let description = format!("process {pid}, {}", proc::command_line(&process));
+    let target = i32::try_from(number).ok().and_then(Pid::from_raw).ok_or_else(missing)?;
+    let signal =
+        Signal::from_named_raw(signal).ok_or_else(|| failed(ExitCode::Usage, "there is no such signal"))?;
+    match kill_process(target, signal) {
+        Ok(()) => Ok(description),
+        Err(Errno::SRCH) => Err(missing()),
+        Err(Errno::PERM) => {
+            let why = format!("it belongs to {}", proc::user_name(process.uids[0]));
+            Err(failed(ExitCode::NotAllowed, &why).next("ask its owner or root"))
+        }
+        Err(error) => Err(failed(ExitCode::Failed, &error.to_string())),
+    }
+}

@@ -1,0 +1,156 @@
+//! `homing port ls` and `homing port who`.
+
+use std::io;
+
+use machine::exit::{ExitCode, Failure};
+use machine::proc::user_name;
+use ports::control::{self, PortRow};
+use ports::names::NODE_INFO_DIR;
+use ports::users::PeerProcess;
+use serde::Serialize;
+use serde_json::json;
+use tui::model::Process;
+
+use super::{failure, root};
+use crate::cli::args::Common;
+use crate::cli::table::{Align, Column, Table};
+use crate::cli::{connect, print, print_json, show, use_colour};
+
+#[derive(Serialize)]
+struct PortEntry {
+    name: String,
+    /// The socket type, or `None` if no process serves the port.
+    kind: Option<&'static str>,
+    owner: String,
+    mode: String,
+    home: String,
+    server: Option<Program>,
+    connections: Option<usize>,
+    messages_per_s: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct Program {
+    home: String,
+    pid: u32,
+    user: String,
+    at: String,
+    command: String,
+}
+
+pub(super) async fn list(common: &Common, is_json: bool) -> Result<(), Failure> {
+    let (rows, processes) = (rows(common).await?, processes(common).await);
+    // Without an agent, an empty list may only mean that the ports have not been scanned, so report the agent error.
+    let processes = if rows.is_empty() { processes? } else { processes.unwrap_or_default() };
+    let entries = rows.into_iter().filter(|row| !row.port.name.path().starts_with(NODE_INFO_DIR)).map(
+        |PortRow { home, port, usage }| PortEntry {
+            name: format!("{home}/{}", port.name),
+            kind: port.kind_name(),
+            owner: user_name(port.uid),
+            mode: format!("{:03o}", port.mode & 0o777),
+            home,
+            connections: usage.as_ref().map(|usage| usage.clients.len()),
+            messages_per_s: usage.as_ref().map(|usage| usage.messages_per_s),
+            server: usage.and_then(|usage| usage.server).map(|server| program(server, &processes)),
+        },
+    );
+    let mut entries: Vec<PortEntry> = entries.collect();
+    entries.sort_by(|one, other| one.name.cmp(&other.name));
+    if is_json {
+        return print_json(&json!({ "ports": entries }));
+    }
+    let mut table = Table::new(PORT_COLUMNS);
+    for PortEntry { name, kind, owner, mode, server, connections, messages_per_s, .. } in entries {
+        let (at, server) =
+            server.map(|server| (server.at, format!("{} {}", server.pid, server.command))).unzip();
+        let kind = kind.unwrap_or("dead").to_owned();
+        table.row(vec![
+            name,
+            kind,
+            owner,
+            mode,
+            cell(at),
+            cell(connections),
+            cell(messages_per_s),
+            cell(server),
+        ]);
+    }
+    print(&table.render(use_colour(common.color)))
+}
+
+pub(super) async fn who(common: &Common, port: Option<&str>, is_json: bool) -> Result<(), Failure> {
+    let clients = match port {
+        Some(port) => clients(common, port).await?,
+        None => vec![control::identify_client(&root(common), &io::stdin()).await.map_err(|error| {
+            Failure::new(ExitCode::Failed, "cannot identify the peer of standard input", error)
+                .next("name a port: homing port who HOME/NAME")
+        })?],
+    };
+    let processes = processes(common).await.unwrap_or_default();
+    let clients: Vec<Program> = clients.into_iter().map(|client| program(client, &processes)).collect();
+    if is_json {
+        return print_json(&json!({ "clients": clients }));
+    }
+    let mut table = Table::new(CLIENT_COLUMNS);
+    for Program { home, pid, user, at, command } in clients {
+        table.row(vec![home, pid.to_string(), user, at, command]);
+    }
+    print(&table.render(use_colour(common.color)))
+}
+
+async fn clients(common: &Common, port: &str) -> Result<Vec<PeerProcess>, Failure> {
+    let (what, root) = (format!("cannot list the clients of {port}"), root(common));
+    let file = root.join(port).canonicalize().map_err(|error| failure(&what, &error))?;
+    let is_same_port = |row: &PortRow| {
+        root.join(&row.home).join(row.port.name.path()).canonicalize().is_ok_and(|other| other == file)
+    };
+    let row = rows(common)
+        .await?
+        .into_iter()
+        .find(is_same_port)
+        .ok_or_else(|| failure(&what, &io::ErrorKind::NotFound.into()))?;
+    let no_reply =
+        || Failure::new(ExitCode::Failed, what, format!("{} does not answer", row.home)).next("homing nodes");
+    row.usage.map(|usage| usage.visible_clients().map(|client| client.party).collect()).ok_or_else(no_reply)
+}
+
+async fn rows(common: &Common) -> Result<Vec<PortRow>, Failure> {
+    control::list(&root(common)).await.map_err(|error| failure("cannot query the relay", &error))
+}
+
+async fn processes(common: &Common) -> Result<Vec<Process>, Failure> {
+    Ok(show::view(&mut connect(common).await?, false).await?.processes)
+}
+
+fn program(PeerProcess { node, pid, program, user }: PeerProcess, processes: &[Process]) -> Program {
+    let home = String::from(node);
+    let at = processes
+        .iter()
+        .find(|process| process.home == home && process.pid == pid)
+        .map_or(&home, |process| &process.at)
+        .clone();
+    Program { home, pid, user: user_name(user.uid), at, command: program.into() }
+}
+
+fn cell(value: Option<impl ToString>) -> String {
+    value.map_or("-".into(), |value| value.to_string())
+}
+
+const PORT_COLUMNS: &[Column] = &[
+    ("PORT", Align::Left),
+    ("KIND", Align::Left),
+    ("OWNER", Align::Left),
+    ("MODE", Align::Right),
+    ("AT", Align::Left),
+    ("CLIENTS", Align::Right),
+    ("RELAYED/s", Align::Right),
+    ("SERVER", Align::Left),
+];
+
+const CLIENT_COLUMNS: &[Column] = &[
+    ("HOME", Align::Left),
+    ("PID", Align::Right),
+    ("USER", Align::Left),
+    ("AT", Align::Left),
+    ("COMMAND", Align::Left),
+];

@@ -1,0 +1,287 @@
+//! The verbs that create and remove ports.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, symlink};
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::process::{self, Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use homing_port::Listener;
+use machine::exit::{ExitCode, Failure};
+use ports::names::{HOME_LINK, NODE_INFO_DIR, Name, PATH_BYTES_MAX};
+use ports::registrar::check_limits;
+use ports::servers::queue::{self, QueueLimits};
+use ports::servers::{command, tcp};
+use rustix::fs::Mode;
+use rustix::process::{geteuid, setsid, umask};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::args::ServeOptions;
+use super::{failure, own_directory, root};
+use crate::cli::args::Common;
+use crate::cli::dev::stop_on_signals;
+use crate::cli::output::print_bytes;
+use crate::cli::{block_on, print, start_logging};
+
+pub(super) fn serve(
+    common: &Common,
+    name: &Name,
+    options: &ServeOptions,
+    max_concurrent: u16,
+    argv: Vec<OsString>,
+) -> Result<(), Failure> {
+    let root = root(common);
+    let work = |listener| run_on_threads(max_concurrent, move || command::serve(&root, &listener, &argv));
+    OwnPort::new(common, name)?.serve(options, Listener::at, work)
+}
+
+pub(super) fn queue(
+    common: &Common,
+    name: &Name,
+    options: &ServeOptions,
+    bounds: QueueLimits,
+) -> Result<(), Failure> {
+    let root = root(common);
+    let work = |listener| run_on_threads(1, move || queue::serve(&root, &listener, bounds));
+    OwnPort::new(common, name)?.serve(options, Listener::at, work)
+}
+
+pub(super) fn share(
+    common: &Common,
+    server: &OsStr,
+    name: &Name,
+    options: &ServeOptions,
+) -> Result<(), Failure> {
+    let port = OwnPort::new(common, name)?;
+    let Some(address) = server.to_str().and_then(|server| server.parse().ok()) else {
+        return port.link(server.as_ref(), options);
+    };
+    start_logging(common.verbose, common.quiet);
+    let work = async |listener: UnixListener| {
+        listener.set_nonblocking(true)?;
+        tcp::share(listener.try_into()?, address).await;
+        Ok(())
+    };
+    port.serve(options, |path| homing_port::clear(path).and_then(|()| UnixListener::bind(path)), work)
+}
+
+pub(super) fn open(common: &Common, port: &str, address: SocketAddr) -> Result<(), Failure> {
+    let path = root(common).join(port);
+    let path = find_postgres_socket(&path).unwrap_or(path);
+    let is_socket = path.metadata().is_ok_and(|file| file.file_type().is_socket());
+    if !is_socket {
+        return Err(failure(format!("cannot open {port}"), &io::ErrorKind::NotFound.into()));
+    }
+    start_logging(common.verbose, common.quiet);
+    block_on(async {
+        let failed = |error| Failure::new(ExitCode::Failed, format!("cannot listen on {address}"), error);
+        let listener = TcpListener::bind(address).await.map_err(failed)?;
+        print(&format!("{}\n", listener.local_addr().map_err(failed)?))?;
+        tcp::open(listener, path).await;
+        Ok(())
+    })?
+}
+
+pub(super) fn remove(common: &Common, name: &Name) -> Result<(), Failure> {
+    let own_inode = own_directory(common)?;
+    if root(common).join(&own_inode).join(name.path()).symlink_metadata().is_err() {
+        refuse_full_name(common, &own_inode, name)?;
+    }
+    let OwnPort { name, path, .. } = OwnPort::new(common, name)?;
+    let removed = match find_postgres_socket(&path) {
+        Some(link) => fs::remove_file(link).and_then(|()| fs::remove_dir(path)),
+        None if path.symlink_metadata().is_ok_and(|file| file.is_file() || file.is_dir()) => {
+            Err(io::ErrorKind::NotFound.into())
+        }
+        None => fs::remove_file(path),
+    };
+    removed.map_err(|error| failure(format!("cannot remove {name}"), &error))
+}
+
+/// Fails if `name` is a port as `port ls` lists it, with its home. `own_inode` is the caller's directory below the root.
+fn refuse_full_name(common: &Common, own_inode: &Path, name: &Name) -> Result<(), Failure> {
+    let path = root(common).join(name.path());
+    let port = find_postgres_socket(&path).unwrap_or(path).metadata().ok();
+    let Some(port) = port.filter(|file| file.file_type().is_socket() || file.file_type().is_fifo()) else {
+        return Ok(());
+    };
+    let what = format!("cannot remove {name}");
+    let next = match name.path().strip_prefix(own_inode) {
+        Ok(short) => format!("homing port rm {}", short.display()),
+        Err(_) => "at its home, as its owner: homing port rm NAME".into(),
+    };
+    let why = if port.uid() == geteuid().as_raw() {
+        "`port rm` takes a name within your directory at this node".to_owned()
+    } else {
+        format!("it belongs to {}", machine::proc::user_name(port.uid()))
+    };
+    Err(Failure::new(ExitCode::NotFound, what, why).next(next))
+}
+
+/// The name and paths of one of the caller's ports.
+struct OwnPort {
+    /// The port's full name, `HOME/NAME`.
+    name: String,
+    path: PathBuf,
+    /// This node's port directory, to which `relative_name` is relative.
+    home: PathBuf,
+    relative_name: Name,
+}
+
+impl OwnPort {
+    fn new(common: &Common, name: &Name) -> Result<OwnPort, Failure> {
+        let full_name = own_directory(common)?.join(name.path());
+        let (path, relative_name) =
+            (root(common).join(&full_name), full_name.iter().skip(1).collect::<PathBuf>());
+        let why = match Name::try_from(relative_name.display().to_string()) {
+            Err(why) => why,
+            Ok(_) if relative_name.starts_with(NODE_INFO_DIR) => {
+                format!("names below {NODE_INFO_DIR}/ are reserved for the node's own status ports")
+            }
+            Ok(_) if path.as_os_str().len() > PATH_BYTES_MAX => {
+                format!("the path of a socket can have at most {PATH_BYTES_MAX} bytes")
+            }
+            Ok(relative_name) => {
+                let home = root(common).join(HOME_LINK);
+                return Ok(OwnPort { name: full_name.display().to_string(), path, home, relative_name });
+            }
+        };
+        Err(Failure::new(ExitCode::Usage, format!("{} cannot be a port", path.display()), why))
+    }
+
+    /// Removes the newly created file if it exceeds a limit, since other nodes would not mirror it. Checking before
+    /// creation would let concurrent commands pass together.
+    fn enforce_limits(&self, made: &Path) -> Result<(), Failure> {
+        check_limits(&self.home, &self.relative_name).map_err(|excess| {
+            // The owner may have removed the file already.
+            let _ = fs::remove_file(made);
+            Failure::new(ExitCode::Failed, format!("cannot create {}", self.name), excess)
+                .next("remove ports that are not in use: homing port ls, homing port rm NAME")
+        })
+    }
+
+    fn link(&self, socket: &Path, options: &ServeOptions) -> Result<(), Failure> {
+        let refuse = |code, why: &str| Failure::new(code, format!("cannot share {}", socket.display()), why);
+        let file = socket.metadata().ok().filter(|file| file.file_type().is_socket());
+        let file = file.ok_or_else(|| refuse(ExitCode::NotFound, "it is neither a socket nor IP:PORT"))?;
+        if ![0, file.uid()].contains(&geteuid().as_raw()) {
+            return Err(refuse(ExitCode::NotAllowed, "only the socket's owner and root can share it"));
+        }
+        if options.mode.is_some() {
+            return Err(refuse(ExitCode::Usage, "an existing socket keeps its own mode on every node")
+                .next("change it with chmod, and omit --mode"));
+        }
+        let link = socket
+            .file_name()
+            .filter(|name| is_postgres_socket(name))
+            .map_or(self.path.clone(), |name| self.path.join(name));
+        let made = make_parent(&link).and_then(|()| symlink(std::path::absolute(socket)?, &link));
+        made.map_err(|error| failure(format!("cannot create {}", self.name), &error))?;
+        self.enforce_limits(&link)?;
+        print_bytes(format!("{}\n", self.name).as_bytes())
+    }
+
+    /// Binds the port and prints its name once clients can connect. Then serves it until a signal arrives or its file
+    /// is removed.
+    fn serve<L, F: Future<Output = io::Result<()>>>(
+        &self,
+        options: &ServeOptions,
+        bind: impl FnOnce(&Path) -> io::Result<L>,
+        work: impl FnOnce(L) -> F,
+    ) -> Result<(), Failure> {
+        let failed = |error| failure(format!("cannot serve {}", self.name), &error);
+        if options.keep {
+            return print_bytes(start_in_background().map_err(failed)?.as_bytes());
+        }
+        block_on(async {
+            let stop = stop_on_signals()?;
+            make_parent(&self.path).map_err(failed)?;
+            let listener = with_mode(options.mode.unwrap_or(0o600), || bind(&self.path)).map_err(failed)?;
+            self.enforce_limits(&self.path)?;
+            let inode = || self.path.symlink_metadata().map(|file| file.ino()).ok();
+            let (own_inode, mut stopped) = (inode(), stop.subscribe());
+            print_bytes(format!("{}\n", self.name).as_bytes())?;
+            options.kept.then(detach_from_terminal).transpose().map_err(failed)?;
+            let result = tokio::select! {
+                result = work(listener) => result,
+                _ = stopped.wait_for(|&stop| stop) => Ok(()),
+                () = async { while inode() == own_inode { sleep(REMOVAL_POLL_INTERVAL).await } } => Ok(()),
+            };
+            result
+                .and(if inode() == own_inode { fs::remove_file(&self.path) } else { Ok(()) })
+                .map_err(failed)
+        })?
+    }
+}
+
+/// Runs `work` on `count` threads and returns the result of the first one that finishes.
+async fn run_on_threads(
+    count: u16,
+    work: impl Fn() -> io::Result<()> + Send + Sync + 'static,
+) -> io::Result<()> {
+    let (work, (result_sender, mut results)) = (Arc::new(work), mpsc::unbounded_channel());
+    for _ in 0..count {
+        let (work, result_sender) = (Arc::clone(&work), result_sender.clone());
+        std::thread::Builder::new().spawn(move || result_sender.send(work()))?;
+    }
+    drop(result_sender);
+    results.recv().await.unwrap_or(Ok(()))
+}
+
+/// Reruns this command line as a background process and returns the port name that it prints. If the child fails, it
+/// prints its own error and this process exits with its status.
+fn start_in_background() -> io::Result<String> {
+    let mut args: Vec<OsString> = std::env::args_os().skip(1).collect();
+    args.iter_mut().filter(|arg| *arg == "--keep").take(1).for_each(|arg| *arg = "--kept".into());
+    let mut child = Command::new(std::env::current_exe()?)
+        .args(args)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    match child.stdout.take().map(io::read_to_string).transpose()? {
+        Some(name) if !name.is_empty() => Ok(name),
+        _ => process::exit(child.wait()?.code().unwrap_or(ExitCode::Failed as i32)),
+    }
+}
+
+fn detach_from_terminal() -> io::Result<()> {
+    let dev_null = File::create("/dev/null")?;
+    setsid()?;
+    rustix::stdio::dup2_stderr(&dev_null)?;
+    Ok(rustix::stdio::dup2_stdout(&dev_null)?)
+}
+
+/// Creates the parent directories with mode 755, so that only the socket's own mode decides who may connect.
+fn make_parent(path: &Path) -> io::Result<()> {
+    with_mode(0o755, || path.parent().map_or(Ok(()), fs::create_dir_all))
+}
+
+fn with_mode<T>(mode: u32, make: impl FnOnce() -> T) -> T {
+    let previous_umask = umask(Mode::from_raw_mode(!mode & 0o777));
+    let made = make();
+    umask(previous_umask);
+    made
+}
+
+/// Returns whether this is the name of a PostgreSQL socket. libpq is given a directory and looks for such a name in it.
+fn is_postgres_socket(name: &OsStr) -> bool {
+    name.as_encoded_bytes().starts_with(b".s.PGSQL.")
+        && Path::new(name).extension().is_some_and(|last| last != "lock")
+}
+
+fn find_postgres_socket(directory: &Path) -> Option<PathBuf> {
+    fs::read_dir(directory)
+        .ok()?
+        .flatten()
+        .find(|entry| is_postgres_socket(&entry.file_name()))
+        .map(|entry| entry.path())
+}
+
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);

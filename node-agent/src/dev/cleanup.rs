@@ -1,0 +1,117 @@
+//! Cleans up wardens and agents that have outlived the keeper. They are found through their sockets.
+//!
+//! The kernel reports which process listens on a socket, so no PID files, which could be stale, are needed.
+
+use std::fs;
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use machine::proc;
+use migration::arrive::cgroups;
+use rustix::net::sockopt::socket_peercred;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::paths::{DevPaths, node_name};
+use machine::cgroup;
+
+/// Removes what a killed keeper left: cgroups, the first node's agent and wardens, and all files.
+///
+/// The other nodes and their processes exited with the keeper, when its pipes closed.
+///
+/// # Errors
+/// When a file cannot be removed.
+pub(super) fn sweep(paths: &DevPaths) -> io::Result<()> {
+    let root = paths.root();
+    if !root.exists() {
+        return Ok(());
+    }
+    cgroups::remove_stale();
+    let first = paths.node(&node_name(1));
+    stop_wardens(&first.wardens(), Duration::ZERO);
+    if let Some(agent) = listener_pid(paths.socket()).filter(|&pid| has_argument(pid, &first.state)) {
+        terminate(agent);
+    }
+    remove(paths)
+}
+
+/// Terminates the wardens that still listen in a node's directory, after giving them `grace` to exit on their own.
+pub(super) fn stop_wardens(directory: &Path, grace: Duration) {
+    let listening =
+        || sockets(directory).iter().filter_map(|socket| listener_pid(socket)).collect::<Vec<u32>>();
+    let deadline = Instant::now() + grace;
+    while !listening().is_empty() && Instant::now() < deadline {
+        thread::sleep(POLL_INTERVAL);
+    }
+    listening().into_iter().for_each(terminate);
+}
+
+/// Terminates the first node's relay and removes all files, including the run directory if it is then empty.
+///
+/// # Errors
+/// When a file cannot be removed.
+pub(super) fn remove(paths: &DevPaths) -> io::Result<()> {
+    let ignore_not_found = |result: io::Result<()>| match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    };
+    listener_pid(&ports::control::socket_path(&paths.node(&node_name(1)).ports()))
+        .into_iter()
+        .for_each(terminate);
+    // The mounts of the other nodes disappear with their namespaces.
+    ports::registrar::unmount_all(&paths.node(&node_name(1)).ports());
+    if paths.ports().is_symlink() {
+        fs::remove_file(paths.ports())?;
+    }
+    let nodes = fs::read_dir(paths.root()).into_iter().flatten().flatten();
+    nodes.for_each(|node| cgroup::remove_empty(&paths.node(&node.file_name().to_string_lossy()).wardens()));
+    ignore_not_found(fs::remove_dir_all(paths.root()))?;
+    if listener_pid(paths.socket()).is_none() {
+        ignore_not_found(fs::remove_file(paths.socket()))?;
+    }
+    // This fails harmlessly if other programs keep files there.
+    let _ = fs::remove_dir(paths.run());
+    Ok(())
+}
+
+/// Returns the PID of the process that listens on a socket.
+fn listener_pid(socket: &Path) -> Option<u32> {
+    let stream = UnixStream::connect(socket).ok()?;
+    u32::try_from(socket_peercred(&stream).ok()?.pid.as_raw_nonzero().get()).ok()
+}
+
+/// Returns the sockets in a node's warden directory.
+pub(super) fn sockets(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries.filter(|path| path.extension().is_some_and(|extension| extension == "sock")).collect()
+}
+
+/// Returns whether a process was started with this path as an argument.
+fn has_argument(pid: u32, path: &Path) -> bool {
+    let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    line.split(|&byte| byte == 0).any(|argument| argument == path.as_os_str().as_encoded_bytes())
+}
+
+/// Terminates a process with SIGTERM, followed by SIGKILL if necessary.
+fn terminate(pid: u32) {
+    let Some(original) = proc::process(pid) else { return };
+    let Some(id) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
+    let is_alive =
+        || proc::process(pid).is_some_and(|now| now.start_ticks == original.start_ticks && !now.zombie);
+    for signal in [Signal::TERM, Signal::KILL] {
+        // The process may have exited already.
+        let _ = kill_process(id, signal);
+        let deadline = Instant::now() + TERMINATE_TIMEOUT;
+        while is_alive() && Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
+        }
+        if !is_alive() {
+            return;
+        }
+    }
+}
+
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -1,0 +1,71 @@
+//! The keeper's connection to a frontend, the `homing dev` command in the user's terminal.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use transport::frame::{Reader, Writer};
+
+use super::protocol::{FromKeeper, ToKeeper};
+
+/// A connection to a frontend.
+#[derive(Debug)]
+pub(super) struct Frontend {
+    pid: u32,
+    requests: mpsc::Receiver<ToKeeper>,
+    outgoing: mpsc::Sender<FromKeeper>,
+    writer_task: JoinHandle<()>,
+}
+
+impl Frontend {
+    pub(super) fn new(stream: UnixStream) -> io::Result<Frontend> {
+        let pid = stream.peer_cred()?.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0);
+        let (reader, writer) = stream.into_split();
+        let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
+        let (request_sender, requests) = mpsc::channel(QUEUED_REQUESTS_MAX);
+        tokio::spawn(async move {
+            while let Ok(Some((request, _))) = reader.recv::<ToKeeper>().await {
+                if request_sender.send(request).await.is_err() {
+                    return;
+                }
+            }
+        });
+        let (outgoing, mut to_write) = mpsc::channel(QUEUED_MESSAGES_MAX);
+        let writer_task = tokio::spawn(async move {
+            while let Some(message) = to_write.recv().await {
+                if writer.send::<FromKeeper>(&message, &[]).await.is_err() {
+                    return;
+                }
+            }
+        });
+        Ok(Frontend { pid, requests, outgoing, writer_task })
+    }
+
+    pub(super) fn pid(&self) -> u32 {
+        self.pid
+    }
+
+    /// Receives the frontend's next request, or `None` once it has disconnected.
+    pub(super) async fn recv(&mut self) -> Option<ToKeeper> {
+        self.requests.recv().await
+    }
+
+    /// Queues a message for the frontend. It is dropped if the frontend is not reading or has disconnected.
+    pub(super) fn send(&self, message: FromKeeper) {
+        let _ = self.outgoing.try_send(message);
+    }
+
+    /// Waits until all queued messages are written, then closes the connection.
+    pub(super) async fn flush_and_close(self) {
+        drop(self.outgoing);
+        // Give up if the frontend is not reading.
+        let _ = timeout(FLUSH_TIMEOUT, self.writer_task).await;
+    }
+}
+
+const QUEUED_REQUESTS_MAX: usize = 4;
+const QUEUED_MESSAGES_MAX: usize = 1024;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,0 +1,69 @@
+//! The file locations of `homing dev`.
+
+use std::path::{Path, PathBuf};
+
+use machine::config::Dirs;
+
+/// The paths of one `homing dev`. They are all below the run directory, so that the next invocation finds them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DevPaths {
+    run: PathBuf,
+    socket: PathBuf,
+}
+
+impl DevPaths {
+    /// Creates the paths for a run directory. `socket` is the socket of the first node's agent.
+    #[must_use]
+    pub fn new(run: &Path, socket: &Path) -> DevPaths {
+        DevPaths { run: run.to_owned(), socket: socket.to_owned() }
+    }
+
+    /// Returns the run directory.
+    #[must_use]
+    pub fn run(&self) -> &Path {
+        &self.run
+    }
+
+    /// Returns the socket of the first node's agent, which every verb uses by default.
+    #[must_use]
+    pub fn socket(&self) -> &Path {
+        &self.socket
+    }
+
+    /// Returns the directory that contains everything except that socket. It is removed with the cluster.
+    #[must_use]
+    pub fn root(&self) -> PathBuf {
+        self.run.join("dev")
+    }
+
+    /// Returns the path of the symlink to the first node's ports, at the location where programs expect them.
+    #[must_use]
+    pub fn ports(&self) -> PathBuf {
+        Dirs { state: PathBuf::new(), run: self.run.clone() }.ports()
+    }
+
+    /// Returns the path of the keeper's socket.
+    #[must_use]
+    pub fn keeper_socket(&self) -> PathBuf {
+        self.root().join("keeper.sock")
+    }
+
+    /// Returns the state and run directories of a node.
+    #[must_use]
+    pub fn node(&self, name: &str) -> Dirs {
+        let node = self.root().join(name);
+        Dirs { state: node.join("state"), run: node.join("run") }
+    }
+
+    /// Returns the path of the log of a node's agent.
+    #[must_use]
+    pub fn agent_log(&self, name: &str) -> PathBuf {
+        self.root().join(name).join("agent.log")
+    }
+}
+
+/// Returns the name of node `number`, counting from 1.
+#[must_use]
+pub fn node_name(number: u8) -> String {
+    format!("n{number}")
+}

@@ -1,0 +1,202 @@
+//! Migration self-test: a separate process, the hidden verb `trial`, tests whether migration really works on this
+//! machine.
+//!
+//! An agent runs it in the background at startup, so that a node that cannot restore bodies refuses offers immediately.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use ipc_home::syscall::filter::filter;
+use machine::exit::{ExitCode, Failure};
+use migration::arrive::body::FilterInstruction;
+use migration::arrive::cgroups::FamilyCgroups;
+use migration::trial::{self, SelfTestReport};
+use serde::{Deserialize, Serialize};
+use transport::NodeId;
+
+use crate::api::Reason;
+use crate::doctor::Check;
+use crate::hardening;
+
+/// The problems that the self-test found, with their fixes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Obstacles {
+    /// Why programs cannot migrate away from this machine, if they cannot.
+    pub leaving: Option<Reason>,
+    /// Why bodies cannot be restored on this machine, if they cannot.
+    pub coming: Option<Reason>,
+}
+
+/// The agent's latest self-test result. Until there is one, no obstacles are assumed.
+#[derive(Debug, Default)]
+pub struct SelfTestStatus(Mutex<Obstacles>);
+
+impl SelfTestStatus {
+    /// Returns the result of the last self-test.
+    #[must_use]
+    pub fn get(&self) -> Obstacles {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Runs the self-test with `program`, and repeats it as long as it finds obstacles, since they may get fixed.
+    pub async fn run_until_clear(&self, program: &Path) {
+        loop {
+            let result = run_self_test(tokio::process::Command::from(command(program))).await;
+            let Some(result) = result else { return };
+            let is_clear = result == Obstacles::default();
+            if result
+                != std::mem::replace(
+                    &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner),
+                    result.clone(),
+                )
+            {
+                for Reason { text, .. } in result.leaving.iter().chain(&result.coming) {
+                    tracing::warn!("{text}");
+                }
+            }
+            if is_clear {
+                return;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Runs the self-test process and parses its output. Returns `None` if it cannot start or prints no result; only real
+/// migrations will then reveal problems.
+async fn run_self_test(mut command: tokio::process::Command) -> Option<Obstacles> {
+    let output = command.kill_on_drop(true).output();
+    let output = tokio::time::timeout(SELF_TEST_TIMEOUT, output).await.ok()?.ok()?;
+    serde_json::from_slice(&output.stdout).ok()
+}
+
+fn command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.arg(TRIAL_VERB).current_dir("/").stdin(Stdio::null()).stderr(Stdio::null());
+    command
+}
+
+/// Runs the self-test for `homing doctor`. It needs root, so other users get no checks. `program` is the `homing`
+/// binary.
+#[must_use]
+pub fn checks(program: &Path) -> Vec<Check> {
+    if !rustix::process::geteuid().is_root() {
+        return Vec::new();
+    }
+    let output = command(program).output().ok();
+    let result = output.and_then(|output| serde_json::from_slice::<Obstacles>(&output.stdout).ok());
+    let Some(Obstacles { leaving, coming: arriving }) = result else {
+        let fix = "run `homing trial` as root and check its output";
+        return vec![Check::fail("trial", "the migration self-test produced no result", fix)];
+    };
+    [
+        ("leaving", leaving, "programs can migrate away from this machine"),
+        ("coming", arriving, "guest processes can be restored on this machine"),
+    ]
+    .map(|(name, obstacle, ok_detail)| match obstacle {
+        None => Check::ok(name, ok_detail),
+        Some(Reason { text, fix }) => Check::fail(name, text, fix.unwrap_or_default()),
+    })
+    .into()
+}
+
+/// Runs the verb `trial`: performs the self-test and prints the obstacles as JSON.
+///
+/// # Errors
+/// If this process cannot apply a warden's hardening.
+pub fn main() -> Result<(), Failure> {
+    let failed = |error| Failure::new(ExitCode::Failed, "cannot run the migration self-test", error);
+    // Run at the lowest priority, so as not to slow down the node's programs.
+    let _ = rustix::process::setpriority_process(None, LOWEST_PRIORITY);
+    hardening::harden_warden().map_err(failed)?;
+    let groups = FamilyCgroups::for_family(NodeId([0; 32]), MEMORY_BYTES, 0);
+    let filter = filter().into_iter();
+    let filter: Vec<_> = filter
+        .map(|step| FilterInstruction { code: step.code, jt: step.jt, jf: step.jf, k: step.k })
+        .collect();
+    let result = obstacles(trial::run_self_test(&groups, &filter));
+    println!("{}", serde_json::to_string(&result).unwrap_or_default());
+    Ok(())
+}
+
+fn obstacles(
+    SelfTestReport { capture_result, restore_result, is_text_protected }: SelfTestReport,
+) -> Obstacles {
+    let hardened = is_text_protected.then(|| Reason {
+        text: "the kernel forbids writing to the code of other processes, which migration requires".into(),
+        fix: Some("boot with proc_mem.force_override=ptrace".into()),
+    });
+    let reason =
+        |text: String, what: &str| Reason { text: format!("{what}: {text}"), fix: Some(remedy().into()) };
+    Obstacles {
+        leaving: hardened
+            .clone()
+            .or(capture_result.err().map(|text| reason(text, "programs cannot leave this machine"))),
+        coming: hardened
+            .or(restore_result.err().map(|text| reason(text, "this machine cannot restore guest processes"))),
+    }
+}
+
+/// Returns the suggested fix for a step that only some kernels and containers refuse.
+fn remedy() -> &'static str {
+    // This file exists only in kernels with `CONFIG_CHECKPOINT_RESTORE`.
+    if !Path::new("/proc/sys/kernel/ns_last_pid").exists() {
+        return "use a kernel with CONFIG_CHECKPOINT_RESTORE";
+    }
+    if fs::read_to_string("/proc/sys/user/max_user_namespaces").is_ok_and(|max| max.trim() == "0") {
+        return "sysctl -w user.max_user_namespaces=15000";
+    }
+    "see the other checks of `homing doctor` on that machine"
+}
+
+/// The hidden verb that runs the self-test.
+pub const TRIAL_VERB: &str = "trial";
+
+/// Timeout for the self-test, which takes a tenth of a second on an idle machine.
+const SELF_TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Delay before a failed self-test is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Memory limit of the self-test's cgroup; more than its minimal program needs.
+const MEMORY_BYTES: u64 = 64 << 20;
+
+/// The lowest scheduling priority, as a nice value.
+const LOWEST_PRIORITY: i32 = 19;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_failure_is_reported_with_a_fix() {
+        let passed =
+            SelfTestReport { capture_result: Ok(()), restore_result: Ok(()), is_text_protected: false };
+        assert_eq!(obstacles(passed.clone()), Obstacles::default());
+        let hardened = obstacles(SelfTestReport { is_text_protected: true, ..passed.clone() });
+        assert!(hardened.coming.unwrap().fix.unwrap().ends_with("force_override=ptrace"));
+        let result =
+            obstacles(SelfTestReport { restore_result: Err("cannot make /proc the root".into()), ..passed });
+        assert_eq!(result.leaving, None);
+        let Reason { text, fix } = result.coming.unwrap();
+        assert_eq!(text, "this machine cannot restore guest processes: cannot make /proc the root");
+        assert!(fix.is_some());
+    }
+
+    #[tokio::test]
+    async fn only_valid_output_yields_obstacles() {
+        let run_printing = |text: &str| {
+            let mut command = tokio::process::Command::new("echo");
+            command.arg(text).stdout(Stdio::piped());
+            run_self_test(command)
+        };
+        let json = r#"{"leaving":null,"coming":{"text":"it cannot build bodies","fix":null}}"#;
+        let result = run_printing(json).await.unwrap();
+        assert!(result.leaving.is_none() && result.coming.is_some());
+        assert_eq!(run_printing("homing: unknown verb").await, None);
+        assert_eq!(run_self_test(tokio::process::Command::new("/nowhere/at/all")).await, None);
+    }
+}

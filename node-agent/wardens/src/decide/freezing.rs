@@ -1,0 +1,133 @@
+//! Decides when a family at a guest can be frozen and captured, and when waiting for that has timed out.
+
+use std::time::Duration;
+
+use ipc_home::guest::SplitCalls;
+
+/// The state of a family's threads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ThreadsState {
+    /// All threads have stopped.
+    pub(crate) is_frozen: bool,
+    /// The threads have been told to stop.
+    pub(crate) is_freezing: bool,
+    /// A thread is in a call that cannot be continued on another node, such as fork.
+    pub(crate) is_busy: bool,
+    /// A process has called `execve`, and its new program has not fully arrived yet.
+    pub(crate) is_between_programs: bool,
+    /// State of the split calls that are in progress.
+    pub(crate) transfers: SplitCalls,
+}
+
+/// The next step towards freezing or capturing a family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FreezeStep {
+    /// The family is not ready yet.
+    Wait,
+    /// Tell all threads to stop.
+    Freeze,
+    /// A thread has not stopped in time.
+    TimedOut,
+    /// The family is in the state that home requested.
+    Done,
+}
+
+/// Returns the next step for a stop request. `waited` is the time since the request, or since the threads were told to
+/// stop.
+pub(crate) fn next_stop_step(family: ThreadsState, to_home: bool, waited: Duration) -> FreezeStep {
+    let ThreadsState { is_frozen, is_freezing, is_busy, is_between_programs, transfers } = family;
+    let waits_for_split_call = match transfers {
+        SplitCalls::None => false,
+        SplitCalls::WillFinish => to_home,
+        SplitCalls::MayBlock => to_home && waited < SPLIT_CALL_TIMEOUT,
+    };
+    match () {
+        () if is_frozen => FreezeStep::Done,
+        () if is_freezing && waited >= FREEZE_TIMEOUT => FreezeStep::TimedOut,
+        () if is_freezing || is_busy || waits_for_split_call || is_between_programs => FreezeStep::Wait,
+        () => FreezeStep::Freeze,
+    }
+}
+
+/// Returns the next step for a request to send the remaining state. Another guest reissues pending calls, but before a
+/// migration home they must complete.
+pub(crate) fn next_take_step(is_ending: bool, to_home: bool, has_settled_calls: bool) -> FreezeStep {
+    if is_ending || to_home && !has_settled_calls { FreezeStep::Wait } else { FreezeStep::Done }
+}
+
+/// Returns the extra time allowed for a step of a large family, whose processes and threads are handled one at a time.
+pub(crate) fn extra_time(processes: usize, threads: usize) -> Duration {
+    let extra_count = |count: usize| u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
+    PER_PROCESS * extra_count(processes) + PER_THREAD * extra_count(threads)
+}
+
+/// Extra time per process, about fifty times what an idle machine needs.
+const PER_PROCESS: Duration = Duration::from_millis(100);
+const PER_THREAD: Duration = Duration::from_millis(10);
+
+/// Timeout from the first stopped thread to the last. A thread may have to wait for a page.
+pub(crate) const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long to wait for a split call that may block to finish before the family comes home.
+const SPLIT_CALL_TIMEOUT: Duration = Duration::from_millis(300);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RUNNING: ThreadsState = ThreadsState {
+        is_frozen: false,
+        is_freezing: false,
+        is_busy: false,
+        is_between_programs: false,
+        transfers: SplitCalls::None,
+    };
+    const NOW: Duration = Duration::ZERO;
+
+    #[test]
+    fn threads_are_frozen_once_the_family_is_ready() {
+        assert_eq!(next_stop_step(RUNNING, true, NOW), FreezeStep::Freeze);
+        assert_eq!(
+            next_stop_step(ThreadsState { is_busy: true, ..RUNNING }, false, FREEZE_TIMEOUT),
+            FreezeStep::Wait
+        );
+        assert_eq!(
+            next_stop_step(ThreadsState { is_between_programs: true, ..RUNNING }, false, NOW),
+            FreezeStep::Wait
+        );
+        let freezing = ThreadsState { is_freezing: true, ..RUNNING };
+        assert_eq!(next_stop_step(freezing, false, NOW), FreezeStep::Wait);
+        assert_eq!(next_stop_step(freezing, false, FREEZE_TIMEOUT), FreezeStep::TimedOut);
+        assert_eq!(
+            next_stop_step(ThreadsState { is_frozen: true, ..freezing }, false, FREEZE_TIMEOUT),
+            FreezeStep::Done
+        );
+    }
+
+    #[test]
+    fn split_call_finishes_before_a_move_home_if_possible() {
+        let sends = |transfers| ThreadsState { transfers, ..RUNNING };
+        for transfers in [SplitCalls::WillFinish, SplitCalls::MayBlock] {
+            assert_eq!(
+                next_stop_step(sends(transfers), false, NOW),
+                FreezeStep::Freeze,
+                "the next guest continues the split call"
+            );
+            assert_eq!(next_stop_step(sends(transfers), true, NOW), FreezeStep::Wait);
+        }
+        assert_eq!(next_stop_step(sends(SplitCalls::WillFinish), true, SPLIT_CALL_TIMEOUT), FreezeStep::Wait);
+        assert_eq!(next_stop_step(sends(SplitCalls::MayBlock), true, SPLIT_CALL_TIMEOUT), FreezeStep::Freeze);
+    }
+
+    #[test]
+    fn pending_calls_delay_only_a_move_home() {
+        assert_eq!(next_take_step(false, false, false), FreezeStep::Done);
+        assert_eq!(next_take_step(false, true, false), FreezeStep::Wait);
+        assert_eq!(next_take_step(false, true, true), FreezeStep::Done);
+        assert_eq!(
+            next_take_step(true, false, true),
+            FreezeStep::Wait,
+            "capture must wait while a process is exiting"
+        );
+    }
+}

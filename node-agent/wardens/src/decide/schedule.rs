@@ -1,0 +1,95 @@
+//! Chooses the next task of an idle home warden.
+
+/// The warden state that determines the next task.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct WardenState {
+    /// A process of the family has called `execve`, and its new program has not started yet.
+    pub(crate) has_programs: bool,
+    /// The body has been lost.
+    pub(crate) is_lost: bool,
+    /// The family needs to be recalled home.
+    pub(crate) needs_recall: bool,
+    /// An agent has sent a long-running request.
+    pub(crate) has_requests: bool,
+    /// The family is at a guest.
+    pub(crate) is_away: bool,
+    /// Every process of the family has exited.
+    pub(crate) has_ended: bool,
+    /// All agents have disconnected.
+    pub(crate) agents_have_left: bool,
+}
+
+/// The next task of a home warden.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NextTask {
+    /// Send newly executed programs to their family's guest.
+    SendPrograms,
+    /// Terminate every process of the family.
+    EndFamily,
+    /// Bring the family home, because it needs to run there.
+    ComeHome,
+    /// Serve an agent's request.
+    ServeRequest,
+    /// Exit the warden, since nothing is left to do.
+    Exit,
+}
+
+/// Returns the most urgent task, or `None` to keep waiting.
+pub(crate) fn next(state: WardenState) -> Option<NextTask> {
+    let WardenState {
+        has_programs,
+        is_lost,
+        needs_recall,
+        has_requests,
+        is_away,
+        has_ended,
+        agents_have_left,
+    } = state;
+    match () {
+        // A process that has just called `execve` has its program at home, where it can continue even if the body is
+        // lost.
+        () if has_programs => Some(NextTask::SendPrograms),
+        () if is_lost => Some(NextTask::EndFamily),
+        // A thread of the family is blocked until the recall.
+        () if needs_recall && !has_ended => Some(NextTask::ComeHome),
+        () if has_requests => Some(NextTask::ServeRequest),
+        () if is_away => has_ended.then_some(NextTask::Exit),
+        () => agents_have_left.then_some(NextTask::Exit),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_most_urgent_comes_first() {
+        let mut all = WardenState {
+            has_programs: true,
+            is_lost: true,
+            needs_recall: true,
+            has_requests: true,
+            is_away: true,
+            has_ended: true,
+            agents_have_left: true,
+        };
+        assert_eq!(next(all), Some(NextTask::SendPrograms));
+        all.has_programs = false;
+        assert_eq!(next(all), Some(NextTask::EndFamily));
+        all.is_lost = false;
+        assert_eq!(next(WardenState { has_ended: false, ..all }), Some(NextTask::ComeHome));
+        assert_eq!(next(all), Some(NextTask::ServeRequest), "a family that has exited needs no recall");
+        all.needs_recall = false;
+        assert_eq!(next(all), Some(NextTask::ServeRequest));
+        all.has_requests = false;
+        assert_eq!(next(all), Some(NextTask::Exit));
+    }
+
+    #[test]
+    fn warden_runs_while_its_family_is_away_or_an_agent_is_connected() {
+        let at_home = WardenState::default();
+        assert_eq!(next(at_home), None);
+        assert_eq!(next(WardenState { agents_have_left: true, ..at_home }), Some(NextTask::Exit));
+        assert_eq!(next(WardenState { agents_have_left: true, is_away: true, ..at_home }), None);
+    }
+}

@@ -1,0 +1,177 @@
+//! Fault injection for tests: kills or stops a warden at named points of a migration, or corrupts the pages that it
+//! sends, so that tests hit narrow race windows and rare failures.
+//!
+//! Set `HOMING_FAIL` in an agent's environment to enable one fault. Without the variable nothing happens.
+//!
+//! - `guest.accept:kill` kills the agent's guest wardens with SIGKILL when they are told to complete a body. With
+//!   `:stop` they stop there once, until SIGCONT; with `:stop 2` they stop the second time.
+//! - `pages:damage 50` flips a bit in every fiftieth batch of pages that the wardens send.
+//! - `kernel:old` disables the kernel's write tracking, as on kernels before Linux 6.7.
+//! - `clocks:ahead 3` makes home report its clocks three seconds ahead, as if it were suspended for that long
+//!   afterwards.
+//!
+//! The failpoints are:
+//!
+//! - `guest.STEP`, before a guest performs a step, and `home.STEP`, after home receives a guest's message, with the
+//!   message names of [`handoff`](super::handoff);
+//! - `home.to STEP`, before home sends a [`migration::travel::handoff::Ask`] to a location;
+//! - `home.recorded` and `home.committed`, after an epoch has been recorded and committed.
+
+use std::env;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use migration::sys::kernel;
+use rustix::process::{Signal, getpid, kill_process};
+
+use crate::clocks::Clocks;
+
+/// Enables the fault that the environment specifies.
+///
+/// # Errors
+/// Fails if the specification is invalid, since a test would otherwise pass without testing anything.
+pub(super) fn arm() -> Result<(), String> {
+    if let Ok(text) = env::var(VARIABLE) {
+        let fault = parse(&text);
+        let fault = fault.ok_or_else(|| {
+            format!(
+                "invalid {VARIABLE}={text}: expected `SIDE.STEP:kill [N]`, `SIDE.STEP:stop [N]`, \
+             `pages:damage N`, `clocks:ahead N` or `kernel:old`"
+            )
+        })?;
+        if fault == Fault::OldKernel {
+            kernel::simulate_old_kernel();
+        }
+        FAULT.get_or_init(|| fault);
+    }
+    Ok(())
+}
+
+/// Kills or stops this process if this is the configured failpoint.
+pub(super) fn hit(side: &str, step: &str) {
+    if let Some(Fault::Signal { failpoint, occurrence, signal }) = FAULT.get()
+        && failpoint.split_once('.') == Some((side, step))
+        && HITS.fetch_add(1, Ordering::Relaxed) + 1 == *occurrence
+    {
+        // Signalling the own process cannot fail.
+        let _ = kill_process(getpid(), *signal);
+    }
+}
+
+/// Flips one bit in a batch of pages if that batch is due to be corrupted.
+pub(super) fn damage(batch: &mut [u8]) {
+    if let Some(Fault::Damage(every)) = FAULT.get() {
+        let number = BATCHES.fetch_add(1, Ordering::Relaxed) + 1;
+        let at = number.wrapping_mul(SPREAD) % batch.len().max(1);
+        if let Some(byte) = batch.get_mut(at).filter(|_| number.is_multiple_of(*every)) {
+            *byte ^= 1 << (number % 8);
+        }
+    }
+}
+
+/// Returns the clocks that home reports to a guest.
+pub(super) fn skew(clocks: Clocks) -> Clocks {
+    let Some(Fault::ClocksAhead(seconds)) = FAULT.get() else { return clocks };
+    Clocks { monotonic_ns: clocks.monotonic_ns + i64::from(*seconds) * 1_000_000_000, ..clocks }
+}
+
+/// The fault to inject.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Fault {
+    /// The warden sends itself a signal at a failpoint.
+    Signal {
+        /// The side and the step, as `HOMING_FAIL` names them.
+        failpoint: String,
+        /// The occurrence of the failpoint that triggers the signal, starting at 1.
+        occurrence: usize,
+        signal: Signal,
+    },
+    /// Corrupt every Nth batch of pages.
+    Damage(usize),
+    /// Home reports a monotonic clock that is ahead by this many seconds.
+    ClocksAhead(u16),
+    /// Behave as on a kernel older than Linux 6.7.
+    OldKernel,
+}
+
+fn parse(text: &str) -> Option<Fault> {
+    if let Some(every) = text.strip_prefix("pages:damage ") {
+        return every.parse().ok().filter(|every| *every > 0).map(Fault::Damage);
+    }
+    if let Some(seconds) = text.strip_prefix("clocks:ahead ") {
+        return seconds.parse().ok().map(Fault::ClocksAhead);
+    }
+    if text == "kernel:old" {
+        return Some(Fault::OldKernel);
+    }
+    let (failpoint, fault) = text.split_once(':')?;
+    let (name, occurrence) = fault.split_once(' ').unwrap_or((fault, "1"));
+    let signal = match name {
+        "kill" => Signal::KILL,
+        "stop" => Signal::STOP,
+        _ => return None,
+    };
+    let occurrence = occurrence.parse().ok().filter(|occurrence| *occurrence > 0)?;
+    let (side, step) = failpoint.split_once('.')?;
+    let is_failpoint = ["home", "guest"].contains(&side) && !step.is_empty();
+    let step = FORMER_NAMES.iter().find(|(former, _)| *former == step).map_or(step, |(_, name)| *name);
+    is_failpoint.then(|| Fault::Signal { failpoint: format!("{side}.{step}"), occurrence, signal })
+}
+
+/// Step names of the first release, mapped to the current ones.
+const FORMER_NAMES: [(&str, &str); 8] = [
+    ("context", "accept"),
+    ("freeze", "stop"),
+    ("send rest", "take"),
+    ("thaw", "go on"),
+    ("ready", "accepted"),
+    ("running", "runs"),
+    ("still", "stopped"),
+    ("captured", "taken"),
+];
+
+/// The fault that [`arm`] has enabled.
+static FAULT: OnceLock<Fault> = OnceLock::new();
+
+/// Number of times that the failpoint has been reached.
+static HITS: AtomicUsize = AtomicUsize::new(0);
+
+/// Number of batches sent while corruption is enabled.
+static BATCHES: AtomicUsize = AtomicUsize::new(0);
+
+/// A prime multiplier that varies the position of the flipped bit.
+const SPREAD: usize = 7919;
+
+const VARIABLE: &str = "HOMING_FAIL";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_valid_fault_specifications_are_accepted() {
+        let at = |failpoint: &str, occurrence, signal| Fault::Signal {
+            failpoint: failpoint.to_owned(),
+            occurrence,
+            signal,
+        };
+        assert_eq!(parse("home.accepted:kill"), Some(at("home.accepted", 1, Signal::KILL)));
+        assert_eq!(parse("guest.send rest:kill"), Some(at("guest.take", 1, Signal::KILL)));
+        assert_eq!(parse("home.to copy:stop 2"), Some(at("home.to copy", 2, Signal::STOP)));
+        assert_eq!(parse("pages:damage 50"), Some(Fault::Damage(50)));
+        assert_eq!(parse("kernel:old"), Some(Fault::OldKernel));
+        let bad = [
+            "",
+            "home.accepted",
+            "home.accepted:sing",
+            "accepted:kill",
+            "agent.accepted:kill",
+            ":kill",
+            "home.:kill",
+            "home.accepted:stop 0",
+        ];
+        for bad in bad.into_iter().chain(["pages:damage", "pages:damage 0", "pages:damage all"]) {
+            assert_eq!(parse(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! The kinds of kernel objects that a direct channel can replace, and how their buffered bytes are drained and
+//! restored.
+
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
+
+use ipc_home::channels::queue::{Capacity, packet, packets};
+use machine::sockets::FdTarget;
+use migration::sys::{fds, sockopt};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, ioctl_fionread};
+use rustix::net::sockopt::{
+    set_socket_send_buffer_size, set_socket_send_buffer_size_force, socket_send_buffer_size, socket_type,
+};
+use rustix::net::{
+    RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketType, UCred,
+    getpeername, recv, sendmsg,
+};
+use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
+use rustix::process::{Gid, Uid, getpid};
+
+/// Returns an end's inbound and outbound capacities, or `None` if it has state or options that a direct channel cannot
+/// emulate.
+pub(super) fn capacities(open: FdTarget, file: &OwnedFd, other: &OwnedFd) -> Option<(Capacity, Capacity)> {
+    let both = match open {
+        FdTarget::Pipe(_, false) => (Capacity::Pipe(fcntl_getpipe_size(file).ok()?), Capacity::None),
+        FdTarget::Pipe(_, true) => (Capacity::None, Capacity::Pipe(fcntl_getpipe_size(file).ok()?)),
+        _ => (capacity(other)?, plain_socket_capacity(file)?),
+    };
+    let mut polled = [PollFd::new(file, PollFlags::PRI | PollFlags::RDHUP)];
+    let is_ordinary = poll(&mut polled, Some(&Timespec::default())) == Ok(0);
+    (is_ordinary && both.0.is_supported() && both.1.is_supported()).then_some(both)
+}
+
+fn plain_socket_capacity(socket: &OwnedFd) -> Option<Capacity> {
+    let has_default = |(option, default): &(i32, u32)| {
+        let mut value = [0; 16];
+        // An error means that this kernel does not have the option.
+        sockopt::get(socket.as_fd(), *option, &mut value).is_err()
+            || u128::from_le_bytes(value) == u128::from(*default)
+    };
+    let is_plain = DEFAULTS.iter().all(has_default)
+        && sockopt::get(socket.as_fd(), libc::SO_GET_FILTER, &mut []) == Ok(0);
+    capacity(socket).filter(|_| is_plain)
+}
+
+fn capacity(socket: &OwnedFd) -> Option<Capacity> {
+    let size = socket_send_buffer_size(socket).ok().filter(|size| can_restore(*size))?;
+    match socket_type(socket).ok()? {
+        SocketType::STREAM => Some(Capacity::Stream(size)),
+        SocketType::SEQPACKET => Some(Capacity::Packets(size)),
+        _ => None,
+    }
+}
+
+/// Returns whether bytes could be restored into a socket of this size. That may need twice the buffer, and even root
+/// has limits in a container.
+fn can_restore(size: usize) -> bool {
+    let Ok((trial, _peer)) = fds::socket_pair() else { return false };
+    resize(&trial, 2 * size).is_ok()
+        && socket_send_buffer_size(&trial) == Ok(2 * size)
+        && send_whole(&trial, &[0]).is_ok()
+}
+
+fn resize(socket: impl AsFd, size: usize) -> Result<(), Errno> {
+    // The kernel doubles the requested size.
+    set_socket_send_buffer_size_force(&socket, size / 2)
+        .or_else(|_| set_socket_send_buffer_size(&socket, size / 2))
+}
+
+/// Returns the sender address that `recvmsg` reports on this end.
+pub(super) fn sender(file: &OwnedFd) -> Vec<u8> {
+    let Some(peer) = getpeername(file).ok().flatten().and_then(|peer| SocketAddrUnix::try_from(peer).ok())
+    else {
+        return Vec::new();
+    };
+    let family = &libc::AF_UNIX.to_le_bytes()[..2];
+    match (peer.path_bytes(), peer.abstract_name()) {
+        (Some(path), _) => [family, path, &[0]].concat(),
+        (_, Some(name)) => [family, &[0], name].concat(),
+        _ => Vec::new(),
+    }
+}
+
+/// Drains the unread bytes, in the format of a channel queue. A pipe must be open in non-blocking mode.
+pub(super) fn drain(from: &OwnedFd, capacity: Capacity) -> Vec<u8> {
+    let mut buffer = vec![0; ioctl_fionread(from).map_or(0, |bytes| usize::try_from(bytes).unwrap_or(0))];
+    let mut receive =
+        || recv(from, &mut buffer[..], RecvFlags::DONTWAIT).map(|(bytes, _)| buffer[..bytes].to_vec());
+    let mut all = Vec::new();
+    match capacity {
+        Capacity::None => {}
+        Capacity::Pipe(_) => {
+            let bytes = rustix::io::read(from, &mut buffer[..]).unwrap_or(0);
+            all.extend_from_slice(&buffer[..bytes]);
+        }
+        Capacity::Stream(_) => {
+            while let Ok(bytes) = receive()
+                && !bytes.is_empty()
+            {
+                all.extend(bytes);
+            }
+        }
+        Capacity::Packets(_) => {
+            while all.len() < 2 * capacity.bytes_max()
+                && let Ok(bytes) = receive()
+            {
+                all.extend(packet(&bytes));
+            }
+        }
+    }
+    all
+}
+
+/// Restores drained bytes by writing them to the other end.
+///
+/// # Errors
+/// Returns the kernel's error, in which case some of the bytes are lost.
+pub(super) fn restore(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> io::Result<()> {
+    match capacity {
+        _ if bytes.is_empty() => Ok(()),
+        Capacity::None => Ok(()),
+        Capacity::Pipe(size) => loop {
+            match rustix::io::write(into, bytes) {
+                Ok(written) if written == bytes.len() => return Ok(()),
+                Ok(written) => bytes = &bytes[written..],
+                // Another process has filled the pipe, so enlarge it.
+                Err(Errno::AGAIN) if let current_size @ ..PIPE_BYTES_MAX = fcntl_getpipe_size(into)? => {
+                    fcntl_setpipe_size(into, current_size + size)?;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        },
+        Capacity::Stream(size) | Capacity::Packets(size) => {
+            let whole = |bytes| send_whole(into, bytes);
+            resize(into, 4 * size.max(capacity.charge(bytes)))?;
+            let sent = if let Capacity::Packets(_) = capacity {
+                packets(bytes).try_for_each(whole)
+            } else {
+                whole(bytes)
+            };
+            resize(into, size)?;
+            Ok(sent?)
+        }
+    }
+}
+
+/// Sends all bytes with the credentials of user `nobody`, as the kernel reports for data sent before credentials were
+/// requested. The data must not appear to come from root.
+fn send_whole(socket: &OwnedFd, bytes: &[u8]) -> Result<(), Errno> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmCredentials(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmCredentials(UCred {
+        pid: getpid(),
+        uid: Uid::from_raw(NOBODY),
+        gid: Gid::from_raw(NOBODY),
+    }));
+    let sent =
+        sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?;
+    if sent == bytes.len() { Ok(()) } else { Err(Errno::NOBUFS) }
+}
+
+const NOBODY: u32 = 65_534;
+const PIPE_BYTES_MAX: usize = 16 << 20;
+
+/// Socket options that affect reads or writes, with their default values.
+const DEFAULTS: [(i32, u32); 10] = [
+    (libc::SO_PASSCRED, 0),
+    (libc::SO_PASSSEC, 0),
+    (libc::SO_PASSPIDFD, 0),
+    (libc::SO_RCVTIMEO, 0),
+    (libc::SO_SNDTIMEO, 0),
+    (libc::SO_RCVLOWAT, 1),
+    (libc::SO_PEEK_OFF, u32::MAX),
+    (libc::SO_TIMESTAMP, 0),
+    (libc::SO_TIMESTAMPNS, 0),
+    (libc::SO_TIMESTAMPING, 0),
+];
+
+#[cfg(test)]
+mod tests {
+    use ipc_home::channels::queue::Queue;
+    use rustix::net::{AddressFamily, SocketFlags, send, socketpair};
+
+    use super::*;
+
+    fn pair(kind: SocketType) -> (OwnedFd, OwnedFd, Capacity) {
+        let (one, other) = socketpair(AddressFamily::UNIX, kind, SocketFlags::NONBLOCK, None).unwrap();
+        resize(&one, 212_992).unwrap();
+        let capacity = plain_socket_capacity(&one).unwrap();
+        (one, other, capacity)
+    }
+
+    #[test]
+    fn queue_holds_at_least_as_much_as_the_kernel_and_can_be_restored() {
+        if !can_restore(212_992) {
+            return println!("skipped: this test needs root");
+        }
+        for kind in [SocketType::STREAM, SocketType::SEQPACKET] {
+            for length in [1, 193, 705, 1729, 3777, 7873, 16_065, 36_544, 100_000] {
+                let ((one, other, capacity), message) = (pair(kind), vec![7; length]);
+                while send(&one, &message, SendFlags::empty()).is_ok() {}
+                let mut queue = Queue::new(capacity);
+                while let taken @ 1.. = queue.accepted_len(length) {
+                    queue.push(&if kind == SocketType::STREAM {
+                        message[..taken].to_vec()
+                    } else {
+                        packet(&message)
+                    });
+                }
+                let (native, full) = (drain(&other, capacity), queue.unread());
+                assert!((1..=full.len()).contains(&native.len()), "{capacity:?}, {length}: {}", native.len());
+                restore(&one, capacity, full).unwrap();
+                assert!(
+                    drain(&other, capacity) == full && plain_socket_capacity(&one) == Some(capacity),
+                    "{capacity:?}, {length}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn socket_with_a_non_default_option_is_not_offloaded() {
+        let (one, other) = fds::socket_pair().unwrap();
+        rustix::net::sockopt::set_socket_passcred(&one, true).unwrap();
+        let other = std::os::unix::net::UnixStream::from(other);
+        other.set_read_timeout(Some(std::time::Duration::from_millis(100))).unwrap();
+        assert_eq!((plain_socket_capacity(&one), plain_socket_capacity(&other.into())), (None, None));
+    }
+}

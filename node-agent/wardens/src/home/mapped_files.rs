@@ -1,0 +1,118 @@
+//! Handles mapped files that other processes may write. At a guest the mapped pages are copies, so the program comes
+//! home when such a file is about to change or has changed. [`Leases`] decides which writers block until then.
+
+use std::collections::HashSet;
+use std::io;
+
+use ipc_home::deputy::{Deputy, Leases};
+use migration::pinned::PinnedFile;
+use migration::procfs::{self, MapLine};
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::HomeWarden;
+use super::events::Event;
+use crate::common::describe;
+
+/// Returns the reason why a mapped file prevents a process from migrating, if any.
+///
+/// # Errors
+/// Fails if the process has exited.
+pub(super) fn obstacle(pid: u32) -> io::Result<Option<String>> {
+    // If root can stat a file but not open it, as on NFS, its pages are read through the mapping.
+    if let Some(name) = find_denied(pid, |file| file.metadata().map(drop))? {
+        return Ok(Some(format!("{name}: a mapped file that root may not read")));
+    }
+    Ok(Leases::find_open_for_writing(pid)?
+        .map(|name| format!("{name}: a mapped file that is open for writing")))
+}
+
+/// Returns the name of a mapped file for which `access` fails with a permission error.
+fn find_denied(pid: u32, access: impl Fn(PinnedFile) -> io::Result<()>) -> io::Result<Option<String>> {
+    let mut seen = HashSet::new();
+    let files = procfs::maps(pid)?.into_iter().filter(|map| map.inode != 0);
+    let mut unique_files = files.filter(|map| seen.insert((map.device.clone(), map.inode)));
+    let is_denied = |map: &MapLine| {
+        let accessed = PinnedFile::from_mapping(pid, map.start..map.end).and_then(&access);
+        accessed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+    };
+    Ok(unique_files.find(is_denied).map(|map| map.name))
+}
+
+impl HomeWarden {
+    /// Returns the family's file leases, which its deputies take over when it leaves.
+    pub(super) fn leases(&mut self) -> &mut Leases {
+        self.deputy.as_mut().map_or(&mut self.leases, Deputy::leases)
+    }
+
+    /// Starts listening for SIGIO, which signals that a process wants to write a leased file.
+    pub(super) fn watch_lease_breaks(&self) -> Result<(), String> {
+        let mut writers = signal(SignalKind::io()).map_err(describe)?;
+        let events = self.events.clone();
+        tokio::task::spawn_local(async move {
+            while writers.recv().await.is_some() {
+                drop(events.send(Event::LeaseBreak));
+            }
+        });
+        Ok(())
+    }
+
+    /// Takes leases on the program's mapped files, whose pages are about to be copied.
+    pub(super) fn lease_mapped_files(&mut self) -> Result<(), String> {
+        for pid in self.sharers.pids.clone() {
+            // Skip a process that has exited.
+            let leased = self.leases().monitor_mappings(pid).unwrap_or(Ok(()));
+            leased.map_err(|name| format!("{name}: a mapped file that is open for writing"))?;
+        }
+        Ok(())
+    }
+
+    /// Takes leases after the program has mapped another file while away.
+    pub(super) fn lease_new_files(&mut self, pid: u32) {
+        self.watch_shared_opens();
+        if self.current_move.is_none() && self.shared().has_grown() {
+            self.sweep_shared();
+        }
+        if let Ok(Err(_)) = self.leases().monitor_mappings(pid) {
+            self.on_mapped_file_write();
+        }
+    }
+
+    /// Handles a page that could not be read, because its process has just exited or because only the program may read
+    /// the file. The latter triggers a recall.
+    pub(super) fn on_unreadable_page(&mut self, pid: u32) {
+        if self.accepts_recall() && matches!(find_denied(pid, |file| file.open(false).map(drop)), Ok(Some(_)))
+        {
+            self.request_recall("a mapped file that root may not read".into());
+        }
+    }
+
+    /// Releases the leases that are no longer needed after a process has exited or called `exec`.
+    pub(super) fn release_leases(&mut self) {
+        if self.leases().has_leases()
+            && let Some(deputy) = &mut self.deputy
+        {
+            deputy.release_unmapped_files();
+        }
+    }
+
+    /// Handles SIGIO. The file may have been mapped only by a process that has exited since.
+    pub(super) fn on_lease_break(&mut self) {
+        if let Some(deputy) = &mut self.deputy {
+            deputy.release_unmapped_files();
+        }
+        if self.leases().needs_recall() {
+            self.on_mapped_file_write();
+        }
+    }
+
+    /// Handles a write, or an imminent write, to a file that the program has mapped.
+    fn on_mapped_file_write(&mut self) {
+        let is_at_home = !self.is_away() && self.current_move.is_none();
+        if is_at_home || !self.accepts_recall() {
+            *self.leases() = Leases::default();
+        } else {
+            self.leases().note_break();
+            self.request_recall("a mapped file that others write".into());
+        }
+    }
+}

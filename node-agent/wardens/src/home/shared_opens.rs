@@ -1,0 +1,80 @@
+//! Handles named shared memory. A process that opens it while its family is away blocks until the family is home.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+
+use tokio::task::JoinHandle;
+
+use ipc_home::deputy::{Deputy, ProtectError, SharedMemory};
+use migration::pinned::PinnedFile;
+use migration::procfs;
+use migration::travel::shared;
+
+use super::HomeWarden;
+use super::events::Event;
+use crate::common::{Readiness, watch};
+
+/// The task that watches for opens of the shared memory. Dropping this stops it.
+#[derive(Debug, Default)]
+pub(super) struct OpenWatcher(Option<JoinHandle<()>>);
+
+impl Drop for OpenWatcher {
+    fn drop(&mut self) {
+        if let Some(task) = self.0.take() {
+            task.abort();
+        }
+    }
+}
+
+/// Returns the reason why a confined process cannot migrate because of its named shared memory, if any.
+///
+/// # Errors
+/// Fails if the process has exited.
+pub(super) fn confined_obstacle(pid: u32) -> io::Result<Option<String>> {
+    for map in procfs::maps(pid)?.iter().filter(|map| shared::id_of_mapping(pid, map).is_some()) {
+        let file = PinnedFile::from_mapping(pid, map.start..map.end).and_then(|file| file.metadata());
+        let has_name = shared::has_file(map) && file.is_ok_and(|file| file.nlink() > 0);
+        if has_name && procfs::may_write_through(pid, map)? {
+            return Ok(Some(format!("{}: {}; unlink the file first", map.name, ProtectError::Confined)));
+        }
+    }
+    Ok(None)
+}
+
+impl HomeWarden {
+    /// Returns the family's shared memory, whether or not the deputies have taken it over yet.
+    pub(super) fn shared(&mut self) -> &mut SharedMemory {
+        self.deputy.as_mut().map_or(&mut self.shared, Deputy::shared)
+    }
+
+    /// Starts watching for opens, unless already watching. Call it whenever named shared memory may have been added.
+    pub(super) fn watch_shared_opens(&mut self) {
+        if self.open_watcher.0.is_some() {
+            return;
+        }
+        let events = self.events.clone();
+        let Some(notifications) = self.shared().waiter_ready() else { return };
+        let task = watch(notifications, move |notifications| {
+            migration::sys::signal::drain(notifications.as_fd());
+            drop(events.send(Event::SharedOpen));
+            Readiness::Drained
+        });
+        match task {
+            Ok(task) => self.open_watcher = OpenWatcher(Some(task)),
+            Err(error) => {
+                tracing::error!(%error, "cannot watch for opens of shared memory; processes that open it will block until the \
+             family is home")
+            }
+        }
+    }
+
+    /// Handles an open of the shared memory. The family's own processes continue, while any other process triggers a
+    /// recall.
+    pub(super) fn on_shared_open(&mut self) {
+        let family: Vec<u32> = self.deputy.iter().flat_map(Deputy::pids).collect();
+        if self.shared().needs_recall(&family) && self.is_away() {
+            self.request_recall("shared memory that others open".into());
+        }
+    }
+}
