@@ -32,7 +32,7 @@
 //!
 //! # The rules
 //!
-//! The model checker in `node-agent/wardens/tests/handoff_model` disables each rule in turn and finds the resulting
+//! The model checker in `ipc-home/wardens/tests/handoff_model` disables each rule in turn and finds the resulting
 //! failure.
 //!
 //! | | rule | without it |
