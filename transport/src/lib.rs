@@ -44,7 +44,6 @@ pub mod endpoint;
 pub mod frame;
 pub mod identity;
 pub mod join;
-pub mod memory;
 pub mod text;
 pub mod version;
 pub mod wire;

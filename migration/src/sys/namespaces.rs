@@ -86,14 +86,6 @@ pub fn die_with_parent() -> Result<(), NamespaceError> {
     prctl_set(libc::PR_SET_PDEATHSIG, libc::SIGKILL)
 }
 
-/// Makes this process the subreaper that adopts its orphaned descendants.
-///
-/// # Errors
-/// [`NamespaceError::Control`].
-pub fn become_subreaper() -> Result<(), NamespaceError> {
-    prctl_set(libc::PR_SET_CHILD_SUBREAPER, 1)
-}
-
 /// Sets the host name of this UTS namespace.
 ///
 /// # Errors

@@ -10,8 +10,6 @@ use std::sync::OnceLock;
 
 use super::{Errno, check, kernel};
 
-/// The page is write-tracked by a userfaultfd in asynchronous mode.
-pub const WP_ALLOWED: u64 = 1 << 0;
 /// The page was written since it was last write-protected; always set for an unpopulated one.
 pub const WRITTEN: u64 = 1 << 1;
 /// The page belongs to a file (page cache), so it is not a private copy.

@@ -181,8 +181,5 @@ impl Eviction {
 /// Maximum number of bodies that migrate concurrently.
 pub const CONCURRENT_EVICTIONS_MAX: usize = 4;
 
-/// Time within which the owner gets the CPUs back after being detected.
-pub const THROTTLED_WITHIN: Duration = Duration::from_secs(1);
-
 /// Maximum number of bodies tracked, which is as many as a node can hold.
 const BODIES_MAX: usize = 1024;

@@ -234,13 +234,6 @@ pub fn admit(
     Ok(confirmed)
 }
 
-/// Returns whether a process should stay and let its peer migrate instead, so that the two never swap nodes. The one
-/// with less memory migrates; on a tie, the one with the larger ID.
-#[must_use]
-pub fn yields_to_peer(own: (f64, u64), peer: (f64, u64), peer_is_migrating: bool) -> bool {
-    peer_is_migrating || own.0 > peer.0 || (own.0 == peer.0 && own.1 < peer.1)
-}
-
 /// Returns the nodes that are always candidates for these processes: their homes and the nodes of their peers.
 #[must_use]
 pub fn affine_node_numbers(processes: &[Process<'_>]) -> Vec<NodeNumber> {

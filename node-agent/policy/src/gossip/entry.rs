@@ -17,8 +17,6 @@ impl Flags {
     pub const OWNER_ACTIVE: Flags = Flags(2);
     /// The node accepts no incoming processes.
     pub const BLOCKED: Flags = Flags(4);
-    /// The node is a Raft voter.
-    pub const VOTER: Flags = Flags(8);
     /// Too many migrations to or from the node have failed.
     pub const QUARANTINED: Flags = Flags(16);
 
