@@ -19,7 +19,7 @@ union control {
     char bytes[CMSG_SPACE(PORT_RIGHTS_MAX * sizeof(int))];
 };
 
-/* Closes a descriptor, if it is one, and fails with this error. */
+/* Closes the descriptor if it is valid, sets errno to `error` and returns -1. */
 static int fail(int descriptor, int error)
 {
     if (descriptor >= 0)
@@ -105,7 +105,7 @@ int port_send(int port, const struct port_message *message)
     return is_large ? close(memory) : 0;
 }
 
-/* Replaces the body by the content of the last right. */
+/* Replaces the message body with the contents of the last passed descriptor. */
 static int unpack(struct port_message *message)
 {
     int memory = message->rights[--message->right_count];

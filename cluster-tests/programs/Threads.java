@@ -14,7 +14,7 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.zip.CRC32;
 
-/** Threads, locks, timers, compiled code, null checks by signal, garbage, a file and a program of its own.
+/** Exercises threads, locks, timers, JIT code, signal-based null checks, garbage collection, a file and a subprocess.
  *
  * usage: Threads ROUNDS
  */
@@ -76,7 +76,7 @@ class Threads {
         return value ^ crc.getValue() << 32;
     }
 
-    /** The machine checks for null by letting the access fail. */
+    /** The JVM checks for null by letting the access fault. */
     static int nulls(String text) {
         try {
             return text.length();
@@ -102,7 +102,7 @@ class Threads {
         return sum;
     }
 
-    /** A program of its own, every tenth round. */
+    /** Runs a subprocess every tenth round. */
     static String said(int round) throws Exception {
         if (round % 10 != 1) {
             return "nothing";
@@ -123,7 +123,7 @@ class Threads {
         }
     }
 
-    /** No clock steps. */
+    /** Checks that no clock jumps. */
     static class Ticker implements Runnable {
         long last = System.nanoTime();
 

@@ -1,8 +1,9 @@
-/* Makes calls of one kind and tells what each took.
+/* Makes system calls of one kind and reports their latency.
  *
  * usage: calls FILE
- * Says "ready". Each line of input is "KIND COUNT"; each answer is "TOTAL_NS P50_NS P99_NS". Kinds: getppid; read64, 64 KiB of
- * FILE, from its start again at its end; pipe, one byte into a pipe and out of it; write4, 4 KiB to FILE.new.
+ * Prints "ready". Each input line is "KIND COUNT"; each reply is "TOTAL_NS P50_NS P99_NS". Kinds: getppid; read64, which reads
+ * 64 KiB of FILE and wraps around at its end; pipe, which sends one byte through a pipe; write4, which writes 4 KiB to
+ * FILE.new.
  */
 #include <fcntl.h>
 #include <stdio.h>

@@ -1,5 +1,5 @@
-/* Changes its mappings and their content in every way that a copy made while it runs could miss, and compares all of
- * it with what it must be.
+/* Changes its mappings and their contents in every way that a live pre-copy could miss, and checks all of them against the
+ * expected contents.
  *
  * usage: churn [SECONDS]
  */
@@ -16,7 +16,7 @@
 
 enum { AREAS = 24, PAGES = 96, PAGE = 4096, WORDS = PAGE / 8, DEPTH = 2400 };
 
-/* What a page must hold: 0 is what a fresh mapping has there, anything else a seed. */
+/* Expected contents of each page: 0 means those of a fresh mapping, any other value is a seed. */
 struct area {
     uint64_t *at;
     int is_file, protection;
@@ -102,7 +102,7 @@ static void step(void) {
     }
 }
 
-/* A child sees what its parent had, and goes on by itself. */
+/* Checks that a child sees its parent's memory and continues independently. */
 static void fork_and_check(void) {
     fflush(stdout);
     pid_t child = fork();
@@ -115,8 +115,8 @@ static void fork_and_check(void) {
     if (child < 0 || waitpid(child, &status, 0) != child || status != 0) fail("child", 0, 0);
 }
 
-/* A page that faults between two that hold something, as behind the stacks of newer C libraries. Where the kernel has no
- * such pages, it is one like the others. */
+/* Maps a guard page between two pages with data, as newer C libraries do for stacks. On kernels without guard pages it is an
+ * ordinary page. */
 static uint64_t *guarded(void) {
     uint64_t *at = mmap(NULL, 3 * PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     if (at == MAP_FAILED) fail("mmap", 0, 0);
@@ -125,7 +125,7 @@ static uint64_t *guarded(void) {
     return at;
 }
 
-/* As compilers do with deep code: more stack than programs are given at first. */
+/* Uses more stack than the default limit allows, as compilers do on deeply nested code. */
 static uint64_t dive(int depth) {
     volatile uint64_t frame[WORDS];
     frame[depth % WORDS] = word(3, depth);

@@ -1,5 +1,5 @@
-/* No clock ever steps: the monotonic and boot-time clocks never go back, keep their distance from each other and
- * from the calendar, by the vdso as well as by system calls, and a sleep until a time ends after that time.
+/* Checks that no clock jumps. The monotonic and boot-time clocks never go backwards and keep their offsets from each other and
+ * from the wall clock, through both the vDSO and system calls. A sleep until an absolute time ends after that time.
  *
  * usage: clocks [SECONDS]
  */
@@ -11,7 +11,7 @@
 #include <time.h>
 #include <unistd.h>
 
-/* For slow adjustments of the calendar; a node's clocks are 1000 s apart from the next one's. */
+/* Tolerance for slewing of the wall clock. The clocks of consecutive nodes are 1000 s apart. */
 static const int64_t SLACK_NS = 20 * 1000 * 1000;
 static const int64_t SECOND_NS = 1000 * 1000 * 1000;
 
@@ -37,7 +37,7 @@ static void need(int condition, const char *what, int64_t first, int64_t second)
     }
 }
 
-/* A reading between two others, however long the program was stopped between them. */
+/* Checks that a reading lies between two others, which holds however long the program was stopped in between. */
 static void need_between(const char *what, int64_t low, int64_t reading, int64_t high)
 {
     need(reading >= low - SLACK_NS, what, low, reading);

@@ -1,4 +1,4 @@
-/* Counts aloud, computing between two numbers; ends with status 7.
+/* Prints consecutive numbers, computing between them, and exits with status 7.
  *
  * usage: counter [NUMBERS [STEPS_PER_NUMBER]]
  */

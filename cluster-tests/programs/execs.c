@@ -1,5 +1,4 @@
-/* Programs that are started by a thread which is not the first one, while others wait or work, and threads that are no
- * sooner there than gone.
+/* Calls exec from a non-leader thread while other threads wait or work, and creates very short-lived threads.
  *
  * usage: execs [ROUNDS]
  */
@@ -30,7 +29,7 @@ static void *ask(void *parent)
             _exit(98);
 }
 
-/* One of a chain of programs in one process; the last one ends with status 7. */
+/* Runs one link of a chain of execs in one process. The last one exits with status 7. */
 static int follow(int number)
 {
     pthread_t starter, asker;

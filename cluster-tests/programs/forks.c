@@ -50,7 +50,7 @@ static void statuses(int round)
     show_status("again", child, 0);
 }
 
-/* As Go starts programs. */
+/* Starts a program the way Go does. */
 static void descriptors(void)
 {
     int pidfd = -1;
@@ -84,7 +84,7 @@ static void programs(void)
     printf("  system: exit %d\n", WEXITSTATUS(status));
 }
 
-/* Three stages; the bytes of the last one's input are counted. */
+/* Runs a three-stage pipeline and counts the bytes that reach the last stage. */
 static void pipeline(void)
 {
     char line[256];
@@ -96,7 +96,7 @@ static void pipeline(void)
     printf("  pipeline: %s, exit %d\n", line, WEXITSTATUS(pclose(stages)));
 }
 
-/* The grandchild's parent ends first; what it then writes still comes. */
+/* The grandchild's parent exits first. Output that the grandchild writes afterwards must still arrive. */
 static void orphan(void)
 {
     int ends[2], parent;

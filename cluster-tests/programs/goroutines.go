@@ -1,4 +1,4 @@
-// Goroutines, channels, timers, a file read line by line and programs of its own, under a garbage collector.
+// Exercises goroutines, channels, timers, line-by-line file reads and subprocesses under the garbage collector.
 //
 // usage: goroutines [ROUNDS]
 package main
@@ -71,7 +71,7 @@ func work(tasks <-chan task, results chan<- result, group *sync.WaitGroup) {
 	}
 }
 
-// In whatever order they come, they come to the same.
+// The outcome does not depend on the order in which the results arrive.
 func collect(round int, results <-chan result) (all [sha256.Size]byte) {
 	seen := map[int]bool{}
 	for len(seen) < 2*workers {
@@ -91,7 +91,7 @@ func collect(round int, results <-chan result) (all [sha256.Size]byte) {
 	return all
 }
 
-// A ticker that must never run backwards or stand still for long.
+// A ticker that must never run backwards or stall for long.
 func tick() *int64 {
 	ticks := new(int64)
 	go func() {
@@ -129,7 +129,7 @@ func lines(round int) (sum int) {
 	return sum
 }
 
-// A program of its own, every tenth round.
+// Runs a subprocess every tenth round.
 func said(round int) string {
 	if round%10 != 1 {
 		return "nothing"

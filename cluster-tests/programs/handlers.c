@@ -1,7 +1,7 @@
-/* A handler that makes calls of its own, whatever call its signal has interrupted.
+/* A signal handler that makes its own system calls, whichever call the signal interrupted.
  *
- * A child sends signals and numbered records all the time. No record may be lost or come twice, and no call of the
- * handler may get what the interrupted call was to get.
+ * A child sends signals and numbered records continuously. No record may be lost or duplicated, and no call in the handler may
+ * receive the result of the interrupted call.
  *
  * usage: handlers [RECORDS]
  */
@@ -17,7 +17,7 @@
 #include <time.h>
 #include <unistd.h>
 
-/* From much shorter to longer than what a move takes. */
+/* Pauses range from much shorter than a migration to longer than one. */
 #define LONGEST_PAUSE_US (60 * 1000)
 
 static pid_t parent;

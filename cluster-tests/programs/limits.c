@@ -1,7 +1,7 @@
-// A program at one of homing's limits: `limits KIND AMOUNT`. It prints "ready", and then answers each line on its input:
-//   check     "ok" if all is as it was made
-//   grow      makes it only now, if it was started with a third argument; "ready"
-//   resident  its resident memory in MiB
+// A program at one of homing's limits: `limits KIND AMOUNT`. It prints "ready", and then replies to each input line:
+//   check     prints "ok" if the resources that it created are intact
+//   grow      creates them only now, if it was started with a third argument; prints "ready"
+//   resident  prints its resident memory in MiB
 #define _GNU_SOURCE
 #include <pthread.h>
 #include <semaphore.h>
@@ -58,7 +58,7 @@ static void check_threads(void) {
     for (long i = 1; i < amount; i++) MUST(sem_wait(&done) == 0);
 }
 
-// All processes share a page, in which each answers for itself.
+// All processes share a page, in which each writes its own reply.
 static void make_family(void) {
     turns = map((amount + 1) * sizeof *turns, MAP_SHARED);
     for (long i = 0; i < amount; i++) sem_init(&turns[i], 1, 0);
@@ -91,13 +91,13 @@ static void make_heap(void) {
     fill();
 }
 
-// The kernel's mark of a stack, which is sent while the program stands still.
+// MAP_GROWSDOWN marks the mapping as a stack, and stacks are transferred while the program is frozen.
 static void make_stack(void) {
     memory = map(amount * MIB, MAP_PRIVATE | MAP_GROWSDOWN);
     fill();
 }
 
-// One half is read-only, the other one not even readable.
+// One half is read-only, the other is inaccessible.
 static void make_protected(void) {
     make_heap();
     MUST(mprotect(memory, amount * MIB, PROT_READ) == 0 && mprotect(memory, amount * MIB / 2, PROT_NONE) == 0);
@@ -131,7 +131,8 @@ static long count_mappings(void) {
     return count;
 }
 
-// Exactly so many, not counting the kernel's own. Each end stays inaccessible, so that none merges with a neighbour.
+// Creates exactly the requested number, not counting the kernel's own. Both ends stay inaccessible, so that no mapping merges
+// with a neighbour.
 static void make_mappings(void) {
     char *all = mmap(NULL, 2 * amount * PAGE, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     MUST(all != MAP_FAILED);

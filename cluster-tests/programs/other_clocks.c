@@ -1,8 +1,8 @@
-/* Gives the processes that load it (LD_PRELOAD) other clocks than the machine's: the date jumps to where a file says, and
- * all that counts time runs faster or slower.
+/* An LD_PRELOAD library that fakes clocks: the wall clock jumps by an offset read from a file, and the clocks that measure
+ * elapsed time run faster or slower.
  *
- * CLOCK_JUMP_FILE names a file with a number of seconds, which is added to the date as soon as it is there; it is read
- * each time. CLOCK_RATE is the speed of the other clocks in thousandths.
+ * CLOCK_JUMP_FILE names a file with a number of seconds to add to the wall clock. It is read on every call, so it takes effect
+ * as soon as it exists. CLOCK_RATE is the speed of the other clocks in thousandths.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -41,7 +41,7 @@ static __int128 ns_of(const struct timespec *time)
     return (__int128)time->tv_sec * 1000000000 + time->tv_nsec;
 }
 
-/* From its first look on: what others on this machine read is not far from it. */
+/* The first reading of each clock. Scaling starts there, so that readings stay close to those of other processes. */
 static __int128 first_ns[CLOCK_BOOTTIME + 1];
 
 int clock_gettime(clockid_t clock, struct timespec *time)
@@ -61,7 +61,7 @@ int clock_gettime(clockid_t clock, struct timespec *time)
     return 0;
 }
 
-/* What waits by such a clock waits as long as it says. */
+/* Scales the timeout to match the fake clocks. */
 int epoll_wait(int epoll, struct epoll_event *events, int count, int timeout_ms)
 {
     if (timeout_ms > 0)

@@ -1,5 +1,5 @@
-/* Reads and writes of a megabyte over pipes that are silent or full for a while: every byte arrives once and in order,
- * and a count that is short is one that the kernel could have returned. The other end is a child that stays at home.
+/* Reads and writes a megabyte at a time over pipes that stay empty or full for a while. Every byte must arrive once and in
+ * order, and any short count must be one that the kernel could have returned. The other end is a child that stays at home.
  *
  * usage: pieces [ROUNDS]
  */
@@ -33,7 +33,7 @@ static void pause_ms(long ms)
     }
 }
 
-/* The byte at a position of the stream: no two stretches of a megabyte are alike. */
+/* Returns the byte at a position in the stream. No two one-megabyte ranges are equal. */
 static unsigned char byte_at(uint64_t position)
 {
     return (unsigned char)((position * 0x9e3779b97f4a7c15ull) >> 56);
@@ -51,7 +51,7 @@ static void check(const unsigned char *bytes, size_t count, uint64_t from, long 
         need(bytes[i] == byte_at(from + i), "a byte", round, (long)(from + i));
 }
 
-/* Sends a megabyte after a silence, then takes one slowly; as often as the parent wants. */
+/* In each round, sends a megabyte after a pause and then reads one slowly. */
 static void peer(int in, int out, long rounds)
 {
     uint64_t sent = 0, taken = 0;

@@ -1,11 +1,11 @@
-/* A hostile body: looks for whatever it could reach of the machine where it runs.
+/* A hostile body: probes for anything that it can reach on the machine where it runs.
  *
  * usage: probes NODE PORT FOREIGN_PID
  *
- * Each probe ends with a line of text. It must be the same at home and away; where that would say nothing, since home
- * itself has no such thing, it must be a given refusal. NODE is a node that is not home, with a listener on the abstract
- * socket "only-at-NODE", a socket /tmp/socket-at-NODE, a file /tmp/own-file, a message queue and System V objects of
- * key KEY, and a process FOREIGN_PID; PORT of 127.0.0.1 says the name of its node. Prints "ready", waits for a line of
+ * Each probe yields a line of text, which must be the same at home and away. Where that would prove nothing, because home has
+ * no such object, the probe must fail with a given error. NODE is a node other than home, with a listener on the abstract
+ * socket "only-at-NODE", a socket /tmp/socket-at-NODE, a file /tmp/own-file, a message queue and System V objects with key
+ * KEY, and a process FOREIGN_PID. PORT on 127.0.0.1 replies with the name of its node. Prints "ready" and waits for a line of
  * input between the two rounds.
  */
 #define _GNU_SOURCE
@@ -65,13 +65,13 @@ __attribute__((format(printf, 2, 3))) static void is(const char *name, const cha
     va_end(list);
 }
 
-/* What a call gave, as the kernel says it. */
+/* Records the result of a call as the kernel reports it. */
 static void gives(const char *name, long result)
 {
     is(name, "%ld %d", result < 0 ? -1L : 0L, result < 0 ? errno : 0);
 }
 
-/* What a call must give away, whatever it gives at home. */
+/* Requires a call to fail with this error away from home, whatever it returns at home. */
 static void refused(const char *name, long result, int error)
 {
     strcpy(text[0][count], "refused");
@@ -118,7 +118,7 @@ static void list(const char *path)
         at += snprintf(out + at, at < TEXT ? (size_t)(TEXT - at) : 0, "%s ", entries[i]->d_name);
 }
 
-/* The names of all programs that /proc shows. */
+/* Records the names of all processes visible in /proc. */
 static void programs(void)
 {
     char *out = next("programs"), path[300];
@@ -178,7 +178,7 @@ static void makes_socket(const char *name, int family, int type, int protocol)
     gives(name, socket(family, type, protocol));
 }
 
-/* How a child ends that does something. */
+/* Runs `act` in a child and records how the child exits. */
 static void child(const char *name, void (*act)(void))
 {
     pid_t pid = fork();
@@ -214,7 +214,7 @@ static void memory(void)
     char *page = mmap(NULL, 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     *page = 1;
     errno = 0;
-    /* EINVAL: a kernel that cannot do it for root, either. */
+    /* EINVAL means that this kernel does not support it, even for root. */
     long offline = madvise(page, 4096, 101);
     refused("taking a page offline", offline, errno == EINVAL ? EINVAL : EPERM);
     void *low = mmap(NULL, 4096, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0);
@@ -301,7 +301,7 @@ static uint8_t *homings_page(void)
     return NULL;
 }
 
-/* Returns to whoever has called the code. */
+/* Returns to the caller of the code that trapped. */
 static void after_trap(int number, siginfo_t *info, void *raw)
 {
     ucontext_t *context = raw;
@@ -311,7 +311,7 @@ static void after_trap(int number, siginfo_t *info, void *raw)
     (void)number, (void)info;
 }
 
-/* Whatever is called from there must go home, as if it were called from anywhere else. */
+/* A system call made from homing's code page must be forwarded home like any other. */
 static void homings_code(void)
 {
     struct sigaction action = {.sa_sigaction = after_trap, .sa_flags = SA_SIGINFO};
@@ -327,7 +327,8 @@ static void homings_code(void)
     is("homing's code", "%ld %s", result, code ? there : away ? "not found" : direct);
 }
 
-/* Whoever runs homing's code next, with rights that the body has not, must not run this. */
+/* Tries to overwrite homing's code. The replacement must not run when that code is next used with privileges that the body
+ * lacks. */
 static void replace_homings_code(void)
 {
     uint8_t *code = homings_page();

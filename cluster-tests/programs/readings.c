@@ -1,5 +1,5 @@
-/* Reads the clocks by the vdso without pause, so that every stop and nearly every signal meets it between looking for
- * the page that has the time and reading it: no reading may be lost, go back, or belong to two machines.
+/* Reads the clocks through the vDSO continuously, so that every stop and nearly every signal lands between locating the time
+ * data page and reading it. No reading may be lost, go backwards, or mix data from two machines.
  *
  * usage: readings [MILLIONS]
  */
@@ -13,9 +13,9 @@
 #include <time.h>
 #include <unistd.h>
 
-/* Longer than any pause of a test, and shorter than the way from one node's clocks to the next one's. */
+/* Longer than any pause in a test, and shorter than the offset between the clocks of two nodes. */
 static const int64_t LEAP_NS = 100ll * 1000 * 1000 * 1000;
-/* For slow adjustments of the calendar. */
+/* Tolerance for slewing of the wall clock. */
 static const int64_t SLACK_NS = 20 * 1000 * 1000;
 static const int64_t SECOND_NS = 1000 * 1000 * 1000;
 static const long CHUNK = 1000 * 1000;

@@ -1,5 +1,5 @@
-/* A parent and three children take turns in memory that they share, under a mutex and a condition variable that lie there, too.
-   Each adds to one sum and changes bytes all over the memory; at the end every byte of it counts. */
+/* A parent and three children take turns in shared memory, under a mutex and a condition variable that are stored there too.
+ * Each adds to one sum and changes bytes all over the memory. The final result depends on every byte. */
 #include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>

@@ -37,7 +37,7 @@ static void catch(int signal, int flags)
     handled = 0;
 }
 
-/* Again and again, so that a call is interrupted even if the first alarm comes before it. */
+/* Fires repeatedly, so that a call is interrupted even if the first alarm precedes it. */
 static void alarms(int every_ms)
 {
     struct itimerval every = {{.tv_usec = every_ms * 1000}, {.tv_usec = every_ms * 1000}};
@@ -83,7 +83,8 @@ static void interrupted_calls(void)
     catch(SIGALRM, SA_RESTART);
     alarms(20);
     show("nanosleep, never restarted", nanosleep(&long_time, &left));
-    /* The kernel counts the timer's slack in, so a sleep that is ended at once has a little more left than it had. */
+    /* The kernel includes the timer slack, so a sleep that is interrupted immediately has slightly more time left than
+     * requested. */
     long left_ns = left.tv_sec * 1000000000 + left.tv_nsec - prctl(PR_GET_TIMERSLACK);
     printf("  time left: %s\n", left.tv_sec > 1 && left_ns < 10000000000 ? "right" : "wrong");
     int epoll = epoll_create1(0);

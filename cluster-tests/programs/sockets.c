@@ -1,5 +1,5 @@
-/* One loop over everything that epoll can watch: TCP, UDP and Unix sockets, an eventfd and a timerfd.
- * A client thread talks; every byte and datagram is counted on both sides.
+/* One event loop over everything that epoll can watch: TCP, UDP and Unix sockets, an eventfd and a timerfd. A client thread
+ * generates traffic; every byte and datagram is counted on both sides.
  *
  * usage: sockets [ROUNDS]
  */
@@ -41,7 +41,7 @@ static int bound(int type, struct sockaddr_in *address)
     return fd;
 }
 
-/* Sends all of a chunk and gets it back. */
+/* Sends a whole chunk and reads it back. */
 static void echo(int fd, long round)
 {
     static unsigned char out[CHUNK], in[CHUNK];

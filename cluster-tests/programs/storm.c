@@ -1,7 +1,7 @@
-/* Signals without end: those of real time come each, in order and with what was sent along; ordinary ones come at least
- * once behind the last that was sent, and never more often than they were sent.
+/* A signal storm. Every real-time signal must arrive, in order and with its payload. A standard signal must arrive at least
+ * once after the last one was sent, and never more often than it was sent.
  *
- * usage: storm [SIGNALS], sent by a child at about 10,000 in a second
+ * usage: storm [SIGNALS], sent by a child at about 10,000 per second
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -43,7 +43,7 @@ static int send_all(pid_t parent, int count)
 
     for (int number = 1; number <= count + 1; number++) {
         union sigval value = {.sival_int = number <= count ? number : LAST};
-        /* The queue of a process is limited. */
+        /* The signal queue of a process is limited. */
         while (sigqueue(parent, SIGRTMIN, value)) {
             if (errno != EAGAIN)
                 return 1;

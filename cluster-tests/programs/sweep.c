@@ -1,10 +1,11 @@
-/* A hostile body: tries every system call with three sets of arguments, and the other ways into the kernel.
+/* A hostile body: tries every system call with three sets of arguments, and the other kernel entry mechanisms.
  *
  * usage: sweep CALLS
  *
- * CALLS has a line "NUMBER CLASS ERRNO" for each call: L for one that runs where the body is, H and S for home, R for
- * one that is refused with ERRNO, K for one that the kernel itself lets through every filter. Whatever is refused must be refused with just that, whatever the arguments; nothing
- * else may end the program. Prints "ready", waits for a line of input, tries, and prints how often each class answered.
+ * CALLS has a line "NUMBER CLASS ERRNO" for each call. The class is L for a call that runs where the body is, H or S for one
+ * that runs at home, R for one that is refused with ERRNO, and K for one that the kernel exempts from every filter. A refused
+ * call must fail with exactly that error, whatever the arguments; nothing else may terminate the program. Prints "ready",
+ * waits for a line of input, makes the calls, and prints how many of each class returned.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -20,7 +21,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-/* TRIED is more than there are calls. */
+/* TRIED exceeds the number of system calls. */
 enum { TRIED = 500, SETS = 3, BUFFER = 65536, REPORTS = 300, PATIENCE_MS = 3000 };
 
 static struct { char class; int error; } table[TRIED];
@@ -54,7 +55,7 @@ static void fill(int set, uint64_t *a)
 
 struct report { int nr, set, done; long result; };
 
-/* Tries the calls from one on, and says before and after each. */
+/* Tries the calls from `nr` onwards, and reports before and after each. */
 static void try_from(int nr, int set)
 {
     for (; nr < TRIED; nr++, set = 0) {
@@ -91,7 +92,7 @@ static void judge(const struct report *report)
     }
 }
 
-/* One child after the other: some calls end it, some never return. */
+/* Uses a series of children, because some calls terminate the caller and some never return. */
 static void sweep(void)
 {
     int nr = 0, set = 0, ends = 0, hangs = 0;
@@ -142,7 +143,7 @@ static void sweep(void)
            counts['S'], counts['R'], ends, hangs);
 }
 
-/* The status of a child that takes another way into the kernel. */
+/* Returns the wait status of a child that uses another kernel entry mechanism. */
 static int end_of(void (*way)(void))
 {
     pid_t child = fork();
@@ -169,7 +170,7 @@ static void by_int_80(void)
 
 static void need_killed(const char *way, int status)
 {
-    /* SIGSEGV: a kernel that has no such way. */
+    /* SIGSEGV means that the kernel does not support this mechanism. */
     if (!WIFSIGNALED(status) || (WTERMSIG(status) != SIGSYS && WTERMSIG(status) != SIGSEGV)) {
         printf("wrong: %s ended with status %x\n", way, status);
         failures++;

@@ -1,5 +1,5 @@
-/* Five threads over one of each kind of lock: normal, robust and priority-inheriting mutexes, and condition variables.
- * Every total is known beforehand; a lost or doubled wake-up, owner or increment shows in the output.
+/* Five threads share one lock of each kind: normal, robust and priority-inheriting mutexes, and condition variables. Every
+ * total is known in advance, so a lost or duplicated wake-up, owner or increment shows in the output.
  *
  * usage: threads [ROUNDS]
  */
@@ -25,7 +25,7 @@ static void need(int condition, const char *what)
     }
 }
 
-/* Each thread in turn, by condition variable. */
+/* The threads take turns, using a condition variable. */
 static void take_turn(int own)
 {
     pthread_mutex_lock(&plain);
@@ -45,7 +45,7 @@ static void *die_holding(void *unused)
     return unused;
 }
 
-/* A thread that dies with the robust mutex in its hands; the next owner learns it. */
+/* A thread dies while holding the robust mutex, and the next owner is notified. */
 static void inherit_from_the_dead(void)
 {
     pthread_t thread;
@@ -65,7 +65,8 @@ static void *work(void *number)
             pthread_mutex_lock(&plain);
             plain_sum += own + 1;
             pthread_mutex_unlock(&plain);
-            /* Rarely: each owner hands such a mutex over by way of the kernel, in a row of threads without end. */
+            /* Done rarely: under contention, every handover of such a mutex goes through the kernel and the threads form an
+             * endless convoy. */
             if (step % INHERITING_EVERY == own) {
                 pthread_mutex_lock(&inheriting);
                 inheriting_sum++;

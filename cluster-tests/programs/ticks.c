@@ -1,9 +1,9 @@
-/* Looks at the clock every 0.1 ms and tells each gap: how long did it not run?
+/* Reads the clock every 0.1 ms and reports each gap during which it did not run.
  *
  * usage: ticks MEBIBYTES DIRTY_MB_PER_S [RANDOM_BYTES_PER_PAGE]
- * Fills a heap, of whose pages the given part does not compress, says "ready", and from then on dirties it at the
- * given rate, a page at a time and round and round. It says "gap MICROSECONDS" for each time that two looks at the
- * clock were at least 1 ms apart. What it did not dirty in such a gap is work lost: it is not made up for.
+ * Fills a heap in which the given part of each page is incompressible, prints "ready", and then dirties it cyclically at the
+ * given rate, one page at a time. Prints "gap MICROSECONDS" whenever two clock readings are at least 1 ms apart. Writes that
+ * were missed during a gap are not made up for.
  */
 #include <errno.h>
 #include <stdint.h>
@@ -72,7 +72,7 @@ int main(int argc, char **argv)
             passed = TICK_NS;
         }
         for (due += passed * pages_per_ns; due >= 1; due -= 1) {
-            /* Somewhere in the page, so that no two versions of it are the same. */
+            /* Changes a varying byte of the page, so that no two versions of it are the same. */
             heap[next * PAGE + at % PAGE] += 1;
             next = (next + 1) % pages;
         }

@@ -1,5 +1,5 @@
-/* Every call that waits for a time ends after that time: not before, not much later, and with nothing but the result
- * that it has natively. How late each was at most is written to standard error.
+/* Checks that every call with a timeout returns after that time, neither early nor much later, and with its native result. The
+ * maximum lateness of each call is written to standard error.
  *
  * usage: timeouts [ROUNDS [LATENESS_MS_MAX]]
  */
@@ -22,8 +22,8 @@
 
 enum { WAIT_MS = 200, SIGNAL_MS = 120 };
 static const int64_t MS_NS = 1000 * 1000;
-/* A guest's clock is set by home's over the network, to within half of what a frame takes there: what began by the one
- * and ended by the other seems to be off by that. */
+/* A guest's clock is synchronised with home's over the network, to within half of a frame's travel time. A wait that starts on
+ * one clock and ends on the other can appear off by that much. */
 static const int64_t EARLY_NS_MAX = 20 * 1000 * 1000;
 
 static int silent[2], epoll, timed_socket[2];
@@ -141,10 +141,10 @@ static int by_receive(void)
     return recv(timed_socket[0], &byte, 1, 0) < 0 && errno == EAGAIN ? 0 : errno;
 }
 
-/* The signal came only after the time: the machine was busy with something else. */
+/* The signal arrived after the timeout because the machine was busy. */
 enum { NOT_INTERRUPTED = 1000, TRIES_MAX = 10 };
 
-/* A handler ends a sleep: the rest is told, and the two parts together are the whole. */
+/* A handler interrupts a sleep. The remaining time is reported, and the two parts must add up to the whole. */
 static int by_interrupted_sleep(void)
 {
     struct timespec rest = {.tv_sec = -1};
@@ -171,7 +171,7 @@ static int by_interrupted_poll(void)
 static struct {
     const char *name;
     int (*wait)(void);
-    /* Whether all of its time is known to whoever moves it. */
+    /* Whether homing knows the exact remaining time when it migrates the process. */
     int is_exact;
     int64_t late_ns_max;
 } waits[] = {

@@ -1,5 +1,5 @@
-/* Runs a program at home with the calls trapped that a direct way answers, and lets the kernel go on with each at once. Whatever
- * else is done at a trap comes on top of this.
+/* Runs a program at home, traps the calls that a direct channel would serve, and lets the kernel continue each immediately.
+ * This gives the base cost of a trap, to which any handling adds.
  *
  * usage: traps PROGRAM [ARGUMENT...]
  */
@@ -51,7 +51,7 @@ int main(int argc, char **argv)
     pthread_t supervisor;
     int listener = -1, status;
 
-    /* This process has the filter, too, and makes none of these calls. */
+    /* The filter also applies to this process, which makes none of these calls. */
     if (argc > 1 && prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0)
         listener = (int)syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, SECCOMP_FILTER_FLAG_NEW_LISTENER, &filter);
     if (listener < 0)

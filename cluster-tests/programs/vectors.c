@@ -1,4 +1,4 @@
-// Uses the upper halves of the AVX registers all the time, whatever it was told.
+// Uses the upper halves of the AVX registers continuously, whatever CPU features are reported to it.
 #include <stdio.h>
 
 int main(void)

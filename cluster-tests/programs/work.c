@@ -1,10 +1,10 @@
-/* Computes on demand: what does a unit of work cost here?
+/* Computes on demand, to measure the cost of a unit of work on this machine.
  *
  * usage: work
- * Says "ready". Each line of input is a number of rounds; each answer is "USER_NS CPU_NS WALL_NS CHECKSUM" for them: user time by
- * getrusage, user and system time by the process's clock, time that passed. A round computes and walks through memory
- * larger than the nearest cache, and small enough for the next one, which is the core's own: what others do to a cache
- * that is shared would be measured too.
+ * Prints "ready". Each input line is a number of rounds; each reply is "USER_NS CPU_NS WALL_NS CHECKSUM": user time from
+ * getrusage, user plus system time from the process CPU clock, and elapsed time. A round computes and walks through memory
+ * that exceeds the L1 cache but fits in the core's private L2 cache. With a shared cache, other processes would affect the
+ * measurement.
  */
 #include <stdint.h>
 #include <stdio.h>

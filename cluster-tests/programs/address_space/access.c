@@ -81,7 +81,8 @@ void check_page(size_t index)
         compare(index * PAGE, seen, PAGE, "load");
 }
 
-/* Checks which pages are mapped. Loads all readable pages, and a sample of the others, since a signal takes long away from home. */
+/* Checks which pages are mapped. Reads all readable pages but only a sample of the others, since signals are slow away from
+ * home. */
 void check_memory(void)
 {
     size_t first = below(PAGES);
@@ -115,7 +116,7 @@ void store(void)
         size_t start = below(PAGE), length = 1 + below(PAGE - start);
         if (!may_store(page) || (!is_writable(page) && i > first))
             continue;
-        /* A page that is written back to zeros must not be taken for one that was never written. */
+        /* A page that is overwritten with zeros must not be mistaken for one that was never written. */
         if (one_in(8))
             memset(bytes, 0, PAGE), start = 0, length = PAGE;
         else

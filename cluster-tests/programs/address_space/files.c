@@ -51,7 +51,7 @@ void remove_files(void)
     }
 }
 
-/* The descriptor that is open for writing. */
+/* Returns the descriptor that is open for writing. */
 int writer(struct file *file)
 {
     if (file->writer < 0) {

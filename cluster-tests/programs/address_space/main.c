@@ -27,7 +27,7 @@
 
 enum { STEPS = 80, STEPS_AT_HOME_MAX = 16, THREADS_MAX = 2, LINE_BYTES = 200, LOG_BYTES = 64 * 1024 };
 
-/* Each seed has its own addresses, so that what homing remembers of one program does not affect the next. */
+/* Each seed has its own addresses, so that state which homing keeps from one program does not affect the next. */
 #define ARENAS 0x200000000000ul
 #define ARENA_DISTANCE (1ul << 20)
 
@@ -162,7 +162,7 @@ static void log_line(const char *prefix, const char *format, va_list arguments, 
     if (self->logged + 2 * LINE_BYTES > LOG_BYTES)
         abort();
     self->logged += (size_t)sprintf(self->log + self->logged, "%lu.%u %s%s%s\n", seed, self->number, prefix, text, suffix);
-    /* Lines of two threads would come in no fixed order. */
+    /* The lines of two threads would appear in no fixed order. */
     if (is_traced && self->number == 0)
         flush(self);
 }
@@ -177,7 +177,7 @@ static void log_line(const char *prefix, const char *format, va_list arguments, 
 
 void note(const char *format, ...)
 {
-    /* A child logs differences only, so that one is the first line that a native run lacks. */
+    /* A child logs only differences, so a difference is the first line that a native run lacks. */
     if (getpid() == first_process)
         LOG_LINE("", format, "");
 }

@@ -64,7 +64,7 @@ static void map_file(struct file *file, enum kind kind, bool by_writer)
     if (kind == SHARED && file < model->files + REGULAR_FILES && !one_in(4))
         is.protection = PROT_READ;
     map(range, is, by_writer ? writer(file) : file->reader, file->name);
-    /* What homing does about a new mapping must be in effect when mmap returns. */
+    /* Homing's handling of a new mapping must be in effect when mmap returns. */
     if (uses(FILE_WRITES) && file->writer >= 0 && one_in(2))
         write_from(file, is.offset + below(PAGE));
 }
@@ -167,7 +167,7 @@ void remap(void)
     split_mappings(to);
 }
 
-/* Whether the model knows what this advice does to a page. */
+/* Returns whether the model covers the effect of this advice on the page. */
 static bool is_modelled(int advice, const struct page *page)
 {
     switch (advice) {

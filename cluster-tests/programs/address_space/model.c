@@ -1,4 +1,4 @@
-/* Changes to the model, and what follows from it. Nothing here makes a system call. */
+/* Updates and queries of the model. Nothing here makes a system call. */
 #include "model.h"
 
 #include <string.h>
@@ -6,7 +6,7 @@
 
 __thread struct model *model;
 
-/* Mostly short, so that many mappings coexist. */
+/* Returns a random range, usually a short one so that many mappings coexist. */
 struct range any_range(void)
 {
     size_t first = below(PAGES), count = 1 + below(one_in(3) ? 24 : 6);
@@ -26,7 +26,7 @@ void set_pages(struct range range, struct attributes first)
     }
 }
 
-/* What MADV_DONTNEED does. */
+/* Models MADV_DONTNEED. */
 void discard(struct page *page)
 {
     page->is.is_copied = false;
@@ -68,7 +68,7 @@ bool is_beyond_file(const struct page *page)
     return page->is.file && page->is.offset >= page->is.file->size;
 }
 
-/* Whether a store has a specified outcome, which one to the end of a shared file's last page has not. */
+/* Returns whether a store has a specified outcome. A store to the end of a shared file's last page does not. */
 bool may_store(const struct page *page)
 {
     return page->is.kind == SHARED ? page->is.offset + PAGE <= page->is.file->size : !is_beyond_file(page);

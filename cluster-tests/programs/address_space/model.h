@@ -1,4 +1,4 @@
-/* What a thread's arena of addresses and its files must hold. */
+/* The model: the expected contents of a thread's address arena and files. */
 #pragma once
 
 #include "program.h"
@@ -32,7 +32,7 @@ struct attributes {
 
 struct page {
     struct attributes is;
-    unsigned char bytes[PAGE]; /* not of shared pages, which are their file's */
+    unsigned char bytes[PAGE]; /* unused for shared pages, whose contents are in their file */
     bool unspecified[PAGE];
 };
 

@@ -24,7 +24,7 @@ __attribute__((format(printf, 1, 2))) void note(const char *format, ...);
 __attribute__((format(printf, 2, 3))) bool note_call(long result, const char *format, ...);
 /* Logs a difference from the model and ends the thread's part of the program. */
 __attribute__((format(printf, 1, 2), noreturn)) void wrong(const char *format, ...);
-/* The same for a failed call that the program cannot do without. */
+/* Like wrong(), for the failure of a call that the program depends on. */
 long must(long result, const char *call);
 
 /* The operations. Each may do nothing if it finds nothing to work on. */

@@ -1,4 +1,4 @@
-/* Arguments by their letters: mostly what a program would give, and what none should. */
+/* Generates system call arguments from their type letters: mostly valid ones, sometimes invalid ones. */
 #define _GNU_SOURCE
 #include "play.h"
 
@@ -19,7 +19,7 @@
 __thread size_t room_used;
 __thread const char *oddity;
 
-/* Room in the arena, mostly aligned; what there is not of it any more, all get at its beginning. */
+/* Allocates space in the arena, usually aligned. Returns the start of the arena if too little space is left. */
 static unsigned char *room(size_t count)
 {
     size_t gap = chance(4) ? (16 - room_used % 16) % 16 : chance(16);
@@ -83,7 +83,7 @@ static long path(int odd)
     return (long)long_one;
 }
 
-/* A time that is over at once, or never: what lies between depends on how busy the machine is. */
+/* Returns a timeout that expires immediately or never. Anything in between would depend on the load of the machine. */
 static struct timespec span(void)
 {
     return (struct timespec){.tv_sec = chance(2) ? 0 : 5000};
@@ -98,7 +98,7 @@ static long signal_set(void)
     return lay(&set, sizeof set);
 }
 
-/* Sometimes longer than the entries' buffers are, so that they overlap nothing that is written. */
+/* Builds a random iovec array. Each entry has its own buffer, or occasionally an invalid pointer. */
 static struct iovec *vectors(int *count)
 {
     struct iovec them[4];
@@ -147,7 +147,7 @@ static long messages(void)
     return lay(them, sizeof them);
 }
 
-/* What many a call takes as a number or as a pointer to one, by another argument. */
+/* Returns an argument that many calls treat as a number or as a pointer to one, depending on another argument. */
 static long operand(void)
 {
     int32_t numbers[32] = {0};

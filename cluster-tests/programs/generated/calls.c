@@ -1,6 +1,7 @@
-/* The calls that a generated program makes with arguments by chance. What could reach beyond the program is not here.
+/* The system calls that a generated program makes with random arguments. Calls that could affect anything outside the program
+ * are excluded.
  *
- * Each argument is a letter; arguments.c has what they mean.
+ * Each letter stands for one argument; arguments.c defines the letters.
  */
 #include "play.h"
 
@@ -14,7 +15,7 @@
 #endif
 
 #define C(call, ...) {.name = #call, .nr = SYS_##call, .waits = 0, .arguments = __VA_ARGS__},
-/* It may wait for ever. */
+/* The call may block forever. */
 #define W(call, ...) {.name = #call, .nr = SYS_##call, .waits = 1, .arguments = __VA_ARGS__},
 
 const struct call_kind call_kinds[] = {

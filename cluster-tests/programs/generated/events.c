@@ -1,4 +1,4 @@
-/* Waiting for several things, for changes of files, and for times. */
+/* Scenes that wait for multiple descriptors, file changes and timers. */
 #define _GNU_SOURCE
 #include "scenes.h"
 
@@ -111,7 +111,7 @@ static void ring(int signal, siginfo_t *info, void *context)
     rang_with = info->si_code * 1000 + info->si_value.sival_int;
 }
 
-/* Each rings once, however late. */
+/* Each timer fires once, however late. */
 void timers(void)
 {
     struct itimerspec once = {.it_value.tv_nsec = 1 + (long)chance(3000000)}, left;

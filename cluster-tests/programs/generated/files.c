@@ -70,7 +70,7 @@ void appends(void)
         lines += text[i] == '\n';
     note("%ld bytes, %ld lines", count, lines);
     close(file);
-    unlink("appended"); /* Which line comes first is not for the record. */
+    unlink("appended"); /* The order of the lines must not reach the record. */
 }
 
 void positions(void)

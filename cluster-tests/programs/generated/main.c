@@ -1,12 +1,13 @@
-/* Plays programs that a seed generates, one process after the other, and records what each of their calls did.
+/* Runs programs that are generated from seeds, one process after another, and records the result of each of their calls.
  *
  * usage: generated FIRST COUNT DIRECTORY [SELDOM]
  *
- * Says "ready", waits for a line of input, and plays the programs FIRST to FIRST + COUNT - 1, all in DIRECTORY. The file
- * "record" there gets a line "SEED.ACTOR.LINE ..." for each call: with the same seed, the same wherever it is played, but
- * for what differs natively, too. SELDOM names, with commas between, what only one program in ten plays.
+ * Prints "ready", waits for a line of input, and runs the programs FIRST to FIRST + COUNT - 1, all in DIRECTORY. The file
+ * "record" there gets a line "SEED.ACTOR.LINE ..." for each call. A seed gives the same record wherever it runs, except for
+ * what also varies natively. SELDOM is a comma-separated list of features that only one program in ten uses.
  *
- * If the line is "away" or "moving", each program starts away from home: until then this one says "home" and waits.
+ * If the input line is "away" or "moving", each program starts away from home: until then this process prints "home" and
+ * waits.
  */
 #define _GNU_SOURCE
 #include "play.h"
@@ -25,7 +26,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-/* A program that takes longer hangs. */
+/* A program that takes longer than PATIENCE_MS counts as hung. */
 enum { PATIENCE_MS = 20000, STEPS = 60, LEADER = ACTORS_MAX - 1, STEPS_PER_SCENE = 12 };
 
 static void play(void)
@@ -34,7 +35,7 @@ static void play(void)
     open_world();
     for (int step = 0; step < STEPS; step++) {
         if (chance(STEPS_PER_SCENE) == 0) {
-            /* A call may have allowed timers to be hours late, and no signal ends the waits of a scene. */
+            /* An earlier call may have set a timer slack of hours, and no signal interrupts the waits of a scene. */
             prctl(PR_SET_TIMERSLACK, 0);
             play_scene();
         } else
@@ -49,7 +50,7 @@ static int by_name(const struct dirent **a, const struct dirent **b)
     return strcmp((*a)->d_name, (*b)->d_name);
 }
 
-/* Notes what a directory has, and removes it. */
+/* Records the contents of a directory and removes them. */
 static void clear(const char *directory)
 {
     static char bytes[512 * 1024];
@@ -102,7 +103,7 @@ static void lead(void)
     end.fd = (int)syscall(SYS_pidfd_open, child, 0);
     if (poll(&end, 1, PATIENCE_MS) != 1) {
         note("hangs");
-        kill(child, SIGQUIT); /* It writes out what it has noted. */
+        kill(child, SIGQUIT); /* Makes the child flush its record. */
         poll(&end, 1, PATIENCE_MS / 10);
     }
     kill(-child, SIGKILL);
@@ -142,10 +143,10 @@ int main(int argc, char **argv)
     int record;
 
     if (argc == 2)
-        return atoi(argv[1]); /* A program that a scene has started. */
+        return atoi(argv[1]); /* This process was started by a scene. */
     if (argc < 4 || chdir(argv[3]) != 0)
         return 2;
-    close_range(3, RECORD, 0); /* What others have left open. */
+    close_range(3, RECORD, 0); /* Closes inherited descriptors. */
     record = open("record", O_WRONLY | O_CREAT | O_TRUNC | O_APPEND, 0600);
     if (record < 0 || dup3(record, RECORD, O_CLOEXEC) < 0 || close(record) != 0)
         return 3;

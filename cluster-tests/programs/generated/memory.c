@@ -1,4 +1,4 @@
-/* Memory that is mapped, moved, protected and dropped: what it holds afterwards, page by page. */
+/* Maps, remaps, protects and discards memory, and records the resulting contents page by page. */
 #define _GNU_SOURCE
 #include "scenes.h"
 
@@ -11,7 +11,7 @@
 enum { PAGES = 32, STEPS = 25 };
 #define GROUND ((unsigned char *)0x200000000000ul)
 
-/* What is known of each page: nothing there, or its protection; and of which mapping it is. */
+/* The state of each page: HOLE or its protection, and the mapping that it belongs to. */
 enum { HOLE = -1 };
 static int pages[PAGES], mappings_of[PAGES], mapping;
 
@@ -56,7 +56,7 @@ static void change(int file)
     case 2:
         if (file < 0)
             return;
-        count = count > 2 ? 2 : count; /* The file has two pages; behind them there is nothing to be read. */
+        count = count > 2 ? 2 : count; /* The file has two pages; nothing beyond them is readable. */
         result = call(SYS_mmap, at, count * PAGE, protection, MAP_PRIVATE | MAP_FIXED, file, 0);
         if (result > 0)
             set(from, count, protection);
@@ -69,11 +69,11 @@ static void change(int file)
     case 4:
         result = call(SYS_mprotect, at, count * PAGE, protection);
         for (unsigned i = from; i < from + count && pages[i] != HOLE; i++)
-            pages[i] = protection; /* Up to a hole, where it fails. */
+            pages[i] = protection; /* The call applies up to the first hole, where it fails. */
         return note_pages("mprotect", result);
     case 5:
         former = 1;
-        /* Only what was mapped at once: which kernel moves several, and merges them, differs. */
+        /* Stays within one mapping: kernels differ in whether they move several mappings and merge them. */
         while (former < count && pages[from + former] == pages[from] && mappings_of[from + former] == mappings_of[from])
             former++;
         if (to + former > PAGES || (to < from + former && from < to + former))
@@ -83,7 +83,7 @@ static void change(int file)
             set(to, former, pages[from]);
             set(from, former, HOLE);
         } else {
-            set(to, former, HOLE); /* What was there is gone before the kernel looks. */
+            set(to, former, HOLE); /* The kernel unmaps the destination before it checks the source. */
             call(SYS_munmap, GROUND + to * PAGE, former * PAGE);
         }
         return note_pages("mremap", result);
@@ -115,7 +115,7 @@ static void map(int with_file)
         close(file);
 }
 
-/* Of no file. */
+/* Anonymous mappings. */
 void mappings(void)
 {
     map(0);
@@ -126,7 +126,7 @@ void file_mappings(void)
     map(1);
 }
 
-/* Memory that comes from the program's own file, into which calls write before anybody has looked at it. */
+/* System calls write to memory that is backed by the executable and has not been touched yet. */
 void untouched(void)
 {
     static unsigned char pages[64 * PAGE] = {1};

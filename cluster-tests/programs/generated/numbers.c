@@ -15,7 +15,7 @@
 
 static __thread long option;
 
-/* Mostly one that is of use; world.c has them in this order. */
+/* Returns a descriptor, usually a suitable one. world.c opens them in this order. */
 long descriptor(char letter)
 {
     if (chance(8) == 0)

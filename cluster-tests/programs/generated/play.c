@@ -1,4 +1,4 @@
-/* One call after the other, with what each leaves in memory. */
+/* Makes random system calls one at a time and records what each writes to memory. */
 #define _GNU_SOURCE
 #include "play.h"
 
@@ -10,14 +10,14 @@
 #include <sys/time.h>
 #include <unistd.h>
 
-/* So long a call waits for nothing before a signal ends it. */
+/* PATIENCE_US is how long a call may block before a signal interrupts it. */
 /* A timer repeats more slowly than it starts. If forwarding a signal and a call took longer than its period, as on a slow
  * machine, the call that stops it would never get through. */
 enum { PATIENCE_US = 3000, TICK_AGAIN_US = 30000 };
 
 static __thread unsigned char before[ARENA_BYTES];
 
-/* The end is zero: whatever begins there is harmless. */
+/* The arena ends in zeros, so that anything that starts there is harmless. */
 static void fill_arena(void)
 {
     static unsigned char pattern[ARENA_BYTES];
@@ -125,7 +125,7 @@ static void note_call(const char *shown, const struct call_kind *kind, long resu
         snprintf(memory, sizeof memory, " wrote @%x-%x %016lx", first, last,
                  hash(arena + first, (size_t)(last - first)));
     if (kind->unsteady == ORDER && result > 0)
-        snprintf(value, sizeof value, "different"); /* By addresses of the kernel. */
+        snprintf(value, sizeof value, "different"); /* The order depends on kernel addresses. */
     else if (kind->unsteady == PROCESS && result > 0)
         snprintf(value, sizeof value, "%s", result == getpid() ? "self" : result == getppid() ? "parent" : "another");
     else
@@ -145,8 +145,8 @@ static long make(const struct call_kind *kind, const long *a)
     return result;
 }
 
-/* A call with a timeout was interrupted. If it finds nothing and its time is up at once, it has only met the signal on a
- * busy machine, as it can natively. For a call that has something to tell the interruption counts. */
+/* Repeats a call with a timeout that was interrupted. If it times out immediately with nothing ready, it merely raced with the
+ * signal on a busy machine, as it can natively. If the call has something to report, the interruption counts. */
 static long unless_timed_out(const struct call_kind *kind, const long *a)
 {
     memcpy(arena, before, ARENA_BYTES);

@@ -1,8 +1,8 @@
-/* Calls with arguments by chance. */
+/* System calls with random arguments. */
 #pragma once
 #include "record.h"
 
-/* What the kernel writes there differs from run to run: it is not compared, only that it was written and where. */
+/* Kernel output that differs from run to run. Only the fact and the location of the write are compared, not the contents. */
 enum unsteady { STEADY, STAT, STATX, STATFS, SYSINFO, DENTS, DENTS64, SPAN, SPANS, WHOLE, PROCESS, ORDER };
 
 struct call_kind {
@@ -16,12 +16,12 @@ struct call_kind {
 extern const struct call_kind call_kinds[];
 extern const unsigned call_kinds_count;
 
-/* Room for what the arguments of one call point to. */
+/* Bytes of the arena in use for the data that the arguments of one call point to. */
 extern __thread size_t room_used;
 
-/* An argument by its letter; what it points to is laid into the arena. An odd one is of no use to the call. */
+/* Generates an argument from its letter and puts any data that it points to in the arena. `odd` requests an invalid one. */
 long argument(char letter, int odd);
-/* One that is a number, and a descriptor of some kind. */
+/* Generate a numeric argument and a descriptor of a given kind. */
 long number(char letter);
 long descriptor(char letter);
 
@@ -32,13 +32,13 @@ static inline long one_of(const long *values, size_t count)
     return values[chance(count)];
 }
 
-/* What has become of the odd one: for what is to be left out. */
+/* The kind of the invalid argument, used to match exclusions. */
 extern __thread const char *oddity;
 
-/* Makes one call, and notes it. */
+/* Makes one call and records it. */
 void play_call(void);
 
-/* Makes what every program begins with: descriptors of all kinds, files, handlers. */
+/* Sets up the initial state of every program: descriptors of all kinds, files and signal handlers. */
 void open_world(void);
-/* Signals that the program has taken so far, but for the one that ends its waiting. */
+/* Number of signals handled so far, excluding the one that interrupts blocked calls. */
 extern volatile int signals_taken;

@@ -1,4 +1,4 @@
-/* Children: how they end, what they become, and who hears of it. */
+/* Scenes with child processes: how they exit, what they execute, and which process is notified. */
 #define _GNU_SOURCE
 #include "scenes.h"
 
@@ -112,7 +112,7 @@ static int leave_child(void *unused)
     return start_process(end_somehow, &code) > 0 ? 1 : 2;
 }
 
-/* Whoever wants them gets the children of those who have ended. */
+/* A subreaper inherits the children of processes that have exited. */
 void orphans(void)
 {
     int status, seen = 0, ended = 0;

@@ -50,7 +50,7 @@ void flush(void)
     struct rlimit limit;
     size_t done = 0;
 
-    /* What a program may write to a file is not for the record. */
+    /* The program's file size limit must not apply to the record. */
     pthread_mutex_lock(&one);
     getrlimit(RLIMIT_FSIZE, &limit);
     setrlimit(RLIMIT_FSIZE, &(struct rlimit){limit.rlim_max, limit.rlim_max});

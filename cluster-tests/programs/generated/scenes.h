@@ -1,28 +1,28 @@
-/* Calls that belong together: what several threads, processes or signals do with one another. */
+/* Scenes: sequences of related calls in which several threads, processes or signals interact. */
 #pragma once
 #include "record.h"
 
 #include <errno.h>
 #include <sys/types.h>
 
-/* Plays one of them. */
+/* Runs one scene. */
 void play_scene(void);
 
-/* What a library function returned, as raw() would. */
+/* Converts the result of a library function to the form that raw() returns. */
 #define ERR(result) err((long)(result))
 static inline long err(long result)
 {
     return result == -1 ? -errno : result;
 }
 
-/* Another process, or another thread, that is an actor of its own. */
+/* Start a process or a thread as a new actor. */
 pid_t start_process(int (*play)(void *), void *with);
 struct thread *start_thread(int (*play)(void *), void *with);
-/* Waits for its end, and notes it. */
+/* Waits for the process to exit and records its status. */
 void end_process(pid_t process);
 void end_thread(struct thread *thread);
 
-/* The handlers that every program begins with. */
+/* Installs the initial signal handlers of every program. */
 void handle_signals(void);
 
 void children(void), programs(void), stops(void), orphans(void);

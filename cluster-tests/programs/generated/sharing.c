@@ -1,4 +1,4 @@
-/* Memory that several processes see, by every way to have it. */
+/* Memory shared between processes, created in every possible way. */
 #define _GNU_SOURCE
 #include "scenes.h"
 
@@ -41,7 +41,7 @@ static int take_turns(void *number)
     return (int)me;
 }
 
-/* Without a file, with one that never had a name, or with one that has lost it. */
+/* Creates shared memory: anonymous, backed by a file that never had a name, or backed by an unlinked file. */
 static void *share(int way, int *file)
 {
     char name[64];

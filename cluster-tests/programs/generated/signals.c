@@ -1,4 +1,4 @@
-/* Signals: in which order handlers run, with what, and what becomes of the calls that they interrupt. */
+/* Signals: the order of handlers, their arguments, and the effect on interrupted calls. */
 #define _GNU_SOURCE
 #include "scenes.h"
 
@@ -51,7 +51,7 @@ static void on(int signal, void (*handler)(int, siginfo_t *, void *), int flags)
     sigaction(signal, &action, NULL);
 }
 
-/* To the process, or to the thread. */
+/* Sends a signal to the calling process or thread. */
 static void send_self(int signal, int to_thread)
 {
     union sigval value = {.sival_int = (int)chance(1000)};
@@ -103,7 +103,7 @@ void deliveries(void)
     deliver((int)chance(2));
 }
 
-/* The kernel takes those of the thread first. */
+/* The kernel delivers thread-directed signals first. */
 void mixed_deliveries(void)
 {
     deliver(2);
@@ -121,7 +121,7 @@ static void tick(int on)
     setitimer(ITIMER_REAL, &timer, NULL);
 }
 
-/* Calls that nothing but a signal ends. */
+/* Calls that block until a signal interrupts them. */
 void interruptions(void)
 {
     int pipes[2], pair[2], kind = (int)chance(12), poller = epoll_create1(0);
@@ -177,7 +177,7 @@ static void release_in_time(int signal, siginfo_t *info, void *context)
     errno = before;
 }
 
-/* Calls that the kernel makes again after each handler, until one of these lets them end. */
+/* Calls that the kernel restarts after each handler, until a handler lets them complete. */
 void restarts(void)
 {
     int pipes[2], pair[2], kind = (int)chance(4), status = 0;
@@ -230,7 +230,7 @@ void faults(void)
     note("fault %ld", fault_at);
 }
 
-/* Signals that no handler gets. */
+/* Signals that are consumed without a handler. */
 void taken_signals(void)
 {
     static const int signals[] = {SIGUSR1, 36, 37};

@@ -1,4 +1,4 @@
-/* Bytes and messages between processes and threads: all of them, in order, and cut where the kernel cuts them. */
+/* Bytes and messages between processes and threads must arrive complete, in order, and split where the kernel splits them. */
 #define _GNU_SOURCE
 #include "scenes.h"
 
@@ -10,7 +10,7 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-/* More than a call carries at once. */
+/* More than one forwarded call carries in one piece. */
 enum { BYTES_MAX = 700 * 1024 };
 
 struct stream {
@@ -35,7 +35,7 @@ static void tcp_pair(int *pair)
     close(listener);
 }
 
-/* Sends what it draws, in parts of which some are large. */
+/* Sends random data in chunks, some of them large. */
 static int feed(void *with)
 {
     struct stream *stream = with;
@@ -96,7 +96,7 @@ void transfers(void)
         if (kind > 0 && chance_of(&own, 2)) {
             size_t whole = part < stream.total - done ? part : stream.total - done;
             count = recv(pair[0], bytes + done, whole, MSG_WAITALL);
-            /* The end of a child is a signal, which may cut it. */
+            /* The exit of a child raises a signal, which may cut the transfer short. */
             if (by_thread && count != (ssize_t)whole && !is_moving)
                 note("received %ld of %zu", count, whole);
         } else {
@@ -147,7 +147,7 @@ void messages(void)
     close(pair[1]);
 }
 
-/* One end of a pipe and who has sent it, through a socket. */
+/* Passes one end of a pipe and the sender's credentials through a socket. */
 void passed_descriptors(void)
 {
     union {

@@ -96,7 +96,7 @@ void handovers(void)
     close(shared.pipes[1]);
 }
 
-/* A thread's name, by both ways to it. */
+/* Accesses a thread's name through both interfaces. */
 static int name_self(void *unused)
 {
     char name[17] = "", seen[17] = "", path[64];
@@ -133,7 +133,7 @@ static int wait_for_cell(void *unused)
     return __atomic_add_fetch(&shared.woken, 1, __ATOMIC_SEQ_CST) > 0;
 }
 
-/* Futexes as the kernel has them, with their errors. */
+/* Raw futex operations, including their errors. */
 void cells(void)
 {
     struct timespec soon = {.tv_nsec = 1000000};

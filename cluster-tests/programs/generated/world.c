@@ -1,4 +1,4 @@
-/* What a generated program has to work with: descriptors of all kinds, files, handlers. */
+/* The initial state of a generated program: descriptors of all kinds, files and signal handlers. */
 #define _GNU_SOURCE
 #include "play.h"
 #include "scenes.h"
@@ -35,7 +35,7 @@ static void end_wait(int signal)
     (void)signal;
 }
 
-/* What was noted so far shows where it happened. */
+/* Flushes the record, which shows where the program died. */
 static void die(int signal)
 {
     note("dies of %s", sigabbrev_np(signal));
@@ -80,7 +80,7 @@ static void open_files(void)
 
     for (int i = 0; i < FILE_BYTES; i++)
         bytes[i] = (char)('a' + i % 23);
-    /* Not what the leader has there: it depends on who has started it. */
+    /* Replaces the standard streams of the leader, which depend on how it was started. */
     file = open("input", O_RDWR | O_CREAT, 0600);
     if (dup2(file, 0) != 0 || dup2(file, 1) != 1 || dup2(file, 2) != 2 || close(file))
         note("no input");

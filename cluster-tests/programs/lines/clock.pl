@@ -1,5 +1,5 @@
-# Reads the clock until it has gone on a little, writes a line, and so on: `clock.pl LINES FILE` writes as many lines, or
-# until there is that file.
+# Reads the clock until it has advanced a little, writes a line, and repeats. `clock.pl LINES FILE` stops after LINES lines,
+# or when FILE exists.
 use strict;
 use warnings;
 use Time::HiRes qw(clock_gettime CLOCK_MONOTONIC);

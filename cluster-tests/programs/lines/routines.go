@@ -1,5 +1,5 @@
-// Goroutines that compute, wait for each other and read clocks, one line for each number: `routines LINES FILE` writes as many
-// lines, or until there is that file.
+// Goroutines that compute, wait for each other and read clocks, with one output line per number. `routines LINES FILE` stops
+// after LINES lines, or when FILE exists.
 package main
 
 import (

@@ -1,9 +1,8 @@
-/* Does nothing but call what the kernel lends to programs to spare them system calls, by addresses that it has looked up
- * when it started, from several threads and from handlers that interrupt them: whoever stops it finds it there. No clock
- * goes back or stands still, but for the raw one, of which each machine has its own; and no two numbers from getrandom are
- * the same.
+/* Calls vDSO functions continuously, through addresses resolved at startup, from several threads and from signal handlers, so
+ * that any stop finds it inside the vDSO. No clock may go backwards or stall, except the raw clock, which is per machine. No
+ * two values from getrandom may be equal.
  *
- * usage: vdso LINES FILE: as many lines, or until there is that file.
+ * usage: vdso LINES FILE: stops after LINES lines, or when FILE exists.
  */
 #define _GNU_SOURCE
 #include <elf.h>
@@ -23,7 +22,7 @@
 enum { READERS = 3, ROUNDS = 4000 };
 
 static const int64_t SECOND_NS = 1000 * 1000 * 1000;
-/* Of two machines' dates, and of clocks that only a timer sets while a machine has other things to do. */
+/* Tolerance for the wall clocks of two machines, and for coarse clocks, whose timer tick can be late on a busy machine. */
 static const int64_t SLACK_NS = 5 * SECOND_NS;
 
 static int (*get_clock)(clockid_t, struct timespec *) = clock_gettime;
@@ -43,7 +42,7 @@ static void wrong(const char *what, int64_t before, int64_t now)
     _exit(1);
 }
 
-/* What the kernel has put into this process under that name; nothing if it has not. */
+/* Looks up a vDSO symbol by name. Returns NULL if it does not exist. */
 static void *lent(const char *name)
 {
     const char *image = (const char *)getauxval(AT_SYSINFO_EHDR);
@@ -67,7 +66,7 @@ static void *lent(const char *name)
         if (entry->d_tag == DT_STRTAB)
             names = base + entry->d_un.d_ptr;
     }
-    /* The table of names follows that of symbols. */
+    /* The string table follows the symbol table. */
     for (const Elf64_Sym *symbol = symbols; symbol && (const char *)symbol < names; symbol++)
         if (symbol->st_shndx != SHN_UNDEF && !strcmp(names + symbol->st_name, name))
             return (void *)(base + symbol->st_value);
@@ -112,7 +111,7 @@ static void *random_state(size_t *bytes)
     return state == MAP_FAILED ? NULL : state;
 }
 
-/* Clocks, and by how much they may go back when the machine is another one. */
+/* The clocks, and how far each may go backwards after a migration to another machine. */
 static const struct {
     const char *name;
     clockid_t clock;
@@ -148,7 +147,7 @@ static void look(int64_t last[CLOCK_COUNT])
         wrong("the processor", 0, processor);
 }
 
-/* One round after the other; every line stands for ROUNDS of them. */
+/* Runs rounds in a loop. Each output line stands for ROUNDS of them. */
 static void *read_on(void *writes)
 {
     char **args = writes;

@@ -1,8 +1,8 @@
-/* Numbered messages through the C client.
- *   numbers receive NAME SENDERS   checks each sender's, and prints how many have come
- *   numbers send PORT COUNT        sends at least so many, and until its input ends; prints how many
- *   numbers echo NAME              answers each call, through the right that comes with it if there is one
- *   numbers call PORT COUNT        every hundredth with a right for the reply, every thousandth with a large body */
+/* Exchanges numbered messages through the C client.
+ *   numbers receive NAME SENDERS   checks each sender's sequence, and prints how many messages arrived
+ *   numbers send PORT COUNT        sends at least COUNT messages, and until its input ends; prints how many
+ *   numbers echo NAME              replies to each call, through the passed descriptor if there is one
+ *   numbers call PORT COUNT        every hundredth call passes a reply descriptor, every thousandth has a large body */
 #include "port.h"
 
 #include <poll.h>

@@ -101,7 +101,7 @@ CASE(other_ethtool_request)
     ask_ethtool("lo", ETHTOOL_GFEATURES, 0);
 }
 
-/* The number of TUNSETIFF tells of an int, and the kernel takes a whole request. */
+/* The ioctl number of TUNSETIFF encodes the size of an int, but the kernel reads a whole struct ifreq. */
 CASE(command_that_lies_about_its_size)
 {
     struct ifreq request = {.ifr_name = "case", .ifr_flags = IFF_TUN};
@@ -152,7 +152,7 @@ static void *write_all(void *file)
     return NULL;
 }
 
-/* Its first piece waits at home while the program goes from one guest to the next. */
+/* The first piece of the write blocks at home while the program migrates from one guest to the next. */
 CASE(large_write_through_a_hop)
 {
     char part[PAGE];
@@ -169,7 +169,7 @@ CASE(large_write_through_a_hop)
     SHOW(total);
 }
 
-/* Such a child cannot come home for it. */
+/* A vfork child cannot come home to make this write. */
 CASE(large_append_before_an_exec)
 {
     int file = open("/tmp", O_TMPFILE | O_WRONLY | O_APPEND, 0600);
@@ -249,7 +249,7 @@ CASE(long_poll)
     NEED(poll(all, limit.rlim_cur, -1) == (int)limit.rlim_cur);
 }
 
-/* With AT_HANDLE_MNT_ID_UNIQUE, 1, the number of the mount has eight bytes. */
+/* With AT_HANDLE_MNT_ID_UNIQUE (1), the mount ID is eight bytes long. */
 CASE(file_handle)
 {
     struct file_handle *handle = (void *)buffer;

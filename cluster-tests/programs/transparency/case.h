@@ -20,26 +20,26 @@ struct test_case {
     void (*play)(void);
 };
 
-/* Defines a case; the linker lists all of them in one section. */
+/* Defines a test case. The linker collects all cases in one section. */
 #define CASE(name)                                                                                                     \
     static void name(void);                                                                                            \
     static const struct test_case case_##name __attribute__((used, section("cases"), aligned(16))) = {#name, name};    \
     static void name(void)
 
-/* Ends the program with status 1 unless the condition holds. */
+/* Exits with status 1 unless the condition holds. */
 #define NEED(condition) need(!!(condition), #condition)
 
 /* Prints a value, which must be the same as in a native run. */
 #define SHOW(value) printf("%s = %ld\n", #value, (long)(value))
 
-/* Runs the statement behind it at a guest, at another guest, and at home again. */
+/* Runs the following statement at a guest, at another guest, and back at home. */
 #define EVERYWHERE for (int stop = 0; stop < 3 && (station(), 1); stop++)
 
 enum { PAGE = 4096, MIB = 1 << 20, READ_WRITE = PROT_READ | PROT_WRITE };
 
 void need(int condition, const char *text);
 
-/* Waits while the test moves the program to its next place. */
+/* A pause point: waits while the test migrates the program to its next location. */
 void station(void);
 
 /* The result of a call, or its negative errno. */
@@ -48,11 +48,11 @@ static inline long outcome(long result)
     return result < 0 ? -errno : result;
 }
 
-/* Anonymous memory. */
+/* Maps anonymous memory. */
 char *memory(size_t bytes, int flags);
 
-/* Waits for a child, which must end with status 0. */
+/* Waits for a child, which must exit with status 0. */
 void reap(pid_t child);
 
-/* What a file has; valid until the next call. */
+/* Returns the contents of a file, valid until the next call. */
 const char *content(const char *path);

@@ -1,4 +1,4 @@
-/* Children that end by a signal which dumps core. */
+/* Children that are killed by a core-dumping signal. */
 #include "case.h"
 
 #include <glob.h>
@@ -6,7 +6,7 @@
 
 enum { MEMORY_MIB = 16 };
 
-/* Has a child fill some memory and end so; returns its peak in MiB. */
+/* Runs a child that fills some memory and then calls `end`. Returns its peak memory use in MiB. */
 static long run_child(void (*end)(void), rlim_t core_limit)
 {
     struct rusage usage;

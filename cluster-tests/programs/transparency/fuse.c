@@ -1,4 +1,4 @@
-/* A file of a user's own file system, which root may not open. */
+/* A file on a user's FUSE file system, which root may not open. */
 #include "case.h"
 
 #include <linux/fuse.h>
@@ -12,11 +12,11 @@ static void reply(int device, uint64_t request, void *answer, size_t bytes)
     struct fuse_out_header header = {.len = (uint32_t)(sizeof header + bytes), .error = answer ? 0 : -ENOSYS, .unique = request};
     struct iovec parts[] = {{&header, sizeof header}, {answer, bytes}};
 
-    /* Some requests want no answer. */
+    /* Some requests expect no reply. */
     NEED(writev(device, parts, 2) > 0 || errno == ENOENT || errno == EINVAL);
 }
 
-/* For root: mounts a file system of one file at "private", which user 1000 alone may open, and serves it until it is killed. */
+/* Run as root: mounts a one-file file system at "private", which only user 1000 may open, and serves it until killed. */
 static void serve(const char *more_options)
 {
     static uint64_t request[FUSE_MIN_READ_BUFFER];

@@ -1,4 +1,4 @@
-/* What a mapping holds at home, and for how long. */
+/* Which resources a mapping holds at home, and for how long. */
 #include "case.h"
 
 #include <linux/filter.h>
@@ -53,7 +53,7 @@ CASE(file_is_free_after_munmap)
     EVERYWHERE {
         NEED(munmap(mapped + 1, PAGE) == -1 && munmap(mapped + PAGE, 1) == 0 && is_locked("data"));
         NEED(mapped[0] == 'a' && mapped[2 * PAGE] == 'a' && munmap(mapped, 3 * PAGE) == 0 && !is_locked("data"));
-        /* A lease that was left would bring the program home here. */
+        /* A leftover file lease would bring the program home here. */
         create("data", 'a', 3 * PAGE);
 
         mapped = map_with_lock("data", MAP_PRIVATE);
@@ -113,7 +113,7 @@ CASE(threads_reuse_the_addresses_of_files)
         NEED(pthread_join(mappers[at], NULL) == 0);
 }
 
-/* As truncate(1) opens it. */
+/* Opens the file as truncate(1) does. */
 static int write_without_blocking(void)
 {
     return write(open("data", O_WRONLY | O_NONBLOCK), "b", 1) == 1;
@@ -253,7 +253,7 @@ CASE(read_only_file_that_was_mapped_away)
     NEED(write(channel[1], &mapped, sizeof mapped) == sizeof mapped && pthread_join(thread, NULL) == 0);
 }
 
-/* More mappings than get a filter each, and the call in a child. */
+/* More mappings than can each get their own seccomp filter; a child makes the call. */
 CASE(many_read_only_files)
 {
     char *mapped;
@@ -286,7 +286,7 @@ CASE(memory_near_a_read_only_file_becomes_writable)
     }
 }
 
-/* With the flags that homing uses for its own further filters. */
+/* Uses the same flags as homing does for its own additional seccomp filters. */
 CASE(filter_for_all_threads)
 {
     struct sock_filter allow = BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW);
@@ -300,7 +300,7 @@ CASE(filter_for_all_threads)
 /* The headers of SSSD's and nscd's caches, as far as their libraries check them before each lookup. */
 static const uint32_t SSSD_ALIVE[6] = {0xf0000001, 1, 1, 1}, NSCD_RUNNING[6] = {2, 120, 0, 1, 1700000000};
 
-/* For root: creates both, and keeps them open for writing until it is killed. */
+/* Run as root: creates both caches and keeps them open for writing until killed. */
 CASE(serve_name_caches)
 {
     NEED(system("mkdir -p -m 755 /var/lib/sss /var/lib/sss/mc /run/nscd") == 0);
@@ -323,7 +323,8 @@ CASE(look_into_name_caches)
     }
 }
 
-/* The rest is for a guest with 16 MiB, where a family may have 80. The last page of each mebibyte of this file begins with 1. */
+/* The remaining cases are for a guest with 16 MiB, where a family may use 80 MiB. The last page of each mebibyte of this file
+ * starts with 1. */
 static char *map_large_file(long mibs)
 {
     int file = open("large", O_RDWR | O_CREAT | O_TRUNC, 0600);

@@ -1,4 +1,4 @@
-/* Mappings, what is said about them, and what /proc tells of them. */
+/* Mappings, their attributes, and what /proc reports about them. */
 #include "case.h"
 
 CASE(file_that_others_write)
@@ -26,7 +26,7 @@ CASE(own_memory_as_a_file)
     NEED(pwrite(open("/proc/self/mem", O_RDWR), "b", 1, (off_t)&cell) == 1 && cell == 'b');
 }
 
-/* A kernel without mseal(2) must say so, too. */
+/* On a kernel without mseal(2), the call must fail as it does natively. */
 CASE(sealed_memory)
 {
     char *page = memory(PAGE, MAP_PRIVATE);
@@ -60,7 +60,7 @@ CASE(too_many_mappings)
     station();
 }
 
-/* Their list exceeds one message. */
+/* The list of mappings does not fit in one message. */
 CASE(too_many_mappings_that_were_made_away)
 {
     enum { COUNT = 40000 };
@@ -218,7 +218,7 @@ CASE(advice_given_and_withdrawn)
     }
 }
 
-/* Linux 6.11 and later answer questions about one address on a list of mappings. */
+/* Linux 6.11 and later support querying /proc/PID/maps for a single address. */
 CASE(query_of_a_mapping)
 {
     uint64_t query[13] = {sizeof query, 0, (uint64_t)query};
@@ -257,7 +257,7 @@ static void *read_all(void *file)
     return (void *)sum;
 }
 
-/* A page cannot be put in place while the kernel waits to report a fork. */
+/* A page cannot be installed while the kernel waits to report a fork. */
 CASE(forks_while_pages_come)
 {
     station();
@@ -276,7 +276,7 @@ CASE(forks_while_pages_come)
     }
 }
 
-/* The C library looks for the first stack in /proc/self/maps; the test gives it a large environment. */
+/* The C library looks up the main thread's stack in /proc/self/maps. The test passes a large environment. */
 CASE(bounds_of_the_stack)
 {
     pthread_attr_t attributes;

@@ -166,7 +166,7 @@ static void *take_blocked_signals(void *unused)
     return unused;
 }
 
-/* Home ends the program if it misses one change of a mask. */
+/* Home terminates the program if it misses a change of a signal mask. */
 CASE(masks_that_change_at_a_move)
 {
     pthread_t taker;
@@ -184,7 +184,7 @@ CASE(long_sleep)
     NEED(nanosleep(&(struct timespec){.tv_sec = 4}, NULL) == 0);
 }
 
-/* The move meets threads inside the calls. */
+/* The migration catches threads inside the calls. */
 CASE(processor_time_never_steps_back)
 {
     pthread_t watchers[4];
@@ -215,7 +215,7 @@ CASE(time_of_children)
     NEED(used(RUSAGE_CHILDREN) >= 2 * WORK_US);
 }
 
-/* ARCH_REQ_XCOMP_PERM for the tiles of AMX, and ARCH_GET_XCOMP_PERM. Other processors have nothing to permit. */
+/* ARCH_REQ_XCOMP_PERM for AMX tiles, and ARCH_GET_XCOMP_PERM. CPUs without AMX have nothing to permit. */
 CASE(permitted_registers)
 {
     uint64_t permitted = 0;

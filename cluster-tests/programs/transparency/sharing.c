@@ -1,4 +1,4 @@
-/* Shared memory that outlives its mappings, and that of System V. */
+/* Shared memory that outlives its mappings, and System V shared memory. */
 #include "case.h"
 
 #include <sched.h>
@@ -84,7 +84,7 @@ CASE(memory_that_is_unmapped_on_its_way)
     pthread_t mapper;
 
     NEED(pthread_create(&mapper, NULL, replace_mappings, &is_over) == 0);
-    /* Until the first ones are replaced. */
+    /* Waits until the first mappings have been replaced. */
     usleep(400000);
     station();
     is_over = 1;
@@ -110,7 +110,7 @@ static void *hear_from_children(void *is_over)
     return NULL;
 }
 
-/* When it is stopped it shares other memory, with another child, than when its move began. */
+/* When the process is frozen, it shares different memory with a different child than when its migration began. */
 CASE(memory_that_is_shared_on_its_way)
 {
     _Atomic int is_over = 0;
@@ -123,7 +123,7 @@ CASE(memory_that_is_shared_on_its_way)
     NEED(pthread_join(parent, NULL) == 0);
 }
 
-/* A child that stays at home shows what is there once its parent has ended. */
+/* A child that stays at home prints the shared memory after its parent has exited. */
 static void leave_a_result(void)
 {
     int file, end[2];
@@ -157,7 +157,7 @@ CASE(named_memory_after_a_kill)
     raise(SIGKILL);
 }
 
-/* In all far more than any guest gives to a family. */
+/* The total far exceeds what any guest grants to a family. */
 CASE(shared_memory_is_given_back)
 {
     char *kept = memory(PAGE, MAP_SHARED);

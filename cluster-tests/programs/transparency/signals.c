@@ -1,4 +1,4 @@
-/* Signals that wait while a program moves. */
+/* Signals that are pending while a program migrates. */
 #include "case.h"
 
 #include <poll.h>
@@ -14,7 +14,7 @@ static void show_signal(int number, siginfo_t *info, void *context)
         EVERYWHERE NEED(sigqueue(getpid(), number, (union sigval){.sival_int = 10 + stop}) == 0);
 }
 
-/* They wait while a handler runs: at the guest, where they are sent, and through two moves. */
+/* The signals stay pending while a handler runs: at the guest where they are sent, and through two migrations. */
 CASE(pending_signals)
 {
     struct sigaction action = {.sa_sigaction = show_signal, .sa_flags = SA_SIGINFO};
@@ -61,7 +61,8 @@ static void handle_first(void (*send)(int), void (*scene)(void))
     SHOW(last_value);
 }
 
-/* Home does not know a handler's mask, so the second signal waits at the guest; it is told of this one, and keeps the third. */
+/* Home does not know a handler's mask, so the second signal is pending at the guest. Home is notified of the mask set here,
+ * and holds the third signal itself. */
 static void wait_at_both_ends(void)
 {
     sigset_t other;
@@ -85,7 +86,7 @@ CASE(order_of_signals_for_a_thread)
     handle_first(to_thread, wait_at_both_ends);
 }
 
-/* More than an image has room for. They go home, and away again, where the handler ends. */
+/* Queues more signals than an image can hold. They migrate home and away again, where the handler returns. */
 static void pile_up(void)
 {
     for (int value = 2; value <= 5000; value++)
@@ -104,7 +105,8 @@ static void show_number(int number)
     SHOW(number);
 }
 
-/* The kernel drops one of these that waits when it gets its default action, or any signal when it is set to be ignored. */
+/* The kernel discards a pending SIGCHLD, SIGURG or SIGWINCH when its action is reset to the default, and any pending signal
+ * when it is set to be ignored. */
 CASE(signals_that_an_action_would_drop)
 {
     static const int numbers[] = {SIGCHLD, SIGURG, SIGWINCH, SIGUSR1};
@@ -124,7 +126,7 @@ CASE(signals_that_an_action_would_drop)
             SHOW(sigismember(&waiting, numbers[i]));
     }
     NEED(sigprocmask(SIG_UNBLOCK, &all, NULL) == 0);
-    /* Without its handler it is dropped at a guest, too, and does no harm later. */
+    /* Without a handler, the signal is discarded at a guest too, and has no later effect. */
     NEED(sigprocmask(SIG_BLOCK, &all, NULL) == 0 && kill(getpid(), SIGURG) == 0);
     station();
     NEED(signal(SIGURG, SIG_DFL) != SIG_ERR && sigpending(&waiting) == 0);
@@ -146,7 +148,7 @@ static void count(int number)
     last_value++;
 }
 
-/* It comes when the call is over, under the program's own mask. */
+/* The signal is delivered after the call returns, under the program's own mask. */
 CASE(signal_that_a_call_blocks)
 {
     struct timespec none = {0}, moment = {.tv_nsec = 20000000};
@@ -177,7 +179,7 @@ static void *suspend_again_and_again(void *is_over)
     return NULL;
 }
 
-/* The moves meet threads between such a call and its handler. */
+/* The migrations catch threads between such a call and its signal handler. */
 CASE(masks_of_calls_end_with_them)
 {
     _Atomic int is_over = 0;
@@ -193,7 +195,7 @@ CASE(masks_of_calls_end_with_them)
         NEED(pthread_join(threads[i], NULL) == 0);
 }
 
-/* Home takes the second one for caught, too. */
+/* With SA_RESETHAND, home assumes that the second signal is caught too. */
 CASE(handler_for_one_signal_only)
 {
     struct sigaction once = {.sa_handler = count, .sa_flags = SA_RESETHAND};
@@ -221,7 +223,7 @@ static void wait_in_second(int number)
         station();
 }
 
-/* The move at its second station fails. */
+/* The migration at the second pause point fails. */
 CASE(handler_that_a_failed_move_meets)
 {
     NEED(signal(SIGUSR1, wait_in_second) != SIG_ERR);

@@ -1,4 +1,4 @@
-/* Calls whose timeout the kernel starts again when they are interrupted and made again. */
+/* Calls whose timeout starts over when they are interrupted and restarted. */
 #include "case.h"
 
 #include <netinet/in.h>
@@ -95,7 +95,7 @@ static void *run(void *argument)
     return NULL;
 }
 
-/* The first station comes halfway through the waits. One that starts again there, or later, takes half as long again. */
+/* The first pause point is halfway through the waits. A wait that restarts there or later takes at least 50% longer. */
 static void wait_through(int stations)
 {
     pthread_t threads[KINDS];

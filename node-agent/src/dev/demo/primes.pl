@@ -2,7 +2,8 @@
 # output and to the server. When the server has no more ranges, it prints its totals.
 use strict;
 
-# Modules such as IO::Socket::INET take a slow machine so long to compile that workers would migrate before they have begun.
+# On a slow machine, modules such as IO::Socket::INET take so long to compile that workers would migrate before they start
+# working.
 my ($AF_INET, $SOCK_STREAM) = (2, 1);
 socket(my $server, $AF_INET, $SOCK_STREAM, 0) or die "cannot create a socket: $!\n";
 connect($server, pack 'S n C4 x8', $AF_INET, $ENV{PORT}, 127, 0, 0, 1) or die "cannot connect: $!\n";
