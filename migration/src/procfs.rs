@@ -161,7 +161,7 @@ pub fn status_value(task: &str, key: &str) -> io::Result<String> {
     parse_status(&text, key).map(str::to_owned).ok_or_else(malformed)
 }
 
-/// The real user of a process.
+/// Returns the real UID of a process.
 ///
 /// # Errors
 /// When the process is gone.

@@ -270,7 +270,7 @@ fn freeze_and_capture(pid: u32, waiter: &Waiter) -> (FrozenProcess, RecoveryArea
         });
         match RecoveryArea::find_unused(&frozen) {
             Ok(area) => break (frozen, area),
-            // Several wardens in a row were killed before the thread ran again, so all healing areas are still in use.
+            // Several wardens in a row were killed before the thread ran again, so all recovery areas are still in use.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && Instant::now() < deadline => {
                 frozen.thaw()
             }
@@ -293,7 +293,7 @@ fn capture_in_a_loop(pid: u32) {
     }
 }
 
-/// Checks that healing areas can be reused, even by a new warden while the thread is still executing one or is in a
+/// Checks that recovery areas can be reused, even by a new warden while the thread is still executing one or is in a
 /// signal handler that interrupted it.
 fn after_failures() {
     let shell = busy_shell();

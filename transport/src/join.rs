@@ -1,11 +1,11 @@
 //! Joining a cluster: one request and one reply on a dedicated connection.
 //!
 //! ```text
-//! joiner                                        node with the authority
+//! joiner                                        node with the CA key
 //!   | dials; the node's certificate must lead        |
-//!   |   to the authority that the token names        |
+//!   |   to the CA that the token names               |
 //!   |--- JoinRequest: token, name, request --------->|  decide: redeem the token, sign
-//!   |<-- JoinReply: certificates and peers, or why --|
+//!   |<-- JoinReply: certificates and peers, or error |
 //! ```
 //!
 //! The joining node authenticates the cluster by the CA pin in its token before it sends anything. The cluster

@@ -1,4 +1,4 @@
-//! Selects the `homing` that the lab runs.
+//! Selects the `homing` binary that the lab runs.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -8,10 +8,10 @@ use tempfile::NamedTempFile;
 
 use super::{LabError, programs_dir};
 
-/// The `homing` command under test: this build, or a copy of the file that `HOMING_BINARY` names.
+/// Returns the `homing` binary under test: this build, or a copy of the file that `HOMING_BINARY` names.
 ///
 /// # Errors
-/// As [`programs_dir`], or [`LabError::Binary`].
+/// Fails like [`programs_dir`], or with [`LabError::Binary`].
 pub fn homing() -> Result<PathBuf, LabError> {
     let programs = programs_dir()?;
     let Some(path) = env::var_os("HOMING_BINARY").map(PathBuf::from) else { return Ok(programs.join(NAME)) };
@@ -19,7 +19,8 @@ pub fn homing() -> Result<PathBuf, LabError> {
     copy_once(&path, &programs.join("other-builds")).map_err(|source| LabError::Binary { path, source })
 }
 
-/// Copies `binary` below `directory`, unless this version of the file is there already. Tests that run at once share the copy.
+/// Copies `binary` below `directory`, unless this version of the file is already there. Concurrent tests share the
+/// copy.
 fn copy_once(binary: &Path, directory: &Path) -> io::Result<PathBuf> {
     let file = fs::metadata(binary)?;
     let version = format!("{}-{}-{}.{}", file.dev(), file.ino(), file.ctime(), file.ctime_nsec());

@@ -51,7 +51,7 @@ pub(super) struct Home {
     /// The latest process image that any location has sent.
     pub(super) image: Option<Body>,
     pub(super) peers: BTreeMap<u64, Peer>,
-    /// Guest wardens that were told to exit but are not yet known to have, with the epoch and the time of the request.
+    /// Dismissed guest wardens whose exit is not confirmed yet, with the epoch and the time of the request.
     pub(super) dismissed: BTreeMap<u64, (Epoch, Instant)>,
     /// Guest wardens of a previous incarnation of this warden, which must treat it as dead.
     pub(super) former_peers: BTreeSet<u64>,

@@ -35,7 +35,7 @@ pub(super) enum Fault {
     Heal,
     /// Every family is migrated one last time.
     FinalMove,
-    /// All programs are told to exit.
+    /// All programs are asked to exit.
     StopPrograms,
     /// The run ends; in liveness mode everything must have finished.
     FinalCheck,

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 /// The private directory of one test, in which several `homing dev` instances can run in turn.
 pub(crate) struct DevEnv {
     directory: TempDir,
-    /// A `homing` that all users may run.
+    /// Path of a `homing` binary that all users may execute.
     program: PathBuf,
 }
 
@@ -58,7 +58,7 @@ impl DevEnv {
         dev
     }
 
-    /// A command of a user who is not in `/etc/passwd`.
+    /// Builds a `homing` command that runs as a user who is not in `/etc/passwd`.
     pub(crate) fn command_of(&self, uid: u32, args: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.args(args).uid(uid).gid(uid).current_dir("/").stdin(Stdio::null());
@@ -66,7 +66,8 @@ impl DevEnv {
         command
     }
 
-    /// Each of the [`USERS`] starts a program that writes a number a few times a second, for ever, and moves it to a node.
+    /// Starts a counter program for each of the [`USERS`] and migrates it to `node`. A counter writes a number a few
+    /// times a second and never exits.
     pub(crate) fn counters_at(&self, node: &str) -> [Counter; 2] {
         for_both(|uid| {
             let log = self.directory.path().join(format!("counted-{uid}"));
@@ -174,7 +175,7 @@ impl DevProcess {
         );
     }
 
-    /// Asserts that it has reported the return of these programs.
+    /// Asserts that `homing dev` has reported that these programs came home.
     pub(crate) fn assert_brought_home(&self, counters: &[Counter], from: &str) {
         for counter in counters {
             let text = format!("{} is home again from {from}", counter.pid());
@@ -228,7 +229,7 @@ impl Counter {
         counted.lines().last().and_then(|line| line.parse().ok()).unwrap_or(0)
     }
 
-    /// Asserts that it is here, without a tracer, and never missed a number.
+    /// Asserts that the counter runs at home without a tracer, and never skipped a number.
     fn assert_running_natively(&self) {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
         assert!(status.contains("TracerPid:\t0\n"), "{status}");
@@ -247,20 +248,20 @@ impl Drop for Counter {
     }
 }
 
-/// Asserts that these programs go on counting, wherever they are.
+/// Asserts that these programs keep counting, wherever they run.
 pub(crate) fn assert_counting(counters: &[Counter; 2]) {
     for (counter, before) in counters.iter().zip(counters.each_ref().map(Counter::last)) {
         assert!(eventually(|| counter.last() > before + 5), "the counter is stuck at {before}");
     }
 }
 
-/// Asserts that these programs go on counting, and that each [is plain](Counter::assert_plain).
+/// Asserts that these programs keep counting, and that each [runs natively](Counter::assert_running_natively).
 pub(crate) fn assert_running_natively(counters: &[Counter; 2]) {
     assert_counting(counters);
     counters.iter().for_each(Counter::assert_running_natively);
 }
 
-/// Runs a scenario for both [`USERS`] at once.
+/// Runs a scenario for both [`USERS`] concurrently.
 pub(crate) fn for_both<T: Send>(scenario: impl Fn(u32) -> T + Sync) -> [T; 2] {
     let scenario = &scenario;
     thread::scope(|scope| {

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::subject::LimitsProgram;
 
-/// A person with the same UID could signal the body.
+/// A body must not share its UID with a user of the guest, who could then signal it.
 pub(crate) fn uid(ground: Backend) {
     let lab = cluster(ground, 2);
     let mut subject = LimitsProgram::start(&lab, "heap 1");
@@ -37,7 +37,7 @@ pub(crate) fn confined_page(ground: Backend) {
     assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "ready\n4096 mapped\n4097 ENODEV\ndone");
 }
 
-/// Starts a Python script with these flags of `run`, and lets it go on at `n2` until it is done.
+/// Starts a Python script with these flags of `run`, and runs it to completion on `n2`.
 fn run_away(lab: &Lab, flags: &[&str], script: &str) -> RunningProgram {
     let run = Program::new(homing().unwrap()).args(&["run"]).args(flags);
     let mut running = lab.node(1).exec(&run.args(&["--", "python3", "-u", "-c", script])).unwrap();

@@ -4,7 +4,7 @@ use cluster_tests::lab::{Backend, Lab, LabNode};
 
 use crate::subject::{LimitsProgram, assert_refused};
 
-/// Two machines with this kernel, so that it is home and guest.
+/// Boots two machines with Debian's kernel, to test it as both home and guest.
 pub(crate) fn debians_kernel_works_as_home_and_guest(backend: Backend) {
     let lab = Lab::new(backend, 2).unwrap();
     let shell = |node: &LabNode, script: &str| node.run(&["sh", "-c", script]).unwrap().text();

@@ -106,7 +106,7 @@ enter(others[0])
 print(os.statvfs(".").f_files, "inodes,", fill(), "bytes")
 "#;
 
-/// Replies when 1025 clients wait, to the first one first.
+/// A server that replies, oldest client first, once 1025 clients are waiting.
 const LATE_SERVER: &str = r#"
 import signal, socket
 server = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -137,7 +137,7 @@ except BlockingIOError:
     print(", none for the first")
 "#;
 
-/// All clients stay connected.
+/// A script whose clients all stay connected.
 const NODE_CLIENTS: &str = r#"
 import os, socket
 ends = []

@@ -26,7 +26,7 @@ pub(crate) fn delegation(ground: Backend) {
     let scope = shell(node, "cat /proc/$(pgrep -of 'homing warde[n]')/cgroup");
     assert!(scope.starts_with("0::/system.slice/homing-outlives-") && scope.ends_with(".scope"), "{scope}");
 
-    // As a version that ignores systemd leaves it behind.
+    // Simulates a cgroup left behind by a version that ignores systemd.
     shell(node, "mkdir /sys/fs/cgroup/system.slice/homing-guest-old");
     install_units(node);
     lab.wait_for_members().unwrap();
@@ -146,7 +146,8 @@ impl Guest {
         Guest { input: running.stdin().unwrap(), running }
     }
 
-    /// Moves it to `n2`. The emulator may miss the agent's deadline while it translates a warden's code for the first time.
+    /// Migrates the program to `n2`. The emulator may miss the agent's deadline while it translates a warden's code for
+    /// the first time.
     fn go_away(&self, lab: &Lab) {
         wait_for("an answer from n2", || match try_to_migrate(lab, self.running.pid(), "n2") {
             Ok(()) => true,

@@ -27,7 +27,7 @@ impl Pipeline {
         Pipeline::ending_in(lab, "sha256sum", "")
     }
 
-    /// The same with another last stage.
+    /// Starts the pipeline with `last` as its final stage.
     fn ending_in(lab: &Lab, last: &str, arguments: &str) -> Pipeline {
         let script =
             format!("python3 -S /tmp/source.py | tr a b | {last} {arguments}; echo ${{PIPESTATUS[@]}}");
@@ -69,7 +69,7 @@ fn await_channels(lab: &Lab, count: usize) {
     wait_for("direct channels to be set up", || pidfds(lab) == 4 * count);
 }
 
-/// Counts those of the home wardens of n1, which hold two for each end that they have lent.
+/// Counts the pidfds of the home wardens on n1, which hold two for each offloaded end.
 fn pidfds(lab: &Lab) -> usize {
     let count_pidfds = |warden: u32| {
         let open = fs::read_dir(format!("/proc/{warden}/fd")).into_iter().flatten().flatten();
@@ -127,7 +127,8 @@ pub(crate) fn direct_channels_lose_no_data_on_outages_kills_or_outside_writes() 
     }
 }
 
-/// An outsider has written and still has the pipe open when the way is folded, as any `echo` may on a busy machine.
+/// A third process has written to the pipe and still has it open when the direct channel falls back, as any `echo` may
+/// on a busy machine.
 pub(crate) fn slow_outsiders() {
     let lab = lab(4);
     let lines: Vec<_> = (0..3000).map(|number| format!("{number:9}")).collect();
@@ -143,7 +144,7 @@ pub(crate) fn slow_outsiders() {
         output(lab.node(1), &format!("kill -STOP {reader}"));
         pipeline.send_command("lines 3000");
         writeln!(cues).unwrap();
-        // The writer's end comes back just when the reader's warden is about to put the unread bytes back.
+        // The writer's end falls back just when the reader's warden is about to restore the unread bytes.
         wait_for("the fold", || pidfds(&lab) <= if stays { 4 } else { 6 });
         writeln!(cues).unwrap();
         assert_eq!(finish(outsider), (0, "closed".into()));
@@ -160,7 +161,8 @@ pub(crate) fn slow_outsiders() {
     }
 }
 
-/// Each warden of a way stands still for longer than any step may take: once while bytes flow, once while an outsider writes.
+/// Each warden of a direct channel is stopped for longer than any step may take: once while bytes flow, and once while
+/// a third process writes.
 pub(crate) fn stalled_wardens() {
     const STALL: Duration = Duration::from_secs(6);
     let lab = lab(4);

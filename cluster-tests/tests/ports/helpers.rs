@@ -25,7 +25,7 @@ pub(crate) fn for_both(scenario: impl Fn(usize) + Sync) {
     });
 }
 
-/// The full name of a port that the user of this thread has at n1.
+/// Returns the full name of a port that this thread's user owns on n1.
 pub(crate) fn own(name: &str) -> String {
     format!("n1/{}/{name}", USER.get().name())
 }
@@ -82,7 +82,7 @@ pub(crate) fn start(node: &LabNode, script: &str) -> RunningProgram {
     start_as(USER.get(), node, script)
 }
 
-/// The same for any user, also one who is not in `/etc/passwd`. A script of one command keeps the PID.
+/// Starts a script as any user, even one who is not in `/etc/passwd`. A script of one command keeps the PID.
 pub(crate) fn start_as_uid(uid: u32, node: &LabNode, script: &str) -> RunningProgram {
     let script = script.replace('\'', r"'\''");
     let line =

@@ -1,4 +1,4 @@
-//! One user makes system calls of the relay or the agent block, and another user goes on.
+//! Tests that one user who blocks system calls of the relay or the agent does not stall another user.
 
 use std::fs;
 use std::io::Write;
@@ -76,7 +76,8 @@ server = socket.create_server('/tmp/$USER.socket', family=socket.AF_UNIX); os.sy
     wait_for("the end of the broken link", || ports().len() == 1);
 }
 
-/// The second user makes ports, for which the other relay starts a worker, and sends through a pipe and a FIFO.
+/// Asserts that a second user can create ports, for which the other relay starts a worker, and send through a pipe and
+/// a FIFO.
 fn assert_colleague_is_served(lab: &Lab) {
     let (home, other) = (lab.node(1), lab.node(2));
     let reader = start_as(User::Colleague, home, "cd $P/n1/colleague; mkfifo in; echo made; cat in");
@@ -91,7 +92,7 @@ fn assert_colleague_is_served(lab: &Lab) {
     assert_eq!(finish(reader), (0, "made\nfifo".into()));
 }
 
-/// Whether a thread of the relay sleeps uninterruptibly in `read` or `open`.
+/// Returns whether a thread of the relay sleeps uninterruptibly in `read` or `open`.
 fn waits_for_a_pipe(node: &LabNode) -> bool {
     let threads = fs::read_dir(format!("/proc/{}/task", node.relay_pid().unwrap())).unwrap();
     threads.flatten().any(|thread| {

@@ -1,4 +1,4 @@
-//! What a program can see while it is away, what state it has after coming home, and what cannot migrate.
+//! Tests of what a program can see while it is away, its state after coming home, and what cannot migrate.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod after_return;

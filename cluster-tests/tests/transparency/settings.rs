@@ -93,7 +93,7 @@ pub(crate) fn a_crash_terminates_the_program_even_if_it_cannot_come_home() {
     assert!(code == 0 && output.contains("status = 11\n"), "{code}: {output}");
 }
 
-/// A core of the deputy would have none of the program's memory, so the program must come home to die.
+/// A core dump of the deputy would have none of the program's memory, so the program must come home to dump core.
 pub(crate) fn core_before_first_call() {
     let lab = lab();
     let running = lab.node(1).exec(&Program::new(PROGRAM).args(&["spin_with_core_files"])).unwrap();
@@ -115,7 +115,7 @@ pub(crate) fn failed_departure() {
     assert_timeouts_hold(&lab, false);
 }
 
-/// Orders a departure halfway through ten kinds of waits.
+/// Requests a migration halfway through ten kinds of waits, and asserts that their timeouts are preserved.
 fn assert_timeouts_hold(lab: &Lab, departs: bool) {
     let (code, output) = run_case(lab, "timeouts_of_a_large_program", |pid, to| {
         assert_eq!(try_to_migrate(lab, pid, to).is_ok(), departs);

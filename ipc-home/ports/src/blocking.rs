@@ -10,7 +10,7 @@ use migration::sys::untrusted::{CONGESTED_THREADS, congested_since};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::sleep;
 
-/// Starts `work` as soon as the user's share has a thread. Cancel-safe.
+/// Starts `work` as soon as the user's share has a free thread. Cancel-safe.
 pub(crate) async fn start<T: Send + 'static>(
     uid: u32,
     work: impl FnOnce() -> T + Send + 'static,
@@ -24,7 +24,7 @@ pub(crate) async fn start<T: Send + 'static>(
     })
 }
 
-/// The same, and waits for the result. If this is cancelled, `work` may still run.
+/// Starts `work` like [`start`] and waits for the result. If this is cancelled, `work` may still run.
 pub(crate) async fn run<T: Send + 'static>(
     uid: u32,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -46,7 +46,7 @@ pub(crate) async fn await_closes(uid: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// The runtime's pool must be larger.
+/// Thread limit for all users together. The runtime's blocking pool must be larger.
 pub(crate) const THREADS_MAX: usize = 512;
 const THREADS_PER_USER_MAX: u64 = 64;
 

@@ -114,7 +114,7 @@ pub(crate) struct Attributes {
     pub(crate) uid: u32,
 }
 
-/// Returns what the kernel has cached, since `fstat` would wait for the server of a FUSE or network file system.
+/// Returns the file's cached attributes, since `fstat` would wait for the server of a FUSE or network file system.
 pub(crate) fn attributes(file: impl AsFd) -> io::Result<Attributes> {
     let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let file = statx(file, "", cached, StatxFlags::INO | StatxFlags::UID)?;

@@ -90,7 +90,7 @@ impl Offload {
         self.step == Step::Draining && self.content.is_none()
     }
 
-    /// Returns whether the guest has been told to fall back but may still be serving calls.
+    /// Returns whether the guest has been asked to fall back but may still be serving calls.
     #[must_use]
     pub fn awaits_guest(&self) -> bool {
         self.step == Step::AwaitingGuest

@@ -43,15 +43,16 @@ fn rewrite_self_paths(pid: u32, path: &Path) -> PathBuf {
     }
 }
 
-/// Where a path leads.
+/// The result of resolving a path.
 pub(super) struct Place {
-    /// No directory in it is a link.
+    /// The resolved path. None of its directories is a symlink.
     pub(super) path: PathBuf,
-    /// It is a regular file, or missing. A link would lead elsewhere from another place, and a directory can hold some.
+    /// Whether the file is regular or missing. A renamed symlink could resolve differently, and a directory can contain
+    /// symlinks.
     pub(super) can_be_renamed: bool,
 }
 
-/// Resolves an absolute path with the permissions of process `pid`. If `follows`, the result is no link itself.
+/// Resolves an absolute path with the permissions of process `pid`. If `follows`, a final symlink is resolved too.
 pub(super) fn resolved(pid: u32, named: &Path, follows: bool) -> Result<Place, i32> {
     let resolved = Credentials::of_process(pid).and_then(|user| {
         let named = expand_own_link(pid, named, follows)?;
@@ -99,7 +100,7 @@ fn expand_own_link(pid: u32, named: &Path, follows: bool) -> io::Result<PathBuf>
     let Some(link) = named.ancestors().skip(usize::from(!follows)).find(is_link) else {
         return Ok(named.to_owned());
     };
-    // That of a pipe or a socket is no path.
+    // The link target of a pipe or a socket is not a path.
     let mut target =
         Some(link.read_link()?).filter(|target| target.is_absolute()).ok_or(io::ErrorKind::NotFound)?;
     target.extend(named.components().skip(link.components().count()));

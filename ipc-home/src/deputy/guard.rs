@@ -172,8 +172,8 @@ impl State {
     }
 }
 
-/// Makes a fanotify group that counts, with its marks, against the limits of `user` instead of root's. The kernel charges the
-/// effective user, and asks only for CAP_SYS_ADMIN.
+/// Creates a fanotify group that counts, with its marks, against the limits of `user` instead of root's. The kernel
+/// charges the effective user, and requires only CAP_SYS_ADMIN.
 fn group_for(user: u32) -> io::Result<OwnedFd> {
     Credentials { uid: user, gid: getegid().as_raw(), groups: Vec::new() }.run_as(|| {
         let mut sets = capabilities(None)?;

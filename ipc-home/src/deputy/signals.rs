@@ -138,7 +138,7 @@ impl Deputy {
         );
     }
 
-    /// Whether the program of this process ignores SIGTRAP, which the deputy's kernel does not know.
+    /// Returns whether this process's program ignores SIGTRAP. The deputy's action in the kernel does not reflect that.
     #[must_use]
     pub fn ignores_trap(&self, pid: u32) -> bool {
         let action = self.processes.get(&pid).and_then(|home| home.actions.get(&libc::SIGTRAP));

@@ -1,5 +1,6 @@
-//! An ignored SIGTRAP. Each of homing's own traps resets its handler to the default in the guest's kernel, and keeps its flags and mask.
-//! So the warden remembers the action, and corrects what `sigaction` and a capture report.
+//! Emulation of an ignored SIGTRAP. Each of homing's own traps resets the handler to the default in the guest's kernel,
+//! but keeps the flags and signal mask. The warden therefore remembers the action, and corrects what `sigaction` and a
+//! capture report.
 
 use migration::process::tracee::{Running, Stopped};
 use migration::sys::seccomp::NotificationReply;
@@ -22,7 +23,7 @@ impl Guest {
             && let Some(process) = self.processes.get_mut(&thread.pid)
         {
             if process.ignored_trap.is_some() && former_at != 0 {
-                // It stops behind the call, before it can read the former action.
+                // The thread stops after the call, before it can read the old action.
                 if task.interrupt().is_err() {
                     return ThreadState::Lost;
                 }
@@ -36,7 +37,8 @@ impl Guest {
         self.reply(tid, task, call.notification, NotificationReply::Continue)
     }
 
-    /// At any stop of a thread: corrects the former action that its `rt_sigaction` has just stored, if one is due.
+    /// Corrects the old action that the thread's `rt_sigaction` has just stored, if necessary. Called at every stop of
+    /// a thread.
     pub(super) fn correct_former_trap(&mut self, tid: u32, task: &Stopped) {
         let Some(at) = self.threads.get_mut(&tid).and_then(|thread| thread.former_trap_at.take()) else {
             return;
@@ -58,7 +60,7 @@ impl Guest {
     }
 }
 
-/// The action for SIGTRAP with which a process arrives, if it ignores the signal.
+/// Returns the SIGTRAP action of an arriving process, if it ignores the signal.
 pub(super) fn of(image: &ProcessImage) -> Option<SignalAction> {
     let action = image.actions.iter().find(|(signal, _)| *signal == libc::SIGTRAP);
     action.map(|(_, action)| *action).filter(is_ignored)

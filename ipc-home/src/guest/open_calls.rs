@@ -14,7 +14,7 @@ use crate::protocol::FromBody;
 use crate::syscall::classify::{classify, is_forwardable};
 use crate::syscall::marshal::{Memory, Plan, gather_piece};
 
-/// What is needed before an open call can be resolved.
+/// The event that is needed to resolve an open call.
 enum Awaited {
     Reply,
     /// A page that the call's outputs are written to.

@@ -1,4 +1,5 @@
-//! Keeps the pages of mapped files from filling a family's memory: clean ones are dropped, and if that is not enough it comes home.
+//! Keeps the pages of mapped files from filling a family's memory. Clean pages are dropped, and if that is not enough,
+//! the family comes home.
 //!
 //! At home the kernel can reclaim such pages. On a guest they are anonymous memory, so the kernel would OOM-kill the
 //! body instead.
@@ -29,7 +30,7 @@ pub(super) struct Pressure {
     dropping: Dropping,
 }
 
-/// How far the dropping of clean pages is, with the process whose fetch has caused it.
+/// Progress of dropping clean pages, with the PID whose page fetch triggered it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Dropping {
     #[default]
@@ -41,7 +42,8 @@ enum Dropping {
 }
 
 impl Pressure {
-    /// The family runs again, whatever it was stopped for. The next check finds out whether pages must still be dropped.
+    /// Records that the family has resumed, whatever it was stopped for. The next check decides whether pages must
+    /// still be dropped.
     pub(super) fn thawed(&mut self) {
         self.dropping = Dropping::No;
     }
@@ -53,7 +55,8 @@ impl Guest {
         self.pressure = Pressure { limit: Some(bytes), next_check: bytes / 8, ..Pressure::default() };
     }
 
-    /// Counts pages that home has sent. Once they are an eighth of the limit, clean pages are dropped at three quarters of it.
+    /// Counts pages fetched from home. Once they total an eighth of the memory limit, clean pages are dropped when
+    /// usage reaches three quarters of the limit.
     pub(super) fn count_fetched(&mut self, pid: u32, bytes: u64) {
         self.pressure.fetched += bytes;
         let Pressure { limit: Some(limit), fetched, next_check, .. } = self.pressure else { return };
@@ -65,7 +68,7 @@ impl Guest {
         if resident < limit / 4 * 3 || self.is_dropping_pages() {
             return;
         }
-        // A family cannot be stopped while it has a direct way, and only between its mappings and forks.
+        // A family cannot be stopped while it has a direct channel, or during an mmap or a fork.
         let is_late = self.pressure.dropping != Dropping::No && resident >= limit / 8 * 7;
         if is_late || self.direct.is_busy() || self.has_requested_home {
             self.come_home_for_memory(pid);
@@ -73,7 +76,7 @@ impl Guest {
         self.pressure.dropping = Dropping::Due(pid);
     }
 
-    /// Whether the family is being stopped so that its clean pages can be dropped. It goes on by itself.
+    /// Returns whether the family is being stopped to drop its clean pages. It resumes automatically afterwards.
     #[must_use]
     pub fn is_dropping_pages(&self) -> bool {
         matches!(self.pressure.dropping, Dropping::Stopping(..))
@@ -112,7 +115,7 @@ impl Guest {
         self.thaw();
         self.pressure.next_check =
             fetched + (limit.saturating_sub(resident) / 2).clamp(limit / 64, limit / 8);
-        // With so little room it would fetch the same pages again and again.
+        // With so little free memory, the family would fetch the same pages repeatedly.
         if resident >= limit / 8 * 5 {
             self.come_home_for_memory(pid);
         }
@@ -123,7 +126,7 @@ impl Guest {
         let is_stopped =
             |thread: &&mut Thread| thread.pid == pid && matches!(thread.state, ThreadState::Frozen(_));
         let Some(thread) = self.threads.values_mut().find(is_stopped) else { return };
-        // A process that is gone is reported.
+        // The exit of a process is reported separately.
         let Ok(pages) =
             clean::find(process.outer_pid, &process.side(self.reserved_region), &process.write_history)
         else {
@@ -176,5 +179,5 @@ fn resident_bytes(outer_pid: u32) -> u64 {
 /// Index of the `rss` field in `/proc/PID/stat` (proc(5)).
 const RESIDENT_PAGES_FIELD: usize = 24;
 
-/// A main thread that has exited before the others never stops.
+/// Time limit for stopping all threads. A main thread that has exited before the others never stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -21,16 +21,16 @@ use crate::syscall::filter::{Instruction, filter_for, read_only_filter};
 /// The read-only mappings of one process.
 #[derive(Clone, Debug, Default)]
 pub struct ReadOnly {
-    /// Some may have been replaced by anonymous memory since.
+    /// The mapped ranges. Some may since have been replaced by anonymous memory.
     mapped: RangeSet<u64>,
     /// The ranges that the filters of the process cover. A filter cannot be removed.
     traced: RangeSet<u64>,
-    /// Filters that were added to the first one.
+    /// Number of filters added after the first one.
     filters: u32,
 }
 
 impl ReadOnly {
-    /// The mappings with which a process arrives.
+    /// Returns the read-only mappings of an arriving process.
     #[must_use]
     pub fn of(image: &ProcessImage) -> ReadOnly {
         let files = image.layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
@@ -40,7 +40,7 @@ impl ReadOnly {
         ReadOnly { traced: mapped.clone(), mapped, filters: 0 }
     }
 
-    /// The first filter of that process.
+    /// Returns the initial seccomp filter of the process.
     #[must_use]
     pub fn filter(&self) -> Vec<Instruction> {
         filter_for(&self.traced.iter().cloned().collect::<Vec<_>>())
@@ -79,21 +79,21 @@ impl Guest {
         }
         let traced = if known.filters < FILTERS_MAX { range } else { 0..u64::MAX };
         let code = read_only_filter(std::slice::from_ref(&traced));
-        // `struct sock_fprog`, with its instructions behind it.
+        // `struct sock_fprog`, followed by its instructions.
         let mut program = [code.len() as u64, scratch + 16].map(u64::to_le_bytes).concat();
         program.extend(code.into_iter().flat_map(Instruction::to_bytes));
         let args = [seccomp::SET_MODE_FILTER, seccomp::ALL_THREADS_FLAGS.into(), scratch, 0, 0, 0];
         let is_added = process.memory.write_all_at(&program, scratch).is_ok()
             && matches!(remote.call(libc::SYS_seccomp, args), Ok(Ok(_)));
         known.filters += u32::from(is_added);
-        // A child that the kernel has made already lacks this filter, and has yet to inherit the lists.
+        // A child that the kernel has already created lacks this filter, and has yet to inherit the range sets.
         if is_added && !is_forking {
             known.traced.insert(traced);
         }
         is_added
     }
 
-    /// A thread stands before an `mprotect(PROT_WRITE)` near a read-only mapping.
+    /// Handles a thread that is stopped on entry to an `mprotect(PROT_WRITE)` near a read-only mapping.
     pub(super) fn make_writable(&mut self, tid: u32, task: Stopped, registers: &Registers) -> ThreadState {
         let Some(process) = self.process_of(tid) else { return ThreadState::Lost };
         let (start, length) = (registers.rdi, registers.rsi);
@@ -116,5 +116,5 @@ impl Guest {
     }
 }
 
-/// Each filter slows every trapped call a little. The one after these covers all addresses.
+/// Limit on added filters, each of which slows every trapped call a little. The next filter covers all addresses.
 const FILTERS_MAX: u32 = 32;

@@ -57,7 +57,7 @@ pub struct BodyProcess {
     pub shared_ranges: Vec<Range<u64>>,
     /// File mappings that must not become writable.
     pub(super) read_only: ReadOnly,
-    /// Its action for SIGTRAP, if it ignores the signal.
+    /// The process's SIGTRAP action, if it ignores the signal.
     pub(super) ignored_trap: Option<SignalAction>,
     /// The process shares its parent's address space, as after `vfork`.
     pub shares_parent_memory: bool,
@@ -184,7 +184,7 @@ pub(super) struct InFlight {
     pub(super) split: Option<Split>,
 }
 
-/// What a pending call is waiting for, and what happens afterwards.
+/// The event that a pending call is waiting for, and what happens afterwards.
 #[derive(Debug)]
 pub(super) enum PendingKind {
     /// This page must be fetched before the arguments can be read.
@@ -202,7 +202,7 @@ pub(super) enum PendingKind {
     ComingHome,
 }
 
-/// What a thread in a ptrace stop is waiting for.
+/// The event that a thread in a ptrace stop is waiting for.
 #[derive(Debug)]
 pub(super) enum TrapWait {
     /// Home mapping a file at `addr`. `at_exit` is set if the local `mmap` has already reserved the address.

@@ -53,7 +53,7 @@ pub(super) struct Thread {
     pub(super) signals: u64,
     /// The signal that was about to be delivered when the thread was frozen.
     pub(super) held_signal: Option<SigInfo>,
-    /// Where its `rt_sigaction` stores the former action of an ignored SIGTRAP.
+    /// Address at which the thread's `rt_sigaction` stores the old action of an ignored SIGTRAP.
     pub(super) former_trap_at: Option<u64>,
     /// The values of `rdi` and `rsi` to restore at the first stop of a new task.
     pub(super) first_registers: Option<(u64, u64)>,

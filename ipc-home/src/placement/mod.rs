@@ -5,13 +5,13 @@
 //! the only source of truth at home.
 //!
 //! ```text
-//! on     MoveRequested      Recorded       Prepared      Copied       Stopped      Taken      Accepted
-//! Settled ───────▶ Recording ─────▶ Preparing ────▶ Copying ───▶ Stopping ───▶ Taking ───▶ Accepting ─┐
-//! ▲                     │ nothing to undo │             │            │            │            │       │ commit
-//! │◀────────────────────┴─────────────────┴─────────────┘            └──────┬─────┴────────────┘       ▼
-//! │                               Runs, or a call                    new epoch for the source         Starting
-//! │◀──────────────────────────────────────────────────────────────── Resuming ◀──────────────────────────┤
-//! │◀─────────────────────────────────────────────────────────────────────────────── Runs, or a call ─────┘
+//!      MoveRequested     Recorded       Prepared      Copied        Stopped      Taken    Accepted: commit
+//! Settled ─────▶ Recording ───▶ Preparing ───▶ Copying ───▶ Stopping ───▶ Taking ───▶ Accepting ───▶ Starting
+//!    ▲              │ failure      │              │ failure    │             │           │              │  │
+//!    ├◀─────────────┴──────────────┘              ├────────────┴─────────────┴───────────┴──────────────┘  │
+//!    │              nothing to undo               ▼ new epoch for the source                               │
+//!    ├◀───────────── Running, or a call ────── Resuming                                                    │
+//!    └─────────────────────────────────────────────────────────────────────── Running, or a call ──────────┘
 //! ```
 //! Between the commit and the destination's report that the family is running, the migration can still be rolled back
 //! to the source. Calls from both bodies wait until it is known which body is the valid one.

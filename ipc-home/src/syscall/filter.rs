@@ -1,10 +1,10 @@
 //! The seccomp filter of a body, generated from the system call table.
 //!
 //! ```text
-//! architecture? ─other─> kill                  x32 bit? ─set─> kill (number -1: ENOSYS, as the kernel says)
+//! architecture? ─other─> kill                  x32 bit? ─set─> kill (number -1: ENOSYS, as in the kernel)
 //! mprotect(PROT_WRITE) near a read-only file mapping? ─yes─> trace
-//! allowed by its number? ─yes─> allow          nothing but the number was looked at: the kernel caches this
-//! by number: allow, notify or trace; a few calls look at an argument as well
+//! allowed by its number? ─yes─> allow          depends only on the number, so the kernel caches the result
+//! by number: allow, notify or trace; a few calls check an argument as well
 //! ```
 //! No instruction address is exempt from the filter. When homing injects a call into a body, the tracer suspends the
 //! filter for the one stopped thread. The body cannot do that itself.
@@ -35,7 +35,7 @@ pub fn filter() -> Vec<Instruction> {
     filter_for(&[])
 }
 
-/// The filter for a body that must not make these ranges writable.
+/// Builds the filter for a body that must not make these ranges writable.
 #[must_use]
 pub fn filter_for(read_only: &[Range<u64>]) -> Vec<Instruction> {
     let mut code = arch_check().to_vec();

@@ -3,7 +3,7 @@
 //!
 //! Set `HOMING_FAIL` in an agent's environment to enable one fault. Without the variable nothing happens.
 //!
-//! - `guest.accept:kill` kills the agent's guest wardens with SIGKILL when they are told to complete a body. With
+//! - `guest.accept:kill` kills the agent's guest wardens with SIGKILL when they are asked to complete a body. With
 //!   `:stop` they stop there once, until SIGCONT; with `:stop 2` they stop the second time.
 //! - `pages:damage 50` flips a bit in every fiftieth batch of pages that the wardens send.
 //! - `kernel:old` disables the kernel's write tracking, as on kernels before Linux 6.7.

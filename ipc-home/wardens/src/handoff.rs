@@ -1,37 +1,37 @@
 //! The migration messages that home and guest wardens exchange on the control stream.
 //!
 //! ```text
-//! home                                    guest
+//! home                                     guest
 //! Capabilities               ◀──────────▶  Capabilities
 //! Prepare(a new epoch)       ───────────▶
 //!                            ◀───────────  AskClocks  ┐ several times
 //! Clocks                     ───────────▶             ┘ creates the family's namespaces
 //!                            ◀───────────  Prepared(where pages go)
-//! mappings, rounds of pages  ═══════════▶   builds stub processes and fills them
+//! mappings, rounds of pages  ═══════════▶  builds stub processes and fills them
 //! [home freezes the program]
 //! the remaining pages        ═══════════▶
-//! Accept(registers, ...)     ───────────▶   completes the bodies once every page has arrived
+//! Accept(registers, ...)     ───────────▶  completes the bodies once every page has arrived
 //!                            ◀───────────  Accepted
 //! [home commits the new epoch]
-//! Start                      ───────────▶   runs
+//! Start                      ───────────▶  runs
 //!                            ◀───────────  Runs
 //! [the source releases its copy; until here the migration can be rolled back]
 //!
-//! Copy(to home or next guest) ──────────▶
-//!            ◀══════════════ mappings, rounds of pages
+//! Copy(home or next guest)   ───────────▶
+//!                            ◀═══════════  mappings, rounds of pages
 //!                            ◀───────────  Copied
-//! Stop                       ───────────▶   stops every thread
+//! Stop                       ───────────▶  stops every thread
 //!                            ◀───────────  Stopped
 //! Take                       ───────────▶
-//!            ◀══════════════ the rest of the pages
+//!                            ◀═══════════  the rest of the pages
 //!                            ◀───────────  Taken(registers, ...)
-//! Discard                    ───────────▶   exits
+//! Discard                    ───────────▶  exits
 //! or, if the migration was aborted:
-//! Resume(a new epoch)        ───────────▶   resumes
+//! Resume(a new epoch)        ───────────▶  resumes
 //!                            ◀───────────  Runs
 //! ```
-//! The steps have the same names as in [`migration::travel::handoff`]. `ipc_home::residence` decides when home sends
-//! each request, and `migration::travel::handoff::Keeper` decides how a guest handles it. Every request and reply
+//! The steps have the same names as in [`migration::travel::handoff`]. `ipc_home::placement` decides when home sends
+//! each request, and `migration::travel::handoff::GuestHandoff` decides how a guest handles it. Every request and reply
 //! carries its epoch.
 
 mod convert;

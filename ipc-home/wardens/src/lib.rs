@@ -5,23 +5,9 @@
 //!
 //! # Cost of a forwarded system call
 //!
-//! A forwarded `getppid` takes about 80 us at best on a busy machine where a TCP round trip on the loopback interface
-//! takes 17.5 us. Body, shadow thread and both wardens share one CPU there, so this is the sum of all the work. The
-//! breakdown comes from a trace of every system call and context switch, scaled to the untraced time:
-//!
-//! | component | work | us |
-//! |---|---|---|
-//! | body | system call entry and exit, two context switches | 4 |
-//! | guest warden | notification 4, message and packet 5, `sendmsg` 5, sleep 3 | 17 |
-//! | home warden | wake and `recvmmsg` 5, packet and message 7, registers and resume 5, sleep 2 | 19 |
-//! | shadow thread | the system call, its trap, two context switches | 7 |
-//! | home warden | wake, `wait4` and registers 6, message and packet 4, `sendmsg` 6 | 16 |
-//! | guest warden | `recvmmsg` 3, packet and message 7, reply 2, sleep 3 | 15 |
-//!
-//! The two `sendmsg` calls include loopback delivery to the peer's socket. User mode accounts for 40 % and has no hot
-//! spot. On idle CPUs a call takes 145 us if the wardens sleep, mostly to wake one CPU after another, and 57 us because
-//! they spin between calls. A TCP round trip there takes 20 us if the scheduler puts both ends on one CPU, and 50 to 60
-//! us otherwise.
+//! A forwarded call passes through the body, the guest warden, the home warden and the shadow thread, and back through
+//! both wardens. Most of its cost is system calls and context switches in the wardens; user mode has no hot spot. On
+//! idle CPUs, waking one CPU after another would dominate, so the wardens spin between calls.
 #![forbid(unsafe_code)]
 
 pub mod confined;

@@ -68,11 +68,11 @@ pub(super) enum MemoryMessage {
         /// Sequence number of the mark, echoed in the reply.
         number: u64,
     },
-    /// A piece of a `Layout` that exceeds a frame. Only for homes that name the capability.
+    /// A piece of a `Layout` that exceeds a frame. Sent only to homes that advertise the capability.
     Part {
-        /// As above.
+        /// The transfer number.
         transfer: u64,
-        /// The piece.
+        /// The piece of the encoded message.
         part: Part,
     },
 }

@@ -116,7 +116,7 @@ pub(crate) struct CgroupExit(Vec<ExitHandle>);
 struct ExitHandle {
     parent: File,
     name: String,
-    /// Takes processes out of the family's group.
+    /// The file for moving processes out of the family's cgroup.
     original: File,
 }
 

@@ -7,11 +7,11 @@
 //! ```text
 //!  user namespace of the node │ user namespace of the family
 //!   warden ──▶ spawner ───────┼──▶ empty process ──▶ (userfaultfd) ──▶ confined ──▶ body
-//!      └───────────────────────┼──▶ init
+//!      └──────────────────────┼──▶ init
 //! ```
 //! Two helper processes are needed, because only the node's root user can create a userfaultfd that also handles
 //! kernel-mode faults. A spawner therefore starts stub processes in the node's user namespace, and they leave it in
-//! [`crate::arrive::vessel`] before they contain anything of the program.
+//! [`crate::arrive::stub`] before they contain anything of the program.
 
 mod setup;
 mod status;

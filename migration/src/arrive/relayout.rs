@@ -12,7 +12,7 @@ pub(crate) struct ExistingMapping {
     pub end: u64,
     /// Protection as `PROT_*` bits.
     pub protection: u32,
-    /// What backs the mapping. It can be kept only if the target has the same kind.
+    /// The mapping's backing. The mapping can be kept only if the target has the same kind.
     pub kind: MappingKind,
 }
 

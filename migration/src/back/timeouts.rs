@@ -29,21 +29,22 @@ pub struct TimedWait {
     deadline: Deadline,
 }
 
-/// Tags the calls that the threads of a process are about to make again. Returns those that would end noticeably late.
+/// Tags the calls that the threads of a process are about to restart. Returns those that would time out noticeably
+/// late.
 pub fn tag_calls(image: &mut ProcessImage) -> Vec<TimedWait> {
     let (pid, threads) = (image.pid, image.threads.iter_mut());
     threads.filter_map(|thread| tag_call(pid, thread.tid, thread.deadline?, &mut thread.registers)).collect()
 }
 
-/// Tags the call that one thread is about to make again, and returns it if it would end noticeably late. A call that has only
-/// just begun is tagged too, or frequent migrations could postpone its end for ever.
+/// Tags the call that one thread is about to restart, and returns it if it would time out noticeably late. A call that
+/// has only just started is tagged too, or frequent migrations could postpone its timeout forever.
 pub(crate) fn tag_call(
     pid: u32,
     tid: u32,
     deadline: Deadline,
     registers: &mut Registers,
 ) -> Option<TimedWait> {
-    // With another code the call has not begun, or the kernel keeps its deadline.
+    // With any other code, the call has not started or the kernel keeps its deadline.
     let will_restart = [RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER].contains(&registers.rax.cast_signed());
     if !will_restart || registers.orig_rax != deadline.nr {
         return None;

@@ -89,8 +89,9 @@ impl FrozenProcess {
         drop(self.thaw_with_waits());
     }
 
-    /// As [`FrozenProcess::thaw`]. The kernel starts some timeouts again: returns the calls that end noticeably late unless the caller has
-    /// them [ended in time](crate::back::timeouts). Either way the next freeze finds their original deadlines.
+    /// Resumes the process like [`FrozenProcess::thaw`]. The kernel restarts some timeouts from zero, so this returns
+    /// the calls that will time out noticeably late unless the caller [ends them on time](crate::back::timeouts).
+    /// Either way, the next freeze finds their original deadlines.
     #[must_use]
     pub fn thaw_with_waits(self) -> Vec<TimedWait> {
         let mut waits = Vec::new();
@@ -244,7 +245,7 @@ fn seize(pid: u32, tid: u32) -> Result<Running, TraceError> {
     Running::seize(tid, 0)
 }
 
-/// A call that ended early only because of the freeze goes on, tagged with its deadline if it has one.
+/// Restarts a call that returned early only because of the freeze, tagged with its deadline if it has one.
 fn hide_interruption(pid: u32, task: &Stopped, waits: &Waits) -> Result<Option<TimedWait>, TraceError> {
     let (tid, registers) = (task.tid(), task.registers()?);
     let mut restartable = restart_spurious_eintr(registers);

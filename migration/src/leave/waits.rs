@@ -58,8 +58,8 @@ impl Waits {
         self.0.get(&tid)?.deadline
     }
 
-    /// Keeps the deadline of a thread that has just stopped only if it is still in the same call. A call that came home or was
-    /// thawed with a deadline has it in its number, which becomes a plain one again.
+    /// Keeps the deadline of a thread that has just stopped only if it is still in the same call. A call that came home
+    /// or was thawed with a deadline carries it as a tag in its system call number; this removes the tag.
     pub(super) fn confirm(&mut self, pid: u32, task: &Stopped) -> Result<(), TraceError> {
         let (tid, registers) = (task.tid(), task.registers()?);
         let is_waiting = deadline::is_interruption(registers.rax.cast_signed());
@@ -89,7 +89,7 @@ pub(super) fn tag_poll(deadline: Deadline, registers: &mut Registers) {
     }
 }
 
-/// The registers of a thread whose tagged call has this number, as they would be without the tag.
+/// Returns the registers of a thread in the tagged call `nr`, as they would be without the tag.
 fn without_tag(registers: Registers, nr: u64) -> Registers {
     if registers.rax == registers.orig_rax {
         // The kernel has set the call up for its restart already.

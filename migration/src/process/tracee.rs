@@ -4,7 +4,7 @@
 //!   seize            interrupt, event
 //!  ───────▶ Running ─────────────────▶ Stopped
 //!              ▲                         │ │
-//!              └───── resume (consumes) ─┘ └── detach (consumes): plain again
+//!              └───── resume (consumes) ─┘ └── detach (consumes): untraced again
 //! ```
 //! An operation on a task that has died returns [`TraceError::Died`] and never panics.
 

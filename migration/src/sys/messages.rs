@@ -49,7 +49,7 @@ pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peek: bool) -> io::Res
     }
 }
 
-/// Like `recv` without waiting, but descriptors that were sent along are closed in the background, at the expense of user `uid`.
+/// Like a non-blocking `recv`, but passed descriptors are closed in the background and charged to user `uid`.
 ///
 /// # Errors
 /// The errno of recvmsg(2).
@@ -60,7 +60,7 @@ pub fn receive_bytes(socket: BorrowedFd<'_>, buffer: &mut [u8], uid: u32) -> io:
 /// Returns the user who has sent the next message to a socket with `SO_PASSCRED`, without receiving its descriptors.
 ///
 /// # Errors
-/// The kernel's.
+/// When `recvmsg` fails.
 pub fn peek_sender(socket: BorrowedFd<'_>) -> io::Result<Option<u32>> {
     // The credentials come first, and leave no room for more.
     let room = size_of::<libc::cmsghdr>() + size_of::<libc::ucred>();

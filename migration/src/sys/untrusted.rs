@@ -41,7 +41,7 @@ impl Untrusted {
         Untrusted { descriptor: Some(descriptor), closes_synchronously: true, user: None }
     }
 
-    /// Names the user who can make the close block.
+    /// Charges the close to the user who can make it block.
     #[must_use]
     pub fn charge(mut self, uid: u32) -> Untrusted {
         self.user = Some(uid);
@@ -120,8 +120,8 @@ fn closing() -> MutexGuard<'static, BTreeMap<Option<u32>, Closing>> {
     CLOSING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Every close of a file may block, not only the last, so each gets a thread. Beyond [`FILE_THREADS_MAX`], or if no thread can be
-/// started, the file waits for the next one of its user that is free.
+/// Closes a file on its own thread, because any close may block, not only the last. Beyond [`FILE_THREADS_MAX`], or if
+/// no thread can be started, the file waits for the next free thread of its user.
 fn close_file(file: OwnedFd, user: Option<u32>) {
     let next = move || {
         let mut all = closing();
@@ -143,7 +143,8 @@ fn close_file(file: OwnedFd, user: Option<u32>) {
     }
 }
 
-/// Each user's sockets are closed in batches, so that the threads keep up with any rate of connections.
+/// Queues a socket for closing. Each user's sockets are closed in batches, so that the threads keep up with any rate of
+/// connections.
 fn close_socket(socket: OwnedFd, user: Option<u32>) {
     static PENDING: Mutex<BTreeMap<Option<u32>, Vec<OwnedFd>>> = Mutex::new(BTreeMap::new());
     let pending = || PENDING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -194,7 +195,8 @@ fn spawn_closer_thread(work: impl FnOnce() + Send + 'static) -> std::io::Result<
 /// block.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// For each user. These are root's threads, so no limit of the user who blocks them applies.
+/// Limit on closing threads per user. The threads belong to root, so the rlimits of the user who blocks them do not
+/// apply.
 const FILE_THREADS_MAX: usize = 1024;
 
 /// The number of closes from which a user counts as congested. A few more messages of 253 descriptors still get threads.

@@ -1,6 +1,6 @@
-//! Dropping the pages that a body has fetched from home and not written. It fetches them again when it touches them.
+//! Drops the pages that a body has fetched from home and not written. The body fetches them again on the next access.
 //!
-//! These are the pages that a move to another guest leaves behind, too.
+//! A migration to another guest skips the same pages.
 
 use std::fs::File;
 use std::io;
@@ -29,7 +29,8 @@ pub fn find(outer: u32, side: &Side, written: &SharedWriteHistory) -> io::Result
     Ok(clean)
 }
 
-/// Drops them by calls in one of its threads, at the foothold's `code`. No thread may have run since they were found.
+/// Drops the clean pages by injecting calls into one of the body's threads, at the reserved region's `code`. No thread
+/// may have run since [`find`] returned them.
 ///
 /// # Errors
 /// When the thread dies.

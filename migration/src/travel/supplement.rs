@@ -18,7 +18,7 @@ pub struct Supplement {
     pub limits: Option<Limits>,
     /// Whether the process may use the AMX tile registers, a permission that it must request with arch_prctl(2).
     pub may_use_tiles: bool,
-    /// Its shared mappings that are not writable. Only home sends them.
+    /// The process's shared mappings that are not writable. Only home sends them.
     pub read_only: Vec<Range<u64>>,
 }
 

@@ -93,7 +93,7 @@ impl Wait {
     }
 }
 
-/// What happens to a blocked call when its thread is stopped and resumed without a signal being delivered.
+/// The behaviour of a blocked call when its thread is stopped and resumed without a signal being delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnStop {
     /// The kernel restarts the call transparently.

@@ -69,7 +69,7 @@ pub enum Special {
     MemLock,
     /// `mbind`: runs on the guest if it specifies no NUMA node, because NUMA node numbers refer to home.
     MemPolicy,
-    /// At the guest, except that requests about shadow stacks fail as on a kernel without them (`arch_prctl`).
+    /// Runs on the guest, except that shadow stack requests fail as on a kernel without that feature (`arch_prctl`).
     Arch,
     /// Changes a thread setting that both kernels need. It runs on the guest and at home, and home's result is
     /// returned.

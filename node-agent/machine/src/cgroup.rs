@@ -11,7 +11,8 @@
 //! The new cgroup is a sibling of the service's, so limits on their common parent still apply. The unit that ships with
 //! homing makes the manager kill only the agent, and declares that in [`KILL_MODE_VARIABLE`]. In that case all
 //! processes stay, and the unit's limits apply to all of them.
-//! systemd is asked for a scope instead, because it must be the only writer of its tree.
+//! On a machine with systemd, a process that has to leave asks for a scope instead, because systemd must be the only
+//! writer of its tree.
 //!
 //! Only hierarchies that managers use to track processes matter: the cgroup v2 hierarchy, and named v1 hierarchies
 //! without controllers.

@@ -85,7 +85,7 @@ impl Shares {
         self.account().held.is_empty()
     }
 
-    /// The claim to a unit that was taken from the account.
+    /// Creates the claim for a unit that was already taken from the account.
     fn unit(&self, uid: u32) -> Claim {
         Claim { shares: self.clone(), uid, amount: 1 }
     }
@@ -208,7 +208,7 @@ mod tests {
         assert!(waiters.iter_mut().all(|waiter| waiter.now_or_never().is_none()));
         assert!(shares.wait(8).now_or_never().is_some());
 
-        // One gives up before its turn, and one after it.
+        // One waiter is cancelled before its turn, and one after it.
         let [early, late, mut next, mut last] = waiters;
         drop((early, held));
         assert!(shares.claim(7, 1).is_err());

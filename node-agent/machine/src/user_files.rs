@@ -96,7 +96,7 @@ impl Handle {
     /// Returns the absolute path that the file has now, which contains no link.
     ///
     /// # Errors
-    /// Those of readlink(2).
+    /// When readlink(2) fails.
     pub fn location(&self) -> io::Result<PathBuf> {
         self.path().read_link()
     }

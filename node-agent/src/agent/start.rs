@@ -203,8 +203,8 @@ pub(super) fn build_agent(
     })
 }
 
-/// Most systems give a process 1,024 descriptors and let it have more. An agent holds one for each warden, and a warden
-/// five for each process of its family.
+/// Raises the soft descriptor limit, which is 1,024 on most systems. An agent holds one descriptor for each warden, and
+/// a warden five for each process of its family.
 fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     let wanted = limit.maximum.map_or(DESCRIPTOR_LIMIT, |hard_limit| hard_limit.min(DESCRIPTOR_LIMIT));

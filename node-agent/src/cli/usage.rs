@@ -14,7 +14,7 @@ use super::args::Cli;
 /// Prints the error, or the help or version that it stands for, and returns the exit code.
 pub(super) fn report(error: &clap::Error, args: &[OsString]) -> ExitCode {
     let is_safe = args.iter().map(|arg| arg.to_string_lossy()).all(|arg| escape::line(&arg) == arg);
-    // With standard error gone there is nobody to tell.
+    // If standard error is closed, the error cannot be reported.
     let _ = if is_safe || !error.use_stderr() {
         error.print()
     } else {
@@ -22,7 +22,7 @@ pub(super) fn report(error: &clap::Error, args: &[OsString]) -> ExitCode {
     };
     match verb(args) {
         _ if !error.use_stderr() => ExitCode::Done,
-        // Code 2 of `run` belongs to the program.
+        // With `run`, exit code 2 is reserved for the program.
         Some(verb) if verb == "run" => ExitCode::NotStarted,
         _ => ExitCode::Usage,
     }

@@ -88,7 +88,8 @@ impl KeeperClient {
         self.messages.recv().await
     }
 
-    /// Has the keeper bring every process home and stop all nodes. Its progress messages are passed to `on_message`.
+    /// Asks the keeper to bring every process home and stop all nodes. Its progress messages are passed to
+    /// `on_message`.
     ///
     /// # Errors
     /// If the keeper dies or does not finish in time.

@@ -1,4 +1,4 @@
-//! Whether control groups can limit guests.
+//! Checks whether cgroups can limit guest processes.
 
 use migration::arrive::cgroups::{self, CONTROLLERS, Delegation, GUESTS_UNIT};
 

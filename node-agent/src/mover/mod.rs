@@ -1,7 +1,7 @@
 //! One migration as the home's agent drives it: a state machine without clocks or sockets.
 //!
 //! ```text
-//!                 Find          Prepare           Place             Move
+//!          FindWarden           Prepare           Place             Move
 //!   [new] ───────▶ Finding ────▶ Preparing ──────▶ Placing ────────▶ Moving ────▶ [over]
 //!     │                              │ Refused        │ refused         │ Failed
 //!     │ home          Recall         ▼                ▼                 ▼

@@ -32,7 +32,7 @@ pub struct Machine {
     pub cpu: CpuModel,
     /// Whether the vDSO is enabled, which lets programs read clocks without a system call.
     pub has_vdso: bool,
-    /// Whether systemd is its first process. It loads units from [`UNITS`] only.
+    /// Whether the machine runs systemd as PID 1. systemd loads units from [`UNITS`] only.
     pub has_systemd: bool,
 }
 

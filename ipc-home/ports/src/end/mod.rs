@@ -35,11 +35,11 @@ pub(crate) struct LocalEnd {
     /// Registered for readability only; otherwise every read by the program would wake the relay.
     descriptor: AsyncFd<Arc<Untrusted>>,
     end_type: EndType,
-    /// The user of the program on this node, who bears the cost of calls that block.
+    /// UID of the local program. Blocking calls are charged to this user.
     uid: u32,
-    /// A program has sent the descriptor, and may have kept a copy.
+    /// Whether a program passed the descriptor, and so may have kept a copy.
     is_passed: bool,
-    /// The read of a pipe whose result was not taken yet.
+    /// A pipe read whose result has not been consumed yet.
     reading: Mutex<Option<JoinHandle<Result<Bytes, Errno>>>>,
     pub(crate) id: EndId,
     /// Size of the last read, if its final byte or message was deliberately left in the socket.
@@ -61,12 +61,13 @@ pub(crate) enum CloseKind {
 }
 
 impl LocalEnd {
-    /// A pipe must have `O_NONBLOCK`; a socket need not. `uid` is the user of the program at the other end.
+    /// Wraps a descriptor. A pipe must have `O_NONBLOCK`; a socket need not. `uid` is the user of the program at the
+    /// other end.
     pub(crate) fn new(descriptor: OwnedFd, end_type: EndType, uid: u32) -> io::Result<LocalEnd> {
         LocalEnd::of(Untrusted::new(descriptor), end_type, uid, false)
     }
 
-    /// For a descriptor that a program of user `uid` has sent.
+    /// Wraps a descriptor that a program of user `uid` has passed.
     pub(crate) fn passed(descriptor: Untrusted, end_type: EndType, uid: u32) -> io::Result<LocalEnd> {
         LocalEnd::of(descriptor, end_type, uid, true)
     }

@@ -1,7 +1,8 @@
 //! Operations on pipes and FIFOs.
 //!
-//! All but `poll` take the pipe's lock, also with `O_NONBLOCK`, and any process that has the pipe can keep that lock for as long as
-//! it likes in a `splice` that waits for a socket. So they run on the [threads](blocking) of the user who has the pipe.
+//! Every operation except `poll` takes the pipe's lock, even with `O_NONBLOCK`, and any process that has the pipe can
+//! hold that lock indefinitely in a `splice` that waits for a socket. The operations therefore run on the
+//! [threads](blocking) of the pipe's user.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -18,7 +19,7 @@ use super::{LocalEnd, ReadOutcome};
 use crate::{blocking, unix};
 
 impl LocalEnd {
-    /// `None` if the pipe is empty. If this is cancelled, the next call gets what was read.
+    /// Reads from the pipe; returns `None` if it is empty. If this is cancelled, the next call returns the data.
     pub(super) async fn read_pipe(&self) -> io::Result<Option<ReadOutcome>> {
         let mut reading = self.reading.lock().await;
         loop {
@@ -44,7 +45,7 @@ impl LocalEnd {
         let bytes = bytes.to_vec();
         let write = self.operation(OFlags::WRONLY, move |pipe| rustix::io::write(pipe, &bytes));
         let written = blocking::start(self.uid, write).await.await?;
-        // That is the error of opening a FIFO without a reader.
+        // Opening a FIFO that has no reader fails with `ENXIO`.
         Ok(written.map_err(|errno| if errno == Errno::NXIO { Errno::PIPE } else { errno }))
     }
 
@@ -54,7 +55,7 @@ impl LocalEnd {
         blocking::run(self.uid, move || Ok(rustix::io::ioctl_fionread(&pipe)? == 0)).await
     }
 
-    /// Closes this pipe and waits for that, which dropping it does not.
+    /// Closes this pipe and, unlike dropping it, waits for the close to finish.
     pub(crate) async fn close(self) -> io::Result<()> {
         let (pipe, uid) = (Arc::clone(self.descriptor.get_ref()), self.uid);
         drop(self);

@@ -47,7 +47,7 @@ impl LocalEnd {
         }
     }
 
-    /// `None` if nothing is there. Cancel-safe.
+    /// Reads the available data; returns `None` if there is none. Cancel-safe.
     pub(crate) async fn read_now(&self) -> io::Result<Option<ReadOutcome>> {
         match self.end_type {
             EndType::PipeWriter => Ok(Some(ReadOutcome::Eof)),
@@ -59,7 +59,8 @@ impl LocalEnd {
         }
     }
 
-    /// Reads a socket; `None` if nothing is there. What cannot be relayed is an error and stays unread.
+    /// Reads from a socket; returns `None` if it is empty. Data that cannot be relayed causes an error and stays
+    /// unread.
     pub(crate) fn try_read(&self) -> io::Result<Option<ReadOutcome>> {
         if let Some(ahead) = self.read_ahead.take() {
             return Ok(Some(ahead));

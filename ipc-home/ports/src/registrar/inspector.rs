@@ -1,7 +1,7 @@
-//! Finds out what names stand for, without waiting for the file systems that links lead to.
+//! Resolves port names to sockets and FIFOs, without blocking on the file systems that symlinks lead to.
 //!
-//! Each user's links are followed on a thread of that user. While it is late, that user's links keep their former state, and no
-//! further thread is started.
+//! Each user's symlinks are followed on a separate thread. While that thread is overdue, the user's symlinks keep their
+//! previous state, and no further thread is started.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::Metadata;
@@ -20,7 +20,7 @@ use crate::unix;
 /// The socket or the FIFO behind a name.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {
-    /// `None` if no server is there.
+    /// The socket type, or `None` if no server is listening.
     pub(crate) kind: Option<SocketKind>,
     pub(crate) file: Metadata,
 }
@@ -34,15 +34,15 @@ pub(crate) struct Inspector {
 
 #[derive(Debug, Default)]
 struct Links {
-    /// The result of the last thread that has ended.
+    /// Result of the last thread that finished.
     found: HashMap<Name, Found>,
-    /// The thread that has not ended, with its start.
+    /// The thread that is still running, with its start time.
     running: Option<(Receiver<HashMap<Name, Found>>, Instant)>,
 }
 
 impl Inspector {
-    /// Returns those of the names below `top` that are ports. Waits at most `patience` for links; the first time, when there is no
-    /// former state, [`STALLED_AFTER`].
+    /// Returns the names below `top` that are ports. Waits at most `patience` for symlinks, or [`STALLED_AFTER`] the
+    /// first time, when there is no previous state.
     pub(crate) fn inspect(
         &mut self,
         top: &Path,
@@ -80,7 +80,7 @@ impl Inspector {
         ports
     }
 
-    /// Returns the users who have a link that has not answered for a while.
+    /// Returns the users who have a symlink whose resolution has stalled.
     pub(super) fn stalled(&self) -> impl Iterator<Item = u32> {
         let is_stalled =
             |user: &Links| user.running.as_ref().is_some_and(|(_, start)| start.elapsed() >= STALLED_AFTER);
@@ -89,7 +89,8 @@ impl Inspector {
 }
 
 impl Links {
-    /// Returns false if the former thread still runs, or if none can be started.
+    /// Starts a thread that resolves `names`. Returns false if the previous one is still running or none can be
+    /// started.
     fn start(&mut self, top: &Path, names: &[Name]) -> bool {
         if self.running.is_some() {
             return false;
@@ -112,7 +113,7 @@ impl Links {
     }
 }
 
-/// The owner of the directory that a link is in, or of the link if that is root. `None` if the name is no link.
+/// Returns the owner of a symlink's directory or, if that is root, of the symlink. Returns `None` for other file types.
 fn user_of_link(tree: &PortTree, name: &Name) -> Option<u32> {
     let link = tree.metadata(name).filter(Metadata::is_symlink)?;
     Some(Some(tree.metadata(&name.first_component())?.uid()).filter(|uid| *uid != 0).unwrap_or(link.uid()))

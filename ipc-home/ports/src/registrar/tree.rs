@@ -62,7 +62,7 @@ impl PortTree {
         (file.file_type().is_socket() && [0, file.uid()].contains(&uid)).then_some(socket)
     }
 
-    /// The same, but a link counts as no port.
+    /// Opens the port with this name. A symlink does not count as a port.
     pub(super) fn port_without_link(&self, name: &Name) -> Option<Handle> {
         let entry = self.node_dir.open_beneath(name.path()).ok()?;
         let kind = entry.metadata().file_type();

@@ -72,7 +72,8 @@ pub(super) async fn serve(mirror: &Rc<Mirror>) {
     }
 }
 
-/// Receives the next datagram. One from a user who blocks too many closes is discarded without receiving its descriptors.
+/// Receives the next datagram. If its sender has too many blocked closes, it is discarded without receiving its
+/// descriptors.
 async fn next(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, ReceivedMessage)> {
     let read = |socket: &Untrusted| {
         if is_any_congested()

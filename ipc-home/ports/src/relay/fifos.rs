@@ -111,7 +111,7 @@ impl FifoMirror {
         loop {
             let (end, mut stream) = (file.await_writer(reader).await?, self.open().await?);
             send_all(&end, &mut stream).await?;
-            // Opened first, or a writer that reacts to the end and writes nothing would go unnoticed.
+            // Reopen first, or a writer that reacts to the end of the stream and writes nothing would go unnoticed.
             reader = file.open(OFlags::RDONLY).await?;
             send_end(&mut stream).await?;
             next_chunk(&mut stream.1).await?;
@@ -155,7 +155,7 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &Name, uid: Option<u3
         };
         // An error means that the remote reader has left; the writer then gets `EPIPE`.
         if send_all(&end, &mut stream).await.is_ok() {
-            // Closed first, or the next writer could take this reader for a new one.
+            // Close first, or the next writer could mistake this reader for a new one.
             end.close().await?;
             let _ = send_end(&mut stream).await;
         }
@@ -198,7 +198,7 @@ async fn send_end((sending, _): &mut Stream) -> io::Result<()> {
     sending.frames.send(&EOF_FRAME, &[]).await.map_err(io::Error::other)
 }
 
-/// Sends what is written until the last writer has closed.
+/// Forwards the FIFO's data until the last writer has closed it.
 async fn send_all(end: &LocalEnd, (sending, receiving): &mut Stream) -> io::Result<()> {
     loop {
         let read = tokio::select! {

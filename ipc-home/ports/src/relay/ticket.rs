@@ -22,9 +22,9 @@ pub(super) struct Ticket {
     pub(super) port: Rc<Traffic>,
     /// The worker process that represents the remote program locally.
     pub(super) worker: Rc<Worker>,
-    /// The user of the program on this node, who bears the cost of calls that block.
+    /// UID of the local program. Blocking calls are charged to this user.
     pub(super) local_uid: u32,
-    /// The same as `worker` for rights, which may lead to any service of this node.
+    /// Like `worker`, but for passed descriptors, which may lead to any service of this node.
     fd_user: User,
     /// The slot in the client user's budget.
     slot: Slot,
@@ -53,7 +53,7 @@ pub(super) struct Tickets {
     clients: RefCell<HashMap<u64, ClientEntry>>,
 }
 
-/// A worker, the time of its last use, and its place in its user's share.
+/// A worker, the time of its last use, and its claim on its user's share.
 type Kept = (Rc<Worker>, Instant, Claim);
 
 /// A client and the byte counter of its connection.
@@ -260,6 +260,6 @@ impl Tickets {
 const SPIN_MESSAGE_BYTES_MAX: usize = 4096;
 const WORKERS_MAX: u64 = 512;
 
-/// A user has one for each combination of groups.
+/// Worker limit per user. A user needs one worker for each combination of groups.
 const WORKERS_PER_USER_MAX: u64 = 64;
 const WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);

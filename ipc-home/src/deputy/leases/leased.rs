@@ -21,7 +21,7 @@ use crate::deputy::guard::{OpenGuard, OpenRule};
 #[derive(Debug, Default)]
 pub(super) struct LeasedFiles {
     table: Table,
-    /// Missing while the table is empty, and where the kernel grants no fanotify group.
+    /// The fanotify guard; `None` while the table is empty, or if the kernel grants no fanotify group.
     guard: Option<OpenGuard>,
 }
 

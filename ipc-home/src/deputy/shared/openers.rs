@@ -37,7 +37,7 @@ pub enum ProtectError {
 /// Blocks processes that open a family's named shared memory.
 #[derive(Debug)]
 pub(super) struct Openers {
-    /// Missing while no memory is guarded. The pipe stays, since the warden listens to it.
+    /// The fanotify guard; `None` while no memory is guarded. The pipe stays open, because the warden polls it.
     guard: Option<OpenGuard>,
     /// Readable when a process has been blocked.
     waiter_ready: OwnedFd,
@@ -91,7 +91,7 @@ impl SharedMemory {
         Ok(())
     }
 
-    /// Gives the fanotify group back if no guarded memory is left.
+    /// Releases the fanotify group if no guarded memory is left.
     pub(super) fn release_unused_guard(&mut self) {
         if let Some(openers) = &mut self.openers
             && !self.objects.values().any(|memory| memory.is_guarded)
@@ -100,7 +100,8 @@ impl SharedMemory {
         }
     }
 
-    /// Readable when a process opens guarded memory; `None` if there never was any.
+    /// Returns a descriptor that becomes readable when a process opens guarded memory, or `None` if no memory was ever
+    /// guarded.
     #[must_use]
     pub fn waiter_ready(&self) -> Option<&OwnedFd> {
         self.openers.as_ref().map(|openers| &openers.waiter_ready)

@@ -15,7 +15,7 @@ pub struct Instruction {
 }
 
 impl Instruction {
-    /// Returns it as the kernel reads it.
+    /// Encodes the instruction in the kernel's format.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 8] {
         let ([a, b], [c, d, e, f]) = (self.code.to_le_bytes(), self.k.to_le_bytes());

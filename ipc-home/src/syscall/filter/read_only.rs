@@ -11,7 +11,7 @@ use super::bpf::{
 };
 use super::{OFFSET_NR, RET_ALLOW, RET_TRACE, arg_low_half_offset};
 
-/// A further filter for a running body, whose first filter does not cover these ranges.
+/// Builds an additional filter for a running body whose first filter does not cover these ranges.
 #[must_use]
 pub fn read_only_filter(ranges: &[Range<u64>]) -> Vec<Instruction> {
     let mut code = vec![load(OFFSET_NR)];
@@ -20,7 +20,8 @@ pub fn read_only_filter(ranges: &[Range<u64>]) -> Vec<Instruction> {
     code
 }
 
-/// Expects the call's number in the accumulator, and leaves it there unless it traces the call.
+/// Builds the rule. It expects the system call number in the accumulator, and leaves it there unless it traces the
+/// call.
 pub(super) fn rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
     if ranges.is_empty() {
         return Vec::new();
@@ -49,7 +50,7 @@ pub(super) fn rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
     code
 }
 
-/// Loads an argument in units. One beyond 47 bits does not fit, and is left to the warden.
+/// Loads an argument in 64 KiB units. A value beyond 47 bits does not fit, and is left to the warden.
 fn in_units(arg: usize) -> [Instruction; 8] {
     [
         load(arg_low_half_offset(arg) + 4),

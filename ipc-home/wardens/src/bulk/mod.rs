@@ -152,7 +152,7 @@ impl Bulk {
         self.request(|done| Command::Dial { to, key, done })
     }
 
-    /// The receiver that was dialled last accepts a list of mappings in several frames.
+    /// Records that the most recently dialled receiver accepts a list of mappings in several frames.
     pub(super) fn allow_parts(&self) {
         self.send_command(Command::Job(Job::AllowParts));
     }

@@ -30,7 +30,7 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
-    /// Nothing is known yet, and transfers before this one are not wanted.
+    /// Creates an empty state that ignores transfers before `first`.
     pub(super) fn starting_at(first: u64) -> Transfers {
         Transfers { first, ..Transfers::default() }
     }

@@ -9,7 +9,7 @@ use ipc_home::guest::SplitCalls;
 pub(crate) struct ThreadsState {
     /// All threads have stopped.
     pub(crate) is_frozen: bool,
-    /// The threads have been told to stop.
+    /// The threads have been asked to stop.
     pub(crate) is_freezing: bool,
     /// A thread is in a call that cannot be continued on another node, such as fork.
     pub(crate) is_busy: bool,
@@ -32,7 +32,7 @@ pub(crate) enum FreezeStep {
     Done,
 }
 
-/// Returns the next step for a stop request. `waited` is the time since the request, or since the threads were told to
+/// Returns the next step for a stop request. `waited` is the time since the request, or since the threads were asked to
 /// stop.
 pub(crate) fn next_stop_step(family: ThreadsState, to_home: bool, waited: Duration) -> FreezeStep {
     let ThreadsState { is_frozen, is_freezing, is_busy, is_between_programs, transfers } = family;

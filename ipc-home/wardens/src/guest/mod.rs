@@ -76,7 +76,7 @@ enum Event {
     DirectChannel(channels::ChannelEvent),
 }
 
-/// What an incoming memory transfer belongs to.
+/// The purpose of an incoming memory transfer.
 enum Arrival {
     /// A migrating family, with the request that it arrives for.
     Family(HandoffRequest, FamilyImage),

@@ -1,4 +1,5 @@
-//! Executes home's handoff requests as directed by the [`Keeper`](migration::travel::handoff::Keeper) state machine.
+//! Executes home's handoff requests as directed by the [`GuestHandoff`](migration::travel::handoff::GuestHandoff) state
+//! machine.
 
 use bytes::Bytes;
 use machine::priority;

@@ -94,7 +94,7 @@ struct HomeWarden {
     deputy: Option<Deputy>,
     reserved_region: Option<ReservedRegion>,
     call_streams: CallStreams,
-    /// Processes that have exited at home and whose bodies the guest has not been told to kill yet.
+    /// Processes that have exited at home and whose bodies the guest has not been asked to kill yet.
     exited_pids: Vec<u32>,
     queued_replies: VecDeque<(u64, ToHome)>,
     programs: PendingPrograms,

@@ -164,7 +164,7 @@ impl HomeWarden {
             || step.is_some_and(|(location, request)| !self.decisions.awaits(location, request))
     }
 
-    /// Records the commit, before the destination is told to start.
+    /// Records the commit, before `Start` is sent to the destination.
     fn commit(&mut self, epoch: Epoch) {
         if let Err(error) = self.record_commit(epoch) {
             // The epoch is already reserved on disk, so the failure only misleads readers of the file.

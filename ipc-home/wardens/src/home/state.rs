@@ -243,7 +243,7 @@ impl HomeWarden {
     }
 }
 
-/// Why a step failed: if the program has ended, then probably for that.
+/// Returns the reason to report for a failed step. If the program has exited, that is the likely cause.
 fn explain(pid: u32, reason: String) -> String {
     describe_exit(pid).map_or(reason, |how| format!("process {pid} {how} while it was being moved"))
 }

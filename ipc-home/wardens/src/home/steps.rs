@@ -119,7 +119,7 @@ impl HomeWarden {
         Ok(())
     }
 
-    /// Has the guest pre-copy memory while the family runs there.
+    /// Asks the guest to pre-copy memory while the family runs there.
     async fn precopy_from_guest(&mut self, number: u64, epoch: Epoch) -> Result<(), String> {
         self.sweep_shared();
         let copied = self.request_copy(number, epoch, true).await;
@@ -175,7 +175,7 @@ impl HomeWarden {
         Ok(())
     }
 
-    /// Has the guest send the remaining memory and the family's image. Returns their digest.
+    /// Asks the guest to send the remaining memory and the family's image. Returns their digest.
     async fn capture_at_guest(&mut self, number: u64, epoch: Epoch) -> Result<Digest, String> {
         if self.is_coming_home() {
             self.recall_deputies(number)?;

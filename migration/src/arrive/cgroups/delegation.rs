@@ -31,7 +31,7 @@ pub enum Delegation {
 }
 
 impl Delegation {
-    /// Returns the state of this machine.
+    /// Detects the delegation state of this machine.
     #[must_use]
     pub fn current() -> Delegation {
         match fs::read_to_string(RECORD) {
@@ -48,7 +48,7 @@ pub fn is_systemd_booted() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
-/// Makes the groups of this process the subtree for guests, and publishes that for wardens.
+/// Makes this process's cgroups the subtree for guests, and records that for the wardens.
 ///
 /// # Errors
 /// When this is not the main process of a unit, or a group cannot be written.
@@ -76,5 +76,5 @@ pub const GUESTS_UNIT: &str = "homing-guests.service";
 /// The subgroup for processes of the unit that belong to no family.
 pub(super) const IDLE: &str = "idle";
 
-/// In the unit's `RuntimeDirectory=`, which systemd removes when the unit ends.
+/// File that records the subtree. It is in the unit's `RuntimeDirectory=`, which systemd removes when the unit stops.
 const RECORD: &str = "/run/homing-guests/cgroup";

@@ -13,7 +13,7 @@ use super::mount::CgroupMount;
 pub(super) struct Hierarchy {
     /// The cgroup under which family cgroups are created.
     pub(super) parent: PathBuf,
-    /// Where the last process of a family goes in order to remove the family's group.
+    /// The cgroup that a family's last process moves to, so that it can remove the family's cgroup.
     pub(super) own: PathBuf,
     /// Those of [`CONTROLLERS`] that this hierarchy has.
     pub(super) controllers: Vec<&'static str>,
@@ -24,7 +24,7 @@ pub(super) fn hierarchies() -> Vec<Hierarchy> {
     hierarchies_with(&Delegation::current())
 }
 
-/// Returns those that this process could use with this delegation.
+/// Returns the hierarchies that this process could use with this delegation.
 pub(super) fn hierarchies_with(delegation: &Delegation) -> Vec<Hierarchy> {
     let (mounts, own) = (read_or_empty("/proc/self/mountinfo"), read_or_empty("/proc/self/cgroup"));
     let usable = |hierarchy: &Hierarchy| access(&hierarchy.parent, Access::WRITE_OK).is_ok();
@@ -171,7 +171,7 @@ mod tests {
         assert_eq!(found("30 20 0:27 / /memory rw - cgroup none rw,memory"), None);
     }
 
-    /// As a container manager starts it: its own group has the agent's below it, and no process.
+    /// The layout under a container manager: its own cgroup has no process, and contains the agent's cgroup.
     #[test]
     fn in_version_2_the_nearest_group_without_processes_is_used() {
         let root = tempfile::tempdir().unwrap();

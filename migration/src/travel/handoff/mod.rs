@@ -8,17 +8,17 @@
 //! destination location (epoch n)         home                  source location (epoch p)
 //!              │◀───── Prepare(n) ────────│
 //!              │────── Prepared(n) ──────▶│
-//!              │                          │────── Copy(p) ──────────▶│   the family runs on
+//!              │                          │────── Copy(p) ──────────▶│   the family keeps running
 //!              │                          │◀───── Copied(p) ─────────│
-//!              │                          │────── Stop(p) ──────────▶│   every thread stands still
+//!              │                          │────── Stop(p) ──────────▶│   every thread stops
 //!              │                          │◀───── Stopped(p) ────────│
 //!              │                          │────── Take(p) ──────────▶│   the rest of the memory, registers
 //!              │                          │◀───── Taken(p, digest) ──│
 //!              │◀───── Accept(n, digest) ─│
-//!              │────── Accepted(n, digest)▶│
-//!              │                 home commits: n counts
+//!              │─── Accepted(n, digest) ─▶│
+//!              │                 home commits: epoch n is valid
 //!              │◀───── Start(n) ──────────│
-//!              │────── Runs(n) ──────────▶│
+//!              │────── Running(n) ───────▶│
 //!              │                          │────── Discard(p) ───────▶│
 //! ```
 //! A failure before the commit is rolled back by `Resume(p, u)` with another new epoch u, so that a late `Stop(p)` is
@@ -28,7 +28,7 @@
 //! Home is a location too. It executes the requests to itself directly.
 //!
 //! The wardens' actual messages also carry the image. The home warden is driven by the placement state machine
-//! (`ipc_home::residence`, which also explains the design), and the guest warden by [`GuestHandoff`].
+//! (`ipc_home::placement`, which also explains the design), and the guest warden by [`GuestHandoff`].
 
 mod guest_side;
 

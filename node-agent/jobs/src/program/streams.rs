@@ -26,7 +26,8 @@ pub(super) fn redirect(launch: &Launch, out: &OwnedFd, err: &OwnedFd) -> Result<
     let input = File::open(stdin).map_err(|error| file_failure("read", stdin, &error))?;
     dup2_stdin(&input).map_err(failed)?;
     let (stdout, stderr) = (setting.stdout.as_deref().map(as_path), setting.stderr.as_deref().map(as_path));
-    // Nobody reads the pipe of a stream that has a file, so a name for standard error must lead to that file.
+    // The pipe of a stream that is redirected to a file has no reader, so a path that names standard error must resolve
+    // to that file.
     let stdout = stdout.map(|path| stderr.filter(|_| is_same_file(path, err)).unwrap_or(path));
     let stdout = stdout.map(|path| open_output(path, launch, &input)).transpose()?;
     stdout.iter().try_for_each(dup2_stdout).map_err(failed)?;

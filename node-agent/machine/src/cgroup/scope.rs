@@ -27,7 +27,7 @@ pub(super) fn enter() -> io::Result<()> {
         .args(["Slice", "s", slice(&groups()?)])
         .args(["CollectMode", "s", "inactive-or-failed"])
         .args(["TasksMax", "t", &u64::MAX.to_string()])
-        // A delegated scope goes on after an OOM kill. systemd 252 does not know `OOMPolicy` for scopes.
+        // A delegated scope survives an OOM kill. systemd 252 does not support `OOMPolicy` for scopes.
         .args(["DelegateControllers", "as", "0"])
         // No auxiliary units.
         .arg("0")
@@ -56,7 +56,7 @@ fn slice(groups: &str) -> &str {
     parts.take_while(|part| part.rsplit('.').next() == Some("slice")).last().unwrap_or("-.slice")
 }
 
-/// A move waits for this, so an unresponsive systemd must not use up its time.
+/// Timeout for systemd. A migration waits for the scope, so an unresponsive systemd must not use up its time.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 

@@ -2,7 +2,7 @@
 //! throttled at once.
 //!
 //! ```text
-//!   [open] ──begin──▶ [leaving] ──nobody left──▶ [empty]
+//!   [open] ──begin──▶ [leaving] ──no body left──▶ [empty]
 //!                       │    ▲
 //!             4 at a time    └── a move failed: tried again, home in the end
 //! ```

@@ -29,7 +29,7 @@
 //! | The nodes of home and of peers are always considered, along with a sample of the others. | The best nodes for such a program are rarely in the sample. |
 //! | A program stays for [a minimum time](Tunables::min_residency), and does not return for [a longer one](Tunables::no_return_period). | Programs bounce between nodes, because each migration changes the loads. |
 //!
-//! Agents do not see which processes communicate, so only the simulator supplies peers.
+//! Agents derive a process's peers from its direct channels.
 //!
 //! # Invariants
 //!

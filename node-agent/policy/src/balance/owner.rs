@@ -4,7 +4,7 @@
 //!            input, sustained own load, or `reclaim`
 //!   [away] ────────────────────────────────────────▶ [at work]
 //!      ▲                                                 │
-//!      └─────────────────── 60 s of nothing ─────────────┘
+//!      └─────────────────── 60 s of idling ──────────────┘
 //! ```
 //!
 //! The node stays reclaimed while guest processes are still leaving. Those that have nowhere to go get their CPU share

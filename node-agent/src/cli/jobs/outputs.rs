@@ -12,7 +12,8 @@ use machine::exit::{ExitCode, Failure};
 /// The paths for standard output and standard error; `None` for a stream that homing keeps.
 type Outputs = [Option<PathBuf>; 2];
 
-/// Replaces the names of the job's own streams by what those streams go to. `dir` is the job's working directory.
+/// Replaces paths that name the job's own standard streams with those streams' destinations. `dir` is the job's working
+/// directory.
 pub(super) fn resolve(dir: &Path, outputs: Outputs) -> Result<Outputs, Failure> {
     let [stdout, stderr] = outputs.map(|path| path.map(|path| canonical(dir, path)).transpose());
     // `logs` reads the output that homing keeps only if the job has no path for it.

@@ -37,7 +37,7 @@ pub(super) enum ChannelEvent {
     Received(ChannelId, Option<PartnerMessage>),
     Surveyed(Box<SurveyResult>),
     Alarm,
-    /// They have closed the pipe, or their time is up.
+    /// The other writers have closed the pipe, or the wait for them has timed out.
     OutsidersChanged(ChannelId),
 }
 
@@ -67,7 +67,7 @@ struct OffloadedEnd {
     candidate: Option<OffloadCandidate>,
     object: Option<KernelObject>,
     calls: u64,
-    /// Not carried out yet. They stay here, in order, while a pour [waits](outsiders).
+    /// Pending actions. They stay queued, in order, while restoring the unread bytes [waits](outsiders).
     actions: VecDeque<OffloadAction>,
     is_waiting: bool,
     pour_by: Option<Instant>,
@@ -207,7 +207,7 @@ impl HomeWarden {
         self.act_on_loan(channel, end);
     }
 
-    /// Does what the loan has asked for, and puts it back unless it is over.
+    /// Executes the pending actions of an offloaded end, and stores the end again unless it is finished.
     fn act_on_loan(&mut self, channel: ChannelId, mut end: OffloadedEnd) {
         while !self.awaits_outsiders(channel, &mut end)
             && let Some(action) = end.actions.pop_front()

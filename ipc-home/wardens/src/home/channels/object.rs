@@ -100,13 +100,13 @@ impl KernelObject {
         self.has_foreign_bytes() && self.outsiders().is_empty()
     }
 
-    /// Whether the object holds bytes that could be taken out. It was drained, so they are an outsider's.
+    /// Returns whether the object holds readable bytes. It was drained, so a third process must have written them.
     pub(super) fn has_foreign_bytes(&self) -> bool {
         ioctl_fionread(&self.reads).is_ok_and(|bytes| bytes > 0)
             && !has_queued_fds(own_descriptor(&self.reads))
     }
 
-    /// The descriptors of the other end that were not there when it was lent. Walks through `/proc`.
+    /// Returns the descriptors for the other end that were opened after this end was offloaded. Scans `/proc`.
     pub(super) fn outsiders(&self) -> Vec<Descriptor> {
         let OffloadCandidate { opposite, warden, others, .. } = &self.candidate;
         let mut holders = Survey::take().holders(*opposite, Some(*warden));

@@ -1,4 +1,5 @@
-//! The last step of a fold waits for an outsider that has written by `/proc/PID/fd` and still has the pipe open.
+//! Delays the last step of a fallback while an outsider, a third process that has written through `/proc/PID/fd`, still
+//! has the pipe open.
 //!
 //! Its bytes are in the pipe already, so they must be taken out to put the older bytes of the way ahead of them. That is safe only
 //! when it can write no more. Without the wait, the scheduler would decide where the line of a plain `echo` ends up.
@@ -15,7 +16,8 @@ use crate::home::HomeWarden;
 use crate::home::events::Event;
 
 impl HomeWarden {
-    /// Returns whether the next action of `lent` has to wait. [`ChannelEvent::OutsidersChanged`] then tells when to ask again.
+    /// Returns whether the next action of the offloaded end has to wait. If so, [`ChannelEvent::OutsidersChanged`]
+    /// signals when to check again.
     pub(super) fn awaits_outsiders(&self, way: ChannelId, lent: &mut OffloadedEnd) -> bool {
         if lent.is_waiting {
             return true;
@@ -47,6 +49,6 @@ impl HomeWarden {
     }
 }
 
-/// Less than the two seconds after which a guest takes a fold for stalled.
+/// Longest wait for outsiders; less than the two seconds after which a guest considers a fallback stalled.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
