@@ -1,5 +1,5 @@
 //! Integration with service managers such as systemd. Processes that must survive the agent are [moved out of its
-//! cgroup](machine::group).
+//! cgroup](machine::cgroup).
 
 use std::env;
 use std::io;

@@ -1,13 +1,13 @@
 //! Deterministic simulation of homing's real state machines: one thread, virtual time, and all randomness from a seed.
 //!
 //! The simulation runs product code: the state machines of the [wardens](wardens::decide), home's
-//! [`ReplyCache`](ipc_home::replies::ReplyCache) and the agents' [`Mover`](node_agent::mover::Mover). It surrounds them with
-//! simulated bodies whose threads make calls, drivers and disks that are slow or fail, clocks that drift, and a network
-//! that loses, duplicates, delays and partitions. Agents, wardens and nodes die at random times and at named [fail
-//! points](FailPoint).
+//! [`ReplyCache`](ipc_home::replies::ReplyCache) and the agents' [`Mover`](node_agent::mover::Mover). It surrounds them
+//! with simulated bodies whose threads make calls, drivers and disks that are slow or fail, clocks that drift, and a
+//! network that loses, duplicates, delays and partitions. Agents, wardens and nodes die at random times and at named
+//! [fail points](FailPoint).
 //!
 //! In one run out of 32 the programs are tasks of the real [queue](cluster::queue), which the nodes' real [Raft
-//! servers](cluster::raft::Core) replicate over the same network.
+//! servers](cluster::raft::RaftCore) replicate over the same network.
 //!
 //! After every step the invariant checker looks for these violations:
 //!

@@ -1,5 +1,5 @@
 //! `poll` and level-triggered epoll over a mix of direct channels and descriptors at home. Home is
-//! [queried](super::question) about its descriptors.
+//! [queried](super::home_query) about its descriptors.
 
 use std::time::Instant;
 

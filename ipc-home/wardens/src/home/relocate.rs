@@ -1,4 +1,4 @@
-//! Drives one migration from request to outcome, by performing the actions of the [placement](ipc_home::residence)
+//! Drives one migration from request to outcome, by performing the actions of the [placement](ipc_home::placement)
 //! state machine in order.
 
 use std::net::SocketAddr;
