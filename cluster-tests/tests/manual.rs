@@ -27,11 +27,11 @@ fn the_system_call_table_is_up_to_date() {
 fn the_documented_limits_match_the_code() {
     for row in [
         format!("| nodes of a cluster | {} |", MEMBERS_MAX + 1),
-        format!("| families that a node holds for others | {FAMILIES_MAX} |"),
+        format!("| families of other homes on one guest | {FAMILIES_MAX} |"),
         format!("| threads of a family | {THREADS_MAX} |"),
-        format!("| jobs that are not over, per user | {QUEUED_PER_UID_MAX} |"),
-        format!("| what is remembered of all jobs of a user | {} MiB |", BYTES_PER_UID_MAX >> 20),
-        format!("| what is remembered of all jobs | {} MiB, the last sixth for", BYTES_MAX >> 20),
+        format!("| unfinished jobs of one user | {QUEUED_PER_UID_MAX} |"),
+        format!("| stored size of all jobs of one user | {} MiB |", BYTES_PER_UID_MAX >> 20),
+        format!("| stored size of all jobs | {} MiB, the last sixth for", BYTES_MAX >> 20),
         format!("| tasks of an array | {ARRAY_TASKS_MAX} |"),
         format!("| description of a job | {} KiB |", SPEC_BYTES_MAX >> 10),
         format!(

@@ -99,11 +99,11 @@ fn build(
     waiter: &Waiter,
 ) -> Result<(), Box<dyn Error>> {
     let (pid, layout) = image.map_or((PID, Layout::default()), |image| (image.pid, image.layout.clone()));
-    let foothold = ReservedRegion::find(&layout).ok_or("the address space is full")?;
-    let vessel = Stub::build(family, waiter, pid, layout, foothold, None)?;
+    let reserved_region = ReservedRegion::find(&layout).ok_or("the address space is full")?;
+    let stub = Stub::build(family, waiter, pid, layout, reserved_region, None)?;
     if let Some(image) = image {
         // The body is killed together with its family.
-        Body::complete(vessel, image, filter, family, waiter)?;
+        Body::complete(stub, image, filter, family, waiter)?;
     }
     Ok(())
 }

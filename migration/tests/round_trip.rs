@@ -274,7 +274,7 @@ fn freeze_and_capture(pid: u32, waiter: &Waiter) -> (FrozenProcess, RecoveryArea
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && Instant::now() < deadline => {
                 frozen.thaw()
             }
-            Err(error) => panic!("no space for the healing area: {error}"),
+            Err(error) => panic!("no space for the recovery area: {error}"),
         }
     };
     let (layout, blockers) = layout::read(pid, &Side::Home).expect("cannot read the layout");
@@ -289,7 +289,7 @@ fn capture_in_a_loop(pid: u32) {
     loop {
         let (frozen, area, _) = freeze_and_capture(pid, &waiter);
         frozen.thaw();
-        area.erase().expect("cannot erase the healing area");
+        area.erase().expect("cannot erase the recovery area");
     }
 }
 
@@ -323,10 +323,10 @@ fn after_failures() {
         let before = text_dirty_kib(pid);
         let (frozen, area, _) = freeze_and_capture(pid, &waiter);
         frozen.thaw();
-        area.erase().expect("cannot erase the healing area");
+        area.erase().expect("cannot erase the recovery area");
         used += u64::from(text_dirty_kib(pid) > before);
     }
-    println!("{used} of {KILLED_WARDENS} killed wardens left a healing area that was still in use");
+    println!("{used} of {KILLED_WARDENS} killed wardens left a recovery area that was still in use");
     // A thread that has not run since its warden was killed still has an injected call pending, which may map a page.
     // Let it run, so that the next capture removes that page.
     let (deadline, ticks) = (Instant::now() + Duration::from_secs(20), cpu_ticks(pid));
@@ -336,7 +336,7 @@ fn after_failures() {
     }
     let (frozen, area, _) = freeze_and_capture(pid, &waiter);
     frozen.thaw();
-    area.erase().expect("cannot erase the healing area");
+    area.erase().expect("cannot erase the recovery area");
     assert!(
         text_dirty_kib(pid) <= 4 * PAGE_KIB,
         "at most one page per text mapping of dash (including the vDSO) should be dirty"

@@ -37,12 +37,12 @@ fn with_untrackable_mapping() {
     let mut python = spawn_with_shared_read_only_mapping();
     let (pid, waiter) = (python.id(), Waiter::new().expect("cannot create the waiter"));
     let mut frozen = FrozenProcess::new(pid, &waiter).expect("cannot freeze the program");
-    let area = RecoveryArea::find_unused(&frozen).expect("no space for the healing area");
+    let area = RecoveryArea::find_unused(&frozen).expect("no space for the recovery area");
     let uffd_events = watch::start_write_tracking(&mut frozen, &area, &waiter)
         .expect("the program died")
         .expect("cannot create a userfaultfd");
     frozen.thaw();
-    area.erase().expect("cannot erase the healing area");
+    area.erase().expect("cannot erase the recovery area");
 
     let pagemap = File::open(format!("/proc/{pid}/pagemap")).expect("cannot open the pagemap");
     let mut tracking = DirtyTracker::new(

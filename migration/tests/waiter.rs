@@ -52,7 +52,7 @@ fn stop_during_injected_calls() {
     task.interrupt().expect("cannot interrupt the child");
     let (task, event) = waiter.next(task).expect("the child did not stop");
     assert_eq!(event, Event::Stop(libc::SIGTRAP));
-    let area = RecoveryArea::find(tid).expect("no space for the healing area");
+    let area = RecoveryArea::find(tid).expect("no space for the recovery area");
     let mut remote = Remote::recoverable(&waiter, task, &area).expect("cannot prepare call injection");
     signal::tkill(tid, libc::SIGSTOP).expect("cannot send SIGSTOP");
     for _ in 0..3 {

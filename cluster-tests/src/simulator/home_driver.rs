@@ -229,7 +229,7 @@ impl Home {
         match location {
             // No reply is expected to a discard.
             Location::Home if matches!(request, HandoffRequest::Discard(_)) => {
-                drop(self.execute_locally(ctx, request))
+                let _ = self.execute_locally(ctx, request);
             }
             Location::Home => {
                 let is_quick = matches!(request, HandoffRequest::Start(_) | HandoffRequest::Resume { .. });

@@ -30,7 +30,7 @@ pub(crate) fn wall_clock_jumps_do_not_affect_programs(backend: Backend) {
     for _ in 0..repetitions(1, 5) {
         for (number, seconds) in [(2, DAY_S), (1, -DAY_S), (2, -DAY_S), (3, DAY_S), (1, DAY_S)] {
             jump(number, seconds);
-            let gap = ledger.longest_gap(LOOK);
+            let gap = ledger.longest_gap(OBSERVATION_TIME);
             println!("clock of n{number} offset by {seconds} s: longest gap between records {gap:.1?}");
             assert!(gap < GAP_MAX, "the program stalled for {gap:?}");
             assert_no_node_is_lost(&lab);

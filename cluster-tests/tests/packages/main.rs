@@ -38,7 +38,7 @@ pub(crate) struct Job {
 impl Job {
     /// Creates a job that migrates as a whole and must stay away.
     const fn new(name: &'static str, needs: &'static [&'static str], run: &'static str) -> Job {
-        Job { name, needs, prepare: "", run, part: None, stays: &[] }
+        Job { name, needs, prepare: "", run, part: None, allowed_reasons: &[] }
     }
 }
 
@@ -62,7 +62,7 @@ fn assert_same_as_native(backend: Backend, job: &Job) {
     let lab = cluster(backend, 3);
     let (native, _) = run_job(&lab, job, None);
     assert!(!native.1.is_empty(), "the native run printed nothing");
-    let (mut rng, mut all_results, wanted) = (Rng::new(), Vec::new(), repetitions(SHORT_MOVES, FULL_ORDERS));
+    let (mut rng, mut all_results, wanted) = (Rng::new(), Vec::new(), repetitions(SHORT_MOVES, FULL_MOVES));
     for run in 0.. {
         assert!(run < FULL_MOVES, "the job exits too soon: only {} moves in {run} runs", all_results.len());
         let (moved, move_results) = run_job(&lab, job, Some((rng.split(), wanted - all_results.len())));
@@ -107,7 +107,7 @@ fn run_job(lab: &Lab, job: &Job, rng: Option<(Rng, usize)>) -> ((i32, String), V
     prepare(lab, job);
     let mut running = start(lab, job.run);
     let move_results = rng.map_or_else(Vec::new, |rng| migrate_randomly(lab, job, &mut running, rng));
-    let finished = running.finish(limit()).unwrap();
+    let finished = running.finish(job_timeout()).unwrap();
     ((finished.code, finished.text()), move_results)
 }
 
@@ -137,7 +137,7 @@ fn migrate_randomly(
             wait_for(path, || pid_in_file(path).is_some());
             pid_in_file(path).unwrap()
         }
-        Some(name) => running.child(name, limit()).unwrap().pid,
+        Some(name) => running.child(name, job_timeout()).unwrap().pid,
         None => running.pid(),
     };
     // An exited process has no `exe` link.

@@ -29,7 +29,7 @@ fn family() -> FamilyImage {
 }
 
 #[test]
-fn fault_f44_fuzz_direct_channel_messages() {
+fn fuzz_direct_channel_messages() {
     let valid = || {
         let (key, descriptor, capacity) =
             (KeyHash([1; 32]), Descriptor { pid: 7, fd: 3 }, Capacity::Stream(212_992));
@@ -80,7 +80,7 @@ fn fault_f44_fuzz_direct_channel_messages() {
 }
 
 #[test]
-fn fault_f44_fuzz_migration_messages() {
+fn fuzz_migration_messages() {
     let valid = || {
         let reserved_region = ReservedRegion::find(&Layout::default()).unwrap();
         let lease = Duration::from_secs(120);

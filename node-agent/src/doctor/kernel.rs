@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fault_f42_old_kernels_are_slower_or_fail() {
+    fn old_kernels_are_slower_or_fail() {
         for (text, state) in [
             ("6.7.0", State::Ok),
             ("6.18.44-fc-v669", State::Ok),
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn fault_f42_each_missing_feature_is_named() {
+    fn each_missing_feature_is_named() {
         assert_eq!(
             seccomp("kill_process kill_thread trap errno user_notif trace log allow").state,
             State::Ok

@@ -68,7 +68,7 @@ impl Channels {
                     self.links.entry(key).and_modify(|link| link.send(LinkMessage::Pong(number)));
                 }
                 LinkMessage::Pong(number) => {
-                    drop(self.links.entry(key).and_modify(|link| link.last_pong = number))
+                    self.links.entry(key).and_modify(|link| link.last_pong = number);
                 }
                 LinkMessage::HomeCount(warden, count) if warden != self.key => {
                     self.home_clock.update(warden, count)

@@ -74,7 +74,7 @@ const ARGUMENTS: [[u64; 6]; 6] = [
 ];
 
 #[test]
-fn fault_f46_every_number_gets_the_action_of_its_row() {
+fn every_number_gets_the_action_of_its_row() {
     let code = filter();
     assert!(code.len() < 1024, "{} instructions", code.len());
     for nr in (0..NR_END + 20).chain([1000, 0xffff, X32_BIT - 1]) {

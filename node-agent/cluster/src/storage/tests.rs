@@ -106,7 +106,7 @@ fn truncated_or_overwritten_log_is_rejected() {
 
 /// With any single bit flipped, the log either reads back unchanged or is rejected. It never differs and never panics.
 #[test]
-fn fault_f35_a_flipped_bit() {
+fn a_flipped_bit_is_detected_or_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
     let mut disk = Storage::create(&path, &initial_batch()).unwrap();

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn i11_a_datagram_has_at_most_1162_bytes() {
+    fn a_datagram_has_at_most_1162_bytes() {
         let longest = datagram(Message::Feed, 102);
         let bytes = longest.encode().unwrap();
         assert_eq!((bytes.len(), Datagram::decode(&bytes).unwrap()), (1154, longest));

@@ -7,8 +7,6 @@
 //!             4 at a time    └── a move failed: tried again, home in the end
 //! ```
 
-use std::time::Duration;
-
 use super::affinity::{Affinity, Distance};
 use super::decision::Cause;
 use super::load::{NodeLoad, NodeNumber};

@@ -61,7 +61,7 @@ fn best_target(
 }
 
 #[test]
-fn i01_no_return_within_a_minute_unless_forced() {
+fn no_return_within_a_minute_unless_forced() {
     let tunables = Tunables::default();
     let mut history = MigrationHistory::default();
     history.record_migration(NodeNumber(2), seconds(100.0));
@@ -78,7 +78,7 @@ fn i01_no_return_within_a_minute_unless_forced() {
 }
 
 #[test]
-fn i02_one_move_per_residency() {
+fn one_move_per_residency() {
     let mut history = MigrationHistory::default();
     history.record_migration(NodeNumber(9), seconds(100.0));
     let here = node(1, 4.0, 1.0).with_load(12.0, 1000.0).unwrap();
@@ -185,7 +185,7 @@ fn last_migration_tick(speeds: &[f64], processes: usize, stale_ticks: usize, tic
 }
 
 #[test]
-fn i03_constant_load_converges() {
+fn constant_load_converges() {
     for (speeds, processes) in [
         (vec![1.0; 4], 12),
         (vec![1.0; 4], 24),
@@ -207,7 +207,7 @@ fn i03_constant_load_converges() {
 }
 
 #[test]
-fn i04_only_the_target_reserves_capacity() {
+fn only_the_target_reserves_capacity() {
     let tunables = Tunables::default();
     let target = node(1, 64.0, 1.0).with_load(0.0, 6000.0).unwrap();
     let mut reservations = Reservations::default();
@@ -248,7 +248,7 @@ fn i04_only_the_target_reserves_capacity() {
 }
 
 #[test]
-fn i06_thundering_herd_is_limited_by_slots() {
+fn thundering_herd_is_limited_by_slots() {
     let tunables = Tunables::default();
     let idle = node(1, 4.0, 1.0);
     let mut reservations = Reservations::default();
@@ -281,7 +281,7 @@ fn i06_thundering_herd_is_limited_by_slots() {
 }
 
 #[test]
-fn i07_eviction_throttles_and_empties_the_node() {
+fn eviction_throttles_and_empties_the_node() {
     let tunables = Tunables::default();
     let home = node(1, 4.0, 1.0);
     let nodes = [home, node(2, 4.0, 1.0), node(3, 4.0, 1.0)];
@@ -326,7 +326,7 @@ fn i07_eviction_throttles_and_empties_the_node() {
 }
 
 #[test]
-fn i07_without_capacity_bodies_go_home_or_are_frozen() {
+fn without_capacity_bodies_go_home_or_are_frozen() {
     let tunables = Tunables::default();
     let full = |number| node(number, 4.0, 1.0).with_load(4.0, 8000.0).unwrap();
     let body =
@@ -356,7 +356,7 @@ fn i07_without_capacity_bodies_go_home_or_are_frozen() {
 }
 
 #[test]
-fn i12_invalid_loads_are_rejected() {
+fn invalid_loads_are_rejected() {
     for bad in [0.0, -1.0, f64::NAN, f64::INFINITY] {
         assert!(NodeLoad::new(NodeNumber(1), bad, 1.0, 1.0).is_err());
         assert!(NodeLoad::new(NodeNumber(1), 1.0, bad, 1.0).is_err());
@@ -369,7 +369,7 @@ fn i12_invalid_loads_are_rejected() {
 }
 
 #[test]
-fn i14_syscall_heavy_program_ends_up_at_home() {
+fn syscall_heavy_program_ends_up_at_home() {
     let affinity = |home| Affinity { home: NodeNumber(home), calls_per_cpu_s: 15_000.0, peers: &[] };
     let history = MigrationHistory::default();
     let away = node(2, 8.0, 1.5).with_load(1.0, 300.0).unwrap();

@@ -33,22 +33,20 @@
 //!
 //! # Invariants
 //!
-//! Test names carry these numbers. Tests that need a running cluster use the simulator in `cluster-tests`.
+//! The tests are in `invariants`. Those that need a running cluster use the simulator in `cluster-tests`.
 //!
-//! | | |
-//! |---|---|
-//! | I1 | A process does not return within a minute to a node that it left, except for a reason stronger than CPU load. |
-//! | I2 | A process migrates for load at most once per minimum residency. |
-//! | I3 | Under constant load migrations stop, even with stale gossip and CPUs of different speeds. |
-//! | I4 | Only the target reserves capacity, and never more memory than its limit allows. |
-//! | I5 | No process migrates for load unless it gains according to the target's own figures. |
-//! | I6 | Of many simultaneous requests, a target admits only as many as it has slots. |
-//! | I7 | A node that is draining or in use by its owner accepts no process, and those on it leave, go home or are frozen. |
-//! | I11 | A gossip message fits in one datagram, and an entry's age decreases only when a newer entry replaces it. |
-//! | I12 | The same input and seed give the same decision; invalid figures are rejected. |
-//! | I13 | More load never makes a node more attractive, more memory never makes a migration better, and more calls never drive a process away from home. |
-//! | I14 | A syscall-heavy program ends up at home, unless home is overloaded. |
-//! | I16 | On simulated nodes, programs run nearly as fast as on one shared machine. |
+//! - A process does not return within a minute to a node that it left, except for a reason stronger than CPU load.
+//! - A process migrates for load at most once per minimum residency.
+//! - Under constant load migrations stop, even with stale gossip and CPUs of different speeds.
+//! - Only the target reserves capacity, and never more memory than its limit allows.
+//! - No process migrates for load unless it gains according to the target's own figures.
+//! - Of many simultaneous requests, a target admits only as many as it has slots.
+//! - A node that is draining or in use by its owner accepts no process, and those on it leave, go home or are frozen.
+//! - A gossip message fits in one datagram, and an entry's age decreases only when a newer entry replaces it.
+//! - The same input and seed give the same decision; invalid figures are rejected.
+//! - More load never makes a node more attractive, more memory never makes a migration better, and more calls never drive a process away from home.
+//! - A syscall-heavy program ends up at home, unless home is overloaded.
+//! - On simulated nodes, programs run nearly as fast as on one shared machine.
 
 pub mod affinity;
 pub mod brake;

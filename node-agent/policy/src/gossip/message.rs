@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn i11_a_datagram_has_at_most_1162_bytes() {
+    fn a_datagram_has_at_most_1162_bytes() {
         let longest = message(ENTRIES_MAX, UPDATE_BYTES_MAX);
         let bytes = longest.encode().unwrap();
         assert_eq!((bytes.len(), longest.encoded_len()), (1162, 1162));

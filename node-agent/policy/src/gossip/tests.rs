@@ -129,7 +129,7 @@ fn received() -> impl Strategy<Value = Vec<(u64, u16, u32)>> {
 proptest! {
     /// An entry's age depends only on its received age and the local clock.
     #[test]
-    fn i11_only_a_newer_entry_lowers_the_age(news in received()) {
+    fn only_a_newer_entry_lowers_the_age(news in received()) {
         let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
         let (mut now_ms, mut newest) = (60_000_u64, None);
         for (later_ms, age_10ms, incarnation) in news {
@@ -154,7 +154,7 @@ proptest! {
 
     /// However many entries are known, a message fits in a datagram and starts with the sender's own entry.
     #[test]
-    fn i11_every_message_fits_a_datagram(count in 2_u32..400, seed in any::<u64>()) {
+    fn every_message_fits_a_datagram(count in 2_u32..400, seed in any::<u64>()) {
         let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, seed);
         for node in 1..count {
             receive_entry(&mut gossip, 0, LoadEntry { node, ..own_entry() });

@@ -26,7 +26,7 @@ fn cells(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
     };
     let tasks = match &row.array {
         Some(_) => format!(
-            "{} of {} over, {} run",
+            "{} of {} finished, {} running",
             row.done + row.failed,
             row.waiting + row.running + row.done + row.failed,
             row.running

@@ -52,7 +52,7 @@ fn each_refusal_has_its_message_and_exit_code() {
 
 /// Covers every pair of features that a program may use, with the node lacking none, one or both of them.
 #[test]
-fn fault_f41_every_pair_of_flags() {
+fn compatibility_of_every_pair_of_flags() {
     let all = machine::proc::cpu_features();
     assert!(all.flags.len() > 20, "{:?}", all.flags);
     let pairs = || {
@@ -81,7 +81,7 @@ fn fault_f41_every_pair_of_flags() {
 
 /// Covers every combination of XSAVE state components, and a range of XSAVE area sizes.
 #[test]
-fn fault_f41_every_pair_of_state_layouts() {
+fn compatibility_of_every_pair_of_state_layouts() {
     let capacity =
         |cpu| check(&Needs { cpu: self::cpu(&[], 832, 7), ..needs() }, &Capacity { cpu, ..capacity() });
     for bits in 0..1 << 10 {

@@ -176,7 +176,7 @@ mod tests {
 
         /// Senders have even IDs and send their ID as the message; receivers have odd IDs.
         #[test]
-        fn ch3_a_message_arrives_exactly_once_iff_its_put_succeeds(
+        fn a_message_arrives_exactly_once_iff_its_put_succeeds(
             messages in 0..3u64,
             steps in prop::collection::vec((0..5u8, 0..6u64), 200),
         ) {

@@ -112,7 +112,7 @@ fn encoded<T: Serialize>(message: &T) -> Result<Vec<u8>, WireError> {
 }
 
 #[test]
-fn fault_f45_fuzz_call_arguments_and_replies() {
+fn fuzz_call_arguments_and_replies() {
     let valid = || {
         let call = |(nr, args): (String, [u64; 6])| {
             let number = nr.parse::<u16>().unwrap().to_le_bytes();

@@ -59,7 +59,7 @@ fn sizes_are_bounded() {
 }
 
 #[test]
-fn fault_f45_replies_are_bounded_by_the_buffer_size() {
+fn replies_are_bounded_by_the_buffer_size() {
     let body = Body::new();
     let scatter = gather(0, &[0, BODY_BASE, 8, 0, 0, 0], &body).unwrap().scatter;
     let apply = |reply: &[u8]| scatter.apply(8, reply, &body);

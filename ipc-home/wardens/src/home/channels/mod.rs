@@ -70,7 +70,7 @@ struct OffloadedEnd {
     /// Pending actions. They stay queued, in order, while restoring the unread bytes [waits](outsiders).
     actions: VecDeque<OffloadAction>,
     is_waiting: bool,
-    pour_by: Option<Instant>,
+    restore_deadline: Option<Instant>,
 }
 
 impl HomeWarden {

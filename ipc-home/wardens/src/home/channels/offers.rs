@@ -65,7 +65,7 @@ impl HomeWarden {
                 calls: 0,
                 actions: VecDeque::new(),
                 is_waiting: false,
-                pour_by: None,
+                restore_deadline: None,
             },
         );
         Some(channel)

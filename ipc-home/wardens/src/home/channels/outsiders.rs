@@ -1,7 +1,7 @@
 //! Delays the last step of a fallback while an outsider, a third process that has written through `/proc/PID/fd`, still
 //! has the pipe open.
 //!
-//! Its bytes are in the pipe already, so they must be taken out to put the older bytes of the way ahead of them. That is safe only
+//! Its bytes are in the pipe already, so they must be taken out to put the older bytes of the channel ahead of them. That is safe only
 //! when it can write no more. Without the wait, the scheduler would decide where the line of a plain `echo` ends up.
 
 use std::time::Duration;
@@ -18,15 +18,15 @@ use crate::home::events::Event;
 impl HomeWarden {
     /// Returns whether the next action of the offloaded end has to wait. If so, [`ChannelEvent::OutsidersChanged`]
     /// signals when to check again.
-    pub(super) fn awaits_outsiders(&self, way: ChannelId, lent: &mut OffloadedEnd) -> bool {
-        if lent.is_waiting {
+    pub(super) fn awaits_outsiders(&self, channel: ChannelId, end: &mut OffloadedEnd) -> bool {
+        if end.is_waiting {
             return true;
         }
-        let (Some(OffloadAction::Restore(bytes, _)), Some(object)) = (lent.actions.front(), &lent.object)
+        let (Some(OffloadAction::Restore(bytes, _)), Some(object)) = (end.actions.front(), &end.object)
         else {
             return false;
         };
-        let deadline = *lent.pour_by.get_or_insert_with(|| Instant::now() + WAIT_MAX);
+        let deadline = *end.restore_deadline.get_or_insert_with(|| Instant::now() + WAIT_MAX);
         if bytes.is_empty() || Instant::now() >= deadline || !object.has_foreign_bytes() {
             return false;
         }
@@ -42,9 +42,9 @@ impl HomeWarden {
             {
                 sleep(POLL_INTERVAL).await;
             }
-            drop(events.send(Event::DirectChannel(ChannelEvent::OutsidersChanged(way))));
+            drop(events.send(Event::DirectChannel(ChannelEvent::OutsidersChanged(channel))));
         });
-        lent.is_waiting = true;
+        end.is_waiting = true;
         true
     }
 }

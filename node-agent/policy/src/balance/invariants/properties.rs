@@ -26,7 +26,7 @@ const TOLERANCE_S: f64 = 1e-6;
 
 proptest! {
     #[test]
-    fn i05_no_move_without_benefit_under_the_targets_numbers(
+    fn no_move_without_benefit_under_the_targets_numbers(
         here in loads(), claimed in loads(), actual_load in loads(), age_s in 0.0_f64..1000.0, mem_mib in 1.0_f64..4000.0
     ) {
         let tunables = Tunables::default();
@@ -50,7 +50,7 @@ proptest! {
     }
 
     #[test]
-    fn i04_promises_never_exceed_the_memory(
+    fn promises_never_exceed_the_memory(
         asked in proptest::collection::vec((0_u64..8, 0.0_f64..3000.0, 0.0_f64..4.0), 1..40)
     ) {
         let tunables = Tunables::default();
@@ -66,7 +66,7 @@ proptest! {
     }
 
     #[test]
-    fn i12_the_same_input_makes_the_same_decision(
+    fn the_same_input_makes_the_same_decision(
         home in loads(), nodes in proptest::collection::vec(loads(), 0..40), seed in any::<u64>()
     ) {
         let tunables = Tunables::default();
@@ -90,7 +90,7 @@ proptest! {
     }
 
     #[test]
-    fn i13_more_load_never_attracts(
+    fn more_load_never_attracts(
         here in loads(), target in loads(), age_s in 0.0_f64..1000.0, more in 0.0_f64..50.0
     ) {
         let here = loaded(1, here).plus_load(1.0, 300.0);
@@ -102,7 +102,7 @@ proptest! {
 
     /// This holds only if the source has free memory: on a swapping node, moving more memory away brings more relief.
     #[test]
-    fn i13_more_memory_to_move_is_never_better(
+    fn more_memory_to_move_is_never_better(
         here in loads(), target in loads(), age_s in 0.0_f64..1000.0, mem_mib in 1.0_f64..4000.0, more in 0.0_f64..4000.0
     ) {
         let here = loaded(1, (here.0, here.1, here.2 + 1.0, here.3.min(7900.0)));
@@ -113,7 +113,7 @@ proptest! {
     }
 
     #[test]
-    fn i13_more_calls_never_drive_a_process_from_home(
+    fn more_calls_never_drive_a_process_from_home(
         home in loads(), guest in loads(), age_s in 0.0_f64..1000.0, calls in 0.0_f64..30_000.0, more in 0.0_f64..30_000.0
     ) {
         let (home, guest) = (loaded(1, home), loaded(2, guest));
