@@ -12,6 +12,7 @@ use migration::leave::watch;
 use migration::process::call_site::RecoveryArea;
 use migration::process::tracee::Waiter;
 use migration::sys::kernel;
+use migration::travel::image::{Backing, Vma};
 use migration::travel::layout::{self, Side};
 use migration::travel::pages::DirtyCriterion;
 use migration::travel::tracking::{DirtyTracker, Phase, SharedWriteHistory};
@@ -23,6 +24,7 @@ fn main() {
 
 const TESTS: [(&str, fn()); 2] = [
     ("an_untrackable_mapping_does_not_prevent_tracking_of_others", with_untrackable_mapping),
+    ("tracking_does_not_split_memory_that_was_mapped_over_a_file", with_stale_layout),
     ("older_kernels_track_writes_too", with_older_kernel_emulation),
 ];
 
@@ -35,23 +37,8 @@ fn with_older_kernel_emulation() {
 /// Tracks a program with a shared read-only file mapping, like Java's modules file or glibc's gconv cache.
 fn with_untrackable_mapping() {
     let mut python = spawn_with_shared_read_only_mapping();
-    let (pid, waiter) = (python.id(), Waiter::new().expect("cannot create the waiter"));
-    let mut frozen = FrozenProcess::new(pid, &waiter).expect("cannot freeze the program");
-    let area = RecoveryArea::find_unused(&frozen).expect("no space for the recovery area");
-    let uffd_events = watch::start_write_tracking(&mut frozen, &area, &waiter)
-        .expect("the program died")
-        .expect("cannot create a userfaultfd");
-    frozen.thaw();
-    area.erase().expect("cannot erase the recovery area");
-
-    let pagemap = File::open(format!("/proc/{pid}/pagemap")).expect("cannot open the pagemap");
-    let mut tracking = DirtyTracker::new(
-        pagemap,
-        DirtyCriterion::Copied,
-        Some(Arc::new(uffd_events)),
-        SharedWriteHistory::default(),
-        Vec::new(),
-    );
+    let pid = python.id();
+    let mut tracking = track(pid, DirtyCriterion::Copied, SharedWriteHistory::default());
     let mut scan = || {
         let (layout, _) = layout::read(pid, &Side::HomeTracked).expect("cannot read the layout");
         let changes = tracking.scan(&layout, Phase::Running).expect("cannot scan for dirty pages");
@@ -62,6 +49,41 @@ fn with_untrackable_mapping() {
     python.kill().and_then(|()| python.wait()).expect("cannot kill and reap python");
     assert!(all >= HEAP_BYTES, "the first scan found only {all} bytes");
     assert!(later < HEAP_BYTES / 8, "{later} bytes changed in an idle program");
+}
+
+/// The layout still shows a file in the middle of memory that has been mapped over it since.
+fn with_stale_layout() {
+    let mut python = spawn_with_shared_read_only_mapping();
+    let (pid, history) = (python.id(), SharedWriteHistory::default());
+    let mut tracking = track(pid, DirtyCriterion::Written, history.clone());
+    let (mut layout, _) = layout::read(pid, &Side::HomeTracked).expect("cannot read the layout");
+    let is_heap = |vma: &Vma| vma.backing == Backing::Zero && vma.end - vma.start >= HEAP_BYTES;
+    let index = layout.vmas.iter().position(is_heap).expect("no heap");
+    let heap = layout.vmas[index].clone();
+    let (file_start, file_end) = (heap.start + 4096, heap.start + 8192);
+    let file = Vma { start: file_start, end: file_end, backing: Backing::Home, ..heap.clone() };
+    let parts = [Vma { end: file_start, ..heap.clone() }, file, Vma { start: file_end, ..heap.clone() }];
+    layout.vmas.splice(index..=index, parts);
+
+    history.mark_overmapped(heap.start..heap.end);
+    tracking.scan(&layout, Phase::Running).expect("cannot scan for dirty pages");
+    let (layout, _) = layout::read(pid, &Side::HomeTracked).expect("cannot read the layout");
+    python.kill().and_then(|()| python.wait()).expect("cannot kill and reap python");
+    assert!(layout.vmas.contains(&heap), "the heap was split, so mremap would fail");
+}
+
+fn track(pid: u32, criterion: DirtyCriterion, history: SharedWriteHistory) -> DirtyTracker {
+    let waiter = Waiter::new().expect("cannot create the waiter");
+    let mut frozen = FrozenProcess::new(pid, &waiter).expect("cannot freeze the program");
+    let area = RecoveryArea::find_unused(&frozen).expect("no space for the recovery area");
+    let uffd_events = watch::start_write_tracking(&mut frozen, &area, &waiter)
+        .expect("the program died")
+        .expect("cannot create a userfaultfd");
+    frozen.thaw();
+    area.erase().expect("cannot erase the recovery area");
+
+    let pagemap = File::open(format!("/proc/{pid}/pagemap")).expect("cannot open the pagemap");
+    DirtyTracker::new(pagemap, criterion, Some(Arc::new(uffd_events)), history, Vec::new())
 }
 
 fn spawn_with_shared_read_only_mapping() -> Child {

@@ -32,14 +32,13 @@ enum { STEPS = 80, STEPS_AT_HOME_MAX = 16, THREADS_MAX = 2, LINE_BYTES = 200, LO
 #define ARENA_DISTANCE (1ul << 20)
 
 /* A program uses a random subset of the classes, so that no operation always hides the effect of another. Classes that bring a
- * program home are rare, since that takes long and the steps at home show little. A class with 0 is known to differ away from home,
- * and is used only when it is named with a "+". */
+ * program home are rare, since that takes long and the steps at home show little. */
 static const struct {
     const char *name;
     unsigned percent;
 } classes[CLASSES] = {
     [PROTECT] = {"protect", 70},
-    [DENIED_PROTECT] = {"denied_protect", 0},
+    [DENIED_PROTECT] = {"denied_protect", 10},
     [REMAP] = {"remap", 60},
     [ADVISE] = {"advise", 60},
     [FORK_ADVICE] = {"fork_advice", 60},

@@ -37,6 +37,7 @@ impl Guest {
             if self.parts_at_home(tid, addr, length).is_empty() {
                 return state_after_resume(task.resume(Resume::Cont, 0));
             }
+            self.mark_overmapped(tid, addr, length);
             return task
                 .resume(Resume::Syscall, 0)
                 .map_or(ThreadState::Lost, |task| ThreadState::Mapping(task, args));
@@ -86,10 +87,18 @@ impl Guest {
                 trapped_state(task, TrapWait::FailedMap(failure))
             }
             _ if is_private_memory(flags) => {
+                self.mark_overmapped(tid, registers.rax, length);
                 let parts = self.parts_at_home(tid, registers.rax, length);
                 self.on_parts_replaced(tid, task, parts)
             }
             _ => self.map_at_home(tid, task, registers.rax, length, args, true),
+        }
+    }
+
+    /// The range must be valid, as it is if it has parts at home.
+    fn mark_overmapped(&self, tid: u32, start: u64, length: u64) {
+        if let Some(process) = self.process_of(tid) {
+            process.written.mark_overmapped(start..start + length.next_multiple_of(PAGE));
         }
     }
 

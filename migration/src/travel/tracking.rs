@@ -66,6 +66,8 @@ pub struct WriteHistory {
     pages: RangeSet<u64>,
     /// Ranges that were remapped since the last scan.
     remapped: RangeSet<u64>,
+    /// Ranges in which anonymous memory has replaced file mappings, or is about to, since memory was last registered.
+    overmapped: RangeSet<u64>,
 }
 
 /// A write history shared between the code that maps files for a body and the code that scans its pages.
@@ -81,6 +83,13 @@ impl SharedWriteHistory {
         let mut written = self.lock();
         written.pages.remove(range.clone());
         written.remapped.insert(range);
+    }
+
+    /// Records that anonymous memory is being mapped over `range`, which has file mappings. Call it before and after.
+    pub fn mark_overmapped(&self, range: Range<u64>) {
+        if !range.is_empty() {
+            self.lock().overmapped.insert(range);
+        }
     }
 
     /// Installs a missing page from home by calling `copy`, which returns whether the page was missing. If it was,
@@ -110,7 +119,7 @@ impl SharedWriteHistory {
     #[must_use]
     pub fn forked(&self) -> SharedWriteHistory {
         let pages = self.lock().pages.clone();
-        SharedWriteHistory(Arc::new(Mutex::new(WriteHistory { pages, remapped: RangeSet::new() })))
+        SharedWriteHistory(Arc::new(Mutex::new(WriteHistory { pages, ..WriteHistory::default() })))
     }
 
     fn lock(&self) -> MutexGuard<'_, WriteHistory> {
@@ -258,14 +267,19 @@ impl DirtyTracker {
             skipped.extend(files.map(|vma| (vma.start, vma.end)));
         }
         skipped.push((USER_SPACE_END, USER_SPACE_END));
-        skipped.sort_unstable();
         // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_page`.
-        let _install_guard = self.written.lock();
+        let mut written = self.written.lock();
+        // If the layout is older than such a mapping, registering around the files that it shows would split it.
+        let overmapped = std::mem::take(&mut written.overmapped).into_iter();
+        skipped.extend(
+            overmapped.filter(|range| has_files(layout, range)).map(|range| (range.start, range.end)),
+        );
+        skipped.sort_unstable();
         for (end, next) in skipped {
             let first = layout.vmas.partition_point(|vma| vma.start < start);
             let past_last = layout.vmas.partition_point(|vma| vma.start < end);
             register_range(uffd, start..end, layout.vmas.get(first..past_last).unwrap_or_default());
-            start = next;
+            start = start.max(next);
         }
     }
 
@@ -360,6 +374,12 @@ impl DirtyTracker {
             ..Query::default()
         })
     }
+}
+
+/// Returns whether the layout has a mapping of a file or of shared memory in `range`.
+fn has_files(layout: &Layout, range: &Range<u64>) -> bool {
+    let later = layout.vmas.iter().skip(layout.vmas.partition_point(|vma| vma.end <= range.start));
+    later.take_while(|vma| vma.start < range.end).any(|vma| vma.backing == Backing::Home || is_shared(vma))
 }
 
 /// Returns whether the mapping is shared memory, which is transferred separately, once for all processes.
