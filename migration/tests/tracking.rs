@@ -22,7 +22,7 @@ fn main() {
     common::run(&TESTS);
 }
 
-const TESTS: [(&str, fn()); 2] = [
+const TESTS: [(&str, fn()); 3] = [
     ("an_untrackable_mapping_does_not_prevent_tracking_of_others", with_untrackable_mapping),
     ("tracking_does_not_split_memory_that_was_mapped_over_a_file", with_stale_layout),
     ("older_kernels_track_writes_too", with_older_kernel_emulation),

@@ -263,3 +263,51 @@ CASE(ignored_trap_is_reported_and_inherited)
         NEED(signal(SIGTRAP, SIG_DFL) == SIG_IGN && !ignores_trap() && signal(SIGTRAP, SIG_IGN) == SIG_DFL);
     }
 }
+
+static void exit_at_once(int number)
+{
+    _exit(number);
+}
+
+/* Prints the address of a byte, sets it to 1, and makes no call until the test has changed it. */
+static void spin_until_released(void)
+{
+    static volatile char gate;
+
+    NEED(signal(SIGUSR1, exit_at_once) != SIG_ERR);
+    /* Fetches the page of syscall(). */
+    syscall(SYS_getppid);
+    printf("%lu\n", (unsigned long)&gate);
+    for (gate = 1; gate == 1;)
+        continue;
+}
+
+CASE(pause_when_released)
+{
+    station();
+    spin_until_released();
+    syscall(SYS_pause);
+}
+
+/* The pollfd is all zeros, so the call waits for the end of the standard input. */
+CASE(poll_in_a_missing_page_when_released)
+{
+    station();
+    FILE *file = tmpfile();
+    NEED(file && ftruncate(fileno(file), PAGE) == 0);
+    void *zeros = mmap(NULL, PAGE, READ_WRITE, MAP_PRIVATE, fileno(file), 0);
+    NEED(zeros != MAP_FAILED);
+    spin_until_released();
+    syscall(SYS_poll, zeros, 1, -1);
+}
+
+static void do_nothing(int number)
+{
+    (void)number;
+}
+
+CASE(pause_once)
+{
+    NEED(signal(SIGUSR1, do_nothing) != SIG_ERR);
+    NEED(outcome(syscall(SYS_pause)) == -EINTR);
+}

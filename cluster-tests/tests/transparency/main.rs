@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod cases;
+mod crossings;
 mod settings;
 
 use std::io::Write;
@@ -61,6 +62,9 @@ fn main() -> ExitCode {
             settings::a_crash_terminates_the_program_even_if_it_cannot_come_home,
         )
         .on_namespaces("a_signal_before_the_first_call_dumps_the_body", settings::core_before_first_call)
+        .on_namespaces("a_signal_ends_a_call_that_is_queued_at_home", crossings::queued_call)
+        .on_namespaces("a_signal_ends_a_call_that_waits_for_a_page", crossings::unsent_call)
+        .on_namespaces("a_signal_ends_a_call_that_has_just_migrated", crossings::migrated_call)
         .on_namespaces("timeouts_hold_through_a_tracked_departure", settings::tracked_departure)
         .on_namespaces("timeouts_hold_through_a_departure_that_fails", settings::failed_departure)
         .on_namespaces(

@@ -34,7 +34,7 @@ impl Deputy {
     ) -> Result<ShadowState, TraceError> {
         let tid = task.tid();
         if let Some((seq, nr, first, issue)) = work.call()
-            && !thread.unacked_signals.is_empty()
+            && (thread.crossed_call == Some(seq) || !thread.unacked_signals.is_empty())
         {
             // The body made this call before it received a signal that is in flight to it. The handler must run first.
             let result = restart_code_for_signal(nr, issue, || file_class(thread.pid, first));

@@ -259,10 +259,7 @@ impl Deputy {
                 thread.mappings = Some((pid, tail));
                 return;
             }
-            FromBody::SignalAck(number) => {
-                thread.unacked_signals.retain(|(sent, _)| *sent > number);
-                return;
-            }
+            FromBody::SignalAck(number) => return thread.acknowledge_signals(number),
             FromBody::Call { seq, .. } if self.recalled => return self.reject_late_call(tid, seq),
             FromBody::Call { seq, request, attempt } => {
                 thread.enqueue(Work::Call { seq, request, image: tail, issue: attempt });

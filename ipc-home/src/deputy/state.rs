@@ -90,6 +90,8 @@ pub(super) struct Thread {
     pub(super) signals: u64,
     /// Forwarded signals that the body has not acknowledged yet.
     pub(super) unacked_signals: VecDeque<(u64, Vec<u8>)>,
+    /// Sequence number of a queued call that the body sent before it acknowledged a signal.
+    pub(super) crossed_call: Option<u64>,
     /// The idle thread has been interrupted because it has work.
     pub(super) wake_requested: bool,
     /// The thread has been interrupted in order to abort its call.
@@ -159,6 +161,7 @@ impl Thread {
             is_dying: false,
             signals: 0,
             unacked_signals: VecDeque::new(),
+            crossed_call: None,
             wake_requested: false,
             aborting_call: false,
             job_stopped: false,
@@ -185,6 +188,15 @@ impl Thread {
     /// kernel, which merges identical ones.
     pub(super) fn can_forward_signals(&self) -> bool {
         self.unacked_signals.len() < UNACKED_SIGNALS_MAX
+    }
+
+    /// Records that the body has received the signals up to `number`. A call that is still queued was sent before
+    /// that and must not start, because nothing would interrupt it for those signals.
+    pub(super) fn acknowledge_signals(&mut self, number: u64) {
+        if self.unacked_signals.front().is_some_and(|(sent, _)| *sent <= number) {
+            self.crossed_call = self.queue.iter().rev().find_map(Work::call).map(|(seq, ..)| seq);
+        }
+        self.unacked_signals.retain(|(sent, _)| *sent > number);
     }
 
     pub(super) fn park(&mut self, task: Stopped) -> ShadowState {

@@ -15,7 +15,7 @@ use super::memory::MemoryView;
 use super::replies::is_interrupted;
 use super::state::{BodyProcess, PendingCall, PendingKind, ThreadState, TrapWait};
 use super::{Guest, state_after_resume, trapped_state};
-use crate::protocol::{Attempt, FromBody};
+use crate::protocol::{Attempt, FileClass, FromBody};
 use crate::syscall::classify::{classify, is_unfiltered};
 use crate::syscall::marshal::{GatherError, Plan, Request, gather, gather_piece};
 use crate::syscall::vocabulary::{Class, Special};
@@ -66,6 +66,7 @@ impl Guest {
             file: None,
             is_restarted,
             is_unresolved,
+            restart_code: interrupted.map_or(RESTART_ALWAYS, |interrupted| interrupted.restart_code),
             remaining_timeout,
             transferred,
         };
@@ -144,7 +145,15 @@ impl Guest {
                 self.request_come_home(inexact.describe(call.nr, &call.args));
                 ThreadState::Waiting(task, PendingCall { kind: PendingKind::ComingHome, ..call })
             }
-
+            Ok(Plan { scatter, split, .. }) if mask.is_none() && self.must_yield_to_signal(tid, &call) => {
+                let restart_code = call.restart_code;
+                let call = PendingCall { kind: PendingKind::Forwarded { scatter, split }, ..call };
+                if call.is_unresolved {
+                    self.request_call_outcome(tid);
+                    return ThreadState::Waiting(task, call);
+                }
+                self.complete_call(tid, task, call, restart_code, FileClass::Other, &Bytes::new())
+            }
             Ok(Plan { request, image, scatter, split, .. }) => {
                 if let Some(reason) = self.prepare_proc_file(tid, call.nr, &image) {
                     return self.come_home_for_call(tid, task, call, (reason, libc::ENOENT));
@@ -174,6 +183,16 @@ impl Guest {
             }
             Err(error) => self.refuse(tid, task, call.notification, error),
         }
+    }
+
+    /// Returns whether a signal has arrived while the call waited for a page or for its previous piece. Home already has
+    /// the acknowledgment and would let the call block. Pieces of a regular file never block and must not be cut short.
+    fn must_yield_to_signal(&self, tid: u32, call: &PendingCall) -> bool {
+        self.threads
+            .get(&tid)
+            .is_some_and(|thread| thread.was_woken && has_deliverable_signal(thread.outer_tid))
+            && call.file != Some(FileClass::Regular)
+            && !matches!(classify(call.nr, &call.args), Class::Special(Special::Mirror))
     }
 
     /// Requests a missing page and suspends the call until it has arrived.

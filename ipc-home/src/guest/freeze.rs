@@ -95,6 +95,7 @@ impl Guest {
                             transferred,
                             has_started: true,
                             is_unresolved: true,
+                            restart_code: RESTART_ALWAYS,
                         });
                     }
                     if let Some(process) = self.processes.get(&thread.pid) {

@@ -98,7 +98,7 @@ impl Guest {
     /// The range must be valid, as it is if it has parts at home.
     fn mark_overmapped(&self, tid: u32, start: u64, length: u64) {
         if let Some(process) = self.process_of(tid) {
-            process.written.mark_overmapped(start..start + length.next_multiple_of(PAGE));
+            process.write_history.mark_overmapped(start..start + length.next_multiple_of(PAGE));
         }
     }
 

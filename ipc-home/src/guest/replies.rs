@@ -36,6 +36,9 @@ impl Guest {
         let next = match std::mem::replace(&mut thread.state, ThreadState::Lost) {
             ThreadState::Waiting(task, call) => self.complete_call(tid, task, call, result, file, tail),
             ThreadState::Trapped(task, TrapWait::CallOutcome(signal)) => {
+                // Home does not know that a call which it has not started was blocked before the migration.
+                let interrupted = thread.interrupted_call.filter(|_| result == RESTART_ALWAYS);
+                let result = interrupted.map_or(result, |call| call.restart_code);
                 match self.complete_frozen_call(tid, task, true, (result, file, tail)) {
                     ThreadState::Frozen(task) => self.enter_handler(tid, task, signal),
                     other => other,
@@ -82,7 +85,8 @@ impl Guest {
             PendingKind::Forwarded { .. }
                 if call.is_unresolved && (is_restart(result) || result == -i64::from(libc::EINTR)) =>
             {
-                self.forward(tid, task, PendingCall { is_unresolved: false, ..call })
+                let restart_code = if result == RESTART_ALWAYS { call.restart_code } else { result };
+                self.forward(tid, task, PendingCall { is_unresolved: false, restart_code, ..call })
             }
             PendingKind::Forwarded { scatter, split } => {
                 let Some(result) =

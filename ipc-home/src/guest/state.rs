@@ -11,7 +11,7 @@ use std::time::Instant;
 use migration::arrive::sharing::SharedMemory;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Stopped};
-use migration::sys::ptrace::{RESTART_ALWAYS, Registers};
+use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use migration::travel::image::{RemainingTimeout, SignalAction, SpecialVma};
 use migration::travel::layout::Side;
 use migration::travel::supplement::CpuAccount;
@@ -137,6 +137,8 @@ pub(super) struct PendingCall {
     pub(super) is_restarted: bool,
     /// The call was in progress during a migration and has not been resent since, except to request its outcome.
     pub(super) is_unresolved: bool,
+    /// Result of the call if a signal arrives before it is sent.
+    pub(super) restart_code: i64,
     /// The timeout that remained when the call was interrupted.
     pub(super) remaining_timeout: RemainingTimeout,
     /// Bytes transferred by the earlier pieces of a split call.
@@ -154,6 +156,8 @@ pub(super) struct InterruptedCall {
     pub(super) has_started: bool,
     /// Home may have executed all or part of the call, which the registers do not show.
     pub(super) is_unresolved: bool,
+    /// The restart code that the call was interrupted with, which decides whether a signal handler ends it.
+    pub(super) restart_code: i64,
 }
 
 impl InterruptedCall {
@@ -173,6 +177,7 @@ impl InterruptedCall {
             transferred,
             has_started,
             is_unresolved: true,
+            restart_code: if result == RESTART_BLOCK { RESTART_WITHOUT_HANDLER } else { result },
         })
     }
 }

@@ -53,6 +53,7 @@ mod tests {
             file: None,
             is_restarted: false,
             is_unresolved: false,
+            restart_code: migration::sys::ptrace::RESTART_ALWAYS,
             remaining_timeout: RemainingTimeout::default(),
             transferred: 0,
         };
