@@ -8,6 +8,7 @@ import struct
 import sys
 import threading
 import time
+from pathlib import Path
 
 import port
 
@@ -20,7 +21,7 @@ def lock(pipe):
     near, far = socket.socketpair()
     thread = threading.Thread(target=lambda: os.splice(far.fileno(), pipe, 99))
     thread.start()
-    while open(f"/proc/self/task/{thread.native_id}/syscall").read().split()[0] != SYS_SPLICE:
+    while Path(f"/proc/self/task/{thread.native_id}/syscall").read_text().split()[0] != SYS_SPLICE:
         time.sleep(0.001)
 
     def unlock():
