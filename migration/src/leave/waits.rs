@@ -219,7 +219,9 @@ fn waited_ns(pid: u32, tid: u32) -> Option<u64> {
     let stat = procfs::read_text(format!("/proc/{pid}/task/{tid}/stat")).ok()?;
     let cpu = stat.rsplit_once(')')?.1.split_whitespace().nth(CPU_FIELD - 3)?.parse().ok()?;
     let now = crate::sys::clock::on_cpu(cpu, || exec_start_ns("/proc/thread-self")).ok()??;
-    now.checked_sub(since)
+    // The kernel resets `exec_start` to zero when it wakes a thread on another CPU.
+    let is_still_asleep = procfs::state(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S');
+    now.checked_sub(since).filter(|_| since != 0 && is_still_asleep)
 }
 
 /// Returns when a task last ran, in nanoseconds of its CPU's scheduler clock.
