@@ -140,17 +140,22 @@ pub fn ignore_children() -> Result<(), Errno> {
     if previous == libc::SIG_ERR { Err(Errno::last()) } else { Ok(()) }
 }
 
-/// Kills every other process in the PID namespace and waits until all are gone; the caller must be its PID 1. The
-/// kernel kills any that the caller may not signal when the caller exits.
+/// Kills every other process in the PID namespace and waits a limited time until all are gone; the caller must be
+/// its PID 1. The kernel kills any that the caller may not signal when the caller exits.
 pub fn kill_all_others() {
+    // `kill` also succeeds if only processes are left that the caller may not signal, such as a stub that is still root's.
+    let deadline = std::time::Instant::now() + KILL_TIMEOUT;
     // SAFETY: no memory is passed; -1 means every process of this namespace except the caller.
-    while unsafe { libc::kill(-1, libc::SIGKILL) } == 0 {
+    while unsafe { libc::kill(-1, libc::SIGKILL) } == 0 && std::time::Instant::now() < deadline {
         std::thread::sleep(KILL_POLL_INTERVAL);
     }
 }
 
 /// Interval between checks whether the killed processes are gone.
 const KILL_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(1);
+
+/// Maximum time to wait for them.
+const KILL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// Size of a `signalfd_siginfo`.
 const RECORD_BYTES: usize = 128;
