@@ -64,5 +64,5 @@ pub(crate) fn clock_and_failed_moves(backend: Backend) {
     subject.migrate_and_check(&lab, "n2");
     assert!(try_to_migrate(&lab, subject.pid(), "n3").is_err());
     assert_eq!(subject.send_command("check"), "ok");
-    assert!(!lab.node(1).logs().contains("waiting for home's clocks"));
+    assert!(!lab.node(1).logs().contains("waiting for the home node's clocks"));
 }

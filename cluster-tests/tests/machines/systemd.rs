@@ -151,7 +151,9 @@ impl Guest {
     fn go_away(&self, lab: &Lab) {
         wait_for("an answer from n2", || match try_to_migrate(lab, self.running.pid(), "n2") {
             Ok(()) => true,
-            Err(reason) if reason.contains("gave no answer") => false,
+            Err(reason) if ["did not reply", "did not answer"].iter().any(|text| reason.contains(text)) => {
+                false
+            }
             Err(reason) => panic!("{reason}\n{}", lab.node(2).logs()),
         });
     }

@@ -43,7 +43,7 @@ pub(crate) fn blocked_closes() {
     assert_colleague_is_served(&lab);
     await_event(other, "/stream was reset: worker has sent 256 or more files whose close blocks");
     writeln!(sender.stdin().unwrap()).unwrap();
-    await_event(other, "/datagrams is lost: worker has sent 256 or more files");
+    await_event(other, "/datagrams was dropped: worker has sent 256 or more files");
     assert_eq!(finish(sender), (0, "sent".into()));
     kill(file_system.outer_pid());
     wait_for("the user's next call", || {
