@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use migration::sys::ptrace::RESTART_ALWAYS;
+use machine::sys::ptrace::RESTART_ALWAYS;
 use migration::travel::image::SignalAction;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use serde::{Deserialize, Serialize};

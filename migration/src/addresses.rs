@@ -2,7 +2,7 @@
 //!
 //! | address | what | where |
 //! |---|---|---|
-//! | [`STUB_PAGE`](crate::sys::spawn::STUB_PAGE) | the only page of a stub process | at a guest, until a body is built |
+//! | [`STUB_PAGE`](machine::sys::spawn::STUB_PAGE) | the only page of a stub process | at a guest, until a body is built |
 //! | [`KERNEL_MAPPINGS_TEMP`] | the kernel's own mappings, while they are being relocated | at a guest, while a body is built |
 //! | [`SCRATCH`] | a page for the results of injected calls | in a program at home, while its state is captured |
 //! | [`RESERVED_REGIONS`] | homing's code and buffers ([`ReservedRegion`](crate::process::reserved_region::ReservedRegion)); deputy memory that is being freed gradually lies in the next free slot | in every process of a family |
@@ -39,7 +39,7 @@ pub(crate) fn stage_distances() -> impl Iterator<Item = i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::spawn::STUB_PAGE as STUB;
+    use machine::sys::spawn::STUB_PAGE as STUB;
 
     #[test]
     fn the_fixed_areas_do_not_overlap() {

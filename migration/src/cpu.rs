@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::arrive::stub::BuildError;
 use crate::process::tracee::Stopped;
-use crate::sys::xcr0;
 use crate::travel::image::{FamilyImage, ThreadImage};
+use machine::sys::xcr0;
 
 mod features;
 mod frames;

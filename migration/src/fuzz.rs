@@ -14,11 +14,11 @@ use crate::arrive::relayout::{ExistingMapping, LayoutStep, plan};
 use crate::cpu::CpuFeatures;
 use crate::leave::unused::UnusedMemory;
 use crate::process::reserved_region::ReservedRegion;
-use crate::procfs;
 use crate::travel::image::{FamilyImage, Layout, ProcessImage, SignalAction, ThreadImage};
 use crate::travel::layout::{self, Side};
 use crate::travel::pages::{self, PageRun};
 use crate::travel::{compression, digest};
+use machine::procfs;
 
 fn encoded<T: Serialize>(message: &T) -> Result<Vec<u8>, WireError> {
     let mut bytes = Vec::new();

@@ -4,6 +4,7 @@
 //!
 //! # Kernel behaviour that migration depends on
 #![doc = include_str!("kernel.md")]
+#![forbid(unsafe_code)]
 
 mod addresses;
 pub mod arrive;
@@ -16,8 +17,6 @@ pub mod leave;
 mod numbers;
 pub mod pinned;
 pub mod process;
-pub mod procfs;
-pub mod sys;
 pub mod travel;
 pub mod trial;
 pub mod vdso;

@@ -19,9 +19,9 @@ use crate::leave::freeze::FrozenProcess;
 use crate::process::call_site::RecoveryArea;
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::{TraceError, Waiter};
-use crate::sys::spawn;
 use crate::travel::image::{Layout, ProcessImage};
 use crate::travel::layout::{self, Side};
+use machine::sys::spawn;
 
 /// The results of the self-test, with the reasons for failures.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,6 +9,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use machine::procfs;
+use machine::sys::namespaces::{self, Flags};
+use machine::sys::ptrace::Resume;
 use migration::arrive::body::{Body, FilterInstruction};
 use migration::arrive::cgroups::FamilyCgroups;
 use migration::arrive::init::{ClockOffsets, FamilyInit};
@@ -22,9 +25,6 @@ use migration::leave::waits::Waits;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
-use migration::procfs;
-use migration::sys::namespaces::{self, Flags};
-use migration::sys::ptrace::Resume;
 use migration::travel::image::ProcessImage;
 use migration::travel::layout::{self, Side};
 use migration::travel::pages::{self, DirtyCriterion};
@@ -316,7 +316,7 @@ fn after_failures() {
         // Kill it at varying times between its start and its third capture, sometimes right after a signal.
         std::thread::sleep(Duration::from_micros(2_000 + round * 371 % 9_000));
         if round % 3 == 0 {
-            migration::sys::signal::kill(pid, 10).expect("cannot send SIGUSR1");
+            machine::sys::signal::kill(pid, 10).expect("cannot send SIGUSR1");
         }
         warden.kill().expect("cannot kill the warden");
         warden.wait().expect("cannot wait for the warden");
@@ -447,7 +447,7 @@ fn fill_home_pages(pid: u32, image: &ProcessImage, _memory: &File, uffd: std::os
         for addr in (vma.start..vma.end).step_by(4096) {
             let mut page = vec![0; 4096];
             if std::os::unix::fs::FileExt::read_exact_at(&source, &mut page, addr).is_ok() {
-                let _ = migration::sys::uffd::copy(uffd, addr, &page, true);
+                let _ = machine::sys::uffd::copy(uffd, addr, &page, true);
             }
         }
     }

@@ -7,11 +7,11 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
+use machine::sys::kernel;
 use migration::leave::freeze::FrozenProcess;
 use migration::leave::watch;
 use migration::process::call_site::RecoveryArea;
 use migration::process::tracee::Waiter;
-use migration::sys::kernel;
 use migration::travel::image::{Backing, Vma};
 use migration::travel::layout::{self, Side};
 use migration::travel::pages::DirtyCriterion;

@@ -4,12 +4,12 @@ mod common;
 
 use std::process::Command;
 
+use machine::sys::ptrace::{OPTIONS, Resume};
+use machine::sys::signal;
+use machine::sys::wait::Event;
 use migration::process::call_site::RecoveryArea;
 use migration::process::remote::Remote;
 use migration::process::tracee::{Running, TraceError, Waiter};
-use migration::sys::ptrace::{OPTIONS, Resume};
-use migration::sys::signal;
-use migration::sys::wait::Event;
 
 /// Runs the tests on the main thread only, because SIGCHLD must be blocked in every thread.
 fn main() {

@@ -1,6 +1,6 @@
 //! Process hardening for agents and wardens, which handle keys and the memory of programs.
 
-use migration::sys::{Errno, confine, spawn};
+use machine::sys::{Errno, confine, spawn};
 
 /// Closes all descriptors above standard error, so that nothing that this process starts inherits them. It must be called
 /// before the process opens any descriptor.

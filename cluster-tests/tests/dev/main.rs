@@ -158,7 +158,7 @@ fn an_agent_that_is_already_running_is_left_alone() {
     agent.kill().unwrap();
     agent.wait().unwrap();
     // Ignore errors: the directory is not mounted if the test runs in its own mount namespace.
-    let _ = migration::sys::namespaces::umount(&dev_env.run_dir().join("port/alone"));
+    let _ = machine::sys::namespaces::umount(&dev_env.run_dir().join("port/alone"));
     assert!(is_serving);
     assert_eq!(code, 1);
     assert!(dev.output().contains("an agent is already running"), "{}", dev.output());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use machine::proc::user_name;
 use machine::shares::Shares;
-use migration::sys::untrusted::{CONGESTED_THREADS, congested_since};
+use machine::sys::untrusted::{CONGESTED_THREADS, congested_since};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::sleep;
 

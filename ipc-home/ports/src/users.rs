@@ -61,7 +61,7 @@ impl PeerProcess {
     /// Identifies the peer of a local socket from the credentials that the kernel reports.
     pub(crate) fn from_socket_peer(socket: &impl AsFd, node: &str) -> io::Result<PeerProcess> {
         let peer = getsockopt(socket, sockopt::PeerCredentials)?;
-        let groups = migration::sys::peer::groups(socket.as_fd())?.to_vec();
+        let groups = machine::sys::peer::groups(socket.as_fd())?.to_vec();
         Ok(PeerProcess::new(
             node,
             peer.pid().unsigned_abs(),

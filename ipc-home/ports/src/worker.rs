@@ -12,8 +12,8 @@ use std::process::Stdio;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use migration::sys::untrusted::Untrusted;
-use migration::sys::{confine, messages, readiness};
+use machine::sys::untrusted::Untrusted;
+use machine::sys::{confine, messages, readiness};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 use rustix::net::{self, SocketAddrUnix, UCred};

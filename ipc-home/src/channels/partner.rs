@@ -6,9 +6,9 @@ use std::os::fd::AsFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
 
-use migration::procfs;
-use migration::sys::sockopt::refuse_descriptors;
-use migration::sys::untrusted::Untrusted;
+use machine::procfs;
+use machine::sys::sockopt::refuse_descriptors;
+use machine::sys::untrusted::Untrusted;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;

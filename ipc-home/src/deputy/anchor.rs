@@ -4,10 +4,10 @@
 //! the family comes home, the shadow thread becomes the program's thread again and keeps that block, so its pointers
 //! must be valid in the program.
 
+use machine::sys::{Errno, procvm};
 use migration::process::remote::Remote;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Stopped, TraceError};
-use migration::sys::{Errno, procvm};
 use migration::travel::pages::PAGE;
 
 use super::Deputy;

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use machine::procfs;
 use migration::process::deadline::{Deadline, is_interruption};
-use migration::procfs;
 use migration::travel::image::ProcessImage;
 
 use super::Deputy;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
-use migration::procfs;
+use machine::procfs;
 use rustix::fs::{getxattr, major, minor};
 
 use super::passed_fds;

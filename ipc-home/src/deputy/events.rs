@@ -1,9 +1,9 @@
 //! Handles the ptrace events of shadow threads, following the state machine in [`transitions`](super::transitions).
 
+use machine::sys::ptrace::{Registers, Resume};
+use machine::sys::wait::Event;
 use migration::process::call_site::TRAP_BYTES;
 use migration::process::tracee::{Running, Stopped};
-use migration::sys::ptrace::{Registers, Resume};
-use migration::sys::wait::Event;
 
 use super::Deputy;
 use super::idle::resume_idle;

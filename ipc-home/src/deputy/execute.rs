@@ -3,13 +3,13 @@
 use std::io;
 
 use bytes::Bytes;
+use machine::sys::procvm;
+use machine::sys::ptrace::{NO_CALL, Registers, Resume};
 use migration::arrive::restorer::Restorer as Injector;
 use migration::leave::deputize::{deputy_action, map_slot};
 use migration::process::remote::Remote;
 use migration::process::reserved_region::SLOT_BYTES;
 use migration::process::tracee::{Stopped, TraceError};
-use migration::sys::procvm;
-use migration::sys::ptrace::{NO_CALL, Registers, Resume};
 use migration::travel::image::SignalAction;
 
 use super::Deputy;

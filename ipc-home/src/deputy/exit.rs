@@ -1,11 +1,11 @@
 //! Terminates deputies with the same status as their bodies, so that their parents see the right wait status.
 
+use machine::sys::ptrace::Resume;
+use machine::sys::signal;
+use machine::sys::wait::Event;
 use migration::arrive::restorer::Restorer as Injector;
 use migration::process::remote::Remote;
 use migration::process::tracee::{Stopped, TraceError};
-use migration::sys::ptrace::Resume;
-use migration::sys::signal;
-use migration::sys::wait::Event;
 use migration::travel::image::SignalAction;
 
 use super::Deputy;

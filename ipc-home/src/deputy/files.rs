@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use machine::procfs;
 use migration::pinned::PinnedFile;
-use migration::procfs;
 use migration::travel::pages::PageRun;
 
 use super::leases::{Leases, file_id};

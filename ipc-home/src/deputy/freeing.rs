@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use machine::procfs;
 use migration::leave::unused::UnusedMemory;
 use migration::process::remote::Remote;
 use migration::process::tracee::{Stopped, TraceError, Waiter};
-use migration::procfs;
 
 use super::Deputy;
 use super::halt::with_saved_state;

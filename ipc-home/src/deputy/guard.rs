@@ -12,9 +12,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use machine::proc::user_name;
+use machine::procfs::user_of;
+use machine::sys::fanotify::{self, OpenRequest};
 use machine::user_files::Credentials;
-use migration::procfs::user_of;
-use migration::sys::fanotify::{self, OpenRequest};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::getegid;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};

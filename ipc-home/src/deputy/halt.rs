@@ -1,9 +1,9 @@
 //! Temporarily stops a shadow thread, so that the caller can inject calls that change the mappings of its process.
 
+use machine::sys::ptrace::{self, Resume};
+use machine::sys::wait::Event;
 use migration::process::call_site::restart_spurious_eintr;
 use migration::process::tracee::{Running, Stopped, TraceError, Waiter};
-use migration::sys::ptrace::{self, Resume};
-use migration::sys::wait::Event;
 
 use super::Deputy;
 use super::state::{ShadowState, Thread};

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use machine::sys::ptrace::Resume;
 use migration::process::tracee::Stopped;
-use migration::sys::ptrace::Resume;
 
 use super::Deputy;
 use super::state::{ShadowState, Thread};

@@ -14,9 +14,9 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::sync::Arc;
 
+use machine::procfs::{self, MapLine, user_of};
+use machine::sys::{Errno, lease, signal};
 use migration::pinned::PinnedFile;
-use migration::procfs::{self, MapLine, user_of};
-use migration::sys::{Errno, lease, signal};
 use migration::travel::layout::is_jvm_perf_data;
 use migration::travel::shared;
 

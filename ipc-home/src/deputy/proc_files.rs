@@ -5,10 +5,10 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
+use machine::procfs;
+use machine::sys::{pidfd, procvm};
 use migration::process::remote::Remote;
 use migration::process::tracee::{Stopped, TraceError};
-use migration::procfs;
-use migration::sys::{pidfd, procvm};
 use rustix::fs::fcntl_get_seals;
 
 use super::Deputy;

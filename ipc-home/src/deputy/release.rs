@@ -6,11 +6,11 @@ use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 use crate::syscall::marshal::PlacedCall;
 use crate::syscall::rest::{has_pointer, needs_memory};
 use bytes::Bytes;
+use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, SigInfo};
+use machine::sys::signal;
+use machine::sys::wait::Event;
 use migration::leave::deputize::ShadowThread;
 use migration::process::tracee::{Stopped, TraceError};
-use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, SigInfo};
-use migration::sys::signal;
-use migration::sys::wait::Event;
 use migration::travel::image::{FamilyImage, SignalAction};
 
 use super::Deputy;

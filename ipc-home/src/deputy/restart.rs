@@ -2,7 +2,7 @@
 
 use crate::protocol::{Attempt, FileClass};
 use crate::syscall::at_home::{Wait, at_home};
-use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER};
+use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER};
 
 /// Returns the kernel restart code (`ERESTART*`) for a call that a signal kept from being executed.
 ///

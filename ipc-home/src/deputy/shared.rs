@@ -18,8 +18,8 @@ use std::io;
 use std::ops::Range;
 use std::thread::{self, JoinHandle};
 
+use machine::procfs::{self, MapLine};
 use migration::leave::sharers;
-use migration::procfs::{self, MapLine};
 use migration::travel::image::{Backing, Layout, Vma};
 use migration::travel::pages::PAGE;
 use migration::travel::shared;

@@ -2,11 +2,11 @@
 
 use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 use bytes::Bytes;
+use machine::procfs;
+use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume, SigInfo};
+use machine::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, is_in};
 use migration::back::signals::{has_queue_space, real_time_set};
 use migration::process::tracee::Stopped;
-use migration::procfs;
-use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume, SigInfo};
-use migration::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, is_in};
 use migration::travel::image::{FamilyImage, ProcessImage, SignalAction};
 
 use super::Deputy;

@@ -3,7 +3,7 @@
 //! A family always migrates as a whole, so workers separate by way of home: a new program stays there, and a pool of forked
 //! workers is created there, where its pages are shared instead of copied.
 
-use migration::procfs;
+use machine::procfs;
 
 use super::Deputy;
 

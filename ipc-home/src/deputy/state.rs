@@ -5,9 +5,9 @@ use std::fs::File;
 use std::time::Instant;
 
 use bytes::Bytes;
+use machine::sys::ptrace::Registers;
 use migration::process::deadline::Deadline;
 use migration::process::tracee::{Running, Stopped, TraceError};
-use migration::sys::ptrace::Registers;
 use migration::travel::image::SignalAction;
 
 use super::freeing::Freeing;

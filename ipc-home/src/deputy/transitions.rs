@@ -5,7 +5,7 @@
 //! | idle | parks if there is work | listens | parks | resumes | |
 //! | in a call | resumes, or aborts the call if requested | listens | ends the call | resumes | ends the call |
 
-use migration::sys::wait::Event;
+use machine::sys::wait::Event;
 
 /// The state that a thread was in when it stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

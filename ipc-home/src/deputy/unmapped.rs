@@ -6,9 +6,9 @@ use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
+use machine::procfs;
 use migration::pinned::PinnedFile;
 use migration::process::tracee::{Stopped, TraceError};
-use migration::procfs;
 
 use super::Deputy;
 use super::execute::syscall_number;

@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::time::Instant;
 
 use bytes::Bytes;
+use machine::sys::ptrace::Registers;
 use migration::process::deadline::Deadline;
-use migration::sys::ptrace::Registers;
 use migration::travel::image::SignalAction;
 
 use super::execute::syscall_number;

@@ -1,11 +1,11 @@
 //! CPU time accounting across nodes. Each kernel counts only its own share, so results are corrected: calls executed at
 //! home get the time used on guests added, and local calls the time used on earlier nodes.
 
+use machine::procfs;
+use machine::sys::clock;
+use machine::sys::ptrace::Resume;
+use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
-use migration::procfs;
-use migration::sys::clock;
-use migration::sys::ptrace::Resume;
-use migration::sys::wait::Event;
 use migration::travel::image::ProcessImage;
 use migration::travel::supplement::{CpuAccount, CpuUsage, PeakRss};
 

@@ -3,9 +3,9 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use machine::sys::ptrace::{NO_CALL, RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume};
+use machine::sys::seccomp::{Notification, NotificationReply};
 use migration::process::tracee::{Running, Stopped, TraceError};
-use migration::sys::ptrace::{NO_CALL, RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume};
-use migration::sys::seccomp::{Notification, NotificationReply};
 use migration::travel::image::RemainingTimeout;
 
 use super::arguments::{mask_argument, with_remaining_timeout};

@@ -2,10 +2,10 @@
 
 use std::os::fd::AsFd;
 
+use machine::procfs;
+use machine::sys::clock;
+use machine::sys::seccomp::{self, Notification, NotificationReply};
 use migration::process::tracee::Running;
-use migration::procfs;
-use migration::sys::clock;
-use migration::sys::seccomp::{self, Notification, NotificationReply};
 
 use super::memory::MemoryView;
 use super::state::{PendingCall, ThreadState};

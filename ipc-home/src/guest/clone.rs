@@ -1,6 +1,6 @@
 //! Decodes the arguments of `clone`, `clone3`, `fork` and `vfork`.
 
-use migration::sys::ptrace::Registers;
+use machine::sys::ptrace::Registers;
 
 use super::low_u32;
 use super::state::PendingClone;

@@ -5,10 +5,10 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use machine::sys::ptrace::{RESTART_ALWAYS, Registers};
+use machine::sys::seccomp::NotificationReply;
 use migration::process::remote::Remote;
 use migration::process::tracee::{Running, Stopped};
-use migration::sys::ptrace::{RESTART_ALWAYS, Registers};
-use migration::sys::seccomp::NotificationReply;
 
 use super::calls::{rewind_to_syscall, skip_call};
 use super::effect::Effect;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use migration::sys::clock;
+use machine::sys::clock;
 
 use super::Guest;
 

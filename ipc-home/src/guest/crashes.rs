@@ -6,10 +6,10 @@
 //! because natively those threads would be dead.
 
 use bytes::Bytes;
+use machine::procfs;
+use machine::sys::ptrace::{Resume, SigInfo};
+use machine::sys::signal::{self, DUMPED_AT_HOME, bit, is_in};
 use migration::process::tracee::Stopped;
-use migration::procfs;
-use migration::sys::ptrace::{Resume, SigInfo};
-use migration::sys::signal::{self, DUMPED_AT_HOME, bit, is_in};
 use migration::travel::image::ThreadImage;
 
 use super::replies::is_restart;

@@ -1,9 +1,9 @@
 //! Handles the ptrace events of body threads and the resulting state transitions.
 
 use bytes::Bytes;
+use machine::sys::ptrace::Resume;
+use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
-use migration::sys::ptrace::Resume;
-use migration::sys::wait::Event;
 
 use super::come_home::wait_for_home;
 use super::effect::Effect;

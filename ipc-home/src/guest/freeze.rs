@@ -2,12 +2,12 @@
 
 use std::os::fd::AsFd;
 
+use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, SigInfo};
+use machine::sys::seccomp::{self, NotificationReply};
+use machine::sys::wait::Event;
 use migration::leave::freeze::{FrozenProcess, FrozenThread};
 use migration::leave::waits::Waits;
 use migration::process::tracee::{Running, Stopped, TraceError};
-use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, SigInfo};
-use migration::sys::seccomp::{self, NotificationReply};
-use migration::sys::wait::Event;
 use migration::travel::image::{ProcessImage, RemainingTimeout, ThreadImage};
 
 use super::calls::rewind_to_syscall;

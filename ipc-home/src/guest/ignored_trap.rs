@@ -2,8 +2,8 @@
 //! but keeps the flags and signal mask. The warden therefore remembers the action, and corrects what `sigaction` and a
 //! capture report.
 
+use machine::sys::seccomp::NotificationReply;
 use migration::process::tracee::{Running, Stopped};
-use migration::sys::seccomp::NotificationReply;
 use migration::travel::image::{ProcessImage, SignalAction};
 
 use super::memory::MemoryView;

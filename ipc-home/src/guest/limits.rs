@@ -1,8 +1,8 @@
 //! Applies the program's memory resource limits, which are set at home, to its bodies.
 
+use machine::sys::seccomp::NotificationReply;
 use migration::process::limits::{Limit, Limits};
 use migration::process::tracee::Running;
-use migration::sys::seccomp::NotificationReply;
 
 use super::Guest;
 use super::memory::MemoryView;

@@ -9,13 +9,13 @@ use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use machine::procfs;
+use machine::sys::ptrace::{Registers, Resume};
+use machine::sys::seccomp::NotificationReply;
+use machine::sys::uffd::{self, RegisterMode};
+use machine::sys::wait::Event;
 use migration::process::remote::Remote;
 use migration::process::tracee::{Running, Stopped};
-use migration::procfs;
-use migration::sys::ptrace::{Registers, Resume};
-use migration::sys::seccomp::NotificationReply;
-use migration::sys::uffd::{self, RegisterMode};
-use migration::sys::wait::Event;
 use migration::travel::image::{Advice, Backing, Vma};
 use migration::travel::layout;
 

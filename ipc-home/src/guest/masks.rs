@@ -6,10 +6,10 @@
 //! handler, because the thread blocks that signal anyway whenever it runs while one is pending.
 
 use bytes::Bytes;
+use machine::procfs::{self, SignalSets};
+use machine::sys::seccomp::NotificationReply;
+use machine::sys::signal::{REAL_TIME, bit, is_in};
 use migration::process::tracee::Running;
-use migration::procfs::{self, SignalSets};
-use migration::sys::seccomp::NotificationReply;
-use migration::sys::signal::{REAL_TIME, bit, is_in};
 use migration::travel::image::SignalAction;
 
 use super::memory::MemoryView;

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 
-use migration::sys::{Errno, kernel, procvm, uffd};
+use machine::sys::{Errno, kernel, procvm, uffd};
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use super::Guest;

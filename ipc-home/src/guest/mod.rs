@@ -56,12 +56,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use machine::sys::ptrace::Resume;
+use machine::sys::{pidfd, signal};
 use migration::arrive::body::Body;
 use migration::process::limits::Limits;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Stopped, Waiter};
-use migration::sys::ptrace::Resume;
-use migration::sys::{pidfd, signal};
 use migration::travel::image::{Backing, ProcessImage};
 use migration::travel::supplement::CpuAccount;
 use migration::travel::tracking::SharedWriteHistory;
@@ -111,7 +111,7 @@ pub struct Guest {
     pressure: pressure::Pressure,
     /// A request to come home has been sent since the family last started running.
     has_requested_home: bool,
-    original_siginfos: HashMap<i32, migration::sys::ptrace::SigInfo>,
+    original_siginfos: HashMap<i32, machine::sys::ptrace::SigInfo>,
 }
 
 impl Guest {

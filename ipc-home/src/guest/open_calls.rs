@@ -3,8 +3,8 @@
 //! the call and report its outcome.
 
 use bytes::Bytes;
+use machine::sys::ptrace::{NO_CALL, RESTART_ALWAYS, Registers};
 use migration::process::tracee::{Stopped, TraceError};
-use migration::sys::ptrace::{NO_CALL, RESTART_ALWAYS, Registers};
 
 use super::calls::SYSCALL_BYTES;
 use super::memory::MemoryView;

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use migration::procfs;
+use machine::procfs;
 use migration::travel::clean;
 use migration::travel::pages::PAGE;
 

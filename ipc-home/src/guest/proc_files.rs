@@ -3,7 +3,7 @@
 use std::ffi::CStr;
 
 use bytes::Bytes;
-use migration::procfs;
+use machine::procfs;
 
 use super::Guest;
 use crate::proc_files::{self, mappings};

@@ -1,8 +1,8 @@
 //! Emulates process_vm_readv(2) and process_vm_writev(2) between processes of the family, as used by MPI and similar
 //! libraries.
 
+use machine::sys::seccomp::NotificationReply;
 use migration::process::tracee::Running;
-use migration::sys::seccomp::NotificationReply;
 
 use super::memory::MemoryView;
 use super::state::{PendingCall, ThreadState};

@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::ops::Range;
 
-use migration::procfs;
-use migration::sys::{kernel, pagemap, procmap};
+use machine::procfs;
+use machine::sys::{kernel, pagemap, procmap};
 use migration::travel::pages::PAGE;
 
 /// How a system call accesses memory.

@@ -6,10 +6,10 @@
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use machine::sys::ptrace::{Registers, Resume};
+use machine::sys::seccomp;
 use migration::process::remote::Remote;
 use migration::process::tracee::Stopped;
-use migration::sys::ptrace::{Registers, Resume};
-use migration::sys::seccomp;
 use migration::travel::image::{Backing, ProcessImage};
 use migration::travel::pages::PAGE;
 use rangemap::RangeSet;

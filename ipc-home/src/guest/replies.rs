@@ -5,12 +5,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use migration::process::tracee::{Running, Stopped};
-use migration::procfs;
-use migration::sys::ptrace::{
+use machine::procfs;
+use machine::sys::ptrace::{
     NO_CALL, RESTART_ALWAYS, RESTART_BLOCK, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers, Resume,
 };
-use migration::sys::seccomp::{self, NotificationReply};
+use machine::sys::seccomp::{self, NotificationReply};
+use migration::process::tracee::{Running, Stopped};
 use migration::travel::image::RemainingTimeout;
 
 use super::calls::{rewind_to_syscall, skip_call};

@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use machine::procfs;
+use machine::sys::ptrace::{Registers, Resume, SigInfo};
+use machine::sys::wait::Event;
+use machine::sys::{procvm, signal};
 use migration::process::tracee::Stopped;
-use migration::procfs;
-use migration::sys::ptrace::{Registers, Resume, SigInfo};
-use migration::sys::wait::Event;
-use migration::sys::{procvm, signal};
 
 use super::effect::Effect;
 use super::memory::MemoryView;

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use machine::sys::ptrace::{Registers, Resume};
 use migration::process::tracee::{Running, Stopped};
-use migration::sys::ptrace::{Registers, Resume};
 use migration::travel::supplement::CpuAccount;
 use migration::travel::uffd_events::UffdEvents;
 
@@ -263,7 +263,7 @@ impl Guest {
             None => Arc::clone(&process.uffd_events),
         };
         let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{outer_pid}/mem"));
-        let pidfd = migration::sys::pidfd::open(outer_pid);
+        let pidfd = machine::sys::pidfd::open(outer_pid);
         let (Ok(memory), Ok(pidfd)) = (memory, pidfd) else { return };
         let child = BodyProcess {
             outer_pid,

@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
+use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use migration::arrive::sharing::SharedMemory;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Stopped};
-use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use migration::travel::image::{RemainingTimeout, SignalAction, SpecialVma};
 use migration::travel::layout::Side;
 use migration::travel::supplement::CpuAccount;
@@ -83,7 +83,7 @@ impl BodyProcess {
     pub(super) fn pagemap(&self) -> Option<&File> {
         let open = || File::open(format!("/proc/{}/pagemap", self.outer_pid)).ok();
         self.pagemap
-            .get_or_init(|| (migration::sys::pagemap::guard_category() != 0).then(open).flatten())
+            .get_or_init(|| (machine::sys::pagemap::guard_category() != 0).then(open).flatten())
             .as_ref()
     }
 

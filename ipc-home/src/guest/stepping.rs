@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use machine::sys::ptrace::{self, FAULT_SIGNALS, Resume, SigInfo};
+use machine::sys::signal;
+use machine::sys::wait::Event;
 use migration::process::tracee::{Running, Stopped, TraceError};
-use migration::sys::ptrace::{self, FAULT_SIGNALS, Resume, SigInfo};
-use migration::sys::signal;
-use migration::sys::wait::Event;
 
 use super::Guest;
 use super::state::ThreadState;

@@ -1,7 +1,7 @@
 //! The guest's per-thread data.
 
 use bytes::Bytes;
-use migration::sys::ptrace::SigInfo;
+use machine::sys::ptrace::SigInfo;
 use migration::travel::supplement::CpuUsage;
 
 use super::direct::PollCache;

@@ -7,9 +7,9 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use machine::sys::ptrace::{Registers, Resume};
 use migration::process::remote::Remote;
 use migration::process::tracee::{Stopped, TraceError};
-use migration::sys::ptrace::{Registers, Resume};
 use migration::travel::pages::PAGE;
 use rangemap::RangeSet;
 

@@ -4,8 +4,8 @@
 use std::fmt::Write;
 use std::ops::Range;
 
+use machine::procfs::{self, MapLine};
 use migration::arrive::sharing::MAPPED_NAME;
-use migration::procfs::{self, MapLine};
 
 /// The `/proc/PID` files that list mappings.
 pub(crate) const NAMES: [&str; 3] = ["maps", "smaps", "smaps_rollup"];

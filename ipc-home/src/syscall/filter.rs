@@ -11,7 +11,7 @@
 
 use std::ops::Range;
 
-use migration::sys::seccomp::ALL_THREADS_FLAGS;
+use machine::sys::seccomp::ALL_THREADS_FLAGS;
 
 use super::classify::{FilterRule, Trap, filter_rule};
 use super::table::{NR_END, row};

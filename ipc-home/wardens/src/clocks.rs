@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use migration::sys::{Errno, clock};
+use machine::sys::{Errno, clock};
 use serde::{Deserialize, Serialize};
 
 /// Two clocks at one instant, in nanoseconds.

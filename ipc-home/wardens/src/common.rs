@@ -127,7 +127,7 @@ pub(super) fn watch_with_backpressure(
     wait_for_space: impl AsyncFn() + 'static,
     mut ready: impl FnMut(&OwnedFd) -> Readiness + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    let watched = migration::sys::readiness::readable(descriptor.try_clone()?)?;
+    let watched = machine::sys::readiness::readable(descriptor.try_clone()?)?;
     Ok(tokio::task::spawn_local(async move {
         while let Ok(mut guard) = watched.readable().await {
             wait_for_space().await;

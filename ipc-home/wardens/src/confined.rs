@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use ipc_home::confinement::{ConfinementPolicy, Profile};
-use migration::procfs;
+use machine::procfs;
 
 /// Saves the restrictions of a process that is about to execute its program.
 ///

@@ -21,7 +21,7 @@ use std::env;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use migration::sys::kernel;
+use machine::sys::kernel;
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::clocks::Clocks;

@@ -12,11 +12,11 @@ use crate::arrive::stub::{BuildError, Stub, take_fd};
 use crate::cpu;
 use crate::process::remote::Remote;
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
-use crate::procfs;
-use crate::sys::{Errno, seccomp};
 use crate::travel::image::{ProcessImage, ThreadImage};
 use crate::travel::uffd_events::UffdEvents;
 use crate::vdso::{Vdso, VvarField};
+use machine::procfs;
+use machine::sys::{Errno, seccomp};
 
 /// One instruction of a seccomp filter (`struct sock_filter`). The caller supplies the filter; this crate does not
 /// interpret it.

@@ -13,7 +13,6 @@
 
 mod delegation;
 mod hierarchy;
-mod mount;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -27,10 +26,10 @@ use rustix::fs::{AtFlags, unlinkat};
 use rustix::io::Errno;
 use transport::NodeId;
 
-pub use delegation::{Delegation, GUESTS_UNIT, accept_delegation, is_systemd_booted};
+pub use delegation::{Delegation, GUESTS_UNIT, accept_delegation};
 pub use hierarchy::CONTROLLERS;
 use hierarchy::{Hierarchy, groups_of, hierarchies, hierarchies_with};
-pub use mount::{CgroupMount, membership_file};
+use machine::cgroup::membership_file;
 
 /// The cgroups of one family: one in each hierarchy that has a relevant controller.
 #[derive(Debug, Default)]

@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use crate::arrive::stub::BuildError;
 use crate::process::remote::Remote;
 use crate::process::reserved_region::ReservedRegion;
-use crate::sys::Errno;
+use machine::sys::Errno;
 
 /// The descriptor number under which a stub process inherits the family's user namespace.
 pub(crate) const FAMILY_USERNS_FD: RawFd = 0;

@@ -21,8 +21,8 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use crate::arrive::cgroups::FamilyCgroups;
 use crate::arrive::sharing::SharedMemory;
-use crate::sys::namespaces::{self, NamespaceError};
-use crate::sys::{Errno, fds, signal, spawn};
+use machine::sys::namespaces::{self, NamespaceError};
+use machine::sys::{Errno, fds, signal, spawn};
 
 /// How far the family's clocks are ahead of the machine's own, in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -13,10 +13,10 @@ use crate::arrive::mappings::{map, restore, staging_mapping};
 use crate::arrive::stub::BuildError;
 use crate::process::batch::Batch;
 use crate::process::remote::{Remote, mremap_args};
-use crate::procfs;
-use crate::sys::pagemap::{self, PRESENT, Query, SWAPPED, ZERO};
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages;
+use machine::procfs;
+use machine::sys::pagemap::{self, PRESENT, Query, SWAPPED, ZERO};
 
 /// Checks every anonymous mapping of a stopped process, and recreates those that are split.
 ///

@@ -9,8 +9,8 @@ use crate::cpu::tiles;
 use crate::process::batch::Batch;
 use crate::process::remote::Remote;
 use crate::process::reserved_region::ReservedRegion;
-use crate::sys::signal::bit;
 use crate::travel::image::{MmFields, ProcessImage, SignalAction, ThreadImage};
+use machine::sys::signal::bit;
 
 /// Restores kernel state with calls injected into a traced process, using scratch memory for their arguments.
 #[derive(Debug)]

@@ -17,9 +17,9 @@ use crate::arrive::mappings::advise;
 use crate::process::batch::Batch;
 use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
-use crate::procfs;
 use crate::travel::image::{Backing, Vma};
 use crate::travel::shared;
+use machine::procfs;
 
 /// A cloneable handle to a family's shared memory file.
 #[derive(Clone, Debug)]

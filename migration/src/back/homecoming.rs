@@ -21,12 +21,12 @@ use crate::process::call_site::SYSCALL;
 use crate::process::remote::Remote;
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
-use crate::procfs::{self, MapLine};
-use crate::sys::procvm;
-use crate::sys::ptrace::OPTIONS;
 use crate::travel::image::{Backing, Layout, ProcessImage, Vma};
 use crate::travel::pages::{PAGE_BYTES, PageRun};
 use crate::vdso::Vdso;
+use machine::procfs::{self, MapLine};
+use machine::sys::procvm;
+use machine::sys::ptrace::OPTIONS;
 
 /// Changes the deputy's mappings to the body's layout and moves staged memory to its final addresses. The remaining
 /// pages can be written afterwards.

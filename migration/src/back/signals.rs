@@ -9,11 +9,11 @@ use crate::arrive::stub::BuildError;
 use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Remote;
 use crate::process::tracee::{Stopped, Waiter};
-use crate::procfs;
-use crate::sys::procvm;
-use crate::sys::ptrace::{self, Queue, SigInfo};
-use crate::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
 use crate::travel::image::{ProcessImage, SignalAction, ThreadImage};
+use machine::procfs;
+use machine::sys::procvm;
+use machine::sys::ptrace::{self, Queue, SigInfo};
+use machine::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
 
 /// Makes a new program ignore SIGTRAP, as it would have inherited: its deputy's traps have reset the action.
 ///

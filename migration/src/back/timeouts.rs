@@ -12,11 +12,11 @@ use crate::leave::waits::BlockedCall;
 use crate::process::call_site::restart_spurious_eintr;
 use crate::process::deadline::{Deadline, is_interruption};
 use crate::process::tracee::{Running, TraceError, Waiter};
-use crate::procfs;
-use crate::sys::Errno;
-use crate::sys::ptrace::{NO_CALL, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers};
-use crate::sys::wait::Event;
 use crate::travel::image::ProcessImage;
+use machine::procfs;
+use machine::sys::Errno;
+use machine::sys::ptrace::{NO_CALL, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers};
+use machine::sys::wait::Event;
 
 /// The hidden subcommand that starts the helper process. Its arguments are [`TimedWait`]s.
 pub const VERB: &str = "end-waits";

@@ -9,8 +9,8 @@ use std::io;
 use rangemap::RangeSet;
 
 use crate::pinned::PinnedFile;
-use crate::procfs;
 use crate::travel::pages::{self, PAGE, PAGE_BYTES, PageRun};
+use machine::procfs;
 
 /// Writes a batch of pages into a deputy, except for those that lie beyond the end of their file.
 ///

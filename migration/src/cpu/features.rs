@@ -280,6 +280,12 @@ mod tests {
     use crate::cpu::CpuFeatures;
 
     #[test]
+    fn sse2_and_an_xsave_area_are_detected() {
+        let cpu = CpuFeatures::detect();
+        assert!(cpu.flags.iter().any(|flag| flag == "sse2") && cpu.xsave_bytes >= 512);
+    }
+
+    #[test]
     fn detected_features_match_cpuinfo() {
         let (listed, offered) = (cpuinfo_flags(), CpuFeatures::detect().flags);
         let known: Vec<&String> = listed.iter().filter(|flag| is_user_feature(flag)).collect();

@@ -5,7 +5,7 @@ use std::io;
 
 use super::CpuFeatures;
 use super::registers::{self, AVX, PKRU, SSE};
-use crate::procfs;
+use machine::procfs;
 
 /// An x86-64 microarchitecture level, as compilers and distributions define them. A program can be started so that it
 /// uses no features above it.

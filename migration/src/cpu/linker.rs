@@ -8,7 +8,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use crate::procfs::{self, MapLine};
+use machine::procfs::{self, MapLine};
 
 /// Makes a program's dynamic linker reserve enough stack for any CPU. Does nothing if the program has no such linker or
 /// the linker is not initialised yet.

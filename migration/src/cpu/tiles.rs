@@ -6,7 +6,7 @@
 //! (Documentation/arch/x86/xstate.rst).
 
 use crate::process::batch::Batch;
-use crate::sys::xcr0;
+use machine::sys::xcr0;
 
 /// Returns the `arch_prctl` arguments that write the permitted components to `address`, or `None` if this machine has
 /// no AMX.

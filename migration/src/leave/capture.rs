@@ -12,10 +12,10 @@ use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Remote;
 use crate::process::scratch;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
-use crate::procfs;
-use crate::sys::ptrace::{self, Queue, Registers, RseqArea, SigInfo};
 use crate::travel::image::{Layout, MmFields, ProcessImage, SignalAction, ThreadImage};
 use crate::travel::supplement::CpuUsage;
+use machine::procfs;
+use machine::sys::ptrace::{self, Queue, Registers, RseqArea, SigInfo};
 
 /// An error from capturing a process.
 #[derive(Debug, thiserror::Error)]
@@ -301,7 +301,7 @@ mod tests {
 
     use super::*;
     use crate::process::tracee::Running;
-    use crate::sys::signal;
+    use machine::sys::signal;
 
     #[test]
     fn at_most_4096_pending_signals_are_captured() {

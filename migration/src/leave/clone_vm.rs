@@ -4,8 +4,8 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use super::sharers::all_pids;
-use crate::procfs;
-use crate::sys::kcmp;
+use machine::procfs;
+use machine::sys::kcmp;
 
 /// Searches all processes for a CLONE_VM sibling of `pid`.
 ///

@@ -16,9 +16,9 @@ use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Remote;
 use crate::process::reserved_region::{ReservedRegion, SLOT_BYTES};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
-use crate::sys::ptrace::{EXIT_KILL, OPTIONS};
-use crate::sys::signal;
 use crate::travel::image::{Backing, Layout, ProcessImage, SignalAction};
+use machine::sys::ptrace::{EXIT_KILL, OPTIONS};
+use machine::sys::signal;
 
 /// A shadow thread that is stopped and has not made its first call yet.
 #[derive(Debug)]
@@ -94,7 +94,7 @@ pub fn map_slot(
     let args = [reserved_region.slot(index), SLOT_BYTES, protection, flags as u64, u64::MAX, 0];
     match remote.call(libc::SYS_mmap, args)? {
         // A slot left by an earlier thread with this index can be reused.
-        Ok(_) | Err(crate::sys::Errno(libc::EEXIST)) => Ok(()),
+        Ok(_) | Err(machine::sys::Errno(libc::EEXIST)) => Ok(()),
         Err(errno) => Err(TraceError::Kernel { what: "mapping a call buffer", tid: 0, errno }),
     }
 }

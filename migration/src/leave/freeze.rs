@@ -8,10 +8,10 @@ use crate::back::timeouts::{TimedWait, tag_call};
 use crate::leave::waits::{Waits, tag_poll};
 use crate::process::call_site::restart_spurious_eintr;
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
-use crate::procfs;
-use crate::sys::ptrace::{OPTIONS, Resume, SigInfo};
-use crate::sys::wait::Event;
 use crate::vdso::Vdso;
+use machine::procfs;
+use machine::sys::ptrace::{OPTIONS, Resume, SigInfo};
+use machine::sys::wait::Event;
 
 /// An error from freezing a process. The process keeps running as before.
 #[derive(Debug, thiserror::Error)]
@@ -279,7 +279,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
-    use crate::sys::signal;
+    use machine::sys::signal;
 
     /// Starts a shell that waits for input, and stops it as a tracee.
     fn stopped_shell(script: &str, waiter: &Waiter) -> (std::process::Child, Stopped) {

@@ -11,7 +11,7 @@ use syscalls::vocabulary::{Class, CloneFlags, Special};
 use super::clone_vm;
 use super::waits::BlockedCall;
 use crate::process::reserved_region::SLOTS_MAX;
-use crate::procfs;
+use machine::procfs;
 
 /// Returns all obstacles to migrating a process, as messages that say what to do about them.
 ///

@@ -7,7 +7,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
-use crate::procfs::{self, MapLine};
+use machine::procfs::{self, MapLine};
 
 /// Returns whether the segment behind this mapping may migrate with the process.
 pub(crate) fn may_migrate(pid: u32, map: &MapLine, memory: &File) -> bool {

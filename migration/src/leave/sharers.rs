@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use rustix::fs::{SealFlags, fcntl_get_seals};
 
 use super::segments;
-use crate::procfs::{self, MapLine};
 use crate::travel::shared;
+use machine::procfs::{self, MapLine};
 
 /// A group of processes that share memory and so migrate together.
 #[derive(Debug, Default)]

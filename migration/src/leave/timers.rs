@@ -9,8 +9,8 @@ use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Remote;
 use crate::process::scratch;
 use crate::process::tracee::{TraceError, Waiter};
-use crate::procfs;
-use crate::sys::signal::bit;
+use machine::procfs;
+use machine::sys::signal::bit;
 
 /// Returns whether the signal handlers of a process suggest that it uses a CPU-time interval timer.
 ///

@@ -12,9 +12,9 @@ use crate::process::batch::Batch;
 use crate::process::remote::{Remote, mremap_args};
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::TraceError;
-use crate::sys::Errno;
 use crate::travel::image::Layout;
 use crate::travel::layout::free_range_excluding;
+use machine::sys::Errno;
 
 /// The memory of one deputy that still has to be freed.
 #[derive(Debug)]

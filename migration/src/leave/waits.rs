@@ -12,9 +12,9 @@ use syscalls::rest::{self, RESTART, identify_restarted_call};
 
 use crate::process::deadline::{self, Deadline};
 use crate::process::tracee::{Stopped, TraceError};
-use crate::procfs;
-use crate::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use crate::travel::image::RemainingTimeout;
+use machine::procfs;
+use machine::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 
 /// The blocking calls of a process's threads, by thread ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -218,7 +218,7 @@ fn waited_ns(pid: u32, tid: u32) -> Option<u64> {
     let since = exec_start_ns(&format!("/proc/{pid}/task/{tid}"))?;
     let stat = procfs::read_text(format!("/proc/{pid}/task/{tid}/stat")).ok()?;
     let cpu = stat.rsplit_once(')')?.1.split_whitespace().nth(CPU_FIELD - 3)?.parse().ok()?;
-    let now = crate::sys::clock::on_cpu(cpu, || exec_start_ns("/proc/thread-self")).ok()??;
+    let now = machine::sys::clock::on_cpu(cpu, || exec_start_ns("/proc/thread-self")).ok()??;
     // The kernel resets `exec_start` to zero when it wakes a thread on another CPU.
     let is_still_asleep = procfs::state(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S');
     now.checked_sub(since).filter(|_| since != 0 && is_still_asleep)

@@ -9,8 +9,8 @@ use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Remote;
 use crate::process::scratch;
 use crate::process::tracee::{TraceError, Waiter};
-use crate::sys::{Errno, fds, kernel, pidfd, uffd};
 use crate::travel::uffd_events::UffdEvents;
+use machine::sys::{Errno, fds, kernel, pidfd, uffd};
 
 /// Opens a userfaultfd in a briefly frozen program. It tracks writes until it is closed, and leaves no trace in the
 /// program. Returns `None` if the kernel or the program's own seccomp filter refuses; all memory is then sent while the

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 
 use crate::process::remote::{Remote, syscall_result};
 use crate::process::tracee::TraceError;
-use crate::sys::Errno;
+use machine::sys::Errno;
 
 /// A list of calls to inject, whose arguments do not depend on each other's results.
 #[derive(Debug, Default)]

@@ -14,8 +14,8 @@ use rustix::net::sockopt::{self, socket_timeout};
 use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr};
 use syscalls::rest::{self, Timeout};
 
-use crate::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_IF_WANTED, Registers};
-use crate::sys::{clock, pidfd};
+use machine::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_IF_WANTED, Registers};
+use machine::sys::{clock, pidfd};
 
 /// The timeout of one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

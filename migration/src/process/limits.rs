@@ -5,7 +5,7 @@ use std::io;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde::{Deserialize, Serialize};
 
-use crate::procfs;
+use machine::procfs;
 
 /// The limits on address space, data, stack and locked memory. All other limits apply only at home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,10 +7,10 @@ use std::os::unix::fs::FileExt;
 
 use crate::process::call_site::{CallSite, RecoveryArea, TRAP_BYTES, TRAP_CODE};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
-use crate::sys::Errno;
-use crate::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers, Resume, SUSPEND_FILTER};
-use crate::sys::signal::{self, bit};
-use crate::sys::wait::Event;
+use machine::sys::Errno;
+use machine::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers, Resume, SUSPEND_FILTER};
+use machine::sys::signal::{self, bit};
+use machine::sys::wait::Event;
 
 /// A stopped thread into which system calls can be injected.
 ///

@@ -9,9 +9,9 @@ use std::os::unix::fs::FileExt;
 use crate::addresses::SCRATCH as ADDRESS;
 use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
-use crate::procfs::MapLine;
-use crate::sys::Errno;
 use crate::travel::pages::PAGE_BYTES;
+use machine::procfs::MapLine;
+use machine::sys::Errno;
 
 /// Maps the scratch page, or reuses one that was left behind, and returns its address.
 ///

@@ -14,10 +14,10 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use crate::cpu;
-use crate::procfs;
-use crate::sys::ptrace::{self, Queue, Registers, Resume, SigInfo};
-use crate::sys::wait::{self, Event};
-use crate::sys::{Errno, signal};
+use machine::procfs;
+use machine::sys::ptrace::{self, Queue, Registers, Resume, SigInfo};
+use machine::sys::wait::{self, Event};
+use machine::sys::{Errno, signal};
 
 /// An error from a ptrace operation on a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

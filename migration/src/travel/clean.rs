@@ -10,10 +10,10 @@ use crate::leave::capture::abort_rseq_section;
 use crate::process::batch::Batch;
 use crate::process::remote::Remote;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
-use crate::sys::ptrace;
 use crate::travel::image::Backing;
 use crate::travel::layout::{self, Side};
 use crate::travel::tracking::SharedWriteHistory;
+use machine::sys::ptrace;
 
 /// Returns the clean pages in the file mappings of a body whose threads are all stopped. Locked pages are left out.
 ///

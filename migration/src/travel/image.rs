@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::process::deadline::Deadline;
-pub use crate::sys::ptrace::{Registers, RseqArea};
 use crate::travel::pages::{PAGE, PageRun};
 use crate::travel::supplement::Supplement;
+pub use machine::sys::ptrace::{Registers, RseqArea};
 
 /// The state of a family that is sent after the freeze.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

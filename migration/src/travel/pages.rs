@@ -7,9 +7,9 @@ use std::os::unix::fs::FileExt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::sys::pagemap::{self, Query};
-use crate::sys::{Errno, procvm, uffd};
 use crate::travel::image::{self, Backing, InvalidMemoryRange, Layout};
+use machine::sys::pagemap::{self, Query};
+use machine::sys::{Errno, procvm, uffd};
 
 /// Page size, for address arithmetic.
 pub const PAGE: u64 = 4096;

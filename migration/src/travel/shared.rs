@@ -13,7 +13,7 @@ use rustix::fs::{FallocateFlags, SeekFrom, fallocate, major, minor, seek};
 use rustix::io::Errno;
 
 use crate::pinned::PinnedFile;
-use crate::procfs::{self, MapLine};
+use machine::procfs::{self, MapLine};
 
 /// Returns the ID of the shared memory object behind a mapping of a process at home.
 ///

@@ -14,17 +14,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rangemap::RangeSet;
 
 use crate::arrive::relayout::{ExistingMapping, LayoutStep, plan};
-use crate::sys::kernel;
-use crate::sys::pagemap::{self, Query, Region};
-use crate::sys::uffd::{self, RegisterMode};
-use crate::sys::{
-    Errno, pagemap::FILE, pagemap::PRESENT, pagemap::SWAPPED, pagemap::WRITTEN, pagemap::ZERO,
-    pagemap::guard_category, pagemap::without_guards,
-};
 use crate::travel::holes;
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages::{DirtyCriterion, PAGE, PageRun, push};
 use crate::travel::uffd_events::UffdEvents;
+use machine::sys::kernel;
+use machine::sys::pagemap::{self, Query, Region};
+use machine::sys::uffd::{self, RegisterMode};
+use machine::sys::{
+    Errno, pagemap::FILE, pagemap::PRESENT, pagemap::SWAPPED, pagemap::WRITTEN, pagemap::ZERO,
+    pagemap::guard_category, pagemap::without_guards,
+};
 
 /// Whether the process is running, which determines what a round may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,9 +12,9 @@ use std::thread;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::sys::uffd::{self, Event};
-use crate::sys::{Errno, kernel};
 use crate::travel::pages::PAGE;
+use machine::sys::uffd::{self, Event};
+use machine::sys::{Errno, kernel};
 
 /// The events of one userfaultfd, in order. The memory is unregistered once this value and all duplicates of the
 /// descriptor are dropped.
@@ -138,8 +138,8 @@ mod tests {
     use std::fs::File;
 
     use super::*;
-    use crate::sys::pagemap::{self, PRESENT, Query, WRITTEN};
-    use crate::sys::uffd::{Purpose, RegisterMode};
+    use machine::sys::pagemap::{self, PRESENT, Query, WRITTEN};
+    use machine::sys::uffd::{Purpose, RegisterMode};
 
     /// Returns the indexes of the pages that were written since they were installed or last protected.
     fn written(pagemap: &File, start: u64, protect: Option<BorrowedFd<'_>>) -> Vec<u64> {

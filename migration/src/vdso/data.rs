@@ -9,10 +9,10 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::procfs;
-use crate::sys::clock::{self, RawTimespec};
-use crate::sys::procvm;
 use crate::travel::pages::PAGE_BYTES;
+use machine::procfs;
+use machine::sys::clock::{self, RawTimespec};
+use machine::sys::procvm;
 
 /// The position of a value in `[vvar]` that a system call also returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

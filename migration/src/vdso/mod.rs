@@ -27,10 +27,10 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use crate::process::call_site::SYSCALL;
-use crate::sys::ptrace::Registers;
 use crate::travel::image::SpecialVma;
 use crate::travel::pages::PAGE_BYTES;
 use bridge::Bridge;
+use machine::sys::ptrace::Registers;
 
 pub use data::VvarField;
 pub use image::Image;
@@ -173,8 +173,8 @@ pub(crate) const NAME: &str = "[vdso]";
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
     use super::*;
-    use crate::procfs;
-    use crate::sys::ptrace::NO_CALL;
+    use machine::procfs;
+    use machine::sys::ptrace::NO_CALL;
 
     #[test]
     fn a_thread_in_a_system_call_does_not_count_as_inside() {

@@ -10,8 +10,8 @@ use crate::addresses::KERNEL_MAPPINGS_TEMP;
 use crate::arrive::stub::BuildError;
 use crate::process::remote::{Remote, mremap_args};
 use crate::process::reserved_region::ReservedRegion;
-use crate::procfs::{self, MapLine};
 use crate::travel::image::SpecialVma;
+use machine::procfs::{self, MapLine};
 
 /// A process that is being built, with its region for node-local mappings.
 pub(crate) struct TargetProcess<'a> {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use migration::procfs;
+use machine::procfs;
 
 /// Asserts that the process is fully sandboxed, with its own UID and only CAP_CHECKPOINT_RESTORE in its own user
 /// namespace.

@@ -15,7 +15,7 @@ use cluster::queue::AttemptEnd;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use machine::proc;
-use migration::sys::{fds, spawn};
+use machine::sys::{fds, spawn};
 use rustix::fs::Mode;
 use transport::wire;
 
@@ -114,7 +114,7 @@ fn wait_for_go(parent: &OwnedFd) -> io::Result<(OwnedFd, OwnedFd)> {
 }
 
 fn become_owner(launch: &Launch) -> io::Result<()> {
-    Ok(migration::sys::confine::become_user(launch.owner.uid, launch.owner.gid, &launch.owner.groups)?)
+    Ok(machine::sys::confine::become_user(launch.owner.uid, launch.owner.gid, &launch.owner.groups)?)
 }
 
 fn exec_program(launch: &Launch) -> Failure {

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use machine::mark::RunMark;
 use machine::proc::{self, Process};
-use migration::procfs;
-use migration::sys::{Errno, pidfd};
+use machine::procfs;
+use machine::sys::{Errno, pidfd};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;

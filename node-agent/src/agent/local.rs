@@ -10,7 +10,7 @@ use cluster::queue::Owner;
 use machine::client::ClientStream;
 use machine::exit::{ExitCode, Failure};
 use machine::shares::{Claim, Shares};
-use migration::sys::{Errno, peer, sockopt};
+use machine::sys::{Errno, peer, sockopt};
 use tokio::net::unix::UCred;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;

@@ -15,7 +15,7 @@ use std::process::{Command, ExitStatus, Stdio};
 
 use machine::exit::{ExitCode, error_chain};
 use machine::interface::{self, InterfaceError};
-use migration::sys::namespaces::{self, Flags, NamespaceError};
+use machine::sys::namespaces::{self, Flags, NamespaceError};
 use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use migration::sys::namespaces::{self, NamespaceError};
+use machine::sys::namespaces::{self, NamespaceError};
 use thiserror::Error;
 
 use super::spec::RootSpec;

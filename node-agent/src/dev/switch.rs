@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 
 use futures::TryStreamExt;
-use migration::sys::namespaces::{self, Flags, NamespaceError};
+use machine::sys::namespaces::{self, Flags, NamespaceError};
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth};
 use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, new_connection};
 use thiserror::Error;

@@ -21,7 +21,7 @@ pub(super) fn checks(dirs: &Dirs) -> Vec<Check> {
 }
 
 fn cpu_features() -> Check {
-    let cpu = proc::cpu_features();
+    let cpu = migration::cpu::CpuFeatures::detect();
     let detail =
         format!("{} CPU features for programs, XSAVE area of {} bytes", cpu.flags.len(), cpu.xsave_bytes);
     Check::ok("processor", detail)

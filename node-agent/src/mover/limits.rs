@@ -1,7 +1,7 @@
 //! Limits of a node's kernel and homing version that an offer has no field for. Each node advertises its own, and home
 //! compares them with the family's requirements.
 
-use migration::procfs;
+use machine::procfs;
 use transport::Capabilities;
 use wardens::control::{Needs, Requirements};
 

@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::{fs, io};
 
 use homing_port::{BODY_BYTES_MAX, SEALS};
-use migration::sys::untrusted::Untrusted;
+use machine::sys::untrusted::Untrusted;
 use rustix::fs::{AtFlags, FileType, OFlags, StatxFlags, fcntl_get_seals, fcntl_getfl, statx};
 use rustix::net::sockopt::{socket_acceptconn, socket_domain, socket_type};
 use rustix::net::{AddressFamily, getpeername};

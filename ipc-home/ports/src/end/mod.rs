@@ -6,9 +6,9 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use migration::sys::messages::set_peek_offset;
-use migration::sys::readiness;
-use migration::sys::untrusted::Untrusted;
+use machine::sys::messages::set_peek_offset;
+use machine::sys::readiness;
+use machine::sys::untrusted::Untrusted;
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_passcred;
 use rustix::net::{Shutdown, UCred};

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use machine::sockets;
-use migration::sys::messages::{ReceivedMessage, receive, receive_bytes, set_peek_offset};
-use migration::sys::untrusted::Untrusted;
+use machine::sys::messages::{ReceivedMessage, receive, receive_bytes, set_peek_offset};
+use machine::sys::untrusted::Untrusted;
 use rustix::net::{RecvFlags, recv};
 use tokio::time::timeout;
 use transport::frame::TAIL_BYTES_MAX;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use machine::proc::unix_ms;
-use migration::sys::readiness;
+use machine::sys::readiness;
 use rustix::fs::inotify::{self, CreateFlags};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;

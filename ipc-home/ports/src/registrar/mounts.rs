@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use migration::sys::namespaces;
+use machine::sys::namespaces;
 
 /// Mounts a tmpfs on the directory of this node.
 pub(super) fn mount_node_tmpfs(home: &Path) {

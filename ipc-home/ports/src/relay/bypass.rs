@@ -14,7 +14,7 @@ use ipc_home::channels::partner;
 use ipc_home::channels::protocol::{Descriptor, PartnerMessage};
 use machine::proc;
 use machine::sockets::{self, FdTarget};
-use migration::sys::untrusted::congested_since;
+use machine::sys::untrusted::congested_since;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{spawn_blocking, spawn_local};

@@ -11,9 +11,9 @@ use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use machine::sys::messages::{ReceivedMessage, peek_sender, receive};
+use machine::sys::untrusted::{Untrusted, congested_since, is_any_congested};
 use machine::{proc, sockets};
-use migration::sys::messages::{ReceivedMessage, peek_sender, receive};
-use migration::sys::untrusted::{Untrusted, congested_since, is_any_congested};
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use rustix::net::{RecvFlags, SocketAddrUnix, recv};

@@ -7,8 +7,8 @@ use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use machine::sockets;
-use migration::sys::readiness;
-use migration::sys::untrusted::Untrusted;
+use machine::sys::readiness;
+use machine::sys::untrusted::Untrusted;
 use rustix::net::{SocketFlags, accept_with};
 use tokio::io::unix::AsyncFd;
 use tokio::task::spawn_local;

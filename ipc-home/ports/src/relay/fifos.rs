@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use machine::sys::readiness;
+use machine::sys::untrusted::Untrusted;
 use machine::user_files::{Credentials, Handle};
-use migration::sys::readiness;
-use migration::sys::untrusted::Untrusted;
 use rustix::fs::{CWD, Mode, OFlags, fstat, mkfifoat};
 use rustix::io::Errno;
 use tokio::sync::oneshot;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use machine::proc;
 use machine::sockets::{self, FdTarget};
-use migration::sys::untrusted::Untrusted;
+use machine::sys::untrusted::Untrusted;
 use rustix::fs::fstat;
 use rustix::net::SocketAddrUnix;
 use tokio::task::spawn_blocking;

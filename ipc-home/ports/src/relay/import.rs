@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use migration::sys::untrusted::Untrusted;
+use machine::sys::untrusted::Untrusted;
 use rustix::fs::{Mode, fchown};
 use rustix::io::ioctl_fionbio;
 use rustix::pipe::{PipeFlags, pipe_with};

@@ -8,8 +8,8 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use migration::sys::readiness;
-use migration::sys::untrusted::Untrusted;
+use machine::sys::readiness;
+use machine::sys::untrusted::Untrusted;
 use rustix::net::{SocketFlags, accept_with};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;

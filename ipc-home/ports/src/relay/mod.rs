@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use machine::exit::error_chain;
 use machine::spin::AdaptiveSpin;
-use migration::sys::sockopt::refuse_descriptors;
+use machine::sys::sockopt::refuse_descriptors;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use homing_port::{Listener, Port};
 use machine::proc;
 use machine::shares::{ShareExceeded, Shares};
-use migration::sys::untrusted::Untrusted;
+use machine::sys::untrusted::Untrusted;
 use nix::sys::socket::{getsockopt, sockopt};
 use rustix::fs::Mode;
 use serde_json::{Value, json};

@@ -10,9 +10,9 @@ use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use migration::procfs::{self, user_of};
-use migration::sys::fanotify::OpenRequest;
-use migration::sys::{Errno, lease};
+use machine::procfs::{self, user_of};
+use machine::sys::fanotify::OpenRequest;
+use machine::sys::{Errno, lease};
 
 use super::{FileId, file_id, notify_warden};
 use crate::deputy::guard::{OpenGuard, OpenRule};
@@ -165,7 +165,7 @@ mod tests {
         drop(writer);
         leased.add(user, id, File::open(&path).unwrap()).unwrap();
         leased.retain(|_| true);
-        assert_eq!(leased.guard.is_some(), migration::sys::fanotify::create_group().is_ok());
+        assert_eq!(leased.guard.is_some(), machine::sys::fanotify::create_group().is_ok());
         leased.retain(|_| false);
         assert!(leased.guard.is_none());
     }

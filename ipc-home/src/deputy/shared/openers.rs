@@ -5,9 +5,9 @@ use std::io::{self, PipeWriter, Write, pipe};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
+use machine::procfs::user_of;
+use machine::sys::fanotify::OpenRequest;
 use migration::pinned::PinnedFile;
-use migration::procfs::user_of;
-use migration::sys::fanotify::OpenRequest;
 use rustix::io::ioctl_fionbio;
 
 use super::SharedMemory;

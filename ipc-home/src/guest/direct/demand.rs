@@ -53,7 +53,7 @@ mod tests {
             file: None,
             is_restarted: false,
             is_unresolved: false,
-            restart_code: migration::sys::ptrace::RESTART_ALWAYS,
+            restart_code: machine::sys::ptrace::RESTART_ALWAYS,
             remaining_timeout: RemainingTimeout::default(),
             transferred: 0,
         };

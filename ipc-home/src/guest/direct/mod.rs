@@ -14,9 +14,9 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER};
+use machine::sys::seccomp::NotificationReply;
 use migration::process::tracee::Running;
-use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER};
-use migration::sys::seccomp::NotificationReply;
 use migration::travel::image::RemainingTimeout;
 use transport::KeyHash;
 

@@ -2,7 +2,7 @@
 //! guest.
 
 use bytes::Bytes;
-use migration::sys::ptrace::RESTART_ALWAYS;
+use machine::sys::ptrace::RESTART_ALWAYS;
 use migration::travel::image::RemainingTimeout;
 
 use super::Progress;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use ipc_home::protocol::{FromBody, ToBody};
-use migration::sys::seccomp;
+use machine::sys::seccomp;
 use migration::travel::uffd_events::UffdEvents;
 use transport::channel::Channel;
 use transport::frame::{Reader, Writer};

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use ipc_home::channels::protocol::{ChannelId, ChannelReport, LinkMessage};
 use ipc_home::channels::{Channels, Output};
-use migration::sys::seccomp::{self, Notification};
+use machine::sys::seccomp::{self, Notification};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::sleep_until;

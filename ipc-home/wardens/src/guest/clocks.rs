@@ -12,8 +12,8 @@
 use std::io;
 use std::time::Duration;
 
+use machine::sys::clock;
 use migration::arrive::init::ClockOffsets;
-use migration::sys::clock;
 
 use crate::clocks::Clocks;
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use ipc_home::guest::Effect;
-use migration::sys::wait;
+use machine::sys::wait;
 use migration::travel::pages::PageRun;
 
 use super::{GuestWarden, Stage};

@@ -25,12 +25,12 @@ use std::time::{Duration, Instant};
 use ipc_home::guest::{Guest, Terms};
 use ipc_home::protocol::{FromBody, ToBody};
 use machine::spin::AdaptiveSpin;
+use machine::sys::seccomp;
 use migration::arrive::cgroups::FamilyCgroups;
 use migration::arrive::init::FamilyInit;
 use migration::arrive::stub::Stub;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
-use migration::sys::seccomp;
 use migration::travel::digest::Transfer;
 use migration::travel::handoff::{Digest, HandoffRequest};
 use migration::travel::image::{FamilyImage, ProcessImage};
@@ -184,7 +184,7 @@ impl GuestWarden {
     async fn serve(&mut self, mut inbox: mpsc::UnboundedReceiver<Event>) -> Result<(), String> {
         let children = self.events.clone();
         watch(self.waiter.descriptor(), move |fd| {
-            migration::sys::signal::drain(fd.as_fd());
+            machine::sys::signal::drain(fd.as_fd());
             drop(children.send(Event::Children));
             Readiness::Drained
         })

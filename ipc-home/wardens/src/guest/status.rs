@@ -101,7 +101,7 @@ impl GuestWarden {
                 .map(|(pid, process)| ProcessStatus {
                     pid: *pid,
                     local_pid: process.outer_pid,
-                    command: migration::procfs::command(process.outer_pid).unwrap_or_default(),
+                    command: machine::procfs::command(process.outer_pid).unwrap_or_default(),
                     threads: u32::try_from(guest.thread_count(*pid)).unwrap_or(u32::MAX),
                 })
                 .collect();

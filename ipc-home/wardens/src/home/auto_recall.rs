@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ipc_home::deputy::Deputy;
 use machine::config::CAME_HOME_FILE;
-use migration::procfs;
+use machine::procfs;
 use tokio::time::{Instant, sleep_until};
 use transport::Epoch;
 use transport::text::Text;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use machine::config::home_warden_file;
-use migration::procfs;
+use machine::procfs;
 
 use crate::common::write_atomically;
 use crate::decide::cooldown::Cooldown;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use migration::procfs;
+use machine::procfs;
 
 /// The memory of one process. Pages in swap count, since they are sent like all others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,13 +4,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ipc_home::deputy::{Deputy, Leases};
+use machine::sys::signal;
 use migration::cpu::{Level, linker};
 use migration::leave::capture::{Injection, capture};
 use migration::leave::deputize::deputize;
 use migration::leave::sharers::Sharers;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
-use migration::sys::signal;
 use migration::travel::handoff::Digest;
 use migration::travel::image::{FamilyImage, Layout, ProcessImage};
 use migration::travel::layout::{self, Side};

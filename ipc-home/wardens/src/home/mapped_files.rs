@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use std::io;
 
 use ipc_home::deputy::{Deputy, Leases};
+use machine::procfs::{self, MapLine};
 use migration::pinned::PinnedFile;
-use migration::procfs::{self, MapLine};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::HomeWarden;

@@ -41,13 +41,13 @@ use ipc_home::confinement::ConfinementPolicy;
 use ipc_home::deputy::{Deputy, Leases, SharedMemory};
 use ipc_home::placement::Placement;
 use machine::config::home_warden_file;
+use machine::procfs;
 use machine::spin::AdaptiveSpin;
 use migration::back::staging::Staging;
 use migration::cpu::Level;
 use migration::leave::sharers::Sharers;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
-use migration::procfs;
 use tokio::sync::mpsc;
 use tokio::time::Sleep;
 use transport::ProcessId;
@@ -226,7 +226,7 @@ impl HomeWarden {
     async fn serve(&mut self) -> Result<(), String> {
         let children = self.events.clone();
         watch(self.waiter.descriptor(), move |fd| {
-            migration::sys::signal::drain(fd.as_fd());
+            machine::sys::signal::drain(fd.as_fd());
             drop(children.send(Event::Children));
             Readiness::Drained
         })

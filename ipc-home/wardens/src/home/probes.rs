@@ -2,9 +2,9 @@
 //!
 //! A probe stops the process for about a millisecond, so it is only made when needed.
 
+use machine::procfs;
+use machine::sys::ptrace;
 use migration::leave::{capture, timers};
-use migration::procfs;
-use migration::sys::ptrace;
 
 use super::HomeWarden;
 use super::departing::thaw;

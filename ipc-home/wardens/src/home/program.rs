@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use machine::sys::signal;
 use migration::arrive::stub::wait_for_interrupt_stop;
 use migration::back::signals;
 use migration::leave::capture::{Injection, capture};
@@ -12,7 +13,6 @@ use migration::leave::waits::Waits;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Stopped;
-use migration::sys::signal;
 use migration::travel::handoff::Digest;
 use migration::travel::image::ProcessImage;
 use migration::travel::layout::{self, Side};
@@ -190,7 +190,7 @@ impl HomeWarden {
 /// Releases a process that has left the family to run natively.
 pub(super) fn release_native(frozen: FrozenProcess) {
     for thread in &frozen.threads {
-        let _ = thread.task.set_options(migration::sys::ptrace::OPTIONS);
+        let _ = thread.task.set_options(machine::sys::ptrace::OPTIONS);
     }
     frozen.thaw();
 }

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use ipc_home::deputy::Deputy;
+use machine::sys::signal;
 use migration::arrive::stub::BuildError;
 use migration::back::homecoming;
 use migration::back::staging::Staging;
@@ -14,7 +15,6 @@ use migration::cpu;
 use migration::process::remote::Remote;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::TraceError;
-use migration::sys::signal;
 use migration::travel::handoff::Digest;
 use migration::travel::image::{FamilyImage, ProcessImage};
 

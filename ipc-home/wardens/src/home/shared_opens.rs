@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use tokio::task::JoinHandle;
 
 use ipc_home::deputy::{Deputy, ProtectError, SharedMemory};
+use machine::procfs;
 use migration::pinned::PinnedFile;
-use migration::procfs;
 use migration::travel::shared;
 
 use super::HomeWarden;
@@ -56,7 +56,7 @@ impl HomeWarden {
         let events = self.events.clone();
         let Some(notifications) = self.shared().waiter_ready() else { return };
         let task = watch(notifications, move |notifications| {
-            migration::sys::signal::drain(notifications.as_fd());
+            machine::sys::signal::drain(notifications.as_fd());
             drop(events.send(Event::SharedOpen));
             Readiness::Drained
         });

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use ipc_home::confinement::ConfinementPolicy;
 use ipc_home::deputy::Deputy;
+use machine::procfs;
 use migration::cpu::{CpuFeatures, Level};
 use migration::leave::obstacles;
 use migration::leave::sharers::Sharers;
-use migration::procfs;
 use migration::travel::layout::{self, Side};
 use rustix::process::{Pid, getpriority_process};
 use transport::text::first_reasons;
@@ -162,7 +162,7 @@ impl HomeWarden {
 
     /// Returns the CPU features that the family needs: those of its CPU level, or else all that home has.
     fn cpu(&self) -> CpuFeatures {
-        let all = machine::proc::cpu_features().only_listed_in_cpuinfo();
+        let all = migration::cpu::CpuFeatures::detect().only_listed_in_cpuinfo();
         if let Some(level) = self.level() { level.restrict(all) } else { all }
     }
 

@@ -16,7 +16,9 @@ use std::io;
 use std::path::Path;
 
 use super::hierarchy::{Hierarchy, delegated};
-use super::{enable_controllers, membership_file};
+use machine::cgroup::{is_systemd_booted, membership_file};
+
+use super::enable_controllers;
 
 /// The part of this machine's control groups that homing may write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,12 +42,6 @@ impl Delegation {
             Err(_) => Delegation::Unmanaged,
         }
     }
-}
-
-/// Returns whether systemd manages this machine, by the test of sd_booted(3).
-#[must_use]
-pub fn is_systemd_booted() -> bool {
-    Path::new("/run/systemd/system").is_dir()
 }
 
 /// Makes this process's cgroups the subtree for guests, and records that for the wardens.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, access};
 
 use super::delegation::{Delegation, GUESTS_UNIT, IDLE};
-use super::mount::CgroupMount;
+use machine::cgroup::CgroupMount;
 
 /// A cgroup hierarchy with at least one relevant controller.
 #[derive(Debug, PartialEq, Eq)]

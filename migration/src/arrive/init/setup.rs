@@ -16,10 +16,10 @@ use super::{ClockOffsets, InitError, run_init, run_spawner};
 use crate::arrive::cgroups::TASKS_MAX;
 use crate::arrive::confinement::FAMILY_USERNS_FD;
 use crate::arrive::sharing::{READABLE_FD, SharedMemory, WRITABLE_FD};
-use crate::procfs;
-use crate::sys::confine;
-use crate::sys::namespaces::{self, ChildPid, Flags};
-use crate::sys::{Errno, fds, signal, spawn};
+use machine::procfs;
+use machine::sys::confine;
+use machine::sys::namespaces::{self, ChildPid, Flags};
+use machine::sys::{Errno, fds, signal, spawn};
 
 /// Sets up the namespaces and runs the spawner in a child of the warden, until the warden exits. Inherited descriptors
 /// are closed, except those in `left_open`.

@@ -5,8 +5,8 @@ use std::os::unix::process::ExitStatusExt;
 
 use super::InitError;
 use crate::causes::error_chain;
-use crate::sys::fds;
-use crate::sys::namespaces::{self, ChildPid};
+use machine::sys::fds;
+use machine::sys::namespaces::{self, ChildPid};
 
 /// Reports that the current step has succeeded.
 ///

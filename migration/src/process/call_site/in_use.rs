@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt;
 
 use super::{RESUME_OFFSET, RecoveryArea, STACK_OFFSET};
 use crate::leave::freeze::FrozenProcess;
-use crate::procfs::MapLine;
-use crate::sys::ptrace::Registers;
+use machine::procfs::MapLine;
+use machine::sys::ptrace::Registers;
 
 /// A thread's instruction and stack pointers.
 #[derive(Clone, Copy, Debug)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use cluster::queue::{AttemptEnd, Owner};
 use machine::exit::{ExitCode, Failure};
 use machine::proc::{self, Process};
-use migration::sys::{fds, readiness};
+use machine::sys::{fds, readiness};
 use tokio::net::unix::pipe::Receiver;
 use tokio::time::{Instant, timeout_at};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use machine::proc::{self, TICKS_PER_S, read_small_file};
-use migration::procfs;
+use machine::procfs;
 
 use super::meter::MeteredFamily;
 

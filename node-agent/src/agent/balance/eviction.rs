@@ -4,8 +4,8 @@
 //! processes get almost no CPU time until they have left.
 
 use cluster::membership::node_number;
+use machine::procfs;
 use migration::arrive::cgroups;
-use migration::procfs;
 use policy::balance::decision::Estimate;
 use policy::balance::evict::{self, Evictee, Eviction};
 use policy::balance::{Cause, NodeLoad, NodeNumber};

@@ -3,7 +3,7 @@
 //! doubt, it errs in favour of the job.
 
 use machine::proc::{self, ProcessMemory};
-use migration::procfs;
+use machine::procfs;
 
 use crate::agent::{Agent, Event};
 

@@ -6,7 +6,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 
 use cluster::queue::ResourceLimit;
-use migration::sys::pidfd;
+use machine::sys::pidfd;
 use nix::errno::Errno;
 use nix::sys::socket::{getsockopt, sockopt::PeerPidfd};
 

@@ -138,7 +138,7 @@ impl Agent {
             return vec![Refusal::Warden { reason: error.to_string().into() }];
         }
         let node_capacity = Capacity {
-            cpu: proc::cpu_features(),
+            cpu: migration::cpu::CpuFeatures::detect(),
             memory_free_bytes: proc::memory_free_bytes()
                 .min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)),
             families: self.programs.families.guests().count(),

@@ -10,7 +10,7 @@ use std::time::Instant;
 use machine::config::HOME_UNREACHABLE_FILE;
 use machine::exit::JOB_LOST_STATUS;
 use machine::proc;
-use migration::sys::{pidfd, readiness};
+use machine::sys::{pidfd, readiness};
 use tokio::sync::mpsc;
 use transport::{KeyHash, NodeId, ProcessId};
 use tui::model::EventLevel;

@@ -53,7 +53,7 @@ fn each_refusal_has_its_message_and_exit_code() {
 /// Covers every pair of features that a program may use, with the node lacking none, one or both of them.
 #[test]
 fn compatibility_of_every_pair_of_flags() {
-    let all = machine::proc::cpu_features();
+    let all = migration::cpu::CpuFeatures::detect();
     assert!(all.flags.len() > 20, "{:?}", all.flags);
     let pairs = || {
         let flags = all.flags.iter().enumerate();

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use ipc_home::channels::queue::{Capacity, packet, packets};
 use machine::sockets::FdTarget;
-use migration::sys::{fds, sockopt};
+use machine::sys::{fds, sockopt};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::net::sockopt::{

@@ -6,9 +6,9 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use ipc_home::channels::partner::{is_relay, tracer};
 use ipc_home::channels::protocol::{Descriptor, EndConfig, Watch};
+use machine::procfs;
 use machine::sockets::{self, FdTarget};
-use migration::procfs;
-use migration::sys::{kcmp, pidfd};
+use machine::sys::{kcmp, pidfd};
 use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::process::{Resource, getrlimit};
 

@@ -94,9 +94,7 @@ fn new_arrival_uses_the_reported_demand() {
 fn waiting_for_forwarded_calls_is_not_counted_as_idle() {
     let idle = shell("read x");
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
-    while !migration::procfs::read_text(format!("/proc/{}/syscall", idle.0.id()))
-        .unwrap()
-        .starts_with("0 0x0 ")
+    while !machine::procfs::read_text(format!("/proc/{}/syscall", idle.0.id())).unwrap().starts_with("0 0x0 ")
     {
         assert!(std::time::Instant::now() < deadline, "the shell never blocked reading its input");
         std::thread::yield_now();

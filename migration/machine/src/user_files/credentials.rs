@@ -2,8 +2,8 @@
 
 use std::io;
 
-use migration::procfs;
-use migration::sys::confine;
+use crate::procfs;
+use crate::sys::confine;
 use rustix::process::{Gid, Uid, getegid, geteuid, getgroups};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 

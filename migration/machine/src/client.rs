@@ -1,15 +1,15 @@
 //! A connection from any local user to one of homing's control sockets.
 //!
 //! These sockets do not accept descriptors. A plain read would close a passed descriptor, which [can
-//! block](migration::sys::untrusted) the server's only thread.
+//! block](crate::sys::untrusted) the server's only thread.
 
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use migration::sys::readiness;
-use migration::sys::untrusted::Untrusted;
+use crate::sys::readiness;
+use crate::sys::untrusted::Untrusted;
 use rustix::net::{self, RecvAncillaryBuffer, RecvFlags, ReturnFlags, SendFlags, Shutdown};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

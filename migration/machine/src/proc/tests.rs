@@ -51,8 +51,6 @@ fn the_own_process_is_found_and_an_invalid_pid_is_not() {
 
 #[test]
 fn machine_information_is_read() {
-    let cpu = cpu_features();
-    assert!(cpu.flags.iter().any(|flag| flag == "sse2") && cpu.xsave_bytes >= 512);
     assert!(memory_free_bytes() > 0 && !boot_id().is_empty());
     assert_eq!(user_name(0), "root");
     assert_eq!(user_name(3_999_999_999), "3999999999");

@@ -5,9 +5,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, SystemTime};
 
-use migration::cpu::CpuFeatures;
-use migration::procfs;
-use migration::sys::clock;
+use crate::procfs;
+use crate::sys::clock;
 use rustix::time::{ClockId, clock_gettime};
 
 mod accounts;
@@ -199,12 +198,6 @@ pub fn memory_free_bytes() -> u64 {
 pub fn memory_bytes() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     field(&text, "MemTotal:").map_or(0, |kib| kib.saturating_mul(1024))
-}
-
-/// Returns the features of this machine's CPU.
-#[must_use]
-pub fn cpu_features() -> CpuFeatures {
-    CpuFeatures::detect()
 }
 
 pub(crate) fn parse(pid: u32, stat: &str, status: &str) -> Option<Process> {

@@ -3,7 +3,7 @@
 //! File-backed pages are excluded: the kernel can drop them, and all readers of the file share them. Measuring walks
 //! page tables under the process's address-space lock, so it may block.
 
-use migration::procfs;
+use crate::procfs;
 
 use super::{field, read_small_file};
 

@@ -1,6 +1,5 @@
-//! Access to the local machine, shared by all of homing's processes: its processes, users and addresses, the node's
+//! The Linux layer, shared by all of homing's processes: system calls, `/proc`, cgroups, users and addresses, the node's
 //! files, and exit codes.
-#![forbid(unsafe_code)]
 
 pub mod address;
 pub mod cgroup;
@@ -14,7 +13,9 @@ pub mod losses;
 pub mod mark;
 pub mod priority;
 pub mod proc;
+pub mod procfs;
 pub mod shares;
 pub mod sockets;
 pub mod spin;
+pub mod sys;
 pub mod user_files;

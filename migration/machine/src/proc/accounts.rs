@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use migration::sys::accounts::login_groups;
+use crate::sys::accounts::login_groups;
 
 /// Returns the user's name, or the uid as text if the user has no name on this machine.
 #[must_use]

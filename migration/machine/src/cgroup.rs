@@ -17,6 +17,7 @@
 //! Only hierarchies that managers use to track processes matter: the cgroup v2 hierarchy, and named v1 hierarchies
 //! without controllers.
 
+mod mount;
 mod scope;
 
 use std::collections::BTreeSet;
@@ -26,7 +27,13 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use migration::arrive::cgroups::{CgroupMount, is_systemd_booted, membership_file};
+pub use mount::{CgroupMount, membership_file};
+
+/// Returns whether systemd manages this machine, by the test of sd_booted(3).
+#[must_use]
+pub fn is_systemd_booted() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
 
 /// Moves this process, and thus its future children, out of the cgroup that a service manager would kill with the
 /// agent. The new cgroup's path is recorded in `records` for later cleanup.
