@@ -6,8 +6,6 @@ pub mod channels;
 pub mod confinement;
 pub mod deputy;
 pub mod guest;
-pub mod placement;
 pub mod proc_files;
 pub mod protocol;
-pub mod replies;
 pub mod syscall;

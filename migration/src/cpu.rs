@@ -3,12 +3,12 @@
 use std::arch::x86_64::{__cpuid, __cpuid_count};
 use std::fs::File;
 
+use machine::sys::xcr0;
 use serde::{Deserialize, Serialize};
 
 use crate::arrive::stub::BuildError;
 use crate::process::tracee::Stopped;
 use crate::travel::image::{FamilyImage, ThreadImage};
-use machine::sys::xcr0;
 
 mod features;
 mod frames;

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::fs;
 
 use fuzzing::{Decoder, Outcome, choice, choice_input, codec, target};
+use machine::procfs;
 use rangemap::RangeSet;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,7 +19,6 @@ use crate::travel::image::{FamilyImage, Layout, ProcessImage, SignalAction, Thre
 use crate::travel::layout::{self, Side};
 use crate::travel::pages::{self, PageRun};
 use crate::travel::{compression, digest};
-use machine::procfs;
 
 fn encoded<T: Serialize>(message: &T) -> Result<Vec<u8>, WireError> {
     let mut bytes = Vec::new();

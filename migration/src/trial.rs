@@ -9,6 +9,8 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Child, Command, Stdio};
 
+use machine::sys::spawn;
+
 use crate::arrive::body::{Body, FilterInstruction};
 use crate::arrive::cgroups::FamilyCgroups;
 use crate::arrive::init::{ClockOffsets, FamilyInit};
@@ -21,7 +23,6 @@ use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::{TraceError, Waiter};
 use crate::travel::image::{Layout, ProcessImage};
 use crate::travel::layout::{self, Side};
-use machine::sys::spawn;
 
 /// The results of the self-test, with the reasons for failures.
 #[derive(Clone, Debug, PartialEq, Eq)]

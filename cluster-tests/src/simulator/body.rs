@@ -3,7 +3,7 @@
 //!
 //! Each call's argument is random, so that two copies of one body diverge.
 
-use migration::travel::handoff::Digest;
+use handoff::Digest;
 
 use super::random::mix;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use ipc_home::placement::Verdict;
-use ipc_home::replies::CallStatus;
-use migration::travel::handoff::{Incarnation, Location};
+use handoff::placement::Verdict;
+use handoff::replies::CallStatus;
+use handoff::{Incarnation, Location};
 
 use super::bugs::Bug;
 use super::checker::JobState;

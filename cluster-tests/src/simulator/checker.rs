@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use migration::travel::handoff::Location;
+use handoff::Location;
 use transport::Epoch;
 
 use super::body::{Body, Reply, Thread};

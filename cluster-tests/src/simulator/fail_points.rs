@@ -1,7 +1,7 @@
 //! Named fail points in the simulated wardens and agents. Each triggers rarely, and only in runs whose seed enables it.
 //! The tests require every fail point to be triggered at least once.
 
-use migration::travel::handoff::HandoffRequest;
+use handoff::HandoffRequest;
 
 use super::random::Random;
 

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use migration::travel::handoff::{Digest, HandoffReply, HandoffRequest, State};
-use wardens::decide::{self, GuestAction, GuestEvent};
-use wardens::lease::{self, Contact};
+use handoff::decide::{self, GuestAction, GuestEvent};
+use handoff::lease::{self, Contact};
+use handoff::{Digest, HandoffReply, HandoffRequest, State};
 
 use super::body::{Body, Reply};
 use super::bugs::Bug;

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use ipc_home::replies::ReplyCache;
-use migration::travel::handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
+use handoff::decide::{self, HomeAction, HomeEvent};
+use handoff::replies::ReplyCache;
+use handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
 use transport::Epoch;
 use wardens::control::{FromWarden, MoveReport};
-use wardens::decide::{self, HomeAction, HomeEvent};
 
 use super::agent;
 use super::body::{Body, Reply};

@@ -2,8 +2,8 @@
 
 use std::hash::Hash;
 
-use migration::travel::handoff::{Incarnation, Location};
-use wardens::decide;
+use handoff::decide;
+use handoff::{Incarnation, Location};
 
 use super::checker::JobState;
 use super::context::{LEASE, Time};

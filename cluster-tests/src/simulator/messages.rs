@@ -4,7 +4,7 @@ use std::hash::{Hash, Hasher};
 use std::mem::discriminant;
 
 use cluster::raft_types::Message;
-use migration::travel::handoff::{HandoffReply, HandoffRequest};
+use handoff::{HandoffReply, HandoffRequest};
 use transport::Epoch;
 use wardens::control::{FromWarden, ToWarden};
 

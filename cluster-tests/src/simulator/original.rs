@@ -1,6 +1,6 @@
 //! The state of the original process at home, and the handoff steps that home's driver executes on it.
 
-use migration::travel::handoff::{HandoffReply, HandoffRequest};
+use handoff::{HandoffReply, HandoffRequest};
 
 use super::body::Body;
 use super::context::SimContext;

@@ -1,9 +1,9 @@
 //! Handles the requests that agents send to a simulated home warden.
 
-use migration::travel::handoff::{Incarnation, Location};
+use handoff::decide::{HomeAction, HomeEvent};
+use handoff::lease::keep_alive;
+use handoff::{Incarnation, Location};
 use wardens::control::{FromWarden, ToWarden};
-use wardens::decide::{HomeAction, HomeEvent};
-use wardens::lease::keep_alive;
 
 use super::agent;
 use super::bugs::Bug;

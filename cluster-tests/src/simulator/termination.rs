@@ -1,11 +1,11 @@
 //! Handles the termination of guest wardens, of families and of the home warden itself.
 
-use ipc_home::replies::ReplyCache;
-use migration::travel::handoff::{HandoffRequest, Incarnation, Location};
+use handoff::decide::{self, HomeEvent};
+use handoff::lease::{home_timeout, keep_alive};
+use handoff::replies::ReplyCache;
+use handoff::{HandoffRequest, Incarnation, Location};
 use transport::Epoch;
 use wardens::control::FromWarden;
-use wardens::decide::{self, HomeEvent};
-use wardens::lease::{home_timeout, keep_alive};
 
 use super::bugs::Bug;
 use super::checker::JobState;

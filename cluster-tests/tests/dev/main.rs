@@ -5,8 +5,9 @@ use std::process::{Command, ExitCode};
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab;
-use support::{DevEnv, assert_counting, assert_running_natively, eventually};
 use tempfile::TempDir;
+
+use support::{DevEnv, assert_counting, assert_running_natively, eventually};
 
 mod demo;
 mod job_ports;

@@ -50,6 +50,7 @@ use std::io;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use handoff::replies::CallStatus;
 use migration::leave::deputize::ShadowThread;
 use migration::leave::unused::UnusedMemory;
 use migration::process::reserved_region::ReservedRegion;
@@ -59,7 +60,6 @@ use migration::travel::image::ProcessImage;
 use crate::confinement::Confinement;
 use crate::guest::Terms;
 use crate::protocol::FromBody;
-use crate::replies::CallStatus;
 use freeing::Freeing;
 use slots::Slots;
 use state::Thread;

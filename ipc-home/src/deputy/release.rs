@@ -2,9 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use crate::syscall::at_home::may_fail_with_eintr_on_stop;
-use crate::syscall::marshal::PlacedCall;
-use crate::syscall::rest::{has_pointer, needs_memory};
 use bytes::Bytes;
 use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, SigInfo};
 use machine::sys::signal;
@@ -18,6 +15,9 @@ use super::halt::still_running;
 use super::state::{ShadowState, Thread};
 use super::work::{Call, Work};
 use crate::protocol::FileClass;
+use crate::syscall::at_home::may_fail_with_eintr_on_stop;
+use crate::syscall::marshal::PlacedCall;
+use crate::syscall::rest::{has_pointer, needs_memory};
 
 impl Deputy {
     /// Ends every call in progress, with its result if it has completed and otherwise with the kernel's restart code.

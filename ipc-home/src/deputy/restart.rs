@@ -1,8 +1,9 @@
 //! Chooses the result of a call that a signal interrupted before it was executed.
 
+use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER};
+
 use crate::protocol::{Attempt, FileClass};
 use crate::syscall::at_home::{Wait, at_home};
-use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER};
 
 /// Returns the kernel restart code (`ERESTART*`) for a call that a signal kept from being executed.
 ///

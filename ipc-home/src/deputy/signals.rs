@@ -1,6 +1,5 @@
 //! Signals at home: default actions are left to home's kernel, caught ones go to the body.
 
-use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 use bytes::Bytes;
 use machine::procfs;
 use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume, SigInfo};
@@ -15,6 +14,7 @@ use super::restart::restart_code_for_signal;
 use super::state::{Effect, ShadowState, Thread};
 use super::work::Call;
 use crate::protocol::{FileClass, ToBody};
+use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 
 /// How a signal that reached a deputy is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

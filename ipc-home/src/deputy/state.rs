@@ -5,6 +5,7 @@ use std::fs::File;
 use std::time::Instant;
 
 use bytes::Bytes;
+use handoff::replies::ReplyCache;
 use machine::sys::ptrace::Registers;
 use migration::process::deadline::Deadline;
 use migration::process::tracee::{Running, Stopped, TraceError};
@@ -15,7 +16,6 @@ use super::slots::Slots;
 use super::work::{Call, Work};
 use crate::channels::protocol::Descriptor;
 use crate::protocol::ToBody;
-use crate::replies::ReplyCache;
 
 /// Home's state for one process of the family.
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! The capabilities that wardens exchange when they connect. A [`handoff`](super::handoff) message that earlier
+//! The capabilities that wardens exchange when they connect. A [`handoff`](super::messages) message that earlier
 //! versions do not know is sent only to peers that advertise support for it.
 
 use ipc_home::guest::Terms;

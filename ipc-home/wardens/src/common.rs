@@ -7,6 +7,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
+use handoff::lease::keep_alive;
 use machine::address;
 use migration::causes::error_chain;
 use rustix::event::{PollFd, PollFlags};
@@ -19,7 +20,6 @@ use transport::frame::{Reader, Writer};
 use transport::version::Versions;
 
 use super::control::{FromWarden, ToWarden};
-use super::lease::keep_alive;
 
 /// Returns the options for a warden's system call connection. Its idle timeout is the lease of the family's home.
 #[must_use]

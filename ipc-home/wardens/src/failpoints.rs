@@ -13,8 +13,8 @@
 //! The failpoints are:
 //!
 //! - `guest.STEP`, before a guest performs a step, and `home.STEP`, after home receives a guest's message, with the
-//!   message names of [`handoff`](super::handoff);
-//! - `home.to STEP`, before home sends a [`migration::travel::handoff::Ask`] to a location;
+//!   message names of [`handoff`](super::messages);
+//! - `home.to STEP`, before home sends a [`handoff::Ask`] to a location;
 //! - `home.recorded` and `home.committed`, after an epoch has been recorded and committed.
 
 use std::env;

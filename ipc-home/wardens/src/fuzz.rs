@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use fuzzing::messages::{messages, valid_inputs};
 use fuzzing::{choice, target};
+use handoff::{Digest, HandoffRequest};
 use ipc_home::channels::protocol::{
     ChannelCommand, ChannelReport, Content, Descriptor, EndConfig, LinkMessage, Partner, PartnerMessage,
 };
 use ipc_home::channels::queue::{Capacity, StreamChunk};
 use migration::process::reserved_region::ReservedRegion;
-use migration::travel::handoff::{Digest, HandoffRequest};
 use migration::travel::image::{FamilyImage, Layout, ProcessImage, ThreadImage};
 use migration::travel::pages::PageRun;
 use transport::wire::MESSAGE_BYTES_MAX;
@@ -17,8 +17,8 @@ use transport::{Capabilities, Epoch, KeyHash};
 
 use super::bulk::TransferStats;
 use super::clocks::Clocks;
-use super::handoff::{ToGuest, ToHome};
 use super::memory::{FetchReply, FetchRequest, MarkAck};
+use super::messages::{ToGuest, ToHome};
 
 fn family() -> FamilyImage {
     let thread =

@@ -12,8 +12,6 @@
 
 pub mod confined;
 pub mod control;
-pub mod decide;
-pub mod lease;
 
 mod backlog;
 mod bulk;
@@ -21,13 +19,14 @@ mod capabilities;
 mod clocks;
 mod common;
 mod failpoints;
+mod freezing;
 #[cfg(test)]
 mod fuzz;
 mod guest;
-mod handoff;
 mod home;
 mod link;
 mod memory;
+mod messages;
 mod parts;
 mod privileges;
 mod settings;

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use transport::endpoint::{Connection, WardenEndpoint};
 
-use super::lease::{self, Contact};
+use handoff::lease::{self, Contact};
 
 /// Handle to the task that periodically checks the link to the other warden.
 #[derive(Clone, Debug)]

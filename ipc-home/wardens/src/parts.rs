@@ -58,12 +58,12 @@ const PART_BYTES: usize = MESSAGE_BYTES_MAX / 8;
 
 #[cfg(test)]
 mod tests {
-    use migration::travel::handoff::Digest;
+    use handoff::Digest;
     use migration::travel::image::{FamilyImage, ProcessImage, ThreadImage};
     use transport::Epoch;
 
     use super::*;
-    use crate::handoff::ToGuest;
+    use crate::messages::ToGuest;
 
     fn family(threads: usize) -> FamilyImage {
         // The XSAVE area of a CPU with AMX.

@@ -8,13 +8,14 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use crate::sys::readiness;
-use crate::sys::untrusted::Untrusted;
 use rustix::net::{self, RecvAncillaryBuffer, RecvFlags, ReturnFlags, SendFlags, Shutdown};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixListener;
 use tokio::net::unix::UCred;
+
+use crate::sys::readiness;
+use crate::sys::untrusted::Untrusted;
 
 /// The server's end of a client connection. A shared reference can read and write; a read fails if descriptors were
 /// passed.

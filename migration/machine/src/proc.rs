@@ -5,9 +5,10 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, SystemTime};
 
+use rustix::time::{ClockId, clock_gettime};
+
 use crate::procfs;
 use crate::sys::clock;
-use rustix::time::{ClockId, clock_gettime};
 
 mod accounts;
 mod memory;

@@ -62,7 +62,11 @@ pub fn maps(pid: u32) -> io::Result<Vec<MapLine>> {
     Err(io::Error::other(format!("the mappings of process {pid} change faster than they can be read")))
 }
 
-pub(crate) fn parse_maps(text: &str) -> io::Result<Vec<MapLine>> {
+/// Parses the text of `/proc/PID/maps`.
+///
+/// # Errors
+/// When a line is malformed.
+pub fn parse_maps(text: &str) -> io::Result<Vec<MapLine>> {
     text.lines().map(|line| parse_map_line(line).ok_or_else(malformed)).collect()
 }
 
@@ -80,7 +84,11 @@ pub fn maps_with_flags(pid: u32) -> io::Result<Vec<(MapLine, Vec<String>)>> {
     parse_smaps(&read_text(format!("/proc/{pid}/smaps"))?)
 }
 
-pub(crate) fn parse_smaps(text: &str) -> io::Result<Vec<(MapLine, Vec<String>)>> {
+/// Parses the text of `/proc/PID/smaps` into mappings and their `VmFlags`.
+///
+/// # Errors
+/// When a line is malformed.
+pub fn parse_smaps(text: &str) -> io::Result<Vec<(MapLine, Vec<String>)>> {
     let mut maps: Vec<(MapLine, Vec<String>)> = Vec::new();
     let mut header = None;
     for line in text.lines() {
@@ -127,7 +135,8 @@ pub fn stat_numbers(pid: u32) -> io::Result<Vec<u64>> {
     parse_stat(&read_text(format!("/proc/{pid}/stat"))?).ok_or_else(malformed)
 }
 
-pub(crate) fn parse_stat(text: &str) -> Option<Vec<u64>> {
+/// Parses the fields of `/proc/PID/stat` that follow the command name.
+pub fn parse_stat(text: &str) -> Option<Vec<u64>> {
     let rest = text.rsplit_once(')')?.1;
     Some(
         rest.split_whitespace()
@@ -258,7 +267,7 @@ pub fn parse_map_line(line: &str) -> Option<MapLine> {
 }
 
 /// Returns the value of [`MapLine::inode`] for the file with this inode number and name.
-pub(crate) fn listed_inode(inode: u64, name: &str) -> u64 {
+pub fn listed_inode(inode: u64, name: &str) -> u64 {
     if is_segment(name) { inode | SEGMENT_BIT } else { inode }
 }
 

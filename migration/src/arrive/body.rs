@@ -5,6 +5,9 @@ use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
+use machine::procfs;
+use machine::sys::{Errno, seccomp};
+
 use crate::arrive::init::FamilyInit;
 use crate::arrive::restorer::Restorer;
 use crate::arrive::sharing::SharedMemory;
@@ -15,8 +18,6 @@ use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::travel::image::{ProcessImage, ThreadImage};
 use crate::travel::uffd_events::UffdEvents;
 use crate::vdso::{Vdso, VvarField};
-use machine::procfs;
-use machine::sys::{Errno, seccomp};
 
 /// One instruction of a seccomp filter (`struct sock_filter`). The caller supplies the filter; this crate does not
 /// interpret it.

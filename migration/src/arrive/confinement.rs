@@ -8,10 +8,11 @@ use std::fs::File;
 use std::os::fd::RawFd;
 use std::os::unix::fs::FileExt;
 
+use machine::sys::Errno;
+
 use crate::arrive::stub::BuildError;
 use crate::process::remote::Remote;
 use crate::process::reserved_region::ReservedRegion;
-use machine::sys::Errno;
 
 /// The descriptor number under which a stub process inherits the family's user namespace.
 pub(crate) const FAMILY_USERNS_FD: RawFd = 0;

@@ -19,10 +19,11 @@ mod status;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-use crate::arrive::cgroups::FamilyCgroups;
-use crate::arrive::sharing::SharedMemory;
 use machine::sys::namespaces::{self, NamespaceError};
 use machine::sys::{Errno, fds, signal, spawn};
+
+use crate::arrive::cgroups::FamilyCgroups;
+use crate::arrive::sharing::SharedMemory;
 
 /// How far the family's clocks are ahead of the machine's own, in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

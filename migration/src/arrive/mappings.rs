@@ -2,12 +2,13 @@
 
 use std::ops::Range;
 
+use machine::sys::pagemap;
+
 use crate::process::batch::Batch;
 use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Advice, Backing, Layout, Vma};
 use crate::travel::pages::PageRun;
-use machine::sys::pagemap;
 
 /// Maps one VMA as private anonymous memory, whatever it is at home.
 pub(crate) fn map(batch: &mut Batch, vma: &Vma) {

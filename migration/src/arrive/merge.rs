@@ -8,6 +8,9 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+use machine::procfs;
+use machine::sys::pagemap::{self, PRESENT, Query, SWAPPED, ZERO};
+
 use crate::arrive::huge_pages;
 use crate::arrive::mappings::{map, restore, staging_mapping};
 use crate::arrive::stub::BuildError;
@@ -15,8 +18,6 @@ use crate::process::batch::Batch;
 use crate::process::remote::{Remote, mremap_args};
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages;
-use machine::procfs;
-use machine::sys::pagemap::{self, PRESENT, Query, SWAPPED, ZERO};
 
 /// Checks every anonymous mapping of a stopped process, and recreates those that are split.
 ///

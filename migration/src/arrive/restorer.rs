@@ -3,6 +3,8 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 
+use machine::sys::signal::bit;
+
 use crate::arrive::stub::BuildError;
 use crate::arrive::{advice, mappings};
 use crate::cpu::tiles;
@@ -10,7 +12,6 @@ use crate::process::batch::Batch;
 use crate::process::remote::Remote;
 use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::{MmFields, ProcessImage, SignalAction, ThreadImage};
-use machine::sys::signal::bit;
 
 /// Restores kernel state with calls injected into a traced process, using scratch memory for their arguments.
 #[derive(Debug)]

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use machine::procfs;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 
@@ -19,7 +20,6 @@ use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Backing, Vma};
 use crate::travel::shared;
-use machine::procfs;
 
 /// A cloneable handle to a family's shared memory file.
 #[derive(Clone, Debug)]

@@ -5,6 +5,11 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 
+use machine::procfs;
+use machine::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers};
+use machine::sys::wait::Event;
+use machine::sys::{Errno, pidfd, spawn, uffd};
+
 use crate::arrive::confinement::confine;
 use crate::arrive::init::FamilyInit;
 use crate::arrive::mappings::{advise, drop_pages, install_guards, map};
@@ -18,14 +23,9 @@ use crate::process::call_site::TRAP_CODE;
 use crate::process::remote::Remote;
 use crate::process::reserved_region::{ReservedRegion, SCRATCH_BYTES};
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
-use machine::procfs;
-
 use crate::travel::image::{Backing, Layout, SpecialVma, Vma};
 use crate::travel::pages::PageRun;
 use crate::vdso::{self, TargetProcess, Vdso, place};
-use machine::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers};
-use machine::sys::wait::Event;
-use machine::sys::{Errno, pidfd, spawn, uffd};
 
 /// An error from building a body. Terminating the family's init removes whatever was built.
 #[derive(Debug, thiserror::Error)]

@@ -7,6 +7,10 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
+use machine::procfs::{self, MapLine};
+use machine::sys::procvm;
+use machine::sys::ptrace::OPTIONS;
+
 use crate::arrive::body::finish_thread;
 use crate::arrive::mappings::{drop_pages, install_guards, remove_guards};
 use crate::arrive::relayout::{ExistingMapping, MappingKind, plan};
@@ -24,9 +28,6 @@ use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::{Backing, Layout, ProcessImage, Vma};
 use crate::travel::pages::{PAGE_BYTES, PageRun};
 use crate::vdso::Vdso;
-use machine::procfs::{self, MapLine};
-use machine::sys::procvm;
-use machine::sys::ptrace::OPTIONS;
 
 /// Changes the deputy's mappings to the body's layout and moves staged memory to its final addresses. The remaining
 /// pages can be written afterwards.

@@ -4,16 +4,17 @@
 
 use std::io;
 
+use machine::procfs;
+use machine::sys::procvm;
+use machine::sys::ptrace::{self, Queue, SigInfo};
+use machine::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
+
 use crate::arrive::restorer::Restorer;
 use crate::arrive::stub::BuildError;
 use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Remote;
 use crate::process::tracee::{Stopped, Waiter};
 use crate::travel::image::{ProcessImage, SignalAction, ThreadImage};
-use machine::procfs;
-use machine::sys::procvm;
-use machine::sys::ptrace::{self, Queue, SigInfo};
-use machine::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
 
 /// Makes a new program ignore SIGTRAP, as it would have inherited: its deputy's traps have reset the action.
 ///

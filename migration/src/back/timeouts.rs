@@ -8,15 +8,16 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
+use machine::procfs;
+use machine::sys::Errno;
+use machine::sys::ptrace::{NO_CALL, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers};
+use machine::sys::wait::Event;
+
 use crate::leave::waits::BlockedCall;
 use crate::process::call_site::restart_spurious_eintr;
 use crate::process::deadline::{Deadline, is_interruption};
 use crate::process::tracee::{Running, TraceError, Waiter};
 use crate::travel::image::ProcessImage;
-use machine::procfs;
-use machine::sys::Errno;
-use machine::sys::ptrace::{NO_CALL, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers};
-use machine::sys::wait::Event;
 
 /// The hidden subcommand that starts the helper process. Its arguments are [`TimedWait`]s.
 pub const VERB: &str = "end-waits";

@@ -6,11 +6,11 @@
 use std::fs::File;
 use std::io;
 
+use machine::procfs;
 use rangemap::RangeSet;
 
 use crate::pinned::PinnedFile;
 use crate::travel::pages::{self, PAGE, PAGE_BYTES, PageRun};
-use machine::procfs;
 
 /// Writes a batch of pages into a deputy, except for those that lie beyond the end of their file.
 ///

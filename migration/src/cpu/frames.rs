@@ -103,7 +103,7 @@ fn parse_area(stack: &[u8]) -> Option<Vec<u8>> {
     );
     let bytes = usize::try_from(bytes & u64::from(u32::MAX)).ok()?;
     let mark = stack.get(bytes..)?.first_chunk().map(|mark| u32::from_le_bytes(*mark));
-    if first & u64::from(u32::MAX) != MAGIC_1.into() || mark != Some(MAGIC_2) || bytes <= IN_USE_OFFSET {
+    if first & u64::from(u32::MAX) != u64::from(MAGIC_1) || mark != Some(MAGIC_2) || bytes <= IN_USE_OFFSET {
         return None;
     }
     let mut area = stack[..bytes].to_vec();

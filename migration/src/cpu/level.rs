@@ -3,9 +3,10 @@
 use std::fs;
 use std::io;
 
+use machine::procfs;
+
 use super::CpuFeatures;
 use super::registers::{self, AVX, PKRU, SSE};
-use machine::procfs;
 
 /// An x86-64 microarchitecture level, as compilers and distributions define them. A program can be started so that it
 /// uses no features above it.

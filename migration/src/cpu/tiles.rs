@@ -5,8 +5,9 @@
 //! each restore, including at home, before any thread gets its registers or its alternate stack
 //! (Documentation/arch/x86/xstate.rst).
 
-use crate::process::batch::Batch;
 use machine::sys::xcr0;
+
+use crate::process::batch::Batch;
 
 /// Returns the `arch_prctl` arguments that write the permitted components to `address`, or `None` if this machine has
 /// no AMX.

@@ -4,6 +4,9 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use machine::procfs;
+use machine::sys::ptrace::{self, Queue, Registers, RseqArea, SigInfo};
+
 use crate::cpu::tiles;
 use crate::leave::freeze::{FrozenProcess, FrozenThread};
 use crate::leave::timers;
@@ -14,8 +17,6 @@ use crate::process::scratch;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::{Layout, MmFields, ProcessImage, SignalAction, ThreadImage};
 use crate::travel::supplement::CpuUsage;
-use machine::procfs;
-use machine::sys::ptrace::{self, Queue, Registers, RseqArea, SigInfo};
 
 /// An error from capturing a process.
 #[derive(Debug, thiserror::Error)]

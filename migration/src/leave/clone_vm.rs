@@ -3,9 +3,10 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use super::sharers::all_pids;
 use machine::procfs;
 use machine::sys::kcmp;
+
+use super::sharers::all_pids;
 
 /// Searches all processes for a CLONE_VM sibling of `pid`.
 ///

@@ -7,6 +7,9 @@ use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 
+use machine::sys::ptrace::{EXIT_KILL, OPTIONS};
+use machine::sys::signal;
+
 use crate::arrive::restorer::Restorer;
 use crate::arrive::stub::{BuildError, map_reserved_region};
 use crate::leave::freeze::FrozenProcess;
@@ -17,8 +20,6 @@ use crate::process::remote::Remote;
 use crate::process::reserved_region::{ReservedRegion, SLOT_BYTES};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::{Backing, Layout, ProcessImage, SignalAction};
-use machine::sys::ptrace::{EXIT_KILL, OPTIONS};
-use machine::sys::signal;
 
 /// A shadow thread that is stopped and has not made its first call yet.
 #[derive(Debug)]

@@ -4,14 +4,15 @@ use std::collections::HashSet;
 use std::io;
 use std::time::Duration;
 
+use machine::procfs;
+use machine::sys::ptrace::{OPTIONS, Resume, SigInfo};
+use machine::sys::wait::Event;
+
 use crate::back::timeouts::{TimedWait, tag_call};
 use crate::leave::waits::{Waits, tag_poll};
 use crate::process::call_site::restart_spurious_eintr;
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::vdso::Vdso;
-use machine::procfs;
-use machine::sys::ptrace::{OPTIONS, Resume, SigInfo};
-use machine::sys::wait::Event;
 
 /// An error from freezing a process. The process keeps running as before.
 #[derive(Debug, thiserror::Error)]

@@ -6,12 +6,12 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
+use machine::procfs;
 use syscalls::vocabulary::{Class, CloneFlags, Special};
 
 use super::clone_vm;
 use super::waits::BlockedCall;
 use crate::process::reserved_region::SLOTS_MAX;
-use machine::procfs;
 
 /// Returns all obstacles to migrating a process, as messages that say what to do about them.
 ///

@@ -6,11 +6,11 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
+use machine::procfs::{self, MapLine};
 use rustix::fs::{SealFlags, fcntl_get_seals};
 
 use super::segments;
 use crate::travel::shared;
-use machine::procfs::{self, MapLine};
 
 /// A group of processes that share memory and so migrate together.
 #[derive(Debug, Default)]

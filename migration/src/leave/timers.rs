@@ -3,14 +3,15 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+use machine::procfs;
+use machine::sys::signal::bit;
+
 use crate::leave::capture::CaptureError;
 use crate::leave::freeze::{FrozenProcess, FrozenThread};
 use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Remote;
 use crate::process::scratch;
 use crate::process::tracee::{TraceError, Waiter};
-use machine::procfs;
-use machine::sys::signal::bit;
 
 /// Returns whether the signal handlers of a process suggest that it uses a CPU-time interval timer.
 ///

@@ -7,6 +7,8 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use machine::sys::Errno;
+
 use crate::addresses::STAGED_LOW;
 use crate::process::batch::Batch;
 use crate::process::remote::{Remote, mremap_args};
@@ -14,7 +16,6 @@ use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::TraceError;
 use crate::travel::image::Layout;
 use crate::travel::layout::free_range_excluding;
-use machine::sys::Errno;
 
 /// The memory of one deputy that still has to be freed.
 #[derive(Debug)]

@@ -7,14 +7,14 @@ use std::collections::HashMap;
 use std::fs;
 use std::time::Duration;
 
+use machine::procfs;
+use machine::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use syscalls::at_home::may_fail_with_eintr_on_stop;
 use syscalls::rest::{self, RESTART, identify_restarted_call};
 
 use crate::process::deadline::{self, Deadline};
 use crate::process::tracee::{Stopped, TraceError};
 use crate::travel::image::RemainingTimeout;
-use machine::procfs;
-use machine::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 
 /// The blocking calls of a process's threads, by thread ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

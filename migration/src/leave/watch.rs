@@ -4,13 +4,14 @@ use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 
+use machine::sys::{Errno, fds, kernel, pidfd, uffd};
+
 use crate::leave::freeze::{FrozenProcess, FrozenThread};
 use crate::process::call_site::RecoveryArea;
 use crate::process::remote::Remote;
 use crate::process::scratch;
 use crate::process::tracee::{TraceError, Waiter};
 use crate::travel::uffd_events::UffdEvents;
-use machine::sys::{Errno, fds, kernel, pidfd, uffd};
 
 /// Opens a userfaultfd in a briefly frozen program. It tracks writes until it is closed, and leaves no trace in the
 /// program. Returns `None` if the kernel or the program's own seccomp filter refuses; all memory is then sent while the

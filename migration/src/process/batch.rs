@@ -6,9 +6,10 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use machine::sys::Errno;
+
 use crate::process::remote::{Remote, syscall_result};
 use crate::process::tracee::TraceError;
-use machine::sys::Errno;
 
 /// A list of calls to inject, whose arguments do not depend on each other's results.
 #[derive(Debug, Default)]

@@ -13,15 +13,15 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use machine::procfs::{self, MapLine};
+use machine::sys::pagemap;
+use machine::sys::ptrace::{NO_CALL, RESTART_WITHOUT_HANDLER, Registers};
 use syscalls::at_home::may_fail_with_eintr_on_stop;
 use syscalls::rest::RESTART;
 
 use crate::leave::freeze::FrozenProcess;
 use crate::travel::pages::{PAGE, PAGE_BYTES};
 use crate::vdso;
-use machine::procfs::{self, MapLine};
-use machine::sys::pagemap;
-use machine::sys::ptrace::{NO_CALL, RESTART_WITHOUT_HANDLER, Registers};
 
 /// The address of a `syscall` instruction for injected calls, and how control returns to the tracer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,12 +5,13 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use crate::process::call_site::{CallSite, RecoveryArea, TRAP_BYTES, TRAP_CODE};
-use crate::process::tracee::{Stopped, TraceError, Waiter};
 use machine::sys::Errno;
 use machine::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers, Resume, SUSPEND_FILTER};
 use machine::sys::signal::{self, bit};
 use machine::sys::wait::Event;
+
+use crate::process::call_site::{CallSite, RecoveryArea, TRAP_BYTES, TRAP_CODE};
+use crate::process::tracee::{Stopped, TraceError, Waiter};
 
 /// A stopped thread into which system calls can be injected.
 ///

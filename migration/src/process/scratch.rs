@@ -6,12 +6,13 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+use machine::procfs::MapLine;
+use machine::sys::Errno;
+
 use crate::addresses::SCRATCH as ADDRESS;
 use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
 use crate::travel::pages::PAGE_BYTES;
-use machine::procfs::MapLine;
-use machine::sys::Errno;
 
 /// Maps the scratch page, or reuses one that was left behind, and returns its address.
 ///

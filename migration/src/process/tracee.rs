@@ -13,11 +13,12 @@ use std::collections::VecDeque;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use crate::cpu;
 use machine::procfs;
 use machine::sys::ptrace::{self, Queue, Registers, Resume, SigInfo};
 use machine::sys::wait::{self, Event};
 use machine::sys::{Errno, signal};
+
+use crate::cpu;
 
 /// An error from a ptrace operation on a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,6 +6,8 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 
+use machine::sys::ptrace;
+
 use crate::leave::capture::abort_rseq_section;
 use crate::process::batch::Batch;
 use crate::process::remote::Remote;
@@ -13,7 +15,6 @@ use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::Backing;
 use crate::travel::layout::{self, Side};
 use crate::travel::tracking::SharedWriteHistory;
-use machine::sys::ptrace;
 
 /// Returns the clean pages in the file mappings of a body whose threads are all stopped. Locked pages are left out.
 ///

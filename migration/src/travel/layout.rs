@@ -4,13 +4,14 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 
+use machine::procfs::{self, MapLine};
+
 use crate::addresses::{RESERVED_REGION_STEP, RESERVED_REGIONS};
 use crate::arrive::sharing::{self, SharedMemory};
 use crate::leave::{obstacles, segments};
 use crate::process::scratch;
 use crate::travel::image::{Advice, Backing, Hints, Layout, SpecialVma, Vma};
 use crate::travel::shared;
-use machine::procfs::{self, MapLine};
 
 /// A mapping that prevents the process from migrating, with a reason for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,9 +1,8 @@
-//! Data in transit during a migration: the process image, the selection of pages to send, and the handoff protocol.
+//! Data in transit during a migration: the process image and the selection of pages to send.
 
 pub mod clean;
 pub mod compression;
 pub mod digest;
-pub mod handoff;
 mod holes;
 pub mod image;
 pub mod layout;

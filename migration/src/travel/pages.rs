@@ -5,11 +5,11 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
+use machine::sys::pagemap::{self, Query};
+use machine::sys::{Errno, procvm, uffd};
 use serde::{Deserialize, Serialize};
 
 use crate::travel::image::{self, Backing, InvalidMemoryRange, Layout};
-use machine::sys::pagemap::{self, Query};
-use machine::sys::{Errno, procvm, uffd};
 
 /// Page size, for address arithmetic.
 pub const PAGE: u64 = 4096;

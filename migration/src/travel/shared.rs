@@ -9,11 +9,11 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
+use machine::procfs::{self, MapLine};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, major, minor, seek};
 use rustix::io::Errno;
 
 use crate::pinned::PinnedFile;
-use machine::procfs::{self, MapLine};
 
 /// Returns the ID of the shared memory object behind a mapping of a process at home.
 ///

@@ -11,13 +11,6 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use rangemap::RangeSet;
-
-use crate::arrive::relayout::{ExistingMapping, LayoutStep, plan};
-use crate::travel::holes;
-use crate::travel::image::{Backing, Layout, Vma};
-use crate::travel::pages::{DirtyCriterion, PAGE, PageRun, push};
-use crate::travel::uffd_events::UffdEvents;
 use machine::sys::kernel;
 use machine::sys::pagemap::{self, Query, Region};
 use machine::sys::uffd::{self, RegisterMode};
@@ -25,6 +18,13 @@ use machine::sys::{
     Errno, pagemap::FILE, pagemap::PRESENT, pagemap::SWAPPED, pagemap::WRITTEN, pagemap::ZERO,
     pagemap::guard_category, pagemap::without_guards,
 };
+use rangemap::RangeSet;
+
+use crate::arrive::relayout::{ExistingMapping, LayoutStep, plan};
+use crate::travel::holes;
+use crate::travel::image::{Backing, Layout, Vma};
+use crate::travel::pages::{DirtyCriterion, PAGE, PageRun, push};
+use crate::travel::uffd_events::UffdEvents;
 
 /// Whether the process is running, which determines what a round may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,11 +10,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
+use machine::sys::uffd::{self, Event};
+use machine::sys::{Errno, kernel};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::travel::pages::PAGE;
-use machine::sys::uffd::{self, Event};
-use machine::sys::{Errno, kernel};
 
 /// The events of one userfaultfd, in order. The memory is unregistered once this value and all duplicates of the
 /// descriptor are dropped.
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(written(&pagemap, start, None), [3]);
         memory[5 * 4096] = 1;
         assert_eq!(written(&pagemap, start, Some(events.uffd())), [3, 5]);
-        assert_eq!(written(&pagemap, start, None), []);
+        assert!(written(&pagemap, start, None).is_empty());
         memory[4096] = 1;
         assert_eq!(written(&pagemap, start, None), [1]);
         assert_eq!(memory[6 * 4096], 7);

@@ -7,12 +7,12 @@
 
 use std::io;
 
-use serde::{Deserialize, Serialize};
-
-use crate::travel::pages::PAGE_BYTES;
 use machine::procfs;
 use machine::sys::clock::{self, RawTimespec};
 use machine::sys::procvm;
+use serde::{Deserialize, Serialize};
+
+use crate::travel::pages::PAGE_BYTES;
 
 /// The position of a value in `[vvar]` that a system call also returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,12 +8,12 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
 
+use machine::procfs;
 use serde::{Deserialize, Serialize};
 
 use super::NAME;
 use super::data::{self, FIELDS_MAX, VvarField};
 use crate::numbers::read_u64;
-use machine::procfs;
 
 /// The bytes of a vDSO (empty if the kernel has none), and the positions of some of its data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

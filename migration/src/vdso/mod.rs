@@ -26,11 +26,12 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use machine::sys::ptrace::Registers;
+
 use crate::process::call_site::SYSCALL;
 use crate::travel::image::SpecialVma;
 use crate::travel::pages::PAGE_BYTES;
 use bridge::Bridge;
-use machine::sys::ptrace::Registers;
 
 pub use data::VvarField;
 pub use image::Image;

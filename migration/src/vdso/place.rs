@@ -3,6 +3,8 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+use machine::procfs::{self, MapLine};
+
 use super::bridge::Bridge;
 use super::data::NAME as DATA_NAME;
 use super::{Image, NAME, Vdso};
@@ -11,7 +13,6 @@ use crate::arrive::stub::BuildError;
 use crate::process::remote::{Remote, mremap_args};
 use crate::process::reserved_region::ReservedRegion;
 use crate::travel::image::SpecialVma;
-use machine::procfs::{self, MapLine};
 
 /// A process that is being built, with its region for node-local mappings.
 pub(crate) struct TargetProcess<'a> {

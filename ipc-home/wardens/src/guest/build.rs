@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use handoff::{Digest, HandoffRequest};
 use ipc_home::guest::{Guest, ReadOnly};
 use migration::arrive::body::{Body, FilterInstruction};
 use migration::arrive::cgroups::FamilyCgroups;
@@ -14,7 +15,6 @@ use migration::arrive::stub::{BuildError, Stub};
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
 use migration::travel::digest::Transfer;
-use migration::travel::handoff::{Digest, HandoffRequest};
 use migration::travel::image::{FamilyImage, ProcessImage};
 use transport::{Epoch, KeyHash};
 
@@ -24,9 +24,9 @@ use super::{Arrival, Event, Family, GuestWarden, Stage};
 use crate::bulk::{Bulk, MappingRequest, Receiver, Target};
 use crate::clocks::Clocks;
 use crate::common::{DIGEST_MISMATCH, await_reply, describe};
-use crate::handoff::ToHome;
 use crate::link::LinkMonitor;
 use crate::memory::LayoutPlan;
+use crate::messages::ToHome;
 
 /// The parameters of home's `Prepare` request.
 pub(super) struct Preparation {

@@ -22,7 +22,7 @@ use transport::frame::{FrameReceiver, FrameSender};
 use super::{Event, GuestWarden};
 use crate::backlog::Backlog;
 use crate::common::call_connection_options;
-use crate::handoff::ToHome;
+use crate::messages::ToHome;
 use crate::streams::{Frame, Outbox, spawn_reader};
 
 pub(super) enum ChannelEvent {

@@ -8,8 +8,8 @@ use machine::sys::wait;
 use migration::travel::pages::PageRun;
 
 use super::{GuestWarden, Stage};
-use crate::handoff::ToHome;
 use crate::memory::FetchRequest;
+use crate::messages::ToHome;
 
 impl GuestWarden {
     pub(super) fn apply_effects(&mut self) {

@@ -12,12 +12,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use handoff::decide::{ExitReason, GuestEvent};
 use machine::config::HOME_UNREACHABLE_FILE;
 
 use super::{GuestWarden, Stage};
 use crate::common::follow_address;
-use crate::decide::{ExitReason, GuestEvent};
-use crate::handoff::ToHome;
+use crate::messages::ToHome;
 
 impl GuestWarden {
     /// Handles loss and recovery of the link to home.

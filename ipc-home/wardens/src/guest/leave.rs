@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
+use handoff::{Digest, HandoffRequest};
 use migration::leave::capture::{Injection, capture};
 use migration::leave::sharers;
 use migration::process::tracee::Waiter;
-use migration::travel::handoff::{Digest, HandoffRequest};
 use migration::travel::image::{FamilyImage, Layout, ProcessImage};
 use migration::travel::layout;
 use migration::travel::pages::DirtyCriterion;
@@ -19,7 +19,7 @@ use super::requests::PendingStep;
 use super::{Event, Family, GuestWarden, Stage};
 use crate::bulk::{FinalPass, Receiver, Source, TransferStats};
 use crate::common::{await_reply, describe};
-use crate::decide::freezing::{self, FREEZE_TIMEOUT, FreezeStep, ThreadsState};
+use crate::freezing::{self, FREEZE_TIMEOUT, FreezeStep, ThreadsState};
 
 impl GuestWarden {
     /// Queues a step that home requested, to be performed once the family is ready.

@@ -22,6 +22,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use handoff::decide::{self, ExitReason, GuestEvent};
+use handoff::{Digest, HandoffRequest};
 use ipc_home::guest::{Guest, Terms};
 use ipc_home::protocol::{FromBody, ToBody};
 use machine::spin::AdaptiveSpin;
@@ -32,7 +34,6 @@ use migration::arrive::stub::Stub;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
 use migration::travel::digest::Transfer;
-use migration::travel::handoff::{Digest, HandoffRequest};
 use migration::travel::image::{FamilyImage, ProcessImage};
 use migration::vdso;
 use tokio::sync::mpsc;
@@ -46,10 +47,9 @@ use self::requests::{PendingStep, ReplyData};
 use crate::backlog::{Backlog, BacklogCharge, StreamBacklog};
 use crate::bulk::{Bulk, FinalPass, MappingRequest, Progress, Receiver, TransferStats};
 use crate::common::{AgentRequest, Readiness, watch};
-use crate::decide::{self, ExitReason, GuestEvent};
-use crate::handoff::{ToGuest, ToHome};
 use crate::link::LinkMonitor;
 use crate::memory::{FetchReply, FetchRequest};
+use crate::messages::{ToGuest, ToHome};
 use crate::settings::Settings;
 use crate::streams::{Frame, Outbox};
 

@@ -1,9 +1,10 @@
-//! Executes home's handoff requests as directed by the [`GuestHandoff`](migration::travel::handoff::GuestHandoff) state
+//! Executes home's handoff requests as directed by the [`GuestHandoff`](handoff::GuestHandoff) state
 //! machine.
 
 use bytes::Bytes;
+use handoff::decide::{GuestAction, GuestEvent};
+use handoff::{Digest, HandoffReply, HandoffRequest};
 use machine::priority;
-use migration::travel::handoff::{Digest, HandoffReply, HandoffRequest};
 use migration::travel::image::FamilyImage;
 use transport::Epoch;
 
@@ -13,9 +14,8 @@ use super::{Arrival, GuestWarden, Stage};
 use crate::bulk::TransferStats;
 use crate::capabilities;
 use crate::common::{DIGEST_MISMATCH, reachable_address};
-use crate::decide::{GuestAction, GuestEvent};
 use crate::failpoints;
-use crate::handoff::{ToGuest, ToHome};
+use crate::messages::{ToGuest, ToHome};
 use crate::parts;
 
 /// A requested step that may have to wait until the family is ready.

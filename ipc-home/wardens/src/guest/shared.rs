@@ -10,8 +10,8 @@ use migration::travel::shared;
 
 use super::{Family, GuestWarden, Stage};
 use crate::bulk::Target;
-use crate::handoff::{SharedChunk, ToHome};
 use crate::memory::LayoutPlan;
+use crate::messages::{SharedChunk, ToHome};
 
 impl GuestWarden {
     /// Frees those of the given objects that no process has mapped, and reports them to home.

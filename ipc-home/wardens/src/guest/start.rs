@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use handoff::decide;
 use ipc_home::guest::Terms;
 use machine::spin::AdaptiveSpin;
 use migration::arrive::cgroups::FamilyCgroups;
@@ -21,8 +22,7 @@ use super::{Event, GuestWarden, Stage, call_streams};
 use crate::backlog::Backlog;
 use crate::common::{call_connection_options, listen};
 use crate::control::Accept;
-use crate::decide;
-use crate::handoff::ToGuest;
+use crate::messages::ToGuest;
 use crate::parts::Reassembler;
 use crate::settings::Settings;
 use crate::streams::{Outbox, spawn_reader};

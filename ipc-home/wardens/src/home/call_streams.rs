@@ -5,15 +5,15 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use handoff::Incarnation;
+use handoff::placement::Verdict;
 use ipc_home::deputy::{Deputy, Effect};
-use ipc_home::placement::Verdict;
 use ipc_home::protocol::{FromBody, ToBody};
-use migration::travel::handoff::Incarnation;
 use transport::Epoch;
 
 use super::HomeWarden;
 use super::auto_recall::RecallCause;
-use crate::handoff::ToGuest;
+use crate::messages::ToGuest;
 use crate::streams::{Frame, Outbox};
 
 /// Identifies the call stream of a body thread.

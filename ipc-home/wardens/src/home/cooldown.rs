@@ -1,5 +1,7 @@
 //! The files that record a process's cooldown after it came home by itself. They outlive wardens and agents.
 
+mod backoff;
+
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,8 +10,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use machine::config::home_warden_file;
 use machine::procfs;
 
+use self::backoff::Cooldown;
 use crate::common::write_atomically;
-use crate::decide::cooldown::Cooldown;
 
 /// Starts a cooldown for this process. It does not apply to any other process, not even its children.
 pub(super) fn begin(wardens_dir: &Path, pid: u32, what: &str) -> io::Result<()> {

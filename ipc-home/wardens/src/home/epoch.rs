@@ -3,11 +3,11 @@
 use std::io;
 use std::path::Path;
 
+use handoff::decide::HomeEvent;
 use transport::Epoch;
 
 use super::HomeWarden;
 use crate::common::write_atomically;
-use crate::decide::HomeEvent;
 use crate::failpoints;
 
 impl HomeWarden {

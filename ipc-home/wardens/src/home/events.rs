@@ -2,9 +2,11 @@
 
 use std::rc::Rc;
 
+use handoff::Incarnation;
+use handoff::decide::HomeEvent;
+use handoff::lease::Contact;
 use ipc_home::deputy::files;
 use ipc_home::protocol::{FromBody, ToBody};
-use migration::travel::handoff::Incarnation;
 use migration::travel::pages::PageRun;
 
 use super::HomeWarden;
@@ -17,11 +19,9 @@ use crate::capabilities;
 use crate::clocks::Clocks;
 use crate::common::{AgentConnection, AgentRequest};
 use crate::control::{FromWarden, ToWarden};
-use crate::decide::HomeEvent;
 use crate::failpoints;
-use crate::handoff::{ToGuest, ToHome};
-use crate::lease::Contact;
 use crate::memory::{FetchReply, FetchRequest};
+use crate::messages::{ToGuest, ToHome};
 use crate::streams::{Frame, Outbox};
 
 pub(super) enum Event {

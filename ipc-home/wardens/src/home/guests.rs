@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use handoff::{Incarnation, Location};
 use ipc_home::guest::Terms;
 use ipc_home::protocol::ToBody;
-use migration::travel::handoff::{Incarnation, Location};
 use transport::endpoint::Connection;
 use transport::{Epoch, KeyHash};
 
@@ -15,8 +15,8 @@ use super::HomeWarden;
 use crate::backlog::Backlog;
 use crate::clocks::Clocks;
 use crate::control::Accept;
-use crate::handoff::ToGuest;
 use crate::link::LinkMonitor;
+use crate::messages::ToGuest;
 use crate::parts;
 use crate::streams::Outbox;
 

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use handoff::Digest;
 use ipc_home::deputy::{Deputy, Leases};
 use machine::sys::signal;
 use migration::cpu::{Level, linker};
@@ -11,7 +12,6 @@ use migration::leave::deputize::deputize;
 use migration::leave::sharers::Sharers;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
-use migration::travel::handoff::Digest;
 use migration::travel::image::{FamilyImage, Layout, ProcessImage};
 use migration::travel::layout::{self, Side};
 use migration::travel::pages::DirtyCriterion;

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
+use handoff::lease::{Contact, home_timeout};
 use machine::exit::JOB_LOST_STATUS;
 use tokio::time::{Instant, sleep, timeout};
 use transport::version::WITH_CAPABILITIES;
@@ -11,8 +12,7 @@ use transport::version::WITH_CAPABILITIES;
 use super::events::Event;
 use super::{HomeWarden, guests::Guest};
 use crate::common::follow_address;
-use crate::handoff::ToGuest;
-use crate::lease::{Contact, home_timeout};
+use crate::messages::ToGuest;
 
 impl Guest {
     /// Returns the address at which home reaches one of this guest warden's sockets, regardless of the IP that it is

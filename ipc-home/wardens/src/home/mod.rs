@@ -23,6 +23,7 @@ mod program;
 mod recall;
 mod refused;
 mod relocate;
+mod schedule;
 mod shared;
 mod shared_opens;
 mod state;
@@ -37,9 +38,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use handoff::decide::{self, HomeAction, HomeEvent};
+use handoff::placement::Placement;
 use ipc_home::confinement::ConfinementPolicy;
 use ipc_home::deputy::{Deputy, Leases, SharedMemory};
-use ipc_home::placement::Placement;
 use machine::config::home_warden_file;
 use machine::procfs;
 use machine::spin::AdaptiveSpin;
@@ -64,12 +66,11 @@ use self::guests::Guests;
 use self::program::PendingPrograms;
 use self::refused::RefusedCalls;
 use self::relocate::Move;
+use self::schedule::NextTask;
 use self::shared_opens::OpenWatcher;
 use crate::bulk::{Bulk, Progress};
 use crate::common::{AgentRequest, Readiness, call_connection_options, describe, listen, watch};
-use crate::decide::schedule::{self, NextTask};
-use crate::decide::{self, HomeAction, HomeEvent};
-use crate::handoff::ToHome;
+use crate::messages::ToHome;
 use crate::settings::Settings;
 
 struct HomeWarden {

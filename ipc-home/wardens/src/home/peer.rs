@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use handoff::decide::HomeEvent;
+use handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
 use ipc_home::deputy::Deputy;
 use ipc_home::guest::Terms;
 use ipc_home::protocol::FromBody;
-use migration::travel::handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use transport::channel::Channel;
@@ -27,10 +28,10 @@ use crate::backlog::{Backlog, StreamBacklog};
 use crate::capabilities;
 use crate::common::{await_reply, describe};
 use crate::control::Accept;
-use crate::decide::{HomeEvent, freezing};
-use crate::handoff::{ToGuest, ToHome};
+use crate::freezing;
 use crate::link::LinkMonitor;
 use crate::memory::{FetchReply, FetchRequest};
+use crate::messages::{ToGuest, ToHome};
 use crate::parts::Reassembler;
 use crate::streams::{Outbox, spawn_reader};
 

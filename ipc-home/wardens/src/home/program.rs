@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use handoff::Digest;
 use machine::sys::signal;
 use migration::arrive::stub::wait_for_interrupt_stop;
 use migration::back::signals;
@@ -13,7 +14,6 @@ use migration::leave::waits::Waits;
 use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Stopped;
-use migration::travel::handoff::Digest;
 use migration::travel::image::ProcessImage;
 use migration::travel::layout::{self, Side};
 
@@ -21,7 +21,7 @@ use super::HomeWarden;
 use super::leave::source;
 use super::peer::STEP_TIMEOUT;
 use crate::common::describe;
-use crate::handoff::{ToGuest, ToHome};
+use crate::messages::{ToGuest, ToHome};
 
 /// Processes of the family that have called `execve` and whose new program has not started yet.
 #[derive(Default)]

@@ -5,6 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use handoff::Digest;
 use ipc_home::deputy::Deputy;
 use machine::sys::signal;
 use migration::arrive::stub::BuildError;
@@ -15,7 +16,6 @@ use migration::cpu;
 use migration::process::remote::Remote;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::TraceError;
-use migration::travel::handoff::Digest;
 use migration::travel::image::{FamilyImage, ProcessImage};
 
 use super::HomeWarden;
@@ -24,8 +24,8 @@ use super::shared_opens::OpenWatcher;
 use super::state::describe_exit;
 use crate::bulk::{DIALLED_BY_HOME, MappingRequest, Target};
 use crate::common::{DIGEST_MISMATCH, describe, reachable_address, timeout_unless_progressing};
-use crate::handoff::ToGuest;
 use crate::memory::LayoutPlan;
+use crate::messages::ToGuest;
 
 impl HomeWarden {
     /// Prepares to receive memory. Home opens the connection itself, because it may not be reachable from outside.

@@ -1,13 +1,14 @@
-//! Drives one migration from request to outcome, by performing the actions of the [placement](ipc_home::placement)
+//! Drives one migration from request to outcome, by performing the actions of the [placement](handoff::placement)
 //! state machine in order.
 
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use handoff::decide::{HomeAction, HomeEvent};
+use handoff::placement::Reason;
+use handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
 use ipc_home::deputy::Deputy;
-use ipc_home::placement::Reason;
 use machine::priority::PriorityBoost;
-use migration::travel::handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
 use migration::travel::image::FamilyImage;
 use transport::Epoch;
 
@@ -19,7 +20,6 @@ use super::guests::GUEST_GONE;
 use crate::bulk::TransferStats;
 use crate::common::describe;
 use crate::control::{Accept, MoveReport};
-use crate::decide::{HomeAction, HomeEvent};
 use crate::failpoints;
 
 /// The data of a migration in progress, apart from its phase.

@@ -10,7 +10,7 @@ use migration::travel::shared;
 use super::HomeWarden;
 use super::peer::STEP_TIMEOUT;
 use crate::common::describe;
-use crate::handoff::{SharedChunk, ToGuest, ToHome};
+use crate::messages::{SharedChunk, ToGuest, ToHome};
 
 impl HomeWarden {
     /// Tells the guest which objects are kept alive only by their mappings. Must not be called while memory is being

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use handoff::{Digest, HandoffReply, HandoffRequest, Location};
 use ipc_home::deputy::Deputy;
 use migration::process::limits::Limits;
-use migration::travel::handoff::{Digest, HandoffReply, HandoffRequest, Location};
 use migration::travel::image::FamilyImage;
 use migration::travel::layout;
 use transport::Epoch;
@@ -13,7 +13,7 @@ use super::HomeWarden;
 use super::guests::{GUEST_GONE, Guest};
 use crate::clocks::Clocks;
 use crate::common::describe;
-use crate::handoff::{ToGuest, ToHome};
+use crate::messages::{ToGuest, ToHome};
 
 impl HomeWarden {
     /// Executes a step at home. Returns `None` if the step has no reply.

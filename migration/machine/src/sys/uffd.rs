@@ -40,17 +40,17 @@ pub enum Event {
 ///
 /// # Errors
 /// Returns the errno of `userfaultfd`: EPERM for non-root users, unless `flags` contains [`USER_MODE_ONLY`].
-pub(crate) fn open(flags: i32) -> Result<OwnedFd, Errno> {
+pub fn open(flags: i32) -> Result<OwnedFd, Errno> {
     // SAFETY: no memory is passed.
     let raw = check(unsafe { libc::syscall(libc::SYS_userfaultfd, libc::O_CLOEXEC | flags) })?;
     RawFd::try_from(raw).map(adopt).map_err(|_| Errno(libc::EBADF))
 }
 
-/// Maps anonymous memory with no pages populated. It stays mapped until the process exits.
+/// Maps unpopulated anonymous memory, for tests. It stays mapped until the process exits.
 ///
 /// # Panics
 /// Panics if `mmap` fails.
-#[cfg(test)]
+#[must_use]
 pub fn map_unpopulated(bytes: usize) -> &'static mut [u8] {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
     // SAFETY: a new mapping at an address of the kernel's choice touches no other memory.

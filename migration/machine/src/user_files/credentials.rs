@@ -2,10 +2,11 @@
 
 use std::io;
 
-use crate::procfs;
-use crate::sys::confine;
 use rustix::process::{Gid, Uid, getegid, geteuid, getgroups};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+
+use crate::procfs;
+use crate::sys::confine;
 
 /// The IDs by which the kernel checks access to files.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -15,10 +15,10 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use super::hierarchy::{Hierarchy, delegated};
 use machine::cgroup::{is_systemd_booted, membership_file};
 
 use super::enable_controllers;
+use super::hierarchy::{Hierarchy, delegated};
 
 /// The part of this machine's control groups that homing may write.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use machine::cgroup::CgroupMount;
 use rustix::fs::{Access, access};
 
 use super::delegation::{Delegation, GUESTS_UNIT, IDLE};
-use machine::cgroup::CgroupMount;
 
 /// A cgroup hierarchy with at least one relevant controller.
 #[derive(Debug, PartialEq, Eq)]

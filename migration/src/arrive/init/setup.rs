@@ -9,6 +9,10 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use machine::procfs;
+use machine::sys::confine;
+use machine::sys::namespaces::{self, ChildPid, Flags};
+use machine::sys::{Errno, fds, signal, spawn};
 use rustix::process::setpriority_process;
 
 use super::status::{report_result, send_done, wait_for_done};
@@ -16,10 +20,6 @@ use super::{ClockOffsets, InitError, run_init, run_spawner};
 use crate::arrive::cgroups::TASKS_MAX;
 use crate::arrive::confinement::FAMILY_USERNS_FD;
 use crate::arrive::sharing::{READABLE_FD, SharedMemory, WRITABLE_FD};
-use machine::procfs;
-use machine::sys::confine;
-use machine::sys::namespaces::{self, ChildPid, Flags};
-use machine::sys::{Errno, fds, signal, spawn};
 
 /// Sets up the namespaces and runs the spawner in a child of the warden, until the warden exits. Inherited descriptors
 /// are closed, except those in `left_open`.

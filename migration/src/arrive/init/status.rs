@@ -3,10 +3,11 @@
 use std::os::fd::BorrowedFd;
 use std::os::unix::process::ExitStatusExt;
 
-use super::InitError;
-use crate::causes::error_chain;
 use machine::sys::fds;
 use machine::sys::namespaces::{self, ChildPid};
+
+use super::InitError;
+use crate::causes::error_chain;
 
 /// Reports that the current step has succeeded.
 ///

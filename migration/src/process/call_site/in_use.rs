@@ -4,10 +4,11 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::{RESUME_OFFSET, RecoveryArea, STACK_OFFSET};
-use crate::leave::freeze::FrozenProcess;
 use machine::procfs::MapLine;
 use machine::sys::ptrace::Registers;
+
+use super::{RESUME_OFFSET, RecoveryArea, STACK_OFFSET};
+use crate::leave::freeze::FrozenProcess;
 
 /// A thread's instruction and stack pointers.
 #[derive(Clone, Copy, Debug)]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use machine::proc;
+use machine::proc::unix_ms;
 use migration::arrive::cgroups;
 use tokio::sync::oneshot;
 use transport::NodeId;
@@ -16,7 +17,6 @@ use crate::agent::warden_tasks::{start_guest_warden, wardens_ip};
 use crate::api::Reason;
 use crate::mover::Refusal;
 use crate::mover::place::{Capacity, check};
-use machine::proc::unix_ms;
 
 impl Agent {
     pub(in crate::agent) fn on_peer_request(

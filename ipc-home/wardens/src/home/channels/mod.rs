@@ -29,7 +29,7 @@ use super::HomeWarden;
 use super::events::Event;
 use super::peer::STEP_TIMEOUT;
 use crate::common::{Readiness, watch};
-use crate::handoff::ToGuest;
+use crate::messages::ToGuest;
 
 pub(super) enum ChannelEvent {
     /// The home warden with this PID has connected.

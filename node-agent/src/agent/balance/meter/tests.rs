@@ -1,10 +1,10 @@
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
 
+use machine::proc::thread_cpu_time;
 use transport::NodeId;
 
 use super::*;
-use machine::proc::thread_cpu_time;
 
 fn metered_family(pids: Vec<u32>) -> MeteredFamily {
     let process = ProcessId { home: NodeId([1; 32]), pid: pids[0], start_ticks: 1 };

@@ -1,7 +1,8 @@
 //! Inputs and outputs of the placement state machine.
 
-use migration::travel::handoff::{HandoffReply, HandoffRequest, Location};
 use transport::Epoch;
+
+use crate::{HandoffReply, HandoffRequest, Location};
 
 /// An input to the placement state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -1,9 +1,9 @@
 //! The steps of a migration and their rollback.
 
-use migration::travel::handoff::{HandoffReply, HandoffRequest, Location};
 use transport::Epoch;
 
 use super::{Action, Event, Move, Placement, Reason, State, Step};
+use crate::{HandoffReply, HandoffRequest, Location};
 
 impl Placement {
     pub(super) fn start_move(&mut self, to: Location) -> Vec<Action> {

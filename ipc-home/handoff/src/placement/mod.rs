@@ -32,7 +32,7 @@
 //!
 //! # The rules
 //!
-//! The model checker in `ipc-home/wardens/tests/handoff_model` disables each rule in turn and finds the resulting
+//! The model checker in `ipc-home/handoff/tests/handoff_model` disables each rule in turn and finds the resulting
 //! failure.
 //!
 //! | | rule | without it |
@@ -52,8 +52,9 @@ mod moving;
 
 pub use events::{Action, Event, Phase, Reason, Verdict};
 
-use migration::travel::handoff::{Digest, HandoffReply, HandoffRequest, Location};
 use transport::Epoch;
+
+use crate::{Digest, HandoffReply, HandoffRequest, Location};
 
 /// State machine that tracks a family's location, its epoch and any migration in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

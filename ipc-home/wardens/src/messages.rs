@@ -30,8 +30,8 @@
 //! Resume(a new epoch)        ───────────▶  resumes
 //!                            ◀───────────  Runs
 //! ```
-//! The steps have the same names as in [`migration::travel::handoff`]. `ipc_home::placement` decides when home sends
-//! each request, and `migration::travel::handoff::GuestHandoff` decides how a guest handles it. Every request and reply
+//! The steps have the same names as in [`handoff`]. `handoff::placement` decides when home sends
+//! each request, and `handoff::GuestHandoff` decides how a guest handles it. Every request and reply
 //! carries its epoch.
 
 mod convert;
@@ -39,9 +39,9 @@ mod convert;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use handoff::{Digest, HandoffRequest};
 use ipc_home::channels::protocol::{ChannelCommand, ChannelId, ChannelReport, Descriptor};
 use migration::process::reserved_region::ReservedRegion;
-use migration::travel::handoff::{Digest, HandoffRequest};
 use migration::travel::image::{FamilyImage, ProcessImage};
 use serde::{Deserialize, Serialize};
 use transport::text::Text;

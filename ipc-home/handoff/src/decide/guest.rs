@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use migration::travel::handoff::{Action, Digest, Event, GuestHandoff, HandoffReply, HandoffRequest, State};
 use transport::Epoch;
 
 use crate::lease::{Contact, PauseAction, PauseState, is_abandoned};
+use crate::{Action, Digest, Event, GuestHandoff, HandoffReply, HandoffRequest, State};
 
 /// An input to the guest warden's state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

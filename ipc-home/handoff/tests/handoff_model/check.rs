@@ -1,7 +1,7 @@
 //! Safety invariants that are checked in every state.
 
-use ipc_home::placement::Placement;
-use migration::travel::handoff::{HandoffRequest, Location};
+use handoff::placement::Placement;
+use handoff::{HandoffRequest, Location};
 
 use crate::world::{OriginalProcess, Packet, World};
 

@@ -1,7 +1,7 @@
 //! The effect of each step on the guests and the network, with the invariants checked along the way.
 
-use migration::travel::handoff::{self, HandoffRequest, Incarnation, Location};
-use wardens::decide::{self, GuestAction, GuestEvent, HomeEvent};
+use handoff::decide::{self, GuestAction, GuestEvent, HomeEvent};
+use handoff::{self, HandoffRequest, Incarnation, Location};
 
 use crate::body::BodyState;
 use crate::coverage;

@@ -10,9 +10,10 @@
 
 use std::collections::BTreeSet;
 
-use ipc_home::placement::{self, Placement, Reason, Verdict};
-use migration::travel::handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
 use transport::Epoch;
+
+use crate::placement::{self, Placement, Reason, Verdict};
+use crate::{HandoffReply, HandoffRequest, Incarnation, Location};
 
 /// An input to the home warden's state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

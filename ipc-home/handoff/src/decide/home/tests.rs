@@ -1,5 +1,5 @@
-use ipc_home::placement::Phase;
-use migration::travel::handoff::Digest;
+use crate::Digest;
+use crate::placement::Phase;
 
 use super::*;
 

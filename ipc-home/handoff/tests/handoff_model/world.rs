@@ -8,10 +8,10 @@
 //! In post-copy, a family that leaves home runs before its memory has arrived. Each thread's current call is held in
 //! registers; anything else needs the memory, which is fetched on demand in one piece.
 
-use ipc_home::replies::ReplyCache;
-use migration::travel::handoff::{Digest, HandoffReply, HandoffRequest, Incarnation, Location, State};
+use handoff::decide;
+use handoff::replies::ReplyCache;
+use handoff::{Digest, HandoffReply, HandoffRequest, Incarnation, Location, State};
 use transport::Epoch;
-use wardens::decide;
 
 use crate::body::{BodyState, History, THREADS_MAX, Thread};
 use crate::weaken::Weakening;

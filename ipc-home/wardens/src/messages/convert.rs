@@ -1,6 +1,6 @@
 //! Maps control messages to handoff requests and replies, and to their names.
 
-use migration::travel::handoff::{HandoffReply, HandoffRequest};
+use handoff::{HandoffReply, HandoffRequest};
 
 use super::{ToGuest, ToHome};
 

@@ -3,9 +3,9 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use ipc_home::placement::{Phase, Verdict};
-use migration::travel::handoff::{HandoffReply, HandoffRequest, Location, State};
-use wardens::decide::{GuestEvent, HomeEvent};
+use handoff::decide::{GuestEvent, HomeEvent};
+use handoff::placement::{Phase, Verdict};
+use handoff::{HandoffReply, HandoffRequest, Location, State};
 
 /// The names of a state and an event.
 pub(crate) type StateEventPair = (&'static str, &'static str);

@@ -1,9 +1,9 @@
 //! Protocol rules that are disabled on purpose; the search must detect each omission. The state machines are unchanged,
-//! but the model around them behaves as if the rule did not exist. The rule numbers refer to [`ipc_home::placement`].
+//! but the model around them behaves as if the rule did not exist. The rule numbers refer to [`handoff::placement`].
 
-use ipc_home::placement::Verdict;
-use migration::travel::handoff::{HandoffRequest, State};
-use wardens::decide::GuestEvent;
+use handoff::decide::GuestEvent;
+use handoff::placement::Verdict;
+use handoff::{HandoffRequest, State};
 
 use crate::world::Warden;
 

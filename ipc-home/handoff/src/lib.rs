@@ -28,9 +28,14 @@
 //! Home is a location too. It executes the requests to itself directly.
 //!
 //! The wardens' actual messages also carry the image. The home warden is driven by the placement state machine
-//! (`ipc_home::placement`, which also explains the design), and the guest warden by [`GuestHandoff`].
+//! ([`placement`], which also explains the design), and the guest warden by [`GuestHandoff`].
+#![forbid(unsafe_code)]
 
+pub mod decide;
 mod guest_side;
+pub mod lease;
+pub mod placement;
+pub mod replies;
 
 use serde::{Deserialize, Serialize};
 use transport::Epoch;

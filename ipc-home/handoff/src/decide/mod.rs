@@ -3,11 +3,8 @@
 //!
 //! They are driven by the warden processes, and by the simulator, which runs them in virtual time.
 
-pub(crate) mod cooldown;
-pub(crate) mod freezing;
 mod guest;
 mod home;
-pub(crate) mod schedule;
 
 pub use guest::{ExitReason, Guest, GuestAction, GuestEvent};
 pub use home::{Home, HomeAction, HomeEvent};

@@ -1,6 +1,6 @@
 //! The modelled program: each thread makes one call after another, with a freely chosen boolean argument.
 
-use migration::travel::handoff::Digest;
+use handoff::Digest;
 
 /// A sequence of calls, one bit per call, as seen by a thread or by the outside world.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -1,4 +1,4 @@
-use migration::travel::handoff::Incarnation;
+use crate::Incarnation;
 
 use super::*;
 

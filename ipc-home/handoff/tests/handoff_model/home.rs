@@ -1,10 +1,10 @@
 //! The effect of each step at home, with the invariants checked along the way.
 
-use ipc_home::placement::Verdict;
-use ipc_home::replies::CallStatus;
-use migration::travel::handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
+use handoff::decide::{self, HomeAction, HomeEvent};
+use handoff::placement::Verdict;
+use handoff::replies::CallStatus;
+use handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
 use transport::Epoch;
-use wardens::decide::{self, HomeAction, HomeEvent};
 
 use crate::body::{BodyState, Thread};
 use crate::coverage;
