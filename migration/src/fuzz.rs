@@ -1,11 +1,8 @@
-//! Fuzz tests for the memory descriptions that other machines send, and for `/proc` files that contain names chosen by
-//! programs.
+//! Fuzz tests for the memory descriptions that other machines send.
 
 use std::fmt::Debug;
-use std::fs;
 
 use fuzzing::{Decoder, Outcome, choice, choice_input, codec, target};
-use machine::procfs;
 use rangemap::RangeSet;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -135,47 +132,4 @@ fn packed_pages() {
         }
         Outcome::from_result(&unpacked.map(|data| data.len() == size as usize))
     });
-}
-
-#[test]
-fn proc_files() {
-    let valid = || {
-        let head = |file: &str| {
-            let mut text = fs::read(format!("/proc/self/{file}")).unwrap();
-            text.truncate(2048);
-            text.truncate(text.iter().rposition(|byte| *byte == b'\n').unwrap() + 1);
-            text
-        };
-        vec![
-            ("maps", choice_input(0, &head("maps"))),
-            ("smaps", choice_input(1, &head("smaps"))),
-            ("stat", choice_input(2, &head("stat"))),
-            ("status", choice_input(3, &head("status"))),
-        ]
-    };
-    let words: &[&[u8]] = &[
-        b"\n",
-        b"[vdso]",
-        b"VmFlags:",
-        b"SigBlk:",
-        b")",
-        b" (deleted)",
-        b"7f00-8000 rwxp 00000000 fe:00 7 ",
-    ];
-    let text = |input: &[u8]| String::from_utf8_lossy(input).into_owned();
-    let maps: Decoder = Box::new(move |input| {
-        let maps = procfs::parse_maps(&text(input)).map_err(|error| error.to_string());
-        Outcome::from_result(
-            &maps.map(|maps| maps.iter().map(procfs::MapLine::is_special).collect::<Vec<_>>()),
-        )
-    });
-    let flags: Decoder = Box::new(move |input| {
-        Outcome::accepted(&procfs::parse_smaps(&text(input)).map(|maps| maps.len().min(4)).ok())
-    });
-    let stat: Decoder =
-        Box::new(move |input| Outcome::from_result(&procfs::parse_stat(&text(input)).ok_or("no name")));
-    let status: Decoder = Box::new(move |input| {
-        Outcome::from_result(&procfs::parse_status(&text(input), "SigBlk").ok_or("no such line"))
-    });
-    target!("proc").valid_inputs(valid).dictionary(words).run(choice([maps, flags, stat, status]));
 }

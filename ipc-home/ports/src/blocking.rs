@@ -4,7 +4,7 @@ use std::io;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use machine::proc::user_name;
+use machine::accounts::user_name;
 use machine::shares::Shares;
 use machine::sys::untrusted::{CONGESTED_THREADS, congested_since};
 use tokio::task::{JoinHandle, spawn_blocking};

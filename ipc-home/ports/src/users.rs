@@ -5,8 +5,10 @@ use std::ops::RangeInclusive;
 use std::os::fd::AsFd;
 use std::str::FromStr;
 
+use machine::accounts::{allowed_groups, user_id};
+use machine::config;
+use machine::procfs;
 use machine::user_files::Credentials;
-use machine::{config, proc};
 use nix::sys::socket::{getsockopt, sockopt};
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
@@ -27,9 +29,9 @@ impl User {
 
     /// Returns the user without the groups that they do not belong to on this machine.
     pub(crate) fn with_local_groups(&self) -> User {
-        let gid = proc::allowed_groups(self.uid, &[self.gid]).pop().unwrap_or(User::NOBODY.gid);
+        let gid = allowed_groups(self.uid, &[self.gid]).pop().unwrap_or(User::NOBODY.gid);
         let groups = &self.groups[..self.groups.len().min(GROUPS_MAX)];
-        User { uid: self.uid, gid, groups: proc::allowed_groups(self.uid, groups) }
+        User { uid: self.uid, gid, groups: allowed_groups(self.uid, groups) }
     }
 }
 
@@ -54,7 +56,7 @@ pub struct PeerProcess {
 
 impl PeerProcess {
     pub(crate) fn new(node: &str, pid: u32, user: User) -> PeerProcess {
-        let program = proc::read_small_file(&format!("/proc/{pid}/comm")).unwrap_or_default();
+        let program = procfs::read_small_file(&format!("/proc/{pid}/comm")).unwrap_or_default();
         PeerProcess { node: node.into(), pid, program: program.trim_end().into(), user }
     }
 
@@ -89,7 +91,7 @@ impl FromStr for TrustRule {
 
     fn from_str(text: &str) -> Result<TrustRule, String> {
         let (node, users) = text.split_once(':').map_or((None, text), |(node, users)| (Some(node), users));
-        let single_user = || users.parse().ok().or_else(|| proc::user_id(users)).map(|uid| uid..=uid);
+        let single_user = || users.parse().ok().or_else(|| user_id(users)).map(|uid| uid..=uid);
         let range =
             users.split_once('-').and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
         let uids = match range.filter(|range| !range.is_empty()).or_else(single_user) {

@@ -112,7 +112,7 @@ impl Worker {
         // effect.
         let _ = kill_process(self.credentials.pid, Signal::KILL);
         let _ = net::shutdown(&self.socket, net::Shutdown::Both);
-        let user = machine::proc::user_name(self.credentials.uid.as_raw());
+        let user = machine::accounts::user_name(self.credentials.uid.as_raw());
         let text = format!(
             "the homing-port process of {user} gave no answer for {} s and was killed",
             REPLY_TIMEOUT.as_secs()

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use machine::proc::user_name;
+use machine::accounts::user_name;
 use machine::procfs::user_of;
 use machine::sys::fanotify::{self, OpenRequest};
 use machine::user_files::Credentials;

@@ -4,7 +4,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
-use machine::proc::{self, Process};
+use machine::procfs::{self, Process};
 
 /// Describes the privileges that `process` has beyond those of `user`, for whom it is being migrated, if there are any.
 pub(super) fn extra_privileges(user: Option<u32>, process: &Process) -> Option<&'static str> {
@@ -19,7 +19,7 @@ pub(super) fn may_read_memory(user: u32, pid: u32) -> bool {
     let owner = fs::metadata(format!("/proc/{pid}/status")).map(|status| status.uid());
     owner.is_ok_and(|owner| owner == user)
         // Root also owns the files of a non-dumpable process, so fall back to the credentials.
-        || proc::process(pid).is_some_and(|process| extra_privileges(Some(user), &process).is_none())
+        || procfs::process(pid).is_some_and(|process| extra_privileges(Some(user), &process).is_none())
 }
 
 #[cfg(test)]
@@ -31,7 +31,7 @@ mod tests {
 
     #[test]
     fn a_process_with_another_uid_has_extra_privileges() {
-        let own = proc::process(std::process::id()).unwrap();
+        let own = procfs::process(std::process::id()).unwrap();
         let with_uids = |uids| Process { uids, gids: [1000; 3], has_capabilities: false, ..own.clone() };
         assert_eq!(extra_privileges(Some(1000), &with_uids([1000; 3])), None);
         assert_eq!(extra_privileges(None, &with_uids([1000; 3])), None);

@@ -1,9 +1,11 @@
 //! Fuzzes the parsers for a node's own files, `/proc` and command-line arguments.
 
-use fuzzing::{Outcome, choice, choice_input, target, text};
+use std::fs;
+
+use fuzzing::{Decoder, Outcome, choice, choice_input, target, text};
 
 use crate::config::{self, NodeFile, UdpPortRange};
-use crate::proc;
+use crate::procfs;
 
 #[test]
 fn file_and_argument_parsers_survive_fuzzing() {
@@ -38,7 +40,50 @@ fn file_and_argument_parsers_survive_fuzzing() {
         Box::new(|input| {
             let text = String::from_utf8_lossy(input);
             let (stat, status) = text.split_once('\0').unwrap_or((&text, ""));
-            Outcome::from_result(&proc::parse(7, stat, status).ok_or("no process"))
+            Outcome::from_result(&procfs::parse_process(7, stat, status).ok_or("no process"))
         }),
     ]));
+}
+
+#[test]
+fn proc_files() {
+    let valid = || {
+        let head = |file: &str| {
+            let mut text = fs::read(format!("/proc/self/{file}")).unwrap();
+            text.truncate(2048);
+            text.truncate(text.iter().rposition(|byte| *byte == b'\n').unwrap() + 1);
+            text
+        };
+        vec![
+            ("maps", choice_input(0, &head("maps"))),
+            ("smaps", choice_input(1, &head("smaps"))),
+            ("stat", choice_input(2, &head("stat"))),
+            ("status", choice_input(3, &head("status"))),
+        ]
+    };
+    let words: &[&[u8]] = &[
+        b"\n",
+        b"[vdso]",
+        b"VmFlags:",
+        b"SigBlk:",
+        b")",
+        b" (deleted)",
+        b"7f00-8000 rwxp 00000000 fe:00 7 ",
+    ];
+    let text = |input: &[u8]| String::from_utf8_lossy(input).into_owned();
+    let maps: Decoder = Box::new(move |input| {
+        let maps = procfs::parse_maps(&text(input)).map_err(|error| error.to_string());
+        Outcome::from_result(
+            &maps.map(|maps| maps.iter().map(procfs::MapLine::is_special).collect::<Vec<_>>()),
+        )
+    });
+    let flags: Decoder = Box::new(move |input| {
+        Outcome::accepted(&procfs::parse_smaps(&text(input)).map(|maps| maps.len().min(4)).ok())
+    });
+    let stat: Decoder =
+        Box::new(move |input| Outcome::from_result(&procfs::parse_stat(&text(input)).ok_or("no name")));
+    let status: Decoder = Box::new(move |input| {
+        Outcome::from_result(&procfs::parse_status(&text(input), "SigBlk").ok_or("no such line"))
+    });
+    target!("proc").valid_inputs(valid).dictionary(words).run(choice([maps, flags, stat, status]));
 }

@@ -1,9 +1,11 @@
 //! The Linux layer, shared by all of homing's processes: system calls, `/proc`, cgroups, users and addresses, the node's
 //! files, and exit codes.
 
+pub mod accounts;
 pub mod address;
 pub mod cgroup;
 pub mod client;
+pub mod clock;
 pub mod config;
 pub mod exit;
 #[cfg(test)]
@@ -12,10 +14,10 @@ pub mod interface;
 pub mod losses;
 pub mod mark;
 pub mod priority;
-pub mod proc;
 pub mod procfs;
 pub mod shares;
 pub mod sockets;
 pub mod spin;
 pub mod sys;
+pub mod units;
 pub mod user_files;

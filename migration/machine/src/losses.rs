@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::proc::{self, Process};
+use crate::procfs::{self, Process};
 
 /// A file that receives loss reports about the descendants of one process. It is removed on drop.
 #[derive(Debug)]
@@ -42,7 +42,8 @@ impl Drop for LossInbox {
 /// Reports the loss of a process to each of its ancestors that has an inbox.
 pub fn report(wardens: &Path, process: &Process, reason: &str) {
     let line = format!("{}\n", reason.replace('\n', " "));
-    let ancestors = std::iter::successors(proc::process(process.parent), |child| proc::process(child.parent));
+    let ancestors =
+        std::iter::successors(procfs::process(process.parent), |child| procfs::process(child.parent));
     for ancestor in ancestors.take(ANCESTORS_MAX) {
         let Ok(mut inbox) = File::options().append(true).open(inbox_path(wardens, &ancestor)) else {
             continue;
@@ -84,7 +85,7 @@ mod tests {
     fn a_loss_reaches_the_inbox_of_an_ancestor_only() {
         let wardens = tempfile::tempdir().unwrap();
         let mut sleeper = Command::new("sleep").arg("60").spawn().unwrap();
-        let [own, child] = [std::process::id(), sleeper.id()].map(|pid| proc::process(pid).unwrap());
+        let [own, child] = [std::process::id(), sleeper.id()].map(|pid| procfs::process(pid).unwrap());
         let [ancestor_inbox, child_inbox] =
             [&own, &child].map(|process| LossInbox::create(wardens.path(), process).unwrap());
         report(wardens.path(), &own, "not a descendant");

@@ -9,7 +9,7 @@ use std::{fmt, io};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
-use crate::proc;
+use crate::procfs;
 
 /// Identifies a run by the PID and start time of its first process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ impl RunMark {
     /// Reads the mark of a process, if it has one. `prlimit` would need `CAP_SYS_RESOURCE`.
     #[must_use]
     pub fn read(pid: u32) -> Option<RunMark> {
-        let limits = proc::read_small_file(&format!("/proc/{pid}/limits"))?;
+        let limits = procfs::read_small_file(&format!("/proc/{pid}/limits"))?;
         let line = limits.lines().find_map(|line| line.strip_prefix("Max file locks"))?;
         let soft: u64 = line.split_whitespace().next()?.parse().ok()?;
         (soft & !(BASE - 1) == BASE).then_some(RunMark(soft))

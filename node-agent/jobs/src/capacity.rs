@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use cluster::queue::{Home, Spec};
-use machine::proc::format_mib;
+use machine::units::format_mib;
 use transport::NodeId;
 
 mod cores;

@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use cluster::queue::TaskId;
 use futures::future::join_all;
+use machine::cgroup;
 use machine::exit::{ExitCode, Failure};
 use machine::losses::LossInbox;
-use machine::{cgroup, proc};
+use machine::procfs;
 use rustix::fs::Mode;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
@@ -62,7 +63,7 @@ async fn run_attempt(record: &Record, lock: &Lock, notify: impl AsyncFn(&Path, T
     // Access the record through a descriptor: once it is removed, a job of another cluster may reuse its name.
     let dir = File::open(record.dir())?;
     let pinned_record = Record::from_dir(format!("/proc/self/fd/{}", dir.as_raw_fd()).into());
-    let parent = proc::process(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
+    let parent = procfs::process(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
     let losses = LossInbox::create(&launch.wardens, &parent)?;
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     let exits = signal(SignalKind::child())?;

@@ -14,7 +14,7 @@ use std::process::Command;
 use cluster::queue::AttemptEnd;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
-use machine::proc;
+use machine::procfs;
 use machine::sys::{fds, spawn};
 use rustix::fs::Mode;
 use transport::wire;
@@ -85,7 +85,7 @@ fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
     for limit in &launch.setting.limits {
         limits::set(limit).map_err(failed(&format!("cannot set resource limit {}", limit.resource)))?;
     }
-    if let Some(own) = proc::process(std::process::id()) {
+    if let Some(own) = procfs::process(std::process::id()) {
         // Without the mark, descendants are still found below the job's parent.
         let _ = RunMark::new(own.pid, own.start_ticks).apply();
     }

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use cluster::queue::{AttemptEnd, Command, Job, TaskId};
 use cluster::{Handle, ProposeError, Refused};
+use machine::accounts::allowed_groups;
+use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
-use machine::proc::{self, unix_ms};
 use rustix::io::Errno;
 use tokio::process::{Child, Command as Process};
 use tokio::time::sleep;
@@ -197,7 +198,7 @@ impl AttemptReconciler {
         let mut launch =
             Launch::for_attempt(&self.job, self.task.index, self.attempt, &self.socket, &self.wardens);
         if self.is_remote_submission {
-            launch.owner.groups = proc::allowed_groups(launch.owner.uid, &launch.owner.groups);
+            launch.owner.groups = allowed_groups(launch.owner.uid, &launch.owner.groups);
         }
         launch
     }
@@ -211,7 +212,7 @@ impl AttemptReconciler {
         if self.is_remote_submission && uid == 0 {
             return refused("it would run as root, and was submitted at another node");
         }
-        if self.is_remote_submission && proc::allowed_groups(uid, &[gid]).is_empty() {
+        if self.is_remote_submission && allowed_groups(uid, &[gid]).is_empty() {
             return refused(&format!(
                 "uid {uid} is not in group {gid} there, and it was submitted at another node"
             ));

@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::time::Instant;
 
-use machine::proc::Process;
+use machine::procfs::Process;
 use rustix::process::Signal;
 
 use crate::parent::PROGRAM_VERB;
@@ -97,7 +97,7 @@ mod tests {
     use std::os::unix::process::CommandExt;
     use std::process::{Child, Command};
 
-    use machine::proc;
+    use machine::procfs;
 
     use super::*;
 
@@ -112,7 +112,7 @@ mod tests {
         let mut own = sleeper(ANA, 0);
         let group = i32::try_from(own.id()).unwrap();
         let (mut others, mut second) = (sleeper(0, group), sleeper(ANA, group));
-        let started = StartedProcess::from_process(&proc::process(own.id()).unwrap());
+        let started = StartedProcess::from_process(&procfs::process(own.id()).unwrap());
         assert_eq!(tree::processes(&started, Instant::now()).len(), 3);
         assert!(send(&started, Signal::TERM, 7, Instant::now()).unwrap_err().contains("other users"));
         send(&started, Signal::TERM, ANA, Instant::now()).unwrap();

@@ -10,8 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use machine::mark::RunMark;
-use machine::proc::{self, Process};
-use machine::procfs;
+use machine::procfs::{self, Process};
 use machine::sys::{Errno, pidfd};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::task::spawn_blocking;
@@ -31,7 +30,7 @@ pub fn exists(started: &StartedProcess) -> bool {
 /// thread.
 #[must_use]
 pub fn processes(started: &StartedProcess, since: Instant) -> Vec<Process> {
-    pids(started, since).into_iter().filter_map(proc::process).filter(is_alive).collect()
+    pids(started, since).into_iter().filter_map(procfs::process).filter(is_alive).collect()
 }
 
 /// Sends SIGTERM to the whole tree and SIGKILL after [`GRACE_PERIOD`]. Returns when no process is left.
@@ -83,7 +82,7 @@ pub(crate) fn signal_all(started: &StartedProcess, all: &[Process], signal: Sign
 /// Signals exactly this process, never a later one with the same PID.
 pub(crate) fn signal_one(process: &Process, signal: Signal) -> Result<(), Errno> {
     let sent = pidfd::open(process.pid).and_then(|target| {
-        let is_same = proc::process(process.pid).is_some_and(|now| now.start_ticks == process.start_ticks);
+        let is_same = procfs::process(process.pid).is_some_and(|now| now.start_ticks == process.start_ticks);
         if is_same { pidfd::send_signal(target.as_fd(), signal.as_raw()) } else { Ok(()) }
     });
     match sent {
@@ -116,11 +115,11 @@ async fn in_background<T: Default + Send + 'static>(
 }
 
 fn live_subreaper(started: &StartedProcess) -> Option<u32> {
-    started.subreaper.filter(|(pid, start_ticks)| proc::is_alive(*pid, *start_ticks)).map(|(pid, _)| pid)
+    started.subreaper.filter(|(pid, start_ticks)| procfs::is_alive(*pid, *start_ticks)).map(|(pid, _)| pid)
 }
 
 fn pids(started: &StartedProcess, since: Instant) -> Vec<u32> {
-    if proc::boot_id() != started.boot_id {
+    if procfs::boot_id() != started.boot_id {
         return Vec::new();
     }
     match live_subreaper(started) {
@@ -137,7 +136,7 @@ fn all_processes(since: Instant) -> Arc<[Process]> {
     static LAST: Mutex<Option<(Instant, Arc<[Process]>)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
     last.take_if(|(at, _)| *at < since);
-    let scan = || (Instant::now(), proc::processes().into_iter().filter(is_alive).collect());
+    let scan = || (Instant::now(), procfs::processes().into_iter().filter(is_alive).collect());
     Arc::clone(&last.get_or_insert_with(scan).1)
 }
 

@@ -4,8 +4,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use machine::accounts::{is_in_group, user_name};
 use machine::exit::{ExitCode, Failure};
-use machine::proc::{self, Process};
+use machine::procfs::{self, Process};
 
 use super::permissions::{Action, CallerRole, GROUP};
 
@@ -27,7 +28,7 @@ impl Caller {
         let group_matters =
             action.is_allowed(CallerRole::GroupMember) != action.is_allowed(CallerRole::Other);
         action.is_allowed(CallerRole::for_user(self.uid, owner, || {
-            group_matters && proc::is_in_group(self.uid, GROUP)
+            group_matters && is_in_group(self.uid, GROUP)
         }))
     }
 
@@ -68,8 +69,8 @@ pub(super) fn find_process(
         Failure::new(ExitCode::NotFound, summary(), format!("{node} has no process {pid}"))
             .next("list the processes: homing ps --all")
     };
-    let process = proc::process(pid).filter(|process| !process.zombie).ok_or_else(missing)?;
-    if process.has_no_memory && proc::has_exited(pid) {
+    let process = procfs::process(pid).filter(|process| !process.zombie).ok_or_else(missing)?;
+    if process.has_no_memory && procfs::has_exited(pid) {
         return Err(missing());
     }
     if process.has_no_memory {
@@ -80,16 +81,17 @@ pub(super) fn find_process(
         ));
     }
     if !process.uids.iter().all(|&owner| caller.may_migrate(owner)) {
-        let reason = format!("it belongs to {}", proc::user_name(process.uids[0]));
+        let reason = format!("it belongs to {}", user_name(process.uids[0]));
         return Err(Failure::new(ExitCode::NotAllowed, summary(), reason)
             .next("ask its owner, root, or a member of the group `homing`"));
     }
-    let namespace = match proc::network_namespace(pid) {
+    let namespace = match procfs::network_namespace(pid) {
         Ok(namespace) => namespace,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(missing()),
         Err(error) => return Err(Failure::new(ExitCode::Failed, summary(), error)),
     };
-    let own = proc::network_namespace(0).map_err(|error| Failure::new(ExitCode::Failed, summary(), error))?;
+    let own =
+        procfs::network_namespace(0).map_err(|error| Failure::new(ExitCode::Failed, summary(), error))?;
     if namespace == own {
         return Ok(process);
     }
@@ -168,9 +170,9 @@ mod tests {
             Err(error) => panic!("this test needs unshare from util-linux: {error}"),
         };
         let pid = sleeper.id();
-        let own = proc::network_namespace(0).unwrap();
+        let own = procfs::network_namespace(0).unwrap();
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
-        while proc::network_namespace(pid).is_ok_and(|namespace| namespace == own)
+        while procfs::network_namespace(pid).is_ok_and(|namespace| namespace == own)
             && std::time::Instant::now() < deadline
         {
             std::thread::yield_now();
@@ -187,7 +189,7 @@ mod tests {
 
     #[test]
     fn privileged_processes_need_allow_root() {
-        let own = proc::process(std::process::id()).unwrap();
+        let own = procfs::process(std::process::id()).unwrap();
         assert_eq!(
             check_not_homing(&own, Path::new("/proc/self/exe"), "n1").unwrap_err().code,
             ExitCode::Refused

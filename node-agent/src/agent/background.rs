@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use machine::proc::thread_cpu_time;
+use machine::clock::thread_cpu_time;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 /// Runs one measurement at a time. The owner polls for the result.

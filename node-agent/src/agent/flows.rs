@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use futures::future::join_all;
-use machine::proc;
+use machine::procfs;
 use machine::sockets::{self, FdTarget};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -137,7 +137,7 @@ fn scan_open_ends(mut pids: BTreeSet<u32>) -> Vec<OpenEnd> {
         )
     });
     let (sockets, mut processes, mut open_ends) =
-        (unix.chain(tcp).collect::<HashMap<u64, _>>(), proc::processes(), Vec::new());
+        (unix.chain(tcp).collect::<HashMap<u64, _>>(), procfs::processes(), Vec::new());
     // Sort by start time, so that parents come before their children.
     processes.sort_by_key(|process| (process.start_ticks, process.pid));
     for process in processes {

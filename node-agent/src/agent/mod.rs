@@ -7,8 +7,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use machine::accounts::user_name;
+use machine::clock::unix_ms;
 use machine::exit::Failure;
-use machine::proc::{Process, unix_ms, user_name};
+use machine::procfs::Process;
 use policy::balance::NodeNumber;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};

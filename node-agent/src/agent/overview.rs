@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use machine::proc::{self, unix_ms};
+use machine::accounts::user_name;
+use machine::clock::unix_ms;
+use machine::procfs;
 use tui::model::{NodeState, Process, ProcessState, View};
 
 use super::Agent;
@@ -67,24 +69,24 @@ impl Agent {
 
     /// Adds the processes of this node that are not managed but that the caller could migrate.
     fn add_unmanaged(&self, view: &mut View, caller: Caller) {
-        let own_namespace = proc::network_namespace(0).ok();
+        let own_namespace = procfs::network_namespace(0).ok();
         let mut allowed = BTreeMap::new();
         let free_rows = PROCESSES_MAX.saturating_sub(view.processes.len());
-        let others = proc::processes().into_iter().filter(|process| {
+        let others = procfs::processes().into_iter().filter(|process| {
             let is_managed = self.programs.managed.get(process.pid).is_some()
                 || self.programs.families.by_home_pid(process.pid).is_some();
             let is_body = self.programs.families.by_body_pid(process.pid).is_some();
             !(process.has_no_memory || process.zombie || is_managed || is_body)
                 && *allowed.entry(process.uids[0]).or_insert_with(|| caller.may_migrate(process.uids[0]))
-                && proc::network_namespace(process.pid).ok() == own_namespace
+                && procfs::network_namespace(process.pid).ok() == own_namespace
         });
         view.processes.extend(others.take(free_rows).map(|process| Process {
             pid: process.pid,
             command: match caller.is_allowed(Action::ReadCommand, process.uids[0]) {
-                true => view::shorten(&proc::command_line(&process)),
+                true => view::shorten(&procfs::command_line(&process)),
                 false => process.comm.clone(),
             },
-            user: proc::user_name(process.uids[0]),
+            user: user_name(process.uids[0]),
             home: self.node.me.name.clone(),
             at: self.node.me.name.clone(),
             state: ProcessState::Home,

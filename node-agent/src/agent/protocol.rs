@@ -1,7 +1,7 @@
 //! The protocol between agents: one request and one response per stream.
 
 use cluster::queue::TaskId;
-use machine::proc;
+use machine::procfs;
 use policy::balance::NodeNumber;
 use ports::names::Listing;
 use serde::{Deserialize, Serialize};
@@ -164,10 +164,10 @@ impl Machine {
     /// # Errors
     /// If `/proc` is not mounted.
     pub fn current() -> std::io::Result<Machine> {
-        let started_ticks = proc::process(1).map_or(0, |first| first.start_ticks);
+        let started_ticks = procfs::process(1).map_or(0, |first| first.start_ticks);
         Ok(Machine {
-            boot_id: proc::boot_id(),
-            network_namespace: proc::network_namespace(0)?,
+            boot_id: procfs::boot_id(),
+            network_namespace: procfs::network_namespace(0)?,
             started_ticks,
         })
     }

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use cluster::Participant;
 use cluster::membership::node_number;
 use cluster::swim::{MemberId, Swim};
+use machine::clock::unix_ms;
 use machine::config::{Dirs, NodeFile, UdpPortRange, read_json, write_json};
-use machine::proc;
+use machine::procfs;
 use migration::arrive::cgroups::{Delegation, GUESTS_UNIT};
 use ports::users::TrustRule;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -42,7 +43,6 @@ use crate::members::{Member, Members};
 use crate::mover::place::Reserve;
 use crate::self_test::SelfTestStatus;
 use crate::service;
-use machine::proc::unix_ms;
 
 /// Startup options of an agent.
 #[derive(Clone, Debug)]
@@ -159,7 +159,7 @@ pub(super) fn build_agent(
         allow_root: options.allow_root,
         lease_s: options.lease_s,
         reserve: options.reserve.clone(),
-        family_memory_bytes: options.reserve.family_bytes(proc::memory_bytes()),
+        family_memory_bytes: options.reserve.family_bytes(procfs::memory_bytes()),
         obstacles: SelfTestStatus::default(),
         home_start_locks: Default::default(),
         spawn_lock: RwLock::new(()),

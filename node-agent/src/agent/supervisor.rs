@@ -11,9 +11,10 @@ use std::process::Stdio;
 use std::sync::PoisonError;
 use std::time::Duration;
 
+use machine::address;
 use machine::config::{HOME_UNREACHABLE_FILE, UdpPortRange, home_warden_file};
+use machine::procfs;
 use machine::shares::Claim;
-use machine::{address, proc};
 use tokio::process::{Child, Command};
 use tokio::sync::{Mutex, RwLock};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -132,7 +133,7 @@ impl WardenSupervisor {
         }
         remove_stale_files(&socket);
         // If the process is gone, its warden reports that and exits.
-        let ports = self.port_shares.claim(proc::process(pid).map_or(0, |process| process.uids[0]))?;
+        let ports = self.port_shares.claim(procfs::process(pid).map_or(0, |process| process.uids[0]))?;
         let start = async || {
             let mut command = self.command("home", &socket)?;
             command.args(["--pid", &pid.to_string()]).stdin(Stdio::null()).stdout(Stdio::null());

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use cluster::Participant;
 use machine::config::{Dirs, NodeFile};
 use machine::exit::{ExitCode, Failure};
-use machine::proc;
+use machine::procfs;
 use migration::cpu::CpuFeatures;
 use tokio::net::UnixListener;
 use tokio::sync::oneshot;
@@ -37,7 +37,7 @@ const ROOT: Caller = Caller { uid: 0, pid: None };
 struct TestAgent {
     agent: Agent,
     queue: mpsc::Receiver<Event>,
-    process: proc::Process,
+    process: procfs::Process,
     _dir: tempfile::TempDir,
 }
 
@@ -96,7 +96,7 @@ fn alpha() -> TestAgent {
         events,
     )
     .unwrap();
-    let process = proc::process(std::process::id()).unwrap();
+    let process = procfs::process(std::process::id()).unwrap();
     TestAgent { agent, queue, process, _dir: dir }
 }
 

@@ -2,7 +2,7 @@
 
 use futures::future::join_all;
 use machine::exit::{ExitCode, Failure};
-use machine::proc::{self, Process};
+use machine::procfs::{self, Process};
 use tokio::join;
 use tokio::time::{Instant, timeout_at};
 use transport::NodeId;
@@ -176,7 +176,7 @@ async fn prepare(
 
 fn failed(report: &WhyReport, reason: &str) -> Response {
     let what = format!("cannot inspect {} ({}) at {}", report.pid, report.command, report.home);
-    if proc::has_exited(report.pid) {
+    if procfs::has_exited(report.pid) {
         return Response::Failed(Failure::new(ExitCode::NotFound, what, "the process has ended"));
     }
     let why = format!("its home warden is not available: {reason}");

@@ -8,7 +8,7 @@ use super::args::{Common, RotateArgs};
 use super::{connect, print, print_json, print_status, table};
 use crate::api::client::unexpected;
 use crate::api::{CaReport, Request, Response, RotationReport};
-use machine::proc::unix_ms;
+use machine::clock::unix_ms;
 
 pub(super) async fn show(common: &Common, json: bool) -> Result<(), Failure> {
     let report = fetch_report(common).await?;

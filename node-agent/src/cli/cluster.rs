@@ -20,7 +20,7 @@ use crate::api::client::unexpected;
 use crate::api::{RaftReport, Request, Response, TokenInfo};
 use crate::doctor::run_checks;
 use crate::members::Members;
-use machine::proc::unix_ms;
+use machine::clock::unix_ms;
 
 pub(super) fn init(common: &Common, args: InitArgs) -> Result<(), Failure> {
     let what = "cannot create a cluster";

@@ -9,8 +9,8 @@ use std::os::unix::fs::FileExt;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use machine::clock::thread_cpu_time;
 use machine::exit::{ExitCode, Failure};
-use machine::proc::thread_cpu_time;
 use rustix::thread::set_name;
 
 use super::args::TestloadArgs;

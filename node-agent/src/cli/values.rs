@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use machine::accounts::user_id;
 use machine::config;
-use machine::proc;
 use migration::cpu::Level;
 
 mod amounts;
@@ -62,7 +62,7 @@ pub(super) fn job_name(text: &str) -> String {
 pub(super) fn user(text: &str) -> Result<u32, String> {
     text.parse()
         .ok()
-        .or_else(|| proc::user_id(text))
+        .or_else(|| user_id(text))
         .ok_or_else(|| format!("`{text}` is not a user on this machine"))
 }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use machine::proc;
+use machine::procfs;
 use migration::arrive::cgroups;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, kill_process};
@@ -96,10 +96,10 @@ fn has_argument(pid: u32, path: &Path) -> bool {
 
 /// Terminates a process with SIGTERM, followed by SIGKILL if necessary.
 fn terminate(pid: u32) {
-    let Some(original) = proc::process(pid) else { return };
+    let Some(original) = procfs::process(pid) else { return };
     let Some(id) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
     let is_alive =
-        || proc::process(pid).is_some_and(|now| now.start_ticks == original.start_ticks && !now.zombie);
+        || procfs::process(pid).is_some_and(|now| now.start_ticks == original.start_ticks && !now.zombie);
     for signal in [Signal::TERM, Signal::KILL] {
         // The process may have exited already.
         let _ = kill_process(id, signal);

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use machine::config::Dirs;
-use machine::proc;
+use machine::procfs;
 use rustix::fs::{Access, access};
 
 use super::{Check, cgroups, read};
@@ -11,7 +11,7 @@ use super::{Check, cgroups, read};
 pub(super) fn checks(dirs: &Dirs) -> Vec<Check> {
     vec![
         cpu_features(),
-        memory(proc::memory_free_bytes()),
+        memory(procfs::memory_free_bytes()),
         clock_source(&read("/sys/devices/system/clocksource/clocksource0/current_clocksource")),
         cgroups::check(),
         directory("run directory", &dirs.run),

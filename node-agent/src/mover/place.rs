@@ -1,7 +1,7 @@
 //! Admission check: whether a node accepts a family. It runs before anything is frozen.
 
 use machine::exit::ExitCode;
-use machine::proc::format_mib;
+use machine::units::format_mib;
 use migration::cpu::{self, CpuFeatures, Level};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
-use machine::proc;
+use machine::accounts::{user_name, user_names};
 
 use super::mounts;
 use crate::names::{HOME_LINK, NODE_INFO_DIR};
@@ -13,7 +13,7 @@ use crate::users::is_human_uid;
 
 /// Returns the user's ports directory, relative to the node's directory.
 pub(super) fn user_dir(uid: u32) -> PathBuf {
-    match proc::user_name(uid) {
+    match user_name(uid) {
         _ if uid == 0 => PathBuf::new(),
         // Numeric names in that directory are reserved for process mailboxes.
         name if name.parse::<u32>().is_ok() || name == NODE_INFO_DIR => format!("uid{uid}").into(),
@@ -31,8 +31,7 @@ pub(super) fn prepare(root: &Path, node: &str) -> io::Result<()> {
         let _ = fs::remove_file(root.join(HOME_LINK));
         symlink(node, root.join(HOME_LINK))?;
     }
-    let users: Vec<u32> =
-        proc::user_names().into_keys().filter(|uid| is_human_uid(*uid) || *uid == 0).collect();
+    let users: Vec<u32> = user_names().into_keys().filter(|uid| is_human_uid(*uid) || *uid == 0).collect();
     // Users without their own tmpfs can fill the shared one. That must not disable ports for all users.
     let has_directory = |uid: &u32| {
         let created = create_user_dir(&home.join(user_dir(*uid)), *uid);

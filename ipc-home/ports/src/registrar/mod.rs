@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use machine::proc::unix_ms;
+use machine::clock::unix_ms;
 use machine::sys::readiness;
 use rustix::fs::inotify::{self, CreateFlags};
 use tokio::io::Interest;

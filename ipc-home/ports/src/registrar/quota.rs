@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::path::Path;
 
-use machine::proc;
+use machine::accounts::user_name;
 
 use super::tree::{FILES_MAX, PortTree};
 use crate::names::{Name, PORTS_MAX};
@@ -46,12 +46,12 @@ impl fmt::Display for LimitExceeded {
             LimitExceeded::Node(uid) => write!(
                 f,
                 "the node's limit of {PORTS_MAX} ports is reached, and {} is among those who have the most",
-                proc::user_name(*uid)
+                user_name(*uid)
             ),
             LimitExceeded::Stalled(uid) => write!(
                 f,
                 "the ports of {} that are links are not updated: one leads to a file system that does not answer",
-                proc::user_name(*uid)
+                user_name(*uid)
             ),
         }
     }

@@ -7,7 +7,8 @@ use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::Path;
 use std::time::Duration;
 
-use machine::{proc, sockets};
+use machine::procfs;
+use machine::sockets;
 
 use super::directory::user_dir;
 use super::inspector::{Found, Inspector};
@@ -144,7 +145,7 @@ fn update_mailboxes<'a>(
 fn mailbox_pid(port: &Port) -> Option<u32> {
     let pid = numeric_name(&port.name).filter(|_| port.uid != 0 && !port.is_fifo())?;
     let is_mailbox = port.name.path() == user_dir(port.uid).join(pid.to_string())
-        && proc::process(pid).is_some_and(|process| process.belongs_to(port.uid));
+        && procfs::process(pid).is_some_and(|process| process.belongs_to(port.uid));
     is_mailbox.then_some(pid)
 }
 

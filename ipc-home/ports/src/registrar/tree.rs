@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
-use machine::proc;
+use machine::accounts::groups_of;
 use machine::user_files::{Credentials, Handle};
 use rustix::fs::inotify::{self, WatchFlags};
 
@@ -53,7 +53,7 @@ impl PortTree {
             return (kind.is_socket() || kind.is_fifo()).then_some(entry);
         }
         let owner = self.users.entry((uid, gid)).or_insert_with(|| {
-            User { groups: proc::groups_of(uid), ..User { uid, gid, groups: Vec::new() }.with_local_groups() }
+            User { groups: groups_of(uid), ..User { uid, gid, groups: Vec::new() }.with_local_groups() }
                 .into()
         });
         let directory = self.node_dir.open_beneath(Path::new(".").join(name.path()).parent()?).ok()?;

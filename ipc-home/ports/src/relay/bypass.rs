@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ipc_home::channels::partner;
 use ipc_home::channels::protocol::{Descriptor, PartnerMessage};
-use machine::proc;
+use machine::procfs;
 use machine::sockets::{self, FdTarget};
 use machine::sys::untrusted::congested_since;
 use tokio::net::UnixStream;
@@ -169,7 +169,7 @@ impl Forwarder {
         let inode = self.end.peer_inode().filter(|_| self.is_exclusive())?;
         let _guard = self.ticket.relay.scan_lock.lock().await;
         let find = move || {
-            proc::processes().into_iter().find_map(|process| {
+            procfs::processes().into_iter().find_map(|process| {
                 let warden = partner::tracer(process.pid)?;
                 let (fd, _) =
                     sockets::fd_targets(process.pid).find(|(_, open)| *open == FdTarget::Socket(inode))?;

@@ -11,9 +11,10 @@ use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use machine::accounts::user_name;
+use machine::sockets;
 use machine::sys::messages::{ReceivedMessage, peek_sender, receive};
 use machine::sys::untrusted::{Untrusted, congested_since, is_any_congested};
-use machine::{proc, sockets};
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use rustix::net::{RecvFlags, SocketAddrUnix, recv};
@@ -169,7 +170,7 @@ impl Sessions {
             });
             mirror.relay.notify_users(format!(
                 "{} sends to port {} from more than {SESSIONS_MAX} sockets; those idle longest get no replies",
-                proc::user_name(uid),
+                user_name(uid),
                 mirror.name
             ));
         }

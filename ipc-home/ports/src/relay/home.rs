@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::proc;
+use machine::procfs;
 use machine::sockets::{self, FdTarget};
 use machine::sys::untrusted::Untrusted;
 use rustix::fs::fstat;
@@ -188,7 +188,7 @@ pub(super) async fn collect_usage(relay: &Relay) -> HashMap<Name, PortUsage> {
 
 /// Maps each socket inode to the oldest process that holds the socket.
 fn socket_holders(node: &str) -> HashMap<u64, PeerProcess> {
-    let (mut holders, mut processes) = (HashMap::new(), proc::processes());
+    let (mut holders, mut processes) = (HashMap::new(), procfs::processes());
     processes.sort_by_key(|process| process.start_ticks);
     for process in processes {
         let user = User { uid: process.uids[1], gid: process.gids[1], groups: Vec::new() };

@@ -6,7 +6,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use machine::proc::user_name;
+use machine::accounts::user_name;
 use machine::shares::{Claim, ShareExceeded, Shares};
 use rangemap::RangeInclusiveSet;
 use tokio::sync::Notify;

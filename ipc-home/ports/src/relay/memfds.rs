@@ -13,8 +13,10 @@ use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use homing_port::{BODY_BYTES_MAX, SEALS};
-use machine::proc::{self, format_mib, user_name};
+use machine::accounts::user_name;
+use machine::procfs;
 use machine::shares::{Claim, ShareExceeded, Shares};
+use machine::units::format_mib;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::fs::{MemfdFlags, fcntl_add_seals, memfd_create};
 use tokio::time::sleep;
@@ -44,7 +46,7 @@ pub(super) struct PartialMemfd<'a> {
 
 impl Default for Memfds {
     fn default() -> Memfds {
-        let per_user = (proc::memory_bytes() / 4).max(BODY_BYTES_MAX);
+        let per_user = (procfs::memory_bytes() / 4).max(BODY_BYTES_MAX);
         Memfds::new(Shares::new(2 * per_user, per_user), CLAIM_TIMEOUT)
     }
 }
@@ -226,7 +228,7 @@ mod tests {
 
     #[test]
     fn the_copies_of_a_user_take_a_quarter_of_the_memory_and_those_of_all_users_half() {
-        let (bytes, quarter) = (Memfds::default().bytes, (proc::memory_bytes() / 4).max(1 << 30));
+        let (bytes, quarter) = (Memfds::default().bytes, (procfs::memory_bytes() / 4).max(1 << 30));
         assert!(bytes.claim(7, quarter + 1).is_err());
         let _claims = [7, 8].map(|uid| bytes.claim(uid, quarter).unwrap());
         assert!(bytes.claim(9, 1).is_err());

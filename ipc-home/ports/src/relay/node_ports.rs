@@ -7,7 +7,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use homing_port::{Listener, Port};
-use machine::proc;
+use machine::accounts::user_name;
+use machine::clock::unix_ms;
+use machine::procfs;
 use machine::shares::{ShareExceeded, Shares};
 use machine::sys::untrusted::Untrusted;
 use nix::sys::socket::{getsockopt, sockopt};
@@ -26,7 +28,7 @@ pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
     let (refusals, mut refused) = mpsc::channel(1);
     spawn_local(async move {
         while let Some((uid, ShareExceeded { held, .. })) = refused.recv().await {
-            let user = proc::user_name(uid);
+            let user = user_name(uid);
             relay.notify_users(format!(
                 "a connection to a port below node/ was reset: {user} has {held} of them open"
             ));
@@ -72,16 +74,16 @@ fn serve_client(client: Port, report: fn() -> Value) -> io::Result<()> {
 }
 
 fn time() -> Value {
-    json!({ "unix_ms": proc::unix_ms() })
+    json!({ "unix_ms": unix_ms() })
 }
 
 fn process() -> Value {
-    let programs: Vec<_> = proc::processes().into_iter().filter(|process| !process.has_no_memory).collect();
+    let programs: Vec<_> = procfs::processes().into_iter().filter(|process| !process.has_no_memory).collect();
     json!({ "processes": programs.len(), "threads": programs.iter().map(|process| process.threads).sum::<u32>() })
 }
 
 fn memory() -> Value {
-    json!({ "total_bytes": proc::memory_bytes(), "free_bytes": proc::memory_free_bytes() })
+    json!({ "total_bytes": procfs::memory_bytes(), "free_bytes": procfs::memory_free_bytes() })
 }
 
 fn device() -> Value {

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use machine::proc::user_name;
+use machine::accounts::user_name;
 use machine::shares::{Claim, ShareExceeded, Shares};
 
 /// The pool that a connection slot is taken from. The directions are separate, because two nodes whose slots are all

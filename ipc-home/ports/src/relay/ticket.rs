@@ -7,7 +7,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use machine::proc::user_name;
+use machine::accounts::user_name;
 use machine::shares::{Claim, ShareExceeded, Shares};
 use tokio::task::spawn_local;
 

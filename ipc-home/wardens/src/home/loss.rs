@@ -3,7 +3,8 @@
 use ipc_home::deputy::Deputy;
 use machine::config::{KNOWN_LOST_FILE, LOST_FILE};
 use machine::exit::JOB_LOST_STATUS;
-use machine::{losses, proc};
+use machine::losses;
+use machine::procfs;
 use transport::KeyHash;
 use transport::endpoint::Closed;
 
@@ -61,7 +62,7 @@ impl HomeWarden {
             .deputy
             .iter()
             .flat_map(Deputy::pids)
-            .filter_map(proc::process)
+            .filter_map(procfs::process)
             .filter(|process| !process.zombie)
             .collect();
         // Processes that share memory can belong to several jobs.

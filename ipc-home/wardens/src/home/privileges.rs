@@ -2,7 +2,7 @@
 //! once the program is frozen. Until then it can sandbox itself, or execute a file that grants more privileges than its
 //! user has.
 
-use machine::proc;
+use machine::procfs;
 use migration::leave::freeze::FrozenProcess;
 use migration::leave::obstacles;
 
@@ -30,10 +30,10 @@ impl HomeWarden {
 
     fn check_privileges(&self, frozen: &FrozenProcess) -> Result<(), String> {
         let pid = frozen.pid;
-        let stat = proc::stat(pid).ok_or("the process has exited")?;
+        let stat = procfs::stat(pid).ok_or("the process has exited")?;
         // Credentials are per thread, while the other fields are per process.
         for thread in &frozen.threads {
-            let info = proc::process_from_stat(thread.task.tid(), &stat).ok_or("the process has exited")?;
+            let info = procfs::process_from_stat(thread.task.tid(), &stat).ok_or("the process has exited")?;
             if pid == self.pid && info.start_ticks != self.process.start_ticks {
                 return Err(format!("process {pid} has ended, and its PID was reused"));
             }

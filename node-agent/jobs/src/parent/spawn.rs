@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use cluster::queue::{AttemptEnd, Owner};
 use machine::exit::{ExitCode, Failure};
-use machine::proc::{self, Process};
+use machine::procfs::{self, Process};
 use machine::sys::{fds, readiness};
 use tokio::net::unix::pipe::Receiver;
 use tokio::time::{Instant, timeout_at};
@@ -60,8 +60,9 @@ async fn handshake(
     socket: OwnedFd,
 ) -> Result<RunningProgram, AttemptEnd> {
     let not_found = || io::Error::from(io::ErrorKind::NotFound);
-    let process =
-        proc::process(pid).ok_or_else(not_found).map_err(failed("the program's process has disappeared"))?;
+    let process = procfs::process(pid)
+        .ok_or_else(not_found)
+        .map_err(failed("the program's process has disappeared"))?;
     let (subreaper, owner) = (Some((parent.pid, parent.start_ticks)), Some(launch.owner.uid));
     let started = StartedProcess { subreaper, owner, ..StartedProcess::from_process(&process) };
     let (out, out_end) =

@@ -1,7 +1,7 @@
 //! Identifies the process that runs the program of an attempt.
 
 use machine::mark::RunMark;
-use machine::proc;
+use machine::procfs;
 use serde::{Deserialize, Serialize};
 
 /// The identity of the process that runs the program.
@@ -24,16 +24,16 @@ pub struct StartedProcess {
 impl StartedProcess {
     /// Captures the identity of a process.
     #[must_use]
-    pub fn from_process(process: &proc::Process) -> StartedProcess {
-        let proc::Process { pid, start_ticks, .. } = *process;
-        StartedProcess { pid, start_ticks, boot_id: proc::boot_id(), subreaper: None, owner: None }
+    pub fn from_process(process: &procfs::Process) -> StartedProcess {
+        let procfs::Process { pid, start_ticks, .. } = *process;
+        StartedProcess { pid, start_ticks, boot_id: procfs::boot_id(), subreaper: None, owner: None }
     }
 
     /// Returns the process if it is still alive.
     #[must_use]
-    pub fn process(&self) -> Option<proc::Process> {
-        let process = proc::process(self.pid).filter(|process| !process.zombie)?;
-        (process.start_ticks == self.start_ticks && proc::boot_id() == self.boot_id).then_some(process)
+    pub fn process(&self) -> Option<procfs::Process> {
+        let process = procfs::process(self.pid).filter(|process| !process.zombie)?;
+        (process.start_ticks == self.start_ticks && procfs::boot_id() == self.boot_id).then_some(process)
     }
 
     /// Returns the mark that the program and its descendants carry.

@@ -1,6 +1,6 @@
 use super::*;
 use cluster::queue::{ExecEnvironment, Owner};
-use machine::proc;
+use machine::procfs;
 
 const TASK: TaskId = TaskId { job: 71, index: 3 };
 
@@ -27,7 +27,7 @@ fn a_record_follows_the_attempt_lifecycle() {
     assert_eq!(record.launch().unwrap(), launch());
     let lock = record.lock().unwrap().unwrap();
     assert!(matches!(record.inspect().unwrap(), RecordState::Supervised(None)));
-    let own = StartedProcess::from_process(&proc::process(std::process::id()).unwrap());
+    let own = StartedProcess::from_process(&procfs::process(std::process::id()).unwrap());
     record.write_started(&lock, &own).unwrap();
     assert!(own.process().is_some());
     assert!(StartedProcess { start_ticks: 1, ..own.clone() }.process().is_none());

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::thread::available_parallelism;
 use std::time::Duration;
 
-use machine::proc::thread_cpu_time;
+use machine::clock::thread_cpu_time;
 use policy::balance::reference;
 use rustix::process::Pid;
 use rustix::thread::sched_getaffinity;

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use machine::proc::{self, TICKS_PER_S, read_small_file};
-use machine::procfs;
+use machine::procfs::{self, TICKS_PER_S, read_small_file};
 
 use super::meter::MeteredFamily;
 
@@ -107,7 +106,7 @@ pub(super) fn read_counters(subject: &MeteredFamily, last: &BTreeMap<u32, SchedS
         if counters.threads.len() == previous_len {
             // There are too many threads, or the kernel has no schedstat: fall back to the CPU time of the whole
             // process.
-            let ticks = proc::process(*pid).map_or(0, |process| process.cpu_ticks);
+            let ticks = procfs::process(*pid).map_or(0, |process| process.cpu_ticks);
             let run_ns = ticks.saturating_mul(1_000_000_000 / TICKS_PER_S);
             counters
                 .threads

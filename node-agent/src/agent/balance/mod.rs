@@ -29,7 +29,7 @@ pub(super) use context::Context;
 use distance::RoundTrips;
 use gate::AdmissionGate;
 use history::ProfileStore;
-use machine::proc::unix_ms;
+use machine::clock::unix_ms;
 use messages::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 use meter::{Measurement, Meter};
 use negotiation::Negotiation;

@@ -1,7 +1,7 @@
 //! Places programs that have just started on an overloaded home. They migrate to a faster node long before their age
 //! alone would justify it.
 
-use machine::proc;
+use machine::procfs;
 use policy::balance::placement;
 use policy::balance::{Cause, NodeLoad};
 use policy::gossip::LoadEntry;
@@ -85,7 +85,7 @@ impl Balancer {
 
     /// Returns whether the process has executed its program; `homing run` registers before the `exec`.
     fn has_execed(&self, context: &Context<'_>, pid: u32) -> bool {
-        proc::process(pid).is_some_and(|process| {
+        procfs::process(pid).is_some_and(|process| {
             check_not_homing(&process, &context.programs.supervisor.program, &context.me.name).is_ok()
         })
     }

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, SystemTime};
 
-use machine::proc::{self, Process, TICKS_PER_S};
+use machine::procfs::{self, Process, TICKS_PER_S};
 use policy::balance::owner::OwnerActivity;
 
 /// Monitors the activity of a set of users.
@@ -32,7 +32,7 @@ impl ActivityMonitor {
         if self.owners.is_empty() || since.is_some_and(|since| since < POLL_INTERVAL) {
             return self.activity;
         }
-        let ticks = owner_cpu_ticks(&proc::processes(), &self.owners, is_excluded);
+        let ticks = owner_cpu_ticks(&procfs::processes(), &self.owners, is_excluded);
         let used = ticks.iter().map(|(pid, ticks)| ticks.saturating_sub(*self.ticks.get(pid).unwrap_or(&0)));
         let used = u32::try_from(used.sum::<u64>()).unwrap_or(u32::MAX);
         // The first poll would count all CPU time since the processes started, so it reports no demand.
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn owner_processes_count_unless_excluded() {
-        let own = proc::process(std::process::id()).unwrap();
+        let own = procfs::process(std::process::id()).unwrap();
         let process = |pid, parent, uid, comm: &str| Process {
             pid,
             parent,

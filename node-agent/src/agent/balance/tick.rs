@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use cluster::membership::node_number;
-use machine::proc;
+use machine::procfs;
 use policy::balance::{NodeLoad, NodeNumber, Peer, payback};
 use policy::gossip;
 use transport::ProcessId;
@@ -101,7 +101,7 @@ impl Balancer {
             let process = ProcessId { home: context.me.id, pid, start_ticks };
             let reported = reported(&process);
             // The age of a process that has come home says nothing about how long it has run here.
-            let lifetime = proc::age(start_ticks).filter(|_| reported.is_none());
+            let lifetime = procfs::age(start_ticks).filter(|_| reported.is_none());
             let pids = self.sharers.get(&pid).cloned().unwrap_or_else(|| vec![pid]);
             let readings = || pids.iter().map(|pid| context.programs.managed.last_reading(*pid));
             let is_idle = readings().all(|observed| observed.is_some_and(|observed| !observed.has_changed()));

@@ -11,7 +11,7 @@ use transport::NodeId;
 
 use crate::api::{RaftReport, Response};
 use crate::members::Member;
-use machine::proc::unix_ms;
+use machine::clock::unix_ms;
 
 /// Returns the report for `homing raft status`.
 pub(in crate::agent) async fn raft_status(participant: &cluster::Participant) -> Result<Response, Failure> {

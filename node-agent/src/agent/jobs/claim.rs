@@ -9,7 +9,7 @@ use tui::model::NodeState;
 use super::{Context, Jobs};
 use crate::agent::protocol::NodeSample;
 use jobs::capacity::{self, NodeCapacity, NodeResources, ProgramKey};
-use machine::proc::unix_ms;
+use machine::clock::unix_ms;
 
 /// The first job in the queue that has no running task because too few cores are free.
 #[derive(Clone, Copy, Debug)]

@@ -13,7 +13,7 @@ use crate::agent::details::MANAGES_TREES;
 use crate::api::jobs::NewJob;
 use jobs::share::PendingSubmissions;
 use jobs::{capacity, launch};
-use machine::proc::unix_ms;
+use machine::clock::unix_ms;
 
 impl Jobs {
     /// Validates a new job and completes it into a submission, resolving its dependencies and its home.

@@ -8,8 +8,8 @@ use cluster::queue::{Command, Job, Refused, TaskId};
 use cluster::{ProposeError, Refused as ClusterRefused};
 use jobs::record::{Record, StartedProcess};
 use jobs::{propose, reconcile, tree};
+use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
-use machine::proc::unix_ms;
 use transport::NodeId;
 use transport::endpoint::Connection;
 

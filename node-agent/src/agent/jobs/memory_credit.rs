@@ -2,8 +2,7 @@
 //! estimates those bytes for each process and credits them, so that they do not count against its job's memory. When in
 //! doubt, it errs in favour of the job.
 
-use machine::proc::{self, ProcessMemory};
-use machine::procfs;
+use machine::procfs::{self, ProcessMemory};
 
 use crate::agent::{Agent, Event};
 
@@ -17,7 +16,7 @@ impl Agent {
         let group = self.programs.inspector.groups().into_iter().find(|group| group.contains(&pid));
         self.measure_and_credit(group.unwrap_or_else(|| vec![pid]), |pid| {
             // Shared memory segments are not copied, so they earn no credit.
-            let shmem_bytes = proc::process(pid)?.shmem_bytes;
+            let shmem_bytes = procfs::process(pid)?.shmem_bytes;
             Some(ProcessMemory::measure(pid)?.shared_bytes.saturating_sub(shmem_bytes))
         });
     }
@@ -41,10 +40,10 @@ impl Agent {
         let forked: Vec<u32> = children.filter(|pid| procfs::is_forked_worker(*pid)).collect();
         if members.iter().all(|pid| self.programs.families.by_home_pid(*pid).is_none()) {
             return self.measure_and_credit(forked, |pid| {
-                let child = proc::process(pid)?;
+                let child = procfs::process(pid)?;
                 let private_bytes =
                     child.own_bytes().saturating_sub(ProcessMemory::measure(pid)?.shared_bytes);
-                Some(private_bytes.min(proc::process(child.parent)?.anon_bytes))
+                Some(private_bytes.min(procfs::process(child.parent)?.anon_bytes))
             });
         }
         let report = self.peers.id_of(from).ok().and_then(|guest| self.peers.get(guest)?.report.as_ref());

@@ -9,7 +9,7 @@ use cluster::queue::{AttemptEnd, TaskId};
 use jobs::record::{Record, StartedProcess};
 use jobs::tree;
 use machine::mark::RunMark;
-use machine::proc::{Process, ProcessMemory};
+use machine::procfs::{Process, ProcessMemory};
 
 use super::Jobs;
 use super::usage::AwayUsage;

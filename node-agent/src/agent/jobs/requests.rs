@@ -151,7 +151,7 @@ impl Jobs {
         if caller.is_allowed(Action::ReadCommand, job.owner.uid) {
             return Ok((job, index));
         }
-        let reason = format!("it belongs to {}", machine::proc::user_name(job.owner.uid));
+        let reason = format!("it belongs to {}", machine::accounts::user_name(job.owner.uid));
         Err(Failure::new(ExitCode::NotAllowed, format!("cannot use job {text}"), reason)
             .next("ask its owner or root"))
     }

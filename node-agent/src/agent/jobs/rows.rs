@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use cluster::State as ClusterState;
 use cluster::queue::{AttemptEnd, Job, ProgramSpec, State, Task, TaskId};
+use machine::accounts::user_name;
 use machine::exit::Failure;
-use machine::proc;
+use machine::units::format_mib;
 use transport::NodeId;
 
 use super::{Context, Jobs};
@@ -131,7 +132,7 @@ impl Jobs {
             id: index.map_or_else(|| job.id.to_string(), |index| job.label(index)),
             name: job.spec.name.clone(),
             command: command_text(job, task_index, may_read),
-            user: proc::user_name(job.owner.uid),
+            user: user_name(job.owner.uid),
             state: state_label(job, task_index, task, end).into(),
             home: home.map(|home| context.peers.name_of(home)),
             at: home.zip(pid).map(location),
@@ -262,11 +263,7 @@ fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = String> 
     let peak_bytes = usage.iter().filter(|usage| !usage.is_over).filter_map(|usage| usage.memory_bytes).max();
     let exceeded = peak_bytes.filter(|bytes| reserved_bytes > 0 && *bytes > reserved_bytes).map(|bytes| {
         let subject = if usage.len() > 1 { "a task uses" } else { "uses" };
-        format!(
-            "{subject} {}, more than the {} it reserved",
-            proc::format_mib(bytes),
-            proc::format_mib(reserved_bytes)
-        )
+        format!("{subject} {}, more than the {} it reserved", format_mib(bytes), format_mib(reserved_bytes))
     });
     let leftovers: u64 =
         usage.iter().filter(|usage| usage.is_over).map(|usage| u64::from(usage.processes)).sum();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cluster::State as ClusterState;
 use cluster::membership::node_number;
 use machine::mark::RunMark;
-use machine::proc;
+use machine::procfs;
 use policy::balance::NodeNumber;
 use transport::NodeId;
 
@@ -63,7 +63,7 @@ impl JobUsage {
             let is_active =
                 pids.iter().any(|pid| programs.managed.last_reading(*pid).is_some_and(Reading::has_changed));
             let home_ms = (home_ticks + self.reaped_ticks(*mark, attempt, pids.len(), is_active))
-                * (1000 / proc::TICKS_PER_S);
+                * (1000 / procfs::TICKS_PER_S);
             let away = AwayUsage::measure(programs, pids);
             let at_home = readings().filter(|process| !away.pids.contains(&process.pid));
             let home_bytes: Option<u64> = at_home.map(|process| share_bytes(programs, process)).sum();
@@ -97,7 +97,7 @@ impl JobUsage {
         let (count, ticks) = self.reaped.entry(mark).or_default();
         let is_due = is_active && self.updates.wrapping_add(pid).is_multiple_of(PARENT_READ_INTERVAL);
         if std::mem::replace(count, processes) != processes || is_due {
-            let parent = proc::process(pid).filter(|parent| parent.start_ticks == start_ticks);
+            let parent = procfs::process(pid).filter(|parent| parent.start_ticks == start_ticks);
             *ticks = parent.map_or(*ticks, |parent| parent.children_cpu_ticks);
         }
         *ticks
@@ -106,7 +106,7 @@ impl JobUsage {
 
 /// Returns a process's share of the memory at home, or `None` for a large forked process whose sharing with its parent
 /// has not been measured.
-fn share_bytes(programs: &Programs, process: &proc::Process) -> Option<u64> {
+fn share_bytes(programs: &Programs, process: &procfs::Process) -> Option<u64> {
     let is_fork = programs
         .managed
         .last_reading(process.parent)
@@ -185,7 +185,7 @@ fn mobility(programs: &Programs, pids: &[u32], balancing_enabled: bool) -> Optio
         match programs.migration_obstacle(process.pid).or_else(pinned).or_else(balancing_off) {
             Some(obstacle) => reason = Some(format!("{}: {obstacle}", process.comm)),
             None => {
-                return proc::age(process.start_ticks)
+                return procfs::age(process.start_ticks)
                     .filter(|age| *age >= MOBILITY_AGE_MIN)
                     .map(|_| Mobility::Mobile);
             }

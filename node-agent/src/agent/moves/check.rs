@@ -1,7 +1,7 @@
 //! Checks whether a process may migrate to a given node.
 
 use machine::exit::{ExitCode, Failure};
-use machine::proc::Process;
+use machine::procfs::Process;
 
 use super::Moves;
 use crate::agent::access;

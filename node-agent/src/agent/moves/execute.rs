@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
-use machine::proc::{self, Process};
+use machine::procfs::{self, Process};
 use tui::model::EventLevel;
 use wardens::control::{FromWarden, MoveReport, Offer};
 
@@ -77,7 +77,7 @@ impl Agent {
             mover::Event::WardenLost(_) | mover::Event::WardenMessage(FromWarden::Refused(_))
         );
         let active = self.moves.active.get(&ticket).filter(|_| is_failure);
-        let has_exited = active.is_some_and(|active| proc::has_exited(active.mover.command().pid));
+        let has_exited = active.is_some_and(|active| procfs::has_exited(active.mover.command().pid));
         let event = if has_exited { mover::Event::ProcessExited } else { event };
         let allow_root = self.programs.supervisor.allow_root;
         let actions = self.moves.step(ticket, self.started.elapsed(), event, allow_root);

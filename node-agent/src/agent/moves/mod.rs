@@ -12,7 +12,7 @@ use wardens::control::{FromWarden, ToWarden};
 use super::Reply;
 use crate::api::Response;
 use crate::mover::{self, Action, MoveCommand, Mover};
-use machine::proc::unix_ms;
+use machine::clock::unix_ms;
 
 mod check;
 mod execute;

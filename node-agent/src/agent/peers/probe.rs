@@ -17,7 +17,7 @@ use super::{Peers, send_request};
 use crate::agent::protocol::{PeerRequest, PeerResponse};
 use crate::agent::supervisor::WardenSupervisor;
 use crate::api::{ConnectivityReport, Reachability, Reason, Response};
-use machine::proc::unix_ms;
+use machine::clock::unix_ms;
 
 /// The echo socket that the other agent has opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

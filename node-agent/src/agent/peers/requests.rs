@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use machine::proc;
-use machine::proc::unix_ms;
+use machine::clock::unix_ms;
+use machine::procfs;
 use migration::arrive::cgroups;
 use tokio::sync::oneshot;
 use transport::NodeId;
@@ -139,7 +139,7 @@ impl Agent {
         }
         let node_capacity = Capacity {
             cpu: migration::cpu::CpuFeatures::detect(),
-            memory_free_bytes: proc::memory_free_bytes()
+            memory_free_bytes: procfs::memory_free_bytes()
                 .min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)),
             families: self.programs.families.guests().count(),
             allow_root: self.programs.supervisor.allow_root,

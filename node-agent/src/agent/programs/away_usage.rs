@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use machine::mark::RunMark;
-use machine::proc::{self, ProcessMemory};
+use machine::procfs::{self, ProcessMemory};
 use transport::{NodeId, ProcessId};
 use wardens::control::CpuTime;
 
@@ -64,7 +64,7 @@ impl GuestMeter {
         {
             let pids: Vec<u32> = status.processes.iter().map(|body| body.local_pid).collect();
             let resident_bytes: u64 =
-                pids.iter().filter_map(|pid| proc::process(*pid)).map(|body| body.rss_bytes).sum();
+                pids.iter().filter_map(|pid| procfs::process(*pid)).map(|body| body.rss_bytes).sum();
             // Among several processes, a write can turn a shared page into two without changing any resident size.
             let is_unchanged = |last: &MemorySample| {
                 pids.len() == 1 && last.resident_bytes.abs_diff(resident_bytes) <= resident_bytes / 100

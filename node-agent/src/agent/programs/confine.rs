@@ -4,9 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use ipc_home::confinement::{ConfinementPolicy, Profile};
+use machine::accounts::home_directory;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
-use machine::proc::{self, Process};
+use machine::procfs::Process;
 use tui::model::{Confined, ProcessRef, View};
 use wardens::confined;
 
@@ -22,7 +23,7 @@ impl Programs {
         let failed = |error: std::io::Error| Failure::new(ExitCode::NotStarted, what(), error);
         let directory = fs::read_link(format!("/proc/{}/cwd", process.pid)).map_err(failed)?;
         let policy = ConfinementPolicy { profile, directory };
-        let home = proc::home_directory(process.uids[0]);
+        let home = home_directory(process.uids[0]);
         if profile == Profile::Files && contains_home_dir(&policy.directory, home.as_deref()) {
             let why = format!(
                 "{} holds files by which others start programs, such as shell startup files",

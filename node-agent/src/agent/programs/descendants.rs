@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use jobs::record::StartedProcess;
 use machine::mark::RunMark;
-use machine::proc::{self, Process};
+use machine::procfs::{self, Process};
 use wardens::confined;
 
 use super::Programs;
@@ -48,7 +48,7 @@ impl Scanner {
     }
 
     fn refresh(&mut self) {
-        let last_pid = proc::read_small_file("/proc/loadavg")
+        let last_pid = procfs::read_small_file("/proc/loadavg")
             .and_then(|text| Some(text.split_whitespace().nth(4)?.to_owned()));
         if last_pid.is_some() && last_pid == self.last_pid {
             return;
@@ -68,7 +68,7 @@ impl Scanner {
 
 impl Lineage {
     fn read(pid: u32) -> Option<Lineage> {
-        let (parent, start_ticks) = proc::parent_and_start(pid)?;
+        let (parent, start_ticks) = procfs::parent_and_start(pid)?;
         Some(Lineage { start_ticks, parent, mark: RunMark::read(pid) })
     }
 }
@@ -92,7 +92,7 @@ impl Programs {
         let limit = self.managed.reached_limit(uid).filter(|_| self.managed.get(process.pid).is_none());
         let limit = limit.or_else(|| (!self.runs.has_capacity_for(uid)).then_some(Limit::Runs));
         if limit.is_none() {
-            self.runs.get_or_insert(mark, Run::new(uid, proc::now_ticks()));
+            self.runs.get_or_insert(mark, Run::new(uid, procfs::now_ticks()));
             self.runs.update(mark, |run| (run.is_alone, run.outer) = (is_alone, run.outer.or(outer)));
             self.managed.manage_in_run(process, Some(mark));
         } else if self.runs.get(mark).is_none() {
@@ -156,7 +156,7 @@ impl Programs {
             if by_mark.or(by_parent).is_none_or(|(_, run)| !self.managed.has_capacity_for(run.uid)) {
                 continue;
             }
-            let process = proc::process(pid)
+            let process = procfs::process(pid)
                 .filter(|process| !process.zombie && process.start_ticks == lineage.start_ticks);
             let run = process.as_ref().and_then(|process| {
                 let by_mark = by_mark.filter(|(_, run)| run.uid == process.uids[0]);
@@ -180,7 +180,7 @@ impl Programs {
             run.attempt.as_ref().and_then(|attempt| attempt.subreaper).filter(|(pid, _)| *pid == parent);
         let start_ticks =
             subreaper.map(|(_, ticks)| ticks).or_else(|| Some(self.managed.get(parent)?.start_ticks));
-        start_ticks.is_some_and(|ticks| ticks <= child.start_ticks && proc::is_alive(parent, ticks))
+        start_ticks.is_some_and(|ticks| ticks <= child.start_ticks && procfs::is_alive(parent, ticks))
     }
 
     /// Applies the confinement of `run` to a process. Wardens look it up along the chain of parents, which is broken

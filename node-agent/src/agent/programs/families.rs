@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use machine::proc::Process;
+use machine::procfs::Process;
 use transport::ProcessId;
 use wardens::control::{ProcessStatus, WardenRole, WardenStatus};
 

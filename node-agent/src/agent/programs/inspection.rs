@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-use machine::proc::{self, Process, ProcessMemory};
+use machine::procfs::{self, Process, ProcessMemory};
 use migration::leave::{obstacles, sharers};
 use migration::travel::layout::{self, Side};
 use transport::text::Text;
@@ -131,7 +131,7 @@ impl Inspector {
     fn is_due(&self, process: &Process) -> bool {
         match self.findings.get(&process.pid) {
             _ if self.unsettled.contains(&process.pid) => true,
-            None => proc::age(process.start_ticks).is_some_and(|age| age >= FIRST_INSPECTION_AGE),
+            None => procfs::age(process.start_ticks).is_some_and(|age| age >= FIRST_INSPECTION_AGE),
             Some(findings) if findings.is_outdated => true,
             Some(findings) => {
                 findings.at.elapsed() >= REINSPECTION_INTERVAL

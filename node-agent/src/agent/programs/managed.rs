@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use machine::config::{self, ConfigError};
 use machine::mark::RunMark;
-use machine::proc::{self, Process};
+use machine::procfs::{self, Process};
 use serde::{Deserialize, Serialize};
 
 /// The managed processes of a node. They are saved in the run directory, so that a restarted agent knows them.
@@ -97,7 +97,7 @@ impl ManagedProcesses {
         managed.poll();
         for (pid, entry) in &mut managed.processes {
             entry.command_line =
-                proc::process(*pid).map_or_else(String::new, |process| proc::command_line(&process));
+                procfs::process(*pid).map_or_else(String::new, |process| procfs::command_line(&process));
         }
         Ok(managed)
     }
@@ -151,14 +151,14 @@ impl ManagedProcesses {
             );
         }
         let entry = self.processes.get_mut(&process.pid)?;
-        (entry.uid, entry.command_line) = (uid, proc::command_line(process));
+        (entry.uid, entry.command_line) = (uid, procfs::command_line(process));
         Some(entry)
     }
 
     /// Rereads the command line of a process that is at home, since it may have executed another program.
     pub(in crate::agent) fn refresh(&mut self, process: &Process) {
         let Some(entry) = self.processes.get_mut(&process.pid) else { return };
-        let command_line = proc::command_line(process);
+        let command_line = procfs::command_line(process);
         if entry.command_line != command_line || entry.uid != process.uids[0] {
             (entry.command_line, entry.uid) = (command_line, process.uids[0]);
             self.is_unsaved |= !entry.is_transient;
@@ -188,7 +188,7 @@ impl ManagedProcesses {
     /// Pins or unpins a process.
     pub(in crate::agent) fn pin(&mut self, pid: u32, pinned: bool) {
         if let Some(entry) = self.processes.get_mut(&pid).filter(|entry| entry.pinned != pinned) {
-            (entry.pinned, entry.pinned_ticks, entry.is_transient) = (pinned, proc::now_ticks(), false);
+            (entry.pinned, entry.pinned_ticks, entry.is_transient) = (pinned, procfs::now_ticks(), false);
             self.save();
         }
     }
@@ -285,7 +285,7 @@ impl ManagedProcess {
             reading.idle_polls += 1;
             return true;
         }
-        let Some(stat) = proc::stat(pid) else { return false };
+        let Some(stat) = procfs::stat(pid) else { return false };
         let read_at = Instant::now();
         // A runnable process that is waiting for a CPU is not idle.
         let mut unchanged =
@@ -295,7 +295,7 @@ impl ManagedProcess {
                 (reading.idle_polls + 1, read_at, Some(read_at));
             return true;
         }
-        let process = proc::process_from_stat(pid, &stat)
+        let process = procfs::process_from_stat(pid, &stat)
             .filter(|process| !process.zombie && process.start_ticks == self.start_ticks);
         let Some(process) = process else { return false };
         let (idle_polls, idle_until) = match unchanged.filter(|reading| reading.process == process) {
@@ -304,7 +304,7 @@ impl ManagedProcess {
         };
         if self.reading.as_ref().is_some_and(|reading| reading.process.comm != process.comm) {
             // The process has executed another program, possibly while away, where `refresh` is not called.
-            self.command_line = proc::command_line(&process);
+            self.command_line = procfs::command_line(&process);
         }
         let before = self.reading.as_ref().map_or(0, |reading| reading.busy_polls);
         let busy_polls = if is_runnable(&stat) { before.saturating_add(1) } else { 0 };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use machine::exit::{ExitCode, Failure};
-use machine::proc::Process;
+use machine::procfs::Process;
 use transport::{KeyHash, ProcessId};
 use wardens::control::{MoveReport, ProcessStatus, WardenRole, WardenStatus};
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use machine::config::HOME_UNREACHABLE_FILE;
 use machine::exit::JOB_LOST_STATUS;
-use machine::proc;
+use machine::procfs;
 use machine::sys::{pidfd, readiness};
 use tokio::sync::mpsc;
 use transport::{KeyHash, NodeId, ProcessId};
@@ -90,7 +90,7 @@ impl Agent {
                 if status.role == WardenRole::Home
                     && status.epoch.0 > 0
                     && self.programs.managed.get(status.process.pid).is_none()
-                    && let Some(process) = proc::process(status.process.pid)
+                    && let Some(process) = procfs::process(status.process.pid)
                 {
                     self.programs.managed.manage(&process);
                 }
@@ -102,7 +102,7 @@ impl Agent {
             Err(WardenError::Gone) => match self.programs.families.status(socket).map(|status| status.pid) {
                 // Peers must be notified of the warden's death even if a status poll detects it before the pidfd
                 // watcher does.
-                Some(pid) if proc::process(pid).is_none_or(|process| process.zombie) => {
+                Some(pid) if procfs::process(pid).is_none_or(|process| process.zombie) => {
                     self.on_warden_exited(socket, pid);
                 }
                 // The warden is exiting.

@@ -3,7 +3,8 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Instant;
 
-use machine::proc;
+use machine::accounts::user_name;
+use machine::procfs;
 use tui::model::{Closed, Flow, FlowKind, LoggedEvent, Process, ProcessState};
 use wardens::control::{ProcessStatus, WardenStatus};
 
@@ -109,7 +110,7 @@ impl Reporter {
             .managed
             .last_reading(pid)
             .map(|reading| (reading.process.clone(), reading.read_at, reading.has_changed()));
-        let (process, read_at, has_changed) = reading.or_else(|| Some((proc::process(pid)?, now, true)))?;
+        let (process, read_at, has_changed) = reading.or_else(|| Some((procfs::process(pid)?, now, true)))?;
         let ProcessLocation { at, state, epoch } = locate(programs, moves, pid);
         let family = programs.families.by_home_pid(pid).filter(|family| family.status.process.pid == pid);
         let calls = family.map(|family| (family.calls_per_s, family.call_bytes_per_s));
@@ -121,10 +122,10 @@ impl Reporter {
         Some(Process {
             pid,
             command: match Action::ReadCommand.is_allowed(CallerRole::Node) {
-                true => proc::command_line(&process),
+                true => procfs::command_line(&process),
                 false => process.comm.clone(),
             },
-            user: proc::user_name(process.uids[0]),
+            user: user_name(process.uids[0]),
             home: programs.supervisor.node_name.clone(),
             state,
             cpu_percent: is_at_home.then(|| self.sampler.cpu_percent(&process, read_at)),
@@ -151,7 +152,7 @@ impl Reporter {
         });
         let all: Vec<_> = all.collect();
         let sample = |(family, pid, local_pid)| {
-            let process = proc::process(local_pid)?;
+            let process = procfs::process(local_pid)?;
             let cpu_percent = self.sampler.cpu_percent(&process, now);
             let (rss_bytes, threads) = (process.rss_bytes, process.threads);
             Some(BodySample { family, pid, cpu_percent, rss_bytes, threads })

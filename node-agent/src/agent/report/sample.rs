@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use machine::proc::{self, TICKS_PER_S};
+use machine::procfs::{self, TICKS_PER_S};
 use sysinfo::{MemoryRefreshKind, System};
 
 use crate::agent::protocol::NodeSample;
@@ -54,7 +54,7 @@ impl Sampler {
     }
 
     /// Returns the CPU usage of a process, where 100 is one full core. The first sample of a process returns 0.
-    pub(in crate::agent) fn cpu_percent(&mut self, process: &proc::Process, now: Instant) -> f32 {
+    pub(in crate::agent) fn cpu_percent(&mut self, process: &procfs::Process, now: Instant) -> f32 {
         let round = self.round;
         let first = LastSample { at: now, cpu_ticks: process.cpu_ticks, cpu_percent: 0.0, round };
         let last = self.ticks.entry((process.pid, process.start_ticks)).or_insert(first);
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn cpu_usage_is_ticks_divided_by_elapsed_time() {
         let mut sampler = Sampler::new().unwrap();
-        let mut process = proc::process(std::process::id()).unwrap();
+        let mut process = procfs::process(std::process::id()).unwrap();
         let start = Instant::now();
         assert_eq!(sampler.cpu_percent(&process, start), 0.0);
         process.cpu_ticks += 150;

@@ -1,7 +1,7 @@
 //! Each user's share of the UDP ports of this node's wardens.
 
+use machine::accounts::user_name;
 use machine::config::UdpPortRange;
-use machine::proc::user_name;
 use machine::shares::{Claim, ShareExceeded, Shares};
 use thiserror::Error;
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use machine::config::{CAME_HOME_FILE, CPU_TIME_FILE, KNOWN_LOST_FILE, LOST_FILE};
-use machine::proc;
+use machine::procfs;
 use transport::wire;
 use wardens::control::CpuTime;
 
@@ -28,7 +28,7 @@ impl WardenSupervisor {
         let take = |path: PathBuf| {
             let (pid, start_ticks) = parse_file_name(&path)?;
             // Keep the file while the process exists: a process that waits for it reads the reason first.
-            if proc::process(pid).is_some_and(|process| process.start_ticks == start_ticks) {
+            if procfs::process(pid).is_some_and(|process| process.start_ticks == start_ticks) {
                 return None;
             }
             let reason = fs::read_to_string(&path).ok()?;

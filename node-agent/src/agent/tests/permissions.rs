@@ -16,10 +16,10 @@ async fn every_request_follows_the_permission_table() {
     let mut sleeper = Command::new("sleep").arg(SECRET).uid(OWNER).gid(OWNER).spawn().unwrap();
     let pid = sleeper.id();
     // `spawn` can return before the child's arguments are visible in `/proc`.
-    while !proc::command_line(&proc::process(pid).unwrap()).contains(SECRET) {
+    while !procfs::command_line(&procfs::process(pid).unwrap()).contains(SECRET) {
         std::thread::yield_now();
     }
-    alpha.agent.programs.managed.manage(&proc::process(pid).unwrap());
+    alpha.agent.programs.managed.manage(&procfs::process(pid).unwrap());
     let mut results = Vec::new();
     for (role, uid) in [(CallerRole::Owner, OWNER), (CallerRole::Other, OTHER), (CallerRole::Root, 0)] {
         let caller = Caller { uid, pid: Some(pid) };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use machine::proc::unix_ms;
+use machine::clock::unix_ms;
 
 use super::super::table::{self, Align, Column, Table};
 use crate::api::jobs::JobRow;

@@ -4,8 +4,8 @@ use std::io::{IsTerminal, Write};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
-use machine::proc::user_name;
 use tokio::time::sleep;
 use tui::escape;
 

@@ -3,8 +3,9 @@
 
 use std::io::IsTerminal;
 
+use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
-use machine::proc;
+use machine::procfs;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -132,8 +133,8 @@ fn kill_local(pid: &str, signal: i32, node: &str) -> Result<String, Failure> {
     let number = pid
         .parse::<u32>()
         .map_err(|_| failed(ExitCode::Usage, "the argument is not a PID").next("homing ps"))?;
-    let process = proc::process(number).filter(|process| !process.zombie).ok_or_else(missing)?;
-    let description = format!("process {pid}, {}", proc::command_line(&process));
+    let process = procfs::process(number).filter(|process| !process.zombie).ok_or_else(missing)?;
+    let description = format!("process {pid}, {}", procfs::command_line(&process));
     let target = i32::try_from(number).ok().and_then(Pid::from_raw).ok_or_else(missing)?;
     let signal =
         Signal::from_named_raw(signal).ok_or_else(|| failed(ExitCode::Usage, "there is no such signal"))?;
@@ -141,7 +142,7 @@ fn kill_local(pid: &str, signal: i32, node: &str) -> Result<String, Failure> {
         Ok(()) => Ok(description),
         Err(Errno::SRCH) => Err(missing()),
         Err(Errno::PERM) => {
-            let why = format!("it belongs to {}", proc::user_name(process.uids[0]));
+            let why = format!("it belongs to {}", user_name(process.uids[0]));
             Err(failed(ExitCode::NotAllowed, &why).next("ask its owner or root"))
         }
         Err(error) => Err(failed(ExitCode::Failed, &error.to_string())),

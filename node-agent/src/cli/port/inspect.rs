@@ -2,8 +2,8 @@
 
 use std::io;
 
+use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
-use machine::proc::user_name;
 use ports::control::{self, PortRow};
 use ports::names::NODE_INFO_DIR;
 use ports::users::PeerProcess;

@@ -120,7 +120,7 @@ fn refuse_full_name(common: &Common, own_inode: &Path, name: &Name) -> Result<()
     let why = if port.uid() == geteuid().as_raw() {
         "`port rm` takes a name within your directory at this node".to_owned()
     } else {
-        format!("it belongs to {}", machine::proc::user_name(port.uid()))
+        format!("it belongs to {}", machine::accounts::user_name(port.uid()))
     };
     Err(Failure::new(ExitCode::NotFound, what, why).next(next))
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use machine::exit::error_chain;
-use machine::proc;
+use machine::procfs;
 use thiserror::Error;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -34,7 +34,7 @@ pub(super) async fn recall(wardens: &Path, report: impl Fn(String)) {
         match bring_home(&socket, status, deadline).await {
             Ok(false) => {}
             Ok(true) => report(format!("{pid} is home again from {from} and keeps running")),
-            Err(_) if proc::process(pid).is_none_or(|process| process.zombie) => {}
+            Err(_) if procfs::process(pid).is_none_or(|process| process.zombie) => {}
             Err(error) => {
                 let why = error_chain(&error);
                 report(format!(

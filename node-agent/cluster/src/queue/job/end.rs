@@ -3,7 +3,7 @@
 use std::fmt;
 
 use machine::exit::JOB_LOST_STATUS;
-use machine::proc::format_mib;
+use machine::units::format_mib;
 use serde::{Deserialize, Serialize};
 
 use super::reason_bytes_max;

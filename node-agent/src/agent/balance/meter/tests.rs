@@ -1,7 +1,7 @@
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
 
-use machine::proc::thread_cpu_time;
+use machine::clock::thread_cpu_time;
 use transport::NodeId;
 
 use super::*;
@@ -37,7 +37,7 @@ fn shell(script: &str) -> ChildGuard {
 fn busy_process_demands_a_core_and_idle_process_none() {
     let (busy, idle) = (shell("while :; do :; done"), shell("read x"));
     // Wait until the shell is past the reads of its startup, which would count as calls.
-    while machine::proc::process(busy.0.id()).is_none_or(|process| process.cpu_ticks < 5) {
+    while machine::procfs::process(busy.0.id()).is_none_or(|process| process.cpu_ticks < 5) {
         std::thread::sleep(Duration::from_millis(5));
     }
     let families = [metered_family(vec![busy.0.id()]), metered_family(vec![idle.0.id()])];
@@ -64,8 +64,9 @@ fn busy_process_demands_a_core_and_idle_process_none() {
 #[test]
 fn new_process_is_estimated_from_its_lifetime_counters() {
     let (busy, idle) = (shell("while :; do :; done"), shell("read x"));
-    let ticks =
-        |program: &ChildGuard| machine::proc::process(program.0.id()).map_or(0, |process| process.cpu_ticks);
+    let ticks = |program: &ChildGuard| {
+        machine::procfs::process(program.0.id()).map_or(0, |process| process.cpu_ticks)
+    };
     let start = std::time::Instant::now();
     while ticks(&busy) < 20 {
         std::thread::sleep(Duration::from_millis(5));

@@ -4,11 +4,11 @@ use super::*;
 fn reload_keeps_only_live_processes() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("care.json");
-    let own = proc::process(std::process::id()).unwrap();
+    let own = procfs::process(std::process::id()).unwrap();
     let mut sleeper = std::process::Command::new("sleep").arg("60").spawn().unwrap();
     let mut managed = ManagedProcesses::load(file.clone()).unwrap();
     managed.manage(&own);
-    managed.manage(&proc::process(sleeper.id()).unwrap());
+    managed.manage(&procfs::process(sleeper.id()).unwrap());
     managed.record_migration(own.pid, 12);
     assert_eq!(ManagedProcesses::load(file.clone()).unwrap().pids().len(), 2);
     sleeper.kill().unwrap();
@@ -17,7 +17,7 @@ fn reload_keeps_only_live_processes() {
     assert_eq!(reloaded.pids(), [own.pid]);
     assert_eq!(reloaded.get(own.pid).unwrap().last_pause_us, Some(12));
     assert_eq!(reloaded.get(own.pid).unwrap().moves, 1);
-    assert_eq!(reloaded.get(own.pid).unwrap().command_line, proc::command_line(&own));
+    assert_eq!(reloaded.get(own.pid).unwrap().command_line, procfs::command_line(&own));
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn exec_of_a_long_idle_process_is_detected() {
     let mut command = Command::new("sh");
     let mut shell = command.args(["-c", "read x; exec sleep 60"]).stdin(Stdio::piped()).spawn().unwrap();
     let pid = shell.id();
-    managed.manage(&proc::process(pid).unwrap());
+    managed.manage(&procfs::process(pid).unwrap());
     let is_idle =
         |managed: &ManagedProcesses| managed.last_reading(pid).is_some_and(|reading| !reading.has_changed());
     while !is_idle(&managed) {
@@ -51,7 +51,7 @@ fn exec_of_a_long_idle_process_is_detected() {
 fn a_reused_pid_is_another_process() {
     let dir = tempfile::tempdir().unwrap();
     let mut managed = ManagedProcesses::load(dir.path().join("care.json")).unwrap();
-    let own = proc::process(std::process::id()).unwrap();
+    let own = procfs::process(std::process::id()).unwrap();
     managed.manage(&own);
     managed.record_migration(own.pid, 12);
     managed.manage(&Process { start_ticks: own.start_ticks + 1, ..own.clone() });
@@ -64,7 +64,7 @@ fn a_reused_pid_is_another_process() {
 fn user_at_the_limit_does_not_block_other_users() {
     let dir = tempfile::tempdir().unwrap();
     let mut managed = ManagedProcesses::load(dir.path().join("care.json")).unwrap();
-    let own = proc::process(std::process::id()).unwrap();
+    let own = procfs::process(std::process::id()).unwrap();
     let mut manage = |pid, uid| {
         managed.manage_descendant(&Process { pid, uids: [uid; 3], ..own.clone() }, RunMark::new(1, 1))
     };
@@ -77,7 +77,7 @@ fn user_at_the_limit_does_not_block_other_users() {
 fn a_node_manages_at_most_16384_processes() {
     let dir = tempfile::tempdir().unwrap();
     let mut managed = ManagedProcesses::load(dir.path().join("care.json")).unwrap();
-    let own = proc::process(std::process::id()).unwrap();
+    let own = procfs::process(std::process::id()).unwrap();
     let manage = |number: &u32| {
         let process = Process { pid: 5_000_000 + number, uids: [1000 + number % 100; 3], ..own.clone() };
         managed.manage_descendant(&process, RunMark::new(1, 1))

@@ -1,17 +1,20 @@
+use std::time::Duration;
+
 use super::*;
+use crate::accounts::user_name;
 
 #[test]
 fn a_hostile_name_does_not_shift_the_fields() {
     let stat = "7 (a) R 9 (\n) S 1 7 7 0 -1 0 1 2 3 4 50 60 0 0 20 0 3 0 12345 1000 10 0";
     let status = "Name:\tx\nUid:\t1000\t1001\t1002\t1000\nGid:\t7\t8\t7\t7\nVmSize:\t9 kB\nVmRSS:\t 12 kB\n";
-    let process = parse(7, stat, status).unwrap();
+    let process = parse_process(7, stat, status).unwrap();
     assert_eq!(process.comm, "a) R 9 (\n");
     assert_eq!((process.cpu_ticks, process.threads, process.start_ticks), (110, 3, 12345));
     assert_eq!(process.parent, 1);
     assert_eq!((process.rss_bytes, process.uids), (12 * 1024, [1000, 1001, 1002]));
     assert!(!process.belongs_to(1000) && !process.zombie && !process.has_no_memory);
     assert_eq!(process.privilege(), Some("it runs with the privileges of another user"));
-    assert_eq!(parse(7, "7 (a", status), None);
+    assert_eq!(parse_process(7, "7 (a", status), None);
 }
 
 #[test]
@@ -54,4 +57,50 @@ fn machine_information_is_read() {
     assert!(memory_free_bytes() > 0 && !boot_id().is_empty());
     assert_eq!(user_name(0), "root");
     assert_eq!(user_name(3_999_999_999), "3999999999");
+}
+
+#[test]
+fn a_name_need_not_be_utf_8() {
+    use std::ffi::OsStr;
+    use std::os::unix::ffi::OsStrExt;
+
+    let dir = tempfile::tempdir().expect("cannot create a temporary directory");
+    let program = dir.path().join(OsStr::from_bytes(b"\xff) S \xfe"));
+    fs::copy("/bin/sleep", &program).expect("cannot copy the program");
+    let mut child = std::process::Command::new(&program).arg("60").spawn().expect("cannot start the child");
+    let pid = child.id();
+    // `spawn` returns as soon as the child has its own address space, before its name is set and its file is
+    // mapped.
+    while maps(pid).is_ok_and(|maps| !maps.iter().any(|map| map.name.ends_with('\u{fffd}'))) {
+        std::thread::yield_now();
+    }
+    let results =
+        (command(pid), stat_field(pid, 22), state(&pid.to_string()), maps(pid), maps_with_flags(pid));
+    child.kill().expect("cannot kill the child");
+    child.wait().expect("cannot reap the child");
+    assert_eq!(results.0.expect("cannot read the command name"), "\u{fffd}) S \u{fffd}");
+    assert!(results.1.expect("cannot read the start time") > 0);
+    assert!(results.2.is_ok());
+    assert!(
+        results
+            .3
+            .expect("cannot read the mappings")
+            .iter()
+            .any(|map| map.name.ends_with("/\u{fffd}) S \u{fffd}"))
+    );
+    assert!(!results.4.expect("cannot read the VmFlags").is_empty());
+}
+
+#[test]
+fn this_process_reads_itself() {
+    let pid = std::process::id();
+    assert!(maps(pid).expect("cannot read /proc/self/maps").iter().any(|map| map.name == "[stack]"));
+    assert!(
+        maps_with_flags(pid)
+            .expect("cannot read /proc/self/smaps")
+            .iter()
+            .any(|(_, flags)| flags.contains(&"gd".to_owned()))
+    );
+    assert!(threads(pid).expect("cannot list this process's threads").contains(&pid));
+    assert!(stat_field(pid, 22).expect("cannot read this process's start time") > 0);
 }

@@ -1,11 +1,25 @@
-//! Memory use of a process, with shared pages divided among the processes that map them.
+//! The memory of this machine, and that of a process with shared pages divided among the processes that map them.
 //!
 //! File-backed pages are excluded: the kernel can drop them, and all readers of the file share them. Measuring walks
 //! page tables under the process's address-space lock, so it may block.
 
-use crate::procfs;
+use super::{read_small_file, read_text, status_bytes};
 
-use super::{field, read_small_file};
+/// Returns the total memory of this machine, in bytes.
+#[must_use]
+pub fn memory_bytes() -> u64 {
+    meminfo_bytes("MemTotal")
+}
+
+/// Returns the memory that is available without swapping, in bytes.
+#[must_use]
+pub fn memory_free_bytes() -> u64 {
+    meminfo_bytes("MemAvailable")
+}
+
+fn meminfo_bytes(key: &str) -> u64 {
+    status_bytes(&read_text("/proc/meminfo").unwrap_or_default(), key).unwrap_or(0)
+}
 
 /// Anonymous and shared memory of a process at home, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,33 +35,33 @@ impl ProcessMemory {
     #[must_use]
     pub fn measure(pid: u32) -> Option<ProcessMemory> {
         let text = read_small_file(&format!("/proc/{pid}/smaps_rollup"))?;
-        let bytes = |name| field(&text, name).map(|kib| kib.saturating_mul(1024));
+        let bytes = |key| status_bytes(&text, key);
         Some(ProcessMemory {
-            proportional_bytes: bytes("Pss_Anon:")? + bytes("Pss_Shmem:")?,
-            shared_bytes: bytes("Shared_Dirty:")?,
+            proportional_bytes: bytes("Pss_Anon")? + bytes("Pss_Shmem")?,
+            shared_bytes: bytes("Shared_Dirty")?,
         })
     }
 
     /// Returns the proportional set size of a body at its guest.
     #[must_use]
     pub fn body_pss_bytes(pid: u32) -> Option<u64> {
-        Some(pss_without_file_mappings(&procfs::read_text(format!("/proc/{pid}/smaps")).ok()?))
+        Some(pss_without_file_mappings(&read_text(format!("/proc/{pid}/smaps")).ok()?))
     }
 }
 
 /// Sums the PSS of all mappings except a body's file mappings. Those are anonymous memory whose missing pages are
 /// fetched from home, which `smaps` flags as `um`.
 fn pss_without_file_mappings(smaps: &str) -> u64 {
-    let (mut total_kib, mut mapping_kib) = (0_u64, 0);
+    let (mut total_bytes, mut mapping_bytes) = (0_u64, 0);
     for line in smaps.lines() {
-        if let Some(kib) = field(line, "Pss:") {
-            mapping_kib = kib;
+        if let Some(bytes) = status_bytes(line, "Pss") {
+            mapping_bytes = bytes;
         } else if line
             .strip_prefix("VmFlags:")
             .is_some_and(|flags| !flags.split_whitespace().any(|flag| flag == "um"))
         {
-            total_kib = total_kib.saturating_add(mapping_kib);
+            total_bytes = total_bytes.saturating_add(mapping_bytes);
         }
     }
-    total_kib.saturating_mul(1024)
+    total_bytes
 }

@@ -1,0 +1,184 @@
+//! A snapshot of a process, and the lists of processes, threads and children.
+
+use std::os::unix::fs::MetadataExt;
+use std::{fs, io};
+
+use super::stat::{
+    CSTIME, CUTIME, NUM_THREADS, PGRP, PPID, START_TIME, STIME, UTIME, is_kernel_thread, is_zombie,
+};
+use super::{parse_stat_field, parse_status, read_text, stat, status_bytes};
+
+/// A snapshot of a process.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Process {
+    /// PID in the caller's PID namespace.
+    pub pid: u32,
+    /// PID of the parent process.
+    pub parent: u32,
+    /// Process group ID.
+    pub group: u32,
+    /// Command name, as in `/proc/PID/comm`.
+    pub comm: String,
+    /// Real, effective and saved user IDs.
+    pub uids: [u32; 3],
+    /// Real, effective and saved group IDs.
+    pub gids: [u32; 3],
+    /// Whether the process may have any permitted capability.
+    pub has_capabilities: bool,
+    /// CPU time used so far, in clock ticks.
+    pub cpu_ticks: u64,
+    /// CPU time of the children that the process has waited for, in clock ticks.
+    pub children_cpu_ticks: u64,
+    /// Number of threads.
+    pub threads: u32,
+    /// Start time in clock ticks since boot.
+    pub start_ticks: u64,
+    /// Resident memory in bytes.
+    pub rss_bytes: u64,
+    /// The part of the resident memory that is anonymous, in bytes.
+    pub anon_bytes: u64,
+    /// The part of the resident memory that is shared memory, in bytes.
+    pub shmem_bytes: u64,
+    /// PID of the tracer; 0 if the process is not traced.
+    pub tracer: u32,
+    /// Whether the process has exited but has not been reaped.
+    pub zombie: bool,
+    /// Whether the process has no address space and so never migrates: a kernel thread, or an exiting process.
+    pub has_no_memory: bool,
+}
+
+impl Process {
+    /// Returns whether all user IDs of the process are `uid`. Only then may that user control it.
+    #[must_use]
+    pub fn belongs_to(&self, uid: u32) -> bool {
+        self.uids == [uid; 3]
+    }
+
+    /// Returns the resident memory that is not a file's page cache, in bytes.
+    #[must_use]
+    pub fn own_bytes(&self) -> u64 {
+        self.anon_bytes + self.shmem_bytes
+    }
+
+    /// Describes the privileges that the process has beyond its user's, if any: those of uid 0, or those granted by its
+    /// executable.
+    #[must_use]
+    pub fn privilege(&self) -> Option<&'static str> {
+        let all_equal = |ids: [u32; 3]| ids == [ids[0]; 3];
+        match self {
+            _ if self.uids.contains(&0) => Some("it runs as uid 0"),
+            _ if !all_equal(self.uids) => Some("it runs with the privileges of another user"),
+            _ if !all_equal(self.gids) => Some("it runs with the privileges of another group"),
+            _ if self.has_capabilities => Some("it has capabilities"),
+            _ => None,
+        }
+    }
+}
+
+/// Reads a process. Returns `None` if there is no process with this PID.
+#[must_use]
+pub fn process(pid: u32) -> Option<Process> {
+    process_from_stat(pid, &stat(pid)?)
+}
+
+/// Reads a process, reusing the line that [`stat()`] returned for it.
+#[must_use]
+pub fn process_from_stat(pid: u32, stat: &str) -> Option<Process> {
+    let status = read_text(format!("/proc/{pid}/status")).ok()?;
+    parse_process(pid, stat, &status)
+}
+
+pub(crate) fn parse_process(pid: u32, stat: &str, status: &str) -> Option<Process> {
+    let ticks = |field| parse_stat_field::<u64>(stat, field);
+    let bytes = |key| status_bytes(status, key).unwrap_or(0);
+    let ids = |key| {
+        let mut ids = parse_status(status, key)?.split_whitespace().map_while(|id| id.parse().ok());
+        Some([ids.next()?, ids.next()?, ids.next()?])
+    };
+    let zombie = is_zombie(stat);
+    Some(Process {
+        pid,
+        parent: parse_stat_field(stat, PPID)?,
+        group: parse_stat_field(stat, PGRP)?,
+        comm: stat.get(stat.find('(')? + 1..stat.rfind(')')?)?.to_owned(),
+        uids: ids("Uid")?,
+        gids: ids("Gid")?,
+        has_capabilities: parse_status(status, "CapPrm")
+            .is_none_or(|set| set.bytes().any(|digit| digit != b'0')),
+        cpu_ticks: ticks(UTIME)?.saturating_add(ticks(STIME)?),
+        children_cpu_ticks: ticks(CUTIME)?.saturating_add(ticks(CSTIME)?),
+        threads: parse_stat_field(stat, NUM_THREADS)?,
+        start_ticks: ticks(START_TIME)?,
+        rss_bytes: bytes("VmRSS"),
+        anon_bytes: bytes("RssAnon"),
+        shmem_bytes: bytes("RssShmem"),
+        tracer: parse_status(status, "TracerPid").and_then(|pid| pid.parse().ok()).unwrap_or(0),
+        zombie,
+        has_no_memory: !status.contains("\nVmSize:") && !zombie,
+    })
+}
+
+/// Returns whether a process is gone, a zombie, or so far into its exit that it has no memory any more.
+#[must_use]
+pub fn has_exited(pid: u32) -> bool {
+    process(pid).is_none_or(|process| process.zombie || process.has_no_memory && !is_kernel_thread(pid))
+}
+
+/// Returns all processes in this PID namespace.
+#[must_use]
+pub fn processes() -> Vec<Process> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| process(entry.file_name().to_str()?.parse().ok()?)).collect()
+}
+
+/// Returns the thread IDs of a process in ascending order. The leader's ID is the PID.
+///
+/// # Errors
+/// Fails if the process has exited.
+pub fn threads(pid: u32) -> io::Result<Vec<u32>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(format!("/proc/{pid}/task"))? {
+        if let Some(tid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) {
+            found.push(tid);
+        }
+    }
+    found.sort_unstable();
+    Ok(found)
+}
+
+/// Returns the children of all threads of a process, or an empty list if it has exited.
+#[must_use]
+pub fn children(pid: u32) -> Vec<u32> {
+    let children_of_thread = |tid| read_text(format!("/proc/{pid}/task/{tid}/children")).ok();
+    let lists: Vec<String> = threads(pid).into_iter().flatten().filter_map(children_of_thread).collect();
+    lists.iter().flat_map(|list| list.split_whitespace()).filter_map(|child| child.parse().ok()).collect()
+}
+
+/// Returns the command name from `/proc/PID/comm`.
+///
+/// # Errors
+/// Fails if the process has exited.
+pub fn command(pid: u32) -> io::Result<String> {
+    Ok(read_text(format!("/proc/{pid}/comm"))?.trim_end().to_owned())
+}
+
+/// Returns a process's command line with spaces between the arguments, or its command name if that is empty.
+#[must_use]
+pub fn command_line(process: &Process) -> String {
+    let bytes = fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
+    let shown = &bytes[..bytes.len().min(COMMAND_BYTES_MAX)];
+    let line = String::from_utf8_lossy(shown).replace('\0', " ");
+    if line.trim().is_empty() { process.comm.clone() } else { line.trim_end().to_owned() }
+}
+
+/// Returns the inode number of a process's network namespace. PID 0 means the calling process.
+///
+/// # Errors
+/// Fails if the process has exited or its namespace may not be inspected.
+pub fn network_namespace(pid: u32) -> io::Result<u64> {
+    let path = if pid == 0 { "/proc/self/ns/net".into() } else { format!("/proc/{pid}/ns/net") };
+    Ok(fs::metadata(path)?.ino())
+}
+
+/// Maximum number of bytes of a command line that are shown.
+const COMMAND_BYTES_MAX: usize = 4096;

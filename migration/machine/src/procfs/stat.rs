@@ -1,0 +1,114 @@
+//! `/proc/PID/stat`. Fields are numbered as in proc(5).
+
+use std::io;
+use std::str::{FromStr, SplitWhitespace};
+use std::time::Duration;
+
+use super::{malformed, read_small_file, read_text};
+use crate::sys::clock;
+
+/// Reads `/proc/PID/stat`. While it stays unchanged, the process has used less than one clock tick of CPU time.
+#[must_use]
+pub fn stat(pid: u32) -> Option<String> {
+    read_small_file(&format!("/proc/{pid}/stat"))
+}
+
+/// Returns field `number` of a `stat` line. `number` must be at least 3.
+#[must_use]
+pub fn parse_stat_field<T: FromStr>(stat: &str, number: usize) -> Option<T> {
+    fields_after_name(stat)?.nth(number - STATE)?.parse().ok()
+}
+
+fn fields_after_name(stat: &str) -> Option<SplitWhitespace<'_>> {
+    // The name is in parentheses and may contain any character, including parentheses and newlines.
+    Some(stat.rsplit_once(')')?.1.split_whitespace())
+}
+
+/// Returns the numeric fields of `/proc/PID/stat` that follow the state. Field N of proc(5) is at index `N - 4`.
+///
+/// # Errors
+/// Fails if the file cannot be read.
+pub fn stat_numbers(pid: u32) -> io::Result<Vec<u64>> {
+    parse_stat(&read_text(format!("/proc/{pid}/stat"))?).ok_or_else(malformed)
+}
+
+pub(crate) fn parse_stat(stat: &str) -> Option<Vec<u64>> {
+    let number =
+        |word: &str| word.parse::<i64>().map_or_else(|_| word.parse().unwrap_or(0), i64::cast_unsigned);
+    Some(fields_after_name(stat)?.skip(1).map(number).collect())
+}
+
+/// Returns field `number` of `/proc/PID/stat`, numbered as in proc(5). `number` must be at least 4.
+///
+/// # Errors
+/// Fails if the file cannot be read or lacks the field.
+pub fn stat_field(pid: u32, number: usize) -> io::Result<u64> {
+    stat_numbers(pid)?.get(number - 4).copied().ok_or_else(malformed)
+}
+
+/// Returns whether a thread is running or runnable (state `R`).
+#[must_use]
+pub fn is_runnable(tid: u32) -> bool {
+    stat(tid).is_some_and(|stat| parse_stat_field(&stat, STATE) == Some('R'))
+}
+
+/// Returns whether the process with this PID and start time is alive. Cheaper than [`process`](super::process()).
+#[must_use]
+pub fn is_alive(pid: u32, start_ticks: u64) -> bool {
+    stat(pid)
+        .is_some_and(|stat| !is_zombie(&stat) && parse_stat_field(&stat, START_TIME) == Some(start_ticks))
+}
+
+pub(super) fn is_zombie(stat: &str) -> bool {
+    matches!(parse_stat_field(stat, STATE), Some('Z' | 'X'))
+}
+
+/// Returns the parent and the start time of a process. Cheaper than [`process`](super::process()).
+#[must_use]
+pub fn parent_and_start(pid: u32) -> Option<(u32, u64)> {
+    let stat = stat(pid)?;
+    Some((parse_stat_field(&stat, PPID)?, parse_stat_field(&stat, START_TIME)?))
+}
+
+/// Returns whether a process is alive and has not called `exec` since its `fork`. A deputy forks and execs when its
+/// body does, so this works for processes at home and away alike.
+#[must_use]
+pub fn is_forked_worker(pid: u32) -> bool {
+    stat_field(pid, FLAGS).is_ok_and(|flags| flags & (PF_FORKNOEXEC | PF_EXITING) == PF_FORKNOEXEC)
+}
+
+pub(super) fn is_kernel_thread(pid: u32) -> bool {
+    stat_field(pid, FLAGS).is_ok_and(|flags| flags & PF_KTHREAD != 0)
+}
+
+/// Returns the age of a process, given its start time in clock ticks since boot.
+#[must_use]
+pub fn age(start_ticks: u64) -> Option<Duration> {
+    let now = Duration::from_nanos(u64::try_from(clock::boottime_ns().ok()?).ok()?);
+    now.checked_sub(Duration::from_millis(start_ticks.checked_mul(1000 / TICKS_PER_S)?))
+}
+
+/// Returns the current time in the unit of [`Process::start_ticks`](super::Process::start_ticks).
+#[must_use]
+pub fn now_ticks() -> u64 {
+    clock::boottime_ns().map_or(0, |ns| ns.unsigned_abs() / (1_000_000_000 / TICKS_PER_S))
+}
+
+/// Clock ticks per second in every `/proc` file, fixed for x86_64.
+pub const TICKS_PER_S: u64 = 100;
+
+const STATE: usize = 3;
+pub(super) const PPID: usize = 4;
+pub(super) const PGRP: usize = 5;
+const FLAGS: usize = 9;
+pub(super) const UTIME: usize = 14;
+pub(super) const STIME: usize = 15;
+pub(super) const CUTIME: usize = 16;
+pub(super) const CSTIME: usize = 17;
+pub(super) const NUM_THREADS: usize = 20;
+pub(super) const START_TIME: usize = 22;
+
+// Bits of the `FLAGS` field, from linux/sched.h.
+const PF_EXITING: u64 = 0x04;
+const PF_FORKNOEXEC: u64 = 0x40;
+const PF_KTHREAD: u64 = 0x0020_0000;
