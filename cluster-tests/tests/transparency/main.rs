@@ -68,6 +68,10 @@ fn main() -> ExitCode {
         .on_namespaces("timeouts_hold_through_a_tracked_departure", settings::tracked_departure)
         .on_namespaces("timeouts_hold_through_a_departure_that_fails", settings::failed_departure)
         .on_namespaces(
+            "timeouts_hold_through_a_return_and_a_failed_departure",
+            settings::failed_departure_after_a_return,
+        )
+        .on_namespaces(
             "a_sleep_is_not_restarted_by_failed_moves_home",
             settings::a_sleep_is_not_restarted_by_failed_moves_home,
         )

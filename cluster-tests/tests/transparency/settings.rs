@@ -115,11 +115,25 @@ pub(crate) fn failed_departure() {
     assert_timeouts_hold(&lab, false);
 }
 
+/// After the return, the kernel's own timeout of a long `poll` is later than its deadline.
+pub(crate) fn failed_departure_after_a_return() {
+    let lab = lab();
+    restart_agents(&lab, 3..=3, &[], &[("HOMING_FAIL", "guest.accept:kill")]);
+    assert_on_time(run_case(&lab, "timeouts_through_a_return", |pid, usual_target| match usual_target {
+        "n2" => migrate(&lab, pid, "n2"),
+        "n3" => migrate(&lab, pid, "home"),
+        _ => assert!(try_to_migrate(&lab, pid, "n3").is_err()),
+    }));
+}
+
 /// Requests a migration halfway through ten kinds of waits, and asserts that their timeouts are preserved.
 fn assert_timeouts_hold(lab: &Lab, departs: bool) {
-    let (code, output) = run_case(lab, "timeouts_of_a_large_program", |pid, to| {
+    assert_on_time(run_case(lab, "timeouts_of_a_large_program", |pid, to| {
         assert_eq!(try_to_migrate(lab, pid, to).is_ok(), departs);
-    });
+    }));
+}
+
+fn assert_on_time((code, output): (i32, String)) {
     assert_eq!((code, output.matches("early 0, late 0").count()), (0, 10), "{output}");
     assert!(!output.contains("result -4,"), "a call has ended with EINTR: {output}");
 }

@@ -9,7 +9,7 @@ use machine::sys::ptrace::{OPTIONS, Resume, SigInfo};
 use machine::sys::wait::Event;
 
 use crate::back::timeouts::{TimedWait, tag_call};
-use crate::leave::waits::{Waits, tag_poll};
+use crate::leave::waits::Waits;
 use crate::process::call_site::restart_spurious_eintr;
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::vdso::Vdso;
@@ -250,10 +250,8 @@ fn seize(pid: u32, tid: u32) -> Result<Running, TraceError> {
 fn hide_interruption(pid: u32, task: &Stopped, waits: &Waits) -> Result<Option<TimedWait>, TraceError> {
     let (tid, registers) = (task.tid(), task.registers()?);
     let mut restartable = restart_spurious_eintr(registers);
-    let wait = waits.deadline(tid).and_then(|deadline| {
-        tag_poll(deadline, &mut restartable);
-        tag_call(pid, tid, deadline, &mut restartable)
-    });
+    waits.restart_poll(tid, &mut restartable);
+    let wait = waits.deadline(tid).and_then(|deadline| tag_call(pid, tid, deadline, &mut restartable));
     if restartable != registers {
         task.set_registers(&restartable)?;
     }

@@ -31,6 +31,8 @@ struct Wait {
     deadline: Option<Deadline>,
     /// The thread's sleep count when the deadline was measured.
     sleeps: Option<u64>,
+    /// Whether the call was restarted with its full timeout, so that the kernel would end it after the deadline.
+    has_late_timeout: bool,
 }
 
 impl Waits {
@@ -66,7 +68,9 @@ impl Waits {
         if let Some(nr) = deadline::untagged(&registers) {
             let plain = without_tag(registers, nr);
             let tag = registers.orig_rax - nr + if nr == RESTART { POLL } else { nr };
-            self.0.entry(tid).or_default().deadline =
+            let wait = self.0.entry(tid).or_default();
+            wait.has_late_timeout = nr != RESTART;
+            wait.deadline =
                 Deadline::from_tag(pid, &Registers { orig_rax: tag, ..registers }).filter(|_| is_waiting);
             return task.set_registers(&plain);
         }
@@ -78,14 +82,19 @@ impl Waits {
         }
         Ok(())
     }
-}
 
-/// Tags an interrupted `poll`, which is about to be thawed. The kernel keeps its deadline in the restart block, but a deputy cannot
-/// use that block for a long array. The kernel's own restart would drop the tag, so the registers name `restart_syscall` themselves.
-pub(super) fn tag_poll(deadline: Deadline, registers: &mut Registers) {
-    if registers.rax.cast_signed() == RESTART_BLOCK && registers.orig_rax == POLL && deadline.nr == POLL {
+    /// Prepares the registers of a thread that is about to be thawed, if it was interrupted in a `poll` with a deadline.
+    pub(super) fn restart_poll(&self, tid: u32, registers: &mut Registers) {
+        let Some(Wait { deadline: Some(deadline), has_late_timeout, .. }) = self.0.get(&tid) else { return };
+        if registers.rax.cast_signed() != RESTART_BLOCK || registers.orig_rax != POLL || deadline.nr != POLL {
+            return;
+        }
         registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
-        registers.orig_rax = Deadline { nr: RESTART, ..deadline }.tag();
+        if !has_late_timeout {
+            // The restart block has the right deadline, but a deputy cannot use that block for a long array, so a later
+            // departure needs the tag. The kernel's own restart would drop it, so name `restart_syscall` directly.
+            registers.orig_rax = Deadline { nr: RESTART, ..*deadline }.tag();
+        }
     }
 }
 
@@ -177,7 +186,7 @@ fn inspect_thread(pid: u32, tid: u32) -> Option<Wait> {
         sleeps = procfs::sleep_count(pid, tid);
         waited_ns(pid, tid).map(Duration::from_nanos)
     })?;
-    Some(Wait { original_nr: None, rip: call.rip, deadline: Some(deadline), sleeps })
+    Some(Wait { rip: call.rip, deadline: Some(deadline), sleeps, ..Wait::default() })
 }
 
 /// A system call in which a thread is blocked.
