@@ -65,7 +65,8 @@ fn with_stale_layout() {
     let parts = [Vma { end: file_start, ..heap.clone() }, file, Vma { start: file_end, ..heap.clone() }];
     layout.vmas.splice(index..=index, parts);
 
-    history.mark_overmapped(heap.start..heap.end);
+    history.begin_overmapping(heap.start..heap.end);
+    history.end_overmapping(heap.start..heap.end);
     tracking.scan(&layout, Phase::Running).expect("cannot scan for dirty pages");
     let (layout, _) = layout::read(pid, &Side::HomeTracked).expect("cannot read the layout");
     python.kill().and_then(|()| python.wait()).expect("cannot kill and reap python");

@@ -37,7 +37,9 @@ impl Guest {
             if self.parts_at_home(tid, addr, length).is_empty() {
                 return state_after_resume(task.resume(Resume::Cont, 0));
             }
-            self.mark_overmapped(tid, addr, length);
+            if let Some(process) = self.process_of(tid) {
+                process.write_history.begin_overmapping(addr..addr + length.next_multiple_of(PAGE));
+            }
             return task
                 .resume(Resume::Syscall, 0)
                 .map_or(ThreadState::Lost, |task| ThreadState::Mapping(task, args));
@@ -69,7 +71,11 @@ impl Guest {
                 .map_or(ThreadState::Lost, |task| ThreadState::Mapping(task, args));
         }
         let Ok(registers) = task.registers() else { return ThreadState::Lost };
-        let [_, length, _, flags, fd, offset] = args;
+        let [addr, length, _, flags, fd, offset] = args;
+        if let Some(process) = self.process_of(tid).filter(|_| is_private_memory(flags)) {
+            // The range is valid, because it had parts at home.
+            process.write_history.end_overmapping(addr..addr + length.next_multiple_of(PAGE));
+        }
         // Restore the argument registers, so that the program does not see the changes.
         let restored = Registers { r10: flags, r8: fd, r9: offset, ..registers };
         if task.set_registers(&restored).is_err() {
@@ -87,18 +93,10 @@ impl Guest {
                 trapped_state(task, TrapWait::FailedMap(failure))
             }
             _ if is_private_memory(flags) => {
-                self.mark_overmapped(tid, registers.rax, length);
                 let parts = self.parts_at_home(tid, registers.rax, length);
                 self.on_parts_replaced(tid, task, parts)
             }
             _ => self.map_at_home(tid, task, registers.rax, length, args, true),
-        }
-    }
-
-    /// The range must be valid, as it is if it has parts at home.
-    fn mark_overmapped(&self, tid: u32, start: u64, length: u64) {
-        if let Some(process) = self.process_of(tid) {
-            process.write_history.mark_overmapped(start..start + length.next_multiple_of(PAGE));
         }
     }
 

@@ -66,7 +66,9 @@ pub struct WriteHistory {
     pages: RangeSet<u64>,
     /// Ranges that were remapped since the last scan.
     remapped: RangeSet<u64>,
-    /// Ranges in which anonymous memory has replaced file mappings, or is about to, since memory was last registered.
+    /// Ranges with file mappings that a call in progress replaces with anonymous memory.
+    overmapping: RangeSet<u64>,
+    /// Ranges in which anonymous memory has replaced file mappings since the transfer last registered memory.
     overmapped: RangeSet<u64>,
 }
 
@@ -85,10 +87,19 @@ impl SharedWriteHistory {
         written.remapped.insert(range);
     }
 
-    /// Records that anonymous memory is being mapped over `range`, which has file mappings. Call it before and after.
-    pub fn mark_overmapped(&self, range: Range<u64>) {
+    /// Records that anonymous memory is about to be mapped over `range`, which has file mappings.
+    pub fn begin_overmapping(&self, range: Range<u64>) {
         if !range.is_empty() {
-            self.lock().overmapped.insert(range);
+            self.lock().overmapping.insert(range);
+        }
+    }
+
+    /// Records that the call announced by `begin_overmapping` has returned.
+    pub fn end_overmapping(&self, range: Range<u64>) {
+        if !range.is_empty() {
+            let mut history = self.lock();
+            history.overmapping.remove(range.clone());
+            history.overmapped.insert(range);
         }
     }
 
@@ -155,6 +166,8 @@ impl DirtyTracker {
         written: SharedWriteHistory,
         excluded_pages: Vec<u64>,
     ) -> DirtyTracker {
+        // Every layout of this transfer is newer than these mappings.
+        written.lock().overmapped.clear();
         DirtyTracker {
             pagemap,
             criterion,
@@ -270,7 +283,8 @@ impl DirtyTracker {
         // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_page`.
         let mut written = self.written.lock();
         // If the layout is older than such a mapping, registering around the files that it shows would split it.
-        let overmapped = std::mem::take(&mut written.overmapped).into_iter();
+        let overmapped =
+            std::mem::take(&mut written.overmapped).into_iter().chain(written.overmapping.iter().cloned());
         skipped.extend(
             overmapped.filter(|range| has_files(layout, range)).map(|range| (range.start, range.end)),
         );
