@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 use self::object::KernelObject;
 use self::offers::SurveyResult;
+use self::outsiders::Outsiders;
 use self::requests::ChannelRequests;
 use self::survey::{OffloadCandidate, identify};
 use super::HomeWarden;
@@ -38,7 +39,7 @@ pub(super) enum ChannelEvent {
     Surveyed(Box<SurveyResult>),
     Alarm,
     /// The other writers have closed the pipe, or the wait for them has timed out.
-    OutsidersChanged(ChannelId),
+    Outsiders(ChannelId, Outsiders),
 }
 
 /// The offloaded ends of one family.
@@ -69,8 +70,7 @@ struct OffloadedEnd {
     calls: u64,
     /// Pending actions. They stay queued, in order, while restoring the unread bytes [waits](outsiders).
     actions: VecDeque<OffloadAction>,
-    is_waiting: bool,
-    restore_deadline: Option<Instant>,
+    outsiders: Outsiders,
 }
 
 impl HomeWarden {
@@ -104,9 +104,9 @@ impl HomeWarden {
             }
             ChannelEvent::Surveyed(surveyed) => self.on_survey_done(&surveyed),
             ChannelEvent::Alarm => drop(self.channels_falling_back()),
-            ChannelEvent::OutsidersChanged(channel) => {
+            ChannelEvent::Outsiders(channel, outsiders) => {
                 if let Some(end) = self.offloads.ends.remove(&channel) {
-                    self.act_on_loan(channel, OffloadedEnd { is_waiting: false, ..end });
+                    self.run_offload_actions(channel, OffloadedEnd { outsiders, ..end });
                 }
             }
         }
@@ -204,11 +204,11 @@ impl HomeWarden {
     fn step_offload(&mut self, channel: ChannelId, event: OffloadEvent) {
         let Some(mut end) = self.offloads.ends.remove(&channel) else { return };
         end.actions.extend(end.offload.step(event));
-        self.act_on_loan(channel, end);
+        self.run_offload_actions(channel, end);
     }
 
     /// Executes the pending actions of an offloaded end, and stores the end again unless it is finished.
-    fn act_on_loan(&mut self, channel: ChannelId, mut end: OffloadedEnd) {
+    fn run_offload_actions(&mut self, channel: ChannelId, mut end: OffloadedEnd) {
         while !self.awaits_outsiders(channel, &mut end)
             && let Some(action) = end.actions.pop_front()
         {
@@ -220,7 +220,7 @@ impl HomeWarden {
                 OffloadAction::ToPartner(message) => drop(end.to_partner.send(message)),
                 OffloadAction::Drain => self.offloads.to_examine.push(channel),
                 OffloadAction::Restore(bytes, watches) => {
-                    self.restore_object(end.object.take(), bytes, &watches)
+                    self.restore_object(end.object.take(), bytes, &watches, end.outsiders)
                 }
                 OffloadAction::Forget => {
                     tracing::debug!(channel, end.calls, "a direct channel was closed");
@@ -233,9 +233,15 @@ impl HomeWarden {
         self.offloads.ends.insert(channel, end);
     }
 
-    fn restore_object(&self, object: Option<KernelObject>, bytes: Vec<u8>, watches: &[Watch]) {
+    fn restore_object(
+        &self,
+        object: Option<KernelObject>,
+        bytes: Vec<u8>,
+        watches: &[Watch],
+        outsiders: Outsiders,
+    ) {
         if let Some(object) = object
-            && let Err(error) = object.restore(bytes, watches)
+            && let Err(error) = object.restore(bytes, watches, outsiders)
         {
             tracing::error!(%error, "cannot restore the unread data of a direct channel");
             self.write_report(

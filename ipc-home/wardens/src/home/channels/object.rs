@@ -15,11 +15,12 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::ioctl_fionread;
 
 use super::kinds;
-use super::survey::{OffloadCandidate, Survey, duplicate, has_queued_fds, identify};
+use super::outsiders::Outsiders;
+use super::survey::{OffloadCandidate, duplicate, has_queued_fds, identify};
 
 #[derive(Debug)]
 pub(super) struct KernelObject {
-    candidate: OffloadCandidate,
+    pub(super) candidate: OffloadCandidate,
     reads: OwnedFd,
     writes: OwnedFd,
     /// Pidfds of the processes that hold either end.
@@ -81,37 +82,28 @@ impl KernelObject {
         Some(kinds::drain(&self.reads, self.candidate.end.inbound))
     }
 
-    /// Restores the unread bytes and the epoll watches.
+    /// Restores the unread bytes, ahead of those of outsiders that have closed the object, and the epoll watches.
     ///
     /// # Errors
     /// Returns the kernel's error. The processes that hold the end must not continue in that case.
-    pub(super) fn restore(&self, mut bytes: Vec<u8>, watches: &[Watch]) -> io::Result<()> {
+    pub(super) fn restore(
+        &self,
+        mut bytes: Vec<u8>,
+        watches: &[Watch],
+        outsiders: Outsiders,
+    ) -> io::Result<()> {
         let capacity = self.candidate.end.inbound;
-        if !bytes.is_empty() && self.has_outsider_data() {
+        if outsiders == Outsiders::Closed && self.has_foreign_bytes() {
             bytes.extend(kinds::drain(&self.reads, capacity));
         }
         kinds::restore(&self.writes, capacity, &bytes)?;
         self.restore_watches(watches)
     }
 
-    /// Returns whether an outsider wrote through `/proc/PID/fd` and has closed the object again, so that its bytes can
-    /// be placed after the channel's.
-    fn has_outsider_data(&self) -> bool {
-        self.has_foreign_bytes() && self.outsiders().is_empty()
-    }
-
     /// Returns whether the object holds readable bytes. It was drained, so a third process must have written them.
     pub(super) fn has_foreign_bytes(&self) -> bool {
         ioctl_fionread(&self.reads).is_ok_and(|bytes| bytes > 0)
             && !has_queued_fds(own_descriptor(&self.reads))
-    }
-
-    /// Returns the descriptors for the other end that were opened after this end was offloaded. Scans `/proc`.
-    pub(super) fn outsiders(&self) -> Vec<Descriptor> {
-        let OffloadCandidate { opposite, warden, others, .. } = &self.candidate;
-        let mut holders = Survey::take().holders(*opposite, Some(*warden));
-        holders.retain(|holder| !others.contains(holder));
-        holders
     }
 
     fn restore_watches(&self, watches: &[Watch]) -> io::Result<()> {

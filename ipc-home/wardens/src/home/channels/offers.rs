@@ -64,8 +64,7 @@ impl HomeWarden {
                 object: None,
                 calls: 0,
                 actions: VecDeque::new(),
-                is_waiting: false,
-                restore_deadline: None,
+                outsiders: super::Outsiders::Unchecked,
             },
         );
         Some(channel)

@@ -7,46 +7,69 @@
 use std::time::Duration;
 
 use ipc_home::channels::OffloadAction;
-use ipc_home::channels::protocol::ChannelId;
+use ipc_home::channels::protocol::{ChannelId, Descriptor};
 use tokio::time::{Instant, sleep};
 
-use super::survey::identify;
+use super::survey::{OffloadCandidate, Survey, identify};
 use super::{ChannelEvent, OffloadedEnd};
 use crate::home::HomeWarden;
 use crate::home::events::Event;
 
+/// What is known about the outsiders of an offloaded end.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::home) enum Outsiders {
+    #[default]
+    Unchecked,
+    Awaited,
+    Closed,
+    StillOpen,
+}
+
 impl HomeWarden {
-    /// Returns whether the next action of the offloaded end has to wait. If so, [`ChannelEvent::OutsidersChanged`]
-    /// signals when to check again.
+    /// Returns whether the next action of the offloaded end has to wait. If so, [`ChannelEvent::Outsiders`] ends the wait.
     pub(super) fn awaits_outsiders(&self, channel: ChannelId, end: &mut OffloadedEnd) -> bool {
-        if end.is_waiting {
-            return true;
+        if let (Outsiders::Unchecked, Some(OffloadAction::Restore(bytes, _)), Some(object)) =
+            (end.outsiders, end.actions.front(), &end.object)
+            && !bytes.is_empty()
+            && object.has_foreign_bytes()
+        {
+            let (candidate, events) = (object.candidate.clone(), self.events.clone());
+            tokio::task::spawn_local(async move {
+                let outsiders = wait_until_closed(&candidate).await;
+                drop(events.send(Event::DirectChannel(ChannelEvent::Outsiders(channel, outsiders))));
+            });
+            end.outsiders = Outsiders::Awaited;
         }
-        let (Some(OffloadAction::Restore(bytes, _)), Some(object)) = (end.actions.front(), &end.object)
-        else {
-            return false;
-        };
-        let deadline = *end.restore_deadline.get_or_insert_with(|| Instant::now() + WAIT_MAX);
-        if bytes.is_empty() || Instant::now() >= deadline || !object.has_foreign_bytes() {
-            return false;
-        }
-        let outsiders: Vec<_> = object.outsiders().into_iter().map(|file| (file, identify(file))).collect();
-        if outsiders.is_empty() {
-            return false;
-        }
-        let events = self.events.clone();
-        tokio::task::spawn_local(async move {
-            // The kernel reports the closing of the last writer only, and the warden is one.
-            while Instant::now() < deadline
-                && outsiders.iter().any(|(file, open)| open.is_some() && identify(*file) == *open)
-            {
-                sleep(POLL_INTERVAL).await;
-            }
-            drop(events.send(Event::DirectChannel(ChannelEvent::OutsidersChanged(channel))));
-        });
-        end.is_waiting = true;
-        true
+        end.outsiders == Outsiders::Awaited
     }
+}
+
+async fn wait_until_closed(candidate: &OffloadCandidate) -> Outsiders {
+    let deadline = Instant::now() + WAIT_MAX;
+    loop {
+        let outsiders: Vec<_> = match find(candidate).await {
+            Some(found) if found.is_empty() => return Outsiders::Closed,
+            Some(found) if Instant::now() < deadline => {
+                found.into_iter().map(|file| (file, identify(file))).collect()
+            }
+            _ => return Outsiders::StillOpen,
+        };
+        // The kernel reports the closing of the last writer only, and the warden is one.
+        while Instant::now() < deadline
+            && outsiders.iter().any(|(file, open)| open.is_some() && identify(*file) == *open)
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the descriptors for the other end that were opened after this end was offloaded. The scan of `/proc` takes as
+/// long as other users make it, so it runs on another thread.
+async fn find(candidate: &OffloadCandidate) -> Option<Vec<Descriptor>> {
+    let survey = tokio::task::spawn_blocking(Survey::take).await.ok()?;
+    let mut holders = survey.holders(candidate.opposite, Some(candidate.warden));
+    holders.retain(|holder| !candidate.others.contains(holder));
+    Some(holders)
 }
 
 /// Longest wait for outsiders; less than the two seconds after which a guest considers a fallback stalled.
