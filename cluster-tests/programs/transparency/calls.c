@@ -169,6 +169,29 @@ CASE(large_write_through_a_hop)
     SHOW(total);
 }
 
+static void ignore_tick(int signal)
+{
+    (void)signal;
+}
+
+/* A handler runs after a transfer on a regular file, not between its pieces. */
+CASE(large_file_transfers_under_a_timer)
+{
+    int file = open("/tmp", O_TMPFILE | O_RDWR, 0600), short_counts = 0;
+    char *data = memory(16 * MIB, MAP_PRIVATE);
+
+    NEED(sigaction(SIGALRM, &(struct sigaction){.sa_handler = ignore_tick}, NULL) == 0);
+    station();
+    for (int round = 0; round < 4; round++) {
+        ualarm(5000, 0);
+        short_counts += pwrite(file, data, 16 * MIB, 0) != 16 * MIB;
+        ualarm(5000, 0);
+        short_counts += pread(file, data, 16 * MIB, 0) != 16 * MIB;
+    }
+    ualarm(0, 0);
+    SHOW(short_counts);
+}
+
 /* A vfork child cannot come home to make this write. */
 CASE(large_append_before_an_exec)
 {

@@ -26,6 +26,7 @@ pub(crate) const ALL: &[(&str, ExpectedOutcome)] = &[
     ("wait_for_a_whole_message", ComesHome("recvmsg with descriptor 3, flags 0x100")),
     ("large_write_through_a_hop", Moves),
     ("large_append_before_an_exec", Moves),
+    ("large_file_transfers_under_a_timer", Moves),
     ("append_below_256_kib", Moves),
     ("append_of_256_kib", ComesHome("write")),
     ("large_datagram_sent", ComesHome("a write of more than 256 KiB that must stay whole")),

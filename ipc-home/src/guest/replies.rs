@@ -88,6 +88,12 @@ impl Guest {
                 let restart_code = if result == RESTART_ALWAYS { call.restart_code } else { result };
                 self.forward(tid, task, PendingCall { is_unresolved: false, restart_code, ..call })
             }
+            // Home has skipped this piece for a signal. Natively the handler would run after the whole transfer.
+            PendingKind::Forwarded { .. }
+                if call.file == Some(FileClass::Regular) && result == RESTART_ALWAYS =>
+            {
+                self.forward(tid, task, call)
+            }
             PendingKind::Forwarded { scatter, split } => {
                 let Some(result) =
                     self.write_outputs(tid, scatter, (call.nr, &call.args), (result, file, tail))
