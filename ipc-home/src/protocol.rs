@@ -13,7 +13,6 @@
 
 use std::collections::BTreeMap;
 
-use machine::sys::ptrace::RESTART_ALWAYS;
 use migration::travel::image::SignalAction;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use serde::{Deserialize, Serialize};
@@ -86,15 +85,14 @@ pub enum FromBody {
         seq: u64,
     },
     /// Announces that the next call may open this process's `maps` or `smaps`. The frame's tail holds the body's
-    /// mappings. Sent only to homes with the supplements capability.
+    /// mappings.
     Mappings(u32),
-    /// Interrupts a blocked call. Unlike `FinishPending`, it never causes a reply to be resent. Sent only to homes with
-    /// the direct channel capability.
+    /// Interrupts a blocked call. Unlike `FinishPending`, it never causes a reply to be resent.
     Interrupt {
         /// Per-thread sequence number of the call.
         seq: u64,
     },
-    /// Unmaps files or shared memory that the body has unmapped. Sent only to homes that advertise this capability.
+    /// Unmaps files or shared memory that the body has unmapped.
     Unmap {
         /// Per-thread sequence number of the call.
         seq: u64,
@@ -164,8 +162,7 @@ pub enum ToBody {
     Stop,
     /// The process was continued after a job-control stop.
     Continue,
-    /// The call can only be made by the program itself at home, so the program must migrate back. Sent only to guests
-    /// with the shared memory capability.
+    /// The call can only be made by the program itself at home, so the program must migrate back.
     ComeHome {
         /// Sequence number of the call.
         seq: u64,
@@ -178,23 +175,6 @@ pub enum ToBody {
     Reopened(ChannelId),
 }
 
-impl ToBody {
-    /// Downgrades the message for a guest without the supplements capability. Such a guest may request a reply that was
-    /// produced for the previous guest.
-    #[must_use]
-    pub fn for_earlier_version(self) -> ToBody {
-        match self {
-            ToBody::ComeHome { seq } => {
-                ToBody::Return { seq, result: RESTART_ALWAYS, file: FileClass::Other }
-            }
-            ToBody::Return { seq, result, file: FileClass::Counters(..) } => {
-                ToBody::Return { seq, result, file: FileClass::Other }
-            }
-            message => message,
-        }
-    }
-}
-
 /// The type of a file descriptor, to the extent that the guest needs to know it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileClass {
@@ -205,7 +185,7 @@ pub enum FileClass {
     /// Any other type of file.
     #[default]
     Other,
-    /// A `/proc` counter file of the family member with this PID. Sent only to guests with the supplements capability.
+    /// A `/proc` counter file of the family member with this PID.
     Counters(u32, CounterFile),
 }
 
@@ -217,8 +197,7 @@ pub struct SharedMapping {
     pub memory: u64,
     /// Offset of the mapping within the object.
     pub offset: u64,
-    /// Whether the mapping is writable or `mprotect` can make it so. False only for guests that support read-only
-    /// shared mappings.
+    /// Whether the mapping is writable or `mprotect` can make it so.
     pub may_write: bool,
     /// Size of the shared memory object in bytes.
     pub bytes: u64,
@@ -272,11 +251,6 @@ mod tests {
             content: BTreeMap::new(),
         };
         assert_eq!(SharedMapping::decode(&part.encode()), Some(part.clone()));
-        assert_eq!(
-            part.encode()[8..16],
-            4096_u64.to_le_bytes(),
-            "earlier versions must be able to read the offset"
-        );
         part.may_write = false;
         part.content.insert(8192, vec![3; PAGE_BYTES]);
         assert_eq!(SharedMapping::decode(&part.encode()), Some(part.clone()));

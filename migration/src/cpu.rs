@@ -29,10 +29,9 @@ pub(crate) use registers::without_xsave;
 /// that programs can use at the node where the program started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CpuFeatures {
-    /// Feature names as in `/proc/cpuinfo`, sorted. Older nodes send all listed flags, including kernel-only ones.
+    /// Feature names as in `/proc/cpuinfo`, sorted.
     pub flags: Vec<String>,
-    /// Size of the XSAVE area in bytes, as `PTRACE_GETREGSET(NT_X86_XSTATE)` returns it. Needed by older nodes, which
-    /// cannot accept an area larger than their own.
+    /// Size of the XSAVE area in bytes, as `PTRACE_GETREGSET(NT_X86_XSTATE)` returns it.
     pub xsave_bytes: u32,
     /// State components enabled by the kernel (XCR0).
     pub xfeatures: u64,
@@ -46,7 +45,7 @@ impl CpuFeatures {
         CpuFeatures { flags: features::offered(xfeatures), xsave_bytes: area_bytes(), xfeatures }
     }
 
-    /// Removes the features that this kernel does not list in `/proc/cpuinfo`, since older nodes know only listed ones.
+    /// Removes the features that this kernel does not list in `/proc/cpuinfo`.
     #[must_use]
     pub fn only_listed_in_cpuinfo(mut self) -> CpuFeatures {
         let listed = features::cpuinfo_flags();

@@ -40,10 +40,12 @@ impl Protocol {
     }
 }
 
-/// The first warden protocol version in which wardens start by exchanging [capabilities](crate::capabilities), so that
-/// later builds can add features without a new version. From this version on, memory that returns home also uses a
-/// connection that home has opened.
-pub const WITH_CAPABILITIES: u16 = 2;
+/// The version of the protocol between the wardens of one family. Any change to their messages needs a new one. There is
+/// no fallback: a family keeps its wardens through an upgrade, and migrates only between wardens of one version.
+pub const FAMILY_PROTOCOL: u16 = 3;
+
+/// The newest version of the protocol of direct channels, which connect guest wardens of different families.
+const DIRECT_CHANNEL_PROTOCOL: u16 = 2;
 
 /// The versions an endpoint offers, newest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,10 +59,16 @@ impl Default for Versions {
 }
 
 impl Versions {
-    /// Returns the versions of the warden protocol that this build supports. That protocol is versioned separately.
+    /// Returns the only version that the wardens of one family accept from each other.
     #[must_use]
-    pub fn for_wardens() -> Versions {
-        Versions::with_newest(WITH_CAPABILITIES)
+    pub fn for_family() -> Versions {
+        Versions(vec![FAMILY_PROTOCOL])
+    }
+
+    /// Returns the versions for direct channels, whose two ends may belong to wardens of different releases.
+    #[must_use]
+    pub fn for_direct_channels() -> Versions {
+        Versions::with_newest(DIRECT_CHANNEL_PROTOCOL)
     }
 
     /// Returns the versions that a build with `newest` as its newest version would offer. Tests use it to simulate

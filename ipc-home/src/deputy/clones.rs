@@ -42,9 +42,7 @@ impl Deputy {
     }
 
     pub(super) fn can_come_home(&self, pid: u32) -> bool {
-        self.terms.supplements
-            && !self.is_confined()
-            && self.processes.get(&pid).is_some_and(|home| !home.is_vfork_child)
+        !self.is_confined() && self.processes.get(&pid).is_some_and(|home| !home.is_vfork_child)
     }
 
     /// Returns whether this clone would create a thread for which no call buffer (slot) is left.

@@ -64,14 +64,12 @@ impl Deputy {
         if NameCache::from_path(&name).is_some() {
             return Mapper::Refused;
         }
-        let is_memory = self.terms.supplements
-            && shared::is_shared_memory_fd(pid, fd)
-            && !self.leases.is_writable_through(pid, fd);
+        let is_memory = shared::is_shared_memory_fd(pid, fd) && !self.leases.is_writable_through(pid, fd);
         if is_memory || is_jvm_perf_data(&name) || self.leases.monitor_descriptor(pid, fd) {
             return Mapper::Deputy;
         }
         // The protection does not matter: `write` and `mprotect` can change a file behind a read-only mapping.
-        if self.terms.supplements && !self.is_confined() {
+        if !self.is_confined() {
             Mapper::Program
         } else if length > PAGE {
             Mapper::Refused
@@ -102,10 +100,6 @@ impl Deputy {
 
     /// Classifies the mapping that the deputy has made at this address for its body.
     pub(super) fn classify_mapping(&mut self, pid: u32, address: i64) -> MappingKind {
-        if !self.terms.supplements {
-            // An older guest has no writable shared mappings, and fetches read-only ones like a file.
-            return MappingKind::File;
-        }
         let family: Vec<u32> = self.pids().collect();
         let mapping = Mapping {
             family: &family,
@@ -113,7 +107,7 @@ impl Deputy {
             address: address.cast_unsigned(),
             is_confined: self.is_confined(),
         };
-        let mapped = self.shared.classify_mapping(mapping, self.terms, &mut self.leases);
+        let mapped = self.shared.classify_mapping(mapping, &mut self.leases);
         mapped.unwrap_or_else(|error| {
             tracing::warn!(pid, %error, "cannot use this shared memory on a guest; the family must come home");
             MappingKind::NeedsHome

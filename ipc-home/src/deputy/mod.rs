@@ -58,7 +58,6 @@ use migration::process::tracee::Waiter;
 use migration::travel::image::ProcessImage;
 
 use crate::confinement::Confinement;
-use crate::guest::Terms;
 use crate::protocol::FromBody;
 use freeing::Freeing;
 use slots::Slots;
@@ -82,8 +81,6 @@ pub struct Deputy {
     confinement: Option<Confinement>,
     /// The family is coming home, so no more calls are executed.
     recalled: bool,
-    /// The protocol features of the current guest.
-    terms: Terms,
     /// Signals that arrived since the recall, by thread.
     held_signals: HashMap<u32, Vec<Vec<u8>>>,
     shared: SharedMemory,
@@ -115,7 +112,6 @@ impl Deputy {
             confinement: None,
             recalled: false,
             splits_at_forks: false,
-            terms: Terms::default(),
             held_signals: HashMap::new(),
         }
     }
@@ -188,12 +184,6 @@ impl Deputy {
         &mut self.leases
     }
 
-    /// Returns whether the family has any shared memory.
-    #[must_use]
-    pub fn shares_memory(&self) -> bool {
-        self.shared.has_objects()
-    }
-
     /// Returns the PIDs of the family in ascending order.
     pub fn pids(&self) -> impl Iterator<Item = u32> {
         self.processes.keys().copied()
@@ -228,11 +218,6 @@ impl Deputy {
     #[must_use]
     pub fn has_thread(&self, tid: u32) -> bool {
         self.threads.contains_key(&tid)
-    }
-
-    /// Sets the protocol features of the guest that sends the calls from now on.
-    pub fn set_terms(&mut self, terms: Terms) {
-        self.terms = terms;
     }
 
     /// Handles a message from a body thread.

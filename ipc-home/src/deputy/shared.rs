@@ -26,7 +26,6 @@ use migration::travel::shared;
 
 use super::leases::{FileId, Leases, file_id};
 use super::mapped::{Mapping, MappingKind, nonzero_pages};
-use crate::guest::Terms;
 use crate::protocol::SharedMapping;
 use openers::Openers;
 
@@ -59,12 +58,6 @@ struct MemoryObject {
 }
 
 impl SharedMemory {
-    /// Returns whether the family has any shared memory.
-    #[must_use]
-    pub fn has_objects(&self) -> bool {
-        !self.objects.is_empty()
-    }
-
     /// Returns whether any object can also be open as a file.
     #[must_use]
     pub fn has_files(&self) -> bool {
@@ -122,12 +115,11 @@ impl SharedMemory {
         Ok(())
     }
 
-    /// Classifies the mapping that a deputy has made for its body. The initial content is resent only to guests that
-    /// apply it at most once.
+    /// Classifies the mapping that a deputy has made for its body. The initial content is sent with every mapping, and
+    /// the guest applies it only once.
     pub(super) fn classify_mapping(
         &mut self,
         Mapping { family, pid, address, is_confined }: Mapping<'_>,
-        terms: Terms,
         leases: &mut Leases,
     ) -> io::Result<MappingKind> {
         let maps = procfs::maps(pid)?;
@@ -136,10 +128,6 @@ impl SharedMemory {
         };
         let Some(memory) = shared::id_of_mapping(pid, &map) else { return Ok(MappingKind::File) };
         let may_write = procfs::may_write_through(pid, &map)?;
-        if !may_write && !terms.maps_read_only {
-            // This guest would let `mprotect` make the mapping writable.
-            return Ok(MappingKind::NeedsHome);
-        }
         let is_known = self.objects.contains_key(&memory);
         self.open_object(memory, pid, &map, may_write)?;
         if let Err(reason) = self.protect(memory, pid, leases, is_confined) {
@@ -155,9 +143,7 @@ impl SharedMemory {
         let mut part =
             SharedMapping { memory, offset: map.offset, may_write, bytes: *bytes, content: BTreeMap::new() };
         if is_known {
-            if terms.fills_once {
-                part.content.clone_from(first_content);
-            }
+            part.content.clone_from(first_content);
             return Ok(MappingKind::Shared(part));
         }
         let content = if *is_file { nonzero_pages(file, *bytes)? } else { Some(BTreeMap::new()) };

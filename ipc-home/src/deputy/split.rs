@@ -31,10 +31,7 @@ impl Deputy {
             let children = procfs::children(pid).into_iter().filter(|child| !is_vforked(child));
             children.filter(|child| procfs::is_forked_worker(*child)).take(WORKERS_MAX).count()
         };
-        self.splits_at_forks
-            && self.terms.waits_at_forks
-            && self.can_come_home(pid)
-            && starts_pool(flags, workers)
+        self.splits_at_forks && self.can_come_home(pid) && starts_pool(flags, workers)
     }
 }
 

@@ -7,7 +7,7 @@ use machine::sys::ptrace::Resume;
 use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
 use migration::travel::image::ProcessImage;
-use migration::travel::supplement::{CpuAccount, CpuUsage, PeakRss};
+use migration::travel::usage::{CpuAccount, CpuUsage, PeakRss};
 
 use super::memory::MemoryView;
 use super::state::{BodyProcess, ThreadState};
@@ -38,7 +38,7 @@ impl BodyProcess {
 impl Guest {
     /// Creates the account of an arriving process. After an exec it continues the account of the previous program.
     pub(super) fn open_account(&mut self, image: &ProcessImage) -> CpuAccount {
-        let mut account = image.supplement.account.clone();
+        let mut account = image.account.clone();
         if let Some(former) = self.closed_accounts.remove(&image.pid) {
             account = CpuAccount { threads: vec![(image.pid, former.at_home + former.away)], ..former };
         }

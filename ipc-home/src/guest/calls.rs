@@ -80,10 +80,7 @@ impl Guest {
         if self.has_crashed(tid) {
             return ThreadState::Waiting(task, PendingCall { kind: PendingKind::ComingHome, ..call });
         }
-        let compat_class = if self.terms.supplements { None } else { syscalls::compat::class(nr, &args) };
-        let compat_class = compat_class
-            .or_else(|| syscalls::compat::ioctl_class(nr, &args).filter(|_| !self.terms.more_ioctls));
-        match compat_class.unwrap_or_else(|| classify(nr, &args)) {
+        match classify(nr, &args) {
             Class::Refuse(errno) => self.reply(tid, task, id, NotificationReply::Return(-i64::from(errno))),
             Class::ComesHome(errno) => self.come_home_for_call(tid, task, call, (name(nr), errno)),
             Class::Local => self.reply(tid, task, id, NotificationReply::Continue),

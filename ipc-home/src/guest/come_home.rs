@@ -19,32 +19,13 @@ use crate::syscall::at_home::{self, Reach};
 use crate::syscall::marshal::{Split, SplitKind};
 use crate::syscall::{describe, name};
 
-/// The features that home and guest have negotiated for a family. The first protocol version has none of them.
-#[derive(Clone, Copy, Debug, Default)]
+/// What home allows a family.
+#[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Terms {
     /// Home takes the family back on request.
     pub allows_coming_home: bool,
-    /// Home mirrors the memory that processes share on the guest.
-    pub shares_memory: bool,
     /// Home lets a program access the memory of other processes of its user.
     pub allows_process_vm: bool,
-    /// Home executes the calls listed in [`syscalls::earlier`], and accepts supplements to images and to files under
-    /// `/proc`.
-    pub supplements: bool,
-    /// Home offloads pipes and connections to [direct channels](crate::ways).
-    pub direct_channels: bool,
-    /// Home's deputies unmap what their bodies have unmapped.
-    pub unmaps: bool,
-    /// The guest applies the initial content of shared memory only the first time and ignores it in later replies.
-    pub fills_once: bool,
-    /// The guest can map shared memory so that `mprotect` cannot make it writable.
-    pub maps_read_only: bool,
-    /// The guest holds a thread before a fork when home replies with `ComeHome`.
-    pub waits_at_forks: bool,
-    /// Home accepts the commands of [`syscalls::earlier::ioctl_class`].
-    pub more_ioctls: bool,
-    /// Home accepts a list of mappings in several frames.
-    pub long_layouts: bool,
 }
 
 impl Guest {

@@ -197,7 +197,7 @@ impl Guest {
         image.pid = pid;
         self.add_ignored_trap(image);
         self.restore_original_siginfo(&mut image.pending);
-        self.complete_account(pid, &mut image.supplement.account);
+        self.complete_account(pid, &mut image.account);
         image.threads.iter_mut().for_each(|thread_image| self.complete_thread(thread_image));
     }
 

@@ -29,8 +29,8 @@ impl Guest {
     /// prevent migration.
     pub(super) fn map_file(&mut self, tid: u32, task: Stopped, registers: &Registers) -> ThreadState {
         let args = registers.arguments();
-        let [addr, length, protection, flags, ..] = args;
-        if let Some(requirement) = unsupported_mapping(protection, flags, self.terms.shares_memory) {
+        let [addr, length, _, flags, ..] = args;
+        if let Some(requirement) = unsupported_mapping(flags) {
             return self.come_home_for_trap(tid, task, registers, requirement);
         }
         if is_private_memory(flags) {
@@ -82,10 +82,7 @@ impl Guest {
             return ThreadState::Lost;
         }
         match registers.rax.cast_signed() {
-            // Do not ask an older home to check the descriptor, because it may recall the family for that.
-            ..0 if flags & ANONYMOUS != 0 || !self.terms.unmaps => {
-                state_after_resume(task.resume(Resume::Cont, 0))
-            }
+            ..0 if flags & ANONYMOUS != 0 => state_after_resume(task.resume(Resume::Cont, 0)),
             failure @ ..0 => {
                 // EBADF takes precedence over other errors, so have home check the descriptor. With a zero length it
                 // maps nothing.
@@ -201,7 +198,7 @@ impl Guest {
         let backing = Backing::Shared { memory, offset, writes: may_write };
         let vma = Vma { start, end: start + length, protection, backing, advice: Advice::default() };
         let (shared_memory, waiter) = (process.shared.clone(), Rc::clone(&self.waiter));
-        let is_known = self.terms.fills_once && shared_memory.range_of(memory).is_some();
+        let is_known = shared_memory.range_of(memory).is_some();
         let allocated = shared_memory.allocate(memory, bytes.next_multiple_of(PAGE)).and_then(|place| {
             let mut pages = content.iter().filter(|_| !is_known);
             pages.try_for_each(|(at, page)| shared_memory.file().write_all_at(page, place.start + at))
@@ -298,19 +295,14 @@ fn is_unmapped(outer_pid: u32, range: &Range<u64>) -> bool {
 
 /// Checks for a mapping that a body must not create on a guest. Returns its description for `homing why`, and the errno
 /// if the program may not come home.
-fn unsupported_mapping(protection: u64, flags: u64, may_share: bool) -> Option<(&'static str, i32)> {
-    let (anonymous, shared) = (flags & ANONYMOUS != 0, flags & SHARED != 0);
-    if anonymous && shared && may_share && flags & HUGE == 0 {
+fn unsupported_mapping(flags: u64) -> Option<(&'static str, i32)> {
+    if flags & (ANONYMOUS | HUGE) != ANONYMOUS | HUGE {
         None
-    } else if anonymous && shared {
+    } else if flags & SHARED != 0 {
         Some(("mmap of shared memory", libc::ENOSYS))
-    } else if shared && protection & WRITE != 0 && !may_share {
-        Some(("mmap of a shared writable file", libc::ENOSYS))
-    } else if anonymous && flags & HUGE != 0 {
+    } else {
         // ENOMEM is what an exhausted hugetlb pool returns, so programs handle it.
         Some(("mmap of huge pages", libc::ENOMEM))
-    } else {
-        None
     }
 }
 

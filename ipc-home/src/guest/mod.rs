@@ -63,8 +63,8 @@ use migration::process::limits::Limits;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Stopped, Waiter};
 use migration::travel::image::{Backing, ProcessImage};
-use migration::travel::supplement::CpuAccount;
 use migration::travel::tracking::SharedWriteHistory;
+use migration::travel::usage::CpuAccount;
 use transport::KeyHash;
 
 use crate::protocol::{FromBody, ToBody};

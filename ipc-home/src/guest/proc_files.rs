@@ -14,7 +14,7 @@ impl Guest {
     /// Prepares a call that may open a `/proc` file about a body's memory, by sending home the content that the file
     /// must show. Returns a reason to come home if only the program itself can open the file.
     pub(super) fn prepare_proc_file(&mut self, tid: u32, nr: u32, image: &[u8]) -> Option<&'static str> {
-        if !proc_files::is_open_call(nr) || !self.terms.supplements || !self.can_come_home(tid) {
+        if !proc_files::is_open_call(nr) || !self.can_come_home(tid) {
             return None;
         }
         let (path, own_pid) =

@@ -35,7 +35,7 @@ impl ReadOnly {
     pub fn of(image: &ProcessImage) -> ReadOnly {
         let files = image.layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
         let files: RangeSet<u64> = files.map(|vma| vma.start..vma.end).collect();
-        let listed = image.supplement.read_only.iter().filter(|range| !range.is_empty());
+        let listed = image.restrictions.read_only.iter().filter(|range| !range.is_empty());
         let mapped: RangeSet<u64> = files.intersection(&listed.cloned().collect()).collect();
         ReadOnly { traced: mapped.clone(), mapped, filters: 0 }
     }

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use machine::sys::ptrace::{Registers, Resume};
 use migration::process::tracee::{Running, Stopped};
-use migration::travel::supplement::CpuAccount;
 use migration::travel::uffd_events::UffdEvents;
+use migration::travel::usage::CpuAccount;
 
 use super::calls::skip_call;
 use super::clone::{CLONE_PARENT, CLONE_VFORK, CLONE_VM, decode_clone, is_thread};

@@ -14,9 +14,9 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Stopped};
 use migration::travel::image::{RemainingTimeout, SignalAction, SpecialVma};
 use migration::travel::layout::Side;
-use migration::travel::supplement::CpuAccount;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
+use migration::travel::usage::CpuAccount;
 use migration::vdso::Vdso;
 
 use super::direct::Progress;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use machine::sys::ptrace::SigInfo;
-use migration::travel::supplement::CpuUsage;
+use migration::travel::usage::CpuUsage;
 
 use super::direct::PollCache;
 use super::state::{InFlight, InterruptedCall, PendingClone, ThreadState};

@@ -40,11 +40,10 @@ impl Guest {
         }
     }
 
-    /// Returns the parts of a range that the deputy has mapped. It is empty if home does not mirror unmapping or the
-    /// kernel will reject the range.
+    /// Returns the parts of a range that the deputy has mapped. It is empty if the kernel will reject the range.
     pub(super) fn parts_at_home(&self, tid: u32, start: u64, length: u64) -> Vec<Range<u64>> {
         let end = start.checked_add(length).and_then(|end| end.checked_next_multiple_of(PAGE));
-        let end = end.filter(|end| self.terms.unmaps && start.is_multiple_of(PAGE) && *end <= USER_END);
+        let end = end.filter(|end| start.is_multiple_of(PAGE) && *end <= USER_END);
         let (Some(process), Some(end)) = (self.process_of(tid), end) else { return Vec::new() };
         let mapped = process.from_home.iter().chain(&process.shared_ranges);
         let parts = mapped.map(|range| range.start.max(start)..range.end.min(end));

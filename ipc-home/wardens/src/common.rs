@@ -25,7 +25,7 @@ use super::control::{FromWarden, ToWarden};
 #[must_use]
 pub(super) fn call_connection_options(lease: Duration) -> Options {
     let liveness = Liveness { keep_alive: keep_alive(lease), idle_timeout: lease };
-    Options { tasks: Executor::Local, liveness, versions: Versions::for_wardens(), ..Options::default() }
+    Options { tasks: Executor::Local, liveness, versions: Versions::for_family(), ..Options::default() }
 }
 
 /// Rebinds the endpoint if this node's address has changed. Returns whether it did.

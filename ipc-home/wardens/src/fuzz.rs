@@ -13,7 +13,7 @@ use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{FamilyImage, Layout, ProcessImage, ThreadImage};
 use migration::travel::pages::PageRun;
 use transport::wire::MESSAGE_BYTES_MAX;
-use transport::{Capabilities, Epoch, KeyHash};
+use transport::{Epoch, KeyHash};
 
 use super::bulk::TransferStats;
 use super::clocks::Clocks;
@@ -95,14 +95,20 @@ fn fuzz_migration_messages() {
                 pages_from: Some(KeyHash([1; 32])),
                 lease,
             },
-            ToGuest::Accept { epoch, digest, family: family(), transfer: 1 },
+            ToGuest::Accept {
+                epoch,
+                digest,
+                family: family(),
+                restrictions: vec![Default::default()],
+                transfer: 1,
+            },
             ToGuest::Copy { epoch, pages, key: KeyHash([1; 32]), transfer: 2, rounds: true },
             ToGuest::Stop { epoch, to_home: true },
             ToGuest::Resume { former: Epoch(1), epoch },
             ToGuest::NewProgram { image: Box::new(family().processes.remove(0)), transfer: 3, digest },
             ToGuest::KillBody { pid: 77, transfer: Some(3) },
             ToGuest::Clocks { query_id: 1, clocks: Clocks { monotonic_ns: -1, boottime_ns: 5 } },
-            ToGuest::Capabilities(Capabilities::default().with("size", &7)),
+            ToGuest::Hello { version: "1.0".into(), terms: Default::default(), vdso: Default::default() },
         ];
         let to_home = [
             ToHome::Prepared { epoch, pages },

@@ -15,7 +15,6 @@ pub mod control;
 
 mod backlog;
 mod bulk;
-mod capabilities;
 mod clocks;
 mod common;
 mod failpoints;

@@ -68,7 +68,7 @@ pub(super) enum MemoryMessage {
         /// Sequence number of the mark, echoed in the reply.
         number: u64,
     },
-    /// A piece of a `Layout` that exceeds a frame. Sent only to homes that advertise the capability.
+    /// A piece of a `Layout` that exceeds a frame.
     Part {
         /// The transfer number.
         transfer: u64,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! home                                     guest
-//! Capabilities               ◀──────────▶  Capabilities
+//! Hello                      ───────────▶
 //! Prepare(a new epoch)       ───────────▶
 //!                            ◀───────────  AskClocks  ┐ several times
 //! Clocks                     ───────────▶             ┘ creates the family's namespaces
@@ -41,11 +41,13 @@ use std::time::Duration;
 
 use handoff::{Digest, HandoffRequest};
 use ipc_home::channels::protocol::{ChannelCommand, ChannelId, ChannelReport, Descriptor};
+use ipc_home::guest::Terms;
 use migration::process::reserved_region::ReservedRegion;
-use migration::travel::image::{FamilyImage, ProcessImage};
+use migration::travel::image::{FamilyImage, ProcessImage, Restrictions};
+use migration::vdso;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
-use transport::{Capabilities, Epoch, KeyHash};
+use transport::{Epoch, KeyHash};
 
 use super::bulk::TransferStats;
 use super::clocks::Clocks;
@@ -75,6 +77,8 @@ pub(super) enum ToGuest {
         digest: Digest,
         /// The captured state of the family.
         family: FamilyImage,
+        /// The restrictions of each process, in the order of `family`.
+        restrictions: Vec<Restrictions>,
         /// ID of the transfer that carries the memory.
         transfer: u64,
     },
@@ -147,10 +151,15 @@ pub(super) enum ToGuest {
         /// Home's clocks, read between the query and this reply.
         clocks: Clocks,
     },
-    /// The home warden's version and capabilities. This is its first message, since protocol version 2.
-    Capabilities(Capabilities),
-    /// Supplements for the processes of the following `Accept`. Sent only to guests with the supplements capability.
-    Supplements(Vec<Capabilities>),
+    /// Home's first message.
+    Hello {
+        /// Home's version of homing, for the log.
+        version: Text,
+        /// What home allows the family.
+        terms: Terms,
+        /// The vDSO of home's kernel, which the family's programs expect.
+        vdso: vdso::Image,
+    },
     /// These shared memory objects can no longer be opened: free those that no process has mapped.
     Release(Vec<u64>),
     /// Send the next written range of a shared memory object that outlives the exited family.
@@ -160,9 +169,9 @@ pub(super) enum ToGuest {
         /// Offset to continue from. Home already has everything before it.
         from: u64,
     },
-    /// A command for a direct channel. Sent only to guests with the direct channel capability.
+    /// A command for a direct channel.
     DirectChannel(ChannelId, ChannelCommand),
-    /// One part of a large message. Sent only to guests with the large moves capability.
+    /// One part of a large message.
     Part(Part),
 }
 
@@ -201,6 +210,8 @@ pub(super) enum ToHome {
     Stopped {
         /// The current epoch.
         epoch: Epoch,
+        /// The family's clocks after its last thread has stopped, if they could be read.
+        clocks: Option<Clocks>,
     },
     /// The captured family. Its memory has been sent separately.
     Taken {
@@ -241,30 +252,24 @@ pub(super) enum ToHome {
     Ping,
     /// The guest's OOM killer has killed a process of the family.
     OutOfMemory,
-    /// The guest warden's capabilities, in reply to home's.
-    Capabilities(Capabilities),
     /// Requests a recall, because a thread is blocked at a call that only the program itself can make at home. Sent
     /// only to homes that accept recalls.
     ComeHome {
         /// Description of the call or feature that needs home.
         what: Text,
     },
-    /// Supplements for the processes of the following `Taken`. Sent only to homes with the supplements capability.
-    Supplements(Vec<Capabilities>),
     /// The reply to `Release`: these objects have been freed.
     Released(Vec<u64>),
     /// The reply to `ReadShared`, or `None` if this guest never had the object.
     Shared(Option<SharedChunk>),
-    /// Requests a direct channel for a heavily used descriptor. Sent only to homes with the direct channel capability.
+    /// Requests a direct channel for a heavily used descriptor.
     RequestChannel(Descriptor),
     /// A report about a direct channel.
     DirectChannel(ChannelId, ChannelReport),
-    /// One part of a large message. This and the next two are sent only to homes with the large moves capability.
+    /// One part of a large message.
     Part(Part),
     /// The current step is still transferring memory.
     Progress,
-    /// The family's clocks after its last thread has stopped.
-    StoppedAt(Clocks),
 }
 
 /// A chunk of shared memory. The bytes between the requested offset and `start` are zero.

@@ -1,6 +1,6 @@
 //! Messages that exceed a frame, such as the image of a family with thousands of threads, or a long list of mappings.
 //!
-//! Such a message is encoded once and sent as consecutive [`Part`]s, to wardens that have the capability.
+//! Such a message is encoded once and sent as consecutive [`Part`]s.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -14,18 +14,14 @@ pub(super) struct Part {
     pub(super) is_last: bool,
 }
 
-/// Returns the frames that carry a message: the message itself if it is small or the peer does not support parts.
+/// Returns the frames that carry a message: the message itself if it is small.
 ///
 /// # Errors
-/// If the message is too large for this peer.
+/// If the message is too large.
 pub(super) fn split<T: Serialize + DeserializeOwned>(
     message: T,
-    peer_supports_parts: bool,
     wrap: impl Fn(Part) -> T,
 ) -> Result<Vec<T>, WireError> {
-    if !peer_supports_parts {
-        return wire::check(&message).map(|()| vec![message]);
-    }
     let mut bytes = Vec::new();
     wire::encode_long(&message, &mut bytes)?;
     if bytes.len() <= PART_BYTES {
@@ -71,28 +67,27 @@ mod tests {
         FamilyImage { processes: vec![ProcessImage { threads: vec![thread; threads], ..Default::default() }] }
     }
 
-    fn frames(threads: usize, peer_supports_parts: bool) -> Result<Vec<ToGuest>, WireError> {
-        let accept =
-            ToGuest::Accept { epoch: Epoch(1), digest: Digest(2), family: family(threads), transfer: 3 };
-        split(accept, peer_supports_parts, ToGuest::Part)
+    fn frames(threads: usize) -> Result<Vec<ToGuest>, WireError> {
+        let accept = ToGuest::Accept {
+            epoch: Epoch(1),
+            digest: Digest(2),
+            family: family(threads),
+            restrictions: Vec::new(),
+            transfer: 3,
+        };
+        split(accept, ToGuest::Part)
     }
 
     #[test]
     fn the_largest_family_is_sent_in_parts_that_fit_a_frame() {
         let mut reassembler = Reassembler::default();
-        let received = frames(4096, true).unwrap().into_iter().filter_map(|frame| {
+        let received = frames(4096).unwrap().into_iter().filter_map(|frame| {
             wire::check(&frame).unwrap();
             let ToGuest::Part(part) = frame else { panic!("expected a Part frame") };
             reassembler.add(&part)
         });
         let received: Vec<ToGuest> = received.collect();
         assert!(matches!(&received[..], [ToGuest::Accept { family: whole, .. }] if *whole == family(4096)));
-    }
-
-    #[test]
-    fn an_older_peer_gets_no_parts() {
-        assert!(matches!(frames(50, false).unwrap()[..], [ToGuest::Accept { .. }]));
-        assert!(matches!(frames(100, false), Err(WireError::TooLong)));
     }
 
     #[test]

@@ -40,7 +40,7 @@ impl Restorer<'_> {
                 [command.into(), 0, 0, 0, 0, 0],
             );
         }
-        if image.supplement.may_use_tiles {
+        if image.may_use_tiles {
             tiles::request(&mut batch);
         }
         advice::restore(&mut batch, &image.layout, self.reserved_region);

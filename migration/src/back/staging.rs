@@ -80,7 +80,7 @@ impl Staging {
                 "the program has just mapped memory at addresses that homing chose for staging",
             ));
         }
-        // Staged pages cannot become part of a stack, and would be lost. Release 162d9ef sends them for one that is growing.
+        // Staged pages cannot become part of a stack, and would be lost.
         let is_staged = |vma: &Vma| self.staged.overlaps(&(vma.start..vma.end));
         if layout.vmas.iter().any(|vma| vma.backing == Backing::Stack && is_staged(vma)) {
             return Err(io::Error::other("a stack has grown over memory that was already copied"));

@@ -300,9 +300,8 @@ mod tests {
         }
     }
 
-    /// Nodes of older versions compare the flags of `/proc/cpuinfo`.
     #[test]
-    fn older_nodes_get_only_flags_listed_in_cpuinfo() {
+    fn flags_that_cpuinfo_does_not_list_can_be_removed() {
         let mut all = CpuFeatures::detect();
         all.flags.push("of_a_later_processor".into());
         let (sent, listed) = (all.only_listed_in_cpuinfo().flags, cpuinfo_flags());

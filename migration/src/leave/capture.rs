@@ -16,7 +16,7 @@ use crate::process::remote::Remote;
 use crate::process::scratch;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::{Layout, MmFields, ProcessImage, SignalAction, ThreadImage};
-use crate::travel::supplement::CpuUsage;
+use crate::travel::usage::CpuUsage;
 
 /// An error from capturing a process.
 #[derive(Debug, thiserror::Error)]
@@ -111,13 +111,13 @@ pub fn capture(
         if index == 0 {
             reader.read_process_state(&mut remote)?;
             let cpu_time = reader.read_cpu_time(&mut remote, libc::RUSAGE_SELF)?;
-            let account = &mut reader.image.supplement.account;
+            let account = &mut reader.image.account;
             *(if at_home { &mut account.at_home } else { &mut account.away }) = cpu_time;
             account.peaks.own = procfs::peak_kib(pid);
         }
         reader.read_thread_state(&mut remote, &mut captured)?;
         let cpu_time = reader.read_cpu_time(&mut remote, libc::RUSAGE_THREAD)?;
-        reader.image.supplement.account.threads.push((captured.tid, cpu_time));
+        reader.image.account.threads.push((captured.tid, cpu_time));
         if index == last && matches!(injection, Injection::Recoverable(_)) {
             scratch::unmap(&mut remote, reader.scratch)?;
         }
@@ -160,7 +160,7 @@ impl StateReader<'_> {
             remote.call_checked("reading the permitted XSAVE components", libc::SYS_arch_prctl, args)?;
             let mut word = [0; 8];
             self.read_scratch(&mut word)?;
-            self.image.supplement.may_use_tiles = tiles::includes_tiles(u64::from_le_bytes(word));
+            self.image.may_use_tiles = tiles::includes_tiles(u64::from_le_bytes(word));
         }
         self.image.mm.brk = remote.call_checked("reading the program break", libc::SYS_brk, [0; 6])?;
         // Before Linux 6.3 the registrations cannot be read. Assume all of them, which is harmless.

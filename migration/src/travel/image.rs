@@ -1,10 +1,13 @@
 //! The process image: all state of a body except its pages, as plain serializable types.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use crate::process::deadline::Deadline;
+use crate::process::limits::Limits;
 use crate::travel::pages::{PAGE, PageRun};
-use crate::travel::supplement::Supplement;
+use crate::travel::usage::CpuAccount;
 pub use machine::sys::ptrace::{Registers, RseqArea};
 
 /// The state of a family that is sent after the freeze.
@@ -40,9 +43,22 @@ pub struct ProcessImage {
     pub membarrier: u32,
     /// The threads, starting with the thread group leader.
     pub threads: Vec<ThreadImage>,
-    /// Additional state, which is sent in a separate message.
+    /// CPU time and peak memory usage so far.
+    pub account: CpuAccount,
+    /// Whether the process may use the AMX tile registers, a permission that it must request with arch_prctl(2).
+    pub may_use_tiles: bool,
+    /// Not encoded with the image, because home adds them after the source has computed the image's digest.
     #[serde(skip)]
-    pub supplement: Supplement,
+    pub restrictions: Restrictions,
+}
+
+/// The restrictions that a guest enforces on a body. Only home knows them, and it never takes them from a guest.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restrictions {
+    /// Resource limits on the process's memory, or `None` if the process has just exited.
+    pub limits: Option<Limits>,
+    /// The process's shared mappings that are not writable.
+    pub read_only: Vec<Range<u64>>,
 }
 
 impl ProcessImage {
@@ -153,7 +169,7 @@ pub enum Backing {
     Stack,
     /// A file that home has mapped at the same addresses: the page is fetched from there.
     Home,
-    /// Shared memory ([`crate::travel::shared`]). Sent only to nodes that advertise support for it.
+    /// Shared memory ([`crate::travel::shared`]).
     Shared {
         /// ID of the shared memory object.
         memory: u64,
@@ -181,12 +197,11 @@ pub struct Advice {
     pub no_reserve: bool,
     /// `lo`: locked in memory.
     pub locked: bool,
-    /// Further settings, which are sent in the [supplement](crate::travel::supplement).
-    #[serde(skip)]
+    /// Hints that affect only performance.
     pub hints: Hints,
 }
 
-/// The `madvise` states that the fixed image format has no fields for.
+/// The `madvise` hints for read-ahead and page merging.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hints {
     /// `sr`: sequential reads expected.

@@ -211,7 +211,7 @@ const OWN_USERFAULTFD_REASON: &str = "watched by the program's own userfaultfd";
 const FOREIGN_USERFAULTFD_REASON: &str =
     "watched by another process's userfaultfd, as during another move; try again after that";
 
-/// Maximum number of mappings that fit into one message together with the rest of a process image.
+/// Maximum number of mappings of a process that leaves home.
 const MAPPINGS_MAX: usize = 30_000;
 
 const CANDIDATE_ADDRESSES: u64 = 256;

@@ -9,6 +9,6 @@ pub mod layout;
 pub mod pages;
 pub mod precopy;
 pub mod shared;
-pub mod supplement;
 pub mod tracking;
 pub mod uffd_events;
+pub mod usage;

@@ -31,7 +31,7 @@ const CLOCK_QUERIES: [(i64, libc::clockid_t); 3] = [
 ];
 
 impl VvarField {
-    /// Returns the system call and clock that yield this value, or `None` if only a later version knows the kind.
+    /// Returns the system call and clock that yield this value, or `None` if the kind is invalid.
     pub(crate) fn query(self) -> Option<(i64, libc::clockid_t)> {
         CLOCK_QUERIES.get(usize::from(self.query)).copied()
     }

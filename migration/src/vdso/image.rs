@@ -30,10 +30,10 @@ impl Image {
         &OWN
     }
 
-    /// Creates an image from data sent by a peer. Returns `None` if it is too large for a vDSO.
+    /// Returns whether an image from a peer is neither empty nor too large for a vDSO.
     #[must_use]
-    pub fn from_peer(code: Vec<u8>, data: Vec<VvarField>) -> Option<Image> {
-        (code.len() <= BYTES_MAX && data.len() <= FIELDS_MAX).then_some(Image { code, data })
+    pub fn is_usable(&self) -> bool {
+        (1..=BYTES_MAX).contains(&self.code.len()) && self.data.len() <= FIELDS_MAX
     }
 
     /// Returns the bytes of the vDSO.
@@ -158,15 +158,16 @@ mod tests {
     fn malformed_images_from_a_peer_do_not_panic() {
         let own = Image::local().bytes();
         for length in 0..own.len() {
-            let part = Image::from_peer(own[..length].to_vec(), Vec::new()).unwrap();
+            let part = Image { code: own[..length].to_vec(), data: Vec::new() };
             let _ = (part.functions().len(), part.build_id());
         }
         for at in 0..0x800 {
             let mut changed = own.to_vec();
             changed[at] ^= 0xff;
-            let changed = Image::from_peer(changed, Vec::new()).unwrap();
+            let changed = Image { code: changed, data: Vec::new() };
             let _ = (changed.functions().len(), changed.build_id());
         }
-        assert_eq!(Image::from_peer(vec![0; BYTES_MAX + 1], Vec::new()), None);
+        assert!(!Image { code: vec![0; BYTES_MAX + 1], data: Vec::new() }.is_usable());
+        assert!(!Image::default().is_usable(), "an empty image means a kernel without a vDSO");
     }
 }

@@ -2,7 +2,6 @@
 
 pub mod at_home;
 pub mod commands;
-pub mod compat;
 mod describe;
 pub mod home_only;
 pub mod rest;

@@ -179,9 +179,7 @@ impl Guest {
                         u64::try_from((deadline - call.started_at).as_nanos()).unwrap_or(u64::MAX),
                     );
                 }
-                if self.terms.direct_channels {
-                    self.effects.extend(self.direct.demand.count(pid, &call).map(Effect::RequestChannel));
-                }
+                self.effects.extend(self.direct.demand.count(pid, &call).map(Effect::RequestChannel));
                 self.close_gate(tid, channels, usage::is_visible_to_others(call.nr));
                 return self.forward(tid, task, PendingCall { is_restarted: progress.has_slept, ..call });
             }

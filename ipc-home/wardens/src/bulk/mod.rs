@@ -152,11 +152,6 @@ impl Bulk {
         self.request(|done| Command::Dial { to, key, done })
     }
 
-    /// Records that the most recently dialled receiver accepts a list of mappings in several frames.
-    pub(super) fn allow_parts(&self) {
-        self.send_command(Command::Job(Job::AllowParts));
-    }
-
     /// Sends pre-copy rounds while the processes run, for as long as the remaining dirty memory shrinks.
     pub(super) fn copy(
         &self,

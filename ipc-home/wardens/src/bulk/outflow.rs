@@ -23,7 +23,6 @@ pub(super) enum Job {
     Rounds { transfer: u64, sources: Vec<Source>, done: ReplySender<TransferStats> },
     Final { transfer: u64, sources: Vec<(Source, Layout)>, done: ReplySender<FinalPass> },
     StopTracking,
-    AllowParts,
 }
 
 impl Job {
@@ -32,7 +31,7 @@ impl Job {
         match self {
             Job::Rounds { done, .. } => drop(done.send(Err(reason))),
             Job::Final { done, .. } => drop(done.send(Err(reason))),
-            Job::StopTracking | Job::AllowParts => {}
+            Job::StopTracking => {}
         }
     }
 }
@@ -83,7 +82,6 @@ impl Outflow {
                         }
                     }
                     Job::StopTracking => recipient.stop_tracking(),
-                    Job::AllowParts => recipient.takes_parts = true,
                 }
             }
         });

@@ -34,8 +34,6 @@ pub(super) struct Recipient {
     processes: HashMap<u32, Process>,
     shared: SharedMemory,
     packer: Compressor,
-    /// The receiver accepts a list of mappings in several frames.
-    pub(super) takes_parts: bool,
 }
 
 /// The circumstances under which pages are sent.
@@ -64,7 +62,6 @@ impl Recipient {
             processes: HashMap::new(),
             shared: SharedMemory::default(),
             packer: Compressor::default(),
-            takes_parts: false,
         })
     }
 
@@ -239,9 +236,8 @@ impl Recipient {
         if count > ITEMS_MAX {
             return Err(too_many());
         }
-        let frames = parts::split(MemoryMessage::Layout { transfer, pid, plan }, self.takes_parts, |part| {
-            MemoryMessage::Part { transfer, part }
-        });
+        let message = MemoryMessage::Layout { transfer, pid, plan };
+        let frames = parts::split(message, |part| MemoryMessage::Part { transfer, part });
         for frame in frames.map_err(|_| too_many())? {
             self.frames.send(&frame, Bytes::new()).await?;
         }
@@ -323,12 +319,12 @@ impl Recipient {
 
 /// Returns how many holes fit into one message beside a layout. Blocks beyond that may become huge pages.
 fn holes_max(layout: &Layout) -> usize {
-    // After `mlockall` new mappings at home are locked, too, and an older home fails to drop their pages.
+    // After `mlockall` new mappings at home are locked, too, and locked pages cannot be dropped.
     if layout.vmas.iter().any(|vma| vma.advice.locked) {
         return 0;
     }
     // Upper bounds on the decoded size of one mapping and of one run.
-    let (vma_bytes, run_bytes) = (48, 12);
+    let (vma_bytes, run_bytes) = (51, 12);
     let taken =
         (layout.vmas.len() + layout.special.len()) * vma_bytes + (layout.guards.len() + GONE_MAX) * run_bytes;
     ((MESSAGE_BYTES_MAX - 4096).saturating_sub(taken) / run_bytes).min(ITEMS_MAX - GONE_MAX)

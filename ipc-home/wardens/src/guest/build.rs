@@ -265,7 +265,7 @@ impl Family {
             .stubs
             .remove(&image.pid)
             .ok_or("received registers for a process whose memory has not arrived")?;
-        self.guest.set_limits(image.pid, stub.outer_pid, image.supplement.limits);
+        self.guest.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
         let body = Body::complete(stub, image, &filter_of(image), &self.init, waiter).map_err(describe)?;
         self.guest.adopt(body, image);
         Ok(())

@@ -18,6 +18,7 @@ use transport::KeyHash;
 use transport::channel::Channel;
 use transport::endpoint::{CODE_DONE, Connection, Options, Peer, Profile, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
+use transport::version::Versions;
 
 use super::{Event, GuestWarden};
 use crate::backlog::Backlog;
@@ -137,7 +138,9 @@ impl GuestWarden {
     /// because the call endpoint treats any new address as home's.
     fn channel_endpoint(&mut self) -> Option<Rc<WardenEndpoint>> {
         if self.partners.endpoint.is_none() {
-            let options = Options { profile: Profile::Bulk, ..call_connection_options(IDLE_TIMEOUT) };
+            let versions = Versions::for_direct_channels();
+            let options =
+                Options { profile: Profile::Bulk, versions, ..call_connection_options(IDLE_TIMEOUT) };
             // These UDP ports count towards no user's quota, so they are limited to the last fifth of a large range.
             let (all, last) = (&self.settings.ports, *self.settings.ports.end());
             let first = all.clone().nth_back((all.len() / 5).max(UDP_PORTS_MIN) - 1).unwrap_or(*all.start());

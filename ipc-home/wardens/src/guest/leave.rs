@@ -117,9 +117,6 @@ impl GuestWarden {
         let Stage::Active(family) = &mut self.stage else { return Err(NO_FAMILY.to_owned()) };
         family.receiver = if key == self.home_key { Receiver::Deputy } else { Receiver::Stub };
         let dialled = family.bulk.dial(pages, key);
-        if family.receiver == Receiver::Deputy && self.terms.long_layouts {
-            family.bulk.allow_parts();
-        }
         let copied = match rounds {
             true => {
                 let mut sources = sources(family)?;

@@ -39,7 +39,7 @@ use migration::vdso;
 use tokio::sync::mpsc;
 use transport::endpoint::{Closed, Connection, WardenEndpoint};
 use transport::identity::WardenKey;
-use transport::{Capabilities, KeyHash, ProcessId};
+use transport::{KeyHash, ProcessId};
 
 use self::build::Preparation;
 use self::lease::{LEASE_EXPIRED, exit_message};
@@ -120,12 +120,8 @@ struct GuestWarden {
     home_name: String,
     /// Home's vDSO, which the family's programs expect, once home has sent it.
     home_vdso: Option<vdso::Image>,
-    /// The features that home supports for this family.
+    /// What home allows this family.
     terms: Terms,
-    /// Whether home accepts multi-part messages and reports of progress and of the family's clocks.
-    has_large_moves: bool,
-    /// Supplements for the image that home is about to send.
-    supplements: Vec<Capabilities>,
     /// The family's nice value.
     nice: u8,
     waiter: Rc<Waiter>,
@@ -229,7 +225,7 @@ impl GuestWarden {
                 Event::Contact => self.on_contact(),
                 Event::Copied(request, transfer, sent) => self.on_precopy_done(request, transfer, sent),
                 Event::Sent(transfer, sent) => self.on_final_sent(transfer, sent),
-                Event::Progress => self.report(ToHome::Progress),
+                Event::Progress => self.control.send(ToHome::Progress, bytes::Bytes::new()),
                 Event::Memory(mapping_request) => self.mapping_requests.push_back(mapping_request),
                 Event::Received(arrival, received) => self.received(arrival, received).await,
                 Event::AgentRequest(agent_request) => {

@@ -12,7 +12,6 @@ use super::build::Preparation;
 use super::clocks::{self, Estimate};
 use super::{Arrival, GuestWarden, Stage};
 use crate::bulk::TransferStats;
-use crate::capabilities;
 use crate::common::{DIGEST_MISMATCH, reachable_address};
 use crate::failpoints;
 use crate::messages::{ToGuest, ToHome};
@@ -50,7 +49,7 @@ impl PendingStep {
 #[derive(Default)]
 pub(super) struct ReplyData {
     copied: Option<(u64, TransferStats)>,
-    /// The frames of `Supplements` and `Taken`.
+    /// The frames of `Taken`.
     taken: Vec<ToHome>,
     error: String,
 }
@@ -69,18 +68,16 @@ impl GuestWarden {
     /// Handles a control message that is not a handoff request.
     fn on_other_message(&mut self, message: ToGuest) {
         match message {
-            ToGuest::Capabilities(home) => {
-                self.home_vdso = capabilities::vdso(&home);
-                self.terms = capabilities::terms(&home);
-                self.has_large_moves = capabilities::has_large_moves(&home);
-                self.control.send(ToHome::Capabilities(capabilities::own()), Bytes::new());
+            ToGuest::Hello { version, terms, vdso } => {
+                tracing::debug!(%version, "connected to the home warden");
+                self.home_vdso = Some(vdso).filter(migration::vdso::Image::is_usable);
+                self.terms = terms;
             }
             ToGuest::DirectChannel(channel, command) => {
                 if let Some(guest) = self.guest() {
                     guest.channels().command(channel, command);
                 }
             }
-            ToGuest::Supplements(supplements) => self.supplements = supplements,
             ToGuest::Release(numbers) => self.release_shared(numbers),
             ToGuest::ReadShared { memory, from } => self.read_shared(memory, from),
             ToGuest::Clocks { query_id, clocks } => self.on_clocks_reply(query_id, clocks),
@@ -150,8 +147,10 @@ impl GuestWarden {
                     clocks,
                 });
             }
-            ToGuest::Accept { epoch, digest, mut family, transfer } => {
-                family.apply_supplements(&std::mem::take(&mut self.supplements));
+            ToGuest::Accept { epoch, digest, mut family, restrictions, transfer } => {
+                for (process, restrictions) in family.processes.iter_mut().zip(restrictions) {
+                    process.restrictions = restrictions;
+                }
                 self.await_memory(Arrival::Family(HandoffRequest::Accept(epoch, digest), family), transfer);
             }
             ToGuest::Start { .. } => {
@@ -189,8 +188,7 @@ impl GuestWarden {
             | ToGuest::DirectChannel(..)
             | ToGuest::Release(_)
             | ToGuest::ReadShared { .. }
-            | ToGuest::Supplements(_)
-            | ToGuest::Capabilities(_)
+            | ToGuest::Hello { .. }
             | ToGuest::Clocks { .. } => {}
         }
         Ok(())
@@ -207,13 +205,11 @@ impl GuestWarden {
                 ToHome::Copied { epoch, transfer, sent }
             }
             HandoffReply::Stopped(epoch) => {
-                if let Stage::Active(family) = &self.stage
-                    && let Some(clocks) =
-                        clocks::local_clocks().ok().and_then(|now| family.clocks.family_clocks(now))
-                {
-                    self.report(ToHome::StoppedAt(clocks));
-                }
-                ToHome::Stopped { epoch }
+                let clocks = match (&self.stage, clocks::local_clocks()) {
+                    (Stage::Active(family), Ok(now)) => family.clocks.family_clocks(now),
+                    _ => None,
+                };
+                ToHome::Stopped { epoch, clocks }
             }
             HandoffReply::Taken(..) => {
                 return self
@@ -240,13 +236,6 @@ impl GuestWarden {
         self.step_completed(request, None);
     }
 
-    /// Sends a report, unless home is too old to understand it.
-    pub(super) fn report(&self, message: ToHome) {
-        if self.has_large_moves {
-            self.control.send(message, Bytes::new());
-        }
-    }
-
     pub(super) fn complete_take(
         &mut self,
         request: HandoffRequest,
@@ -254,13 +243,9 @@ impl GuestWarden {
         digest: Digest,
     ) {
         let HandoffRequest::Take(epoch) = request else { return };
-        let supplements = self.terms.supplements.then(|| ToHome::Supplements(family.supplements()));
-        let messages = supplements.into_iter().chain([ToHome::Taken { epoch, digest, family, sent }]);
-        // A message that home cannot decode would close this connection and so kill the family.
-        let frames = messages.map(|message| parts::split(message, self.has_large_moves, ToHome::Part));
-        match frames.collect::<Result<Vec<_>, _>>() {
+        match parts::split(ToHome::Taken { epoch, digest, family, sent }, ToHome::Part) {
             Ok(frames) => {
-                self.reply_data.taken = frames.into_iter().flatten().collect();
+                self.reply_data.taken = frames;
                 self.step_completed(request, Some(digest));
             }
             Err(error) => self.step_failed(request, format!("the family is too large to be moved ({error})")),

@@ -83,8 +83,6 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
         home_name: offer.home_name,
         home_vdso: None,
         terms: Terms::default(),
-        has_large_moves: false,
-        supplements: Vec::new(),
         nice: offer.needs.nice,
         waiter,
         key,

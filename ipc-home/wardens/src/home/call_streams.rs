@@ -100,7 +100,6 @@ impl HomeWarden {
             (Verdict::Execute, Some(deputy)) if deputy.has_thread(tid) => {
                 // The frame counts towards the backlog until the deputy has finished with it.
                 let (message, tail, charge) = frame;
-                deputy.set_terms(self.guests.get_mut(guest).map(|guest| guest.terms).unwrap_or_default());
                 // After a failed recall a fork no longer waits for one, since it also works at the guest.
                 deputy.split_at_forks(self.splits && !self.auto_recall.has_failed());
                 deputy.body_message(tid, message, charge.attach_to(tail));
@@ -154,8 +153,7 @@ impl HomeWarden {
     fn send_to_thread(&mut self, tid: u32, message: ToBody, tail: Bytes) {
         let target = self.guests.at(self.placement().reply_target());
         match target.and_then(|guest| guest.call_streams.get(&tid)) {
-            Some(outbox) if target.is_some_and(|guest| guest.terms.supplements) => outbox.send(message, tail),
-            Some(outbox) => outbox.send(message.for_earlier_version(), tail),
+            Some(outbox) => outbox.send(message, tail),
             // Drop these: the next guest retries its calls and gets the cached replies and the pending signals.
             None if matches!(
                 message,

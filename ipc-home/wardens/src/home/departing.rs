@@ -62,10 +62,6 @@ impl HomeWarden {
         if !self.sharers.shares_memory() {
             return Ok(());
         }
-        self.guests
-            .at(self.placement().destination())
-            .ok_or("the migration has no destination guest")?
-            .check_sharing()?;
         let mut reasons = self.sharers.obstacles();
         for pid in &self.sharers.pids {
             let differences = self.differences(*pid).map_err(describe)?;

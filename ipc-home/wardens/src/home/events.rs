@@ -15,7 +15,6 @@ use super::call_streams::StreamId;
 use super::channels::ChannelEvent;
 use crate::backlog::BacklogCharge;
 use crate::bulk::MappingRequest;
-use crate::capabilities;
 use crate::clocks::Clocks;
 use crate::common::{AgentConnection, AgentRequest};
 use crate::control::{FromWarden, ToWarden};
@@ -102,30 +101,9 @@ impl HomeWarden {
             ToHome::RequestChannel(descriptor) => self.on_channel_request(descriptor),
             ToHome::DirectChannel(channel, report) => self.on_report(number, channel, report),
             ToHome::OutOfMemory => self.on_out_of_memory(number),
-            ToHome::Capabilities(capabilities) => {
-                tracing::debug!(
-                    number,
-                    version = capabilities::version(&capabilities),
-                    "received a guest warden's capabilities"
-                );
-                if let Some(guest) = self.guests.get_mut(number) {
-                    guest.terms = capabilities::terms(&capabilities);
-                    guest.takes_parts = capabilities::has_large_moves(&capabilities);
-                }
-            }
             ToHome::Progress => {
                 if let Some(guest) = self.guests.get_mut(number) {
                     guest.progress_reports += 1;
-                }
-            }
-            ToHome::StoppedAt(clocks) => {
-                if let Some(guest) = self.guests.get_mut(number) {
-                    guest.stopped_at = Some(clocks);
-                }
-            }
-            ToHome::Supplements(supplements) => {
-                if let Some(guest) = self.guests.get_mut(number) {
-                    guest.supplements = supplements;
                 }
             }
             ToHome::Released(numbers) => {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use handoff::{Incarnation, Location};
-use ipc_home::guest::Terms;
 use ipc_home::protocol::ToBody;
 use transport::endpoint::Connection;
 use transport::{Epoch, KeyHash};
@@ -27,12 +26,6 @@ pub(super) struct Guest {
     pub(super) node: String,
     pub(super) accept: Accept,
     pub(super) connection: Connection,
-    /// The features that the guest warden has advertised.
-    pub(super) terms: Terms,
-    /// Supplements for the image that the guest warden is about to send.
-    pub(super) supplements: Vec<transport::Capabilities>,
-    /// Whether the guest warden accepts multi-part messages.
-    pub(super) takes_parts: bool,
     /// Number of progress reports received from the guest warden.
     pub(super) progress_reports: u64,
     /// The family's clocks when it last stopped at this guest.
@@ -55,28 +48,12 @@ impl Guest {
     /// Sends a message that may exceed a frame.
     ///
     /// # Errors
-    /// Fails if the message is too large for this guest.
+    /// Fails if the message is too large.
     pub(super) fn send_large(&self, message: ToGuest) -> Result<(), String> {
-        let frames = parts::split(message, self.takes_parts, ToGuest::Part).map_err(|error| {
-            let hint = if self.takes_parts { "" } else { "; upgrade homing there" };
-            format!("the family is too large for {} ({error}){hint}", self.node)
-        })?;
+        let frames = parts::split(message, ToGuest::Part)
+            .map_err(|error| format!("the family is too large for {} ({error})", self.node))?;
         frames.into_iter().for_each(|frame| self.control.send(frame, Bytes::new()));
         Ok(())
-    }
-
-    /// Checks that this guest supports shared memory.
-    ///
-    /// # Errors
-    /// Returns an error message that asks the user to upgrade the guest.
-    pub(super) fn check_sharing(&self) -> Result<(), String> {
-        let too_old = || {
-            format!(
-                "{} runs an older version of homing that does not support shared memory; upgrade it",
-                self.node
-            )
-        };
-        self.terms.shares_memory.then_some(()).ok_or_else(too_old)
     }
 }
 

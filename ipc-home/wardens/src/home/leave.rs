@@ -54,9 +54,6 @@ impl HomeWarden {
             (moving.pages.ok_or("the destination node has not been prepared")?, moving.transfer);
         let next =
             self.guests.at(self.placement().destination()).ok_or("the migration has no destination guest")?;
-        if self.sharers.shares_memory() {
-            next.check_sharing()?;
-        }
         let (pages, key) = (next.reachable_address(pages), next.accept.key);
         let dialled = self.bulk()?.dial(pages, key);
         self.wait_for_bulk(dialled).await?;
@@ -225,8 +222,6 @@ impl HomeWarden {
             self.reserved_region.ok_or("homing's reserved address range has not been chosen")?;
         let (shared, leases) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.leases));
         let mut deputy = Deputy::new(reserved_region, Rc::clone(&self.waiter), shared, leases);
-        // A signal can arrive before the body's first call, and the terms decide which side dumps core.
-        deputy.set_terms(self.current_guest().map(|guest| guest.terms).unwrap_or_default());
         for DepartingProcess { frozen, image, area, .. } in processes {
             let all = frozen.zip(image).zip(area);
             let ((frozen, image), area) = all.ok_or("the program has not been captured")?;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use handoff::lease::{Contact, home_timeout};
 use machine::exit::JOB_LOST_STATUS;
 use tokio::time::{Instant, sleep, timeout};
-use transport::version::WITH_CAPABILITIES;
 
 use super::events::Event;
 use super::{HomeWarden, guests::Guest};
@@ -23,11 +22,9 @@ impl Guest {
         reached
     }
 
-    /// Returns the address that home can connect to for fetching memory, if this guest's version supports that.
+    /// Returns the address that home can connect to for fetching memory.
     pub(super) fn pull_address(&self) -> Option<SocketAddr> {
-        self.pages
-            .filter(|_| self.connection.version() >= WITH_CAPABILITIES)
-            .map(|pages| self.reachable_address(pages))
+        self.pages.map(|pages| self.reachable_address(pages))
     }
 }
 

@@ -16,7 +16,6 @@ use tokio::time::Instant;
 use transport::channel::Channel;
 use transport::endpoint::{CODE_DONE, Connection, Peer as Caller, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
-use transport::version::WITH_CAPABILITIES;
 use transport::{Epoch, KeyHash};
 
 use super::HomeWarden;
@@ -25,7 +24,6 @@ use super::event_loop::{InboxClosed, SHUTTING_DOWN};
 use super::events::{Event, PAGES_PER_FETCH_MAX};
 use super::guests::{GUEST_GONE, Guest};
 use crate::backlog::{Backlog, StreamBacklog};
-use crate::capabilities;
 use crate::common::{await_reply, describe};
 use crate::control::Accept;
 use crate::freezing;
@@ -71,8 +69,7 @@ impl HomeWarden {
         spawn_reader(receiver, Arc::clone(&control), move |frame| {
             let message = match frame {
                 Some((ToHome::Part(part), _, charge)) => {
-                    let Some(message @ (ToHome::Taken { .. } | ToHome::Supplements(_))) = assembly.add(&part)
-                    else {
+                    let Some(message @ ToHome::Taken { .. }) = assembly.add(&part) else {
                         return;
                     };
                     Some((message, charge))
@@ -101,9 +98,10 @@ impl HomeWarden {
             }
         });
         let (control, events) = (Outbox::new(sender, control), self.events.clone());
-        if connection.version() >= WITH_CAPABILITIES {
-            control.send(ToGuest::Capabilities(capabilities::for_home(self.accepts_recall())), Bytes::new());
-        }
+        let terms =
+            Terms { allows_coming_home: self.accepts_recall(), allows_process_vm: is_ptrace_unrestricted() };
+        let (version, vdso) = (env!("CARGO_PKG_VERSION").into(), migration::vdso::Image::local().clone());
+        control.send(ToGuest::Hello { version, terms, vdso }, Bytes::new());
         let on_contact = move |contact| drop(events.send(Event::Contact(number, contact)));
         let link = LinkMonitor::watch(
             Rc::clone(&self.endpoint),
@@ -112,21 +110,17 @@ impl HomeWarden {
             on_contact,
         );
         let (node, call_streams) = (node.to_owned(), HashMap::new());
-        let terms = Terms::default();
         let guest = Guest {
             number,
             node,
             accept,
             connection,
-            terms,
-            takes_parts: false,
             progress_reports: 0,
             stopped_at: None,
             link,
             control,
             backlog,
             pages: None,
-            supplements: Vec::new(),
             call_streams,
         };
         let location = guest.location();
@@ -249,6 +243,12 @@ enum WaitOutcome<T> {
     Reply(Result<T, String>),
     /// A process of the family has a new program, which must be sent first.
     NewProgram,
+}
+
+/// Returns whether the kernel lets a process inspect other processes of its user
+/// (Documentation/admin-guide/LSM/Yama.rst).
+fn is_ptrace_unrestricted() -> bool {
+    std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").map_or(true, |scope| scope.trim() == "0")
 }
 
 /// Accepts the reverse connection from the guest warden with this key.

@@ -168,7 +168,10 @@ impl HomeWarden {
         self.programs.starting = Some((pid, Some(transfer)));
         let final_pass =
             self.bulk()?.send_final(transfer, vec![(source(pid, Some(&area), None), layout.clone())]);
-        let image = capture(frozen, layout, Injection::Recoverable(&area), &self.waiter).map_err(describe)?;
+        let mut image =
+            capture(frozen, layout, Injection::Recoverable(&area), &self.waiter).map_err(describe)?;
+        // The guest continues the account of the previous program.
+        image.account = Default::default();
         let guest =
             self.guests.at(self.placement().runs_at()).ok_or("the family is not running on a guest")?.number;
         let (_, memory_digest) = self.wait_for_bulk(final_pass).await?;

@@ -18,9 +18,7 @@ impl HomeWarden {
     pub(super) fn sweep_shared(&mut self) {
         let family: Vec<u32> = self.deputy.iter().flat_map(Deputy::pids).collect();
         let unreachable = self.shared().unreachable(&family);
-        if let Some(guest) =
-            self.current_guest().filter(|guest| guest.terms.shares_memory && !unreachable.is_empty())
-        {
+        if let Some(guest) = self.current_guest().filter(|_| !unreachable.is_empty()) {
             // A dismissed guest warden has nothing to free.
             let _ = self.guests.send(guest.number, ToGuest::Release(unreachable));
         }

@@ -5,12 +5,12 @@ use std::time::Duration;
 use handoff::{Digest, HandoffReply, HandoffRequest, Location};
 use ipc_home::deputy::Deputy;
 use migration::process::limits::Limits;
-use migration::travel::image::FamilyImage;
+use migration::travel::image::{FamilyImage, Restrictions};
 use migration::travel::layout;
 use transport::Epoch;
 
 use super::HomeWarden;
-use super::guests::{GUEST_GONE, Guest};
+use super::guests::GUEST_GONE;
 use crate::clocks::Clocks;
 use crate::common::describe;
 use crate::messages::{ToGuest, ToHome};
@@ -150,9 +150,6 @@ impl HomeWarden {
 
     async fn request_copy(&mut self, number: u64, epoch: Epoch, rounds: bool) -> Result<(), String> {
         let next = self.guests.at(self.placement().destination());
-        if self.deputy.as_ref().is_some_and(Deputy::shares_memory) {
-            next.map_or(Ok(()), Guest::check_sharing)?;
-        }
         let key = next.map_or_else(|| self.key.hash(), |next| next.accept.key);
         let moving = self.current_move()?;
         let (pages, expected_transfer) =
@@ -171,7 +168,10 @@ impl HomeWarden {
     async fn stop_at_guest(&mut self, number: u64, epoch: Epoch) -> Result<(), String> {
         let to_home = self.is_coming_home();
         self.guests.send(number, ToGuest::Stop { epoch, to_home })?;
-        self.wait_for_reply(number, HandoffRequest::Stop(epoch)).await?;
+        let reply = self.wait_for_reply(number, HandoffRequest::Stop(epoch)).await?;
+        if let (ToHome::Stopped { clocks, .. }, Some(guest)) = (reply, self.guests.get_mut(number)) {
+            guest.stopped_at = clocks;
+        }
         Ok(())
     }
 
@@ -183,10 +183,9 @@ impl HomeWarden {
         let transfer = self.current_move()?.transfer;
         self.guests.send(number, ToGuest::Take { epoch, transfer })?;
         let reply = self.wait_for_reply(number, HandoffRequest::Take(epoch)).await?;
-        let ToHome::Taken { digest, mut family, sent, .. } = reply else {
+        let ToHome::Taken { digest, family, sent, .. } = reply else {
             return Err("the guest warden did not send the family's image".to_owned());
         };
-        family.apply_supplements(&self.guests.get_mut(number).ok_or(GUEST_GONE)?.supplements);
         if !self.is_coming_home() {
             family.processes.iter().try_for_each(|image| self.check_level(image))?;
         }
@@ -234,20 +233,14 @@ impl HomeWarden {
     /// Sends the family's image to the destination and waits until it has built the bodies.
     async fn send_image(&mut self, number: u64, epoch: Epoch, digest: Digest) -> Result<(), String> {
         let moving = self.current_move()?;
-        let (mut family, transfer) = (moving.family.clone(), moving.transfer);
+        let (family, transfer) = (moving.family.clone(), moving.transfer);
         self.wait_for_matching_threads(&family).await?;
-        if self.guests.get_mut(number).is_some_and(|guest| guest.terms.supplements) {
-            for process in &mut family.processes {
-                // A process that has just exited has no limits to read.
-                process.supplement.limits = Limits::read(process.pid).ok();
-                process.supplement.read_only = layout::read_only_ranges(process.pid);
-            }
-            self.guests
-                .get(number)
-                .ok_or(GUEST_GONE)?
-                .send_large(ToGuest::Supplements(family.supplements()))?;
-        }
-        let accept = ToGuest::Accept { epoch, digest, family, transfer };
+        let restrictions = family.processes.iter().map(|process| Restrictions {
+            limits: Limits::read(process.pid).ok(),
+            read_only: layout::read_only_ranges(process.pid),
+        });
+        let restrictions = restrictions.collect();
+        let accept = ToGuest::Accept { epoch, digest, family, restrictions, transfer };
         self.guests.get(number).ok_or(GUEST_GONE)?.send_large(accept)?;
         self.wait_for_reply(number, HandoffRequest::Accept(epoch, digest)).await?;
         self.wait_for_clocks().await?;

@@ -24,9 +24,8 @@ impl ToGuest {
             | ToGuest::DirectChannel(..)
             | ToGuest::Release(_)
             | ToGuest::ReadShared { .. }
-            | ToGuest::Supplements(_)
             | ToGuest::Clocks { .. }
-            | ToGuest::Capabilities(_) => None,
+            | ToGuest::Hello { .. } => None,
         }
     }
 
@@ -40,10 +39,9 @@ impl ToGuest {
             ToGuest::Part(_) => "part",
             ToGuest::DirectChannel(..) => "way",
             ToGuest::Clocks { .. } => "clocks",
-            ToGuest::Capabilities(_) => "facts",
+            ToGuest::Hello { .. } => "hello",
             ToGuest::Release(_) => "release",
             ToGuest::ReadShared { .. } => "read shared",
-            ToGuest::Supplements(_) => "supplements",
             other => other.request().map_or("", HandoffRequest::name),
         }
     }
@@ -62,13 +60,10 @@ impl ToHome {
             ToHome::OutOfMemory => "out of memory",
             ToHome::Part(_) => "part",
             ToHome::Progress => "progress",
-            ToHome::StoppedAt(_) => "stopped at",
-            ToHome::Capabilities(_) => "facts",
             ToHome::RequestChannel(_) => "wish",
             ToHome::DirectChannel(..) => "way",
             ToHome::Released(_) => "released",
             ToHome::Shared(_) => "shared",
-            ToHome::Supplements(_) => "supplements",
             ToHome::ComeHome { .. } => "come home",
             other => other.reply().map_or("", HandoffReply::name),
         }
@@ -82,7 +77,7 @@ impl ToHome {
             ToHome::Accepted { epoch, digest } => Some(HandoffReply::Accepted(epoch, digest)),
             ToHome::Runs { epoch } => Some(HandoffReply::Running(epoch)),
             ToHome::Copied { epoch, .. } => Some(HandoffReply::Copied(epoch)),
-            ToHome::Stopped { epoch } => Some(HandoffReply::Stopped(epoch)),
+            ToHome::Stopped { epoch, .. } => Some(HandoffReply::Stopped(epoch)),
             ToHome::Taken { epoch, digest, .. } => Some(HandoffReply::Taken(epoch, digest)),
             ToHome::Failed { request, .. } => Some(HandoffReply::Failed(request)),
             ToHome::ProgramRuns { .. }
@@ -93,13 +88,10 @@ impl ToHome {
             | ToHome::OutOfMemory
             | ToHome::Part(_)
             | ToHome::Progress
-            | ToHome::StoppedAt(_)
             | ToHome::RequestChannel(_)
             | ToHome::DirectChannel(..)
             | ToHome::Released(_)
             | ToHome::Shared(_)
-            | ToHome::Supplements(_)
-            | ToHome::Capabilities(_)
             | ToHome::ComeHome { .. } => None,
         }
     }

@@ -31,9 +31,7 @@ impl HomeWarden {
         let has_capacity = self.offloads.alarms.is_some() && self.offloads.ends.len() < Channels::MAX;
         let is_settled =
             self.current_move.is_none() && !self.offloads.is_ending && !self.placement().is_lost();
-        self.current_guest().filter(|guest| {
-            has_capacity && is_settled && guest.terms.direct_channels && self.accepts_recall()
-        })
+        self.current_guest().filter(|_| has_capacity && is_settled && self.accepts_recall())
     }
 
     pub(in crate::home) fn on_channel_request(&mut self, descriptor: Descriptor) {
