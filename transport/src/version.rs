@@ -44,6 +44,10 @@ impl Protocol {
 /// no fallback: a family keeps its wardens through an upgrade, and migrates only between wardens of one version.
 pub const FAMILY_PROTOCOL: u16 = 3;
 
+/// The feature that a home warden lists in its offers, beside the CPU features that the family needs. An offer has no field
+/// for [`FAMILY_PROTOCOL`], and must pass unchanged through agents of any release.
+pub const FAMILY_PROTOCOL_FLAG: &str = "homing-warden/3";
+
 /// The newest version of the protocol of direct channels, which connect guest wardens of different families.
 const DIRECT_CHANNEL_PROTOCOL: u16 = 2;
 
@@ -128,6 +132,7 @@ mod tests {
     fn the_alpn_ids_are_stable() {
         let versions = Versions::default();
         assert_eq!(versions.alpn_ids(&[Protocol::Agent]), [b"homing/1".to_vec(), b"homing-version".to_vec()]);
+        assert_eq!(Versions::for_family().alpn_ids(&[Protocol::Warden])[0], FAMILY_PROTOCOL_FLAG.as_bytes());
         assert_eq!(versions.alpn_ids(&[Protocol::Warden, Protocol::Join])[0], b"homing-warden/1");
         assert_eq!(versions.alpn_ids(&[Protocol::Warden, Protocol::Join])[1], b"homing-join/1");
     }

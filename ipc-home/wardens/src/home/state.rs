@@ -62,6 +62,7 @@ impl HomeWarden {
             nice: nice(pid),
             cpu: self.cpu(),
         };
+        needs.cpu.flags.push(transport::version::FAMILY_PROTOCOL_FLAG.to_owned());
         if let Some(deputy) = &self.deputy {
             needs.processes = u32::try_from(deputy.pids().count()).unwrap_or(u32::MAX);
             return Ok(needs);
