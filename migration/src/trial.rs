@@ -9,15 +9,14 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Child, Command, Stdio};
 
-use machine::sys::spawn;
+use machine::sys::{Errno, spawn};
 
 use crate::arrive::body::{Body, FilterInstruction};
 use crate::arrive::cgroups::FamilyCgroups;
-use crate::arrive::init::{ClockOffsets, FamilyInit};
-use crate::arrive::stub::Stub;
-use crate::causes::error_chain;
-use crate::leave::capture::{Injection, capture};
-use crate::leave::freeze::FrozenProcess;
+use crate::arrive::init::{ClockOffsets, FamilyInit, InitError};
+use crate::arrive::stub::{BuildError, Stub};
+use crate::leave::capture::{CaptureError, Injection, capture};
+use crate::leave::freeze::{FreezeError, FrozenProcess};
 use crate::process::call_site::RecoveryArea;
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::{TraceError, Waiter};
@@ -25,14 +24,36 @@ use crate::travel::image::{Layout, ProcessImage};
 use crate::travel::layout::{self, Side};
 
 /// The results of the self-test, with the reasons for failures.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct SelfTestReport {
     /// Whether a process on this machine can be frozen and captured.
-    pub capture_result: Result<(), String>,
+    pub capture_result: Result<(), SelfTestError>,
     /// Whether a body can be built here.
-    pub restore_result: Result<(), String>,
+    pub restore_result: Result<(), SelfTestError>,
     /// The kernel does not let even a tracer write to read-only pages (`proc_mem.force_override=never`).
     pub is_text_protected: bool,
+}
+
+/// The step of the self-test that failed.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum SelfTestError {
+    #[error("cannot write to the code of a traced program")]
+    ProtectedText(#[source] io::Error),
+    #[error("the address space is full")]
+    AddressSpaceFull,
+    #[error(transparent)]
+    Syscall(#[from] Errno),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Init(#[from] InitError),
+    #[error(transparent)]
+    Freeze(#[from] FreezeError),
+    #[error(transparent)]
+    Capture(#[from] CaptureError),
+    #[error(transparent)]
+    Build(#[from] BuildError),
 }
 
 /// Runs the self-test. The caller must still be single-threaded and needs the privileges of a warden.
@@ -44,36 +65,31 @@ pub fn run_self_test(groups: &FamilyCgroups, filter: &[FilterInstruction]) -> Se
     let waiter = match Waiter::new() {
         Ok(waiter) => waiter,
         Err(error) => {
-            let reason = error_chain(&error);
             return SelfTestReport {
-                capture_result: Err(reason.clone()),
-                restore_result: Err(reason),
+                capture_result: Err(error.into()),
+                restore_result: Err(error.into()),
                 is_text_protected: false,
             };
         }
     };
     let captured = capture_stub(&waiter);
-    let restore_result = family.map_err(|error| error_chain(&error)).and_then(|family| {
+    let restore_result = family.map_err(SelfTestError::Init).and_then(|family| {
         let built = build(&family, captured.as_ref().ok(), filter, &waiter);
         verdict(built)
     });
-    let is_text_protected = captured.as_ref().is_err_and(|error| error.is::<ProtectedTextError>());
+    let is_text_protected = matches!(captured, Err(SelfTestError::ProtectedText(_)));
     SelfTestReport { capture_result: verdict(captured), restore_result, is_text_protected }
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("cannot write to the code of a traced program")]
-struct ProtectedTextError(#[source] io::Error);
-
 /// Starts the stub program, freezes it and captures its image.
-fn capture_stub(waiter: &Waiter) -> Result<ProcessImage, Box<dyn Error>> {
+fn capture_stub(waiter: &Waiter) -> Result<ProcessImage, SelfTestError> {
     let program = spawn::stub_executable()?;
     let mut child = start(&program)?;
     let captured = (|| {
         let pid = child.id();
         let mut frozen = FrozenProcess::new(pid, waiter)?;
         let captured = RecoveryArea::find_unused(&frozen).map_err(Into::into).and_then(|area| {
-            area.erase().map_err(ProtectedTextError)?;
+            area.erase().map_err(SelfTestError::ProtectedText)?;
             let layout = layout::read(pid, &Side::Home)?.0;
             Ok(capture(&mut frozen, layout, Injection::Recoverable(&area), waiter)?)
         });
@@ -98,9 +114,9 @@ fn build(
     image: Option<&ProcessImage>,
     filter: &[FilterInstruction],
     waiter: &Waiter,
-) -> Result<(), Box<dyn Error>> {
+) -> Result<(), SelfTestError> {
     let (pid, layout) = image.map_or((PID, Layout::default()), |image| (image.pid, image.layout.clone()));
-    let reserved_region = ReservedRegion::find(&layout).ok_or("the address space is full")?;
+    let reserved_region = ReservedRegion::find(&layout).ok_or(SelfTestError::AddressSpaceFull)?;
     let stub = Stub::build(family, waiter, pid, layout, reserved_region, None)?;
     if let Some(image) = image {
         // The body is killed together with its family.
@@ -111,11 +127,11 @@ fn build(
 
 /// Converts a result into a verdict on the machine. A timeout while stopping a thread only shows that the machine is
 /// busy, so it counts as success.
-fn verdict<T>(result: Result<T, Box<dyn Error>>) -> Result<(), String> {
+fn verdict<T>(result: Result<T, SelfTestError>) -> Result<(), SelfTestError> {
     let Err(error) = result else { return Ok(()) };
-    let mut causes = std::iter::successors(Some(&*error as &(dyn Error + 'static)), |&error| error.source());
+    let mut causes = std::iter::successors(Some(&error as &(dyn Error + 'static)), |&error| error.source());
     let timed_out = causes.any(|cause| matches!(cause.downcast_ref(), Some(TraceError::TimedOut(..))));
-    if timed_out { Ok(()) } else { Err(error_chain(&*error)) }
+    if timed_out { Ok(()) } else { Err(error) }
 }
 
 /// An arbitrary PID other than that of the family's init process.
@@ -126,13 +142,13 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::leave::freeze::FreezeError;
+    use crate::causes::error_chain;
 
     #[test]
     fn a_timeout_on_a_busy_machine_is_not_a_failure() {
         let late = FreezeError::Thread(7, TraceError::TimedOut(7, Duration::from_secs(2)));
-        assert_eq!(verdict::<()>(Err(late.into())), Ok(()));
+        verdict::<()>(Err(late.into())).unwrap();
         let gone = FreezeError::Thread(7, TraceError::Died(7));
-        assert!(verdict::<()>(Err(gone.into())).unwrap_err().ends_with(": task 7 has died"));
+        assert!(error_chain(&verdict::<()>(Err(gone.into())).unwrap_err()).ends_with(": task 7 has died"));
     }
 }

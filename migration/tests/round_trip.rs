@@ -173,7 +173,8 @@ fn namespace_failure() {
 fn self_test() {
     let SelfTestReport { capture_result, restore_result, is_text_protected } =
         migration::trial::run_self_test(&FamilyCgroups::default(), &REFUSE_ALL);
-    assert_eq!((capture_result, restore_result, is_text_protected), (Ok(()), Ok(()), false));
+    capture_result.and(restore_result).expect("the self-test failed");
+    assert!(!is_text_protected);
 }
 
 /// Migrates a static program whose only text page is full to the last byte.

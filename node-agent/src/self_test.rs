@@ -13,7 +13,8 @@ use ipc_home::syscall::filter::filter;
 use machine::exit::{ExitCode, Failure};
 use migration::arrive::body::FilterInstruction;
 use migration::arrive::cgroups::FamilyCgroups;
-use migration::trial::{self, SelfTestReport};
+use migration::causes;
+use migration::trial::{self, SelfTestError, SelfTestReport};
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
@@ -129,14 +130,17 @@ fn obstacles(
         text: "the kernel forbids writing to the code of other processes, which migration requires".into(),
         fix: Some("boot with proc_mem.force_override=ptrace".into()),
     });
-    let reason =
-        |text: String, what: &str| Reason { text: format!("{what}: {text}"), fix: Some(remedy().into()) };
+    let reason = |error: SelfTestError, what: &str| Reason {
+        text: format!("{what}: {}", causes::error_chain(&error)),
+        fix: Some(remedy().into()),
+    };
     Obstacles {
         leaving: hardened
             .clone()
-            .or(capture_result.err().map(|text| reason(text, "programs cannot leave this machine"))),
-        coming: hardened
-            .or(restore_result.err().map(|text| reason(text, "this machine cannot restore guest processes"))),
+            .or(capture_result.err().map(|error| reason(error, "programs cannot leave this machine"))),
+        coming: hardened.or(restore_result
+            .err()
+            .map(|error| reason(error, "this machine cannot restore guest processes"))),
     }
 }
 
@@ -174,12 +178,14 @@ mod tests {
     #[test]
     fn each_failure_is_reported_with_a_fix() {
         let passed =
-            SelfTestReport { capture_result: Ok(()), restore_result: Ok(()), is_text_protected: false };
-        assert_eq!(obstacles(passed.clone()), Obstacles::default());
-        let hardened = obstacles(SelfTestReport { is_text_protected: true, ..passed.clone() });
+            || SelfTestReport { capture_result: Ok(()), restore_result: Ok(()), is_text_protected: false };
+        assert_eq!(obstacles(passed()), Obstacles::default());
+        let hardened = obstacles(SelfTestReport { is_text_protected: true, ..passed() });
         assert!(hardened.coming.unwrap().fix.unwrap().ends_with("force_override=ptrace"));
-        let result =
-            obstacles(SelfTestReport { restore_result: Err("cannot make /proc the root".into()), ..passed });
+        let result = obstacles(SelfTestReport {
+            restore_result: Err(std::io::Error::other("cannot make /proc the root").into()),
+            ..passed()
+        });
         assert_eq!(result.leaving, None);
         let Reason { text, fix } = result.coming.unwrap();
         assert_eq!(text, "this machine cannot restore guest processes: cannot make /proc the root");

@@ -33,7 +33,7 @@ struct Server {
 struct MemoryDisk(StoredLog);
 
 impl Disk for MemoryDisk {
-    fn write(&mut self, batch: &Batch) -> Result<(), String> {
+    fn write(&mut self, batch: &Batch) -> std::io::Result<()> {
         self.0.write(batch);
         Ok(())
     }
@@ -183,7 +183,7 @@ impl Servers {
             }
         };
         if let Err(violation) = self.observer.check_output(raft_id(node_id(node)), core, &out) {
-            ctx.checker.report_violation(|| violation);
+            ctx.checker.report_violation(|| violation.to_string());
         }
         for (request, _) in out.committed.iter().filter_map(|committed| committed.outcome.as_ref()) {
             self.waiting.remove(request);

@@ -112,19 +112,25 @@ impl Name {
     }
 }
 
-impl TryFrom<String> for Name {
-    type Error = String;
+/// A text that is not a valid [`Name`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "a port name must be a relative path of at most {COMPONENTS_MAX} components and {PATH_BYTES_MAX} bytes, \
+     without `.` or `..`"
+)]
+pub struct InvalidName;
 
-    fn try_from(text: String) -> Result<Name, String> {
+impl TryFrom<String> for Name {
+    type Error = InvalidName;
+
+    fn try_from(text: String) -> Result<Name, InvalidName> {
         let is_valid_component =
             |part: &str| !["", ".", ".."].contains(&part) && !part.contains(char::is_control);
         if text.len() > PATH_BYTES_MAX
             || text.split('/').count() > COMPONENTS_MAX
             || !text.split('/').all(is_valid_component)
         {
-            return Err(format!(
-                "a port name must be a relative path of at most {COMPONENTS_MAX} components and {PATH_BYTES_MAX} bytes, without `.` or `..`"
-            ));
+            return Err(InvalidName);
         }
         Ok(Name(text))
     }

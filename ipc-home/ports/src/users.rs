@@ -86,10 +86,20 @@ impl TrustRule {
     }
 }
 
-impl FromStr for TrustRule {
-    type Err = String;
+/// Why a text is not a [`TrustRule`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum TrustRuleError {
+    #[error("`{0}` is not a user on this machine, a uid range such as 2000-2999, or `people`")]
+    UnknownUsers(String),
+    #[error(transparent)]
+    Node(#[from] config::NodeNameError),
+}
 
-    fn from_str(text: &str) -> Result<TrustRule, String> {
+impl FromStr for TrustRule {
+    type Err = TrustRuleError;
+
+    fn from_str(text: &str) -> Result<TrustRule, TrustRuleError> {
         let (node, users) = text.split_once(':').map_or((None, text), |(node, users)| (Some(node), users));
         let single_user = || users.parse().ok().or_else(|| user_id(users)).map(|uid| uid..=uid);
         let range =
@@ -97,11 +107,7 @@ impl FromStr for TrustRule {
         let uids = match range.filter(|range| !range.is_empty()).or_else(single_user) {
             _ if users == "people" => HUMAN_UIDS.to_vec(),
             Some(uids) => vec![uids],
-            None => {
-                return Err(format!(
-                    "`{users}` is not a user on this machine, a uid range such as 2000-2999, or `people`"
-                ));
-            }
+            None => return Err(TrustRuleError::UnknownUsers(users.to_owned())),
         };
         Ok(TrustRule { node: node.map(config::parse_node_name).transpose()?, uids })
     }

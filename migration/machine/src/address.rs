@@ -225,12 +225,19 @@ pub struct HostPort {
     port: u16,
 }
 
+/// A text that is not a [`HostPort`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{text}` is neither an address such as 10.0.0.1, 10.0.0.1:7749 or [fd00::1]:7749 nor a host name")]
+pub struct InvalidHostPort {
+    text: String,
+}
+
 impl HostPort {
     /// Parses forms such as `10.0.0.1`, `fd00::1`, `[fd00::1]:7749`, `alpha` and `alpha.lab.example:7749`.
     ///
     /// # Errors
-    /// Returns a message that lists the valid forms.
-    pub fn parse(text: &str) -> Result<HostPort, String> {
+    /// Fails if `text` has none of these forms.
+    pub fn parse(text: &str) -> Result<HostPort, InvalidHostPort> {
         if let Ok(addr) = text.parse::<SocketAddr>() {
             return Ok(HostPort { host: addr.ip().to_string(), port: addr.port() });
         }
@@ -249,9 +256,7 @@ impl HostPort {
             {
                 Ok(HostPort { host: host.to_owned(), port })
             }
-            _ => Err(format!(
-                "`{text}` is neither an address such as 10.0.0.1, 10.0.0.1:7749 or [fd00::1]:7749 nor a host name"
-            )),
+            _ => Err(InvalidHostPort { text: text.to_owned() }),
         }
     }
 

@@ -12,7 +12,7 @@ use thiserror::Error;
 
 mod ports;
 
-pub use ports::UdpPortRange;
+pub use ports::{InvalidPortRange, UdpPortRange};
 
 /// The directories of one node. Several nodes on one machine need different ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -156,19 +156,29 @@ impl NodeFile {
     }
 }
 
+/// Why a text cannot be the name of a node.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum NodeNameError {
+    #[error("a node name must be 1 to {NODE_NAME_BYTES_MAX} characters from a-z, 0-9 and `-`, not `{0}`")]
+    Malformed(String),
+    #[error("`home` always means the home node and cannot be used as a node name")]
+    Reserved,
+    #[error("cannot derive a node name from the host name: {0}")]
+    FromHostName(#[source] Box<NodeNameError>),
+}
+
 /// Validates a node name, which must be usable in host names, in file names and before a colon.
 ///
 /// # Errors
-/// Returns a message that describes the valid names.
-pub fn parse_node_name(text: &str) -> Result<String, String> {
+/// Fails if the name is malformed or reserved.
+pub fn parse_node_name(text: &str) -> Result<String, NodeNameError> {
     let is_name_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if text.is_empty() || text.len() > NODE_NAME_BYTES_MAX || !text.chars().all(is_name_char) {
-        return Err(format!(
-            "a node name must be 1 to {NODE_NAME_BYTES_MAX} characters from a-z, 0-9 and `-`, not `{text}`"
-        ));
+        return Err(NodeNameError::Malformed(text.to_owned()));
     }
     if text == "home" {
-        return Err("`home` always means the home node and cannot be used as a node name".into());
+        return Err(NodeNameError::Reserved);
     }
     Ok(text.to_owned())
 }
@@ -176,13 +186,12 @@ pub fn parse_node_name(text: &str) -> Result<String, String> {
 /// Derives a node name from the machine's host name.
 ///
 /// # Errors
-/// Returns a message that explains why the result is not a valid node name.
-pub fn default_node_name() -> Result<String, String> {
+/// Fails if the result is not a valid node name.
+pub fn default_node_name() -> Result<String, NodeNameError> {
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     match node_name_from_host(host.trim()).as_str() {
         "" | "home" => Ok("node".into()),
-        name => parse_node_name(name)
-            .map_err(|reason| format!("cannot derive a node name from the host name: {reason}")),
+        name => parse_node_name(name).map_err(|error| NodeNameError::FromHostName(Box::new(error))),
     }
 }
 

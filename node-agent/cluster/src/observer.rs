@@ -2,6 +2,7 @@
 //! without gaps, and one outcome for each request.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use super::raft::{CommittedEntry, RaftCore, RaftOutput};
 use super::request::{Proposal, ProposalId};
@@ -15,6 +16,22 @@ pub struct Observer {
     outcomes: BTreeMap<ProposalId, Outcome>,
     /// The applied index of each server.
     applied: BTreeMap<u64, u64>,
+}
+
+/// A violated safety invariant of Raft.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum Violation {
+    #[error("servers {first} and {second} are both leader in term {term}")]
+    TwoLeaders { first: u64, second: u64, term: u64 },
+    #[error("the applied index of server {id} went back from {from} to {to}")]
+    AppliedWentBack { id: u64, from: u64, to: u64 },
+    #[error("server {id} applied {applied:?} but reported {reported:?}")]
+    WrongEntries { id: u64, applied: RangeInclusive<u64>, reported: Vec<CommittedEntry> },
+    #[error("server {id} has a conflicting entry {index}: {proposal:?} instead of {previous:?}")]
+    ConflictingEntry { id: u64, index: u64, proposal: Option<Proposal>, previous: Option<Proposal> },
+    #[error("{request:?} had the outcome {outcome:?} at server {id}, but {previous:?} earlier")]
+    ConflictingOutcome { id: u64, request: ProposalId, outcome: Outcome, previous: Outcome },
 }
 
 impl Observer {
@@ -38,20 +55,18 @@ impl Observer {
     /// Checks a server's output against the invariants.
     ///
     /// # Errors
-    /// Returns a description of the violated invariant.
-    pub fn check_output(&mut self, id: u64, core: &RaftCore, out: &RaftOutput) -> Result<(), String> {
+    /// Returns the violated invariant.
+    pub fn check_output(&mut self, id: u64, core: &RaftCore, out: &RaftOutput) -> Result<(), Box<Violation>> {
         let term = core.status().term;
         if core.is_leader()
             && let other = *self.leaders.entry(term).or_insert(id)
             && other != id
         {
-            return Err(format!("servers {other} and {id} are both leader in term {term}"));
+            return Err(Violation::TwoLeaders { first: other, second: id, term }.into());
         }
         let (applied_now, previous) = (core.state().applied(), self.applied.entry(id).or_default());
         if applied_now < *previous {
-            return Err(format!(
-                "the applied index of server {id} went back from {previous} to {applied_now}"
-            ));
+            return Err(Violation::AppliedWentBack { id, from: *previous, to: applied_now }.into());
         }
         if out.snapshot_installed {
             *previous = applied_now.saturating_sub(out.committed.len() as u64);
@@ -59,25 +74,25 @@ impl Observer {
         let expected = *previous + 1..=applied_now;
         *previous = applied_now;
         if !out.committed.iter().map(|entry| entry.index).eq(expected.clone()) {
-            return Err(format!("server {id} applied {expected:?} but reported {:?}", out.committed));
+            return Err(
+                Violation::WrongEntries { id, applied: expected, reported: out.committed.clone() }.into()
+            );
         }
         out.committed.iter().try_for_each(|entry| self.compare(id, entry))
     }
 
-    fn compare(&mut self, id: u64, entry: &CommittedEntry) -> Result<(), String> {
+    fn compare(&mut self, id: u64, entry: &CommittedEntry) -> Result<(), Box<Violation>> {
         let CommittedEntry { index, proposal, outcome } = entry;
         let previous = self.history.entry(*index).or_insert_with(|| proposal.clone());
         if previous != proposal {
-            return Err(format!(
-                "server {id} has a conflicting entry {index}: {proposal:?} instead of {previous:?}"
-            ));
+            let (index, proposal, previous) = (*index, proposal.clone(), previous.clone());
+            return Err(Violation::ConflictingEntry { id, index, proposal, previous }.into());
         }
         let Some((request, outcome)) = outcome else { return Ok(()) };
         let previous = self.outcomes.entry(*request).or_insert_with(|| outcome.clone());
         if previous != outcome {
-            return Err(format!(
-                "{request:?} had the outcome {outcome:?} at server {id}, but {previous:?} earlier"
-            ));
+            let (request, outcome, previous) = (*request, outcome.clone(), previous.clone());
+            return Err(Violation::ConflictingOutcome { id, request, outcome, previous }.into());
         }
         Ok(())
     }

@@ -187,6 +187,6 @@ pub trait Disk {
     /// Writes a batch atomically, and returns once it would survive a power failure.
     ///
     /// # Errors
-    /// Returns the reason for a failed write. The server must then stop, because acknowledged data may be lost.
-    fn write(&mut self, batch: &Batch) -> Result<(), String>;
+    /// After a failed write the server must stop, because acknowledged data may be lost.
+    fn write(&mut self, batch: &Batch) -> std::io::Result<()>;
 }

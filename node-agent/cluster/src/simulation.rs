@@ -58,13 +58,13 @@ pub(super) struct SimulatedDisk {
 }
 
 impl Disk for SimulatedDisk {
-    fn write(&mut self, batch: &Batch) -> Result<(), String> {
+    fn write(&mut self, batch: &Batch) -> std::io::Result<()> {
         if self.random.with_probability(self.write_failure_per_mille) {
             // A failed write may or may not have reached the disk.
             if self.random.with_probability(500) {
                 self.saved.write(batch);
             }
-            return Err("no space left on device".into());
+            return Err(std::io::ErrorKind::StorageFull.into());
         }
         self.saved.write(batch);
         Ok(())

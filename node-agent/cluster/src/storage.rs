@@ -159,8 +159,8 @@ impl Storage {
 }
 
 impl Disk for Storage {
-    fn write(&mut self, batch: &Batch) -> Result<(), String> {
-        self.write_batch(batch).map_err(|error| error.to_string())
+    fn write(&mut self, batch: &Batch) -> io::Result<()> {
+        self.write_batch(batch).map_err(io::Error::other)
     }
 }
 

@@ -7,8 +7,10 @@ use machine::units::format_mib;
 use transport::NodeId;
 
 mod cores;
+mod wait_reason;
 
 pub use cores::{ProgramKey, charge_running};
+pub use wait_reason::WaitReason;
 
 /// A node's resources, as last reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -126,7 +128,7 @@ pub fn default_home(spec: &Spec, origin: &NodeCapacity) -> Home {
 ///
 /// # Errors
 /// Returns the reason why the task has to wait.
-pub fn reserve(spec: &Spec, nodes: &mut [NodeCapacity]) -> Result<NodeId, String> {
+pub fn reserve(spec: &Spec, nodes: &mut [NodeCapacity]) -> Result<NodeId, WaitReason> {
     let home = find_home(spec, nodes)?;
     cores::charge(home, spec, nodes);
     Ok(home)
@@ -149,7 +151,7 @@ pub fn hold_back_cores(spec: &Spec, nodes: &mut [NodeCapacity]) {
 ///
 /// # Errors
 /// Returns the reason why the task has to wait.
-pub fn find_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, String> {
+pub fn find_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
     let home = choose_home(spec, nodes)?;
     cores::check(spec, nodes)?;
     Ok(home)
@@ -170,33 +172,30 @@ pub fn obstacles(spec: &Spec, nodes: &[NodeCapacity]) -> Vec<String> {
     all
 }
 
-fn choose_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, String> {
+fn choose_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
     let has_memory = |node: &NodeCapacity| node.memory_free_bytes() >= spec.memory_bytes;
     match &spec.home {
         Home::Node(name) => {
             let home = nodes.iter().find(|node| node.name == *name);
-            let Some(home) = home else { return Err(format!("its home {name} is not in the cluster")) };
+            let Some(home) = home else { return Err(WaitReason::HomeUnknown(name.clone())) };
             if !home.is_reachable {
-                return Err(format!("its home {name} does not answer"));
+                return Err(WaitReason::HomeUnreachable(name.clone()));
             }
             if home.is_drained {
-                return Err(format!("its home {name} is drained"));
+                return Err(WaitReason::HomeDrained(name.clone()));
             }
             if home.tasks >= TASKS_MAX {
-                return Err(format!(
-                    "{name} is already the home of {} tasks, which is the limit",
-                    home.tasks
-                ));
+                return Err(WaitReason::HomeFull { home: name.clone(), tasks: home.tasks });
             }
             if home.is_disk_failing {
-                return Err(format!("the disk of its home {name} is full or failing"));
+                return Err(WaitReason::HomeDiskFailing(name.clone()));
             }
             if !has_memory(home) {
-                return Err(format!(
-                    "{} are free at {name}, it needs {}; with --home any it could start at another node",
-                    format_mib(home.memory_free_bytes()),
-                    format_mib(spec.memory_bytes)
-                ));
+                return Err(WaitReason::HomeMemory {
+                    home: name.clone(),
+                    free_bytes: home.memory_free_bytes(),
+                    needed_bytes: spec.memory_bytes,
+                });
             }
             home.check_immobile(spec)?;
             Ok(home.id)
@@ -211,19 +210,18 @@ fn choose_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, String> {
                 .max_by_key(|node| (node.cores_free, Reverse(node.id)));
             best.map(|node| node.id).ok_or_else(|| {
                 if with_memory().any(|node| !node.is_disk_failing) {
-                    return "all nodes with capacity for the task are busy with tasks that cannot leave them"
-                        .into();
+                    return WaitReason::AllBusyWithImmobile;
                 }
                 if with_memory().next().is_some() {
-                    return "the disks of all nodes with capacity for the task are full or failing".into();
+                    return WaitReason::AllDisksFailing;
                 }
                 if allowed().next().is_none() {
-                    return "none of the nodes that the task may use is reachable and accepting tasks".into();
+                    return WaitReason::NoOpenNode;
                 }
                 if large().next().is_none() {
-                    return format!("no reachable node that the task may use has {} cores", spec.cpus);
+                    return WaitReason::NoNodeWithCores(spec.cpus);
                 }
-                format!("no reachable node that the task may use has {} free", format_mib(spec.memory_bytes))
+                WaitReason::NoNodeWithMemory(spec.memory_bytes)
             })
         }
     }

@@ -9,18 +9,34 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Instant;
 
 use machine::procfs::Process;
+use machine::sys::Errno;
 use rustix::process::Signal;
 
 use crate::parent::PROGRAM_VERB;
 use crate::record::StartedProcess;
 use crate::tree;
 
+/// Why a signal was not sent.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum SignalError {
+    #[error("all remaining processes of the job belong to other users")]
+    OtherUsers,
+    #[error(transparent)]
+    Kernel(#[from] Errno),
+}
+
 /// Sends a signal to each process of an attempt that the user `sender_uid` may signal. `since` is the time of the
 /// request.
 ///
 /// # Errors
 /// Fails if the user may signal none of the processes, or the kernel refuses.
-pub fn send(started: &StartedProcess, signal: Signal, sender_uid: u32, since: Instant) -> Result<(), String> {
+pub fn send(
+    started: &StartedProcess,
+    signal: Signal,
+    sender_uid: u32,
+    since: Instant,
+) -> Result<(), SignalError> {
     // kill(2) allows SIGCONT within a session, and the program's group is in its session.
     let is_allowed = |process: &Process| {
         sender_uid == 0
@@ -33,11 +49,11 @@ pub fn send(started: &StartedProcess, signal: Signal, sender_uid: u32, since: In
     } else {
         found.retain(is_allowed);
         if found.is_empty() {
-            return Err("all remaining processes of the job belong to other users".into());
+            return Err(SignalError::OtherUsers);
         }
         found.iter().try_for_each(|process| tree::signal_one(process, signal))
     };
-    sent.map_err(|error| error.to_string())?;
+    sent?;
     // Repeat SIGKILL and SIGSTOP for processes forked in the meantime. After other signals, a new process may be a
     // handler's cleanup.
     let rounds = if [Signal::KILL, Signal::STOP].contains(&signal) && started.subreaper.is_some() {
@@ -52,9 +68,7 @@ pub fn send(started: &StartedProcess, signal: Signal, sender_uid: u32, since: In
         if new.is_empty() {
             break;
         }
-        new.iter()
-            .try_for_each(|process| tree::signal_one(process, signal))
-            .map_err(|error| error.to_string())?;
+        new.iter().try_for_each(|process| tree::signal_one(process, signal))?;
     }
     Ok(())
 }
@@ -114,7 +128,9 @@ mod tests {
         let (mut others, mut second) = (sleeper(0, group), sleeper(ANA, group));
         let started = StartedProcess::from_process(&procfs::process(own.id()).unwrap());
         assert_eq!(tree::processes(&started, Instant::now()).len(), 3);
-        assert!(send(&started, Signal::TERM, 7, Instant::now()).unwrap_err().contains("other users"));
+        assert!(
+            send(&started, Signal::TERM, 7, Instant::now()).unwrap_err().to_string().contains("other users")
+        );
         send(&started, Signal::TERM, ANA, Instant::now()).unwrap();
         for child in [&mut own, &mut second] {
             assert!(!child.wait().unwrap().success());

@@ -16,7 +16,7 @@ use crate::api::{MoveRequest, Request, Target};
 /// Migrates as many of the job's processes as possible, and returns the first failure.
 pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), Failure> {
     let mut client = connect(common).await?;
-    let job = values::job(&args.what).unwrap_or_default();
+    let Ok(job) = values::job(&args.what);
     let tasks = jobs::running_here(common, &mut client, &job).await?;
     let (mut result, mut handled) = (Ok(()), HashSet::new());
     // Migrate each task's main process first, so that its next children are forked at the target.

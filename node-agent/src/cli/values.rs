@@ -1,53 +1,83 @@
 //! Parsers for command-line values.
 
+use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 
 use machine::accounts::user_id;
-use machine::config;
+use machine::config::{self, NodeNameError};
 use migration::cpu::Level;
 
 mod amounts;
 
 pub(super) use amounts::{Memory, duration, size};
 
+/// Why a value on the command line or in a job file is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum ValueError {
+    #[error("`{0}` is not a valid address; use a form such as 10.0.0.1, 10.0.0.1:7749 or [fd00::1]:7749")]
+    Address(String),
+    #[error(
+        "other nodes cannot reach `{0}`; give a specific address of this machine and a non-zero UDP port"
+    )]
+    UnspecificAddress(String),
+    #[error("`{0}` is not a number between {min} and {max}", min = AMOUNT_RANGE.0, max = AMOUNT_RANGE.1)]
+    Amount(String),
+    #[error(
+        "`{0}` is not a valid time; use a form such as 500ms, 30s, 10m, 1h30m or 1:30:00, up to one year"
+    )]
+    Duration(String),
+    #[error("`{0}` is not a valid size; use a form such as 512M, 2G or 1.5 GiB")]
+    Size(String),
+    #[error("`{0}` is not a user on this machine")]
+    User(String),
+    #[error("the supported levels are {}", Level::ALL.map(Level::name).join(" and "))]
+    Level,
+    #[error("`{0}` is not a valid signal; use a name or number such as TERM, KILL, STOP, CONT, USR1 or 15")]
+    Signal(String),
+    #[error("`{0}` is not a valid job; a signal must come first")]
+    MisplacedSignal(String),
+    #[error("no job was given")]
+    NoJob,
+    #[error("a mode must be three octal digits, such as 660")]
+    Mode,
+    #[error("a node ID must have 64 hexadecimal digits")]
+    NodeId,
+    #[error("a string must not contain a NUL byte")]
+    NulByte,
+}
+
 /// Parses an address at which other nodes can reach this machine. The UDP port defaults to the agent's.
-pub(super) fn listen(text: &str) -> Result<SocketAddr, String> {
+pub(super) fn listen(text: &str) -> Result<SocketAddr, ValueError> {
     let addr = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, config::AGENT_PORT).into()));
-    let addr: SocketAddr = addr.map_err(|_| {
-        format!(
-            "`{text}` is not a valid address; use a form such as 10.0.0.1, 10.0.0.1:7749 or [fd00::1]:7749"
-        )
-    })?;
+    let addr: SocketAddr = addr.map_err(|_| ValueError::Address(text.to_owned()))?;
     if addr.ip().is_unspecified() || addr.port() == 0 {
-        return Err(format!(
-            "other nodes cannot reach `{text}`; give a specific address of this machine and a non-zero \
-         UDP port"
-        ));
+        return Err(ValueError::UnspecificAddress(text.to_owned()));
     }
     Ok(addr)
 }
 
 /// Parses a node name. A host name is converted to the corresponding node name.
-pub(super) fn node(text: &str) -> Result<String, String> {
+pub(super) fn node(text: &str) -> Result<String, Infallible> {
     let is_host = text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
     // Pass anything else through: the agent, which knows the nodes, reports the error.
     Ok(if is_host { config::node_name_from_host(text) } else { text.to_owned() })
 }
 
 /// Like [`node`], but rejects anything that is not a valid node name.
-pub(super) fn valid_node(text: &str) -> Result<String, String> {
-    config::parse_node_name(&node(text)?)
+pub(super) fn valid_node(text: &str) -> Result<String, NodeNameError> {
+    let Ok(name) = node(text);
+    config::parse_node_name(&name)
 }
 
 /// Parses a positive number, with or without decimals.
-pub(super) fn amount(text: &str) -> Result<f64, String> {
+pub(super) fn amount(text: &str) -> Result<f64, ValueError> {
     let parsed = text.parse::<f64>().ok().filter(|amount| (AMOUNT_RANGE.0..=AMOUNT_RANGE.1).contains(amount));
-    parsed
-        .ok_or_else(|| format!("`{text}` is not a number between {} and {}", AMOUNT_RANGE.0, AMOUNT_RANGE.1))
+    parsed.ok_or_else(|| ValueError::Amount(text.to_owned()))
 }
 
 /// Parses a job number or name.
-pub(super) fn job(text: &str) -> Result<String, String> {
+pub(super) fn job(text: &str) -> Result<String, Infallible> {
     // Keep the underscore in a task ID such as `71_3`.
     let is_name = text.starts_with(|c: char| c.is_ascii_alphabetic());
     Ok(if is_name { job_name(text) } else { text.to_owned() })
@@ -59,22 +89,19 @@ pub(super) fn job_name(text: &str) -> String {
 }
 
 /// Parses the name or UID of a local user.
-pub(super) fn user(text: &str) -> Result<u32, String> {
-    text.parse()
-        .ok()
-        .or_else(|| user_id(text))
-        .ok_or_else(|| format!("`{text}` is not a user on this machine"))
+pub(super) fn user(text: &str) -> Result<u32, ValueError> {
+    text.parse().ok().or_else(|| user_id(text)).ok_or_else(|| ValueError::User(text.to_owned()))
 }
 
 /// Valid range for a CPU count or a CPU speed.
 const AMOUNT_RANGE: (f64, f64) = (0.01, 10_000.0);
 
 /// Parses an x86-64 microarchitecture level, such as `x86-64-v3` or `v3`.
-pub(super) fn level(text: &str) -> Result<Level, String> {
+pub(super) fn level(text: &str) -> Result<Level, ValueError> {
     let has_name =
         |level: &Level| level.name().strip_prefix("x86-64-") == Some(text.trim_start_matches("x86-64-"));
-    let names = Level::ALL.map(Level::name).join(" and ");
-    Level::ALL.into_iter().find(has_name).ok_or_else(|| format!("the supported levels are {names}"))
+
+    Level::ALL.into_iter().find(has_name).ok_or(ValueError::Level)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use machine::config::{self, UdpPortRange};
 use transport::NodeId;
 use wardens::{Settings, Side};
 
+use super::values::ValueError;
 use crate::members::node_id_from_hex;
 
 /// Arguments of `homing warden`.
@@ -90,11 +91,11 @@ impl WardenArgs {
 pub struct NodeIdArg(pub NodeId);
 
 impl FromStr for NodeIdArg {
-    type Err = String;
+    type Err = ValueError;
 
-    fn from_str(text: &str) -> Result<NodeIdArg, String> {
+    fn from_str(text: &str) -> Result<NodeIdArg, ValueError> {
         let id = node_id_from_hex(text);
-        id.map(NodeIdArg).ok_or_else(|| "a node ID must have 64 hexadecimal digits".into())
+        id.map(NodeIdArg).ok_or(ValueError::NodeId)
     }
 }
 

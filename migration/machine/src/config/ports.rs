@@ -7,15 +7,22 @@ use std::str::FromStr;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UdpPortRange(pub RangeInclusive<u16>);
 
-impl FromStr for UdpPortRange {
-    type Err = String;
+/// A text that is not a [`UdpPortRange`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{text}` is not a port range such as 7750-8749")]
+pub struct InvalidPortRange {
+    text: String,
+}
 
-    fn from_str(text: &str) -> Result<UdpPortRange, String> {
+impl FromStr for UdpPortRange {
+    type Err = InvalidPortRange;
+
+    fn from_str(text: &str) -> Result<UdpPortRange, InvalidPortRange> {
         let parsed = text.split_once('-').and_then(|(first, last)| {
             let range = first.parse::<u16>().ok()?..=last.parse::<u16>().ok()?;
             (!range.is_empty() && *range.start() > 0).then_some(UdpPortRange(range))
         });
-        parsed.ok_or_else(|| format!("`{text}` is not a port range such as 7750-8749"))
+        parsed.ok_or_else(|| InvalidPortRange { text: text.to_owned() })
     }
 }
 

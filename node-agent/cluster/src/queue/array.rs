@@ -14,6 +14,26 @@ pub struct Array {
     max_concurrent: Option<u32>,
 }
 
+/// Why an [`Array`] is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum ArrayError {
+    #[error("`{0}` is not a valid array such as 5, 1,2,3, 0-99, 0-99%8 or 0-90:10")]
+    Malformed(String),
+    #[error(
+        "the indices of an array must increase by a constant step, unlike `{0}`; submit it as several arrays"
+    )]
+    UnevenSteps(String),
+    #[error("the step of an array must be at least 1")]
+    ZeroStep,
+    #[error("an array range must be ascending, not from {first} to {last}")]
+    Descending { first: u32, last: u32 },
+    #[error("at least 1 task must be allowed to run at once")]
+    ZeroConcurrency,
+    #[error("an array can have at most {ARRAY_TASKS_MAX} tasks")]
+    TooManyTasks,
+}
+
 impl Array {
     /// Creates an array with the indices 0 to `count` - 1.
     #[must_use]
@@ -51,30 +71,27 @@ impl Array {
         self.max_concurrent
     }
 
-    pub(super) fn validated(self) -> Result<Array, String> {
+    pub(super) fn validated(self) -> Result<Array, ArrayError> {
         if self.step == 0 {
-            return Err("the step of an array must be at least 1".into());
+            return Err(ArrayError::ZeroStep);
         }
         if self.first > self.last {
-            return Err(format!(
-                "an array range must be ascending, not from {} to {}",
-                self.first, self.last
-            ));
+            return Err(ArrayError::Descending { first: self.first, last: self.last });
         }
         if self.max_concurrent == Some(0) {
-            return Err("at least 1 task must be allowed to run at once".into());
+            return Err(ArrayError::ZeroConcurrency);
         }
         if (self.last - self.first) / self.step >= ARRAY_TASKS_MAX {
-            return Err(format!("an array can have at most {ARRAY_TASKS_MAX} tasks"));
+            return Err(ArrayError::TooManyTasks);
         }
         Ok(self)
     }
 }
 
 impl FromStr for Array {
-    type Err = String;
+    type Err = ArrayError;
 
-    fn from_str(text: &str) -> Result<Array, String> {
+    fn from_str(text: &str) -> Result<Array, ArrayError> {
         let parse = || {
             let (range, max_concurrent) = match text.split_once('%') {
                 Some((range, max_concurrent)) => (range, Some(parse_number(max_concurrent)?)),
@@ -89,16 +106,14 @@ impl FromStr for Array {
             };
             Some((Ok((parse_number(first)?, parse_number(last)?, step)), max_concurrent))
         };
-        let (range, max_concurrent) = parse().ok_or_else(|| {
-            format!("`{text}` is not a valid array such as 5, 1,2,3, 0-99, 0-99%8 or 0-90:10")
-        })?;
+        let (range, max_concurrent) = parse().ok_or_else(|| ArrayError::Malformed(text.to_owned()))?;
         let (first, last, step) = range?;
         Array { first, last, step, max_concurrent }.validated()
     }
 }
 
 /// Parses comma-separated indices into first, last and step. The outer `None` means that the text is not such a list.
-fn parse_list(text: &str) -> Option<Result<(u32, u32, u32), String>> {
+fn parse_list(text: &str) -> Option<Result<(u32, u32, u32), ArrayError>> {
     let indices = text.split(',').map(parse_number).collect::<Option<Vec<u32>>>()?;
     let (first, last) = (*indices.first()?, *indices.last()?);
     let step = indices.get(1).map_or(1, |second| second.saturating_sub(first));
@@ -106,9 +121,7 @@ fn parse_list(text: &str) -> Option<Result<(u32, u32, u32), String>> {
     Some(if is_evenly_spaced && step > 0 {
         Ok((first, last, step))
     } else {
-        Err(format!(
-            "the indices of an array must increase by a constant step, unlike `{text}`; submit it as several arrays"
-        ))
+        Err(ArrayError::UnevenSteps(text.to_owned()))
     })
 }
 
@@ -170,7 +183,7 @@ mod tests {
         for (text, range) in [("5", "5-5"), ("1,2,3", "1-3"), ("0,10,20%2", "0-20:10%2"), ("4,9", "4-9:5")] {
             assert_eq!(text.parse::<Array>().unwrap().to_string(), range);
         }
-        assert!("1,2,5".parse::<Array>().unwrap_err().contains("several arrays"));
+        assert!("1,2,5".parse::<Array>().unwrap_err().to_string().contains("several arrays"));
         assert_eq!("0-99999".parse::<Array>().unwrap().count(), ARRAY_TASKS_MAX);
     }
 }

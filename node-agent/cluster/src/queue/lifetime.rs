@@ -58,7 +58,8 @@ impl Queue {
     fn check(&self, submission: &Submission) -> Result<usize, Refused> {
         let Submission { owner, spec, .. } = submission;
         // Truncate the reason: refusals are stored for a while, and may quote part of the submission.
-        spec.check().map_err(|why| Refused::InvalidSpec(why.chars().take(REASON_CHARS_MAX).collect()))?;
+        spec.check()
+            .map_err(|why| Refused::InvalidSpec(why.to_string().chars().take(REASON_CHARS_MAX).collect()))?;
         let (spec_bytes, needed) = submission.bytes_needed()?;
         let user = self.users.get(&owner.uid);
         if self.live.len() >= JOBS_MAX {

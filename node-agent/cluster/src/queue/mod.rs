@@ -34,16 +34,18 @@ mod progress;
 mod share;
 mod shared;
 mod spec;
+mod spec_error;
 #[cfg(test)]
 mod tests;
 
-pub use array::{ARRAY_TASKS_MAX, Array};
+pub use array::{ARRAY_TASKS_MAX, Array, ArrayError};
 pub use command::{Command, Refused, Reply, Submission};
 pub use device::SHARED_DEVICES;
 pub use job::{AttemptEnd, CANCELLED_CODE, Job, Owner, State, TIME_LIMIT_CODE, Task, TaskId};
 pub use share::{QueueUsage, respects_reserve};
 pub use spec::check_name;
 pub use spec::{Bytes, Dependency, ExecEnvironment, Home, ProgramSpec, ResourceLimit, Restart, Spec};
+pub use spec_error::SpecError;
 
 /// All jobs that are stored in the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::array::Array;
+use super::spec_error::SpecError;
 use super::{DEFAULT_PRIORITY, DEPENDENCIES_MAX, NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
 
 /// A path, argument or environment string, as raw bytes.
@@ -100,13 +101,13 @@ pub enum Restart {
 }
 
 impl FromStr for Restart {
-    type Err = String;
+    type Err = SpecError;
 
-    fn from_str(text: &str) -> Result<Restart, String> {
+    fn from_str(text: &str) -> Result<Restart, SpecError> {
         match text {
             "never" => Ok(Restart::Never),
             "always" => Ok(Restart::Always),
-            _ => Err(format!("the restart policy must be never or always, not `{text}`")),
+            _ => Err(SpecError::Restart(text.to_owned())),
         }
     }
 }
@@ -173,38 +174,35 @@ impl Spec {
     /// Validates the description as far as possible without knowing the cluster.
     ///
     /// # Errors
-    /// Returns a message that describes the problem.
-    pub fn check(&self) -> Result<(), String> {
+    /// Returns the first problem found.
+    pub fn check(&self) -> Result<(), SpecError> {
         self.name.as_deref().map_or(Ok(()), check_name)?;
         self.check_program()?;
         if self.priority > PRIORITY_MAX {
-            return Err(format!("the priority must be 0 to {PRIORITY_MAX}, not {}", self.priority));
+            return Err(SpecError::Priority(self.priority));
         }
         if self.after.len() > DEPENDENCIES_MAX {
-            return Err(format!(
-                "a job can depend on at most {DEPENDENCIES_MAX} other jobs, not {}",
-                self.after.len()
-            ));
+            return Err(SpecError::TooManyDependencies(self.after.len()));
         }
         if self.time_limit_ms == Some(0) {
-            return Err("a time limit must be greater than 0".into());
+            return Err(SpecError::ZeroTimeLimit);
         }
         if self.memory_limit_bytes() == Some(0) {
-            return Err("a memory limit must be greater than 0".into());
+            return Err(SpecError::ZeroMemoryLimit);
         }
         if self.retries > RETRIES_MAX {
-            return Err(format!("a job can be retried at most {RETRIES_MAX} times, not {}", self.retries));
+            return Err(SpecError::TooManyRetries(self.retries));
         }
         if let Some(node) = self.nodes.iter().find(|node| self.not_nodes.contains(node)) {
-            return Err(format!("node {node} is both allowed and excluded"));
+            return Err(SpecError::AllowedAndExcluded(node.clone()));
         }
         if let Home::Node(home) = &self.home
             && !self.allows_node(home)
         {
-            return Err(format!("the job's home {home} is not among the nodes that it may use"));
+            return Err(SpecError::HomeNotAllowed(home.clone()));
         }
         if self.setting.dir.first() != Some(&b'/') {
-            return Err("the working directory must begin with `/`".into());
+            return Err(SpecError::RelativeDirectory);
         }
         self.check_texts()
     }
@@ -222,18 +220,18 @@ impl Spec {
         self.allows_node(node) && !matches!(&self.home, Home::Node(home) if home != node)
     }
 
-    fn check_program(&self) -> Result<(), String> {
+    fn check_program(&self) -> Result<(), SpecError> {
         if let Some(array) = self.array {
             array.validated()?;
         }
         match &self.program {
             ProgramSpec::Command(command) if command.first().is_none_or(Vec::is_empty) => {
-                Err("no program was given".into())
+                Err(SpecError::NoProgram)
             }
             ProgramSpec::Lines(lines) => {
                 let tasks = self.array.map_or(0, |array| array.count());
                 if lines.is_empty() || usize::try_from(tasks) != Ok(lines.len()) {
-                    return Err(format!("the batch has {} lines but {tasks} tasks", lines.len()));
+                    return Err(SpecError::LineCount { lines: lines.len(), tasks });
                 }
                 Ok(())
             }
@@ -241,26 +239,20 @@ impl Spec {
         }
     }
 
-    fn check_texts(&self) -> Result<(), String> {
+    fn check_texts(&self) -> Result<(), SpecError> {
         let (ProgramSpec::Command(argv) | ProgramSpec::Lines(argv)) = &self.program;
         let ExecEnvironment { dir, stdin, stdout, stderr, env, .. } = &self.setting;
         let files = [Some(dir), stdin.as_ref(), stdout.as_ref(), stderr.as_ref()];
         let variables = env.iter().flat_map(|(key, value)| [key, value]);
         if argv.iter().chain(files.into_iter().flatten()).chain(variables).any(|text| text.contains(&0)) {
-            return Err("arguments, paths and environment variables must not contain a NUL byte".into());
+            return Err(SpecError::NulByte);
         }
         if let Some((key, _)) = env.iter().find(|(key, _)| key.is_empty() || key.contains(&b'=')) {
-            return Err(format!(
-                "`{}` is not a valid environment variable name",
-                String::from_utf8_lossy(key)
-            ));
+            return Err(SpecError::VariableName(String::from_utf8_lossy(key).into_owned()));
         }
         let is_shared = |path: &&Bytes| !path.windows(2).any(|two| two == b"%a");
         if self.array.is_some() && [stdout, stderr].into_iter().flatten().any(|path| is_shared(&path)) {
-            return Err(
-                "the tasks of an array would write over each other's output: put %a into the file name"
-                    .into(),
-            );
+            return Err(SpecError::SharedOutput);
         }
         Ok(())
     }
@@ -285,8 +277,8 @@ impl ExecEnvironment {
 /// Validates a job name, which must not look like a job number.
 ///
 /// # Errors
-/// Returns a message that describes the valid names.
-pub fn check_name(name: &str) -> Result<(), String> {
+/// [`SpecError::Name`].
+pub fn check_name(name: &str) -> Result<(), SpecError> {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '+');
     if name.starts_with(|c: char| c.is_ascii_alphabetic())
         && name.len() <= NAME_BYTES_MAX
@@ -294,9 +286,5 @@ pub fn check_name(name: &str) -> Result<(), String> {
     {
         return Ok(());
     }
-    Err(format!(
-        "a job name must be a letter followed by at most {} of a-z, A-Z, 0-9, `-`, `.` and `+`, not `{}`",
-        NAME_BYTES_MAX - 1,
-        name.chars().take(NAME_BYTES_MAX).collect::<String>()
-    ))
+    Err(SpecError::Name(name.chars().take(NAME_BYTES_MAX).collect()))
 }

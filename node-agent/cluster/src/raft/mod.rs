@@ -24,7 +24,9 @@
 //! only.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 
+use protobuf::Message as _;
 use raft::eraftpb::{self, ConfChange, ConfChangeV2, EntryType, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
 
@@ -74,7 +76,7 @@ impl RaftCore {
             None => (0, State::default(), VoterConfig::default()),
             Some(Snapshot { index, conf, state, .. }) => (*index, decode(*index, state)?, conf.clone()),
         };
-        validate_log(saved).map_err(FatalError::Corrupt)?;
+        validate_log(saved).map_err(|error| FatalError::Corrupt(error.to_string()))?;
         let config = Config {
             id,
             applied,
@@ -255,7 +257,7 @@ impl RaftCore {
     }
 
     fn write(&mut self, batch: &Batch, disk: &mut dyn Disk) -> Result<(), FatalError> {
-        disk.write(batch).map_err(FatalError::Disk)?;
+        disk.write(batch).map_err(|error| FatalError::Disk(error.to_string()))?;
         self.node.mut_store().apply_batch(batch);
         Ok(())
     }
@@ -263,27 +265,30 @@ impl RaftCore {
     fn apply(&mut self, entries: Vec<eraftpb::Entry>, out: &mut RaftOutput) -> Result<(), FatalError> {
         for entry in entries {
             let index = entry.index;
-            let undecodable = |reason: String| FatalError::Undecodable { index, reason };
+            let undecodable =
+                |error: &dyn Error| FatalError::Undecodable { index, reason: error.to_string() };
             // Match on the type first: the entry that ends a joint configuration has no data either.
             match entry.get_entry_type() {
                 EntryType::EntryNormal if entry.data.is_empty() => self.skip_entry(index, out),
                 EntryType::EntryNormal => {
-                    let proposal: Proposal = transport::wire::decode(&entry.data)
-                        .map_err(|error| undecodable(error.to_string()))?;
+                    let proposal: Proposal =
+                        transport::wire::decode(&entry.data).map_err(|error| undecodable(&error))?;
                     let outcome = self.state.apply(index, proposal.clone());
                     let outcome = Some((proposal.request, outcome));
                     out.committed.push(CommittedEntry { index, proposal: Some(proposal), outcome });
                 }
                 EntryType::EntryConfChange => {
-                    let change: ConfChange = parse(&entry.data).map_err(undecodable)?;
+                    let change =
+                        ConfChange::parse_from_bytes(&entry.data).map_err(|error| undecodable(&error))?;
                     let conf = self.node.apply_conf_change(&change);
-                    self.conf = conf_from_raft(&conf.map_err(|error| undecodable(error.to_string()))?);
+                    self.conf = conf_from_raft(&conf.map_err(|error| undecodable(&error))?);
                     self.skip_entry(index, out);
                 }
                 EntryType::EntryConfChangeV2 => {
-                    let change: ConfChangeV2 = parse(&entry.data).map_err(undecodable)?;
+                    let change =
+                        ConfChangeV2::parse_from_bytes(&entry.data).map_err(|error| undecodable(&error))?;
                     let conf = self.node.apply_conf_change(&change);
-                    self.conf = conf_from_raft(&conf.map_err(|error| undecodable(error.to_string()))?);
+                    self.conf = conf_from_raft(&conf.map_err(|error| undecodable(&error))?);
                     self.skip_entry(index, out);
                 }
             }
@@ -301,10 +306,6 @@ impl std::fmt::Debug for RaftCore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Core({:?})", self.status())
     }
-}
-
-fn parse<T: protobuf::Message>(bytes: &[u8]) -> Result<T, String> {
-    T::parse_from_bytes(bytes).map_err(|error| error.to_string())
 }
 
 /// Length of one Raft tick, in milliseconds.

@@ -92,28 +92,37 @@ pub fn decode(index: u64, encoded: &[u8]) -> Result<State, FatalError> {
     Ok(state)
 }
 
+/// An inconsistency of the stored log.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LogCorruption {
+    #[error("entry {index} is missing")]
+    Gap { index: u64 },
+    #[error("snapshot index {index} is outside the stored entries {first} to {last}")]
+    SnapshotIndex { index: u64, first: u64, last: u64 },
+    #[error("commit index {index} is out of range; the last stored index is {last}")]
+    CommitIndex { index: u64, last: u64 },
+}
+
 /// Checks the stored log for gaps and out-of-range indices, on which the raft crate would panic and kill the agent.
-pub(super) fn validate_log(saved: &StoredLog) -> Result<(), String> {
+pub(super) fn validate_log(saved: &StoredLog) -> Result<(), LogCorruption> {
     let StoredLog { snapshot, start, entries, hard_state } = saved;
     let mut expected = start.0;
     for Entry { index, .. } in entries {
         expected += 1;
         if *index != expected {
-            return Err(format!("entry {expected} is missing"));
+            return Err(LogCorruption::Gap { index: expected });
         }
     }
     let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
     if snapshot_index < start.0 || snapshot_index > expected {
-        return Err(format!(
-            "snapshot index {snapshot_index} is outside the stored entries {} to {expected}",
-            start.0 + 1
-        ));
+        return Err(LogCorruption::SnapshotIndex {
+            index: snapshot_index,
+            first: start.0 + 1,
+            last: expected,
+        });
     }
     if hard_state.commit < snapshot_index || hard_state.commit > expected {
-        return Err(format!(
-            "commit index {} is out of range; the last stored index is {expected}",
-            hard_state.commit
-        ));
+        return Err(LogCorruption::CommitIndex { index: hard_state.commit, last: expected });
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use cluster::queue::{ProgramSpec, Spec};
 use transport::NodeId;
 
-use super::NodeCapacity;
+use super::{NodeCapacity, WaitReason};
 
 /// Identifies the jobs that have the same command line and working directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,17 +33,15 @@ impl NodeCapacity {
     }
 
     /// Refuses a task if tasks that cannot migrate already use up this node's cores.
-    pub(super) fn check_immobile(&self, spec: &Spec) -> Result<(), String> {
-        let (name, advice) = (&self.name, "submit with --home any to use the other nodes");
+    pub(super) fn check_immobile(&self, spec: &Spec) -> Result<(), WaitReason> {
         match self.is_immobile_here(spec) {
             _ if spec.cpus == 0 => Ok(()),
-            true if self.cores_free < i64::from(spec.cpus) => {
-                Err(format!("its tasks cannot leave {name}, whose cores are taken; {advice}"))
-            }
-            false if self.immobile_cores >= i64::from(self.cores) => Err(format!(
-                "tasks that cannot leave {name} need {} of its {} cores; {advice}",
-                self.immobile_cores, self.cores
-            )),
+            true if self.cores_free < i64::from(spec.cpus) => Err(WaitReason::Immobile(self.name.clone())),
+            false if self.immobile_cores >= i64::from(self.cores) => Err(WaitReason::HomeBusyWithImmobile {
+                home: self.name.clone(),
+                taken: self.immobile_cores,
+                cores: self.cores,
+            }),
             _ => Ok(()),
         }
     }
@@ -51,7 +49,7 @@ impl NodeCapacity {
 
 /// Checks that one node has enough cores for a task, and that the cluster still has them after subtracting
 /// overcommitted cores.
-pub(super) fn check(spec: &Spec, nodes: &[NodeCapacity]) -> Result<(), String> {
+pub(super) fn check(spec: &Spec, nodes: &[NodeCapacity]) -> Result<(), WaitReason> {
     let needed = i64::from(spec.cpus);
     let allowed = || nodes.iter().filter(|node| node.accepts(spec));
     let balance = |node: &NodeCapacity| match node.accepts(spec) || !node.is_closed && !node.is_drained {
@@ -62,10 +60,10 @@ pub(super) fn check(spec: &Spec, nodes: &[NodeCapacity]) -> Result<(), String> {
     let free = allowed().map(|node| node.cores_free.max(0)).sum::<i64>().min(in_cluster).max(0);
     let cores: u64 = allowed().map(|node| u64::from(node.cores)).sum();
     if free < needed {
-        return Err(format!("{free} of {cores} cores are free, it needs {needed}"));
+        return Err(WaitReason::Cores { free, cores, needed });
     }
     if needed > 0 && allowed().all(|node| node.cores_free < needed) {
-        return Err(format!("{free} of {cores} cores are free, it needs {needed} on one node"));
+        return Err(WaitReason::CoresOnOneNode { free, cores, needed });
     }
     Ok(())
 }

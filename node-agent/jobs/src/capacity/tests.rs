@@ -24,7 +24,7 @@ fn tasks_start_at_their_home_as_long_as_the_cluster_has_cores() {
         assert_eq!(reserve(&spec, &mut nodes), Ok(NodeId([1; 32])));
     }
     assert_eq!(nodes.iter().map(|room| room.cores_free).collect::<Vec<_>>(), [0, 0]);
-    assert!(reserve(&spec, &mut nodes).unwrap_err().contains("0 of 4 cores are free"));
+    assert!(reserve(&spec, &mut nodes).unwrap_err().to_string().contains("0 of 4 cores are free"));
 }
 
 #[test]
@@ -79,18 +79,27 @@ fn reserved_memory_is_not_counted_again_when_used() {
     assert!(reserve(&spec, &mut nodes).is_ok());
     nodes[0].memory_used_bytes = 45;
     assert!(reserve(&spec, &mut nodes).is_ok());
-    assert!(reserve(&spec, &mut nodes).unwrap_err().contains("free at n1"));
+    assert!(reserve(&spec, &mut nodes).unwrap_err().to_string().contains("free at n1"));
 }
 
 #[test]
 fn a_task_waits_for_an_unreachable_home() {
     let mut nodes = [NodeCapacity { is_reachable: false, ..capacity(1, 2, 100) }, capacity(2, 2, 100)];
-    assert!(reserve(&spec(1, 0, home_at("n1")), &mut nodes).unwrap_err().contains("n1 does not answer"));
-    assert!(reserve(&spec(1, 200, home_at("n2")), &mut nodes).unwrap_err().contains("free at n2"));
+    assert!(
+        reserve(&spec(1, 0, home_at("n1")), &mut nodes)
+            .unwrap_err()
+            .to_string()
+            .contains("n1 does not answer")
+    );
+    assert!(
+        reserve(&spec(1, 200, home_at("n2")), &mut nodes).unwrap_err().to_string().contains("free at n2")
+    );
     charge_running(vec![(NodeId([1; 32]), &spec(2, 0, home_at("n1")))], &mut nodes);
     assert_eq!(nodes[1].cores_free, 2, "tasks on an unreachable node use no cores of other nodes");
     nodes[1].is_drained = true;
-    assert!(reserve(&spec(1, 0, home_at("n2")), &mut nodes).unwrap_err().contains("n2 is drained"));
+    assert!(
+        reserve(&spec(1, 0, home_at("n2")), &mut nodes).unwrap_err().to_string().contains("n2 is drained")
+    );
     assert!(reserve(&spec(1, 0, Home::Any), &mut nodes).is_err());
 }
 
@@ -104,7 +113,7 @@ fn a_node_with_a_failing_disk_is_not_chosen_as_home() {
             "the cores of the node with the failing disk still count"
         );
     }
-    let why = |spec, nodes: &[NodeCapacity]| find_home(&spec, nodes).unwrap_err();
+    let why = |spec, nodes: &[NodeCapacity]| find_home(&spec, nodes).unwrap_err().to_string();
     assert!(why(spec(1, 0, home_at("n1")), &nodes).contains("disk of its home n1"));
     assert!(why(spec(4, 0, Home::Any), &nodes).contains("the disks of all nodes"));
     assert!(why(spec(9, 0, Home::Any), &nodes).contains("has 9 cores"));
@@ -116,7 +125,7 @@ fn a_closed_node_accepts_only_tasks_that_name_it_as_home() {
     for expected in [Ok(NodeId([2; 32])), Ok(NodeId([2; 32]))] {
         assert_eq!(reserve(&spec(1, 0, Home::Any), &mut nodes), expected);
     }
-    assert!(reserve(&spec(1, 0, Home::Any), &mut nodes).unwrap_err().contains("0 of 2 cores"));
+    assert!(reserve(&spec(1, 0, Home::Any), &mut nodes).unwrap_err().to_string().contains("0 of 2 cores"));
     assert_eq!(reserve(&spec(1, 0, home_at("n1")), &mut nodes), Ok(NodeId([1; 32])));
     // Tasks that started there earlier use that node's cores and no other's.
     let mut nodes = [NodeCapacity { is_closed: true, ..capacity(1, 8, 100) }, capacity(2, 2, 100)];
@@ -151,7 +160,10 @@ fn cores_scattered_over_nodes_admit_no_task_that_needs_them_together() {
     let mut nodes = [capacity(1, 3, 100), capacity(2, 3, 100)];
     let pair = spec(2, 0, home_at("n1"));
     charge_running(vec![(NodeId([1; 32]), &pair); 2], &mut nodes);
-    assert_eq!(find_home(&pair, &nodes).unwrap_err(), "2 of 6 cores are free, it needs 2 on one node");
+    assert_eq!(
+        find_home(&pair, &nodes).unwrap_err().to_string(),
+        "2 of 6 cores are free, it needs 2 on one node"
+    );
 }
 
 #[test]
@@ -167,12 +179,12 @@ fn tasks_that_cannot_leave_start_only_within_the_cores_of_their_home() {
         nodes
     };
     assert!(find_home(&stuck, &with_running(1)).is_ok());
-    let why = find_home(&stuck, &with_running(2)).unwrap_err();
+    let why = find_home(&stuck, &with_running(2)).unwrap_err().to_string();
     assert!(why.contains("cannot leave n1") && why.contains("--home any"), "{why}");
     assert_eq!(find_home(&Spec { home: Home::Any, ..stuck.clone() }, &with_running(2)), Ok(NodeId([2; 32])));
     let other = spec(1, 0, home_at("n1"));
     assert!(find_home(&other, &with_running(1)).is_ok());
-    assert!(find_home(&other, &with_running(2)).unwrap_err().contains("need 2 of its 2 cores"));
+    assert!(find_home(&other, &with_running(2)).unwrap_err().to_string().contains("need 2 of its 2 cores"));
 }
 
 /// Searches all assignments of tasks to nodes for one that overloads no node.

@@ -19,6 +19,7 @@ use crate::agent::AgentError;
 use crate::agent::Event;
 use crate::agent::consensus::{proposal_failure, token_role};
 use crate::agent::credentials::ca::Signer;
+use crate::agent::credentials::error::SigningError;
 use crate::agent::credentials::welcome::JoinInfo;
 use crate::api::{Response, TokenInfo};
 use crate::members::Member;
@@ -108,7 +109,7 @@ impl Admitter {
             .map_err(|reason| Failure::new(ExitCode::Failed, summary, reason))
     }
 
-    fn current_ca(&self, signer: &Signer) -> Result<Arc<CertificateAuthority>, String> {
+    fn current_ca(&self, signer: &Signer) -> Result<Arc<CertificateAuthority>, SigningError> {
         signer.current_ca(self.state().membership.rotation())
     }
 
@@ -157,13 +158,13 @@ impl Admitter {
         let tokens = token_store(&self.state().membership);
         tokens.check(&request.token, now).map_err(JoinRefusal::Token)?;
         config::parse_node_name(&request.name)
-            .map_err(|reason| JoinRefusal::Signing(Text::from(reason).into()))?;
-        let signing_error = |error: &dyn std::error::Error| JoinRefusal::Signing(error_chain(error));
+            .map_err(|reason| JoinRefusal::Signing(Text::from(reason.to_string()).into()))?;
+
         let sign = || {
-            let ca = self.current_ca(signer).map_err(JoinRefusal::Signing)?;
-            ca.sign(&request.request_der, &request.name, now).map_err(|error| signing_error(&error))
+            let ca = self.current_ca(signer).map_err(signing_refusal)?;
+            ca.sign(&request.request_der, &request.name, now).map_err(signing_refusal)
         };
-        let id = NodeIdentity::id_from_certificate(&sign()?).map_err(|error| signing_error(&error))?;
+        let id = NodeIdentity::id_from_certificate(&sign()?).map_err(signing_refusal)?;
         let name = request.name.clone();
         let token = request.token.id();
         self.propose(membership::Command::Admit { token, id, name }).await.map_err(join_refusal)?;
@@ -177,12 +178,12 @@ impl Admitter {
     /// Issues a new certificate to a member whose certificate has expired, and which can authenticate only with its
     /// key.
     fn handle_rejoin(&self, signer: &Signer, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
-        let ca = self.current_ca(signer).map_err(JoinRefusal::Signing)?;
-        let signing_error = |error: &dyn std::error::Error| JoinRefusal::Signing(error_chain(error));
+        let ca = self.current_ca(signer).map_err(signing_refusal)?;
+
         let draft = ca.sign(&request.request_der, &request.name, SystemTime::now());
-        let id = NodeIdentity::id_from_certificate(&draft.map_err(|error| signing_error(&error))?);
-        let id = id.map_err(|error| signing_error(&error))?;
-        let certificate_pem = self.renew(id, &request.request_der).map_err(JoinRefusal::Signing)?;
+        let id = NodeIdentity::id_from_certificate(&draft.map_err(signing_refusal)?);
+        let id = id.map_err(signing_refusal)?;
+        let certificate_pem = self.renew(id, &request.request_der).map_err(signing_refusal)?;
         let authorities_pem = signer.trusted_pem(self.state().membership.rotation());
         Ok(JoinGrant { certificate_pem, authorities_pem, peers: Vec::new() })
     }
@@ -197,16 +198,15 @@ impl Admitter {
     ///
     /// # Errors
     /// Fails if this node does not have the CA key, `id` is not a member, or the request is for another key.
-    pub(in crate::agent) fn renew(&self, id: NodeId, request_der: &[u8]) -> Result<String, String> {
-        let signer = self.signer.as_ref().ok_or("the node with the cluster's CA key is not connected")?;
+    pub(in crate::agent) fn renew(&self, id: NodeId, request_der: &[u8]) -> Result<String, SigningError> {
+        let signer = self.signer.as_ref().ok_or(SigningError::NotCaNode)?;
         let state = self.state();
-        let node = state.membership.nodes().get(&id).ok_or("it does not belong to the cluster")?;
+        let node = state.membership.nodes().get(&id).ok_or(SigningError::NotMember)?;
         let ca = signer.current_ca(state.membership.rotation())?;
-        let certificate_pem =
-            ca.sign(request_der, &node.name, SystemTime::now()).map_err(|error| error_chain(&error))?;
+        let certificate_pem = ca.sign(request_der, &node.name, SystemTime::now())?;
         match NodeIdentity::id_from_certificate(&certificate_pem) {
             Ok(certified) if certified == id => Ok(certificate_pem),
-            _ => Err("the request is for another key than the member's".into()),
+            _ => Err(SigningError::WrongKey),
         }
     }
 
@@ -223,6 +223,10 @@ impl Admitter {
 
 fn token_store(membership: &Membership) -> TokenStore {
     TokenStore::from_records(membership.tokens().values().map(|token| token.record.clone()))
+}
+
+fn signing_refusal(error: impl std::error::Error) -> JoinRefusal {
+    JoinRefusal::Signing(error_chain(&error))
 }
 
 fn join_refusal(error: ProposeError) -> JoinRefusal {

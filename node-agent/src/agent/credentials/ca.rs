@@ -9,6 +9,8 @@ use cluster::membership::{Rotation, RotationStep};
 use machine::config::Dirs;
 use transport::identity::{CertificateAuthority, IdentityError};
 
+use super::error::SigningError;
+
 /// The CA keys with which this node signs certificates. The replicated [`Rotation`] determines which one is current.
 #[derive(Debug)]
 pub(in crate::agent) struct Signer {
@@ -51,7 +53,7 @@ impl Signer {
     pub(in crate::agent) fn current_ca(
         &self,
         rotation: Option<&Rotation>,
-    ) -> Result<Arc<CertificateAuthority>, String> {
+    ) -> Result<Arc<CertificateAuthority>, SigningError> {
         let pem = match rotation {
             Some(rotation) if rotation.step > RotationStep::Trust => Some(&rotation.authority_pem),
             Some(rotation) => rotation.former_pem.as_ref(),
@@ -59,9 +61,7 @@ impl Signer {
         };
         let stored = self.lock_cas();
         let found = stored.iter().find(|stored| self.is_same_ca(stored, pem));
-        found
-            .map(|stored| Arc::clone(&stored.ca))
-            .ok_or_else(|| format!("the cluster's CA key is not in {}", self.dir.display()))
+        found.map(|stored| Arc::clone(&stored.ca)).ok_or_else(|| SigningError::KeyMissing(self.dir.clone()))
     }
 
     /// Returns the CA certificates that a new node must trust, in PEM format.
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(load().lock_cas().len(), 4, "no CA key may be deleted before the rotation has finished");
         load().delete_replaced(&rotation(&[&second], 2)).unwrap();
         assert_eq!(signing_pin(&[&second], 2), second.pin());
-        assert!(load().current_ca(None).unwrap_err().contains("is not in"));
+        assert!(load().current_ca(None).unwrap_err().to_string().contains("is not in"));
         load().delete_replaced(&rotation(&[&second, &third], 2)).unwrap();
         assert_eq!((load().lock_cas().len(), signing_pin(&[&second, &third], 2)), (2, third.pin()));
     }

@@ -14,6 +14,7 @@ use transport::join::{self, JoinError, JoinGrant};
 use tui::model::EventLevel;
 
 use super::Credentials;
+use super::error::RenewalError;
 use crate::agent::Event;
 use crate::agent::log::Notice;
 use crate::agent::peers::{self, Peers};
@@ -146,19 +147,18 @@ impl Credentials {
             members.iter().flat_map(|member| members.dial_addrs(member.id)).collect();
         let (identity, events) = (self.certificate.identity.clone(), self.events.clone());
         tokio::spawn(async move {
-            let mut result = Err("no other member is known".to_owned());
+            let mut result = Err(RenewalError::NoMember);
             for addr in addrs {
-                result =
-                    match join::renew(addr, &identity).await {
-                        Ok(JoinGrant { certificate_pem, authorities_pem, .. }) => {
-                            Ok(IssuedCertificate { certificate_pem, authorities_pem: Some(authorities_pem) })
-                        }
-                        // Report an explicit refusal in preference to errors from unreachable members.
-                        Err(error @ JoinError::Refused(_)) => Err(error_chain(&error)),
-                        Err(error) => result.map_err(|former| {
-                            if former.contains("refuses") { former } else { error_chain(&error) }
-                        }),
-                    };
+                result = match join::renew(addr, &identity).await {
+                    Ok(JoinGrant { certificate_pem, authorities_pem, .. }) => {
+                        Ok(IssuedCertificate { certificate_pem, authorities_pem: Some(authorities_pem) })
+                    }
+                    // Report an explicit refusal in preference to errors from unreachable members.
+                    Err(error @ JoinError::Refused(_)) => Err(error.into()),
+                    Err(error) => {
+                        result.map_err(|former| if former.is_refusal() { former } else { error.into() })
+                    }
+                };
                 if result.is_ok() {
                     break;
                 }
@@ -171,7 +171,7 @@ impl Credentials {
     /// Handles the result of a certificate request.
     pub(in crate::agent) fn on_certified(
         &mut self,
-        result: Result<IssuedCertificate, String>,
+        result: Result<IssuedCertificate, RenewalError>,
     ) -> Option<Notice> {
         let renewed = result.and_then(|IssuedCertificate { certificate_pem, authorities_pem }| {
             let identity = &self.certificate.identity;
@@ -179,9 +179,9 @@ impl Credentials {
                 authorities_pem.map_or(Ok(identity.clone()), |pem| identity.with_trusted_cas(&pem));
             trusting
                 .and_then(|identity| identity.with_certificate(certificate_pem))
-                .map_err(|error| error_chain(&error))
+                .map_err(RenewalError::Identity)
         });
-        match renewed {
+        match renewed.map_err(|error| error_chain(&error)) {
             Ok(identity) => {
                 self.certificate.pending = Some(identity);
                 None
@@ -245,14 +245,14 @@ impl Credentials {
 }
 
 /// Sends a signing request to each server in turn, until the one with the CA key signs it.
-async fn request_signature(servers: Vec<Connection>, request_der: Vec<u8>) -> Result<String, String> {
-    let mut reason = "no server is connected".to_owned();
+async fn request_signature(servers: Vec<Connection>, request_der: Vec<u8>) -> Result<String, RenewalError> {
+    let mut reason = RenewalError::NoServer;
     for server in servers {
         match peers::send_request(&server, &PeerRequest::Certify { request_der: request_der.clone() }).await {
             Ok(PeerResponse::Certified(Ok(certificate_pem))) => return Ok(certificate_pem),
-            Ok(PeerResponse::Certified(Err(refused))) => reason = refused,
-            Ok(_) => reason = "a server sent an unexpected reply".into(),
-            Err(refusal) => reason = refusal.to_string(),
+            Ok(PeerResponse::Certified(Err(refused))) => reason = RenewalError::FromPeer(refused),
+            Ok(_) => reason = RenewalError::UnexpectedReply,
+            Err(refusal) => reason = refusal.into(),
         }
     }
     Err(reason)

@@ -15,6 +15,7 @@ use certificate::CertificateState;
 pub(super) mod admission;
 mod ca;
 pub(super) mod certificate;
+pub(super) mod error;
 pub(super) mod rotation;
 mod welcome;
 

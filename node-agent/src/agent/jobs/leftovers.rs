@@ -13,6 +13,7 @@ use machine::exit::{ExitCode, Failure};
 use transport::NodeId;
 use transport::endpoint::Connection;
 
+use super::error::TaskError;
 use super::requests::respond;
 use super::{Context, Jobs, intake, peers};
 use crate::agent::Reply;
@@ -69,7 +70,7 @@ impl Jobs {
                         )
                         .await
                     }
-                    None => Err("the node is not connected".to_owned()),
+                    None => Err(TaskError::NotConnected),
                 };
                 match (killed, homes_with_leftovers.get(&home)) {
                     (Ok(true), _) => result = Ok(()),
@@ -95,13 +96,13 @@ impl Jobs {
         job: u64,
         index: Option<u32>,
         uid: u32,
-    ) -> impl Future<Output = Result<bool, String>> + use<> {
+    ) -> impl Future<Output = Result<bool, TaskError>> + use<> {
         let task = TaskId { job, index: index.unwrap_or(0) };
         let allowed = self.check_peer(from, task).and_then(|()| self.check_owner(task, uid));
         let (job, dir) = (self.cluster_state().queue.job(job).cloned(), self.dir.clone());
         async move {
             allowed?;
-            Ok(kill_local_leftovers(dir, job.ok_or("the job is unknown to its home node")?, index).await)
+            Ok(kill_local_leftovers(dir, job.ok_or(TaskError::UnknownJob)?, index).await)
         }
     }
 }
@@ -131,10 +132,9 @@ async fn kill_local_leftovers(dir: PathBuf, job: Arc<Job>, index: Option<u32>) -
     has_any
 }
 
-async fn kill_remote_leftovers(connection: &Connection, request: &PeerRequest) -> Result<bool, String> {
-    match peers::send_request(connection, request).await {
-        Ok(PeerResponse::LeftoversKilled(killed)) => killed,
-        Ok(_) => Err("the node sent an unexpected reply".into()),
-        Err(refusal) => Err(refusal.reason().text),
+async fn kill_remote_leftovers(connection: &Connection, request: &PeerRequest) -> Result<bool, TaskError> {
+    match peers::send_request(connection, request).await? {
+        PeerResponse::LeftoversKilled(killed) => killed.map_err(TaskError::FromPeer),
+        _ => Err(TaskError::UnexpectedReply),
     }
 }

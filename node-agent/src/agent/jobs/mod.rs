@@ -37,6 +37,7 @@ use crate::members::Member;
 
 mod actions;
 mod claim;
+mod error;
 mod freshness;
 mod intake;
 mod leftovers;

@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use tokio::sync::oneshot;
 use transport::NodeId;
 
+use super::error::{OUTPUT_GONE_MESSAGE, TaskError};
 use super::requests::respond;
 use super::{Context, Jobs, Record, peers};
 use crate::agent::Reply;
@@ -93,12 +94,9 @@ impl Jobs {
         if home == self.me.id {
             let record = Record::for_attempt(&self.dir, id, attempt);
             tokio::task::spawn_blocking(move || {
-                let failure = |reason| {
-                    if reason == OUTPUT_GONE_MESSAGE {
-                        missing
-                    } else {
-                        Failure::new(ExitCode::Failed, summary, reason)
-                    }
+                let failure = |error| match error {
+                    TaskError::OutputGone => missing,
+                    error => Failure::new(ExitCode::Failed, summary, error),
                 };
                 respond(&reply, read_output(&record, position).map(to_response).map_err(failure));
             });
@@ -113,19 +111,19 @@ impl Jobs {
         };
         let (connection, name) = (context.peers.connection(home), context.peers.name_of(home));
         tokio::spawn(async move {
-            let unreachable = |reason: String| {
+            let unreachable = |reason: TaskError| {
                 let failure =
                     Failure::new(ExitCode::NoAgent, summary.clone(), format!("its home {name}: {reason}"));
                 failure.next("retry when the node is reachable again: homing nodes")
             };
             let read = match connection {
-                Err(refusal) => Err(unreachable(refusal.reason().text)),
+                Err(refusal) => Err(unreachable(refusal.into())),
                 Ok(connection) => match peers::send_request(&connection, &request).await {
                     Ok(PeerResponse::Output(Ok(read))) => Ok(to_response(read)),
                     Ok(PeerResponse::Output(Err(reason))) if reason == OUTPUT_GONE_MESSAGE => Err(missing),
-                    Ok(PeerResponse::Output(Err(reason))) => Err(unreachable(reason)),
-                    Ok(_) => Err(unreachable("the node sent an unexpected reply".into())),
-                    Err(refusal) => Err(unreachable(refusal.reason().text)),
+                    Ok(PeerResponse::Output(Err(reason))) => Err(unreachable(TaskError::FromPeer(reason))),
+                    Ok(_) => Err(unreachable(TaskError::UnexpectedReply)),
+                    Err(refusal) => Err(unreachable(refusal.into())),
                 },
             };
             respond(&reply, read);
@@ -145,7 +143,7 @@ impl Jobs {
         tokio::task::spawn_blocking(move || {
             let read = allowed.and_then(|()| read_output(&record, position));
             // The peer may have disconnected.
-            let _ = reply.send(PeerResponse::Output(read));
+            let _ = reply.send(PeerResponse::Output(read.map_err(|error| error.to_string())));
         });
     }
 
@@ -192,15 +190,15 @@ impl Jobs {
         tokio::spawn(async move {
             let mut failures = Vec::new();
             for signalled in local {
-                failures.extend(signalled.await.err());
+                failures.extend(signalled.await.err().map(|error| error.to_string()));
             }
             for (connection, name, request) in remote {
                 let result = match connection {
-                    Err(refusal) => Err(refusal.reason().text),
+                    Err(refusal) => Err(refusal.into()),
                     Ok(connection) => match peers::send_request(&connection, &request).await {
-                        Ok(PeerResponse::Signalled(result)) => result,
-                        Ok(_) => Err("the node sent an unexpected reply".into()),
-                        Err(refusal) => Err(refusal.reason().text),
+                        Ok(PeerResponse::Signalled(result)) => result.map_err(TaskError::FromPeer),
+                        Ok(_) => Err(TaskError::UnexpectedReply),
+                        Err(refusal) => Err(refusal.into()),
                     },
                 };
                 failures.extend(result.err().map(|reason| format!("{name}: {reason}")));
@@ -224,53 +222,45 @@ impl Jobs {
         signal: i32,
         uid: u32,
         since: Instant,
-    ) -> impl Future<Output = Result<(), String>> + use<> {
+    ) -> impl Future<Output = Result<(), TaskError>> + use<> {
         let (allowed, record) = (self.check_owner(task, uid), Record::for_attempt(&self.dir, task, attempt));
         let send = move || {
             allowed?;
-            let signal =
-                Signal::from_named_raw(signal).ok_or_else(|| format!("there is no signal {signal}"))?;
+            let signal = Signal::from_named_raw(signal).ok_or(TaskError::UnknownSignal(signal))?;
+            let started = record.started().map_err(TaskError::UnreadableRecord)?;
             let started =
-                record.started().map_err(|error| format!("cannot read the task's record: {error}"))?;
-            let started =
-                started.filter(|started| started.process().is_some()).ok_or("the task is not running")?;
-            signal::send(&started, signal, uid, since)
+                started.filter(|started| started.process().is_some()).ok_or(TaskError::NotRunning)?;
+            Ok(signal::send(&started, signal, uid, since)?)
         };
-        async move { tokio::task::spawn_blocking(send).await.map_err(|error| error.to_string())? }
+        async move { tokio::task::spawn_blocking(send).await? }
     }
 
     /// Checks that a peer may act for a user on a task: it must be the node where the job was submitted, or a Raft
     /// server.
-    pub(in crate::agent) fn check_peer(&self, from: NodeId, task: TaskId) -> Result<(), String> {
+    pub(in crate::agent) fn check_peer(&self, from: NodeId, task: TaskId) -> Result<(), TaskError> {
         let cluster_state = self.cluster_state();
         let is_origin = cluster_state.queue.job(task.job).is_some_and(|job| job.origin == from);
         if is_origin || cluster_state.membership.servers().any(|(server, _)| server == from) {
             return Ok(());
         }
-        Err("run this on the node where the job was submitted, or on a server".into())
+        Err(TaskError::PeerNotAllowed)
     }
 
-    pub(super) fn check_owner(&self, task: TaskId, uid: u32) -> Result<(), String> {
+    pub(super) fn check_owner(&self, task: TaskId, uid: u32) -> Result<(), TaskError> {
         let cluster_state = self.cluster_state();
-        let job = cluster_state.queue.job(task.job).ok_or("the job is unknown to its home node")?;
-        if uid == 0 || uid == job.owner.uid { Ok(()) } else { Err("the job belongs to another user".into()) }
+        let job = cluster_state.queue.job(task.job).ok_or(TaskError::UnknownJob)?;
+        if uid == 0 || uid == job.owner.uid { Ok(()) } else { Err(TaskError::NotOwner) }
     }
 }
 
-fn read_output(record: &Record, position: OutputPosition) -> Result<(OutputChunk, u64), String> {
-    let dropped_bytes = match record.status() {
-        Ok(status) => status.map_or(0, |status| status.dropped_bytes),
-        Err(error) => return Err(error.to_string()),
-    };
+fn read_output(record: &Record, position: OutputPosition) -> Result<(OutputChunk, u64), TaskError> {
+    let status = record.status().map_err(TaskError::UnreadableOutput)?;
+    let dropped_bytes = status.map_or(0, |status| status.dropped_bytes);
     let chunk =
-        output::read(record.dir(), position.stream, position.offset).map_err(|error| error.to_string())?;
+        output::read(record.dir(), position.stream, position.offset).map_err(TaskError::UnreadableOutput)?;
     // Check this last: a record that was deleted during the read looks like the end of the output.
     if chunk.bytes.is_empty() && !record.dir().exists() {
-        return Err(OUTPUT_GONE_MESSAGE.into());
+        return Err(TaskError::OutputGone);
     }
     Ok((chunk, dropped_bytes))
 }
-
-/// Error text for an attempt that has no record here. Peers compare this text, so it must not change.
-const OUTPUT_GONE_MESSAGE: &str =
-    "it was removed to make room for its owner's newer output, or is at an earlier home of the job";

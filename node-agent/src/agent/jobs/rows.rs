@@ -229,7 +229,7 @@ impl Jobs {
         }
         let first = self.queue_head.and_then(|line| line.blocking_job(job));
         match (capacity::find_home(&job.spec, capacities), first) {
-            (Err(reason), _) => reason,
+            (Err(reason), _) => reason.to_string(),
             (Ok(_), Some(first)) => format!("the next free cores are reserved for job {first}"),
             (Ok(home), _) if home == self.me.id => "about to start".into(),
             (Ok(home), _) => format!("about to start on {}", context.peers.name_of(home)),

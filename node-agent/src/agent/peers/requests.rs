@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use machine::clock::unix_ms;
+use machine::exit::error_chain;
 use machine::procfs;
 use migration::arrive::cgroups;
 use tokio::sync::oneshot;
@@ -46,7 +47,9 @@ impl Agent {
             }
             PeerRequest::KillLeftovers { job, index, uid } => {
                 let ended = self.jobs.kill_leftovers_for_peer(id, job, index, uid);
-                tokio::spawn(async move { reply.send(PeerResponse::LeftoversKilled(ended.await)) });
+                tokio::spawn(async move {
+                    reply.send(PeerResponse::LeftoversKilled(ended.await.map_err(|error| error.to_string())))
+                });
                 return;
             }
             PeerRequest::Ports(listing) => {
@@ -69,9 +72,9 @@ impl Agent {
                 self.on_peer_warden_gone(id, process, key);
                 PeerResponse::Ack
             }
-            PeerRequest::Certify { request_der } => {
-                PeerResponse::Certified(self.credentials.admitter.renew(id, &request_der))
-            }
+            PeerRequest::Certify { request_der } => PeerResponse::Certified(
+                self.credentials.admitter.renew(id, &request_der).map_err(|error| error_chain(&error)),
+            ),
             PeerRequest::Check(offer) => PeerResponse::Refused(self.check_offer(id, &offer)),
             PeerRequest::Place(mut offer) => {
                 // The guest warden and this node's events use the name in the home's certificate, not the one that the
@@ -116,7 +119,9 @@ impl Agent {
                     allowed?;
                     signalled.await
                 };
-                tokio::spawn(async move { reply.send(PeerResponse::Signalled(signalled.await)) });
+                tokio::spawn(async move {
+                    reply.send(PeerResponse::Signalled(signalled.await.map_err(|error| error.to_string())))
+                });
                 return;
             }
         };

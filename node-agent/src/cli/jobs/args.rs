@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use cluster::queue::{Array, PRIORITY_MAX, RETRIES_MAX, Restart};
 
-use crate::cli::values::{self, Memory};
+use crate::cli::values::{self, Memory, ValueError};
 
 /// Arguments of `homing submit`.
 #[derive(Clone, Debug, Default, Args)]
@@ -152,15 +152,15 @@ impl KillArgs {
     /// Handles the kill(1) syntax: a first argument such as `-9` selects the signal.
     ///
     /// # Errors
-    /// A message if the signal is unknown, a later argument starts with `-`, or no job is given.
-    pub fn with_leading_signal(mut self) -> Result<KillArgs, String> {
+    /// Fails if the signal is unknown, a later argument starts with `-`, or no job is given.
+    pub fn with_leading_signal(mut self) -> Result<KillArgs, ValueError> {
         if let Some(number) = self.jobs.first().and_then(|first| first.strip_prefix('-')) {
             self.signal = parse_signal(number)?;
             self.jobs.remove(0);
         }
         match self.jobs.iter().find(|job| job.starts_with('-')) {
-            Some(job) => Err(format!("`{job}` is not a valid job; a signal must come first")),
-            None if self.jobs.is_empty() => Err("no job was given".into()),
+            Some(job) => Err(ValueError::MisplacedSignal(job.clone())),
+            None if self.jobs.is_empty() => Err(ValueError::NoJob),
             None => Ok(self),
         }
     }
@@ -174,17 +174,13 @@ pub struct JobListArgs {
     pub jobs: Vec<String>,
 }
 
-fn parse_signal(text: &str) -> Result<i32, String> {
+fn parse_signal(text: &str) -> Result<i32, ValueError> {
     let name = text.to_ascii_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
     let named = SIGNALS.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
     let known = |number: &i32| SIGNALS.iter().any(|(_, known)| known == number);
     let number = named.or_else(|| text.parse().ok().filter(known));
-    number.ok_or_else(|| {
-        format!(
-            "`{text}` is not a valid signal; use a name or number such as TERM, KILL, STOP, CONT, USR1 or 15"
-        )
-    })
+    number.ok_or_else(|| ValueError::Signal(text.to_owned()))
 }
 
 const SIGNALS: [(&str, i32); 20] = [
@@ -226,7 +222,9 @@ mod tests {
     fn leading_signal_argument_works_as_in_kill() {
         let parse = |line: &str| {
             let args = Kill::try_parse_from(line.split(' ')).map_err(|error| error.to_string())?.args;
-            args.with_leading_signal().map(|args| (args.signal, args.jobs.join(" ")))
+            args.with_leading_signal()
+                .map(|args| (args.signal, args.jobs.join(" ")))
+                .map_err(|error| error.to_string())
         };
         for (line, signal, jobs) in
             [("kill 131", 15, "131"), ("kill -9 131 render", 9, "131 render"), ("kill -s int 7_3", 2, "7_3")]

@@ -1,14 +1,24 @@
 //! Batch files: one shell command per line, as accepted by `mosrun -S`.
 
-use cluster::queue::{Array, Bytes};
+use cluster::queue::{ARRAY_TASKS_MAX, Array, Bytes};
+
+/// Why a batch file is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BatchError {
+    #[error("line {line}, column 1: a command must not contain a NUL byte")]
+    NulByte { line: usize },
+    #[error("the batch file has too many lines")]
+    TooManyLines,
+    #[error("line 1, column 1: the file contains no commands")]
+    Empty,
+    #[error("the file has {0} commands, but a job can have at most {ARRAY_TASKS_MAX}: split the file")]
+    TooManyCommands(u32),
+}
 
 /// Parses a batch file into its commands and an array with one task per command. Empty lines and comments are skipped.
-///
-/// # Errors
-/// A message that says what is wrong, and on which line.
-pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<Bytes>, Array), String> {
+pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<Bytes>, Array), BatchError> {
     if let Some(line) = text.split(|byte| *byte == b'\n').position(|line| line.contains(&0)) {
-        return Err(format!("line {}, column 1: a command must not contain a NUL byte", line + 1));
+        return Err(BatchError::NulByte { line: line + 1 });
     }
     let is_command = |line: &&[u8]| !line.is_empty() && !line.starts_with(b"#");
     let lines: Vec<Bytes> = text
@@ -17,16 +27,11 @@ pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<Bytes>, Ar
         .filter(is_command)
         .map(<[u8]>::to_vec)
         .collect();
-    let count = u32::try_from(lines.len()).map_err(|_| "the batch file has too many lines")?;
+    let count = u32::try_from(lines.len()).map_err(|_| BatchError::TooManyLines)?;
     if count == 0 {
-        return Err("line 1, column 1: the file contains no commands".into());
+        return Err(BatchError::Empty);
     }
-    let array = Array::with_count(count, at_most).ok_or_else(|| {
-        format!(
-            "the file has {count} commands, but a job can have at most {}: split the file",
-            cluster::queue::ARRAY_TASKS_MAX
-        )
-    })?;
+    let array = Array::with_count(count, at_most).ok_or(BatchError::TooManyCommands(count))?;
     Ok((lines, array))
 }
 
@@ -39,8 +44,8 @@ mod tests {
         let (lines, array) = parse(b"# frames\n./render 1\n\n  ./render 2 >out \r\n", Some(2)).unwrap();
         assert_eq!(lines, [b"./render 1".to_vec(), b"./render 2 >out".to_vec()]);
         assert_eq!(array.to_string(), "0-1%2");
-        assert!(parse(b"# nothing\n", None).unwrap_err().contains("line 1"));
-        assert!(parse(b"a\nb\0c\n", None).unwrap_err().contains("line 2, column 1"));
-        assert!(parse("x\n".repeat(100_001).as_bytes(), None).unwrap_err().contains("split"));
+        assert!(parse(b"# nothing\n", None).unwrap_err().to_string().contains("line 1"));
+        assert!(parse(b"a\nb\0c\n", None).unwrap_err().to_string().contains("line 2, column 1"));
+        assert!(parse("x\n".repeat(100_001).as_bytes(), None).unwrap_err().to_string().contains("split"));
     }
 }

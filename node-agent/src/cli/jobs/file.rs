@@ -5,12 +5,12 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::queue::{self, Array, PRIORITY_MAX, RETRIES_MAX, Restart};
+use cluster::queue::{self, Array, PRIORITY_MAX, RETRIES_MAX, Restart, SpecError};
 use machine::config;
 use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 
-use crate::cli::values::{self, Memory};
+use crate::cli::values::{self, Memory, ValueError};
 
 /// The contents of a job file.
 #[derive(Clone, Debug, Deserialize)]
@@ -58,17 +58,12 @@ pub(super) struct JobFile {
 }
 
 /// An error in a job file, with its position.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}, column {column}: {message}")]
 pub(super) struct JobFileError {
     pub(super) line: usize,
     pub(super) column: usize,
     pub(super) message: String,
-}
-
-impl fmt::Display for JobFileError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}, column {}: {}", self.line, self.column, self.message)
-    }
 }
 
 /// Parses and validates a job file.
@@ -137,7 +132,7 @@ macro_rules! checked {
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 let raw = <$raw>::deserialize(deserializer)?;
-                let check: fn($raw) -> Result<$inner, String> = $check;
+                let check: fn($raw) -> Result<$inner, _> = $check;
                 check(raw).map(Self).map_err(serde::de::Error::custom)
             }
         }
@@ -150,7 +145,7 @@ checked!(NodeName, String, String, |text| config::parse_node_name(&text));
 checked!(PathText, String, String, reject_nul);
 checked!(Variable, String, String, |text| {
     let bad = text.is_empty() || text.contains(['=', '\0']);
-    if bad { Err(format!("`{text}` is not a valid environment variable name")) } else { Ok(text) }
+    if bad { Err(SpecError::VariableName(text)) } else { Ok(text) }
 });
 checked!(JobRef, String, JobText, |text| match text {
     JobText::Number(number) => Ok(number.to_string()),
@@ -165,15 +160,15 @@ enum JobText {
     Name(String),
 }
 
-fn reject_nul(text: String) -> Result<String, String> {
-    if text.contains('\0') { Err("a string must not contain a NUL byte".into()) } else { Ok(text) }
+fn reject_nul(text: String) -> Result<String, ValueError> {
+    if text.contains('\0') { Err(ValueError::NulByte) } else { Ok(text) }
 }
 
 /// A value that is deserialized from a string with `FromStr`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Parsed<T>(pub(super) T);
 
-impl<'de, T: std::str::FromStr<Err = String>> Deserialize<'de> for Parsed<T> {
+impl<'de, T: std::str::FromStr<Err: fmt::Display>> Deserialize<'de> for Parsed<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer)?.parse().map(Parsed).map_err(serde::de::Error::custom)
     }

@@ -4,11 +4,11 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 
 use clap::{Args, Subcommand, value_parser};
-use ports::names::Name;
+use ports::names::{InvalidName, Name};
 use ports::servers::queue::PRIORITY_MAX;
 
 use crate::cli::args::ReadArgs;
-use crate::cli::values;
+use crate::cli::values::{self, ValueError};
 
 /// Subcommands of `homing port`.
 #[derive(Debug, Subcommand)]
@@ -146,13 +146,10 @@ pub struct RecvArgs {
     pub no_wait: bool,
 }
 
-fn name(text: &str) -> Result<Name, String> {
+fn name(text: &str) -> Result<Name, InvalidName> {
     text.to_owned().try_into()
 }
 
-fn mode(text: &str) -> Result<u32, String> {
-    u32::from_str_radix(text, 8)
-        .ok()
-        .filter(|mode| *mode <= 0o777)
-        .ok_or_else(|| "a mode must be three octal digits, such as 660".to_owned())
+fn mode(text: &str) -> Result<u32, ValueError> {
+    u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777).ok_or(ValueError::Mode)
 }

@@ -141,7 +141,7 @@ impl OwnPort {
         let (path, relative_name) =
             (root(common).join(&full_name), full_name.iter().skip(1).collect::<PathBuf>());
         let why = match Name::try_from(relative_name.display().to_string()) {
-            Err(why) => why,
+            Err(invalid) => invalid.to_string(),
             Ok(_) if relative_name.starts_with(NODE_INFO_DIR) => {
                 format!("names below {NODE_INFO_DIR}/ are reserved for the node's own status ports")
             }

@@ -3,11 +3,12 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use super::ValueError;
 use crate::cli::args::Common;
 use crate::cli::print_status;
 
 /// Parses a duration: with units (`1h30m`, `10 min`), in Slurm's format (`1:30:00`, `1-00:00:00`), or as plain seconds.
-pub(in crate::cli) fn duration(text: &str) -> Result<Duration, String> {
+pub(in crate::cli) fn duration(text: &str) -> Result<Duration, ValueError> {
     let parsed = match text.trim() {
         digits if is_number(digits) => digits.parse().ok().map(Duration::from_secs),
         clock if clock.contains(':') => parse_clock_format(clock),
@@ -16,12 +17,7 @@ pub(in crate::cli) fn duration(text: &str) -> Result<Duration, String> {
         units => humantime::parse_duration(units).ok(),
     };
     let parsed = parsed.filter(|&time| time > Duration::ZERO && time <= DURATION_MAX);
-    parsed.ok_or_else(|| {
-        format!(
-            "`{text}` is not a valid time; use a form such as 500ms, 30s, 10m, 1h30m or 1:30:00, up to \
-         one year"
-        )
-    })
+    parsed.ok_or_else(|| ValueError::Duration(text.to_owned()))
 }
 
 /// Parses `[DAYS-]HOURS:MINUTES:SECONDS`. Two fields are rejected, since they could mean hours and minutes or minutes
@@ -38,7 +34,7 @@ fn parse_clock_format(text: &str) -> Option<Duration> {
 
 /// Parses a size into bytes: a plain integer, or a number with a unit, such as `4G`, `4GB`, `4 GiB` or `1.5g`. All
 /// units are powers of 1024.
-pub(in crate::cli) fn size(text: &str) -> Result<u64, String> {
+pub(in crate::cli) fn size(text: &str) -> Result<u64, ValueError> {
     let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
     let parsed = if unit.is_empty() {
         is_number(number).then(|| number.parse().ok()).flatten()
@@ -48,7 +44,7 @@ pub(in crate::cli) fn size(text: &str) -> Result<u64, String> {
             && unit.bytes().all(|byte| byte.is_ascii_alphabetic());
         is_plain.then(|| parse_size::Config::new().with_binary().parse_size(text).ok()).flatten()
     };
-    parsed.ok_or_else(|| format!("`{text}` is not a valid size; use a form such as 512M, 2G or 1.5 GiB"))
+    parsed.ok_or_else(|| ValueError::Size(text.to_owned()))
 }
 
 /// A memory size from the command line.
@@ -75,9 +71,9 @@ impl Memory {
 }
 
 impl FromStr for Memory {
-    type Err = String;
+    type Err = ValueError;
 
-    fn from_str(text: &str) -> Result<Memory, String> {
+    fn from_str(text: &str) -> Result<Memory, ValueError> {
         Ok(Memory { bytes: size(text)?, has_unit: !is_number(text) })
     }
 }

@@ -72,8 +72,14 @@ async fn a_member_gets_another_certificate_for_its_own_key_only() {
     let joined = admitter.handle_join(&join_request(&admitter, "bravo", false).await).await.unwrap();
     let bravo = NodeIdentity::id_from_certificate(&joined.certificate_pem).unwrap();
     let (_, other_key_request) = NodeIdentity::generate_key_and_request().unwrap();
-    assert!(admitter.renew(bravo, &other_key_request).unwrap_err().contains("another key"));
-    assert!(admitter.renew(NodeId([9; 32]), &other_key_request).unwrap_err().contains("does not belong"));
+    assert!(admitter.renew(bravo, &other_key_request).unwrap_err().to_string().contains("another key"));
+    assert!(
+        admitter
+            .renew(NodeId([9; 32]), &other_key_request)
+            .unwrap_err()
+            .to_string()
+            .contains("does not belong")
+    );
 }
 
 /// The node was off for so long that its certificate expired, so no peer accepts its connections.

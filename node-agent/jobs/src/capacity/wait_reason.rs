@@ -1,0 +1,45 @@
+//! The reasons why a task cannot start yet, as `homing jobs` shows them.
+
+use machine::units::format_mib;
+
+/// Why a task has to wait.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum WaitReason {
+    #[error("its home {0} is not in the cluster")]
+    HomeUnknown(String),
+    #[error("its home {0} does not answer")]
+    HomeUnreachable(String),
+    #[error("its home {0} is drained")]
+    HomeDrained(String),
+    #[error("{home} is already the home of {tasks} tasks, which is the limit")]
+    HomeFull { home: String, tasks: usize },
+    #[error("the disk of its home {0} is full or failing")]
+    HomeDiskFailing(String),
+    #[error(
+        "{} are free at {home}, it needs {}; with --home any it could start at another node",
+        format_mib(*free_bytes),
+        format_mib(*needed_bytes)
+    )]
+    HomeMemory { home: String, free_bytes: u64, needed_bytes: u64 },
+    #[error("its tasks cannot leave {0}, whose cores are taken; {USE_OTHER_NODES}")]
+    Immobile(String),
+    #[error("tasks that cannot leave {home} need {taken} of its {cores} cores; {USE_OTHER_NODES}")]
+    HomeBusyWithImmobile { home: String, taken: i64, cores: u32 },
+    #[error("all nodes with capacity for the task are busy with tasks that cannot leave them")]
+    AllBusyWithImmobile,
+    #[error("the disks of all nodes with capacity for the task are full or failing")]
+    AllDisksFailing,
+    #[error("none of the nodes that the task may use is reachable and accepting tasks")]
+    NoOpenNode,
+    #[error("no reachable node that the task may use has {0} cores")]
+    NoNodeWithCores(u32),
+    #[error("no reachable node that the task may use has {} free", format_mib(*.0))]
+    NoNodeWithMemory(u64),
+    #[error("{free} of {cores} cores are free, it needs {needed}")]
+    Cores { free: i64, cores: u64, needed: i64 },
+    #[error("{free} of {cores} cores are free, it needs {needed} on one node")]
+    CoresOnOneNode { free: i64, cores: u64, needed: i64 },
+}
+
+const USE_OTHER_NODES: &str = "submit with --home any to use the other nodes";

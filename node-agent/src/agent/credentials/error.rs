@@ -1,0 +1,54 @@
+//! Errors of issuing and of obtaining a node's certificate.
+
+use std::path::PathBuf;
+
+use transport::endpoint::EndpointError;
+use transport::identity::IdentityError;
+use transport::join::JoinError;
+
+use crate::mover::Refusal;
+
+/// Why this node does not sign a certificate.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::agent) enum SigningError {
+    #[error("the node with the cluster's CA key is not connected")]
+    NotCaNode,
+    #[error("the cluster's CA key is not in {}", .0.display())]
+    KeyMissing(PathBuf),
+    #[error("it does not belong to the cluster")]
+    NotMember,
+    #[error("the request is for another key than the member's")]
+    WrongKey,
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+}
+
+/// Why this node has not obtained a new certificate.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::agent) enum RenewalError {
+    #[error("no server is connected")]
+    NoServer,
+    #[error("no other member is known")]
+    NoMember,
+    #[error("a server sent an unexpected reply")]
+    UnexpectedReply,
+    /// The server's own error, as it was received.
+    #[error("{0}")]
+    FromPeer(String),
+    #[error(transparent)]
+    Unreachable(#[from] Refusal),
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+}
+
+impl RenewalError {
+    /// Returns whether a member was reached and refused the connection or the request.
+    pub(super) fn is_refusal(&self) -> bool {
+        matches!(
+            self,
+            RenewalError::Join(JoinError::Refused(_) | JoinError::Endpoint(EndpointError::Refused { .. }))
+        )
+    }
+}

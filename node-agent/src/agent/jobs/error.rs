@@ -1,0 +1,46 @@
+//! Errors of the requests that a task's home serves: reading output, sending signals and killing leftovers.
+
+use std::io;
+
+use jobs::signal::SignalError;
+use tokio::task::JoinError;
+
+use crate::mover::Refusal;
+
+/// Why a task's home did not carry out a request.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::agent) enum TaskError {
+    #[error("run this on the node where the job was submitted, or on a server")]
+    PeerNotAllowed,
+    #[error("the job is unknown to its home node")]
+    UnknownJob,
+    #[error("the job belongs to another user")]
+    NotOwner,
+    #[error("there is no signal {0}")]
+    UnknownSignal(i32),
+    #[error("cannot read the task's record: {0}")]
+    UnreadableRecord(#[source] io::Error),
+    #[error("the task is not running")]
+    NotRunning,
+    #[error(transparent)]
+    Signal(#[from] SignalError),
+    #[error(transparent)]
+    Panic(#[from] JoinError),
+    #[error("{OUTPUT_GONE_MESSAGE}")]
+    OutputGone,
+    #[error(transparent)]
+    UnreadableOutput(io::Error),
+    #[error("the node is not connected")]
+    NotConnected,
+    #[error("{}", .0.reason().text)]
+    Unreachable(#[from] Refusal),
+    #[error("the node sent an unexpected reply")]
+    UnexpectedReply,
+    /// The home's own error, as it was received.
+    #[error("{0}")]
+    FromPeer(String),
+}
+
+/// Error text for an attempt that has no record here. Peers compare this text, so it must not change.
+pub(super) const OUTPUT_GONE_MESSAGE: &str =
+    "it was removed to make room for its owner's newer output, or is at an earlier home of the job";
