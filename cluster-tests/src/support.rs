@@ -5,6 +5,8 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
+use policy::balance::Random;
+
 use crate::harness::Tests;
 use crate::lab::{Backend, Lab, kill};
 
@@ -47,7 +49,7 @@ pub fn on_backends(tests: Tests, needs: &[&str], name: &str, run: fn(Backend)) -
 
 /// A seeded pseudorandom number generator for tests.
 #[derive(Clone, Debug)]
-pub struct Rng(u64);
+pub struct Rng(Random);
 
 impl Rng {
     /// Creates a generator seeded from `HOMING_SEED`, or else from the PID, and prints the seed.
@@ -56,19 +58,18 @@ impl Rng {
         let seed = env::var(SEED_VARIABLE)
             .map_or_else(|_| u64::from(std::process::id()), |seed| seed.parse().unwrap());
         println!("{SEED_VARIABLE}={seed}");
-        Rng(seed)
+        Rng(Random::new(seed))
     }
 
     /// Returns an independent generator, for example for another thread.
     #[must_use]
     pub fn split(&mut self) -> Rng {
-        Rng(self.next())
+        Rng(Random::new(self.0.next_bits()))
     }
 
     /// Returns a number in `0.0..1.0`.
-    #[allow(clippy::cast_precision_loss, reason = "the values have at most 53 bits")]
     pub fn fraction(&mut self) -> f64 {
-        (self.next() >> 11) as f64 / (1_u64 << 53) as f64
+        self.0.next_fraction()
     }
 
     /// Returns a number in `0..limit`.
@@ -76,15 +77,7 @@ impl Rng {
     /// # Panics
     /// Panics if `limit` is 0.
     pub fn below(&mut self, limit: usize) -> usize {
-        usize::try_from(self.next() >> 32).unwrap() % limit
-    }
-
-    /// SplitMix64 (Steele, Lea and Flood, OOPSLA 2014).
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        usize::try_from(self.0.next_bits() >> 32).unwrap() % limit
     }
 }
 

@@ -1,17 +1,18 @@
 //! The only source of randomness in a run: SplitMix64, so that the seed determines everything.
 
+use policy::balance;
+
 /// A seeded pseudorandom number generator.
 #[derive(Clone, Debug)]
-pub(super) struct Random(u64);
+pub(super) struct Random(balance::Random);
 
 impl Random {
     pub(super) fn new(seed: u64) -> Random {
-        Random(mix(seed, 0x686f_6d69_6e67))
+        Random(balance::Random::new(mix(seed, 0x686f_6d69_6e67)))
     }
 
     pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(GOLDEN_GAMMA);
-        scramble(self.0)
+        self.0.next_bits()
     }
 
     /// Returns a number below `end`, which must not be 0.
@@ -32,13 +33,9 @@ impl Random {
 
 /// Hashes two numbers into one.
 pub(super) fn mix(first: u64, second: u64) -> u64 {
-    scramble(first.rotate_left(23).wrapping_add(GOLDEN_GAMMA) ^ second)
+    let state = first.rotate_left(23).wrapping_add(GOLDEN_GAMMA) ^ second;
+    balance::Random::new(state.wrapping_sub(GOLDEN_GAMMA)).next_bits()
 }
 
-fn scramble(number: u64) -> u64 {
-    let number = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let number = (number ^ number >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    number ^ number >> 31
-}
-
+/// What SplitMix64 adds to its state before each output.
 const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -71,25 +71,16 @@ impl Disk for SimulatedDisk {
     }
 }
 
-/// SplitMix64 by Steele, Lea and Flood (OOPSLA 2014).
 #[derive(Clone, Debug)]
-pub(super) struct Random(u64);
+pub(super) struct Random(policy::balance::Random);
 
 impl Random {
     pub(super) fn new(seed: u64) -> Random {
-        Random(seed)
-    }
-
-    pub(super) fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        Random(policy::balance::Random::new(seed))
     }
 
     pub(super) fn below(&mut self, bound: u64) -> u64 {
-        self.next_u64() % bound.max(1)
+        self.0.next_bits() % bound.max(1)
     }
 
     pub(super) fn with_probability(&mut self, per_mille: u64) -> bool {
@@ -161,8 +152,11 @@ impl Simulation {
     }
 
     fn add(&mut self, id: u64, saved: StoredLog) {
-        let disk =
-            SimulatedDisk { saved, random: Random::new(self.random.next_u64()), write_failure_per_mille: 0 };
+        let disk = SimulatedDisk {
+            saved,
+            random: Random::new(self.random.0.next_bits()),
+            write_failure_per_mille: 0,
+        };
         let server = Server { core: None, disk, next_tick_ms: 0, starts: 0 };
         self.servers.insert(id, server);
         self.start(id);
