@@ -15,12 +15,15 @@ use crate::doctor::{Check, Installation, State, connectivity_checks, run_checks}
 use crate::self_test;
 
 pub(super) fn doctor(common: &Common, json: bool) -> Result<(), Failure> {
-    let place = installation(common)?;
-    let mut checks = run_checks(&place);
-    checks.extend(std::env::current_exe().map(|program| self_test::checks(&program)).unwrap_or_default());
-    if place.agent_runs {
-        checks.extend(connectivity_checks(&fetch_connectivity(common)?));
+    let mut installation = installation(common)?;
+    let connectivity = if installation.agent_runs { fetch_connectivity(common)? } else { None };
+    // No file records the agent's `--ports`.
+    if let Some(ports) = connectivity.as_ref().and_then(|report| report.ports.parse().ok()) {
+        installation.ports = ports;
     }
+    let mut checks = run_checks(&installation);
+    checks.extend(std::env::current_exe().map(|program| self_test::checks(&program)).unwrap_or_default());
+    checks.extend(connectivity_checks(&connectivity));
     if json {
         print_json(&serde_json::json!({ "v": 1, "checks": checks }))?;
     } else {
