@@ -31,6 +31,7 @@ pub(crate) fn flows_of_every_kind_are_shown() {
     ];
     wait_for("all flows to be listed", || {
         let listed: Value = serde_json::from_str(&output(other, "homing flows --json")).unwrap();
+        assert_eq!(listed["v"], 1);
         let flows: Vec<String> = listed["flows"].as_array().unwrap().iter().map(summary).collect();
         println!("{flows:?}");
         flows.len() == expected.len() && flows.iter().all(|flow| expected.contains(&&**flow))

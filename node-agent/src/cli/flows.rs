@@ -22,7 +22,7 @@ pub(super) async fn flows(common: &Common, is_json: bool) -> Result<(), Failure>
     tokio::time::sleep(SAMPLE_INTERVAL).await;
     let flows = meter.sample(common).await?;
     if is_json {
-        return print_json(&json!({ "flows": flows }));
+        return print_json(&json!({ "v": 1, "flows": flows }));
     }
     let mut table = Table::new(COLUMNS);
     for flow in flows {
