@@ -1,5 +1,4 @@
-//! Evicts all processes from a node, for a drain or for the machine's owner. For the owner, guest processes are also
-//! throttled at once.
+//! Evicts all processes from a node, for a drain or for the machine's owner.
 //!
 //! ```text
 //!   [open] ──begin──▶ [leaving] ──no body left──▶ [empty]
@@ -8,7 +7,6 @@
 //! ```
 
 use super::affinity::{Affinity, Distance};
-use super::decision::Cause;
 use super::load::{NodeLoad, NodeNumber};
 use super::tunables::Tunables;
 
@@ -44,8 +42,6 @@ pub enum Event<'a> {
 /// An output of the eviction state machine, for the caller to act on.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Action {
-    /// Give guest processes the lowest possible CPU share, or freeze them.
-    Throttle,
     /// Migrate a body to another node.
     Move {
         /// ID of the body.
@@ -53,8 +49,6 @@ pub enum Action {
         /// Target node; the body's home if no other node has capacity.
         to: NodeNumber,
     },
-    /// Freeze this body until a target is available; not even its home is reachable.
-    Freeze(u64),
     /// All bodies have left.
     Empty,
 }
@@ -62,23 +56,18 @@ pub enum Action {
 /// State of one eviction of a node.
 #[derive(Clone, Debug)]
 pub struct Eviction {
-    cause: Cause,
     node: NodeNumber,
-    throttled: bool,
     migrating: Vec<u64>,
     /// Bodies whose last migration failed, and which are sent straight home next.
     retry_at_home: Vec<u64>,
-    frozen: Vec<u64>,
     empty: bool,
 }
 
 impl Eviction {
     /// Starts evicting `node`. The caller must have closed the node to new processes and announced that.
     #[must_use]
-    pub fn new(node: NodeNumber, cause: Cause) -> Eviction {
-        let lists = (Vec::new(), Vec::new(), Vec::new());
-        let (migrating, retry_at_home, frozen) = lists;
-        Eviction { cause, node, throttled: false, migrating, retry_at_home, frozen, empty: false }
+    pub fn new(node: NodeNumber) -> Eviction {
+        Eviction { node, migrating: Vec::new(), retry_at_home: Vec::new(), empty: false }
     }
 
     /// Returns the IDs of the bodies that are currently migrating.
@@ -116,10 +105,6 @@ impl Eviction {
         tunables: &Tunables,
     ) -> Vec<Action> {
         let mut actions = Vec::new();
-        if self.cause == Cause::Owner && !self.throttled {
-            self.throttled = true;
-            actions.push(Action::Throttle);
-        }
         let waiting = |body: &&Evictee<'_>| !self.migrating.contains(&body.number);
         let mut waiting: Vec<&Evictee<'_>> = bodies.iter().filter(waiting).collect();
         waiting.sort_by(|a, b| a.mem_mib.total_cmp(&b.mem_mib).then(a.number.cmp(&b.number)));
@@ -132,14 +117,7 @@ impl Eviction {
             if let Some(index) = self.choose_target(body, &nodes, distance, tunables) {
                 nodes[index] = nodes[index].plus_load(body.demand, body.mem_mib);
                 self.migrating.push(body.number);
-                self.frozen.retain(|id| *id != body.number);
                 actions.push(Action::Move { number: body.number, to: nodes[index].node });
-            } else if self.cause == Cause::Owner
-                && !self.frozen.contains(&body.number)
-                && self.frozen.len() < BODIES_MAX
-            {
-                self.frozen.push(body.number);
-                actions.push(Action::Freeze(body.number));
             }
         }
         let empty = bodies.is_empty() && self.migrating.is_empty();

@@ -224,24 +224,8 @@ fn only_the_target_reserves_capacity() {
     assert_eq!(reserve(4, 0.0), Err(Refusal::Memory), "7600 of 8192 MiB would exceed the 90 % limit");
     assert_eq!(reserve(5, 5.0), Ok(()), "the earlier reservations must have expired");
     assert_eq!(reservations.reserved(seconds(5.0)), (1.0, 400.0));
-    let key = request(5, 5.0).key;
-    assert!(reservations.may_commit(key, &target, tunables.memory_hard, seconds(6.0)));
-    let full = target.with_load(0.0, 7372.0).unwrap();
-    assert!(
-        !reservations.may_commit(key, &full, tunables.memory_hard, seconds(6.0)),
-        "memory has filled up since the reservation"
-    );
+    assert_eq!(reservations.reserved(seconds(10.0)), (0.0, 0.0), "the reservation has expired");
     let admission = AdmissionState { draining: true, ..AdmissionState::default() };
-    assert!(!reservations.may_commit(
-        key,
-        &target.with_admission(admission),
-        tunables.memory_hard,
-        seconds(6.0)
-    ));
-    assert!(
-        !reservations.may_commit(key, &target, tunables.memory_hard, seconds(10.0)),
-        "the reservation has expired"
-    );
     let closed = target.with_admission(admission);
     let refused = reservations.admit(&request(6, 20.0), &closed, tunables.memory_hard, &tunables, |_| true);
     assert_eq!(refused, Err(Refusal::Closed));
@@ -281,7 +265,7 @@ fn thundering_herd_is_limited_by_slots() {
 }
 
 #[test]
-fn eviction_throttles_and_empties_the_node() {
+fn eviction_empties_the_node() {
     let tunables = Tunables::default();
     let home = node(1, 4.0, 1.0);
     let nodes = [home, node(2, 4.0, 1.0), node(3, 4.0, 1.0)];
@@ -292,15 +276,10 @@ fn eviction_throttles_and_empties_the_node() {
         affinity: Affinity::home_only(NodeNumber(1)),
     };
     let mut here: Vec<Evictee<'_>> = (0..10).map(body).collect();
-    let mut eviction = Eviction::new(NodeNumber(9), Cause::Owner);
+    let mut eviction = Eviction::new(NodeNumber(9));
     let mut steps = 0;
     while !here.is_empty() {
         let actions = eviction.step(Event::Tick { bodies: &here, nodes: &nodes }, &LAN_DISTANCE, &tunables);
-        assert_eq!(
-            actions.contains(&Action::Throttle),
-            steps == 0,
-            "throttling must happen exactly once, in the first step"
-        );
         let moved: Vec<u64> = actions
             .iter()
             .filter_map(|action| match action {
@@ -308,7 +287,7 @@ fn eviction_throttles_and_empties_the_node() {
                     assert_ne!(*to, NodeNumber(9));
                     Some(*number)
                 }
-                _ => None,
+                Action::Empty => None,
             })
             .collect();
         assert!(moved.len() <= CONCURRENT_EVICTIONS_MAX && !moved.is_empty());
@@ -326,19 +305,15 @@ fn eviction_throttles_and_empties_the_node() {
 }
 
 #[test]
-fn without_capacity_bodies_go_home_or_are_frozen() {
+fn without_capacity_bodies_go_home_or_wait() {
     let tunables = Tunables::default();
     let full = |number| node(number, 4.0, 1.0).with_load(4.0, 8000.0).unwrap();
     let body =
         Evictee { number: 1, demand: 1.0, mem_mib: 500.0, affinity: Affinity::home_only(NodeNumber(1)) };
-    let mut eviction = Eviction::new(NodeNumber(9), Cause::Owner);
+    let mut eviction = Eviction::new(NodeNumber(9));
     let nodes = [full(2)];
     let actions = eviction.step(Event::Tick { bodies: &[body], nodes: &nodes }, &LAN_DISTANCE, &tunables);
-    assert_eq!(
-        actions,
-        [Action::Throttle, Action::Freeze(1)],
-        "the body must be frozen while home is unreachable"
-    );
+    assert_eq!(actions, [], "the body must stay while home is unreachable");
     let nodes = [full(1), full(2)];
     let actions = eviction.step(Event::Tick { bodies: &[body], nodes: &nodes }, &LAN_DISTANCE, &tunables);
     assert_eq!(

@@ -41,7 +41,7 @@
 //! - Only the target reserves capacity, and never more memory than its limit allows.
 //! - No process migrates for load unless it gains according to the target's own figures.
 //! - Of many simultaneous requests, a target admits only as many as it has slots.
-//! - A node that is draining or in use by its owner accepts no process, and those on it leave, go home or are frozen.
+//! - A node that is draining or in use by its owner accepts no process, and those on it leave for other nodes or go home.
 //! - A gossip message fits in one datagram, and an entry's age decreases only when a newer entry replaces it.
 //! - The same input and seed give the same decision; invalid figures are rejected.
 //! - More load never makes a node more attractive, more memory never makes a migration better, and more calls never drive a process away from home.

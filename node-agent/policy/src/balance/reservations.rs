@@ -137,23 +137,6 @@ impl Reservations {
         reservation.map(|reservation| reservation.expires = None).is_some()
     }
 
-    /// Returns whether the migration may still be committed: the reservation is valid, the node is open, and memory use
-    /// including all reservations is within `memory_max`.
-    #[must_use]
-    pub fn may_commit(
-        &self,
-        key: ReservationKey,
-        measured: &NodeLoad,
-        memory_max: f64,
-        now: Duration,
-    ) -> bool {
-        let reserved = self
-            .entries
-            .iter()
-            .any(|reservation| reservation.request.key == key && reservation.is_valid(now));
-        reserved && measured.admission.is_open() && self.load(measured, now).memory_share() <= memory_max
-    }
-
     /// Releases a reservation, because the process has arrived and is now measured, or is not coming.
     pub fn release(&mut self, key: ReservationKey) {
         self.entries.retain(|reservation| reservation.request.key != key);

@@ -42,7 +42,7 @@ impl Balancer {
         let mut eviction = former.map(|(_, eviction)| eviction).unwrap_or_else(|| {
             self.eviction_end_logged = false;
             self.log_eviction_event(context, "is being emptied: its processes are migrating away");
-            Eviction::new(local_load.node, cause)
+            Eviction::new(local_load.node)
         });
         let (usage, distance, tunables) = (self.family_usages(), self.distances(context), self.tunables);
         for number in eviction.migrating().to_vec() {
@@ -90,9 +90,6 @@ impl Balancer {
                 evict::Action::Empty => {
                     self.log_eviction_event(context, "no longer hosts any guest processes")
                 }
-                // All guest processes already have the lowest priority, and freezing them would break their
-                // connections.
-                evict::Action::Throttle | evict::Action::Freeze(_) => {}
             }
         }
         self.eviction = Some((cause, eviction));
