@@ -37,6 +37,12 @@ pub(crate) fn job_output_is_never_overwritten(backend: Backend) {
         let overlapping = "submit --array 1,11 --stdout f.%a --stderr ./f.1%a -- true";
         assert!(session.homing_fails(2, overlapping).contains("same file"));
         assert!(session.homing_fails(2, "submit --stdout /dev/fd/7 -- true").contains("descriptor"));
+        session.write("links", "for n in 1 3 4 5 6 7; do ln -s /dev/fd/$n fd$n; done");
+        assert_eq!(session.wait(&session.submit("--cpus 0 -- sh links")), 0);
+        for fd in [1, 3, 4, 5, 6, 7] {
+            let job = session.submit(&format!("--cpus 0 --stdout fd{fd} -- echo lost"));
+            assert_eq!(session.wait(&job), 125, "a link to descriptor {fd}");
+        }
         session.write("data", "precious\n");
         let job = session.submit("--cpus 0 --stdin data --stdout ./data -- sort");
         assert_eq!((session.wait(&job), session.read_file("data").as_str()), (125, "precious\n"));

@@ -94,7 +94,7 @@ fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
     // From here on the process has only the owner's permissions.
     let dir = Path::new(OsStr::from_bytes(&launch.setting.dir));
     std::env::set_current_dir(dir).map_err(failed(&format!("cannot enter {}", dir.display())))?;
-    streams::redirect(&launch, &out, &err)?;
+    streams::redirect(&launch, out, err)?;
     Ok(launch)
 }
 

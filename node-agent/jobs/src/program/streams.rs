@@ -15,34 +15,41 @@ use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 use crate::launch::Launch;
 
 /// Replaces descriptors 0 to 2. `out` and `err` are the pipes for output that is not redirected to a file.
-pub(super) fn redirect(launch: &Launch, out: &OwnedFd, err: &OwnedFd) -> Result<(), Failure> {
+pub(super) fn redirect(launch: &Launch, out: OwnedFd, err: OwnedFd) -> Result<(), Failure> {
     let setting = &launch.setting;
     let failed = |error: rustix::io::Errno| {
         Failure::new(ExitCode::NotStarted, "cannot set up the job's standard streams", io::Error::from(error))
     };
-    // As in a shell, `/dev/stdout` and `/dev/stderr` name the streams as they are set up so far.
-    dup2_stdout(out).and_then(|()| dup2_stderr(err)).map_err(failed)?;
+    // As in a shell, `/dev/stdout` and `/dev/stderr` name the streams as they are set up so far. The originals are closed at
+    // once, so that a link to `/dev/fd/N` cannot name them.
+    dup2_stdout(out).and(dup2_stderr(err)).map_err(failed)?;
     let stdin = as_path(setting.stdin.as_deref().unwrap_or(b"/dev/null"));
-    let input = File::open(stdin).map_err(|error| file_failure("read", stdin, &error))?;
-    dup2_stdin(&input).map_err(failed)?;
+    dup2_stdin(File::open(stdin).map_err(|error| file_failure("read", stdin, &error))?).map_err(failed)?;
     let (stdout, stderr) = (setting.stdout.as_deref().map(as_path), setting.stderr.as_deref().map(as_path));
     // The pipe of a stream that is redirected to a file has no reader, so a path that names standard error must resolve
     // to that file.
-    let stdout = stdout.map(|path| stderr.filter(|_| is_same_file(path, err)).unwrap_or(path));
-    let stdout = stdout.map(|path| open_output(path, launch, &input)).transpose()?;
-    stdout.iter().try_for_each(dup2_stdout).map_err(failed)?;
+    let stdout = stdout.map(|path| stderr.filter(|_| is_same_file(path, io::stderr())).unwrap_or(path));
+    let stdout = stdout.map(|path| open_output(path, launch, io::stdout())).transpose()?;
+    let is_redirected = stdout.map(dup2_stdout).transpose().map_err(failed)?.is_some();
     let Some(path) = stderr else { return Ok(()) };
     // Share the descriptor: two opens of one file would have separate offsets and overwrite each other.
-    let stderr = match stdout.filter(|stdout| is_same_file(path, stdout)) {
-        Some(stdout) => stdout,
-        None => open_output(path, launch, &input)?,
-    };
-    dup2_stderr(stderr).map_err(failed)
+    if is_redirected && is_same_file(path, io::stdout()) {
+        return dup2_stderr(io::stdout()).map_err(failed);
+    }
+    dup2_stderr(open_output(path, launch, io::stderr())?).map_err(failed)
 }
 
-/// Opens an output file. The first attempt that gets this far truncates it, and later attempts continue at its end.
-fn open_output(path: &Path, launch: &Launch, input: &File) -> Result<File, Failure> {
-    if is_same_file(path, input) && path.is_file() {
+/// Opens the file that replaces `stream`. The first attempt that gets this far truncates it, and later attempts continue at
+/// its end.
+fn open_output(path: &Path, launch: &Launch, stream: impl AsFd) -> Result<File, Failure> {
+    if is_same_file(path, stream) {
+        return Err(file_failure(
+            "write",
+            path,
+            &"it is a link to the stream that it replaces; omit the option instead",
+        ));
+    }
+    if is_same_file(path, io::stdin()) && path.is_file() {
         return Err(file_failure("write", path, &"it is also the job's standard input, which would be lost"));
     }
     let submitted = UNIX_EPOCH + Duration::from_millis(launch.submitted_unix_ms);
