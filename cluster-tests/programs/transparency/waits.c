@@ -3,6 +3,7 @@
 
 #include <netinet/in.h>
 #include <poll.h>
+#include <semaphore.h>
 #include <sys/epoll.h>
 #include <sys/sem.h>
 #include <sys/socket.h>
@@ -126,6 +127,44 @@ CASE(timeouts_through_a_return)
 CASE(timeouts_through_two_departures)
 {
     wait_through(4);
+}
+
+static void *wait_on_a_semaphore(void *deadline)
+{
+    sem_t never;
+
+    NEED(sem_init(&never, 0, 0) == 0);
+    return (void *)outcome(sem_clockwait(&never, CLOCK_MONOTONIC, deadline));
+}
+
+static double last_move;
+
+static void *pause_twice(void *unused)
+{
+    sleep(SECONDS / 2);
+    station();
+    station();
+    last_move = now();
+    return unused;
+}
+
+/* The kernel continues these calls from a restart block. The test stops and continues the program before each move. */
+CASE(timeouts_after_a_stop)
+{
+    struct timespec deadline;
+    pthread_t threads[2];
+    void *result;
+
+    station();
+    clock_gettime(CLOCK_MONOTONIC, &deadline);
+    deadline.tv_sec += SECONDS;
+    NEED(pthread_create(&threads[0], NULL, wait_on_a_semaphore, &deadline) == 0);
+    NEED(pthread_create(&threads[1], NULL, pause_twice, NULL) == 0);
+    run(&waits[0]);
+    NEED(pthread_join(threads[0], &result) == 0 && pthread_join(threads[1], NULL) == 0);
+    double due = waits[0].began + SECONDS;
+    printf("poll %ld, semaphore %ld, ", waits[0].result, (long)result);
+    printf("late %d\n", waits[0].ended > (due > last_move ? due : last_move) + SECONDS / 2 - 0.5);
 }
 
 /* A program of this size is also stopped before its departure, to have its writes tracked. */

@@ -67,6 +67,7 @@ fn main() -> ExitCode {
         .on_namespaces("a_signal_ends_a_call_that_has_just_migrated", crossings::migrated_call)
         .on_namespaces("timeouts_hold_through_a_tracked_departure", settings::tracked_departure)
         .on_namespaces("timeouts_hold_through_a_departure_that_fails", settings::failed_departure)
+        .on_namespaces("timeouts_hold_through_moves_after_a_stop", settings::moves_after_a_stop)
         .on_namespaces(
             "timeouts_hold_through_a_return_and_a_failed_departure",
             settings::failed_departure_after_a_return,

@@ -126,6 +126,21 @@ pub(crate) fn failed_departure_after_a_return() {
     }));
 }
 
+pub(crate) fn moves_after_a_stop() {
+    let lab = lab();
+    let (code, output) = run_case(&lab, "timeouts_after_a_stop", |pid, to| {
+        let home = lab.node(1);
+        home.run(&["kill", "-STOP", &pid.to_string()]).unwrap();
+        wait_for("the main thread to stop", || {
+            let stat = home.read_file(&format!("/proc/{pid}/stat")).unwrap();
+            String::from_utf8_lossy(&stat).to_lowercase().contains(") t ")
+        });
+        home.run(&["kill", "-CONT", &pid.to_string()]).unwrap();
+        migrate(&lab, pid, to);
+    });
+    assert!(code == 0 && output.contains("poll 0, semaphore -110, late 0"), "{code}: {output}");
+}
+
 /// Requests a migration halfway through ten kinds of waits, and asserts that their timeouts are preserved.
 fn assert_timeouts_hold(lab: &Lab, departs: bool) {
     assert_on_time(run_case(lab, "timeouts_of_a_large_program", |pid, to| {

@@ -3,13 +3,15 @@
 //! the call and report its outcome.
 
 use bytes::Bytes;
-use machine::sys::ptrace::{NO_CALL, RESTART_ALWAYS, Registers};
+use machine::procfs;
+use machine::sys::ptrace::{NO_CALL, RESTART_ALWAYS, Registers, Resume};
+use machine::sys::signal::{IGNORED_BY_DEFAULT, is_in};
 use migration::process::tracee::{Stopped, TraceError};
 
 use super::calls::SYSCALL_BYTES;
 use super::memory::MemoryView;
 use super::state::{InFlight, InterruptedCall, ThreadState, TrapWait};
-use super::{Guest, trapped_state};
+use super::{Guest, state_after_resume, trapped_state};
 use crate::protocol::FromBody;
 use crate::syscall::classify::{classify, is_forwardable};
 use crate::syscall::marshal::{Memory, Plan, gather_piece};
@@ -26,7 +28,15 @@ impl Guest {
     /// reuse the open call's sequence number and get its reply.
     pub(super) fn resolve_then_deliver(&mut self, tid: u32, task: Stopped, number: i32) -> ThreadState {
         let Ok(task) = self.reenter_open_call(tid, task) else { return ThreadState::Lost };
-        match self.in_flight_at_home(tid, &task).and_then(|interrupted| self.resolve_call(tid, interrupted)) {
+        let open_call = self.in_flight_at_home(tid, &task);
+        // Without a handler the call goes on at home. Ending it would restart its timeout.
+        if open_call.is_some()
+            && self.threads.get(&tid).is_some_and(|thread| thread.saved_mask.is_none())
+            && let Some(number) = without_handler(&task, number)
+        {
+            return state_after_resume(task.resume(Resume::Cont, number));
+        }
+        match open_call.and_then(|interrupted| self.resolve_call(tid, interrupted)) {
             Some(Awaited::Reply) => trapped_state(task, TrapWait::CallOutcome(number)),
             Some(Awaited::Page(page)) => trapped_state(task, TrapWait::OutputPage(number, page)),
             None => self.enter_handler(tid, task, number),
@@ -123,4 +133,14 @@ impl Guest {
             MemoryView::new(process).read(rip, &mut code).is_err() || code == [0x0f, 0x05]
         })
     }
+}
+
+/// Returns the signal to resume with if this one only stops the program or is ignored. An ignored signal is replaced by 0,
+/// because another thread could install a handler before the kernel delivers it.
+fn without_handler(task: &Stopped, number: i32) -> Option<i32> {
+    if number == libc::SIGSTOP {
+        return Some(number);
+    }
+    let local = procfs::signals(task.tid()).ok()?;
+    is_in((IGNORED_BY_DEFAULT | local.ignored) & !local.caught, number).then_some(0)
 }

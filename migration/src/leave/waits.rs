@@ -122,12 +122,11 @@ pub(super) fn make_restart_portable(
     if registers.orig_rax == NO_CALL {
         return RemainingTimeout::Whole;
     }
-    let original_of = |number| {
-        if number == RESTART {
-            waits.and_then(|waits| waits.original_nr(tid, registers.rip))
-        } else {
-            Some(number)
-        }
+    let original_of = |number| match (number, waits) {
+        (RESTART, Some(waits)) => waits.original_nr(tid, registers.rip),
+        // The other calls with a restart block are forwarded, so a guest's kernel never restarts them.
+        (RESTART, None) => Some(FUTEX),
+        _ => Some(number),
     };
     match (registers.rax.cast_signed(), original_of(registers.orig_rax)) {
         // The remaining time cannot be determined, so let the call return early.
@@ -245,6 +244,7 @@ fn exec_start_ns(task: &str) -> Option<u64> {
 const CPU_FIELD: usize = 39;
 
 const EINTR: i64 = -4;
+const FUTEX: u64 = libc::SYS_futex.cast_unsigned();
 const POLL: u64 = libc::SYS_poll.cast_unsigned();
 
 #[cfg(test)]
