@@ -2,7 +2,6 @@
 #![forbid(unsafe_code)]
 
 pub mod agent;
-pub mod api;
 pub mod cli;
 pub mod dev;
 pub mod doctor;
@@ -14,3 +13,5 @@ pub mod mover;
 pub mod self_test;
 pub mod service;
 pub mod view;
+
+pub use protocol::api;

@@ -7,21 +7,11 @@ use std::path::Path;
 
 use cluster::MEMBERS_MAX;
 use machine::config::{self, ConfigError};
+pub use protocol::peer::Member;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
 use crate::agent::identity::MachineIdentity;
-
-/// One node of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
-    /// The node's ID, which is derived from its key and never reused.
-    pub id: NodeId,
-    /// The node's name in the cluster.
-    pub name: String,
-    /// UDP address of the node's agent.
-    pub addr: SocketAddr,
-}
 
 /// The other nodes of the cluster, by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

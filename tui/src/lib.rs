@@ -17,7 +17,6 @@ pub mod draw;
 pub mod escape;
 mod event;
 mod keys;
-pub mod model;
 mod pace;
 mod run;
 #[cfg(test)]
@@ -28,5 +27,6 @@ mod theme;
 
 pub use app::{App, update};
 pub use event::{Event, Key, Request, Signal};
+pub use protocol::view as model;
 pub use run::run;
 pub use theme::Theme;

@@ -11,7 +11,7 @@
 #![forbid(unsafe_code)]
 
 pub mod confined;
-pub mod control;
+pub use protocol::control;
 
 mod backlog;
 mod bulk;

@@ -3,11 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use cluster::queue::TaskId;
-use policy::balance::NodeNumber;
-use serde::{Deserialize, Serialize};
+use protocol::peer::{Details, TreeNode};
+pub(super) use protocol::peer::{GuestUsage, TaskUsage};
+use transport::NodeId;
 use transport::text::truncate;
-use transport::{NodeId, ProcessId};
 use tui::model::{Lineage, ProcessRef, View};
 
 use super::Agent;
@@ -19,82 +18,21 @@ use crate::view::PROCESSES_MAX;
 /// Capability of a node that accepts [`Details`], enforces memory limits and kills the leftover processes of jobs.
 pub(super) const MANAGES_TREES: &str = "manages process trees";
 
-/// Process trees and resource usage of one node, sent once a second unless empty.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Details {
-    /// The managed processes that have a managed parent, belong to a job, cannot migrate or are pinned.
-    pub processes: Vec<TreeNode>,
-    /// Usage of the tasks whose home is the sender and that still have processes.
-    pub tasks: Vec<TaskUsage>,
-    /// The jobs whose tasks cannot leave the sender, each with the reason.
-    pub immobile: Vec<(u64, String)>,
-    /// Usage of the receiver's families that run on the sender, or did until recently.
-    pub stays: Vec<GuestUsage>,
-}
-
-/// A process's position in the process tree of its run.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TreeNode {
-    /// PID at home.
-    pub pid: u32,
-    /// PID of the parent, if that is managed.
-    pub parent: Option<u32>,
-    /// Label of the process's job or task, as shown to users.
-    pub job: Option<String>,
-    /// Whether the process cannot migrate. The reason is not sent, because it can contain file names.
-    pub is_held: bool,
-    /// Whether a user has pinned the process to its current node.
-    pub is_pinned: bool,
-}
-
-/// Resource usage of a task, summed over its process tree on all nodes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TaskUsage {
-    /// ID of the task.
-    pub task: TaskId,
-    /// Attempt number.
-    pub attempt: u32,
-    /// Whether the task's main process has exited, so that only leftover processes remain.
-    pub is_over: bool,
-    /// Number of processes.
-    pub processes: u32,
-    /// CPU time, including that of processes that have exited.
-    pub cpu_ms: u64,
-    /// Memory in use, with shared pages counted once; `None` while a part has not been measured.
-    pub memory_bytes: Option<u64>,
-    /// Nodes on which the task's processes run, busiest first.
-    pub nodes: Vec<NodeNumber>,
-}
-
-/// Resource usage of one family during one stay on a guest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GuestUsage {
-    /// The family's first process.
-    pub family: ProcessId,
-    /// PID of the guest warden, which identifies the stay.
-    pub warden: u32,
-    /// CPU time since the family arrived.
-    pub cpu_ms: u64,
-    /// Memory in use; `None` until it has been measured, and once the stay is over.
-    pub memory_bytes: Option<u64>,
-}
-
-impl Details {
-    /// Truncates all lists and strings so that the details fit in a message.
-    #[must_use]
-    pub(super) fn truncated(mut self) -> Details {
-        self.processes.truncate(PROCESSES_MAX);
-        self.processes
-            .iter_mut()
-            .flat_map(|process| &mut process.job)
-            .for_each(|job| truncate(job, LABEL_BYTES_MAX));
-        self.tasks.truncate(TASKS_MAX);
-        self.tasks.iter_mut().for_each(|task| task.nodes.truncate(NODES_MAX));
-        self.immobile.truncate(IMMOBILE_MAX);
-        self.immobile.iter_mut().for_each(|(_, reason)| truncate(reason, REASON_BYTES_MAX));
-        self.stays.truncate(STAYS_MAX);
-        self
-    }
+/// Truncates all lists and strings so that the details fit in a message.
+#[must_use]
+fn truncated(mut details: Details) -> Details {
+    details.processes.truncate(PROCESSES_MAX);
+    details
+        .processes
+        .iter_mut()
+        .flat_map(|process| &mut process.job)
+        .for_each(|job| truncate(job, LABEL_BYTES_MAX));
+    details.tasks.truncate(TASKS_MAX);
+    details.tasks.iter_mut().for_each(|task| task.nodes.truncate(NODES_MAX));
+    details.immobile.truncate(IMMOBILE_MAX);
+    details.immobile.iter_mut().for_each(|(_, reason)| truncate(reason, REASON_BYTES_MAX));
+    details.stays.truncate(STAYS_MAX);
+    details
 }
 
 impl Peers {
@@ -146,11 +84,11 @@ impl Agent {
         details.stays.retain(|stay| stay.family.home == id);
         let has_any = details != Details::default();
         let had_any = std::mem::replace(&mut self.peers.entry(id).was_sent_details, has_any);
-        (has_any || had_any).then(|| details.truncated())
+        (has_any || had_any).then(|| truncated(details))
     }
 
     pub(super) fn on_details(&mut self, id: NodeId, details: Details) {
-        let mut details = details.truncated();
+        let mut details = truncated(details);
         self.programs.on_stays(id, &self.peers.name_of(id), &std::mem::take(&mut details.stays));
         self.peers.entry(id).details = Some((details, Instant::now()));
     }
@@ -213,7 +151,9 @@ const REASON_BYTES_MAX: usize = 400;
 
 #[cfg(test)]
 mod tests {
-    use transport::wire;
+    use cluster::queue::TaskId;
+    use policy::balance::NodeNumber;
+    use transport::{ProcessId, wire};
 
     use super::*;
     use crate::agent::protocol::PeerRequest;
@@ -255,6 +195,6 @@ mod tests {
                 5000
             ],
         };
-        wire::check(&PeerRequest::Details(Box::new(details.truncated()))).unwrap();
+        wire::check(&PeerRequest::Details(Box::new(truncated(details)))).unwrap();
     }
 }

@@ -2,47 +2,18 @@
 //! which are queried only on demand.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::SocketAddr;
 
 use futures::future::join_all;
 use machine::procfs;
 use machine::sockets::{self, FdTarget};
-use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use transport::text;
 use tui::model::ConversationEnd;
 
-use super::protocol::{PeerRequest, PeerResponse};
+use super::protocol::{EndId, OpenEnd, PeerRequest, PeerResponse};
 use super::{Agent, peers};
 use crate::api::Connection;
-
-/// One end of a pipe or connection that a process has open.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct OpenEnd {
-    pid: u32,
-    command: String,
-    end: EndId,
-    inode: u64,
-    received_bytes: Option<u64>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-enum EndId {
-    Pipe { inode: u64, writes: bool },
-    Unix { local: u32, remote: u32 },
-    Tcp { local: SocketAddr, remote: SocketAddr },
-}
-
-impl EndId {
-    fn opposite(self) -> EndId {
-        match self {
-            EndId::Pipe { inode, writes } => EndId::Pipe { inode, writes: !writes },
-            EndId::Unix { local, remote } => EndId::Unix { local: remote, remote: local },
-            EndId::Tcp { local, remote } => EndId::Tcp { local: remote, remote: local },
-        }
-    }
-}
 
 impl Agent {
     /// Returns the open ends of this home's processes and of all their descendants.

@@ -54,7 +54,7 @@ mod peers;
 mod permissions;
 mod ports;
 mod programs;
-pub mod protocol;
+pub use ::protocol::peer as protocol;
 mod report;
 mod requests;
 mod start;
@@ -225,7 +225,7 @@ impl Agent {
         let mut report = self.reporter.build(&mut self.programs, &self.moves, closed, disk_fails, events);
         self.balancer.apply_capacity(&mut report.sample);
         push_load_sample(&mut self.reporter.load_history, report.sample.cpu_percent);
-        let bounded_report = report.clone().bounded();
+        let bounded_report = report::bounds::bounded_report(report.clone());
         self.reporter.report = report;
         self.with_jobs(Jobs::on_second);
         self.account_jobs();

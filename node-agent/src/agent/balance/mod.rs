@@ -47,7 +47,7 @@ mod explain;
 mod flag;
 mod gate;
 mod history;
-pub mod messages;
+pub use protocol::balance as messages;
 mod meter;
 mod negotiation;
 mod new_programs;

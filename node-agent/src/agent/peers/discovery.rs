@@ -64,7 +64,7 @@ impl Agent {
     /// Exchanges `Hello` messages with a peer, fetches its capabilities and sends it the latest report.
     pub(in crate::agent) fn send_hello(&self, id: NodeId, connection: Connection) {
         let (hello, events) = (self.hello(), self.events.clone());
-        let report = self.reporter.report.clone().bounded();
+        let report = crate::agent::report::bounds::bounded_report(self.reporter.report.clone());
         tokio::spawn(async move {
             if let Ok(PeerResponse::Hello(hello)) =
                 send_request(&connection, &PeerRequest::Hello(hello)).await

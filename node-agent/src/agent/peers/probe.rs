@@ -14,19 +14,10 @@ use transport::NodeId;
 use transport::endpoint::Connection;
 
 use super::{Peers, send_request};
-use crate::agent::protocol::{PeerRequest, PeerResponse};
+use crate::agent::protocol::{Echo, PeerRequest, PeerResponse};
 use crate::agent::supervisor::WardenSupervisor;
 use crate::api::{ConnectivityReport, Reachability, Reason, Response};
 use machine::clock::unix_ms;
-
-/// The echo socket that the other agent has opened.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Echo {
-    /// Address of the socket, which echoes datagrams that contain the request's nonce.
-    pub echo_addr: SocketAddr,
-    /// The requesting agent's address, as the other agent sees it.
-    pub observed_addr: SocketAddr,
-}
 
 impl Peers {
     /// Probes the connectivity to every other node. `advertised` is this node's advertised address, and `others` are

@@ -14,6 +14,7 @@ use wardens::control::Offer;
 use crate::agent::Agent;
 use crate::agent::jobs::OutputPosition;
 use crate::agent::protocol::{BodySample, PeerRequest, PeerResponse};
+use crate::agent::report::bounds::bounded_report;
 use crate::agent::warden_tasks::{start_guest_warden, wardens_ip};
 use crate::api::Reason;
 use crate::mover::Refusal;
@@ -38,7 +39,7 @@ impl Agent {
             PeerRequest::Capabilities => PeerResponse::Capabilities(self.own_capabilities()),
             PeerRequest::Report(report) => {
                 self.log.merge(id, report.incarnation, &report.events);
-                self.peers.entry(id).record_report(report.bounded(), unix_ms());
+                self.peers.entry(id).record_report(bounded_report(*report), unix_ms());
                 PeerResponse::Ack
             }
             PeerRequest::Details(details) => {

@@ -8,29 +8,27 @@ use crate::agent::log::OWN_EVENTS_MAX;
 use crate::agent::protocol::Report;
 use crate::view::PROCESSES_MAX;
 
-impl Report {
-    /// Truncates all lists and names in the report to their limits.
-    #[must_use]
-    pub(in crate::agent) fn bounded(mut self) -> Report {
-        self.processes.truncate(PROCESSES_MAX);
-        self.bodies.truncate(BODIES_MAX);
-        self.flows.truncate(FLOWS_MAX);
-        self.moves.truncate(MOVES_MAX);
-        // The newest events are at the end, so drop from the front.
-        let excess_events = self.events.len().saturating_sub(OWN_EVENTS_MAX);
-        self.events.drain(..excess_events);
-        for Process { command, user, home, at, .. } in &mut self.processes {
-            [command, user, home, at].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
-        }
-        for Flow { from, to, .. } in &mut self.flows {
-            [from, to].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
-        }
-        for MoveInProgress { process, from, to, .. } in &mut self.moves {
-            [&mut process.home, from, to].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
-        }
-        self.events = self.events.into_iter().map(|(number, event)| (number, bounded(event))).collect();
-        self
+/// Truncates all lists and names in the report to their limits.
+#[must_use]
+pub(in crate::agent) fn bounded_report(mut report: Report) -> Report {
+    report.processes.truncate(PROCESSES_MAX);
+    report.bodies.truncate(BODIES_MAX);
+    report.flows.truncate(FLOWS_MAX);
+    report.moves.truncate(MOVES_MAX);
+    // The newest events are at the end, so drop from the front.
+    let excess_events = report.events.len().saturating_sub(OWN_EVENTS_MAX);
+    report.events.drain(..excess_events);
+    for Process { command, user, home, at, .. } in &mut report.processes {
+        [command, user, home, at].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
     }
+    for Flow { from, to, .. } in &mut report.flows {
+        [from, to].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
+    }
+    for MoveInProgress { process, from, to, .. } in &mut report.moves {
+        [&mut process.home, from, to].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
+    }
+    report.events = report.events.into_iter().map(|(number, event)| (number, bounded(event))).collect();
+    report
 }
 
 /// Truncates the text and the names in an event to their limits.
@@ -114,7 +112,7 @@ mod tests {
             moves: vec![moving; 1000],
             events: (0..100).map(event).collect(),
         };
-        let bounded = report.bounded();
+        let bounded = bounded_report(report);
         assert_eq!(bounded.events.last().map(|(number, _)| *number), Some(99));
         wire::check(&PeerRequest::Report(Box::new(bounded))).unwrap();
     }

@@ -1,3 +1,5 @@
+use machine::exit::ExitCode;
+
 use super::*;
 
 fn cpu(flags: &[&str], xsave_bytes: u32, xfeatures: u64) -> CpuFeatures {

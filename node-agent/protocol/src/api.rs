@@ -9,9 +9,9 @@ use ipc_home::confinement::Profile;
 use machine::exit::Failure;
 use machine::mark::RunMark;
 use serde::{Deserialize, Serialize};
-use tui::model::{LoggedEvent, View};
-use wardens::control::MoveReport;
 
+use crate::control::MoveReport;
+use crate::view::{LoggedEvent, View};
 use jobs::{JobRequest, JobResponse};
 
 pub mod client;

@@ -1,21 +1,26 @@
 //! The protocol between agents: one request and one response per stream.
 
+use std::net::SocketAddr;
+
 use cluster::queue::TaskId;
+use jobs::output::{OutputChunk, Stream};
 use machine::procfs;
 use policy::balance::NodeNumber;
 use ports::names::Listing;
 use serde::{Deserialize, Serialize};
-use transport::{Capabilities, KeyHash, ProcessId};
-use tui::model::{Closed, Flow, LoggedEvent, MoveInProgress, Process};
-use wardens::control::{Accept, Offer};
+use transport::{Capabilities, KeyHash, NodeId, ProcessId};
 
-use super::balance::messages::{CapacityReply, CapacityRequest, RebalanceRequest};
-pub use super::details::{Details, GuestUsage, TaskUsage, TreeNode};
-use super::flows::OpenEnd;
-use super::peers::probe::Echo;
-use crate::members::Member;
-use crate::mover::Refusal;
-use jobs::output::{OutputChunk, Stream};
+use crate::balance::{CapacityReply, CapacityRequest, RebalanceRequest};
+use crate::control::{Accept, Offer};
+use crate::view::{Closed, Flow, LoggedEvent, MoveInProgress, Process};
+
+mod details;
+mod ends;
+mod refusal;
+
+pub use details::{Details, GuestUsage, TaskUsage, TreeNode};
+pub use ends::{EndId, OpenEnd};
+pub use refusal::{FAMILIES_MAX, Refusal, THREADS_MAX};
 
 /// A request from one agent to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -143,6 +148,26 @@ pub struct Hello {
     pub members: Vec<Member>,
     /// Whether the sender holds the key of the cluster's CA.
     pub has_ca_key: bool,
+}
+
+/// One node of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The node's ID, which is derived from its key and never reused.
+    pub id: NodeId,
+    /// The node's name in the cluster.
+    pub name: String,
+    /// UDP address of the node's agent.
+    pub addr: SocketAddr,
+}
+
+/// The echo socket that the other agent has opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Echo {
+    /// Address of the socket, which echoes datagrams that contain the request's nonce.
+    pub echo_addr: SocketAddr,
+    /// The requesting agent's address, as the other agent sees it.
+    pub observed_addr: SocketAddr,
 }
 
 /// Identifies one boot of a node. Several nodes can share a machine: a process belongs to the node in whose network

@@ -3,7 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use tui::model::ConversationEnd;
+
+use crate::view::ConversationEnd;
 
 /// The network connectivity between this node and the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,0 +1,66 @@
+//! Process trees, and the resource usage of tasks and of guest families.
+
+use cluster::queue::TaskId;
+use policy::balance::NodeNumber;
+use serde::{Deserialize, Serialize};
+use transport::ProcessId;
+
+/// Process trees and resource usage of one node, sent once a second unless empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Details {
+    /// The managed processes that have a managed parent, belong to a job, cannot migrate or are pinned.
+    pub processes: Vec<TreeNode>,
+    /// Usage of the tasks whose home is the sender and that still have processes.
+    pub tasks: Vec<TaskUsage>,
+    /// The jobs whose tasks cannot leave the sender, each with the reason.
+    pub immobile: Vec<(u64, String)>,
+    /// Usage of the receiver's families that run on the sender, or did until recently.
+    pub stays: Vec<GuestUsage>,
+}
+
+/// A process's position in the process tree of its run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TreeNode {
+    /// PID at home.
+    pub pid: u32,
+    /// PID of the parent, if that is managed.
+    pub parent: Option<u32>,
+    /// Label of the process's job or task, as shown to users.
+    pub job: Option<String>,
+    /// Whether the process cannot migrate. The reason is not sent, because it can contain file names.
+    pub is_held: bool,
+    /// Whether a user has pinned the process to its current node.
+    pub is_pinned: bool,
+}
+
+/// Resource usage of a task, summed over its process tree on all nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskUsage {
+    /// ID of the task.
+    pub task: TaskId,
+    /// Attempt number.
+    pub attempt: u32,
+    /// Whether the task's main process has exited, so that only leftover processes remain.
+    pub is_over: bool,
+    /// Number of processes.
+    pub processes: u32,
+    /// CPU time, including that of processes that have exited.
+    pub cpu_ms: u64,
+    /// Memory in use, with shared pages counted once; `None` while a part has not been measured.
+    pub memory_bytes: Option<u64>,
+    /// Nodes on which the task's processes run, busiest first.
+    pub nodes: Vec<NodeNumber>,
+}
+
+/// Resource usage of one family during one stay on a guest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestUsage {
+    /// The family's first process.
+    pub family: ProcessId,
+    /// PID of the guest warden, which identifies the stay.
+    pub warden: u32,
+    /// CPU time since the family arrived.
+    pub cpu_ms: u64,
+    /// Memory in use; `None` until it has been measured, and once the stay is over.
+    pub memory_bytes: Option<u64>,
+}

@@ -1,0 +1,161 @@
+//! The reasons why a node does not accept a family.
+
+use machine::exit::ExitCode;
+use machine::units::format_mib;
+use migration::cpu::{self, Level};
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+use transport::text::Text;
+
+use crate::api::Reason;
+
+/// A reason why a node does not accept a family.
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
+pub enum Refusal {
+    /// Only its home may offer a process.
+    #[error("the offer does not come from the home of the process")]
+    NotHome,
+    /// The process belongs to uid 0.
+    #[error("the node accepts no processes of uid 0")]
+    Root,
+    /// The node's CPU lacks features that the program may use.
+    #[error("the node's CPU lacks {}", cpu::summarize_features(missing))]
+    CpuFlags {
+        /// The missing features, named as in `/proc/cpuinfo`.
+        missing: Vec<String>,
+    },
+    /// The node's CPU lacks XSAVE state components that the program may use.
+    #[error("the node's CPU lacks registers that the program may use: {}", cpu::state_names(*components))]
+    CpuState {
+        /// The missing components, as bits of XCR0.
+        components: u64,
+    },
+    /// The program's XSAVE area is too large for a node that runs an older version.
+    #[error("the node's XSAVE area holds {has_bytes} bytes, the program's has {needs_bytes}")]
+    CpuStateSize {
+        /// Size of the program's XSAVE area.
+        needs_bytes: u32,
+        /// Size of the node's XSAVE area.
+        has_bytes: u32,
+    },
+    /// The node has too little free memory.
+    #[error("the node has {} free, the program needs {}", format_mib(*free_bytes), format_mib(*needs_bytes))]
+    Memory {
+        /// Memory that the family needs, including overhead.
+        needs_bytes: u64,
+        /// Memory that the node has available.
+        free_bytes: u64,
+    },
+    /// The node already hosts the maximum number of families.
+    #[error("the node already hosts its maximum of {FAMILIES_MAX} families")]
+    Families,
+    /// The family has too many threads.
+    #[error("the program has {threads} threads, more than the {THREADS_MAX} that can migrate")]
+    Threads {
+        /// Number of threads in the family.
+        threads: u32,
+    },
+    /// The node is unreachable.
+    #[error("the node does not answer: {reason}")]
+    Unreachable {
+        /// Description of the failed request.
+        reason: Text,
+    },
+    /// The node uses an incompatible protocol version.
+    #[error("the node uses an incompatible protocol version: {reason}")]
+    Version {
+        /// Description of both nodes' versions.
+        reason: Text,
+    },
+    /// The node could not start a guest warden.
+    #[error("the node's guest warden did not start: {reason}")]
+    Warden {
+        /// The warden's error message, or the error from starting it.
+        reason: Text,
+    },
+    /// The node is closed to guest processes, by the cluster or by its owner.
+    #[error("the node is closed to guest processes")]
+    Closed,
+    /// A process or thread ID is too high for the node. Home derives this variant and the next two from the node's
+    /// advertised limits; no node sends them.
+    #[error("the node's kernel.pid_max is {pid_max}, and the program has the process or thread ID {id}")]
+    PidMax {
+        /// The highest process or thread ID in the family.
+        id: u32,
+        /// The node's `kernel.pid_max`.
+        pid_max: u32,
+    },
+    /// The node's kernel is older than the program's C library expects.
+    #[error("the node's kernel supports only rseq areas of 32 bytes, and the program's has {bytes}")]
+    Rseq {
+        /// The size of the program's rseq area.
+        bytes: u32,
+    },
+    /// The node's version accepts an image only as a single message, and this one is too large.
+    #[error("the node's version of homing cannot accept {threads} threads")]
+    ImageSize {
+        /// The number of threads in the family.
+        threads: u32,
+    },
+}
+
+impl Refusal {
+    /// Returns the exit code of a `homing move` that is refused for this reason.
+    #[must_use]
+    pub fn code(&self) -> ExitCode {
+        match self {
+            Refusal::Root => ExitCode::NotAllowed,
+            Refusal::Version { .. } => ExitCode::Version,
+            Refusal::Warden { .. } => ExitCode::Failed,
+            _ => ExitCode::Refused,
+        }
+    }
+
+    /// Returns the refusal as text, with a suggested fix.
+    #[must_use]
+    pub fn reason(&self) -> Reason {
+        let fix = match self {
+            Refusal::Root => {
+                Some("start that node's agent with --allow-root, or run the program as another user")
+            }
+            Refusal::CpuFlags { missing } => Some(cpu_features_fix(missing)),
+            Refusal::CpuState { .. } | Refusal::CpuStateSize { .. } => Some(cpu_features_fix(&[])),
+            Refusal::Memory { .. } | Refusal::Families => {
+                Some("free resources on that node, or choose another node")
+            }
+            Refusal::NotHome | Refusal::Threads { .. } => None,
+            Refusal::Unreachable { .. } => Some("check that the node's agent is running: homing nodes"),
+            Refusal::Version { .. } => Some("install the same version on both nodes"),
+            Refusal::Warden { .. } => Some("run `homing doctor` on that node"),
+            Refusal::PidMax { .. } => Some("run on that node: sysctl -w kernel.pid_max=4194304"),
+            Refusal::Rseq { .. } => Some(
+                "choose a node with Linux 6.3 or newer, or start the program with GLIBC_TUNABLES=glibc.pthread.rseq=0",
+            ),
+            Refusal::ImageSize { .. } => Some("upgrade homing on that node"),
+            Refusal::Closed => Some("choose another node, or reopen this one: homing undrain"),
+        };
+        Reason { text: Text::from(self.to_string()).into(), fix: fix.map(Into::into) }
+    }
+}
+
+/// Returns the suggested fix for CPU features that a node lacks.
+fn cpu_features_fix(missing: &[String]) -> &'static str {
+    let uses_none = |level: Level| !missing.iter().any(|flag| level.includes(flag));
+    match Level::ALL.into_iter().rev().find(|level| uses_none(*level)) {
+        Some(Level::V3) => {
+            "choose a node with the same or a newer CPU, or start the program without these features: \
+             homing run --cpu-baseline x86-64-v3"
+        }
+        Some(Level::V2) => {
+            "choose a node with the same or a newer CPU, or start the program without these features: \
+             homing run --cpu-baseline x86-64-v2"
+        }
+        None => "choose a node with the same or a newer CPU",
+    }
+}
+
+/// Maximum number of guest families per node.
+pub const FAMILIES_MAX: usize = 1024;
+
+/// Maximum number of threads per family.
+pub const THREADS_MAX: u32 = 4096;
