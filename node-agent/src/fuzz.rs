@@ -4,14 +4,16 @@
 use std::time::Duration;
 
 use cluster::queue::{ExecEnvironment, Home, Owner, ResourceLimit, Spec, TaskId};
-use fuzzing::messages::{encoded, messages, valid_inputs};
+use fuzzing::messages::{encoded, extensible_inputs, extensible_messages, messages, valid_inputs};
 use fuzzing::{Decoder, Outcome, choice, choice_input, codec, target};
 use machine::exit::{ExitCode, Failure};
 use policy::balance::decision::Estimate;
 use policy::balance::{Cause, NodeNumber, Peer};
 use policy::gossip::{self, LoadEntry, Message};
+use protocol::control::{Homecoming, RecallCause};
+use protocol::exchange::Message as _;
 use transport::text::Text;
-use transport::wire::{self, ITEMS_MAX, MESSAGE_BYTES_MAX};
+use transport::wire::{self, ITEMS_MAX, MESSAGE_BYTES_MAX, extensible};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 use tui::model::{self, EventLevel, FlowKind, LoggedEvent, NodeState, ProcessRef, ProcessState};
 use wardens::control::{
@@ -20,8 +22,8 @@ use wardens::control::{
 
 use crate::agent::balance::messages::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 use crate::agent::protocol::{
-    BodySample, Details, GuestUsage, Hello, Machine, NodeSample, PeerRequest, PeerResponse, Report,
-    TaskUsage, TreeNode,
+    Accounting, BodySample, GuestUsage, Hello, Machine, NodeSample, PeerRequest, PeerResponse, Report,
+    TaskUsage,
 };
 use crate::api::jobs::{JobRequest, NewJob};
 use crate::api::{
@@ -69,16 +71,9 @@ fn accept() -> Accept {
     Accept { addr: ([10, 0, 0, 2], 7750).into(), key: KeyHash([8; 32]) }
 }
 
-fn details() -> Details {
+fn accounting() -> Accounting {
     let (task, nodes) = (TaskId { job: 71, index: 3 }, vec![policy::balance::NodeNumber(2)]);
-    Details {
-        processes: vec![TreeNode {
-            pid: 78,
-            parent: Some(77),
-            job: Some("71_3".into()),
-            is_held: true,
-            is_pinned: false,
-        }],
+    Accounting {
         tasks: vec![TaskUsage {
             task,
             attempt: 1,
@@ -110,6 +105,13 @@ fn report() -> Report {
         epoch: 2,
         last_pause_us: Some(900),
         moves: 1,
+        lineage: Some(model::Lineage {
+            parent: Some(76),
+            job: Some("71_3".into()),
+            obstacle: Some(String::new()),
+            pinned: false,
+        }),
+        confinement: None,
     };
     let process_ref = ProcessRef { home: "alpha".into(), pid: 77 };
     let (from, to) = (String::from("alpha"), String::from("bravo"));
@@ -126,6 +128,7 @@ fn report() -> Report {
         process: Some(process_ref.clone()),
         node: None,
         text: "moved".into(),
+        kind: model::EventKind::CameHome { cause: RecallCause::Fork(77) },
     };
     let in_progress = model::MoveInProgress {
         process: process_ref,
@@ -157,6 +160,7 @@ fn report() -> Report {
         flows: vec![flow],
         moves: vec![in_progress],
         events: vec![(1, event)],
+        accounting: Some(accounting()),
     }
 }
 
@@ -228,6 +232,10 @@ fn build_view(report: &Report) {
 fn longest_messages_decode_within_the_allocation_limit() {
     let refusals = vec![Refusal::NotHome; ITEMS_MAX];
     let reasons = vec![Text::default(); ITEMS_MAX];
+    let refused = extensible::encode(&PeerResponse::Refused(vec![Refusal::Root; ITEMS_MAX])).unwrap();
+    let allocated_bytes =
+        fuzzing::peak_allocation(|| drop(extensible::decode::<PeerResponse>(&refused).unwrap()));
+    assert!(allocated_bytes < fuzzing::ALLOCATED_MAX, "{allocated_bytes}");
     let refused = encoded(&PeerResponse::Refused(refusals)).unwrap();
     let allocated_bytes = fuzzing::peak_allocation(|| drop(wire::decode::<PeerResponse>(&refused).unwrap()));
     assert!(allocated_bytes < fuzzing::ALLOCATED_MAX, "{allocated_bytes}");
@@ -250,7 +258,6 @@ fn messages_of_other_agents() {
             PeerRequest::Capacity(Box::new(capacity_request())),
             PeerRequest::Signal { task: TaskId { job: 71, index: 3 }, attempt: 1, signal: 15, uid: 1000 },
             PeerRequest::KillLeftovers { job: 71, index: Some(3), uid: 1000 },
-            PeerRequest::Details(Box::new(details())),
         ];
         let refused = Refusal::CpuFlags { missing: vec!["avx512f".into()] };
         let responses = [
@@ -273,12 +280,18 @@ fn messages_of_other_agents() {
             updates: Vec::new(),
         };
         let gossip = ("gossip".to_owned(), choice_input(2, &gossip.encode().unwrap()));
-        [valid_inputs(0, "asked", &decode_request), valid_inputs(1, "answered", &responses), vec![gossip]]
-            .concat()
+        [
+            valid_inputs(0, "asked", &decode_request),
+            valid_inputs(1, "answered", &responses),
+            vec![gossip],
+            extensible_inputs(3, "asked", &decode_request),
+            extensible_inputs(4, "answered", &responses),
+        ]
+        .concat()
     };
     let mut decode_request = messages::<PeerRequest>();
     let decode_request: Decoder = Box::new(move |input| {
-        match wire::decode(input) {
+        match PeerRequest::from_legacy(input) {
             Ok(PeerRequest::Report(report)) => build_view(&report),
             Ok(PeerRequest::Hello(hello)) => {
                 let mut members = Members::default();
@@ -292,7 +305,13 @@ fn messages_of_other_agents() {
         decode_request(input)
     });
     let target = target!("peers").valid_inputs(valid).length_max(MESSAGE_BYTES_MAX);
-    target.run(choice([decode_request, messages::<PeerResponse>(), codec(Message::decode, Message::encode)]));
+    target.run(choice([
+        decode_request,
+        messages::<PeerResponse>(),
+        codec(Message::decode, Message::encode),
+        extensible_messages::<PeerRequest>(),
+        extensible_messages::<PeerResponse>(),
+    ]));
 }
 
 #[test]
@@ -363,18 +382,28 @@ fn messages_of_users_and_answers_to_them() {
         [
             valid_inputs(0, "greeting", &[Greeting::current()]),
             valid_inputs(1, "request", &requests),
-            valid_inputs(2, "response", &responses),
+            responses
+                .iter()
+                .enumerate()
+                .map(|(n, response)| {
+                    (format!("response-{n}"), choice_input(2, &response.to_legacy().unwrap()))
+                })
+                .collect(),
             valid_inputs(3, "keeper", &keeper),
             valid_inputs(4, "front", &[ToKeeper::Stop]),
+            extensible_inputs(5, "request", &requests),
+            extensible_inputs(6, "response", &responses),
         ]
         .concat()
     };
     target!("users").valid_inputs(valid).length_max(MESSAGE_BYTES_MAX).run(choice([
         messages::<Greeting>(),
         messages::<Request>(),
-        messages::<Response>(),
+        codec(Response::from_legacy, Response::to_legacy),
         messages::<FromKeeper>(),
         messages::<ToKeeper>(),
+        extensible_messages::<Request>(),
+        extensible_messages::<Response>(),
     ]));
 }
 
@@ -416,6 +445,13 @@ fn messages_between_agent_and_warden() {
             valid_inputs(1, "said", &replies),
             valid_inputs(2, "offer", &[offer()]),
             valid_inputs(3, "accept", &[accept()]),
+            extensible_inputs(4, "asked", &requests),
+            extensible_inputs(5, "said", &replies),
+            extensible_inputs(
+                6,
+                "homecoming",
+                &[Homecoming { command: "sim".into(), cause: RecallCause::Fork(77) }],
+            ),
         ]
         .concat()
     };
@@ -424,6 +460,9 @@ fn messages_between_agent_and_warden() {
         messages::<FromWarden>(),
         messages::<Offer>(),
         messages::<Accept>(),
+        extensible_messages::<ToWarden>(),
+        extensible_messages::<FromWarden>(),
+        extensible_messages::<Homecoming>(),
     ]));
 }
 

@@ -1,8 +1,10 @@
 //! Builds the view that `ps`, `nodes` and `top` display from the nodes' reports.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
-use transport::{NodeId, wire};
+use protocol::api::Response;
+use protocol::exchange::Message;
+use transport::NodeId;
 use tui::model::{Flow, LoggedEvent, Node, NodeState, Process, ProcessState, VIEW_VERSION, View};
 
 use crate::agent::protocol::{BodySample, NodeSample, Report};
@@ -61,8 +63,6 @@ pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[NodeSnapshot<'_>], events
         flows: reports().flat_map(|(_, report)| report.flows.clone()).take(FLOWS_MAX).collect(),
         events,
         moves: reports().flat_map(|(_, report)| report.moves.clone()).take(MOVES_MAX).collect(),
-        confined: Vec::new(),
-        lineage: Vec::new(),
     }
 }
 
@@ -83,18 +83,21 @@ pub fn sum_flows(flows: impl IntoIterator<Item = Flow>) -> Vec<Flow> {
     sums
 }
 
-/// Drops processes from the end of the view until it fits into one message.
+/// Drops processes from the end of the view, and then the oldest load samples, until it fits into one message.
 #[must_use]
 pub fn fit_to_message(mut view: View) -> View {
-    let mut bytes = Vec::new();
-    loop {
-        let listed: HashSet<_> = view.processes.iter().map(Process::id).collect();
-        view.lineage.retain(|lineage| listed.contains(&lineage.process));
-        if view.processes.is_empty() || wire::encode(&view, &mut bytes).is_ok() {
-            return view;
+    while !Response::View(Box::new(view.clone())).fits() {
+        if !view.processes.is_empty() {
+            view.processes.truncate(view.processes.len() * 3 / 4);
+        } else if view.nodes.iter().any(|node| !node.load_history.is_empty()) {
+            for Node { load_history, .. } in &mut view.nodes {
+                load_history.drain(..load_history.len().div_ceil(4));
+            }
+        } else {
+            break;
         }
-        view.processes.truncate(view.processes.len() * 3 / 4);
     }
+    view
 }
 
 /// Truncates a command line to `COMMAND_CHARS_MAX` characters, so that it fits in a table or a frame.
@@ -158,7 +161,7 @@ const COMMAND_CHARS_MAX: usize = 200;
 
 #[cfg(test)]
 mod tests {
-    use transport::ProcessId;
+    use transport::{ProcessId, wire};
     use tui::model::FlowKind;
 
     use super::*;
@@ -180,6 +183,8 @@ mod tests {
             epoch: 1,
             last_pause_us: None,
             moves: 1,
+            lineage: None,
+            confinement: None,
         }
     }
 
@@ -191,7 +196,16 @@ mod tests {
             mem_total_bytes: 2,
             ..NodeSample::default()
         };
-        Report { incarnation: 1, sample, processes, bodies, flows: vec![], moves: vec![], events: vec![] }
+        Report {
+            incarnation: 1,
+            sample,
+            processes,
+            bodies,
+            flows: vec![],
+            moves: vec![],
+            events: vec![],
+            accounting: None,
+        }
     }
 
     fn snapshot<'a>(id: u8, name: &'a str, state: NodeState, report: Option<&'a Report>) -> NodeSnapshot<'a> {

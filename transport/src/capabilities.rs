@@ -1,7 +1,6 @@
 //! Named capabilities that one side of a connection advertises to the other.
 //!
-//! Messages cannot gain fields, because older versions could not decode them, but this list can grow. A reader skips
-//! names that it does not know and tolerates missing ones. A new or extended message therefore needs no new protocol
+//! A reader skips names that it does not know and tolerates missing ones. A new request therefore needs no new protocol
 //! version: it is sent only to peers that advertise it.
 
 use serde::de::DeserializeOwned;

@@ -27,8 +27,9 @@
 //!
 //! # Compatibility between versions
 //!
-//! The protocol [version] is negotiated in the handshake. Messages never change within a version; each side advertises
-//! additional features in its [capabilities], a list that can grow.
+//! The protocol [version] is negotiated in the handshake. Within a version, only messages in the
+//! [extensible](wire::extensible) encoding gain fields. Each side advertises the requests that it supports in its
+//! [capabilities].
 //!
 //! # Resource limits
 //!

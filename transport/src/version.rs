@@ -1,7 +1,7 @@
 //! Protocol version negotiation, which happens only through ALPN in the handshake.
 //!
-//! An endpoint offers its newest version and the one before, in that order, so that a cluster can be upgraded node by
-//! node. Peers without a common version fall back to the fixed ALPN ID `homing-version`. The server then closes the
+//! An endpoint offers its versions newest first. Agents offer all of theirs, so that every release stays reachable while a
+//! cluster is upgraded node by node. Peers without a common version fall back to the fixed ALPN ID `homing-version`. The server then closes the
 //! connection and lists its versions, so that the error can show those of both sides.
 
 use std::fmt;
@@ -51,6 +51,9 @@ pub const FAMILY_PROTOCOL_FLAG: &str = "homing-warden/3";
 /// The newest version of the protocol of direct channels, which connect guest wardens of different families.
 const DIRECT_CHANNEL_PROTOCOL: u16 = 2;
 
+/// The version from which agents exchange messages in the [extensible](crate::wire::extensible) encoding.
+pub const EXTENSIBLE_MESSAGES: u16 = 2;
+
 /// The versions an endpoint offers, newest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versions(Vec<u16>);
@@ -63,6 +66,12 @@ impl Default for Versions {
 }
 
 impl Versions {
+    /// Returns every version of the protocol between agents.
+    #[must_use]
+    pub fn for_agents() -> Versions {
+        Versions((1..=EXTENSIBLE_MESSAGES).rev().collect())
+    }
+
     /// Returns the only version that the wardens of one family accept from each other.
     #[must_use]
     pub fn for_family() -> Versions {
@@ -125,6 +134,7 @@ mod tests {
         assert!(Version::ALL.len() <= 2);
         assert!(Version::ALL.is_sorted_by(|newer, older| newer > older));
         assert_eq!(Versions::with_newest(3).to_string(), "3, 2");
+        assert_eq!(Versions::for_agents().to_string(), "2, 1");
         assert_eq!(Versions::with_newest(1), Versions::default());
     }
 

@@ -1,4 +1,5 @@
 //! Message encoding. This is the only module that imports bincode, so the encoding can be replaced in one place.
+//! Messages that must be able to gain fields use the [`extensible`] encoding instead.
 //!
 //! It uses bincode's standard configuration (variable-length little-endian integers), limits the size of every message,
 //! and rejects trailing bytes. The encoding is not self-describing: variants may be appended, fields may not, and any
@@ -8,8 +9,10 @@
 //! Everything that encodes also decodes, except strings and lists that exceed their [bounds](ITEMS_MAX). Call [`check`]
 //! before sending data from an untrusted source.
 
+pub mod added;
 mod bounds;
 pub mod bytes;
+pub mod extensible;
 
 use bincode::config::{self, Config, Configuration, Fixint, Limit, LittleEndian, Varint};
 use bincode::enc::write::{SizeWriter, Writer};
@@ -41,6 +44,12 @@ pub enum WireError {
     /// The bytes are not a message of the expected type; the peer is faulty or uses another version.
     #[error("cannot decode the message")]
     Decode(#[source] DecodeError),
+    /// The value cannot be written in the [`extensible`] encoding.
+    #[error("cannot encode the message")]
+    EncodeExtensible(#[source] rmp_serde::encode::Error),
+    /// The bytes are not a message of the expected type in the [`extensible`] encoding.
+    #[error("cannot decode the message")]
+    DecodeExtensible(#[source] rmp_serde::decode::Error),
     /// Extra bytes follow a complete message.
     #[error("{0} unexpected bytes after the end of the message")]
     TrailingBytes(usize),

@@ -7,6 +7,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use tui::Outcome;
 use tui::model::{
     EventLevel, Flow, FlowKind, HISTORY_MAX, LoggedEvent, MoveInProgress, Node, NodeState, Process,
     ProcessState, View,
@@ -99,6 +100,8 @@ impl Cluster {
             epoch: 0,
             last_pause_us: None,
             moves: 0,
+            lineage: None,
+            confinement: None,
         });
         let nodes = ["n1", "n2", "n3"].map(|name| Node {
             name: name.into(),
@@ -184,6 +187,7 @@ impl Cluster {
             view.events.push(LoggedEvent {
                 at_unix_ms: view.taken_at_unix_ms,
                 level: EventLevel::Info,
+                kind: Default::default(),
                 process: Some(moved.process),
                 node: None,
                 text: format!(
@@ -234,14 +238,14 @@ impl Cluster {
         view.flows = flows;
     }
 
-    fn reply(&self, request: &Request) -> Result<String, String> {
+    fn reply(&self, request: &Request) -> Outcome {
         match request {
-            Request::Why { process } => Ok(format!(
+            Request::Why { process } => Outcome::Done(format!(
                 "{} can move\n  n1  can: yes  (home)\n  n2  can: yes\n  n3  can: yes  load too high for a gain",
                 process.pid
             )),
-            Request::Quit => Ok(String::new()),
-            _ => Err("this is a demo cluster; nothing was done".to_owned()),
+            Request::Quit => Outcome::Done(String::new()),
+            _ => Outcome::Failed("this is a demo cluster; nothing was done".to_owned()),
         }
     }
 }

@@ -25,10 +25,19 @@ pub enum Event {
     Tick(Duration),
     /// The agent is unreachable for this reason; the next view clears the condition.
     Disconnected(String),
-    /// A request finished, with either a message for the user or an error.
-    RequestDone(Request, Result<String, String>),
+    /// A request has finished.
+    RequestDone(Request, Outcome),
     /// The caller wants the dashboard to exit, for example after SIGTERM.
     Stop,
+}
+
+/// How a request has ended, with the text to show to the user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The request succeeded.
+    Done(String),
+    /// The request failed.
+    Failed(String),
 }
 
 /// A key, independent of the terminal's encoding.

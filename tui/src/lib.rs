@@ -26,7 +26,7 @@ pub mod terminal;
 mod theme;
 
 pub use app::{App, update};
-pub use event::{Event, Key, Request, Signal};
+pub use event::{Event, Key, Outcome, Request, Signal};
 pub use protocol::view as model;
 pub use run::run;
 pub use theme::Theme;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::app::{App, update};
 use crate::draw;
-use crate::event::{Event, Request};
+use crate::event::{Event, Outcome, Request};
 use crate::pace::FramePacer;
 use crate::screen::Screen;
 use crate::terminal::{Terminal, TerminalError};
@@ -86,7 +86,10 @@ pub fn run(
                 Some(Request::Quit) => return Ok(()),
                 // Nothing is left to execute the request and report back, so fail it here.
                 Some(request) if source_closed => {
-                    update(&mut app, Event::RequestDone(request, Err(SOURCE_CLOSED_MESSAGE.to_owned())));
+                    update(
+                        &mut app,
+                        Event::RequestDone(request, Outcome::Failed(SOURCE_CLOSED_MESSAGE.to_owned())),
+                    );
                 }
                 Some(request) => on_request(request),
             }

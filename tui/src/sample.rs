@@ -20,5 +20,7 @@ pub(crate) fn process(pid: u32, command: &str, home: &str, at: &str) -> Process 
         epoch: 0,
         last_pause_us: None,
         moves: 0,
+        lineage: None,
+        confinement: None,
     }
 }

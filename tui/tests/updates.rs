@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use common::{app_with_view, busy_view, render, text};
 use tui::model::{LoggedEvent, Process, ProcessRef, View};
-use tui::{App, Event, Key, Request, Signal, update};
+use tui::{App, Event, Key, Outcome, Request, Signal, update};
 
 /// PIDs of the first two rows of the process table, which is initially sorted by CPU usage.
 const BLENDER: u32 = 41207;
@@ -139,9 +139,12 @@ fn the_display_freezes_while_paused_and_then_catches_up() {
 fn results_are_shown_and_expire() {
     let mut app = app_with_view(busy_view());
     let request = Request::Move { process: alpha(BLENDER), node: "charlie".into() };
-    update(&mut app, Event::RequestDone(request.clone(), Ok("moved 41207 bravo -> charlie".into())));
+    update(
+        &mut app,
+        Event::RequestDone(request.clone(), Outcome::Done("moved 41207 bravo -> charlie".into())),
+    );
     assert!(screen_text(&app).contains("moved 41207 bravo -> charlie"));
-    update(&mut app, Event::RequestDone(request, Err("charlie has too little memory".into())));
+    update(&mut app, Event::RequestDone(request, Outcome::Failed("charlie has too little memory".into())));
     assert!(screen_text(&app).contains("! move 41207 to charlie: charlie has too little memory"));
     update(&mut app, Event::Tick(Duration::from_secs(60)));
     assert!(!screen_text(&app).contains("too little memory"));
@@ -153,10 +156,13 @@ fn a_reply_appears_in_its_dialog_and_does_not_replace_another() {
     press(&mut app, "w");
     assert!(screen_text(&app).contains("querying the nodes"));
     let why = Request::Why { process: alpha(BLENDER) };
-    update(&mut app, Event::RequestDone(why.clone(), Ok("charlie  can: no, too little memory".into())));
+    update(
+        &mut app,
+        Event::RequestDone(why.clone(), Outcome::Done("charlie  can: no, too little memory".into())),
+    );
     assert!(screen_text(&app).contains("can: no, too little memory"));
     press(&mut app, "⎋x");
-    update(&mut app, Event::RequestDone(why, Ok("late".into())));
+    update(&mut app, Event::RequestDone(why, Outcome::Done("late".into())));
     assert!(screen_text(&app).contains("Signal for 41207"), "a late reply must not replace the open dialog");
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn a_rolling_upgrade_does_not_affect_programs(backend: Backend) {
     ledger.finish_and_verify();
 }
 
-/// The protocol version of this build, and that of a simulated next release.
+/// The protocol version of the first releases, and that of this build.
 const OLDER_VERSION: &str = "1";
 const NEWER_VERSION: &str = "2";
 

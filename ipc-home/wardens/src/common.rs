@@ -10,6 +10,7 @@ use std::time::Duration;
 use handoff::lease::keep_alive;
 use machine::address;
 use migration::causes::error_chain;
+use protocol::exchange;
 use rustix::event::{PollFd, PollFlags};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
@@ -89,11 +90,11 @@ pub(super) fn listen(
             tokio::task::spawn_local(async move {
                 let (reader, writer) = stream.into_split();
                 let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
-                while let Ok(Some((request, _))) = reader.recv::<ToWarden>().await {
+                while let Some((request, encoding)) = exchange::recv_request(&mut reader, &mut writer).await {
                     let (replies, mut reply_receiver) = mpsc::unbounded_channel();
                     on_request(AgentRequest { request, replies });
                     while let Some(reply) = reply_receiver.recv().await {
-                        if writer.send(&reply, &[]).await.is_err() {
+                        if exchange::send(&mut writer, &reply, encoding).await.is_err() {
                             break;
                         }
                     }

@@ -1,7 +1,7 @@
 //! The protocol between the command line and the local agent, over the agent's Unix socket.
 //!
-//! Both sides first send a [`Greeting`]. The client then sends one [`Request`] at a time and reads [`Response`]s until
-//! the final one. Every response except `Progress` is final.
+//! The client sends a [`Greeting`], and the agent replies with its own. The client then sends one [`Request`] at a time and
+//! reads [`Response`]s until the final one. Every response except `Progress` is final.
 
 use std::time::Duration;
 
@@ -9,8 +9,11 @@ use ipc_home::confinement::Profile;
 use machine::exit::Failure;
 use machine::mark::RunMark;
 use serde::{Deserialize, Serialize};
+use transport::wire::added;
 
 use crate::control::MoveReport;
+use crate::exchange::Encoding;
+use crate::legacy;
 use crate::view::{LoggedEvent, View};
 use jobs::{JobRequest, JobResponse};
 
@@ -23,11 +26,8 @@ pub use report::{
     RotationReport, TokenInfo, WhyReport,
 };
 
-/// Version of this protocol. Both ends are the same binary, except during an upgrade.
-pub const VERSION: u32 = 5;
-
-/// Text that precedes the reason in the event about a program that came home on its own. `homing ps` searches for it.
-pub const CAME_HOME: &str = "came home by itself, for ";
+/// Version of this protocol. New fields and requests need no new version.
+pub const VERSION: u32 = 6;
 
 /// The first frame in each direction. This type must never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +42,27 @@ impl Greeting {
     /// Returns the greeting of this binary.
     #[must_use]
     pub fn current() -> Greeting {
-        Greeting { version: VERSION, program: env!("CARGO_PKG_VERSION").into() }
+        Greeting::for_encoding(Encoding::Current)
+    }
+
+    /// Returns the greeting with which this binary offers or accepts an encoding.
+    #[must_use]
+    pub fn for_encoding(encoding: Encoding) -> Greeting {
+        let version = match encoding {
+            Encoding::Legacy => legacy::API_VERSION,
+            Encoding::Current => VERSION,
+        };
+        Greeting { version, program: env!("CARGO_PKG_VERSION").into() }
+    }
+
+    /// Returns the encoding that the sender uses, or `None` if this binary does not support its version.
+    #[must_use]
+    pub fn encoding(&self) -> Option<Encoding> {
+        match self.version {
+            legacy::API_VERSION => Some(Encoding::Legacy),
+            VERSION => Some(Encoding::Current),
+            _ => None,
+        }
     }
 }
 
@@ -57,6 +77,7 @@ pub enum Request {
     /// Starts a run with the calling process, before it executes the user's program. Reply: `Registered`.
     Register {
         /// Whether to manage only this process, not its descendants.
+        #[serde(default, with = "added")]
         alone: bool,
     },
     /// Migrates a process. Reply: `Moved`, `Plan` or `Started`, possibly preceded by `Progress`.
@@ -94,7 +115,7 @@ pub enum Request {
         /// Name of the node.
         name: String,
     },
-    /// Requests the Raft status. Reply: `Raft`.
+    /// Requests the Raft status. Reply: `RaftStatus`.
     RaftStatus,
     /// Removes this node from the cluster permanently and stops its agent. Reply: `Revoked`.
     Leave,
@@ -118,8 +139,8 @@ pub enum Request {
     },
     /// Evicts all guest processes, because the machine's owner wants it back. Reply: `Ack`.
     Reclaim,
-    /// Asks for the best nodes on which to start a program. Reply: `Best`.
-    Best {
+    /// Asks for the best nodes on which to start a program. Reply: `BestNodes`.
+    BestNodes {
         /// Memory that the program needs, if known.
         memory_bytes: Option<u64>,
     },
@@ -177,9 +198,11 @@ pub enum Response {
     View(Box<View>),
     /// Reply to `Register`.
     Registered {
-        /// The mark that the process must apply to itself.
-        mark: RunMark,
+        /// The mark that the process must apply to itself. Agents of earlier releases send none.
+        #[serde(default, with = "added")]
+        mark: Option<RunMark>,
         /// Why the process is not managed, if it is not.
+        #[serde(default, with = "added")]
         unmanaged: Option<String>,
     },
     /// Intermediate reply to `Move`, while the migration is in progress.
@@ -231,7 +254,7 @@ pub enum Response {
     /// Reply to `TokenRevoke`, `NodeRevoke` and `Leave`.
     Revoked,
     /// Reply to `RaftStatus`.
-    Raft(Box<RaftReport>),
+    RaftStatus(Box<RaftReport>),
     /// Reply to `Pin`.
     Pinned {
         /// The node where the process is.
@@ -243,8 +266,8 @@ pub enum Response {
     Job(JobResponse),
     /// Reply to `Confine`, `Drain`, `Reclaim`, `Block` and `RotateCa`: the request was accepted.
     Ack,
-    /// Reply to `Best`.
-    Best {
+    /// Reply to `BestNodes`.
+    BestNodes {
         /// Node names, best first. Empty if no node has capacity.
         nodes: Vec<String>,
     },

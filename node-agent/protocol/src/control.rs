@@ -3,12 +3,16 @@
 //! The agent sends one request at a time and the warden replies. `Progress` frames may precede the reply to a move.
 //! Wardens outlive agents, so a restarted agent reconnects to the sockets that it finds.
 
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use migration::cpu::CpuFeatures;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
+use transport::wire::extensible;
 use transport::{Epoch, KeyHash, ProcessId};
+
+use crate::legacy;
 
 /// The home warden's offer of a family to a guest's agent, which passes it to the guest warden that it starts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -94,7 +98,7 @@ pub enum ToWarden {
     /// during a move.
     ///
     /// In a family that splits, a process that calls `exec` stays at home unless it is the only one, and the family comes home
-    /// before a process forks its third worker (see [`forking_parent`]). The setting is off in a new warden and lasts as long as
+    /// before a process forks its third worker (see [`RecallCause::Fork`]). The setting is off in a new warden and lasts as long as
     /// the warden does. Wardens that are older than this hang up, and their families never split.
     Split(bool),
     /// Asks a home warden, after `Prepare`, for the kernel requirements. The reply is `Requirements`. Older wardens
@@ -115,19 +119,47 @@ pub struct Requirements {
     pub rseq_bytes: u32,
 }
 
-/// Returns the reason that a warden records when the family came home so that `parent` could fork a pool of workers.
-#[must_use]
-pub fn fork_reason(parent: u32) -> String {
-    format!("{FORK_REASON}{parent}")
+/// The reason why a family must come home.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RecallCause {
+    /// The family needs this operation or resource, which is only available at home.
+    Need(Text),
+    /// The family splits, and this process is about to fork a pool of workers.
+    Fork(u32),
 }
 
-/// Returns the process that was about to fork, if `reason` came from [`fork_reason`].
-#[must_use]
-pub fn forking_parent(reason: &str) -> Option<u32> {
-    reason.strip_prefix(FORK_REASON)?.parse().ok()
+/// Formats the cause to follow the word "for".
+impl fmt::Display for RecallCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RecallCause::Need(what) => what.fmt(f),
+            RecallCause::Fork(parent) => write!(f, "the forked workers of process {parent}"),
+        }
+    }
 }
 
-const FORK_REASON: &str = "the forked workers of process ";
+/// The content of a home warden's [`CAME_HOME_FILE`](machine::config::CAME_HOME_FILE): a program has come home by itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Homecoming {
+    /// Command name, without arguments.
+    pub command: String,
+    /// Why the program had to come home.
+    pub cause: RecallCause,
+}
+
+impl Homecoming {
+    /// Returns the content of the file.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        extensible::encode(self).expect("a command name and a `Text` are far below the size limit")
+    }
+
+    /// Parses the file that a warden of any version has written.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Homecoming> {
+        extensible::decode(bytes).ok().or_else(|| legacy::parse_homecoming(bytes))
+    }
+}
 
 /// A warden's reply to an agent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -244,15 +276,4 @@ pub enum WardenRole {
     Home,
     /// The guest warden, which traces the bodies.
     Guest,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_return_for_a_fork_is_distinguished_from_others() {
-        assert_eq!(forking_parent(&fork_reason(4711)), Some(4711));
-        assert_eq!(forking_parent("clone with CLONE_VM"), None);
-    }
 }

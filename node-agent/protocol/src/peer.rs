@@ -8,17 +8,18 @@ use machine::procfs;
 use policy::balance::NodeNumber;
 use ports::names::Listing;
 use serde::{Deserialize, Serialize};
+use transport::wire::added;
 use transport::{Capabilities, KeyHash, NodeId, ProcessId};
 
 use crate::balance::{CapacityReply, CapacityRequest, RebalanceRequest};
 use crate::control::{Accept, Offer};
 use crate::view::{Closed, Flow, LoggedEvent, MoveInProgress, Process};
 
-mod details;
+mod accounting;
 mod ends;
 mod refusal;
 
-pub use details::{Details, GuestUsage, TaskUsage, TreeNode};
+pub use accounting::{Accounting, GuestUsage, TaskUsage};
 pub use ends::{EndId, OpenEnd};
 pub use refusal::{FAMILIES_MAX, Refusal, THREADS_MAX};
 
@@ -84,14 +85,12 @@ pub enum PeerRequest {
     },
     /// Lists the sender's ports. Reply: `Ack`. Sent only to nodes that advertise support for ports.
     Ports(Listing),
-    /// Requests the ends of pipes and connections that the receiver's programs hold. Reply: `Ends`. Sent only to nodes
+    /// Requests the ends of pipes and connections that the receiver's programs hold. Reply: `OpenEnds`. Sent only to nodes
     /// that advertise this capability.
-    Ends,
+    OpenEnds,
     /// Asks which of those ends are offloaded to direct channels. Reply: `OffloadedEnds`. Sent only to nodes that
     /// advertise this capability.
     OffloadedEnds,
-    /// Additional status that does not fit in `Report`. Reply: `Ack`. Sent only to nodes that manage process trees.
-    Details(Box<Details>),
     /// Terminates the processes that a job's finished tasks have left running on the receiver. Reply:
     /// `LeftoversKilled`. Sent only to nodes that manage process trees.
     KillLeftovers {
@@ -109,7 +108,7 @@ pub enum PeerRequest {
 pub enum PeerResponse {
     /// Reply to `Hello`.
     Hello(Hello),
-    /// Reply to `Report`, `Details`, `WardenGone` and `Ports`.
+    /// Reply to `Report`, `WardenGone` and `Ports`.
     Ack,
     /// Reply to `Place`: the guest warden that is now waiting for the family.
     Accepted(Accept),
@@ -129,8 +128,8 @@ pub enum PeerResponse {
     Capabilities(Capabilities),
     /// Reply to `Echo`: the echo socket, or `None` if no UDP port is free.
     Echo(Option<Echo>),
-    /// Reply to the `Ends` request.
-    Ends(Vec<OpenEnd>),
+    /// Reply to the `OpenEnds` request.
+    OpenEnds(Vec<OpenEnd>),
     /// Reply to `OffloadedEnds`: the inode numbers of those ends.
     OffloadedEnds(Vec<u64>),
     /// Reply to `KillLeftovers`: whether there were any leftover processes, or an error message.
@@ -215,6 +214,9 @@ pub struct Report {
     pub moves: Vec<MoveInProgress>,
     /// The node's latest events with their sequence numbers, oldest first.
     pub events: Vec<(u64, LoggedEvent)>,
+    /// Resource usage of tasks and guest families. `None` leaves that of the previous report in effect.
+    #[serde(default, with = "added")]
+    pub accounting: Option<Accounting>,
 }
 
 /// A node's load.

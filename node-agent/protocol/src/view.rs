@@ -1,17 +1,17 @@
 //! Plain view types: the data that the dashboard displays and the command line prints with `--json`.
 //!
-//! These types do not depend on the cluster code; the agent fills them in. Field names include the unit, and unknown
-//! values are `None`. Serialization skips no field, so formats without field names work too.
+//! The agent fills them in. Field names include the unit, and unknown values are `None`. The names appear in the JSON
+//! output, so they must not change.
 
 use serde::{Deserialize, Serialize};
+use transport::wire::added;
 
 mod activity;
 mod conversation;
-mod lineage;
+mod json;
 
-pub use activity::{EventLevel, LoggedEvent, MoveInProgress};
+pub use activity::{EventKind, EventLevel, LoggedEvent, MoveInProgress, came_home_text};
 pub use conversation::{Conversation, ConversationEnd};
-pub use lineage::Lineage;
 
 /// Version of these types; it changes when a reader of version 1 would misinterpret them.
 pub const VIEW_VERSION: u32 = 1;
@@ -40,11 +40,6 @@ pub struct View {
     pub events: Vec<LoggedEvent>,
     /// Migrations in progress.
     pub moves: Vec<MoveInProgress>,
-    /// The processes whose system calls at home are restricted while they are away.
-    pub confined: Vec<Confined>,
-    /// Parent, job and migration blocker of each process, where its home reports them.
-    #[serde(default)]
-    pub lineage: Vec<Lineage>,
 }
 
 impl Default for View {
@@ -59,21 +54,8 @@ impl Default for View {
             flows: Vec::new(),
             events: Vec::new(),
             moves: Vec::new(),
-            confined: Vec::new(),
-            lineage: Vec::new(),
         }
     }
-}
-
-/// How a process is confined while it is away.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Confined {
-    /// The confined process.
-    pub process: ProcessRef,
-    /// Name of the confinement profile.
-    pub profile: String,
-    /// Number of system calls refused since the process left home.
-    pub refused_calls: u64,
 }
 
 /// One machine of the cluster.
@@ -168,8 +150,6 @@ impl NodeState {
 }
 
 /// One process, identified by its PID at home.
-///
-/// Agents exchange this type, so it must never gain a field; put new data in [`View`] instead.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Process {
     /// PID at home.
@@ -202,6 +182,35 @@ pub struct Process {
     pub last_pause_us: Option<u64>,
     /// Number of completed migrations.
     pub moves: u32,
+    /// The position of the process in its run, if its home has reported it.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub lineage: Option<Lineage>,
+    /// How the process is confined while it is away. Only its home knows this.
+    #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
+    pub confinement: Option<Confinement>,
+}
+
+/// The parent and job of a process, and what prevents its migration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lineage {
+    /// PID of the parent at home, if the parent is managed too.
+    pub parent: Option<u32>,
+    /// The job or task that the process belongs to, such as `71` or `71_3`.
+    pub job: Option<String>,
+    /// Why the process cannot migrate, if known. The text is empty in reports, because it can contain file names.
+    #[serde(rename = "hold")]
+    pub obstacle: Option<String>,
+    /// Whether the process is pinned or was moved manually, so that load balancing leaves it alone.
+    pub pinned: bool,
+}
+
+/// How a process is confined while it is away.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Confinement {
+    /// Name of the confinement profile.
+    pub profile: String,
+    /// Number of system calls refused since the process left home.
+    pub refused_calls: u64,
 }
 
 impl Process {

@@ -7,6 +7,7 @@ use cluster::queue::TaskId;
 use cluster::swim::Datagram;
 use tokio::sync::{mpsc, oneshot};
 use transport::endpoint::Connection;
+use transport::text::Text;
 use transport::{Capabilities, NodeId};
 use wardens::control::WardenStatus;
 
@@ -52,7 +53,7 @@ pub(super) enum Event {
     /// A member has sent a request.
     PeerRequested { id: NodeId, request: PeerRequest, reply: oneshot::Sender<PeerResponse> },
     /// A join or certificate renewal request was granted, or refused with this reason.
-    JoinHandled { name: String, is_renewal: bool, from: SocketAddr, result: Result<(), String> },
+    JoinHandled { name: String, is_renewal: bool, from: SocketAddr, refusal: Option<Text> },
     /// The result of a status request to a warden.
     WardenStatusReceived { socket: PathBuf, status: Result<WardenStatus, WardenError> },
     /// A guest warden has reported the traffic on its direct channels.

@@ -29,9 +29,9 @@ impl Agent {
 
     /// Returns the connections between processes in the whole cluster, omitting nodes that do not reply.
     pub(super) fn connections(&self) -> impl Future<Output = Vec<Connection>> + use<> {
-        let extract = |response| if let PeerResponse::Ends(ends) = response { Some(ends) } else { None };
+        let extract = |response| if let PeerResponse::OpenEnds(ends) = response { Some(ends) } else { None };
         let homes =
-            self.collect_from_nodes((REPORTS_OPEN_ENDS, PeerRequest::Ends), extract, self.open_ends());
+            self.collect_from_nodes((REPORTS_OPEN_ENDS, PeerRequest::OpenEnds), extract, self.open_ends());
         async move { pair_ends(&homes.await) }
     }
 

@@ -11,6 +11,7 @@ use machine::client::ClientStream;
 use machine::exit::{ExitCode, Failure};
 use machine::shares::{Claim, Shares};
 use machine::sys::{Errno, peer, sockopt};
+use protocol::exchange;
 use tokio::net::unix::UCred;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
@@ -21,7 +22,7 @@ use super::AgentError;
 use super::Event;
 use super::access::Caller;
 use crate::api::jobs::{JobRequest, NewJob};
-use crate::api::{Greeting, Request, Response, VERSION};
+use crate::api::{Greeting, Request, Response};
 
 mod client_process;
 
@@ -80,14 +81,15 @@ async fn serve_client(
     events: mpsc::Sender<Event>,
 ) {
     let (mut reader, mut writer) = (Reader::new(&stream), Writer::new(&stream));
-    if writer.send(&Greeting::current(), &[]).await.is_err() {
+    let Ok(Ok(Some((greeting, _)))) = timeout(GREETING_TIMEOUT, reader.recv::<Greeting>()).await else {
+        return;
+    };
+    // A client of an unknown version is greeted too, so that it can report both versions.
+    let own_greeting = greeting.encoding().map_or_else(Greeting::current, Greeting::for_encoding);
+    if writer.send(&own_greeting, &[]).await.is_err() || greeting.encoding().is_none() {
         return;
     }
-    match timeout(GREETING_TIMEOUT, reader.recv::<Greeting>()).await {
-        Ok(Ok(Some((greeting, _)))) if greeting.version == VERSION => {}
-        _ => return,
-    }
-    while let Ok(Some((mut request, _))) = reader.recv::<Request>().await {
+    while let Some((mut request, encoding)) = exchange::recv_request(&mut reader, &mut writer).await {
         let (reply, mut responses) = mpsc::channel(RESPONSES_MAX);
         let refusal = match &mut request {
             Request::Job(JobRequest::Submit { job, .. }) => {
@@ -104,7 +106,10 @@ async fn serve_client(
             return;
         }
         while let Some(response) = responses.recv().await {
-            if !matches!(timeout(WRITE_TIMEOUT, writer.send(&response, &[])).await, Ok(Ok(()))) {
+            if !matches!(
+                timeout(WRITE_TIMEOUT, exchange::send(&mut writer, &response, encoding)).await,
+                Ok(Ok(()))
+            ) {
                 return;
             }
             if !matches!(response, Response::Progress { .. }) {
@@ -187,6 +192,7 @@ const CLIENTS_MAX: u64 = 512;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::VERSION;
     use crate::api::client::Client;
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use transport::NodeId;
 use transport::text::Text;
-use tui::model::{EventLevel, LoggedEvent, ProcessRef};
+use tui::model::{EventKind, EventLevel, LoggedEvent, ProcessRef};
 
 use super::report::bounds::bounded;
 
@@ -28,9 +28,9 @@ impl EventLog {
         subject: EventSubject,
         text: impl Into<Text>,
     ) {
-        let EventSubject { process, node } = subject;
+        let EventSubject { process, node, kind } = subject;
         let text = String::from(text.into());
-        let event = bounded(LoggedEvent { at_unix_ms, level, process, node, text });
+        let event = bounded(LoggedEvent { at_unix_ms, level, process, node, text, kind });
         tracing::info!(target: "event", "{}", event.text);
         self.last_own_sequence += 1;
         push_bounded(&mut self.own, OWN_EVENTS_MAX, (self.last_own_sequence, event.clone()));
@@ -78,26 +78,33 @@ impl EventLog {
 /// Level and text of an event about this node.
 pub(super) type Notice = (EventLevel, String);
 
-/// The process or node that an event concerns.
+/// The process or node that an event concerns, and what has happened to it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EventSubject {
     /// The process concerned, if any.
     pub(super) process: Option<ProcessRef>,
     /// The node concerned, if any.
     pub(super) node: Option<String>,
+    kind: EventKind,
 }
 
 impl EventSubject {
     /// Creates the subject for a node.
     #[must_use]
     pub(super) fn node(name: &str) -> EventSubject {
-        EventSubject { process: None, node: Some(name.into()) }
+        EventSubject { node: Some(name.into()), ..EventSubject::default() }
     }
 
     /// Creates the subject for a process, identified by its home and its PID there.
     #[must_use]
     pub(super) fn process(home: &str, pid: u32) -> EventSubject {
-        EventSubject { process: Some(ProcessRef { home: home.into(), pid }), node: None }
+        EventSubject { process: Some(ProcessRef { home: home.into(), pid }), ..EventSubject::default() }
+    }
+
+    /// Sets the kind of the event.
+    #[must_use]
+    pub(super) fn with_kind(self, kind: EventKind) -> EventSubject {
+        EventSubject { kind, ..self }
     }
 }
 

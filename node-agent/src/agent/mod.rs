@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use transport::endpoint::{AgentEndpoint, CODE_DONE};
 use transport::text::Text;
-use tui::model::EventLevel;
+use tui::model::{EventKind, EventLevel, Lineage};
 use wardens::confined;
 
 use access::Caller;
@@ -31,15 +31,16 @@ use node::Node;
 use node::cloned::probe_original;
 use peers::{Peers, push_load_sample};
 use programs::Programs;
-use protocol::PeerRequest;
+use protocol::Report;
 use report::Reporter;
+use report::bounds::report_request;
 
 mod access;
+mod accounting;
 mod background;
 pub mod balance;
 mod consensus;
 mod credentials;
-mod details;
 mod error;
 mod event;
 mod flows;
@@ -163,8 +164,8 @@ impl Agent {
             Event::IdentityChecked(examined) => self.on_identity_checked(*examined),
             Event::UnverifiedPeerRequest { request, reply } => self.on_unverified_request(&request, reply),
             Event::PeerRequested { id, request, reply } => self.on_peer_request(id, request, reply),
-            Event::JoinHandled { name, is_renewal, from, result } => {
-                self.on_join_handled(&name, is_renewal, from, result);
+            Event::JoinHandled { name, is_renewal, from, refusal } => {
+                self.on_join_handled(&name, is_renewal, from, refusal);
             }
             Event::ChannelTraffic { socket, round_trips_per_s } => {
                 self.programs.families.set_partners(&socket, round_trips_per_s)
@@ -225,21 +226,28 @@ impl Agent {
         let mut report = self.reporter.build(&mut self.programs, &self.moves, closed, disk_fails, events);
         self.balancer.apply_capacity(&mut report.sample);
         push_load_sample(&mut self.reporter.load_history, report.sample.cpu_percent);
-        let bounded_report = report::bounds::bounded_report(report.clone());
         self.reporter.report = report;
         self.with_jobs(Jobs::on_second);
         self.account_jobs();
-        let details = self.own_details();
+        self.send_reports();
+    }
+
+    fn send_reports(&mut self) {
+        let mut report = self.reporter.report.clone();
+        for process in &mut report.processes {
+            process.lineage =
+                Some(self.lineage(process.pid)).filter(|lineage| *lineage != Lineage::default());
+        }
+        let accounting = self.own_accounting();
         for (id, connection) in self.peers.next_report_recipients() {
-            let (report, details) = (bounded_report.clone(), self.details_for(id, &details));
+            let mut accounting = accounting.clone();
+            accounting.stays.retain(|stay| stay.family.home == id);
+            let request = report_request(Report { accounting: Some(accounting), ..report.clone() });
             tokio::spawn(async move {
                 // A peer that does not even acknowledge a report is dead or unreachable. Close the connection, so that
                 // it is redialled.
-                if peers::send_request(&connection, &PeerRequest::Report(Box::new(report))).await.is_err() {
+                if peers::send_request(&connection, &request).await.is_err() {
                     connection.close(CODE_DONE, "no reply to a status report");
-                } else if let Some(details) = details {
-                    // Lost details are sent again with the next report.
-                    let _ = peers::send_request(&connection, &PeerRequest::Details(Box::new(details))).await;
                 }
             });
         }
@@ -254,20 +262,15 @@ impl Agent {
         }
     }
 
-    fn on_join_handled(
-        &mut self,
-        name: &str,
-        is_renewal: bool,
-        from: SocketAddr,
-        result: Result<(), String>,
-    ) {
-        match result {
-            Ok(()) => {
+    fn on_join_handled(&mut self, name: &str, is_renewal: bool, from: SocketAddr, refusal: Option<Text>) {
+        match refusal {
+            None => {
                 let outcome = if is_renewal { "was issued a new certificate, at" } else { "joined from" };
                 let text = format!("{name} {outcome} {}", from.ip());
-                self.log_event(EventLevel::Info, EventSubject::node(name), text);
+                let kind = if is_renewal { EventKind::Other } else { EventKind::NodeJoined };
+                self.log_event(EventLevel::Info, EventSubject::node(name).with_kind(kind), text);
             }
-            Err(reason) => {
+            Some(reason) => {
                 let text = format!("{} asked to join and was refused: {reason}", from.ip());
                 self.log_event(EventLevel::Warning, EventSubject::default(), text);
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use machine::accounts::user_name;
 use machine::clock::unix_ms;
 use machine::procfs;
-use tui::model::{NodeState, Process, ProcessState, View};
+use tui::model::{Lineage, NodeState, Process, ProcessState, View};
 
 use super::Agent;
 use super::access::Caller;
@@ -59,12 +59,40 @@ impl Agent {
                 process.command = view::shorten(&managed.command_line);
             }
         }
-        self.programs.add_confined(&mut view);
+        self.programs.add_confinement(&mut view);
         self.add_lineage(&mut view, caller);
         if all {
             self.add_unmanaged(&mut view, caller);
         }
         view::fit_to_message(view)
+    }
+
+    /// Returns the parent, job, migration obstacle and pin of a process of this node.
+    pub(super) fn lineage(&self, pid: u32) -> Lineage {
+        let managed = &self.programs.managed;
+        let parent = managed.last_reading(pid).map(|observed| observed.process.parent);
+        Lineage {
+            parent: parent.filter(|parent| managed.get(*parent).is_some()),
+            job: self.programs.attempt_of(pid).map(|attempt| attempt.label.clone()),
+            obstacle: self.programs.migration_obstacle(pid),
+            pinned: self.programs.is_process_pinned(pid),
+        }
+    }
+
+    /// Adds the lineage of this node's processes, and hides the migration obstacles that the caller may not read.
+    fn add_lineage(&self, view: &mut View, caller: Caller) {
+        for process in &mut view.processes {
+            let managed = self.programs.managed.get(process.pid).filter(|_| process.home == view.node);
+            if managed.is_some() {
+                process.lineage = Some(self.lineage(process.pid));
+            }
+            if !managed.is_some_and(|managed| caller.is_allowed(Action::ReadCommand, managed.uid))
+                && let Some(Lineage { obstacle: Some(obstacle), .. }) = &mut process.lineage
+            {
+                *obstacle =
+                    format!("the process's owner can see the reason with `homing why` at {}", process.home);
+            }
+        }
     }
 
     /// Adds the processes of this node that are not managed but that the caller could migrate.
@@ -99,6 +127,8 @@ impl Agent {
             epoch: 0,
             last_pause_us: None,
             moves: 0,
+            lineage: None,
+            confinement: None,
         }));
     }
 }

@@ -129,10 +129,10 @@ impl Agent {
                 .require_root("cannot block or unblock guest processes")
                 .and_then(|()| self.with_balancer(|balancer, context| balancer.set_blocked(context, blocked)))
                 .map(|()| Response::Ack),
-            Request::Best { memory_bytes } => {
+            Request::BestNodes { memory_bytes } => {
                 let nodes =
                     self.with_balancer(|balancer, context| balancer.best_nodes(context, memory_bytes));
-                Ok(Response::Best { nodes })
+                Ok(Response::BestNodes { nodes })
             }
             Request::Pin { pid, pinned } => self.pin(caller, pid, pinned),
             Request::CaStatus => Ok(self.credentials.ca_report(&self.consensus.state())),
@@ -206,7 +206,7 @@ impl Agent {
         self.balancer.expect_workers(self.started.elapsed());
         let started = self.programs.start_run(&process, is_alone);
         let (mark, limit) = started.map_err(|error| Failure::new(ExitCode::NotStarted, summary, error))?;
-        Ok(Response::Registered { mark, unmanaged: limit.map(|limit| limit.to_string()) })
+        Ok(Response::Registered { mark: Some(mark), unmanaged: limit.map(|limit| limit.to_string()) })
     }
 
     /// Pins or unpins the run that contains a process.

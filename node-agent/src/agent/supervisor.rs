@@ -35,7 +35,6 @@ pub(super) use client::{
     WardenConnection, WardenError, is_listening, notify, partners, requirements, status,
 };
 pub(super) use udp_ports::{NoUdpPorts, UdpPorts};
-pub(super) use warden_files::Homecoming;
 
 /// Starts and finds this node's wardens, and holds the settings that they are started with.
 #[derive(Debug)]

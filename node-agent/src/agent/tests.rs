@@ -68,7 +68,7 @@ fn alpha() -> TestAgent {
     let identity = ca.issue("alpha", SystemTime::now()).unwrap();
     let options = Options {
         reserve: Reserve::default(),
-        versions: Versions::default(),
+        versions: Versions::for_agents(),
         balancing: BalancingOptions {
             enabled: true,
             cores: Some(4.0),

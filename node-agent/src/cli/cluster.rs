@@ -170,8 +170,8 @@ pub(super) async fn node(common: &Common, verb: NodeVerb) -> Result<(), Failure>
 
 pub(super) async fn raft_status(common: &Common, json: bool) -> Result<(), Failure> {
     match connect(common).await?.request(&Request::RaftStatus, |_, _| {}).await? {
-        Response::Raft(report) if json => print_json(&serde_json::json!({ "v": 1, "raft": report })),
-        Response::Raft(report) => print(&raft_table(&report, use_colour(common.color))),
+        Response::RaftStatus(report) if json => print_json(&serde_json::json!({ "v": 1, "raft": report })),
+        Response::RaftStatus(report) => print(&raft_table(&report, use_colour(common.color))),
         other => Err(unexpected(&other)),
     }
 }

@@ -77,8 +77,8 @@ pub(super) async fn block(common: &Common, blocks: bool) -> Result<(), Failure> 
 }
 
 pub(super) async fn best(common: &Common, memory_bytes: Option<u64>) -> Result<(), Failure> {
-    match connect(common).await?.request(&Request::Best { memory_bytes }, |_, _| {}).await? {
-        Response::Best { nodes } => match nodes.first() {
+    match connect(common).await?.request(&Request::BestNodes { memory_bytes }, |_, _| {}).await? {
+        Response::BestNodes { nodes } => match nodes.first() {
             Some(node) => print(&format!("{node}\n")),
             None => {
                 let failure = Failure::new(
@@ -190,6 +190,8 @@ mod tests {
             epoch: 1,
             last_pause_us: None,
             moves: 1,
+            lineage: None,
+            confinement: None,
             effects: 0,
         };
         let processes = vec![process(1, "alpha", "bravo"), process(2, "bravo", "alpha")];

@@ -178,7 +178,7 @@ fn serve(common: &Common, args: AgentArgs) -> Result<(), Failure> {
             shares_machine: args.part,
             owners: args.owner,
         },
-        versions: args.speak_version.map_or_else(Versions::default, Versions::with_newest),
+        versions: args.speak_version.map_or_else(Versions::for_agents, Versions::with_newest),
         program,
     };
     block_on(agent::serve(options))?.map_err(|error| {

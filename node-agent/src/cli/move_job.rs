@@ -41,14 +41,14 @@ pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), 
 /// Returns the processes of these tasks, highest CPU usage first.
 fn descendants(view: &View, tasks: &[(String, u32)]) -> Vec<u32> {
     let labels: HashSet<&String> = tasks.iter().map(|(label, _)| label).collect();
-    let own = view.lineage.iter().filter(|lineage| lineage.process.home == view.node);
-    let in_job = own.filter(|lineage| lineage.job.as_ref().is_some_and(|job| labels.contains(job)));
-    let pids: HashSet<u32> = in_job.map(|lineage| lineage.process.pid).collect();
-    let mut processes: Vec<_> = view
-        .processes
-        .iter()
-        .filter(|process| process.home == view.node && pids.contains(&process.pid))
-        .collect();
+    let mut processes: Vec<_> = view.processes.iter().filter(|process| process.home == view.node).collect();
+    processes.retain(|process| {
+        process
+            .lineage
+            .as_ref()
+            .and_then(|lineage| lineage.job.as_ref())
+            .is_some_and(|job| labels.contains(job))
+    });
     processes
         .sort_by(|one, other| other.cpu_percent.unwrap_or(0.0).total_cmp(&one.cpu_percent.unwrap_or(0.0)));
     processes.into_iter().map(|process| process.pid).collect()

@@ -2,23 +2,20 @@
 
 use std::collections::{HashMap, HashSet};
 
-use tui::model::{Lineage, Process, ProcessRef, View};
+use tui::model::{Process, ProcessRef, View};
 
 /// A process and its depth in the tree.
 pub(super) struct Row<'a> {
     pub(super) process: &'a Process,
-    pub(super) lineage: Option<&'a Lineage>,
     pub(super) depth: usize,
 }
 
 /// Returns every process once, each followed by its descendants. Siblings keep their order.
 pub(super) fn rows(view: &View) -> Vec<Row<'_>> {
-    let lineages: HashMap<&ProcessRef, &Lineage> =
-        view.lineage.iter().map(|one| (&one.process, one)).collect();
     let listed: HashSet<ProcessRef> = view.processes.iter().map(Process::id).collect();
     let mut children: HashMap<Option<ProcessRef>, Vec<&Process>> = HashMap::new();
     for process in &view.processes {
-        let parent = lineages.get(&process.id()).and_then(|lineage| lineage.parent);
+        let parent = process.lineage.as_ref().and_then(|lineage| lineage.parent);
         let parent = parent.map(|pid| ProcessRef { home: process.home.clone(), pid });
         children.entry(parent.filter(|parent| listed.contains(parent))).or_default().push(process);
     }
@@ -28,7 +25,7 @@ pub(super) fn rows(view: &View) -> Vec<Row<'_>> {
     let (mut rows, mut shown) = (Vec::new(), HashSet::new());
     while let Some((process, depth)) = stack.pop() {
         if shown.insert(process.id()) {
-            rows.push(Row { process, lineage: lineages.get(&process.id()).copied(), depth });
+            rows.push(Row { process, depth });
             let below = children.remove(&Some(process.id())).unwrap_or_default();
             stack.extend(below.into_iter().rev().map(|child| (child, depth + 1)));
         }
@@ -38,7 +35,7 @@ pub(super) fn rows(view: &View) -> Vec<Row<'_>> {
 
 #[cfg(test)]
 mod tests {
-    use tui::model::ProcessState;
+    use tui::model::{Lineage, ProcessState};
 
     use super::*;
 
@@ -64,14 +61,9 @@ mod tests {
                 epoch: 0,
                 last_pause_us: None,
                 moves: 0,
+                lineage: Some(Lineage { parent, ..Lineage::default() }),
+                confinement: None,
             };
-            view.lineage.push(Lineage {
-                process: process.id(),
-                parent,
-                job: None,
-                hold: None,
-                pinned: false,
-            });
             view.processes.push(process);
         }
         let shown: Vec<_> = rows(&view).iter().map(|row| (row.process.pid, row.depth)).collect();

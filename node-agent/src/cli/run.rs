@@ -5,6 +5,7 @@ use std::path::Path;
 
 use cluster::queue::TaskId;
 use machine::exit::{ExitCode, Failure};
+use machine::mark::RunMark;
 
 use super::args::{Common, RunArgs};
 use super::output::warn;
@@ -33,7 +34,7 @@ pub(super) async fn register(common: &Common, args: &RunArgs) -> Result<(), Fail
             warn(common, &failure.next("list the managed processes: homing ps"));
         }
         // Without the mark, descendants are still found through their parents.
-        let _ = mark.apply();
+        let _ = mark.map(RunMark::apply);
         let Some(profile) = args.confine else { return Ok(()) };
         match client.request(&Request::Confine(profile), |_, _| {}).await? {
             Response::Ack => Ok(()),

@@ -6,20 +6,20 @@ use std::time::Duration;
 use machine::exit::Failure;
 use time::{OffsetDateTime, UtcOffset};
 use tui::escape;
-use tui::model::{Confined, LoggedEvent, Node, ProcessState, View};
+use tui::model::{Confinement, EventKind, LoggedEvent, Node, ProcessState, View, came_home_text};
 
 use super::args::{Common, EventsArgs, PsArgs};
 use super::process_tree::{self, Row};
 use super::table::{self, Align, Column, Table};
 use super::{WATCH_INTERVAL, connect, print, print_json, print_table, repeat, run_verb, use_colour};
 use crate::api::client::{Client, unexpected};
-use crate::api::{CAME_HOME, Request, Response};
+use crate::api::{Request, Response};
 
 pub(super) fn ps(common: &Common, args: &PsArgs) -> Result<(), Failure> {
     let print_once = || async {
         let view = view(&mut connect(common).await?, args.all).await?;
         if args.json {
-            return print_json(&view);
+            return print_json(&view.as_json());
         }
         print_table(common, args.watch, &processes(&view, use_colour(common.color)))
     };
@@ -29,7 +29,7 @@ pub(super) fn ps(common: &Common, args: &PsArgs) -> Result<(), Failure> {
 pub(super) async fn nodes(common: &Common, json: bool) -> Result<(), Failure> {
     let view = view(&mut connect(common).await?, false).await?;
     if json {
-        return print_json(&view);
+        return print_json(&view.as_json());
     }
     let mut table = Table::new(NODE_COLUMNS);
     view.nodes.iter().for_each(|node| table.row(node_row(node)));
@@ -67,7 +67,7 @@ fn processes(view: &View, colourful: bool) -> table::RenderedTable {
     table.render(colourful)
 }
 
-fn process_row(view: &View, &Row { process, lineage, depth }: &Row<'_>) -> Vec<String> {
+fn process_row(view: &View, &Row { process, depth }: &Row<'_>) -> Vec<String> {
     let active_move = view.moves.iter().find(|moving| moving.process == process.id());
     let at = match active_move {
         Some(moving) => format!(">{}", moving.to),
@@ -81,15 +81,20 @@ fn process_row(view: &View, &Row { process, lineage, depth }: &Row<'_>) -> Vec<S
         }
         (None, None) => None,
     };
-    let confined = view.confined.iter().find(|confined| confined.process == process.id());
-    let confined = confined.map(|Confined { profile, refused_calls, .. }| match refused_calls {
-        0 => format!("confined to {profile}"),
-        count => format!("confined to {profile}, {} refused", table::count(*count, "call", "s")),
-    });
+    let confined =
+        process.confinement.as_ref().map(|Confinement { profile, refused_calls }| match refused_calls {
+            0 => format!("confined to {profile}"),
+            count => format!("confined to {profile}, {} refused", table::count(*count, "call", "s")),
+        });
     let last_event = view.events.iter().rfind(|event| event.process.as_ref() == Some(&process.id()));
-    let returned = last_event.and_then(|event| Some(event.text[event.text.find(CAME_HOME)?..].to_owned()));
+    let returned = match last_event.map(|event| &event.kind) {
+        Some(EventKind::CameHome { cause }) => Some(came_home_text(cause)),
+        _ => None,
+    };
+    let lineage = process.lineage.as_ref();
     let pinned = lineage.filter(|lineage| lineage.pinned).map(|_| "pinned".to_owned());
-    let obstacle = lineage.and_then(|lineage| Some(format!("cannot migrate: {}", lineage.hold.as_ref()?)));
+    let obstacle =
+        lineage.and_then(|lineage| Some(format!("cannot migrate: {}", lineage.obstacle.as_ref()?)));
     let notes: Vec<String> =
         last_move.into_iter().chain(returned).chain(confined).chain(pinned).chain(obstacle).collect();
     let indent = "  ".repeat(depth.min(DEPTH_SHOWN));

@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{interval, sleep, timeout};
 use tui::model::ProcessRef;
 use tui::terminal::Terminal;
-use tui::{App, Event, Request as DashboardCommand, Theme};
+use tui::{App, Event, Outcome, Request as DashboardCommand, Theme};
 
 use super::args::{Color, Common};
 use super::flows::FlowMeter;
@@ -63,9 +63,10 @@ pub(super) fn show(
     let on_command = |command: DashboardCommand| {
         let (common, events, node) = (common.clone(), events.clone(), node.clone());
         std::thread::spawn(move || {
-            let result = execute(&common, &node, &command).map_err(|failure| failure.to_string());
+            let outcome = execute(&common, &node, &command)
+                .map_or_else(|failure| Outcome::Failed(failure.to_string()), Outcome::Done);
             // The dashboard may have exited in the meantime.
-            let _ = events.send(Event::RequestDone(command, result));
+            let _ = events.send(Event::RequestDone(command, outcome));
         });
     };
     tui::run(terminal, App::new(theme, offset.whole_seconds()), &received, on_command)

@@ -55,6 +55,9 @@ pub enum FrameError {
     /// The stream ended in the middle of a frame.
     #[error("stream ended inside a frame, {0} bytes into it")]
     Truncated(usize),
+    /// The peer has replied that it does not know the request.
+    #[error("the request is not supported by the peer's version of homing")]
+    Unsupported,
     /// An earlier `send` was cancelled or failed halfway, so the peer could not find the start of this frame.
     #[error("stream is unusable: an earlier frame was only partly sent")]
     Torn,

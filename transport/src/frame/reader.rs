@@ -48,7 +48,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok(parse_lengths(&self.buffer)?.map(|(header, tail)| LENGTHS_BYTES + header + tail))
     }
 
-    async fn recv_raw(&mut self) -> Result<Option<(Bytes, Bytes)>, FrameError> {
+    /// Like [`Reader::recv`], but returns the header without decoding it.
+    ///
+    /// # Errors
+    /// See [`Reader::recv`].
+    pub async fn recv_raw(&mut self) -> Result<Option<(Bytes, Bytes)>, FrameError> {
         let Some(needed) = self.peek_frame_len().await? else { return Ok(None) };
         while self.buffer.len() < needed {
             self.read_more(needed).await?;

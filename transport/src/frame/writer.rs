@@ -4,8 +4,8 @@ use bytes::Bytes;
 use serde::Serialize;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
-use super::{FrameError, LENGTHS_BYTES, TAIL_BYTES_MAX};
-use crate::wire;
+use super::{FrameError, HEADER_BYTES_MAX, LENGTHS_BYTES, TAIL_BYTES_MAX};
+use crate::wire::{self, WireError};
 
 /// Sends frames on any byte stream.
 ///
@@ -31,7 +31,28 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     /// # Errors
     /// See [`FrameError`].
     pub async fn send<T: Serialize>(&mut self, message: &T, tail: &[u8]) -> Result<(), FrameError> {
-        self.encode_header(message, tail.len())?;
+        self.encode_header(|buffer| wire::encode(message, buffer), tail.len())?;
+        self.write_frame(tail).await
+    }
+
+    /// Like [`Writer::send`], with a header that is already encoded.
+    ///
+    /// # Errors
+    /// See [`FrameError`].
+    pub async fn send_raw(&mut self, header: &[u8], tail: &[u8]) -> Result<(), FrameError> {
+        if header.len() > HEADER_BYTES_MAX {
+            return Err(FrameError::Message(WireError::TooLong));
+        }
+        let copy = |buffer: &mut Vec<u8>| {
+            buffer.extend_from_slice(header);
+            Ok(())
+        };
+        self.encode_header(copy, tail.len())?;
+        self.write_frame(tail).await
+    }
+
+    /// Writes the header in the buffer, followed by the tail.
+    async fn write_frame(&mut self, tail: &[u8]) -> Result<(), FrameError> {
         let is_inline = tail.len() <= TAIL_COPIED_BYTES_MAX;
         if is_inline {
             self.buffer.extend_from_slice(tail);
@@ -55,7 +76,11 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     }
 
     /// Puts the lengths and the header into the buffer.
-    fn encode_header<T: Serialize>(&mut self, message: &T, tail_bytes: usize) -> Result<(), FrameError> {
+    fn encode_header(
+        &mut self,
+        encode: impl FnOnce(&mut Vec<u8>) -> Result<(), WireError>,
+        tail_bytes: usize,
+    ) -> Result<(), FrameError> {
         if self.torn {
             return Err(FrameError::Torn);
         }
@@ -63,7 +88,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
             checked_length(tail_bytes, TAIL_BYTES_MAX).ok_or(FrameError::TailTooLong(tail_bytes))?;
         self.buffer.clear();
         self.buffer.resize(LENGTHS_BYTES, 0);
-        wire::encode(message, &mut self.buffer).map_err(FrameError::Message)?;
+        encode(&mut self.buffer).map_err(FrameError::Message)?;
         let header_bytes = self.buffer.len() - LENGTHS_BYTES;
         let header_length = u32::try_from(header_bytes).expect("the wire limit is far below 4 GiB");
         self.buffer[..4].copy_from_slice(&header_length.to_le_bytes());
@@ -89,7 +114,7 @@ impl Writer<quinn::SendStream> {
         if tail.len() <= TAIL_COPIED_BYTES_MAX {
             return self.send(message, &tail).await;
         }
-        self.encode_header(message, tail.len())?;
+        self.encode_header(|buffer| wire::encode(message, buffer), tail.len())?;
         let head = Bytes::copy_from_slice(&self.buffer);
         self.torn = true;
         let written = self.stream.write_all_chunks(&mut [head, tail]).await;

@@ -6,8 +6,8 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess,
-    Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
 };
 
 /// Maximum nesting depth of lists, maps, options and enum variants.
@@ -146,8 +146,13 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Limited<V> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<V::Value, A::Error> {
         check_length(items.size_hint().unwrap_or(0), ITEMS_MAX)?;
-        let items = self.same(items);
-        self.inner.visit_seq(items)
+        let mut items = self.same(items);
+        let value = self.inner.visit_seq(&mut items)?;
+        // Skip the fields that a newer version has appended. With bincode, none is ever left.
+        while items.size_hint().is_some_and(|left| left > 0)
+            && items.inner.next_element::<IgnoredAny>()?.is_some()
+        {}
+        Ok(value)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {

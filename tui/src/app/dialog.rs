@@ -31,7 +31,7 @@ pub(crate) enum Dialog {
     /// Input field for the process filter.
     Filter { text: String },
     /// The agent's explanation of where the process can migrate; `reply` is `None` until it arrives.
-    Why { process: ProcessRef, reply: Option<Result<String, String>>, scroll: usize },
+    Why { process: ProcessRef, reply: Option<String>, scroll: usize },
 }
 
 /// Result of passing a key to a dialog.

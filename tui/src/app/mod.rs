@@ -12,7 +12,7 @@ use crate::app::cursor::Cursor;
 use crate::app::dialog::Dialog;
 use crate::app::filter::Filter;
 use crate::app::sort::Sort;
-use crate::event::{Event, Request};
+use crate::event::{Event, Outcome, Request};
 use crate::model::{Conversation, Node, Process, ProcessRef, VIEW_VERSION, View};
 use crate::theme::Theme;
 
@@ -99,8 +99,8 @@ pub fn update(app: &mut App, event: Event) -> Option<Request> {
             app.unreachable = Some(reason);
             None
         }
-        Event::RequestDone(request, result) => {
-            app.request_done(&request, result);
+        Event::RequestDone(request, outcome) => {
+            app.request_done(&request, outcome);
             None
         }
         Event::Stop => Some(Request::Quit),
@@ -209,17 +209,18 @@ impl App {
         self.node.sync(&self.node_rows());
     }
 
-    fn request_done(&mut self, request: &Request, result: Result<String, String>) {
+    fn request_done(&mut self, request: &Request, outcome: Outcome) {
         if let (Request::Why { process: requested }, Some(Dialog::Why { process, reply, .. })) =
             (request, self.dialog.as_mut())
             && requested == process
         {
-            *reply = Some(result);
+            let (Outcome::Done(text) | Outcome::Failed(text)) = outcome;
+            *reply = Some(text);
             return;
         }
-        match result {
-            Ok(text) => self.notify(text),
-            Err(reason) => self.warn(format!("{request}: {reason}")),
+        match outcome {
+            Outcome::Done(text) => self.notify(text),
+            Outcome::Failed(reason) => self.warn(format!("{request}: {reason}")),
         }
     }
 

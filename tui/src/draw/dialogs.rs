@@ -24,11 +24,7 @@ pub(super) fn dialog(buffer: &mut Buffer, app: &App, dialog: &Dialog) {
             draw_text_dialog(buffer, app, &title, &lines, *scroll);
         }
         Dialog::Why { process, reply, scroll } => {
-            let line = match reply {
-                None => "querying the nodes...",
-                Some(Ok(text)) => text,
-                Some(Err(reason)) => reason,
-            };
+            let line = reply.as_deref().unwrap_or("querying the nodes...");
             draw_text_dialog(
                 buffer,
                 app,

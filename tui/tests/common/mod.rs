@@ -199,6 +199,8 @@ fn process(
         epoch: u64::from(moved),
         last_pause_us: moved.then_some(11_300),
         moves: u32::from(moved),
+        lineage: None,
+        confinement: None,
     }
 }
 
@@ -213,5 +215,6 @@ fn event(age_ms: u64, level: EventLevel, pid: Option<u32>, node: Option<&str>, t
         process: pid.map(|pid| ProcessRef { home: "alpha".into(), pid }),
         node: node.map(Into::into),
         text: text.into(),
+        kind: Default::default(),
     }
 }

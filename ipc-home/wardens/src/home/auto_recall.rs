@@ -14,20 +14,12 @@ use transport::text::Text;
 use super::events::Event;
 use super::{HomeWarden, cooldown};
 use crate::common::write_atomically;
-use crate::control::fork_reason;
+use crate::control::Homecoming;
+pub(super) use crate::control::RecallCause;
 
 /// Error for an attempt to bring a confined family home.
 pub(super) const CONFINED: &str =
     "it is confined, and code returning from the guest would run unconfined on the home node";
-
-/// The reason why a family must come home.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum RecallCause {
-    /// The family needs this operation or resource, which is only available at home.
-    Need(Text),
-    /// The family splits, and this process is about to fork a pool of workers.
-    Fork(u32),
-}
 
 /// The state of automatic recalls: the pending cause and the outcome of earlier attempts.
 #[derive(Debug, Default)]
@@ -106,7 +98,7 @@ impl HomeWarden {
         let Some(cause) = self.auto_recall.cause.take() else { return };
         let (what, cooldown_pid) = match &cause {
             RecallCause::Need(what) => (what.to_string(), self.pid),
-            RecallCause::Fork(parent) => (fork_reason(*parent), *parent),
+            RecallCause::Fork(parent) => (cause.to_string(), *parent),
         };
         if self.is_away() {
             self.auto_recall.is_in_progress = true;
@@ -126,7 +118,7 @@ impl HomeWarden {
             AutoRecall { returned_in: Some(self.placement().epoch()), ..AutoRecall::default() };
         let command = procfs::command(self.pid).unwrap_or_default();
         let report = self.settings.control.with_extension(CAME_HOME_FILE);
-        let written = write_atomically(&report, format!("{command}\n{what}"))
+        let written = write_atomically(&report, Homecoming { command, cause }.encode())
             .and_then(|()| cooldown::begin(self.wardens_dir(), cooldown_pid, &what));
         if let Err(error) = written {
             tracing::warn!(%error, "cannot record why the program came home");

@@ -12,6 +12,8 @@ use tokio::time::{sleep, timeout};
 use transport::frame::{FrameError, Reader, Writer};
 
 use super::{Greeting, Request, Response, VERSION};
+use crate::exchange::{self, Encoding};
+use crate::legacy;
 
 /// A connection to the agent that has completed the version handshake.
 #[derive(Debug)]
@@ -20,20 +22,26 @@ pub struct Client {
     /// PID of the agent in the client's PID namespace.
     agent_pid: Option<i32>,
     is_reply_pending: bool,
+    /// The encoding that the agent has announced in its greeting.
+    encoding: Encoding,
     reader: Reader<OwnedReadHalf>,
     writer: Writer<OwnedWriteHalf>,
 }
 
 impl Client {
-    /// Connects to the agent and checks that it has the same protocol version.
+    /// Connects to the agent and negotiates the protocol version.
     ///
     /// # Errors
-    /// `NoAgent` if no agent replies, `Version` if the agent has another protocol version.
+    /// `NoAgent` if no agent replies, `Version` if the agent has an unknown protocol version.
     pub async fn connect(socket: &Path) -> Result<Client, Failure> {
         let started = Instant::now();
+        let mut offered = Encoding::Current;
         loop {
-            if let Some(client) = Client::handshake(socket).await? {
-                return Ok(client);
+            match Client::handshake(socket, offered).await? {
+                Some(client) if client.encoding == offered => return Ok(client),
+                // An agent of an earlier release announces its version and disconnects, so offer that version next.
+                Some(client) => offered = client.encoding,
+                None => {}
             }
             if started.elapsed() > BUSY_RETRY_TIMEOUT {
                 let what = format!("cannot talk to the agent at {}", socket.display());
@@ -47,7 +55,7 @@ impl Client {
 
     /// Connects and exchanges greetings. Returns `None` if the agent closes the connection without a greeting, as it
     /// does when it is overloaded. No request has been sent at that point.
-    async fn handshake(socket: &Path) -> Result<Option<Client>, Failure> {
+    async fn handshake(socket: &Path, offered: Encoding) -> Result<Option<Client>, Failure> {
         let stream = UnixStream::connect(socket).await.map_err(|error| unreachable_agent(socket, &error))?;
         let agent_pid = stream.peer_cred().ok().and_then(|agent| agent.pid());
         let (reader, writer) = stream.into_split();
@@ -55,10 +63,11 @@ impl Client {
             socket: socket.to_owned(),
             agent_pid,
             is_reply_pending: false,
+            encoding: offered,
             reader: Reader::new(reader),
             writer: Writer::new(writer),
         };
-        if client.writer.send(&Greeting::current(), &[]).await.is_err() {
+        if client.writer.send(&Greeting::for_encoding(offered), &[]).await.is_err() {
             return Ok(None);
         }
         let greeting = timeout(GREETING_TIMEOUT, client.reader.recv::<Greeting>()).await;
@@ -68,44 +77,51 @@ impl Client {
             Ok(Err(error)) => return Err(client.transport_failure(&error)),
             Ok(Ok(Some((greeting, _)))) => greeting,
         };
-        if greeting.version != VERSION {
+        let Some(encoding) = greeting.encoding() else {
             let why = format!(
                 "the agent is homing {} (interface {}), this command is homing {} (interface {VERSION})",
                 greeting.program,
                 greeting.version,
                 env!("CARGO_PKG_VERSION"),
             );
-            let next = "restart the agent with the installed version; migrated programs are not affected";
-            return Err(Failure::new(ExitCode::Version, client.error_summary(), why).next(next));
-        }
-        Ok(Some(client))
+            return Err(client.version_failure(why));
+        };
+        Ok(Some(Client { encoding, ..client }))
     }
 
     /// Sends a request and returns its final response. `Progress` responses are passed to `on_progress`.
     ///
     /// # Errors
-    /// The failure that the agent reports, or `NoAgent` if the connection is lost.
+    /// The failure that the agent reports, `NoAgent` if the connection is lost, or `Version` if the agent is
+    /// too old for the request.
     pub async fn request(
         &mut self,
         request: &Request,
         mut on_progress: impl FnMut(u32, u64),
     ) -> Result<Response, Failure> {
+        if let Some(option) =
+            legacy::unsupported_option(request).filter(|_| self.encoding == Encoding::Legacy)
+        {
+            return Err(
+                self.version_failure(format!("the agent's version of homing does not support {option}"))
+            );
+        }
         // Stays set if the connection is lost before the final response.
         self.is_reply_pending = true;
-        self.writer.send(request, &[]).await.map_err(|error| self.transport_failure(&error))?;
-        loop {
-            match self.reader.recv::<Response>().await.map_err(|error| self.transport_failure(&error))? {
-                None => return Err(self.closed_failure()),
-                Some((Response::Progress { round, bytes_sent }, _)) => on_progress(round, bytes_sent),
-                Some((response, _)) => {
-                    self.is_reply_pending = false;
-                    return match response {
-                        Response::Failed(failure) => Err(failure),
-                        response => Ok(response),
-                    };
-                }
+        let sent = exchange::send(&mut self.writer, request, self.encoding).await;
+        sent.map_err(|error| self.transport_failure(&error))?;
+        let result = loop {
+            match exchange::recv_reply(&mut self.reader).await {
+                Ok(Some(Response::Progress { round, bytes_sent })) => on_progress(round, bytes_sent),
+                Ok(Some(Response::Failed(failure))) => break Err(failure),
+                Ok(Some(response)) => break Ok(response),
+                Ok(None) => return Err(self.closed_failure()),
+                Err(error @ FrameError::Unsupported) => break Err(self.version_failure(error)),
+                Err(error) => return Err(self.transport_failure(&error)),
             }
-        }
+        };
+        self.is_reply_pending = false;
+        result
     }
 
     /// Returns whether the connection was lost before the agent replied to the last request. If so, it is unknown
@@ -124,6 +140,11 @@ impl Client {
 
     fn error_summary(&self) -> String {
         format!("cannot talk to the agent at {}", self.socket.display())
+    }
+
+    fn version_failure(&self, why: impl std::fmt::Display) -> Failure {
+        Failure::new(ExitCode::Version, self.error_summary(), why)
+            .next("restart the agent with the installed version; migrated programs are not affected")
     }
 
     fn transport_failure(&self, error: &FrameError) -> Failure {

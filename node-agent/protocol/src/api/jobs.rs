@@ -1,10 +1,9 @@
 //! Requests and responses about submitted jobs.
 
-use cluster;
 use cluster::queue::{Bytes, Owner, Spec, TaskId};
-use serde::{Deserialize, Serialize};
-
 use jobs::output::{OutputChunk, Stream};
+use serde::{Deserialize, Serialize};
+use transport::wire::added;
 
 /// A query or command about jobs. A job is identified by its number, by `JOB_INDEX` or by its name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,6 +79,7 @@ pub struct NewJob {
     /// Whether the user did not specify a home, so that the default applies.
     pub usual_home: bool,
     /// Memory that all processes of a task may use together.
+    #[serde(default, with = "added")]
     pub memory_limit_bytes: Option<u64>,
     /// Jobs that must have succeeded before this one starts.
     pub after: Vec<String>,
@@ -177,14 +177,19 @@ pub struct JobRow {
     /// End time, in milliseconds since 1970-01-01 UTC.
     pub ended_unix_ms: Option<u64>,
     /// Memory that all processes of a task may use together.
+    #[serde(default, with = "added")]
     pub memory_limit_bytes: Option<u64>,
     /// Number of the job's processes.
+    #[serde(default, with = "added")]
     pub processes: u32,
     /// The nodes on which those processes run, busiest first.
+    #[serde(default, with = "added")]
     pub nodes: Vec<String>,
     /// CPU time of the tasks that have processes, across nodes.
+    #[serde(default, with = "added")]
     pub cpu_time_ms: Option<u64>,
     /// Memory that those tasks use, across nodes.
+    #[serde(default, with = "added")]
     pub memory_used_bytes: Option<u64>,
 }
 

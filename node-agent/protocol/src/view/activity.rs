@@ -1,8 +1,11 @@
 //! View types for logged events and migrations in progress.
 
 use serde::{Deserialize, Serialize};
+use transport::text::Text;
+use transport::wire::added;
 
 use super::ProcessRef;
+use crate::control::RecallCause;
 
 /// An entry in the event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +20,71 @@ pub struct LoggedEvent {
     pub node: Option<String>,
     /// The complete message, including its subject and the reason.
     pub text: String,
+    /// What has happened, for programs to read.
+    #[serde(default, with = "added::or_default", skip_serializing_if = "added::not_in_json")]
+    pub kind: EventKind,
+}
+
+/// What has happened to the process or node of a [`LoggedEvent`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EventKind {
+    /// An event that only its text describes, or whose kind is newer than the reader.
+    #[default]
+    Other,
+    /// A migration that a user requested has started.
+    MigrationStarted {
+        /// The source node.
+        from: String,
+        /// The target node.
+        to: String,
+    },
+    /// A migration has completed.
+    Migrated {
+        /// The source node.
+        from: String,
+        /// The target node.
+        to: String,
+        /// The epoch that the migration started.
+        epoch: u64,
+        /// How long the process was paused, in microseconds.
+        pause_us: u64,
+        /// The load balancer's reason, or `None` if a user requested the migration.
+        reason: Option<Text>,
+    },
+    /// A migration that a user requested has failed.
+    MigrationFailed {
+        /// The source node.
+        from: String,
+        /// The target node.
+        to: String,
+    },
+    /// The process has come home by itself.
+    CameHome {
+        /// Why it had to.
+        cause: RecallCause,
+    },
+    /// The process was lost while it was away.
+    ProcessLost,
+    /// A warden of the process was killed.
+    WardenDied,
+    /// The node has joined the cluster.
+    NodeJoined,
+    /// A connection to the node was established.
+    NodeConnected,
+    /// The connection to the node was closed.
+    NodeDisconnected,
+    /// An attempt to connect to the node has failed.
+    NodeUnreachable,
+    /// The node has restarted and lost its processes.
+    NodeRestarted,
+    /// The node was removed from the cluster.
+    NodeRemoved,
+}
+
+/// Describes a return home, for its event and for `homing ps`. Earlier releases search events for this wording.
+#[must_use]
+pub fn came_home_text(cause: &RecallCause) -> String {
+    format!("came home by itself, for {cause}")
 }
 
 /// Severity of an event.

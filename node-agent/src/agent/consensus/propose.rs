@@ -19,7 +19,7 @@ pub(in crate::agent) async fn raft_status(participant: &cluster::Participant) ->
     let status = participant.status().await.map_err(|error| proposal_failure(summary, &error))?;
     let state = participant.handle().state().borrow().clone();
     let names = state.membership.servers().map(|(id, node)| (raft_id(id), node.name.clone())).collect();
-    Ok(Response::Raft(Box::new(RaftReport { status, applied: state.applied(), servers: names })))
+    Ok(Response::RaftStatus(Box::new(RaftReport { status, applied: state.applied(), servers: names })))
 }
 
 /// Permanently removes a node from the cluster.

@@ -273,9 +273,9 @@ pub(in crate::agent) async fn serve(
                 Ok(JoinReply::Granted(_)) => None,
             };
             // A node that was granted a certificate is a member, even if the exchange failed afterwards.
-            let result = reason.filter(|_| !granted).map_or(Ok(()), Err);
+            let refusal = reason.filter(|_| !granted).map(Text::from);
             // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::JoinHandled { name, is_renewal, from, result }).await;
+            let _ = events.send(Event::JoinHandled { name, is_renewal, from, refusal }).await;
         });
     }
 }

@@ -101,7 +101,7 @@ impl Jobs {
             .for_each(|capacity| capacity.is_drained = cluster_state.drains.get(capacity.id).is_some());
         for capacity in &mut capacities {
             let reported =
-                context.peers.details(capacity.id).into_iter().flat_map(|details| &details.immobile);
+                context.peers.accounting(capacity.id).into_iter().flat_map(|accounting| &accounting.immobile);
             let local = self.usage.immobile.keys().filter(|_| capacity.id == self.me.id);
             let jobs =
                 reported.map(|(job, _)| job).chain(local).filter_map(|job| cluster_state.queue.job(*job));

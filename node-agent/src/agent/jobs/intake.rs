@@ -9,7 +9,7 @@ use machine::exit::{ExitCode, Failure, error_chain};
 
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
-use crate::agent::details::MANAGES_TREES;
+use crate::agent::accounting::MANAGES_TREES;
 use crate::api::jobs::NewJob;
 use jobs::share::PendingSubmissions;
 use jobs::{capacity, launch};

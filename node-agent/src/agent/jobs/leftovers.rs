@@ -17,7 +17,7 @@ use super::error::TaskError;
 use super::requests::respond;
 use super::{Context, Jobs, intake, peers};
 use crate::agent::Reply;
-use crate::agent::details::MANAGES_TREES;
+use crate::agent::accounting::MANAGES_TREES;
 use crate::agent::protocol::{PeerRequest, PeerResponse};
 use crate::api::jobs::JobResponse;
 

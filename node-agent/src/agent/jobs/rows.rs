@@ -12,8 +12,8 @@ use transport::NodeId;
 
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
-use crate::agent::details::TaskUsage;
 use crate::agent::permissions::Action;
+use crate::agent::protocol::TaskUsage;
 use crate::api::jobs::{JobResponse, JobRow, ROWS_MAX};
 use crate::view;
 use jobs::capacity::{self, NodeCapacity};
@@ -161,9 +161,9 @@ impl Jobs {
 
     /// Returns why a job's tasks cannot migrate from their home, if a home has reported a reason.
     fn migration_obstacle(&self, context: &Context<'_>, job: &Job) -> Option<String> {
-        let reported = context.peers.members.iter().filter_map(|member| context.peers.details(member.id));
+        let reported = context.peers.members.iter().filter_map(|member| context.peers.accounting(member.id));
         let mut reported = reported
-            .flat_map(|details| &details.immobile)
+            .flat_map(|accounting| &accounting.immobile)
             .filter(|(id, _)| *id == job.id)
             .map(|(_, reason)| reason);
         let reason = self.usage.immobile.get(&job.id).or_else(|| reported.next())?;

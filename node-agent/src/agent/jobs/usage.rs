@@ -11,11 +11,11 @@ use policy::balance::NodeNumber;
 use transport::NodeId;
 
 use super::{Context, Jobs};
-use crate::agent::details::TaskUsage;
 use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
 use crate::agent::programs::managed::Reading;
 use crate::agent::programs::runs::Attempt;
+use crate::agent::protocol::TaskUsage;
 
 /// Resource usage of this home's tasks, as of the last update.
 #[derive(Debug, Default)]
@@ -227,7 +227,7 @@ impl Jobs {
             .peers
             .members
             .iter()
-            .filter_map(|member| Some((member.id, &context.peers.details(member.id)?.tasks)));
+            .filter_map(|member| Some((member.id, &context.peers.accounting(member.id)?.tasks)));
         let homes = std::iter::once((self.me.id, &self.usage.tasks)).chain(others);
         homes.flat_map(|(home, tasks)| tasks.iter().map(move |usage| (home, usage)))
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
-use tui::model::EventLevel;
+use tui::model::{EventKind, EventLevel};
 use wardens::control::{FromWarden, MoveReport, Offer};
 
 use super::{ActiveMove, MoveOrigin, failure_line, limits, send_response};
@@ -110,7 +110,12 @@ impl Agent {
             if let Some(reply) = &reply {
                 let (from, to) = (order.from.clone(), order.to.clone());
                 let text = format!("{} {}: moving {from} -> {to}", order.pid, process.comm);
-                self.log_event(EventLevel::Info, EventSubject::process(&order.home, order.pid), text);
+                let kind = EventKind::MigrationStarted { from: from.clone(), to: to.clone() };
+                self.log_event(
+                    EventLevel::Info,
+                    EventSubject::process(&order.home, order.pid).with_kind(kind),
+                    text,
+                );
                 if !wait {
                     send_response(reply, Response::Started { from, to });
                 }
@@ -217,7 +222,14 @@ impl Agent {
                 }
                 self.on_move_completed(process, &order.from, &report, origin.reason.is_none());
                 let text = move_event_text(order, &origin.command, &report, origin.reason.as_deref());
-                self.log_event(EventLevel::Info, subject, text);
+                let kind = EventKind::Migrated {
+                    from: order.from.clone(),
+                    to: order.to.clone(),
+                    epoch: report.epoch.0,
+                    pause_us: report.pause_us,
+                    reason: origin.reason.as_deref().map(Into::into),
+                };
+                self.log_event(EventLevel::Info, subject.with_kind(kind), text);
                 Response::Moved { from: order.from.clone(), report }
             }
             Outcome::Possible(plan) => Response::Plan(plan),
@@ -234,7 +246,8 @@ impl Agent {
                     self.on_move_failed(process, &failure, refusing_node.flatten().map(node_number));
                 } else if !order.dry_run {
                     let text = format!("{} {}: {}", order.pid, origin.command, failure_line(&failure));
-                    self.log_event(EventLevel::Warning, subject, text);
+                    let kind = EventKind::MigrationFailed { from: order.from.clone(), to: order.to.clone() };
+                    self.log_event(EventLevel::Warning, subject.with_kind(kind), text);
                 }
                 Response::Failed(failure)
             }

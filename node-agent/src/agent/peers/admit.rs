@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use transport::NodeId;
 use transport::endpoint::{CODE_DONE, Closed, Connection, Peer};
-use tui::model::EventLevel;
+use tui::model::{EventKind, EventLevel};
 
 use super::newcomers::{IdentityCheck, Newcomer};
 use super::{CLOSE_DUPLICATE, CLOSE_REMOVED, DialError};
@@ -148,7 +148,11 @@ impl Agent {
         self.consensus.participant.connections().set(id, connection.clone());
         self.notify_node_address(&name, connection.remote_address().ip());
         self.send_hello(id, connection);
-        self.log_event(EventLevel::Info, EventSubject::node(&name), format!("{name} is connected"));
+        self.log_event(
+            EventLevel::Info,
+            EventSubject::node(&name).with_kind(EventKind::NodeConnected),
+            format!("{name} is connected"),
+        );
     }
 
     fn refuse_copy(&mut self, connection: &Connection, name: &str, at: SocketAddr, copy: &MachineIdentity) {

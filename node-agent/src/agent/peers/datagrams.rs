@@ -1,5 +1,6 @@
 //! Receives a member's datagrams: load gossip and SWIM failure detection.
 
+use std::error::Error;
 use std::time::{Duration, Instant};
 
 use cluster::membership::node_number;
@@ -52,12 +53,12 @@ pub(in crate::agent) async fn receive_datagrams(
 }
 
 /// Decodes a datagram into its claimed sender and the event for the agent.
-fn decode(bytes: &[u8]) -> Result<(NodeNumber, Event), String> {
+fn decode(bytes: &[u8]) -> Result<(NodeNumber, Event), Box<dyn Error + Send + Sync>> {
     if Datagram::has_version_prefix(bytes) {
-        let datagram = Datagram::decode(bytes).map_err(|error| error.to_string())?;
+        let datagram = Datagram::decode(bytes)?;
         return Ok((datagram.sender(), Event::SwimDatagram(datagram)));
     }
-    let message = Message::decode(bytes).map_err(|error| error.to_string())?;
+    let message = Message::decode(bytes)?;
     Ok((NodeNumber(message.sender), Event::Balance(BalancerMessage::Gossip { message })))
 }
 

@@ -7,17 +7,18 @@ use cluster::membership::{Membership, Role, node_number};
 use tokio::sync::oneshot;
 use transport::endpoint::{CODE_DONE, Connection};
 use transport::{Capabilities, NodeId};
-use tui::model::EventLevel;
+use tui::model::{EventKind, EventLevel};
 
 use super::probe::SUPPORTS_ECHO;
 use super::{CLOSE_REMOVED, DialError, Peer, capabilities, send_request};
-use crate::agent::details::MANAGES_TREES;
+use crate::agent::accounting::MANAGES_TREES;
 use crate::agent::flows::{REPORTS_OFFLOADED_ENDS, REPORTS_OPEN_ENDS};
 use crate::agent::identity::MachineIdentity;
 use crate::agent::jobs::Jobs;
 use crate::agent::log::EventSubject;
 use crate::agent::ports::HAS_PORTS;
 use crate::agent::protocol::{Hello, PeerRequest, PeerResponse};
+use crate::agent::report::bounds::report_request;
 use crate::agent::{Agent, Event};
 use crate::members::Member;
 use crate::mover::limits::Limits;
@@ -31,7 +32,7 @@ impl Agent {
             let name = member.name.clone();
             self.log_event(
                 EventLevel::Warning,
-                EventSubject::node(&name),
+                EventSubject::node(&name).with_kind(EventKind::NodeUnreachable),
                 format!("cannot reach {name}: {reason}"),
             );
         }
@@ -57,14 +58,18 @@ impl Agent {
                     format!("{name} is no longer connected ({reason}); wardens on both nodes keep running")
                 }
             };
-            self.log_event(EventLevel::Warning, EventSubject::node(&name), text);
+            self.log_event(
+                EventLevel::Warning,
+                EventSubject::node(&name).with_kind(EventKind::NodeDisconnected),
+                text,
+            );
         }
     }
 
     /// Exchanges `Hello` messages with a peer, fetches its capabilities and sends it the latest report.
     pub(in crate::agent) fn send_hello(&self, id: NodeId, connection: Connection) {
         let (hello, events) = (self.hello(), self.events.clone());
-        let report = crate::agent::report::bounds::bounded_report(self.reporter.report.clone());
+        let report = report_request(self.reporter.report.clone());
         tokio::spawn(async move {
             if let Ok(PeerResponse::Hello(hello)) =
                 send_request(&connection, &PeerRequest::Hello(hello)).await
@@ -75,7 +80,7 @@ impl Agent {
             let capabilities = capabilities::fetch(&connection).await;
             let _ = events.send(Event::PeerCapabilities { id, capabilities }).await;
             // Send the report now, so that the peer need not wait for the next periodic one.
-            let _ = send_request(&connection, &PeerRequest::Report(Box::new(report))).await;
+            let _ = send_request(&connection, &report).await;
         });
     }
 
@@ -192,7 +197,11 @@ impl Agent {
                 let name = name.unwrap_or_default();
                 self.notify_node_gone(&name);
                 let text = format!("{name} was removed from the cluster");
-                self.log_event(EventLevel::Warning, EventSubject::node(&name), text);
+                self.log_event(
+                    EventLevel::Warning,
+                    EventSubject::node(&name).with_kind(EventKind::NodeRemoved),
+                    text,
+                );
             }
         }
         if removed_any {

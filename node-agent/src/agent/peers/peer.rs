@@ -8,7 +8,7 @@ use transport::Capabilities;
 use transport::endpoint::Connection;
 
 use super::dialling::DialError;
-use crate::agent::protocol::{Details, Machine, Report};
+use crate::agent::protocol::{Accounting, Machine, Report};
 
 /// This node's state for one other node.
 #[derive(Debug)]
@@ -30,10 +30,8 @@ pub(in crate::agent) struct Peer {
     /// Empty until the peer has sent its capabilities.
     pub(in crate::agent) capabilities: Capabilities,
     pub(in crate::agent) report: Option<Report>,
-    /// The last `Details` message from the peer, and when it arrived.
-    pub(in crate::agent) details: Option<(Details, Instant)>,
-    /// Whether the last `Details` message sent to the peer was non-empty.
-    pub(in crate::agent) was_sent_details: bool,
+    /// The last resource usage that the peer has reported, and when it arrived.
+    pub(in crate::agent) accounting: Option<(Accounting, Instant)>,
     /// The peer's advertised address and actual source IP when its reachability was last probed.
     pub(in crate::agent) last_probed: Option<(SocketAddr, IpAddr)>,
     /// Whether the peer holds the key of the cluster's CA.
@@ -68,8 +66,7 @@ impl Peer {
             machine: None,
             capabilities: Capabilities::default(),
             report: None,
-            details: None,
-            was_sent_details: false,
+            accounting: None,
             last_probed: None,
             has_ca_key: false,
             load_history: Vec::new(),

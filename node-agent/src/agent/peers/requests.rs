@@ -39,11 +39,10 @@ impl Agent {
             PeerRequest::Capabilities => PeerResponse::Capabilities(self.own_capabilities()),
             PeerRequest::Report(report) => {
                 self.log.merge(id, report.incarnation, &report.events);
-                self.peers.entry(id).record_report(bounded_report(*report), unix_ms());
-                PeerResponse::Ack
-            }
-            PeerRequest::Details(details) => {
-                self.on_details(id, *details);
+                let mut report = bounded_report(*report);
+                let accounting = report.accounting.take();
+                self.peers.entry(id).record_report(report, unix_ms());
+                accounting.into_iter().for_each(|accounting| self.on_accounting(id, accounting));
                 PeerResponse::Ack
             }
             PeerRequest::KillLeftovers { job, index, uid } => {
@@ -59,9 +58,9 @@ impl Agent {
                 }
                 PeerResponse::Ack
             }
-            PeerRequest::Ends => {
+            PeerRequest::OpenEnds => {
                 let ends = self.open_ends();
-                tokio::spawn(async move { reply.send(PeerResponse::Ends(ends.await)) });
+                tokio::spawn(async move { reply.send(PeerResponse::OpenEnds(ends.await)) });
                 return;
             }
             PeerRequest::OffloadedEnds => {

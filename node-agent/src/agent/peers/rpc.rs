@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use cluster::Participant;
 use machine::exit::error_chain;
+use protocol::exchange::{self, Encoding};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 use transport::NodeId;
 use transport::channel::Channel;
 use transport::endpoint::{CODE_DONE, Connection};
+use transport::frame::FrameError;
 use transport::text::Text;
 
 use crate::agent::Event;
@@ -19,19 +21,23 @@ use crate::mover::Refusal;
 /// Sends a request to another agent and returns its response.
 ///
 /// # Errors
-/// [`Refusal::Unreachable`], with the reason why no response arrived.
+/// [`Refusal::Unreachable`], with the reason why no response arrived, or [`Refusal::Version`] if the agent does not know
+/// the request.
 pub(in crate::agent) async fn send_request(
     connection: &Connection,
     request: &PeerRequest,
 ) -> Result<PeerResponse, Refusal> {
-    let exchange = async {
+    let round_trip = async {
         let (mut sender, mut receiver) = connection.open(Channel::Agent).await?;
-        sender.send(request, &[]).await?;
+        exchange::send(&mut sender, request, Encoding::for_peer(connection.version())).await?;
         sender.finish();
-        receiver.recv::<PeerResponse>().await
+        exchange::recv_reply(&mut receiver).await
     };
-    let reason = match timeout(REQUEST_TIMEOUT, exchange).await {
-        Ok(Ok(Some((response, _)))) => return Ok(response),
+    let reason = match timeout(REQUEST_TIMEOUT, round_trip).await {
+        Ok(Ok(Some(response))) => return Ok(response),
+        Ok(Err(error @ FrameError::Unsupported)) => {
+            return Err(Refusal::Version { reason: error.to_string().into() });
+        }
         Ok(Ok(None)) => Text::from("the peer closed the stream"),
         Ok(Err(error)) => error_chain(&error).into(),
         Err(_) => format!("no reply within {} s", REQUEST_TIMEOUT.as_secs()).into(),
@@ -61,9 +67,10 @@ pub(in crate::agent) async fn serve(
             }
             let read_request = async {
                 let _permit = read_slots.acquire().await.ok()?;
-                timeout(REQUEST_TIMEOUT, receiver.recv::<PeerRequest>()).await.ok()?.ok()?
+                timeout(REQUEST_TIMEOUT, exchange::recv_request(&mut receiver, &mut sender)).await.ok()?
             };
-            let Some((request, _)) = read_request.await else { return sender.reset(CODE_DONE) };
+            // Finish the stream, because a reset could discard the reply "unsupported".
+            let Some((request, encoding)) = read_request.await else { return sender.finish() };
             let (reply, response) = oneshot::channel();
             let is_introduction = matches!(request, PeerRequest::Hello(_) | PeerRequest::Capabilities);
             let event = if is_introduction && gate.borrow().is_none() {
@@ -75,7 +82,7 @@ pub(in crate::agent) async fn serve(
             };
             let queued = events.send(event).await;
             if let (Ok(()), Ok(response)) = (queued, response.await)
-                && sender.send(&response, &[]).await.is_ok()
+                && exchange::send(&mut sender, &response, encoding).await.is_ok()
             {
                 sender.finish();
             }

@@ -11,7 +11,7 @@ use wardens::control::CpuTime;
 use super::Programs;
 use super::families::Families;
 use crate::agent::background::BackgroundMeasurement;
-use crate::agent::details::GuestUsage;
+use crate::agent::protocol::GuestUsage;
 
 /// Measures the resource usage of the guest families on this node.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use machine::accounts::home_directory;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use machine::procfs::Process;
-use tui::model::{Confined, ProcessRef, View};
+use tui::model::{Confinement, View};
 use wardens::confined;
 
 use super::Programs;
@@ -64,21 +64,18 @@ impl Programs {
     }
 
     /// Adds the confinement of this node's processes to a view.
-    pub(in crate::agent) fn add_confined(&self, view: &mut View) {
+    pub(in crate::agent) fn add_confinement(&self, view: &mut View) {
         if !confined::any_exist(&self.supervisor.dir) {
             return;
         }
-        let own = view.processes.iter().filter(|process| process.home == self.supervisor.node_name);
-        let confined = own.filter_map(|process| {
+        for process in view.processes.iter_mut().filter(|process| process.home == self.supervisor.node_name) {
             let family = self.families.by_home_pid(process.pid);
             let refused = family.map_or(&[][..], |family| &family.status.refused_calls);
-            Some(Confined {
-                process: ProcessRef { home: process.home.clone(), pid: process.pid },
-                profile: self.confinement_of(process.pid)?.profile.name().to_owned(),
+            process.confinement = self.confinement_of(process.pid).map(|policy| Confinement {
+                profile: policy.profile.name().to_owned(),
                 refused_calls: refused.iter().map(|(_, count)| count).sum(),
-            })
-        });
-        view.confined = confined.collect();
+            });
+        }
     }
 }
 

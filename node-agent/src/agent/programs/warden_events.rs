@@ -13,15 +13,14 @@ use machine::procfs;
 use machine::sys::{pidfd, readiness};
 use tokio::sync::mpsc;
 use transport::{KeyHash, NodeId, ProcessId};
-use tui::model::EventLevel;
-use wardens::control::{ToWarden, WardenRole, WardenStatus};
+use tui::model::{EventKind, EventLevel, came_home_text};
+use wardens::control::{Homecoming, ToWarden, WardenRole, WardenStatus};
 
 use crate::agent::log::EventSubject;
 use crate::agent::peers;
 use crate::agent::protocol::PeerRequest;
-use crate::agent::supervisor::{self, Homecoming, WardenError};
+use crate::agent::supervisor::{self, WardenError};
 use crate::agent::{Agent, Event};
-use crate::api::CAME_HOME;
 
 /// Requests the first status of a newly started warden, so that the agent can watch for its exit.
 pub(in crate::agent) async fn fetch_first_status(socket: PathBuf, events: mpsc::Sender<Event>) {
@@ -44,7 +43,11 @@ impl Agent {
     pub(in crate::agent) fn poll_wardens(&mut self) {
         for (pid, reason) in self.programs.supervisor.take_losses() {
             let about = EventSubject::process(&self.node.me.name.clone(), pid);
-            self.log_event(EventLevel::Error, about, format!("{pid}: {reason}"));
+            self.log_event(
+                EventLevel::Error,
+                about.with_kind(EventKind::ProcessLost),
+                format!("{pid}: {reason}"),
+            );
         }
 
         self.process_homecomings();
@@ -71,12 +74,13 @@ impl Agent {
 
     /// Records the programs that came home on their own, overriding the last status of their wardens.
     pub(in crate::agent) fn process_homecomings(&mut self) {
-        for Homecoming { pid, command, reason } in self.programs.supervisor.take_homecomings() {
+        for (pid, Homecoming { command, cause }) in self.programs.supervisor.take_homecomings() {
             let (members, from) = (self.programs.families.members_of(pid), self.programs.current_node(pid));
             self.programs.families.record_homecoming(pid);
             self.credit_forks(&members, &from);
             let about = EventSubject::process(&self.node.me.name.clone(), pid);
-            self.log_event(EventLevel::Info, about, format!("{pid} {command}: {CAME_HOME}{reason}"));
+            let text = format!("{pid} {command}: {}", came_home_text(&cause));
+            self.log_event(EventLevel::Info, about.with_kind(EventKind::CameHome { cause }), text);
         }
     }
 
@@ -166,7 +170,11 @@ impl Agent {
             }
             WardenRole::Guest => format!("{} of {home_name}: its guest warden was killed", process.pid),
         };
-        self.log_event(EventLevel::Warning, EventSubject::process(&home_name, process.pid), text);
+        self.log_event(
+            EventLevel::Warning,
+            EventSubject::process(&home_name, process.pid).with_kind(EventKind::WardenDied),
+            text,
+        );
         let affected_peers =
             self.peers.connections().filter(|(id, _)| role == WardenRole::Home || *id == process.home);
         for (_, connection) in affected_peers {
@@ -209,7 +217,8 @@ impl Agent {
             };
             self.log_event(
                 EventLevel::Warning,
-                EventSubject::process(&self.node.me.name.clone(), process.pid),
+                EventSubject::process(&self.node.me.name.clone(), process.pid)
+                    .with_kind(EventKind::WardenDied),
                 text,
             );
         }
@@ -222,7 +231,11 @@ impl Agent {
     /// survived, and its wardens could not notify their peers.
     pub(in crate::agent) fn on_node_restarted(&mut self, name: &str) {
         let text = format!("{name} has restarted: its own programs and the guest processes there are lost");
-        self.log_event(EventLevel::Warning, EventSubject::node(name), text);
+        self.log_event(
+            EventLevel::Warning,
+            EventSubject::node(name).with_kind(EventKind::NodeRestarted),
+            text,
+        );
         self.notify_node_gone(name);
     }
 

@@ -1,12 +1,31 @@
 //! Size limits for the reports that a node sends and accepts. A report always fits in one message, however many
 //! programs, guest processes and users there are and however long their names are.
 
+use protocol::exchange::Message;
 use transport::text::{Text, truncate};
-use tui::model::{Flow, LoggedEvent, MoveInProgress, Process, ProcessRef};
+use tui::model::{EventKind, Flow, LoggedEvent, MoveInProgress, Process, ProcessRef};
 
 use crate::agent::log::OWN_EVENTS_MAX;
-use crate::agent::protocol::Report;
+use crate::agent::protocol::{Accounting, PeerRequest, Report};
 use crate::view::PROCESSES_MAX;
+
+/// Returns the request that sends a report. If a report is near several limits at once, it loses rows until it fits.
+pub(in crate::agent) fn report_request(report: Report) -> PeerRequest {
+    let mut request = PeerRequest::Report(Box::new(bounded_report(report)));
+    while may_be_too_long(&request) && !request.fits() {
+        let PeerRequest::Report(report) = &mut request else { break };
+        report.processes.truncate(report.processes.len() * 3 / 4);
+        report.accounting.iter_mut().for_each(|Accounting { tasks, .. }| tasks.truncate(tasks.len() * 3 / 4));
+    }
+    request
+}
+
+/// Returns false for a report that certainly fits, which saves encoding it twice.
+fn may_be_too_long(request: &PeerRequest) -> bool {
+    let PeerRequest::Report(report) = request else { return false };
+    report.processes.len() + report.accounting.as_ref().map_or(0, |accounting| accounting.tasks.len())
+        > ROWS_THAT_FIT
+}
 
 /// Truncates all lists and names in the report to their limits.
 #[must_use]
@@ -18,7 +37,12 @@ pub(in crate::agent) fn bounded_report(mut report: Report) -> Report {
     // The newest events are at the end, so drop from the front.
     let excess_events = report.events.len().saturating_sub(OWN_EVENTS_MAX);
     report.events.drain(..excess_events);
-    for Process { command, user, home, at, .. } in &mut report.processes {
+    for Process { command, user, home, at, lineage, confinement, .. } in &mut report.processes {
+        *confinement = None;
+        if let Some(lineage) = lineage {
+            lineage.job.iter_mut().for_each(|job| truncate(job, LABEL_BYTES_MAX));
+            lineage.obstacle = lineage.obstacle.take().map(|_| String::new());
+        }
         [command, user, home, at].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
     }
     for Flow { from, to, .. } in &mut report.flows {
@@ -27,12 +51,25 @@ pub(in crate::agent) fn bounded_report(mut report: Report) -> Report {
     for MoveInProgress { process, from, to, .. } in &mut report.moves {
         [&mut process.home, from, to].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
     }
+    if let Some(Accounting { tasks, immobile, stays }) = &mut report.accounting {
+        tasks.truncate(TASKS_MAX);
+        tasks.iter_mut().for_each(|task| task.nodes.truncate(NODES_PER_TASK_MAX));
+        immobile.truncate(IMMOBILE_MAX);
+        immobile.iter_mut().for_each(|(_, reason)| truncate(reason, REASON_BYTES_MAX));
+        stays.truncate(STAYS_MAX);
+    }
     report.events = report.events.into_iter().map(|(number, event)| (number, bounded(event))).collect();
     report
 }
 
 /// Truncates the text and the names in an event to their limits.
-pub(in crate::agent) fn bounded(event: LoggedEvent) -> LoggedEvent {
+pub(in crate::agent) fn bounded(mut event: LoggedEvent) -> LoggedEvent {
+    if let EventKind::MigrationStarted { from, to }
+    | EventKind::Migrated { from, to, .. }
+    | EventKind::MigrationFailed { from, to } = &mut event.kind
+    {
+        [from, to].into_iter().for_each(|name| truncate(name, NAME_BYTES_MAX));
+    }
     let truncate_name = |mut name: String| {
         truncate(&mut name, NAME_BYTES_MAX);
         name
@@ -53,13 +90,32 @@ const FLOWS_MAX: usize = 256;
 /// Maximum number of migrations in progress in a report.
 const MOVES_MAX: usize = 256;
 
+const TASKS_MAX: usize = 2000;
+
+const NODES_PER_TASK_MAX: usize = 32;
+
+const IMMOBILE_MAX: usize = 256;
+
+const STAYS_MAX: usize = 2048;
+
+/// Maximum length of the label of a job or task.
+const LABEL_BYTES_MAX: usize = 32;
+
+const REASON_BYTES_MAX: usize = 400;
+
+/// Number of processes and tasks that fit in a report even if all its other lists are full.
+const ROWS_THAT_FIT: usize = 100;
+
 #[cfg(test)]
 mod tests {
+    use cluster::queue::TaskId;
+    use policy::balance::NodeNumber;
+    use transport::wire::extensible;
     use transport::{NodeId, ProcessId, wire};
-    use tui::model::{EventLevel, FlowKind, ProcessState};
+    use tui::model::{EventLevel, FlowKind, Lineage, ProcessState};
 
     use super::*;
-    use crate::agent::protocol::{BodySample, NodeSample, PeerRequest};
+    use crate::agent::protocol::{BodySample, GuestUsage, NodeSample, TaskUsage};
 
     /// A report that peers could not decode would cost the node its connections.
     #[test]
@@ -82,6 +138,13 @@ mod tests {
             epoch: u64::MAX,
             last_pause_us: Some(u64::MAX),
             moves: u32::MAX,
+            lineage: Some(Lineage {
+                parent: Some(u32::MAX),
+                job: Some(long()),
+                obstacle: Some(long()),
+                pinned: true,
+            }),
+            confinement: None,
         };
         let family = ProcessId { home: NodeId([255; 32]), pid: u32::MAX, start_ticks: u64::MAX };
         let body =
@@ -99,9 +162,37 @@ mod tests {
         };
         let event = |number: u64| {
             let (process, node) = (Some(first()), Some(long()));
-            let event =
-                LoggedEvent { at_unix_ms: u64::MAX, level: EventLevel::Error, process, node, text: long() };
+            let kind = EventKind::Migrated {
+                from: long(),
+                to: long(),
+                epoch: u64::MAX,
+                pause_us: u64::MAX,
+                reason: Some(long().into()),
+            };
+            let event = LoggedEvent {
+                at_unix_ms: u64::MAX,
+                level: EventLevel::Error,
+                process,
+                node,
+                text: long(),
+                kind,
+            };
             (number, event)
+        };
+        let task = TaskUsage {
+            task: TaskId { job: u64::MAX, index: u32::MAX },
+            attempt: u32::MAX,
+            is_over: true,
+            processes: u32::MAX,
+            cpu_ms: u64::MAX,
+            memory_bytes: Some(u64::MAX),
+            nodes: vec![NodeNumber(u32::MAX); 100],
+        };
+        let stay = GuestUsage { family, warden: u32::MAX, cpu_ms: u64::MAX, memory_bytes: Some(u64::MAX) };
+        let accounting = Accounting {
+            tasks: vec![task; 5000],
+            immobile: vec![(u64::MAX, long()); 1000],
+            stays: vec![stay; 5000],
         };
         let report = Report {
             incarnation: u64::MAX,
@@ -111,9 +202,13 @@ mod tests {
             flows: vec![flow; 1000],
             moves: vec![moving; 1000],
             events: (0..100).map(event).collect(),
+            accounting: Some(accounting),
         };
         let bounded = bounded_report(report);
         assert_eq!(bounded.events.last().map(|(number, _)| *number), Some(99));
-        wire::check(&PeerRequest::Report(Box::new(bounded))).unwrap();
+        wire::check(&PeerRequest::Report(Box::new(bounded.clone()))).unwrap();
+        let request = report_request(bounded);
+        assert!(may_be_too_long(&request), "a report with `ROWS_THAT_FIT` rows must fit");
+        extensible::decode::<PeerRequest>(&extensible::encode(&request).unwrap()).unwrap();
     }
 }

@@ -42,6 +42,7 @@ impl Reporter {
             flows: Vec::new(),
             moves: Vec::new(),
             events: Vec::new(),
+            accounting: None,
         };
         Ok(Reporter { sampler: Sampler::new()?, report, load_history: Vec::new() })
     }
@@ -73,6 +74,7 @@ impl Reporter {
             flows,
             moves: moves.progress(),
             events,
+            accounting: None,
         }
     }
 
@@ -138,6 +140,8 @@ impl Reporter {
             last_pause_us: managed.and_then(|managed| managed.last_pause_us),
             moves: managed.map_or(0, |managed| managed.moves),
             at,
+            lineage: None,
+            confinement: None,
         })
     }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use machine::exit::error_chain;
+use protocol::exchange;
 use thiserror::Error;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -34,7 +35,7 @@ impl WardenConnection {
     /// # Errors
     /// If the warden has closed the connection.
     pub(in crate::agent) async fn send(&mut self, message: &ToWarden) -> Result<(), WardenError> {
-        self.writer.send(message, &[]).await.map_err(WardenError::Transport)
+        exchange::send_to_warden(&mut self.writer, message).await.map_err(WardenError::Transport)
     }
 
     /// Receives the next message from the warden.
@@ -42,8 +43,8 @@ impl WardenConnection {
     /// # Errors
     /// If the warden has closed the connection or its message cannot be decoded.
     pub(in crate::agent) async fn recv(&mut self) -> Result<FromWarden, WardenError> {
-        let message = self.reader.recv().await.map_err(WardenError::Transport)?;
-        message.map(|(message, _)| message).ok_or(WardenError::Closed)
+        let message = exchange::recv_reply(&mut self.reader).await.map_err(WardenError::Transport)?;
+        message.ok_or(WardenError::Closed)
     }
 }
 

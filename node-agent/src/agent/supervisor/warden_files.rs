@@ -6,19 +6,9 @@ use std::path::{Path, PathBuf};
 use machine::config::{CAME_HOME_FILE, CPU_TIME_FILE, KNOWN_LOST_FILE, LOST_FILE};
 use machine::procfs;
 use transport::wire;
-use wardens::control::CpuTime;
+use wardens::control::{CpuTime, Homecoming};
 
 use super::WardenSupervisor;
-
-/// A program that migrated home on its own because it needed something that works only there.
-#[derive(Debug)]
-pub(in crate::agent) struct Homecoming {
-    pub(in crate::agent) pid: u32,
-    /// Command name, without arguments.
-    pub(in crate::agent) command: String,
-    /// The operation that required it to come home.
-    pub(in crate::agent) reason: String,
-}
 
 impl WardenSupervisor {
     /// Returns the families that were lost since the last call, as the PID of the first process and the reason. Each
@@ -54,19 +44,14 @@ impl WardenSupervisor {
         self.files(CPU_TIME_FILE).filter_map(read).collect()
     }
 
-    /// Returns the programs that came home on their own since the last call. Each is returned once, even if no agent
+    /// Returns the PIDs that came home on their own since the last call. Each is returned once, even if no agent
     /// was running at the time.
     #[must_use]
-    pub(in crate::agent) fn take_homecomings(&self) -> Vec<Homecoming> {
+    pub(in crate::agent) fn take_homecomings(&self) -> Vec<(u32, Homecoming)> {
         let take = |path: PathBuf| {
-            let text = fs::read_to_string(&path).ok()?;
+            let bytes = fs::read(&path).ok()?;
             fs::remove_file(&path).ok()?;
-            let (command, reason) = text.split_once('\n')?;
-            Some(Homecoming {
-                pid: parse_file_name(&path)?.0,
-                command: command.to_owned(),
-                reason: reason.to_owned(),
-            })
+            Some((parse_file_name(&path)?.0, Homecoming::decode(&bytes)?))
         };
         self.files(CAME_HOME_FILE).filter_map(take).collect()
     }

@@ -214,7 +214,17 @@ async fn oversized_texts_do_not_break_connections() {
     let long = "x".repeat(STRING_BYTES_MAX);
     let event = |number| {
         let text = long.clone();
-        (number, LoggedEvent { at_unix_ms: 1, level: EventLevel::Info, process: None, node: None, text })
+        (
+            number,
+            LoggedEvent {
+                at_unix_ms: 1,
+                level: EventLevel::Info,
+                process: None,
+                node: None,
+                text,
+                kind: Default::default(),
+            },
+        )
     };
     let report = Report {
         incarnation: 1,
@@ -224,6 +234,7 @@ async fn oversized_texts_do_not_break_connections() {
         flows: Vec::new(),
         moves: Vec::new(),
         events: (1..15).map(event).collect(),
+        accounting: None,
     };
     for incarnation in 1..4 {
         let report = Box::new(Report { incarnation, ..report.clone() });

@@ -20,11 +20,13 @@ use crate::cli::{print, print_status, values};
 pub(in crate::cli) async fn submit(common: &Common, args: SubmitArgs) -> Result<(), Failure> {
     let job = Box::new(build_job(common, args)?);
     // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
-    transport::wire::check(&*job).map_err(|error| {
-        let next = "put long arguments into a file, or split the job";
-        Failure::new(ExitCode::Failed, "cannot submit the job: it is too long", error_chain(&error))
-            .next(next)
-    })?;
+    transport::wire::check(&*job).and_then(|()| transport::wire::extensible::encode(&job)).map_err(
+        |error| {
+            let next = "put long arguments into a file, or split the job";
+            Failure::new(ExitCode::Failed, "cannot submit the job: it is too long", error_chain(&error))
+                .next(next)
+        },
+    )?;
     let mut agent = RetryingClient::new(common).await?;
     let submission_id = match agent.request(&JobRequest::SubmissionId).await? {
         JobResponse::SubmissionId(submission_id) => submission_id,

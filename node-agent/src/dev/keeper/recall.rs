@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use machine::exit::error_chain;
 use machine::procfs;
+use protocol::exchange;
 use thiserror::Error;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -79,11 +80,11 @@ async fn send_request(
         let (reader, writer) = stream.into_split();
         // Keep both halves open until the reply has arrived.
         let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
-        writer.send(&request, &[]).await.map_err(RecallError::Transport)?;
+        exchange::send_to_warden(&mut writer, &request).await.map_err(RecallError::Transport)?;
         loop {
-            match reader.recv::<FromWarden>().await.map_err(RecallError::Transport)? {
-                Some((FromWarden::Progress { .. }, _)) => {}
-                Some((reply, _)) => return Ok(reply),
+            match exchange::recv_reply(&mut reader).await.map_err(RecallError::Transport)? {
+                Some(FromWarden::Progress { .. }) => {}
+                Some(reply) => return Ok(reply),
                 None => return Err(RecallError::Gone),
             }
         }

@@ -1,36 +1,19 @@
-//! Process trees, and the resource usage of tasks and of guest families.
+//! The resource usage of tasks and of guest families.
 
 use cluster::queue::TaskId;
 use policy::balance::NodeNumber;
 use serde::{Deserialize, Serialize};
 use transport::ProcessId;
 
-/// Process trees and resource usage of one node, sent once a second unless empty.
+/// The resource usage that a node reports for the accounting of jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Details {
-    /// The managed processes that have a managed parent, belong to a job, cannot migrate or are pinned.
-    pub processes: Vec<TreeNode>,
+pub struct Accounting {
     /// Usage of the tasks whose home is the sender and that still have processes.
     pub tasks: Vec<TaskUsage>,
     /// The jobs whose tasks cannot leave the sender, each with the reason.
     pub immobile: Vec<(u64, String)>,
     /// Usage of the receiver's families that run on the sender, or did until recently.
     pub stays: Vec<GuestUsage>,
-}
-
-/// A process's position in the process tree of its run.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TreeNode {
-    /// PID at home.
-    pub pid: u32,
-    /// PID of the parent, if that is managed.
-    pub parent: Option<u32>,
-    /// Label of the process's job or task, as shown to users.
-    pub job: Option<String>,
-    /// Whether the process cannot migrate. The reason is not sent, because it can contain file names.
-    pub is_held: bool,
-    /// Whether a user has pinned the process to its current node.
-    pub is_pinned: bool,
 }
 
 /// Resource usage of a task, summed over its process tree on all nodes.

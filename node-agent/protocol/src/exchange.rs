@@ -1,0 +1,124 @@
+//! Sends and receives messages in the encoding that the other side reads.
+//!
+//! The legacy encoding is the header of a [frame](transport::frame). The current encoding is its tail, which releases of the
+//! legacy encoding ignore. A receiver therefore needs no state, and replies in the encoding of the request. A frame with
+//! neither header nor tail is the reply to a request that the receiver does not know.
+//!
+//! | sender | how it chooses the encoding |
+//! |---|---|
+//! | an agent, to another agent | by the version of the connection: [`Encoding::for_peer`] |
+//! | the command line | by the agent's [greeting](crate::api::Greeting) |
+//! | an agent, to a warden | it sends both: [`send_to_warden`] |
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncWrite};
+use transport::frame::{FrameError, Reader, Writer};
+use transport::version::EXTENSIBLE_MESSAGES;
+use transport::wire::{self, WireError, extensible};
+
+use crate::control::ToWarden;
+use crate::legacy;
+
+/// How a message is encoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    /// Bincode, as in the releases 8a4a5a0 and 162d9ef. It omits all [added](wire::added) fields.
+    Legacy,
+    /// The [`extensible`] encoding.
+    Current,
+}
+
+impl Encoding {
+    /// Returns the encoding for a connection to another agent that has negotiated this version.
+    #[must_use]
+    pub fn for_peer(version: u16) -> Encoding {
+        if version >= EXTENSIBLE_MESSAGES { Encoding::Current } else { Encoding::Legacy }
+    }
+}
+
+/// A request or a reply. The methods are overridden where the legacy encoding needs more than omitted fields.
+pub trait Message: Serialize + DeserializeOwned {
+    /// Decodes the legacy encoding.
+    ///
+    /// # Errors
+    /// See [`wire::decode`].
+    fn from_legacy(bytes: &[u8]) -> Result<Self, WireError> {
+        wire::decode(bytes)
+    }
+
+    /// Returns the legacy encoding.
+    ///
+    /// # Errors
+    /// See [`wire::encode`].
+    fn to_legacy(&self) -> Result<Vec<u8>, WireError> {
+        legacy::encode(self)
+    }
+
+    /// Returns whether the message is within the size limit in both encodings.
+    fn fits(&self) -> bool {
+        extensible::encode(self).is_ok() && self.to_legacy().is_ok()
+    }
+}
+
+/// Sends a message.
+///
+/// # Errors
+/// See [`FrameError`].
+pub async fn send(
+    writer: &mut Writer<impl AsyncWrite + Unpin>,
+    message: &impl Message,
+    encoding: Encoding,
+) -> Result<(), FrameError> {
+    match encoding {
+        Encoding::Legacy => writer.send_raw(&message.to_legacy().map_err(FrameError::Message)?, &[]).await,
+        Encoding::Current => {
+            writer.send_raw(&[], &extensible::encode(message).map_err(FrameError::Message)?).await
+        }
+    }
+}
+
+/// Sends a request to a warden in both encodings, because a warden may be older than its agent and sends no greeting.
+///
+/// # Errors
+/// See [`FrameError`].
+pub async fn send_to_warden(
+    writer: &mut Writer<impl AsyncWrite + Unpin>,
+    request: &ToWarden,
+) -> Result<(), FrameError> {
+    writer.send(request, &extensible::encode(request).map_err(FrameError::Message)?).await
+}
+
+/// Returns the next reply, or `None` at a clean end of stream. Cancel-safe.
+///
+/// # Errors
+/// [`FrameError::Unsupported`] if the other side does not know the request, or any other [`FrameError`].
+pub async fn recv_reply<T: Message>(
+    reader: &mut Reader<impl AsyncRead + Unpin>,
+) -> Result<Option<T>, FrameError> {
+    let Some((legacy, current)) = reader.recv_raw().await? else { return Ok(None) };
+    let reply = match (legacy.is_empty(), current.is_empty()) {
+        (true, true) => return Err(FrameError::Unsupported),
+        (false, true) => T::from_legacy(&legacy),
+        (_, false) => extensible::decode(&current),
+    };
+    reply.map(Some).map_err(FrameError::Message)
+}
+
+/// Returns the next request and the encoding for its replies, or `None` if the connection is to be closed. A request of a
+/// newer version that cannot be decoded gets the reply "unsupported" and is skipped.
+pub async fn recv_request<T: Message>(
+    reader: &mut Reader<impl AsyncRead + Unpin>,
+    writer: &mut Writer<impl AsyncWrite + Unpin>,
+) -> Option<(T, Encoding)> {
+    loop {
+        let (legacy, current) = reader.recv_raw().await.ok()??;
+        if current.is_empty() {
+            return Some((T::from_legacy(&legacy).ok()?, Encoding::Legacy));
+        }
+        if let Ok(request) = extensible::decode(&current) {
+            return Some((request, Encoding::Current));
+        }
+        writer.send_raw(&[], &[]).await.ok()?;
+    }
+}

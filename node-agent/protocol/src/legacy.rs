@@ -1,0 +1,96 @@
+//! The adapter for the releases 8a4a5a0 and 162d9ef, whose messages are encoded with bincode and cannot gain fields.
+//!
+//! Most messages need no conversion, because [added](transport::wire::added) fields take no bytes in bincode. This module
+//! handles the data that those releases send in another form.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use transport::wire::{self, WireError};
+
+use crate::api::jobs::JobRequest;
+use crate::api::{Request, Response};
+use crate::control::{FromWarden, Homecoming, RecallCause, ToWarden};
+use crate::exchange::Message;
+use crate::peer::{PeerRequest, PeerResponse};
+use crate::view::{Confinement, EventKind, LoggedEvent, ProcessRef};
+
+/// The version in the greeting of those releases.
+pub(crate) const API_VERSION: u32 = 4;
+
+impl Message for Request {}
+impl Message for PeerResponse {}
+impl Message for ToWarden {}
+impl Message for FromWarden {}
+
+impl Message for PeerRequest {
+    fn from_legacy(bytes: &[u8]) -> Result<PeerRequest, WireError> {
+        let mut request = wire::decode(bytes)?;
+        if let PeerRequest::Report(report) = &mut request {
+            report.events.iter_mut().for_each(|(_, event)| infer_kind(event));
+        }
+        Ok(request)
+    }
+}
+
+/// A view ends with a list of the confined processes.
+impl Message for Response {
+    fn to_legacy(&self) -> Result<Vec<u8>, WireError> {
+        let Response::View(view) = self else { return encode(self) };
+        let confined =
+            view.processes.iter().filter_map(|process| Some((process.id(), process.confinement.as_ref()?)));
+        encode(&(self, confined.collect::<Vec<_>>()))
+    }
+
+    fn from_legacy(bytes: &[u8]) -> Result<Response, WireError> {
+        let (mut response, confined): (Response, Vec<(ProcessRef, Confinement)>) =
+            if bytes.first() == Some(&VIEW_INDEX) {
+                wire::decode(bytes)?
+            } else {
+                (wire::decode(bytes)?, Vec::new())
+            };
+        match &mut response {
+            Response::View(view) => {
+                let mut confined: BTreeMap<_, _> = confined.into_iter().collect();
+                view.processes
+                    .iter_mut()
+                    .for_each(|process| process.confinement = confined.remove(&process.id()));
+                view.events.iter_mut().for_each(infer_kind);
+            }
+            Response::Events { events, .. } => events.iter_mut().for_each(infer_kind),
+            _ => {}
+        }
+        Ok(response)
+    }
+}
+
+pub(crate) fn encode(message: &impl Serialize) -> Result<Vec<u8>, WireError> {
+    let mut bytes = Vec::new();
+    wire::encode(message, &mut bytes).map(|()| bytes)
+}
+
+/// Returns the option of a request that an agent of those releases would silently ignore, if there is one.
+pub(crate) fn unsupported_option(request: &Request) -> Option<&'static str> {
+    match request {
+        Request::Job(JobRequest::Submit { job, .. }) if job.memory_limit_bytes.is_some() => {
+            Some("--mem-limit")
+        }
+        _ => None,
+    }
+}
+
+/// Recognises a return home by its sentence. No other kind of event is needed from those releases.
+fn infer_kind(event: &mut LoggedEvent) {
+    if let Some((_, reason)) = event.text.split_once("came home by itself, for ") {
+        event.kind = EventKind::CameHome { cause: RecallCause::Need(reason.into()) };
+    }
+}
+
+/// Parses the two lines that a warden of those releases writes after a return home.
+pub(crate) fn parse_homecoming(bytes: &[u8]) -> Option<Homecoming> {
+    let (command, reason) = str::from_utf8(bytes).ok()?.split_once('\n')?;
+    Some(Homecoming { command: command.into(), cause: RecallCause::Need(reason.into()) })
+}
+
+/// The variant index of [`Response::View`], which is the first byte of its encoding.
+const VIEW_INDEX: u8 = 0;

@@ -1,0 +1,228 @@
+//! Checks that messages stay readable by other versions.
+#![expect(clippy::unwrap_used, reason = "test helpers")]
+
+use std::fs;
+
+use protocol::api::{Request, Response};
+use protocol::control::{FromWarden, Homecoming, RecallCause, ToWarden};
+use protocol::exchange::{self, Encoding, Message};
+use protocol::peer::{NodeSample, PeerRequest, PeerResponse};
+use protocol::view::{
+    Closed, Confinement, EventKind, EventLevel, Lineage, LoggedEvent, Process, ProcessState, View,
+};
+use protocol::{api, control, peer, view};
+use serde::de::DeserializeOwned;
+use serde::de::value::{Error, StrDeserializer};
+use serde::{Deserialize, Serialize};
+use transport::frame::{FrameError, Reader, Writer};
+use transport::wire::{added, extensible};
+
+/// Each line of `golden.txt` has a type, a message that 162d9ef has encoded, and the same message as the first version with
+/// the current encoding has encoded it. Lines may be added, but never changed.
+#[test]
+fn the_messages_of_earlier_versions_keep_their_meaning() {
+    fn check<T: Message>(legacy: &[u8], current: &[u8]) -> bool {
+        let message = T::from_legacy(legacy).unwrap();
+        assert_eq!(message.to_legacy().unwrap(), legacy);
+        let encoded = extensible::encode(&message).unwrap();
+        assert_eq!(extensible::decode::<T>(&encoded).unwrap().to_legacy().unwrap(), legacy);
+        println!("{}", encoded.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
+        extensible::decode::<T>(current).is_ok_and(|stored| stored.to_legacy().unwrap() == legacy)
+    }
+    let golden = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden.txt")).unwrap();
+    let is_changed = |line: &&str| {
+        let mut words = line.split(' ');
+        let check = match words.next().unwrap() {
+            "PeerRequest" => check::<PeerRequest>,
+            "PeerResponse" => check::<PeerResponse>,
+            "Request" => check::<Request>,
+            "Response" => check::<Response>,
+            "ToWarden" => check::<ToWarden>,
+            "FromWarden" => check::<FromWarden>,
+            other => panic!("unknown type {other}"),
+        };
+        !check(&from_hex(words.next().unwrap()), &from_hex(words.next().unwrap_or_default()))
+    };
+    assert_eq!(golden.lines().filter(is_changed).collect::<Vec<_>>(), [""; 0]);
+}
+
+/// The current encoding sends the name of a variant and the legacy one its index, so variants may only be appended.
+#[test]
+fn variants_keep_their_names_and_order() {
+    assert_variants::<api::Request>(
+        "View Register Move Why Events TokenCreate TokenList TokenRevoke NodeRevoke RaftStatus Leave Pin Job \
+         Confine Drain Reclaim BestNodes Block CaStatus RotateCa Connectivity Connections OffloadedEnds",
+    );
+    assert_variants::<api::Response>(
+        "View Registered Progress Moved AlreadyThere Plan Started Why Events Token Tokens Revoked RaftStatus \
+         Pinned Failed Job Ack BestNodes CaStatus Connectivity Connections OffloadedEnds",
+    );
+    assert_variants::<api::Target>("Home Node");
+    assert_variants::<api::Reachability>("Open WardenPortsBlocked Unreachable Unknown");
+    assert_variants::<api::jobs::JobRequest>(
+        "SubmissionId Submit List Find Output Kill Hold Resume Cancel TaskChanged",
+    );
+    assert_variants::<api::jobs::JobResponse>("SubmissionId Submitted Rows Row Output Done");
+    assert_variants::<control::ToWarden>(
+        "Prepare Move Recall Status PeerGone NodeGone NodeAt Partners Split Requirements",
+    );
+    assert_variants::<control::FromWarden>(
+        "Offer Refused Progress Moved Failed Status Partners Requirements",
+    );
+    assert_variants::<control::WardenRole>("Home Guest");
+    assert_variants::<control::RecallCause>("Need Fork");
+    assert_variants::<peer::PeerRequest>(
+        "Hello Report Check Place WardenGone Certify ProposeMove Capacity Output Signal Capabilities Echo \
+         Ports OpenEnds OffloadedEnds KillLeftovers",
+    );
+    assert_variants::<peer::PeerResponse>(
+        "Hello Ack Accepted Refused Certified Decided Capacity Output Signalled Capabilities Echo OpenEnds \
+         OffloadedEnds LeftoversKilled",
+    );
+    assert_variants::<peer::Refusal>(
+        "NotHome Root CpuFlags CpuState CpuStateSize Memory Families Threads Unreachable Version Warden \
+         Closed PidMax Rseq ImageSize",
+    );
+    assert_variants::<peer::EndId>("Pipe Unix Tcp");
+    assert_variants::<view::EventKind>(
+        "Other MigrationStarted Migrated MigrationFailed CameHome ProcessLost WardenDied NodeJoined \
+         NodeConnected NodeDisconnected NodeUnreachable NodeRestarted NodeRemoved",
+    );
+    assert_variants::<machine::exit::ExitCode>(
+        "Done Failed Usage NotFound NotAllowed NoAgent Refused UnderWay Version NotStarted NotExecutable \
+         CommandNotFound",
+    );
+    assert_variants::<ipc_home::confinement::Profile>("Compute Files");
+    assert_variants::<jobs::output::Stream>("Out Err");
+    assert_variants::<cluster::queue::Home>("Node Any");
+    assert_variants::<policy::balance::Cause>("Benefit Memory Owner Drain Recall Start");
+    assert_variants::<policy::balance::reservations::Refusal>(
+        "Closed NoSlot Memory NotWorthIt InvalidRequest",
+    );
+}
+
+#[test]
+fn a_status_can_gain_a_field() {
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    struct NewerSample {
+        cpu_percent: f32,
+        cpus: u32,
+        mem_used_bytes: u64,
+        mem_total_bytes: u64,
+        closed: Option<Closed>,
+        disk_fails: bool,
+        #[serde(default, with = "added")]
+        gpus: Vec<(String, u64)>,
+    }
+    let older = NodeSample { cpus: 8, disk_fails: true, ..NodeSample::default() };
+    let newer = |gpus| NewerSample { cpus: 8, disk_fails: true, gpus, ..NewerSample::default() };
+    let from_newer = extensible::encode(&(newer(vec![("a100".into(), 40)]), "next")).unwrap();
+    assert_eq!(extensible::decode::<(NodeSample, String)>(&from_newer).unwrap(), (older, "next".into()));
+    let from_older = extensible::encode(&(older, "next")).unwrap();
+    assert_eq!(
+        extensible::decode::<(NewerSample, String)>(&from_older).unwrap(),
+        (newer(vec![]), "next".into())
+    );
+}
+
+#[test]
+fn an_event_of_an_unknown_kind_keeps_its_text() {
+    let known = event("n1 restarted", EventKind::NodeRestarted);
+    let mut bytes = extensible::encode(&known).unwrap();
+    assert_eq!(extensible::decode::<LoggedEvent>(&bytes).unwrap(), known);
+    // The name of the kind comes last.
+    *bytes.last_mut().unwrap() = b'X';
+    assert_eq!(extensible::decode::<LoggedEvent>(&bytes).unwrap(), event("n1 restarted", EventKind::Other));
+}
+
+#[tokio::test]
+async fn an_unknown_request_gets_a_reply_and_the_connection_stays_usable() {
+    #[derive(Serialize)]
+    enum NewerRequest {
+        Checkpoint { pid: u32 },
+    }
+    let ((client, requests), (replies, from_server)) = (tokio::io::duplex(4096), tokio::io::duplex(4096));
+    let (mut client, mut from_server) = (Writer::new(client), Reader::new(from_server));
+    client.send(&(), &extensible::encode(&NewerRequest::Checkpoint { pid: 7 }).unwrap()).await.unwrap();
+    exchange::send(&mut client, &Request::Leave, Encoding::Current).await.unwrap();
+    let received = exchange::recv_request(&mut Reader::new(requests), &mut Writer::new(replies)).await;
+    assert_eq!(received, Some((Request::Leave, Encoding::Current)));
+    assert!(matches!(exchange::recv_reply::<Response>(&mut from_server).await, Err(FrameError::Unsupported)));
+}
+
+#[test]
+fn a_view_keeps_its_confined_processes_and_returns_home_in_the_legacy_encoding() {
+    let Response::View(decoded) =
+        Response::from_legacy(&Response::View(Box::new(view())).to_legacy().unwrap()).unwrap()
+    else {
+        panic!("expected a view")
+    };
+    let mut expected = view();
+    expected.processes[0].lineage = None;
+    assert_eq!(*decoded, expected);
+}
+
+#[test]
+fn json_lists_confinement_and_lineage_beside_the_processes_and_omits_the_kind_of_events() {
+    let json = serde_json::to_string(&view().as_json()).unwrap();
+    let expected = concat!(
+        r#""moves":1}],"flows":[],"events":[{"at_unix_ms":5,"level":"info","process":null,"node":null,"#,
+        r#""text":"7 sim: came home by itself, for shmget"}],"moves":[],"#,
+        r#""confined":[{"process":{"home":"n1","pid":7},"profile":"compute","refused_calls":2}],"#,
+        r#""lineage":[{"process":{"home":"n1","pid":7},"parent":null,"job":null,"hold":null,"pinned":true}]}"#,
+    );
+    assert!(json.starts_with(r#"{"v":1,"#) && json.ends_with(expected), "{json}");
+}
+
+#[test]
+fn a_return_home_is_read_from_wardens_of_any_version() {
+    let homecoming = |cause| Homecoming { command: "sim".into(), cause };
+    let fork = homecoming(RecallCause::Fork(4711));
+    assert_eq!(Homecoming::decode(&fork.encode()), Some(fork));
+    assert_eq!(Homecoming::decode(b"sim\nshmget"), Some(homecoming(RecallCause::Need("shmget".into()))));
+}
+
+fn event(text: &str, kind: EventKind) -> LoggedEvent {
+    LoggedEvent { at_unix_ms: 5, level: EventLevel::Info, process: None, node: None, text: text.into(), kind }
+}
+
+fn view() -> View {
+    let process = Process {
+        pid: 7,
+        command: "sim".into(),
+        user: "ana".into(),
+        home: "n1".into(),
+        at: "n2".into(),
+        state: ProcessState::Away,
+        cpu_percent: None,
+        threads: 1,
+        rss_bytes: None,
+        calls_per_s: 0.0,
+        call_bytes_per_s: 0.0,
+        effects: 0,
+        epoch: 1,
+        last_pause_us: None,
+        moves: 1,
+        lineage: Some(Lineage { pinned: true, ..Lineage::default() }),
+        confinement: Some(Confinement { profile: "compute".into(), refused_calls: 2 }),
+    };
+    let kind = EventKind::CameHome { cause: RecallCause::Need("shmget".into()) };
+    View {
+        processes: vec![process],
+        events: vec![event("7 sim: came home by itself, for shmget", kind)],
+        ..View::default()
+    }
+}
+
+/// Asserts that an enum's variants start with these names. Serde lists them in its error for an unknown one.
+#[track_caller]
+fn assert_variants<T: DeserializeOwned>(names: &str) {
+    let error = T::deserialize(StrDeserializer::<Error>::new("?")).err().unwrap().to_string();
+    let expected: Vec<_> = names.split(' ').collect();
+    let actual: Vec<_> = error.split('`').skip(3).step_by(2).take(expected.len()).collect();
+    assert_eq!(actual, expected);
+}
+
+fn from_hex(text: &str) -> Vec<u8> {
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
+}

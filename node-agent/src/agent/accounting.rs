@@ -1,0 +1,43 @@
+//! The resource usage of tasks and guest families, which nodes exchange in their reports.
+
+use std::time::{Duration, Instant};
+
+use protocol::peer::Accounting;
+use transport::NodeId;
+
+use super::Agent;
+use super::peers::Peers;
+
+/// Capability of a node that enforces memory limits and kills the leftover processes of jobs.
+pub(super) const MANAGES_TREES: &str = "manages process trees";
+
+impl Peers {
+    /// Returns the usage that a peer has reported, unless it is out of date.
+    pub(super) fn accounting(&self, id: NodeId) -> Option<&Accounting> {
+        let (accounting, received_at) = self.get(id)?.accounting.as_ref()?;
+        (received_at.elapsed() < self.accounting_lifetime()).then_some(accounting)
+    }
+
+    /// Returns how long reported usage stays valid, which is long enough for every peer to be sent several reports.
+    pub(super) fn accounting_lifetime(&self) -> Duration {
+        Duration::from_secs(3 * u64::from(self.report_cycle_s()) + 2)
+    }
+}
+
+impl Agent {
+    /// Collects the usage on this node, including the guest families of all homes.
+    pub(super) fn own_accounting(&mut self) -> Accounting {
+        let stays = self.programs.guest_meter.measure(
+            &self.programs.families,
+            self.programs.supervisor.cpu_times(),
+            self.peers.accounting_lifetime(),
+        );
+        let immobile = self.jobs.usage.immobile.clone().into_iter().collect();
+        Accounting { tasks: self.jobs.usage.tasks.clone(), immobile, stays }
+    }
+
+    pub(super) fn on_accounting(&mut self, id: NodeId, mut accounting: Accounting) {
+        self.programs.on_stays(id, &self.peers.name_of(id), &std::mem::take(&mut accounting.stays));
+        self.peers.entry(id).accounting = Some((accounting, Instant::now()));
+    }
+}

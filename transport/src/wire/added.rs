@@ -1,0 +1,73 @@
+//! Serde helper for a field that was added to a message after a release that encodes it with bincode:
+//! `#[serde(default, with = "transport::wire::added")]`.
+//!
+//! In bincode the field takes no bytes and is read as its default, so the message keeps its released layout. The
+//! [extensible](super::extensible) encoding and JSON contain it.
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::extensible;
+
+/// Serialises an added field.
+///
+/// # Errors
+/// Any error of the serializer.
+pub fn serialize<T: Serialize, S: Serializer>(value: &T, encoder: S) -> Result<S::Ok, S::Error> {
+    if extensible::is_in_use() || encoder.is_human_readable() {
+        value.serialize(encoder)
+    } else {
+        encoder.serialize_unit()
+    }
+}
+
+/// Deserialises an added field.
+///
+/// # Errors
+/// Any error of the deserializer.
+pub fn deserialize<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
+    decoder: D,
+) -> Result<T, D::Error> {
+    if extensible::is_in_use() || decoder.is_human_readable() {
+        T::deserialize(decoder)
+    } else {
+        Ok(T::default())
+    }
+}
+
+/// Keeps an added field out of JSON too: `#[serde(skip_serializing_if = "transport::wire::added::not_in_json")]`.
+#[must_use]
+pub fn not_in_json<T>(_: &T) -> bool {
+    !extensible::is_in_use()
+}
+
+/// Like [`added`](self), for an enum that may gain variants: a reader that does not know the variant gets the default.
+/// The value is nested as a byte string, so that a failure to decode it leaves the rest of the message readable. Use it
+/// together with [`not_in_json`].
+pub mod or_default {
+    use serde::de::DeserializeOwned;
+    use serde::ser::Error;
+    use serde::{Deserializer, Serialize, Serializer};
+
+    use crate::wire::{bytes, extensible};
+
+    /// Serialises the field.
+    ///
+    /// # Errors
+    /// Any error of the serializer.
+    pub fn serialize<T: Serialize, S: Serializer>(value: &T, encoder: S) -> Result<S::Ok, S::Error> {
+        encoder.serialize_bytes(&extensible::encode(value).map_err(S::Error::custom)?)
+    }
+
+    /// Deserialises the field.
+    ///
+    /// # Errors
+    /// Any error of the deserializer.
+    pub fn deserialize<'de, T: DeserializeOwned + Default, D: Deserializer<'de>>(
+        decoder: D,
+    ) -> Result<T, D::Error> {
+        if !extensible::is_in_use() {
+            return Ok(T::default());
+        }
+        Ok(extensible::decode(&bytes::deserialize(decoder)?).unwrap_or_default())
+    }
+}

@@ -1,0 +1,181 @@
+//! The encoding of messages that can gain fields: `MessagePack`, with the same limits as bincode.
+//!
+//! A struct is an array of its fields, and an enum variant is identified by its name. A reader skips the fields that
+//! follow those it knows, and uses the default for missing fields that have `#[serde(default)]`. Fields can therefore be
+//! appended and renamed, but not removed or reordered. Variants can be added, but not renamed.
+
+use std::cell::Cell;
+use std::fmt;
+use std::io::Cursor;
+
+use serde::Serialize;
+use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+
+use super::{MESSAGE_BYTES_MAX, NESTING_MAX, NUMBER_BYTES_MAX, WireError, bounds};
+
+/// Encodes a message.
+///
+/// # Errors
+/// [`WireError::TooLong`] and [`WireError::EncodeExtensible`].
+pub fn encode<T: Serialize + ?Sized>(message: &T) -> Result<Vec<u8>, WireError> {
+    let bytes = while_in_use(|| rmp_serde::to_vec(message)).map_err(WireError::EncodeExtensible)?;
+    if bytes.len() * (NUMBER_BYTES_MAX + 1) > MESSAGE_BYTES_MAX {
+        check_structure(&bytes)?;
+    }
+    Ok(bytes)
+}
+
+/// Decodes a message, which must take up all of `bytes`.
+///
+/// # Errors
+/// [`WireError::TooLong`], [`WireError::DecodeExtensible`] and [`WireError::TrailingBytes`].
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+    check_structure(bytes)?;
+    let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
+    while_in_use(|| bounds::message::<T>().deserialize(&mut decoder)).map_err(WireError::DecodeExtensible)
+}
+
+thread_local! {
+    /// Serde gives a field no way to ask which format encodes it, and [`added`](super::added) fields must know.
+    static IS_IN_USE: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Returns whether this thread is inside [`encode`] or [`decode`].
+pub(super) fn is_in_use() -> bool {
+    IS_IN_USE.get()
+}
+
+fn while_in_use<T>(run: impl FnOnce() -> T) -> T {
+    /// Restores the flag even after a panic, because the thread may go on to run other tasks.
+    struct Restore(bool);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            IS_IN_USE.set(self.0);
+        }
+    }
+
+    let _restore = Restore(IS_IN_USE.replace(true));
+    run()
+}
+
+/// Checks that `bytes` hold exactly one value within the limits on size and depth, including the fields that the reader
+/// will skip. As with bincode, each string and list counts eight bytes more, which bounds the decoded size in memory.
+fn check_structure(bytes: &[u8]) -> Result<(), WireError> {
+    if bytes.len() > MESSAGE_BYTES_MAX {
+        return Err(WireError::TooLong);
+    }
+    let mut decoder = rmp_serde::Deserializer::new(Cursor::new(bytes));
+    decoder.set_max_depth(DEPTH_MAX);
+    let size = Size.deserialize(&mut decoder).map_err(WireError::DecodeExtensible)?;
+    match bytes.len() - usize::try_from(decoder.position()).unwrap_or(bytes.len()) {
+        0 if size > MESSAGE_BYTES_MAX => Err(WireError::TooLong),
+        0 => Ok(()),
+        trailing => Err(WireError::TrailingBytes(trailing)),
+    }
+}
+
+/// Visits any value and returns the size that counts against the limit.
+struct Size;
+
+impl<'de> DeserializeSeed<'de> for Size {
+    type Value = usize;
+
+    fn deserialize<D: Deserializer<'de>>(self, decoder: D) -> Result<usize, D::Error> {
+        decoder.deserialize_any(self)
+    }
+}
+
+macro_rules! scalars {
+    ($($method:ident($($type:ty)?))*) => {
+        $(fn $method<E: Error>(self $(, _: $type)?) -> Result<usize, E> {
+            Ok(1)
+        })*
+    };
+}
+
+impl<'de> Visitor<'de> for Size {
+    type Value = usize;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a value that is not an extension type")
+    }
+
+    scalars! { visit_unit() visit_bool(bool) visit_i64(i64) visit_u64(u64) visit_f64(f64) }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<usize, E> {
+        self.visit_bytes(text.as_bytes())
+    }
+
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<usize, E> {
+        Ok(NUMBER_BYTES_MAX + bytes.len())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<usize, A::Error> {
+        let mut size = NUMBER_BYTES_MAX;
+        while let Some(item) = items.next_element_seed(Size)? {
+            size += item;
+        }
+        Ok(size)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<usize, A::Error> {
+        let mut size = NUMBER_BYTES_MAX;
+        while let Some((key, value)) = entries.next_entry_seed(Size, Size)? {
+            size += key + value;
+        }
+        Ok(size)
+    }
+}
+
+/// Maximum depth of arrays and maps. Structs are arrays too, which [`NESTING_MAX`] does not count.
+const DEPTH_MAX: usize = 2 * NESTING_MAX as usize;
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+
+    use super::*;
+    use crate::wire::{self, ITEMS_MAX, STRING_BYTES_MAX, added};
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Old {
+        pid: u32,
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct New {
+        pid: u32,
+        #[serde(default, with = "added")]
+        names: Vec<String>,
+    }
+
+    #[test]
+    fn an_added_field_takes_no_bytes_in_bincode() {
+        let (message, mut bytes) = ((New { pid: 7, names: vec!["a".into()] }, 9_u8), Vec::new());
+        assert_eq!(encode(&message).unwrap(), [0x92, 0x92, 7, 0x91, 0xa1, b'a', 9]);
+        wire::encode(&message, &mut bytes).unwrap();
+        assert_eq!(bytes, [7, 9]);
+        assert_eq!(wire::decode::<(New, u8)>(&bytes).unwrap(), (New { pid: 7, names: vec![] }, 9));
+    }
+
+    #[test]
+    fn the_limits_apply() {
+        assert!(matches!(decode::<u8>(&[7, 7]), Err(WireError::TrailingBytes(1))));
+        assert!(matches!(encode(&"x".repeat(MESSAGE_BYTES_MAX)), Err(WireError::TooLong)));
+        assert!(decode::<String>(&encode(&"x".repeat(STRING_BYTES_MAX + 1)).unwrap()).is_err());
+        assert!(decode::<Vec<u8>>(&encode(&vec![0_u8; ITEMS_MAX + 1]).unwrap()).is_err());
+        let four_gibibytes = [0xc6, 255, 255, 255, 255];
+        assert!(decode::<Old>(&four_gibibytes).is_err());
+        // One byte each on the wire, 24 in memory.
+        let empty_strings = rmp_serde::to_vec(&vec![vec![""; ITEMS_MAX]; 3]).unwrap();
+        assert!(matches!(decode::<Vec<Vec<String>>>(&empty_strings), Err(WireError::TooLong)));
+    }
+
+    #[test]
+    fn a_skipped_field_cannot_nest_without_limit() {
+        let nested = |depth| [vec![0x92, 7], vec![0x91; depth], vec![0]].concat();
+        assert_eq!(decode::<Old>(&nested(8)).unwrap(), Old { pid: 7 });
+        assert!(decode::<Old>(&nested(MESSAGE_BYTES_MAX / 2)).is_err());
+    }
+}
