@@ -265,7 +265,7 @@ fn messages_of_other_agents() {
             PeerResponse::Ack,
             PeerResponse::Accepted(accept()),
             PeerResponse::Refused(vec![refused, Refusal::Memory { needs_bytes: 2, free_bytes: 1 }]),
-            PeerResponse::Certified(Err("no authority".into())),
+            PeerResponse::Certified(Err(String::from("no authority").into())),
             PeerResponse::Decided(Some(NodeNumber(7))),
             PeerResponse::Capacity(Box::new(CapacityReply { load: load(), result: Ok(Estimate::default()) })),
         ];

@@ -17,10 +17,12 @@ use crate::view::{Closed, Flow, LoggedEvent, MoveInProgress, Process};
 
 mod accounting;
 mod ends;
+mod error;
 mod refusal;
 
 pub use accounting::{Accounting, GuestUsage, TaskUsage};
 pub use ends::{EndId, OpenEnd};
+pub use error::PeerError;
 pub use refusal::{FAMILIES_MAX, Refusal, THREADS_MAX};
 
 /// A request from one agent to another.
@@ -114,16 +116,16 @@ pub enum PeerResponse {
     Accepted(Accept),
     /// Reply to `Check` and `Place`: the reasons for refusing the family.
     Refused(Vec<Refusal>),
-    /// Reply to `Certify`: the PEM-encoded certificate, or an error message.
-    Certified(Result<String, String>),
+    /// Reply to `Certify`: the PEM-encoded certificate, or an error.
+    Certified(Result<String, PeerError>),
     /// Reply to `ProposeMove`: the chosen target node, or `None` if the family stays.
     Decided(Option<NodeNumber>),
     /// Reply to the `Capacity` request.
     Capacity(Box<CapacityReply>),
-    /// Reply to `Output`: the chunk and the number of bytes that could not be written to disk, or an error message.
-    Output(Result<(OutputChunk, u64), String>),
-    /// Reply to `Signal`: success or an error message.
-    Signalled(Result<(), String>),
+    /// Reply to `Output`: the chunk and the number of bytes that could not be written to disk, or an error.
+    Output(Result<(OutputChunk, u64), PeerError>),
+    /// Reply to `Signal`: success or an error.
+    Signalled(Result<(), PeerError>),
     /// Reply to the `Capabilities` request.
     Capabilities(Capabilities),
     /// Reply to `Echo`: the echo socket, or `None` if no UDP port is free.
@@ -132,8 +134,8 @@ pub enum PeerResponse {
     OpenEnds(Vec<OpenEnd>),
     /// Reply to `OffloadedEnds`: the inode numbers of those ends.
     OffloadedEnds(Vec<u64>),
-    /// Reply to `KillLeftovers`: whether there were any leftover processes, or an error message.
-    LeftoversKilled(Result<bool, String>),
+    /// Reply to `KillLeftovers`: whether there were any leftover processes, or an error.
+    LeftoversKilled(Result<bool, PeerError>),
 }
 
 /// The message with which an agent introduces itself.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use protocol::peer::PeerError;
 use transport::endpoint::EndpointError;
 use transport::identity::IdentityError;
 use transport::join::JoinError;
@@ -34,7 +35,7 @@ pub(in crate::agent) enum RenewalError {
     UnexpectedReply,
     /// The server's own error, as it was received.
     #[error("{0}")]
-    FromPeer(String),
+    FromPeer(PeerError),
     #[error(transparent)]
     Unreachable(#[from] Refusal),
     #[error(transparent)]

@@ -3,6 +3,7 @@
 use std::io;
 
 use jobs::signal::SignalError;
+use protocol::peer::PeerError;
 use tokio::task::JoinError;
 
 use crate::mover::Refusal;
@@ -26,7 +27,7 @@ pub(in crate::agent) enum TaskError {
     Signal(#[from] SignalError),
     #[error(transparent)]
     Panic(#[from] JoinError),
-    #[error("{OUTPUT_GONE_MESSAGE}")]
+    #[error("{}", PeerError::OutputGone)]
     OutputGone,
     #[error(transparent)]
     UnreadableOutput(io::Error),
@@ -38,9 +39,5 @@ pub(in crate::agent) enum TaskError {
     UnexpectedReply,
     /// The home's own error, as it was received.
     #[error("{0}")]
-    FromPeer(String),
+    FromPeer(PeerError),
 }
-
-/// Error text for an attempt that has no record here. Peers compare this text, so it must not change.
-pub(super) const OUTPUT_GONE_MESSAGE: &str =
-    "it was removed to make room for its owner's newer output, or is at an earlier home of the job";

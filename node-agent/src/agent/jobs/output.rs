@@ -8,12 +8,12 @@ use rustix::process::Signal;
 use tokio::sync::oneshot;
 use transport::NodeId;
 
-use super::error::{OUTPUT_GONE_MESSAGE, TaskError};
+use super::error::TaskError;
 use super::requests::respond;
 use super::{Context, Jobs, Record, peers};
 use crate::agent::Reply;
 use crate::agent::access::Caller;
-use crate::agent::protocol::{PeerRequest, PeerResponse};
+use crate::agent::protocol::{PeerError, PeerRequest, PeerResponse};
 use crate::api::jobs::{JobResponse, Output};
 use jobs::output::{self, OutputChunk, Stream};
 use jobs::signal;
@@ -68,7 +68,7 @@ impl Jobs {
         let OutputAttempt { number: attempt, home, is_over: is_finished, has_successor } =
             OutputAttempt::select(job, id.index, attempt);
         let missing =
-            Failure::new(ExitCode::NotFound, format!("{summary}, attempt {attempt}"), OUTPUT_GONE_MESSAGE)
+            Failure::new(ExitCode::NotFound, format!("{summary}, attempt {attempt}"), PeerError::OutputGone)
                 .next("to keep all output of a job, submit it with --stdout FILE and --stderr FILE");
         let [stdout, stderr] = job.spec.outputs();
         let path = match position.stream {
@@ -120,7 +120,7 @@ impl Jobs {
                 Err(refusal) => Err(unreachable(refusal.into())),
                 Ok(connection) => match peers::send_request(&connection, &request).await {
                     Ok(PeerResponse::Output(Ok(read))) => Ok(to_response(read)),
-                    Ok(PeerResponse::Output(Err(reason))) if reason == OUTPUT_GONE_MESSAGE => Err(missing),
+                    Ok(PeerResponse::Output(Err(PeerError::OutputGone))) => Err(missing),
                     Ok(PeerResponse::Output(Err(reason))) => Err(unreachable(TaskError::FromPeer(reason))),
                     Ok(_) => Err(unreachable(TaskError::UnexpectedReply)),
                     Err(refusal) => Err(unreachable(refusal.into())),
@@ -143,7 +143,7 @@ impl Jobs {
         tokio::task::spawn_blocking(move || {
             let read = allowed.and_then(|()| read_output(&record, position));
             // The peer may have disconnected.
-            let _ = reply.send(PeerResponse::Output(read.map_err(|error| error.to_string())));
+            let _ = reply.send(PeerResponse::Output(read.map_err(|error| error.to_string().into())));
         });
     }
 

@@ -48,7 +48,9 @@ impl Agent {
             PeerRequest::KillLeftovers { job, index, uid } => {
                 let ended = self.jobs.kill_leftovers_for_peer(id, job, index, uid);
                 tokio::spawn(async move {
-                    reply.send(PeerResponse::LeftoversKilled(ended.await.map_err(|error| error.to_string())))
+                    reply.send(PeerResponse::LeftoversKilled(
+                        ended.await.map_err(|error| error.to_string().into()),
+                    ))
                 });
                 return;
             }
@@ -73,7 +75,7 @@ impl Agent {
                 PeerResponse::Ack
             }
             PeerRequest::Certify { request_der } => PeerResponse::Certified(
-                self.credentials.admitter.renew(id, &request_der).map_err(|error| error_chain(&error)),
+                self.credentials.admitter.renew(id, &request_der).map_err(|error| error_chain(&error).into()),
             ),
             PeerRequest::Check(offer) => PeerResponse::Refused(self.check_offer(id, &offer)),
             PeerRequest::Place(mut offer) => {
@@ -120,7 +122,9 @@ impl Agent {
                     signalled.await
                 };
                 tokio::spawn(async move {
-                    reply.send(PeerResponse::Signalled(signalled.await.map_err(|error| error.to_string())))
+                    reply.send(PeerResponse::Signalled(
+                        signalled.await.map_err(|error| error.to_string().into()),
+                    ))
                 });
                 return;
             }
