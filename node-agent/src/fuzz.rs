@@ -29,7 +29,7 @@ use crate::api::jobs::{JobRequest, NewJob};
 use crate::api::{
     CaReport, Greeting, MoveRequest, Reason, Request, Response, RotationReport, Target, WhyReport,
 };
-use crate::dev::keeper::protocol::{FromKeeper, ToKeeper};
+use crate::dev::daemon::protocol::{FromDaemon, ToDaemon};
 use crate::members::{Member, Members};
 use crate::mover::Refusal;
 use crate::view;
@@ -378,7 +378,7 @@ fn messages_of_users_and_answers_to_them() {
                 rotation: Some(RotationReport { shows: true, waits_for: vec!["bravo".into()] }),
             }),
         ];
-        let keeper = [FromKeeper::InUse { pid: 7 }, FromKeeper::Notice("up".into()), FromKeeper::Stopped];
+        let daemon = [FromDaemon::InUse { pid: 7 }, FromDaemon::Notice("up".into()), FromDaemon::Stopped];
         [
             valid_inputs(0, "greeting", &[Greeting::current()]),
             valid_inputs(1, "request", &requests),
@@ -389,8 +389,8 @@ fn messages_of_users_and_answers_to_them() {
                     (format!("response-{n}"), choice_input(2, &response.to_legacy().unwrap()))
                 })
                 .collect(),
-            valid_inputs(3, "keeper", &keeper),
-            valid_inputs(4, "front", &[ToKeeper::Stop]),
+            valid_inputs(3, "keeper", &daemon),
+            valid_inputs(4, "front", &[ToDaemon::Stop]),
             extensible_inputs(5, "request", &requests),
             extensible_inputs(6, "response", &responses),
         ]
@@ -400,8 +400,8 @@ fn messages_of_users_and_answers_to_them() {
         messages::<Greeting>(),
         messages::<Request>(),
         codec(Response::from_legacy, Response::to_legacy),
-        messages::<FromKeeper>(),
-        messages::<ToKeeper>(),
+        messages::<FromDaemon>(),
+        messages::<ToDaemon>(),
         extensible_messages::<Request>(),
         extensible_messages::<Response>(),
     ]));

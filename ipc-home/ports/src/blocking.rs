@@ -33,15 +33,15 @@ pub(crate) async fn run<T: Send + 'static>(
 }
 
 /// Waits until more descriptors may be received from a user: each takes a thread until it is closed.
-pub(crate) async fn await_closes(uid: u32) -> io::Result<()> {
+pub(crate) async fn wait_for_pending_closes(uid: u32) -> io::Result<()> {
     while let Some(since) = congested_since(uid) {
-        if since.elapsed() >= CLOSES_PATIENCE {
+        if since.elapsed() >= PENDING_CLOSES_TIMEOUT {
             return Err(io::Error::other(format!(
                 "{} has sent {CONGESTED_THREADS} or more files whose close blocks",
                 user_name(uid)
             )));
         }
-        sleep(CLOSES_POLL).await;
+        sleep(PENDING_CLOSES_POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -50,5 +50,5 @@ pub(crate) async fn await_closes(uid: u32) -> io::Result<()> {
 pub(crate) const THREADS_MAX: usize = 512;
 const THREADS_PER_USER_MAX: u64 = 64;
 
-const CLOSES_PATIENCE: Duration = Duration::from_secs(5);
-const CLOSES_POLL: Duration = Duration::from_millis(5);
+const PENDING_CLOSES_TIMEOUT: Duration = Duration::from_secs(5);
+const PENDING_CLOSES_POLL_INTERVAL: Duration = Duration::from_millis(5);

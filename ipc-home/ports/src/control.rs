@@ -47,14 +47,14 @@ pub(crate) enum FromRelay {
 /// A cluster node as the local agent sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Node ID.
+    /// Identifies the node by its key.
     pub id: NodeId,
     /// Node name, which is also the name of its ports directory.
     pub name: String,
     /// IP address of the node.
     pub ip: IpAddr,
-    /// Round-trip time to the node's agent, rounded so coarsely that it seldom changes; `None` while that agent is
-    /// unreachable.
+    /// Logarithm to base 4 of the round-trip time to the node's agent in milliseconds, which seldom changes; `None` while
+    /// that agent is unreachable.
     pub distance: Option<u32>,
 }
 
@@ -85,7 +85,7 @@ pub struct PortUsage {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Client {
     /// The process that made the connection.
-    pub party: PeerProcess,
+    pub process: PeerProcess,
     /// Socket inode that identifies the connection.
     pub inode: u64,
     /// Bytes transferred so far in both directions, if the connection is relayed.
@@ -93,19 +93,19 @@ pub struct Client {
 }
 
 impl PortRow {
-    /// Removes what `uid` may not see. Root and the users who own or serve the port see everything. Other users see their own
-    /// connections, the server if they have one, and how many connections there are.
+    /// Removes what `uid` may not see. Root and the users who own or serve the port see everything. Other users see their
+    /// own connections, the server if they have one, and how many connections there are.
     pub(crate) fn visible_to(mut self, uid: u32) -> PortRow {
         let Some(usage) = &mut self.usage else { return self };
-        let is_own = |party: &PeerProcess| party.user.uid == uid;
+        let is_own = |process: &PeerProcess| process.user.uid == uid;
         if uid == 0 || uid == self.port.uid || usage.server.as_ref().is_some_and(is_own) {
             return self;
         }
-        usage.server.take_if(|_| !usage.clients.iter().any(|client| is_own(&client.party)));
-        for client in usage.clients.iter_mut().filter(|client| !is_own(&client.party)) {
-            let party =
+        usage.server.take_if(|_| !usage.clients.iter().any(|client| is_own(&client.process)));
+        for client in usage.clients.iter_mut().filter(|client| !is_own(&client.process)) {
+            let process =
                 PeerProcess { node: Text::default(), pid: 0, program: Text::default(), user: User::NOBODY };
-            *client = Client { party, inode: 0, bytes: None };
+            *client = Client { process, inode: 0, bytes: None };
         }
         self
     }
@@ -138,10 +138,10 @@ pub async fn list(root: &Path) -> io::Result<Vec<PortRow>> {
 pub async fn identify_client(root: &Path, connection: &impl AsFd) -> io::Result<PeerProcess> {
     let peer = || sockets::peer_of(connection).ok_or(io::ErrorKind::NotConnected);
     if let Some((mut reader, _)) = send_request(root, &ControlRequest::IdentifyClient(peer()?.inode)).await?
-        && let (Some(party), _) =
+        && let (Some(process), _) =
             reader.recv().await.map_err(io::Error::other)?.ok_or(io::ErrorKind::UnexpectedEof)?
     {
-        return Ok(party);
+        return Ok(process);
     }
     // Check the peer again: the relay may have closed and forgotten the connection in the meantime.
     peer()?;

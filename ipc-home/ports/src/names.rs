@@ -11,7 +11,7 @@ use transport::KeyHash;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
     /// Version of the listing: the agent's start time, and the number of listings that it has produced before.
-    pub edition: (u64, u64),
+    pub version: (u64, u64),
     /// Contact details of the node's relay, if one is running.
     pub relay: Option<RelayContact>,
     /// The ports, sorted by name.

@@ -68,8 +68,8 @@ pub fn allowed_groups(uid: u32, gids: &[u32]) -> Vec<u32> {
     gids.iter().copied().filter(|gid| is_group_allowed(uid, *gid, &passwd, &groups)).collect()
 }
 
-/// Returns the groups that a user has after logging in, also those from LDAP or another source of nsswitch.conf(5). It may wait
-/// for a directory server, so an event loop must not call it.
+/// Returns the groups that a user has after logging in, also those from LDAP or another source of nsswitch.conf(5). It
+/// may wait for a directory server, so an event loop must not call it.
 #[must_use]
 pub fn groups_of(uid: u32) -> Vec<u32> {
     static CACHE: Mutex<BTreeMap<u32, (Instant, Vec<u32>)>> = Mutex::new(BTreeMap::new());

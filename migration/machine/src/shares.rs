@@ -59,8 +59,8 @@ impl Shares {
         claim.grow(amount).map(|()| claim)
     }
 
-    /// Waits until one unit fits into the share of a user, and takes it. Each user's callers are served in order, and no later
-    /// claim overtakes them. Cancel-safe.
+    /// Waits until one unit fits into the share of a user, and takes it. Each user's callers are served in order, and no
+    /// later claim overtakes them. Cancel-safe.
     pub async fn wait(&self, uid: u32) -> Claim {
         let granted = {
             let mut account = self.account();

@@ -46,7 +46,7 @@ impl SocketFileId {
 
 /// Returns all Unix sockets, or none on a kernel without `unix_diag`.
 #[must_use]
-pub fn all() -> Vec<Socket> {
+pub fn unix_sockets() -> Vec<Socket> {
     query_unix(None).unwrap_or_default()
 }
 
@@ -67,7 +67,7 @@ pub fn by_inode(inode: u32) -> Option<Socket> {
 pub fn bound_addresses() -> HashSet<Vec<u8>> {
     let request = [AddressFamily::UNIX.as_raw().into(), u32::MAX, 0, UDIAG_SHOW_NAME, u32::MAX, u32::MAX];
     let name = |message: &[u8]| {
-        let mut attributes = records(message.get(32..)?);
+        let mut attributes = netlink_items(message.get(32..)?);
         Some(attributes.find(|attribute| u32_at(attribute, 0) >> 16 == UNIX_DIAG_NAME)?.get(4..)?.to_vec())
     };
     query_sock_diag(&request, true, name).unwrap_or_default().into_iter().flatten().collect()
@@ -168,7 +168,7 @@ fn query_sock_diag<T>(request: &[u32], is_dump: bool, parse: impl Fn(&[u8]) -> T
     let (mut sockets, mut buffer) = (Vec::new(), vec![0; REPLY_BYTES_MAX]);
     while is_dump || sockets.is_empty() {
         let (count, _) = recv(&diag_socket, &mut buffer[..], RecvFlags::empty())?;
-        for message in records(&buffer[..count]) {
+        for message in netlink_items(&buffer[..count]) {
             if u32_at(message, 1) & 0xffff != SOCK_DIAG_BY_FAMILY {
                 return Ok(sockets);
             }
@@ -182,7 +182,7 @@ fn query_sock_diag<T>(request: &[u32], is_dump: bool, parse: impl Fn(&[u8]) -> T
 fn parse_unix(message: &[u8]) -> Socket {
     let listens = message.get(18) == Some(&TCP_LISTEN);
     let mut socket = Socket { inode: u32_at(message, 5), ..Socket::default() };
-    for attribute in records(message.get(32..).unwrap_or_default()) {
+    for attribute in netlink_items(message.get(32..).unwrap_or_default()) {
         let value = |index: usize| u32_at(attribute, 1 + index);
         match u32_at(attribute, 0) >> 16 {
             UNIX_DIAG_VFS => socket.file = Some(SocketFileId { inode: value(0).into(), device: value(1) }),
@@ -208,7 +208,8 @@ fn parse_tcp(message: &[u8], family: AddressFamily) -> Option<TcpSocketInfo> {
         };
         Some(SocketAddr::new(ip.to_canonical(), u16::from_be_bytes(*message.get(port..)?.first_chunk()?)))
     };
-    let info = records(message.get(88..)?).find(|attribute| u32_at(attribute, 0) >> 16 == INET_DIAG_INFO)?;
+    let info =
+        netlink_items(message.get(88..)?).find(|attribute| u32_at(attribute, 0) >> 16 == INET_DIAG_INFO)?;
     let received_bytes = u64::from_le_bytes(*info.get(4 + TCPI_BYTES_RECEIVED..)?.first_chunk()?);
     Some(TcpSocketInfo {
         inode: u32_at(message, 21),
@@ -219,12 +220,12 @@ fn parse_tcp(message: &[u8], family: AddressFamily) -> Option<TcpSocketInfo> {
 }
 
 /// Splits a buffer into netlink messages or attributes, both of which start with their length.
-fn records(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn netlink_items(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let length = (u32_at(bytes, 0) & 0xffff) as usize;
-        let record = bytes.get(..length).filter(|record| !record.is_empty())?;
+        let item = bytes.get(..length).filter(|item| !item.is_empty())?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(record)
+        Some(item)
     })
 }
 
@@ -269,7 +270,7 @@ mod tests {
         let listener = UnixListener::bind(&path).unwrap();
         let mut client = UnixStream::connect(&path).unwrap();
         let file = path.metadata().map(|file| SocketFileId::new(file.dev(), file.ino())).ok();
-        assert!(all().iter().any(|socket| socket.file == file && socket.backlog == Some(1)));
+        assert!(unix_sockets().iter().any(|socket| socket.file == file && socket.backlog == Some(1)));
         let (server, _) = listener.accept().unwrap();
         assert!(!peer_of(&server).unwrap().is_congested);
         client.set_nonblocking(true).unwrap();

@@ -61,7 +61,8 @@ pub async fn signal(started: &StartedProcess, signal: Signal) {
     in_background(started, send).await;
 }
 
-/// Signals `all`, which must be the whole tree. Groups are signalled with `killpg`, which misses no process that is being forked.
+/// Signals `all`, which must be the whole tree. Groups are signalled with `killpg`, which misses no process that is being
+/// forked.
 pub(crate) fn signal_all(started: &StartedProcess, all: &[Process], signal: Signal) -> Result<(), Errno> {
     let is_running =
         all.iter().any(|process| (process.pid, process.start_ticks) == (started.pid, started.start_ticks));

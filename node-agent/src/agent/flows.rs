@@ -95,7 +95,7 @@ fn scan_open_ends(mut pids: BTreeSet<u32>) -> Vec<OpenEnd> {
     if pids.is_empty() {
         return Vec::new();
     }
-    let unix = sockets::all().into_iter().filter_map(|socket| {
+    let unix = sockets::unix_sockets().into_iter().filter_map(|socket| {
         Some((socket.inode.into(), (EndId::Unix { local: socket.inode, remote: socket.peer? }, None)))
     });
     let tcp = sockets::established_tcp().into_iter().map(|socket| {

@@ -14,7 +14,7 @@ use super::jobs::args::{AttachArgs, JobListArgs, JobsArgs, KillArgs, LogsArgs, S
 use super::port::args::PortVerb;
 use super::values::{self, Memory};
 use super::warden_args::WardenArgs;
-use crate::dev::keeper::DEV_KEEPER_VERB;
+use crate::dev::daemon::DEV_DAEMON_VERB;
 use crate::dev::spec::NODE_INIT_VERB;
 use crate::self_test::TRIAL_VERB;
 use jobs::parent::{PARENT_VERB, PROGRAM_VERB};
@@ -224,8 +224,8 @@ pub enum Verb {
         record: PathBuf,
     },
     /// Supervise the nodes of `homing dev`; started by that command
-    #[command(hide = true, name = DEV_KEEPER_VERB)]
-    DevKeeper {
+    #[command(hide = true, name = DEV_DAEMON_VERB)]
+    DevDaemon {
         /// Number of nodes
         #[arg(long)]
         nodes: u8,

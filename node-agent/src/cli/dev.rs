@@ -1,4 +1,4 @@
-//! `homing dev`: has the keeper process start nodes, shows their events, and shuts them down.
+//! `homing dev`: has the daemon process start nodes, shows their events, and shuts them down.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -16,9 +16,9 @@ use super::show::event_line;
 use super::{block_on, print, table, top};
 use crate::api::client::{Client, unexpected};
 use crate::api::{Request, Response};
+use crate::dev::daemon::protocol::FromDaemon;
+use crate::dev::daemon_client::{DaemonClient, daemon_died};
 use crate::dev::demo::{self, Progress, Summary};
-use crate::dev::keeper::protocol::FromKeeper;
-use crate::dev::keeper_client::{KeeperClient, keeper_died};
 use crate::dev::paths::{DevPaths, node_name};
 
 pub(super) fn dev(common: &Common, args: &DevArgs) -> Result<(), Failure> {
@@ -61,12 +61,12 @@ impl DevSession {
         self.clean_up_previous().await?;
         let started = Instant::now();
         let balance = self.args.balance || self.args.demo;
-        let mut keeper = KeeperClient::start(&self.program, &self.paths, self.args.nodes, balance)?;
+        let mut daemon = DaemonClient::start(&self.program, &self.paths, self.args.nodes, balance)?;
         let what = "cannot create nodes on this machine";
-        match keeper.recv().await {
-            Some(FromKeeper::Ready) => print(&self.welcome_text(started.elapsed()))?,
-            Some(FromKeeper::Failed(failure)) => return Err(failure),
-            _ => return Err(keeper_died(what)),
+        match daemon.recv().await {
+            Some(FromDaemon::Ready) => print(&self.welcome_text(started.elapsed()))?,
+            Some(FromDaemon::Failed(failure)) => return Err(failure),
+            _ => return Err(daemon_died(what)),
         }
         if let Some(limit) = self.args.limit.or(self.args.demo.then_some(demo::DEFAULT_DURATION)) {
             let stop = stop.clone();
@@ -78,14 +78,14 @@ impl DevSession {
         let mut deferred = Vec::new();
         let outcome = tokio::select! {
             outcome = self.display(&stop) => outcome,
-            () = forward_messages(&mut keeper, |message| match self.has_dashboard() {
+            () = forward_messages(&mut daemon, |message| match self.has_dashboard() {
                 // The dashboard owns the screen, so print these messages after it has closed.
                 true => deferred.push(message),
                 false => self.log(&message),
-            }) => return Err(keeper_died("the dev nodes have stopped unexpectedly")),
+            }) => return Err(daemon_died("the dev nodes have stopped unexpectedly")),
         };
         deferred.iter().for_each(|message| self.log(message));
-        let stopped = keeper.stop(|message| self.log(message)).await;
+        let stopped = daemon.stop(|message| self.log(message)).await;
         // Print the summary last, after the dashboard has restored the screen.
         if let Some(summary) = outcome? {
             self.print_summary(&summary);
@@ -96,11 +96,11 @@ impl DevSession {
     /// Cleans up after a `homing dev` that was killed. Fails if an agent that `homing dev` did not start is using the
     /// socket.
     async fn clean_up_previous(&self) -> Result<(), Failure> {
-        if let Some(keeper) = KeeperClient::take_over(&self.paths).await? {
+        if let Some(daemon) = DaemonClient::take_over(&self.paths).await? {
             self.log(
                 "a previous `homing dev` was killed; bringing its processes home and stopping its nodes",
             );
-            return keeper.stop(|message| self.log(message)).await;
+            return daemon.stop(|message| self.log(message)).await;
         }
         if !self.paths.root().exists() && Client::connect(self.paths.socket()).await.is_ok() {
             let what = "cannot create nodes on this machine";
@@ -177,7 +177,7 @@ impl DevSession {
         let mut stopped = stop.subscribe();
         let mut after = 0;
         loop {
-            // Keep going if the agent was killed: the keeper reports that, and migrated programs continue to run.
+            // Keep going if the agent was killed: the daemon reports that, and migrated programs continue to run.
             if let Ok(mut client) = Client::connect(self.paths.socket()).await {
                 match client.request(&Request::Events { after }, |_, _| {}).await {
                     Ok(Response::Events { events, next }) => {
@@ -221,9 +221,9 @@ impl DevSession {
     }
 }
 
-async fn forward_messages(keeper: &mut KeeperClient, mut on_message: impl FnMut(String)) {
-    while let Some(update) = keeper.recv().await {
-        if let FromKeeper::Notice(message) = update {
+async fn forward_messages(daemon: &mut DaemonClient, mut on_message: impl FnMut(String)) {
+    while let Some(update) = daemon.recv().await {
+        if let FromDaemon::Notice(message) = update {
             on_message(message);
         }
     }

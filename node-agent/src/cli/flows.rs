@@ -132,7 +132,7 @@ fn port_connections(PortRow { home, port, usage }: PortRow) -> Option<impl Itera
     let (usage, by) = (usage?, format!("{home}/{}", port.name));
     let to = talker(usage.server.clone()?);
     Some(usage.visible_clients().map(move |client| Connection {
-        from: talker(client.party),
+        from: talker(client.process),
         to: to.clone(),
         by: by.clone(),
         inodes: [client.inode; 2],

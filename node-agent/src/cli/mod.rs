@@ -55,8 +55,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> process::ExitCode {
     match &cli.verb {
         Verb::NodeInit { spec } => return crate::dev::init::main(spec).into(),
         Verb::JobProgram { record } => return ::jobs::program::main(record).into(),
-        Verb::DevKeeper { nodes, balance } => {
-            return crate::dev::keeper::main(&dev::paths(&cli.common), *nodes, *balance).into();
+        Verb::DevDaemon { nodes, balance } => {
+            return crate::dev::daemon::main(&dev::paths(&cli.common), *nodes, *balance).into();
         }
         _ => {}
     }
@@ -133,7 +133,7 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
             Failure::new(ExitCode::Failed, "cannot hold the control group for guests", error)
         }),
         Verb::Trial => crate::self_test::main(),
-        Verb::NodeInit { .. } | Verb::DevKeeper { .. } | Verb::JobProgram { .. } => Ok(()),
+        Verb::NodeInit { .. } | Verb::DevDaemon { .. } | Verb::JobProgram { .. } => Ok(()),
     }
 }
 

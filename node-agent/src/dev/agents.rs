@@ -1,4 +1,4 @@
-//! Starts the agents of the dev nodes. The first node's agent is a child process of the keeper.
+//! Starts the agents of the dev nodes. The first node's agent is a child process of the daemon.
 
 use std::fs::{self, File};
 use std::io;

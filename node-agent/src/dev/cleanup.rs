@@ -1,4 +1,4 @@
-//! Cleans up wardens and agents that have outlived the keeper. They are found through their sockets.
+//! Cleans up wardens and agents that have outlived the daemon. They are found through their sockets.
 //!
 //! The kernel reports which process listens on a socket, so no PID files, which could be stale, are needed.
 
@@ -17,9 +17,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::paths::{DevPaths, node_name};
 use machine::cgroup;
 
-/// Removes what a killed keeper left: cgroups, the first node's agent and wardens, and all files.
+/// Removes what a killed daemon left: cgroups, the first node's agent and wardens, and all files.
 ///
-/// The other nodes and their processes exited with the keeper, when its pipes closed.
+/// The other nodes and their processes exited with the daemon, when its pipes closed.
 ///
 /// # Errors
 /// When a file cannot be removed.

@@ -41,7 +41,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Creates `count` nodes with their agents, after removing what a killed keeper may have left. `balance` enables
+    /// Creates `count` nodes with their agents, after removing what a killed daemon may have left. `balance` enables
     /// load balancing between them.
     ///
     /// # Errors

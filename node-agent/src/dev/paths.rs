@@ -42,9 +42,9 @@ impl DevPaths {
         Dirs { state: PathBuf::new(), run: self.run.clone() }.ports()
     }
 
-    /// Returns the path of the keeper's socket.
+    /// Returns the path of the daemon's socket.
     #[must_use]
-    pub fn keeper_socket(&self) -> PathBuf {
+    pub fn daemon_socket(&self) -> PathBuf {
         self.root().join("keeper.sock")
     }
 

@@ -5,10 +5,10 @@ use migration::arrive::cgroups::{self, CONTROLLERS, Delegation, GUESTS_UNIT};
 use super::Check;
 
 pub(super) fn check() -> Check {
-    judge(&Delegation::current(), &cgroups::controllers())
+    check_cgroups(&Delegation::current(), &cgroups::controllers())
 }
 
-fn judge(delegation: &Delegation, controllers: &[&str]) -> Check {
+fn check_cgroups(delegation: &Delegation, controllers: &[&str]) -> Check {
     let missing: Vec<&str> = CONTROLLERS.into_iter().filter(|wanted| !controllers.contains(wanted)).collect();
     let detail = if missing.is_empty() {
         format!("guests are limited in {}", controllers.join(", "))
@@ -51,15 +51,15 @@ mod tests {
     #[test]
     fn the_fix_depends_on_who_manages_the_groups() {
         let unit = Delegation::Unit(String::new());
-        assert_eq!(judge(&Delegation::Unmanaged, &CONTROLLERS).state, State::Ok);
-        assert_eq!(judge(&Delegation::Missing, &CONTROLLERS).state, State::Note);
-        assert!(judge(&unit, &CONTROLLERS).detail.ends_with("below homing-guests.service"));
+        assert_eq!(check_cgroups(&Delegation::Unmanaged, &CONTROLLERS).state, State::Ok);
+        assert_eq!(check_cgroups(&Delegation::Missing, &CONTROLLERS).state, State::Note);
+        assert!(check_cgroups(&unit, &CONTROLLERS).detail.ends_with("below homing-guests.service"));
         for (delegation, fix) in [
             (unit, "Delegate="),
             (Delegation::Missing, "systemctl enable --now homing-guests"),
             (Delegation::Unmanaged, "mount /sys/fs/cgroup writable"),
         ] {
-            let check = judge(&delegation, &["pids"]);
+            let check = check_cgroups(&delegation, &["pids"]);
             assert!(check.state == State::Note && check.detail.contains("memory, cpu"), "{check:?}");
             assert!(check.fix.unwrap().contains(fix), "{delegation:?}");
         }

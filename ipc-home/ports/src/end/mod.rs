@@ -25,7 +25,7 @@ mod read;
 
 pub(crate) use fd_type::{EndType, FdType, classify_all};
 pub(crate) use pipe::open_pipe;
-pub(crate) use read::{ReadOutcome, with_buffer};
+pub(crate) use read::{ReadOutcome, with_message_buffer};
 
 /// Identifies an end by inode and type, because both ends of a pipe share an inode.
 pub(crate) type EndId = (u64, EndType);
@@ -40,7 +40,7 @@ pub(crate) struct LocalEnd {
     /// Whether a program passed the descriptor, and so may have kept a copy.
     is_passed: bool,
     /// A pipe read whose result has not been consumed yet.
-    reading: Mutex<Option<JoinHandle<Result<Bytes, Errno>>>>,
+    pending_read: Mutex<Option<JoinHandle<Result<Bytes, Errno>>>>,
     pub(crate) id: EndId,
     /// Size of the last read, if its final byte or message was deliberately left in the socket.
     held_bytes: Cell<Option<usize>>,
@@ -64,15 +64,15 @@ impl LocalEnd {
     /// Wraps a descriptor. A pipe must have `O_NONBLOCK`; a socket need not. `uid` is the user of the program at the
     /// other end.
     pub(crate) fn new(descriptor: OwnedFd, end_type: EndType, uid: u32) -> io::Result<LocalEnd> {
-        LocalEnd::of(Untrusted::new(descriptor), end_type, uid, false)
+        LocalEnd::wrap(Untrusted::new(descriptor), end_type, uid, false)
     }
 
     /// Wraps a descriptor that a program of user `uid` has passed.
     pub(crate) fn passed(descriptor: Untrusted, end_type: EndType, uid: u32) -> io::Result<LocalEnd> {
-        LocalEnd::of(descriptor, end_type, uid, true)
+        LocalEnd::wrap(descriptor, end_type, uid, true)
     }
 
-    fn of(descriptor: Untrusted, end_type: EndType, uid: u32, is_passed: bool) -> io::Result<LocalEnd> {
+    fn wrap(descriptor: Untrusted, end_type: EndType, uid: u32, is_passed: bool) -> io::Result<LocalEnd> {
         let descriptor = descriptor.charge(uid);
         if let EndType::Socket(kind) = end_type {
             set_peek_offset(descriptor.as_fd(), 0)?;
@@ -85,7 +85,7 @@ impl LocalEnd {
             end_type,
             uid,
             is_passed,
-            reading: Mutex::new(None),
+            pending_read: Mutex::new(None),
             held_bytes: Cell::new(None),
             hold_limit: Cell::new(usize::MAX),
             read_ahead: RefCell::new(None),

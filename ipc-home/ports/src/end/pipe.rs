@@ -21,15 +21,17 @@ use crate::{blocking, unix};
 impl LocalEnd {
     /// Reads from the pipe; returns `None` if it is empty. If this is cancelled, the next call returns the data.
     pub(super) async fn read_pipe(&self) -> io::Result<Option<ReadOutcome>> {
-        let mut reading = self.reading.lock().await;
+        let mut pending_read = self.pending_read.lock().await;
         loop {
-            let is_new = reading.is_none();
-            let thread = match &mut *reading {
+            let is_new = pending_read.is_none();
+            let thread = match &mut *pending_read {
                 Some(thread) => thread,
-                None => reading.insert(blocking::start(self.uid, self.operation(OFlags::RDONLY, read)).await),
+                None => {
+                    pending_read.insert(blocking::start(self.uid, self.operation(OFlags::RDONLY, read)).await)
+                }
             };
             let read = thread.await;
-            *reading = None;
+            *pending_read = None;
             match read? {
                 Ok(bytes) if bytes.is_empty() => return Ok(Some(ReadOutcome::Eof)),
                 Ok(bytes) => return Ok(Some(ReadOutcome::Message(bytes, Vec::new()))),
@@ -66,8 +68,8 @@ impl LocalEnd {
         .await
     }
 
-    /// Returns a closure that applies `work` to a descriptor with `O_NONBLOCK`. All copies of a descriptor share that flag, so a pipe
-    /// that a program has passed is opened anew.
+    /// Returns a closure that applies `work` to a descriptor with `O_NONBLOCK`. All copies of a descriptor share that
+    /// flag, so a pipe that a program has passed is opened anew.
     fn operation<T, W>(&self, access: OFlags, work: W) -> impl FnOnce() -> Result<T, Errno> + use<T, W>
     where
         W: FnOnce(&OwnedFd) -> Result<T, Errno>,

@@ -53,7 +53,7 @@ impl LocalEnd {
             EndType::PipeWriter => Ok(Some(ReadOutcome::Eof)),
             EndType::PipeReader => self.read_pipe().await,
             EndType::Socket(_) => {
-                blocking::await_closes(self.uid).await?;
+                blocking::wait_for_pending_closes(self.uid).await?;
                 self.try_read()
             }
         }
@@ -65,7 +65,7 @@ impl LocalEnd {
         if let Some(ahead) = self.read_ahead.take() {
             return Ok(Some(ahead));
         }
-        let read = with_buffer(|buffer| match self.end_type {
+        let read = with_message_buffer(|buffer| match self.end_type {
             EndType::PipeReader | EndType::PipeWriter => Err(rustix::io::Errno::NOTSOCK.into()),
             EndType::Socket(SocketKind::Stream) => self.read_bytes(&mut buffer[..CHUNK_BYTES]),
             EndType::Socket(kind) => self.read_message(kind, buffer),
@@ -173,7 +173,7 @@ impl LocalEnd {
 }
 
 /// Calls `work` with the thread's shared buffer, which fits the longest message.
-pub(crate) fn with_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
+pub(crate) fn with_message_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
     thread_local!(static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; TAIL_BYTES_MAX]));
     BUFFER.with_borrow_mut(|buffer| work(buffer))
 }

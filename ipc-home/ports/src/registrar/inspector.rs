@@ -19,7 +19,7 @@ use crate::unix;
 
 /// The socket or the FIFO behind a name.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub(crate) struct ProbedFile {
     /// The socket type, or `None` if no server is listening.
     pub(crate) kind: Option<SocketKind>,
     pub(crate) file: Metadata,
@@ -28,44 +28,44 @@ pub(crate) struct Found {
 /// Keeps the results for links from one inspection to the next.
 #[derive(Debug, Default)]
 pub(crate) struct Inspector {
-    users: HashMap<u32, Links>,
+    users: HashMap<u32, UserSymlinks>,
     has_run: bool,
 }
 
 #[derive(Debug, Default)]
-struct Links {
+struct UserSymlinks {
     /// Result of the last thread that finished.
-    found: HashMap<Name, Found>,
+    found: HashMap<Name, ProbedFile>,
     /// The thread that is still running, with its start time.
-    running: Option<(Receiver<HashMap<Name, Found>>, Instant)>,
+    running: Option<(Receiver<HashMap<Name, ProbedFile>>, Instant)>,
 }
 
 impl Inspector {
-    /// Returns the names below `top` that are ports. Waits at most `patience` for symlinks, or [`STALLED_AFTER`] the
-    /// first time, when there is no previous state.
+    /// Returns the names below `node_dir` that are ports. Waits at most `symlink_timeout` for symlinks, or
+    /// [`STALL_TIMEOUT`] the first time, when there is no previous state.
     pub(crate) fn inspect(
         &mut self,
-        top: &Path,
+        node_dir: &Path,
         names: Vec<Name>,
-        patience: Duration,
-    ) -> BTreeMap<Name, Found> {
-        let Ok(tree) = PortTree::open(top) else { return BTreeMap::new() };
+        symlink_timeout: Duration,
+    ) -> BTreeMap<Name, ProbedFile> {
+        let Ok(tree) = PortTree::open(node_dir) else { return BTreeMap::new() };
         let (mut ports, mut links) = (BTreeMap::new(), HashMap::<u32, Vec<Name>>::new());
         for name in names {
             if let Some(found) = probe(|| tree.port_without_link(&name)) {
                 ports.insert(name, found);
-            } else if let Some(uid) = user_of_link(&tree, &name) {
+            } else if let Some(uid) = symlink_user(&tree, &name) {
                 links.entry(uid).or_default().push(name);
             }
         }
         self.users.values_mut().for_each(|user| user.collect(Instant::now()));
         self.users.retain(|uid, user| links.contains_key(uid) || user.running.is_some());
         let started: Vec<u32> = (links.iter())
-            .filter(|(uid, names)| self.users.entry(**uid).or_default().start(top, names))
+            .filter(|(uid, names)| self.users.entry(**uid).or_default().start(node_dir, names))
             .map(|(uid, _)| *uid)
             .collect();
         let has_run = std::mem::replace(&mut self.has_run, true);
-        let deadline = Instant::now() + if has_run { patience } else { STALLED_AFTER };
+        let deadline = Instant::now() + if has_run { symlink_timeout } else { STALL_TIMEOUT };
         for (uid, names) in links {
             let user = self.users.entry(uid).or_default();
             if started.contains(&uid) {
@@ -82,23 +82,25 @@ impl Inspector {
 
     /// Returns the users who have a symlink whose resolution has stalled.
     pub(super) fn stalled(&self) -> impl Iterator<Item = u32> {
-        let is_stalled =
-            |user: &Links| user.running.as_ref().is_some_and(|(_, start)| start.elapsed() >= STALLED_AFTER);
+        let is_stalled = |user: &UserSymlinks| {
+            user.running.as_ref().is_some_and(|(_, start)| start.elapsed() >= STALL_TIMEOUT)
+        };
         self.users.iter().filter(move |(_, user)| is_stalled(user)).map(|(uid, _)| *uid)
     }
 }
 
-impl Links {
+impl UserSymlinks {
     /// Starts a thread that resolves `names`. Returns false if the previous one is still running or none can be
     /// started.
-    fn start(&mut self, top: &Path, names: &[Name]) -> bool {
+    fn start(&mut self, node_dir: &Path, names: &[Name]) -> bool {
         if self.running.is_some() {
             return false;
         }
-        let ((done, result), top, names) = (mpsc::channel(), top.to_owned(), names.to_vec());
+        let ((done, result), node_dir, names) = (mpsc::channel(), node_dir.to_owned(), names.to_vec());
         // The receiver is gone only when the process ends.
-        let thread =
-            thread::Builder::new().name("links".into()).spawn(move || drop(done.send(follow(&top, names))));
+        let thread = thread::Builder::new()
+            .name("links".into())
+            .spawn(move || drop(done.send(follow_symlinks(&node_dir, names))));
         self.running = thread.ok().map(|_| (result, Instant::now()));
         self.running.is_some()
     }
@@ -114,17 +116,17 @@ impl Links {
 }
 
 /// Returns the owner of a symlink's directory or, if that is root, of the symlink. Returns `None` for other file types.
-fn user_of_link(tree: &PortTree, name: &Name) -> Option<u32> {
+fn symlink_user(tree: &PortTree, name: &Name) -> Option<u32> {
     let link = tree.metadata(name).filter(Metadata::is_symlink)?;
     Some(Some(tree.metadata(&name.first_component())?.uid()).filter(|uid| *uid != 0).unwrap_or(link.uid()))
 }
 
-fn follow(top: &Path, names: Vec<Name>) -> HashMap<Name, Found> {
-    let Ok(mut tree) = PortTree::open(top) else { return HashMap::new() };
+fn follow_symlinks(node_dir: &Path, names: Vec<Name>) -> HashMap<Name, ProbedFile> {
+    let Ok(mut tree) = PortTree::open(node_dir) else { return HashMap::new() };
     names.into_iter().filter_map(|name| probe(|| tree.open_port(&name)).map(|found| (name, found))).collect()
 }
 
-fn probe(mut open: impl FnMut() -> Option<Handle>) -> Option<Found> {
+fn probe(mut open: impl FnMut() -> Option<Handle>) -> Option<ProbedFile> {
     let mut file = open()?;
     let mut kind = unix::probe(&file.path());
     // A server that has just renamed a new socket over its old one is not dead.
@@ -138,10 +140,10 @@ fn probe(mut open: impl FnMut() -> Option<Handle>) -> Option<Found> {
         }
         (kind, file) = (unix::probe(&current.path()), current);
     }
-    Some(Found { kind, file: file.metadata().clone() })
+    Some(ProbedFile { kind, file: file.metadata().clone() })
 }
 
 /// Bounds the time that a scan spends on a name that changes all the time.
 const REPLACEMENTS_MAX: usize = 3;
 
-const STALLED_AFTER: Duration = Duration::from_secs(2);
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);

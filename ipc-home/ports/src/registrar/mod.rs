@@ -73,7 +73,7 @@ impl Registrar {
     /// Fails if the directory cannot be created.
     pub fn new(root: PathBuf, node: &str) -> io::Result<Registrar> {
         directory::prepare(&root, node)?;
-        let own_listing = watch::Sender::new(Listing { edition: (unix_ms(), 0), ..Listing::default() });
+        let own_listing = watch::Sender::new(Listing { version: (unix_ms(), 0), ..Listing::default() });
         Ok(Registrar { root, own_listing, cluster: watch::Sender::default(), inspector: Arc::default() })
     }
 
@@ -115,11 +115,11 @@ impl Registrar {
     pub fn on_listing(&self, node: NodeId, mut listing: Listing) {
         listing.ports.truncate(PORTS_MAX);
         self.cluster.send_modify(|cluster| {
-            let (agent_started_ms, number) = listing.edition;
+            let (agent_started_ms, number) = listing.version;
             if cluster
                 .listings
                 .get(&node)
-                .is_none_or(|stored| stored.edition.0 != agent_started_ms || stored.edition.1 < number)
+                .is_none_or(|stored| stored.version.0 != agent_started_ms || stored.version.1 < number)
             {
                 cluster.listings.insert(node, Arc::new(listing));
             }
@@ -195,7 +195,7 @@ impl Registrar {
             let before = listing.clone();
             change(listing);
             let is_new = *listing != before;
-            listing.edition.1 += u64::from(is_new);
+            listing.version.1 += u64::from(is_new);
             is_new
         });
     }

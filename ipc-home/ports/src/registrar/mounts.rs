@@ -11,28 +11,28 @@ use std::path::{Path, PathBuf};
 use machine::sys::namespaces;
 
 /// Mounts a tmpfs on the directory of this node.
-pub(super) fn mount_node_tmpfs(home: &Path) {
-    mount_all([home.to_owned()], HOME_LIMITS);
+pub(super) fn mount_node_tmpfs(node_dir: &Path) {
+    mount_all([node_dir.to_owned()], NODE_TMPFS_OPTIONS);
 }
 
-/// Mounts a tmpfs on each of these subdirectories of `home` that root does not own. Directories beyond
-/// [`USER_MOUNTS_MAX`] share the tmpfs of `home`.
-pub(super) fn mount_user_tmpfs(home: &Path, directories: impl IntoIterator<Item = PathBuf>) {
-    let mounted = subdirectories(home).filter(|path| is_mount_point(path)).count();
+/// Mounts a tmpfs on each of these subdirectories of `node_dir` that root does not own. Directories beyond
+/// [`USER_MOUNTS_MAX`] share the tmpfs of `node_dir`.
+pub(super) fn mount_user_tmpfs(node_dir: &Path, directories: impl IntoIterator<Item = PathBuf>) {
+    let mounted = subdirectories(node_dir).filter(|path| is_mount_point(path)).count();
     let is_user_owned =
         |path: &PathBuf| path.symlink_metadata().is_ok_and(|file| file.is_dir() && file.uid() != 0);
     let unmounted = directories.into_iter().filter(is_user_owned).filter(|path| !is_mount_point(path));
-    mount_all(unmounted.take(USER_MOUNTS_MAX.saturating_sub(mounted)), USER_LIMITS);
+    mount_all(unmounted.take(USER_MOUNTS_MAX.saturating_sub(mounted)), USER_TMPFS_OPTIONS);
 }
 
 /// Unmounts everything that an agent has mounted below the ports root `root`, so that it can be removed.
 pub fn unmount_all(root: &Path) {
-    subdirectories(root).for_each(|home| unmount(&home));
+    subdirectories(root).for_each(|node_dir| unmount(&node_dir));
 }
 
 /// Unmounts one node's directory and the user directories in it.
-pub(super) fn unmount(home: &Path) {
-    for path in subdirectories(home).chain([home.to_owned()]).filter(|path| is_mount_point(path)) {
+pub(super) fn unmount(node_dir: &Path) {
+    for path in subdirectories(node_dir).chain([node_dir.to_owned()]).filter(|path| is_mount_point(path)) {
         if let Err(error) = namespaces::umount(&path) {
             tracing::warn!(?error, "cannot unmount a ports directory");
         }
@@ -83,8 +83,8 @@ pub const NO_MOUNTS_VARIABLE: &str = "HOMING_DEV_NO_MOUNTS";
 
 /// Mount options for a user's tmpfs. Sockets need no blocks; the space is for the lock and PID files that servers put
 /// beside them.
-const USER_LIMITS: &str = "size=4m,nr_inodes=2048";
-const HOME_LIMITS: &str = "size=16m,nr_inodes=65536";
+const USER_TMPFS_OPTIONS: &str = "size=4m,nr_inodes=2048";
+const NODE_TMPFS_OPTIONS: &str = "size=16m,nr_inodes=65536";
 
 /// Maximum number of per-user mounts. Each new mount namespace copies all mounts, and `/etc/passwd` may list thousands
 /// of users.

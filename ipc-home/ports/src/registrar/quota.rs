@@ -59,13 +59,13 @@ impl fmt::Display for LimitExceeded {
 
 impl std::error::Error for LimitExceeded {}
 
-/// Checks that a newly created port is within the limits of its directory. `home` is this node's ports directory.
+/// Checks that a newly created port is within the limits of its directory. `node_dir` is this node's ports directory.
 ///
 /// # Errors
 /// Returns the limit that is exceeded.
-pub fn check_limits(home: &Path, port: &Name) -> Result<(), LimitExceeded> {
+pub fn check_limits(node_dir: &Path, port: &Name) -> Result<(), LimitExceeded> {
     let directory = port.first_component();
-    let Ok(walk) = PortTree::open(home).map(|tree| tree.walk(&directory, None)) else { return Ok(()) };
+    let Ok(walk) = PortTree::open(node_dir).map(|tree| tree.walk(&directory, None)) else { return Ok(()) };
     if walk.is_truncated {
         return Err(LimitExceeded::Files(directory));
     }

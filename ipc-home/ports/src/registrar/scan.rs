@@ -11,7 +11,7 @@ use machine::procfs;
 use machine::sockets;
 
 use super::directory::user_dir;
-use super::inspector::{Found, Inspector};
+use super::inspector::{Inspector, ProbedFile};
 use super::quota::{self, Candidate, LimitExceeded};
 use super::tree::{Entry, PortTree};
 use crate::names::{Name, Port};
@@ -47,7 +47,7 @@ pub(super) fn scan(
     let candidate = inspector.inspect(
         node_dir,
         candidates.into_iter().map(|candidate| candidate.name).collect(),
-        LINK_PATIENCE,
+        SYMLINK_TIMEOUT,
     );
     let ports: Vec<Port> =
         candidate.into_iter().map(|(name, candidate)| port(name, candidate, &mut backlogs)).collect();
@@ -93,9 +93,13 @@ fn candidates_at(
 
 /// Probes one candidate and describes it as a port. `backlogs` caches the socket files with pending connections; it is
 /// filled when the first port is found.
-fn port(name: Name, Found { kind, file }: Found, backlogs: &mut Option<Vec<sockets::SocketFileId>>) -> Port {
+fn port(
+    name: Name,
+    ProbedFile { kind, file }: ProbedFile,
+    backlogs: &mut Option<Vec<sockets::SocketFileId>>,
+) -> Port {
     let backlogs = backlogs.get_or_insert_with(|| {
-        let busy = sockets::all().into_iter().filter(|socket| socket.backlog > Some(0));
+        let busy = sockets::unix_sockets().into_iter().filter(|socket| socket.backlog > Some(0));
         busy.filter_map(|socket| socket.file).collect()
     });
     Port {
@@ -154,4 +158,4 @@ fn numeric_name(name: &Name) -> Option<u32> {
 }
 
 /// How long a scan waits for links. A later result goes into the next scan.
-const LINK_PATIENCE: Duration = Duration::from_millis(100);
+const SYMLINK_TIMEOUT: Duration = Duration::from_millis(100);

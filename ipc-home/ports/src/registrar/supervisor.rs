@@ -103,7 +103,7 @@ impl Supervisor<'_> {
                     true => Some(&own_listing),
                     false => cluster.listings.get(&member.id).map(AsRef::as_ref),
                 };
-                let state = (member.clone(), listing.map(|listing| listing.edition));
+                let state = (member.clone(), listing.map(|listing| listing.version));
                 if published.insert(member.id, state.clone()) != Some(state) {
                     writer.send(&ToRelay::Node(member.clone(), listing.cloned()), &[]).await?;
                 }
@@ -130,7 +130,7 @@ impl Supervisor<'_> {
         self.listings.send_if_modified(|published| {
             published
                 .replace(own_listing.clone())
-                .is_none_or(|previous| previous.edition != own_listing.edition)
+                .is_none_or(|previous| previous.version != own_listing.version)
         });
         own_listing
     }

@@ -32,7 +32,7 @@ pub(super) struct Entry {
 
 /// The entries found in one user or service directory, at any depth.
 #[derive(Default)]
-pub(super) struct Walk {
+pub(super) struct DirectoryWalk {
     pub(super) entries: BTreeMap<Name, Entry>,
     /// Whether the walk stopped early, because there are more than [`FILES_MAX`] files of any kind.
     pub(super) is_truncated: bool,
@@ -80,13 +80,13 @@ impl PortTree {
     }
 
     /// Finds the entries at and below a name, and adds the directories to `watcher`.
-    pub(super) fn walk(&self, name: &Name, watcher: Option<&OwnedFd>) -> Walk {
-        let mut walk = Walk::default();
+    pub(super) fn walk(&self, name: &Name, watcher: Option<&OwnedFd>) -> DirectoryWalk {
+        let mut walk = DirectoryWalk::default();
         self.visit(name.clone(), watcher, &mut walk);
         walk
     }
 
-    fn visit(&self, name: Name, watcher: Option<&OwnedFd>, walk: &mut Walk) {
+    fn visit(&self, name: Name, watcher: Option<&OwnedFd>, walk: &mut DirectoryWalk) {
         let Ok(file) = self.node_dir.open_beneath(name.path()) else { return };
         if !file.metadata().is_dir() {
             return walk.entries.extend(Entry::from_metadata(file.metadata()).map(|entry| (name, entry)));

@@ -28,7 +28,7 @@ use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::SendQueue;
 use super::ticket::Ticket;
 use super::{export, import};
-use crate::end::{CloseKind, classify_all, with_buffer};
+use crate::end::{CloseKind, classify_all, with_message_buffer};
 use crate::names::SocketKind;
 use crate::users::{PeerProcess, User};
 use crate::worker::WorkerRequest;
@@ -59,7 +59,7 @@ pub(super) async fn serve(mirror: &Rc<Mirror>) {
     let _ = set_socket_send_buffer_size_force(&mirror.socket, UNREAD_REPLY_BYTES);
     let mut sessions = Sessions::default();
     loop {
-        let sent = match timeout(IDLE_TIMEOUT, next(&mirror.socket)).await {
+        let sent = match timeout(IDLE_TIMEOUT, next_datagram(&mirror.socket)).await {
             Ok(Ok((bytes, received))) => sessions.send(mirror, bytes, received).await,
             Ok(Err(error)) => Err(error),
             Err(_) => {
@@ -75,14 +75,14 @@ pub(super) async fn serve(mirror: &Rc<Mirror>) {
 
 /// Receives the next datagram. If its sender has too many blocked closes, it is discarded without receiving its
 /// descriptors.
-async fn next(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, ReceivedMessage)> {
+async fn next_datagram(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, ReceivedMessage)> {
     let read = |socket: &Untrusted| {
         if is_any_congested()
             && let Some(uid) = peek_sender(socket.as_fd())?.filter(|uid| congested_since(*uid).is_some())
         {
             return Ok(Err(uid));
         }
-        with_buffer(|buffer| {
+        with_message_buffer(|buffer| {
             let received = receive(socket.as_fd(), buffer, false)?;
             Ok(Ok((Bytes::copy_from_slice(&buffer[..received.bytes]), received)))
         })
@@ -92,7 +92,7 @@ async fn next(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, ReceivedMessage
             Ok(datagram) => return Ok(datagram),
             Err(congested) => congested,
         };
-        if let Err(error) = blocking::await_closes(uid).await {
+        if let Err(error) = blocking::wait_for_pending_closes(uid).await {
             // Dropping the last reference to a file can block too.
             let socket = Untrusted::new(socket.get_ref().try_clone()?).charge(uid);
             blocking::run(uid, move || Ok(recv(&socket, &mut [0], RecvFlags::DONTWAIT)?)).await?;

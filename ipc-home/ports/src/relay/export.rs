@@ -13,7 +13,7 @@ use rustix::net::{SocketFlags, accept_with};
 use tokio::io::unix::AsyncFd;
 use tokio::task::spawn_local;
 
-use super::forwarder::{Forwarder, Role};
+use super::forwarder::{Forwarder, ForwarderRole};
 use super::protocol::PassedFd;
 use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::{OutgoingFd, SendQueue};
@@ -30,8 +30,10 @@ pub(super) fn export_all(
     may_loop: bool,
 ) -> io::Result<Vec<OutgoingFd>> {
     let export_one = |(fd_type, descriptor): (FdType, Untrusted)| -> io::Result<OutgoingFd> {
-        let (ticket, passed_fd) =
-            (parent.for_passed_fd()?, PassedFd { fd_type: fd_type.clone(), is_leader: false, hops: 0 });
+        let (ticket, passed_fd) = (
+            parent.for_passed_fd()?,
+            PassedFd { fd_type: fd_type.clone(), offers_shortcuts: false, hops: 0 },
+        );
         Ok(match fd_type {
             FdType::End(end_type) => export_end(descriptor, end_type, ticket, may_loop)?,
             FdType::Listener(kind) => (
@@ -73,11 +75,11 @@ fn export_end(
     ticket.relay.passed_ends.borrow_mut().insert(id, Rc::downgrade(&passed_end));
     let own_forwarder = opposite.and_then(|id| ticket.relay.forwarders.borrow().get(&id)?.upgrade());
     let own_forwarder = own_forwarder.filter(|forwarder| is_first && !forwarder.role.is_passed);
-    let Role { is_leader, hops, .. } =
-        own_forwarder.as_ref().map_or(Role::SERVER, |forwarder| forwarder.role);
+    let ForwarderRole { offers_shortcuts, hops, .. } =
+        own_forwarder.as_ref().map_or(ForwarderRole::SERVER, |forwarder| forwarder.role);
     let passed_fd = PassedFd {
         fd_type: FdType::End(end_type),
-        is_leader,
+        offers_shortcuts,
         hops: if may_loop { next_hop(hops)? } else { 0 },
     };
     let own_forwarder = own_forwarder.as_ref().map(Rc::downgrade).unwrap_or_default();
@@ -86,7 +88,7 @@ fn export_end(
         Some(forwarder) => {
             drop(spawn_local(splice::splice_connections(forwarder, passed_end, relay_conn, ticket)))
         }
-        None => forward_passed_end(passed_end, relay_conn, ticket, !is_leader),
+        None => forward_passed_end(passed_end, relay_conn, ticket, !offers_shortcuts),
     };
     Ok((passed_fd, uid, Box::new(start)))
 }
@@ -95,9 +97,14 @@ pub(super) fn forward_passed_end(
     passed_end: Rc<LocalEnd>,
     relay_conn: RelayConnection,
     ticket: Ticket,
-    is_leader: bool,
+    offers_shortcuts: bool,
 ) {
-    Forwarder::start(passed_end, relay_conn, ticket, Role { is_leader, hops: 0, is_passed: true });
+    Forwarder::start(
+        passed_end,
+        relay_conn,
+        ticket,
+        ForwarderRole { offers_shortcuts, hops: 0, is_passed: true },
+    );
 }
 
 /// Increments the hop count, up to a limit: sockets that were passed through each other would circulate forever.
@@ -169,13 +176,13 @@ async fn accept_all(
             continue;
         };
         ticket.local_uid = client.user.uid;
-        let passed_fd = PassedFd { fd_type: FdType::Accepted(client), is_leader: false, hops: 0 };
+        let passed_fd = PassedFd { fd_type: FdType::Accepted(client), offers_shortcuts: false, hops: 0 };
         send_queue.send(
             Bytes::new(),
             vec![(
                 passed_fd,
                 parent.uid(),
-                Box::new(move |relay_conn| Forwarder::start(end, relay_conn, ticket, Role::CLIENT)),
+                Box::new(move |relay_conn| Forwarder::start(end, relay_conn, ticket, ForwarderRole::CLIENT)),
             )],
         );
     }

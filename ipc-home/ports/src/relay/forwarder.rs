@@ -9,7 +9,7 @@ use rustix::net::Shutdown;
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_local;
 
-use super::bypass::Bypass;
+use super::direct_channel::DirectChannelState;
 use super::protocol::Frame;
 use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::SendQueue;
@@ -21,34 +21,36 @@ pub(super) struct Forwarder {
     pub(super) end: Rc<LocalEnd>,
     pub(super) send_queue: SendQueue,
     pub(super) ticket: Ticket,
-    pub(super) role: Role,
-    pub(super) state: watch::Sender<State>,
+    pub(super) role: ForwarderRole,
+    pub(super) state: watch::Sender<ForwarderState>,
     /// The connection to which incoming data goes after the program has passed its end to another node. Locked while a
     /// message is delivered.
     pub(super) splice_target: Mutex<Option<SendQueue>>,
     /// Whether the connection was spliced to another one. If so, a close by the program no longer closes the relay
     /// connection.
     pub(super) is_spliced: Cell<bool>,
-    pub(super) bypass: Bypass,
+    pub(super) direct_channel: DirectChannelState,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Role {
+pub(super) struct ForwarderRole {
     /// Whether this side offers shortcuts. Exactly one end of a relay connection does.
-    pub(super) is_leader: bool,
+    pub(super) offers_shortcuts: bool,
     /// Hop count of the passed descriptor that this forwarder was created for.
     pub(super) hops: u8,
     /// Whether a program passed this end to the relay and may have kept a copy. Otherwise the relay created it.
     pub(super) is_passed: bool,
 }
 
-impl Role {
-    pub(super) const CLIENT: Role = Role { is_leader: true, hops: 0, is_passed: false };
-    pub(super) const SERVER: Role = Role { is_leader: false, ..Role::CLIENT };
+impl ForwarderRole {
+    pub(super) const CLIENT: ForwarderRole =
+        ForwarderRole { offers_shortcuts: true, hops: 0, is_passed: false };
+    pub(super) const SERVER: ForwarderRole =
+        ForwarderRole { offers_shortcuts: false, ..ForwarderRole::CLIENT };
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum ForwarderState {
     Open,
     /// The program has closed its end, and all its data is queued on the relay connection.
     Closed,
@@ -56,8 +58,8 @@ pub(super) enum State {
 }
 
 impl Forwarder {
-    pub(super) fn start(end: Rc<LocalEnd>, relay_conn: RelayConnection, ticket: Ticket, role: Role) {
-        let (send_queue, state) = (relay_conn.send_queue.clone(), watch::Sender::new(State::Open));
+    pub(super) fn start(end: Rc<LocalEnd>, relay_conn: RelayConnection, ticket: Ticket, role: ForwarderRole) {
+        let (send_queue, state) = (relay_conn.send_queue.clone(), watch::Sender::new(ForwarderState::Open));
         let forwarder = Rc::new(Forwarder {
             end,
             send_queue,
@@ -66,7 +68,7 @@ impl Forwarder {
             state,
             splice_target: Mutex::new(None),
             is_spliced: Cell::new(false),
-            bypass: Bypass::default(),
+            direct_channel: DirectChannelState::default(),
         });
         forwarder.ticket.relay.forwarders.borrow_mut().insert(forwarder.end.id, Rc::downgrade(&forwarder));
         spawn_local(async move {
@@ -78,7 +80,7 @@ impl Forwarder {
                 failed = outbound => failed,
                 result = forwarder.forward_inbound(relay_conn) => result,
             };
-            forwarder.state.send_replace(State::Finished);
+            forwarder.state.send_replace(ForwarderState::Finished);
             if let Err(error) = result {
                 forwarder.ticket.report_reset(&error);
                 forwarder.send_queue.close(CloseKind::Reset);
@@ -96,7 +98,7 @@ impl Forwarder {
         let mut reached_eof = false;
         while !reached_eof && self.send_queue.wait_for_space().await {
             let read = self.end.read().await?;
-            self.bypass.before_sending().await;
+            self.direct_channel.before_sending().await;
             reached_eof = !self.send(read, &self.send_queue, self.role.is_passed)?;
         }
         if !reached_eof {
@@ -112,7 +114,7 @@ impl Forwarder {
         if !self.is_spliced.get() {
             self.send_queue.close(close_kind);
         }
-        self.state.send_replace(State::Closed);
+        self.state.send_replace(ForwarderState::Closed);
         Ok(())
     }
 
@@ -129,7 +131,7 @@ impl Forwarder {
         loop {
             let Some(received) = self.filter_channel_message(relay_conn.recv().await).await else { continue };
             let splice_target = self.splice_target.lock().await;
-            let is_transparent = *self.state.borrow() == State::Closed;
+            let is_transparent = *self.state.borrow() == ForwarderState::Closed;
             let flow = match &*splice_target {
                 Some(splice_target) => {
                     splice::forward_item(received, &relay_conn, splice_target, &self.ticket, is_transparent)
@@ -149,7 +151,7 @@ impl Forwarder {
         // Drop the receiving side now, so that the sender fails immediately and not after all remaining outbound data.
         drop(relay_conn);
         // This cannot fail, because the forwarder owns the sender.
-        let _ = self.state.subscribe().wait_for(|state| *state != State::Open).await;
+        let _ = self.state.subscribe().wait_for(|state| *state != ForwarderState::Open).await;
         Ok(())
     }
 
@@ -173,7 +175,7 @@ impl Forwarder {
                 }
             }
             Incoming::Control(Frame::Route(route)) => {
-                relay_conn.reroute(&self.ticket, route, self.role.is_leader).await
+                relay_conn.reroute(&self.ticket, route, self.role.offers_shortcuts).await
             }
             Incoming::Control(Frame::HalfClose) => self.end.shutdown(Shutdown::Write),
             Incoming::Control(_) => self.end.shutdown(Shutdown::Read),

@@ -15,7 +15,8 @@ fn port_message_decoders_survive_fuzzing() {
     let valid = || {
         let (name, kind) = (Name::try_from("ana/cache".to_owned()).unwrap(), SocketKind::Stream);
         let client = PeerProcess { node: "bravo".into(), pid: 7, program: "curl".into(), user: User::NOBODY };
-        let passed_fd = PassedFd { fd_type: FdType::Accepted(client.clone()), is_leader: true, hops: 1 };
+        let passed_fd =
+            PassedFd { fd_type: FdType::Accepted(client.clone()), offers_shortcuts: true, hops: 1 };
         let offer = Route::Offer { node: NodeId([1; 32]), token: [2; 16], sent: 3 };
         let port = Port {
             name: name.clone(),

@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::Relay;
-use super::forwarder::{Forwarder, Role};
+use super::forwarder::{Forwarder, ForwarderRole};
 use super::link::Stream;
 use super::protocol::StreamHeader;
 use super::relay_conn::RelayConnection;
@@ -46,7 +46,7 @@ pub(super) async fn handle_stream(relay: Rc<Relay>, header: StreamHeader, mut st
                 register_client(&socket, client, &relay_conn, &mut ticket)?;
                 ticket.local_uid = connect(&socket, &relay.settings.root.join(&port), &name, &ticket).await?;
                 let end = LocalEnd::new(socket.into_inner(), EndType::Socket(kind), ticket.local_uid)?;
-                Forwarder::start(Rc::new(end), relay_conn, ticket, Role::SERVER);
+                Forwarder::start(Rc::new(end), relay_conn, ticket, ForwarderRole::SERVER);
                 io::Result::Ok(())
             };
             connected.await.unwrap_or_else(|error| relay.report_reset(&port, &error));
@@ -124,7 +124,7 @@ pub(super) async fn connect_and_forward(
     register_client(&socket, client, &relay_conn, &mut ticket)?;
     ticket.worker.connect(&socket, file).await?;
     let end = LocalEnd::new(socket.into_inner(), EndType::Socket(kind), ticket.local_uid)?;
-    Forwarder::start(Rc::new(end), relay_conn, ticket, Role::SERVER);
+    Forwarder::start(Rc::new(end), relay_conn, ticket, ForwarderRole::SERVER);
     Ok(())
 }
 
@@ -151,15 +151,18 @@ pub(super) async fn collect_usage(relay: &Relay) -> HashMap<Name, PortUsage> {
     let rates: Vec<_> = names.into_iter().map(rate).collect();
     let (node_dir, remote_clients) = (relay.settings.root.join(&node), relay.tickets.clients());
     let collect = move || {
-        let found =
-            inspector.inspect(&node_dir, rates.iter().map(|(_, name)| name.clone()).collect(), LINK_PATIENCE);
-        let (sockets, holders) = (sockets::all(), socket_holders(&node));
+        let found = inspector.inspect(
+            &node_dir,
+            rates.iter().map(|(_, name)| name.clone()).collect(),
+            SYMLINK_TIMEOUT,
+        );
+        let (sockets, holders) = (sockets::unix_sockets(), socket_holders(&node));
         let holder = |inode: u32| holders.get(&inode.into()).cloned();
         let client = |inode: u32| {
             remote_clients
                 .get(&inode.into())
                 .cloned()
-                .or_else(|| Some(Client { party: holder(inode)?, inode: inode.into(), bytes: None }))
+                .or_else(|| Some(Client { process: holder(inode)?, inode: inode.into(), bytes: None }))
         };
         let port_usage = |(messages_per_s, name): (u64, Name)| {
             let file = &found.get(&name)?.file;
@@ -192,16 +195,16 @@ fn socket_holders(node: &str) -> HashMap<u64, PeerProcess> {
     processes.sort_by_key(|process| process.start_ticks);
     for process in processes {
         let user = User { uid: process.uids[1], gid: process.gids[1], groups: Vec::new() };
-        let party = PeerProcess { node: node.into(), pid: process.pid, program: process.comm.into(), user };
+        let holder = PeerProcess { node: node.into(), pid: process.pid, program: process.comm.into(), user };
         for (_, open) in sockets::fd_targets(process.pid) {
             if let FdTarget::Socket(inode) = open {
-                holders.entry(inode).or_insert_with(|| party.clone());
+                holders.entry(inode).or_insert_with(|| holder.clone());
             }
         }
     }
     holders
 }
 
-const LINK_PATIENCE: Duration = Duration::from_millis(500);
+const SYMLINK_TIMEOUT: Duration = Duration::from_millis(500);
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 const LISTING_POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -14,7 +14,7 @@ use rustix::io::ioctl_fionbio;
 use rustix::pipe::{PipeFlags, pipe_with};
 use tokio::time::sleep;
 
-use super::forwarder::{Forwarder, Role};
+use super::forwarder::{Forwarder, ForwarderRole};
 use super::home;
 use super::protocol::PassedFd;
 use super::relay_conn::{Incoming, RelayConnection};
@@ -29,7 +29,7 @@ pub(super) async fn import_all(
     parent: &Ticket,
 ) -> io::Result<Vec<Untrusted>> {
     let mut descriptors = Vec::new();
-    for (PassedFd { fd_type, is_leader, hops }, relay_conn) in fds {
+    for (PassedFd { fd_type, offers_shortcuts, hops }, relay_conn) in fds {
         let ticket = parent.for_passed_fd()?;
         descriptors.push(match fd_type {
             FdType::End(end_type) => {
@@ -38,7 +38,7 @@ pub(super) async fn import_all(
                     Rc::new(relay_end),
                     relay_conn,
                     ticket,
-                    Role { is_leader, hops, is_passed: false },
+                    ForwarderRole { offers_shortcuts, hops, is_passed: false },
                 );
                 match end_type {
                     EndType::Socket(_) => Untrusted::trusted(program_end),
@@ -139,7 +139,7 @@ async fn connect_all(mut relay_conn: RelayConnection, kind: SocketKind, file: &O
         let Some((PassedFd { fd_type: FdType::Accepted(client), .. }, relay_conn)) = accepted else { return };
         let connected = async {
             let mut ticket =
-                parent.relay.admit(Rc::clone(&parent.port), relay_conn.peer_name(), &client.user)?;
+                parent.relay.admit(Rc::clone(&parent.traffic), relay_conn.peer_name(), &client.user)?;
             ticket.local_uid = parent.local_uid;
             home::connect_and_forward(unix::socket(kind)?, kind, file, (client, relay_conn), ticket).await
         };

@@ -18,10 +18,10 @@ use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 
-use super::forwarder::{Forwarder, Role};
+use super::forwarder::{Forwarder, ForwarderRole};
 use super::protocol::StreamHeader;
 use super::relay_conn::RelayConnection;
-use super::slots::{Pool, Slot};
+use super::slots::{ConnectionSlot, SlotPool};
 use super::ticket::Ticket;
 use super::{Relay, datagrams};
 use crate::end::{EndType, LocalEnd};
@@ -115,10 +115,10 @@ impl Mirror {
     ) -> io::Result<()> {
         let client = PeerProcess::from_socket_peer(&connection, &self.relay.settings.node_name)?;
         let (uid, slots) = (client.user.uid, &self.relay.tickets.slots);
-        let queued = match slots.try_acquire(uid, Pool::Queued) {
+        let queued = match slots.try_acquire(uid, SlotPool::Queued) {
             Ok(queued) => queued,
             Err(full) => {
-                let mut queued = pin!(slots.acquire(uid, Pool::Queued));
+                let mut queued = pin!(slots.acquire(uid, SlotPool::Queued));
                 let stalled = stalls.entry(uid).or_default();
                 loop {
                     if *stalled >= STALL_MAX && self.could_serve_others() {
@@ -155,16 +155,16 @@ impl Mirror {
         connection: Untrusted,
         kind: SocketKind,
         client: PeerProcess,
-        queued: Slot,
+        queued: ConnectionSlot,
     ) -> io::Result<()> {
-        let slot = self.relay.await_slot(client.user.uid, Pool::Outgoing).await;
+        let slot = self.relay.await_slot(client.user.uid, SlotPool::Outgoing).await;
         let (relay_conn, ticket) = self.open_with(slot, client, kind, false).await?;
         drop(queued);
         Forwarder::start(
             Rc::new(LocalEnd::new(connection.into_inner(), EndType::Socket(kind), ticket.local_uid)?),
             relay_conn,
             ticket,
-            Role::CLIENT,
+            ForwarderRole::CLIENT,
         );
         Ok(())
     }
@@ -175,13 +175,13 @@ impl Mirror {
         kind: SocketKind,
         has_address: bool,
     ) -> io::Result<(RelayConnection, Ticket)> {
-        let slot = self.relay.tickets.slots.try_acquire(client.user.uid, Pool::Outgoing)?;
+        let slot = self.relay.tickets.slots.try_acquire(client.user.uid, SlotPool::Outgoing)?;
         self.open_with(slot, client, kind, has_address).await
     }
 
     async fn open_with(
         &self,
-        slot: Slot,
+        slot: ConnectionSlot,
         client: PeerProcess,
         kind: SocketKind,
         has_address: bool,

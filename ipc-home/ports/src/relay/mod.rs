@@ -43,9 +43,9 @@ use forwarder::Forwarder;
 
 pub use ipc_home::channels::partner::RELAY_VERB;
 
-mod bypass;
 mod control_server;
 mod datagrams;
+mod direct_channel;
 mod export;
 mod fifos;
 mod forwarder;
@@ -168,7 +168,7 @@ async fn serve(settings: Settings) -> io::Result<()> {
     if let Err(error) = node_ports::serve(&relay, &node_info_dir(&relay.settings)) {
         relay.notify_users(format!("cannot serve the ports below {NODE_INFO_DIR}/: {error}"));
     }
-    if let Err(error) = bypass::listen(&relay) {
+    if let Err(error) = direct_channel::listen(&relay) {
         relay.notify_users(format!("direct channels to ports of other nodes are unavailable: {error}"));
     }
     writeln!(io::stdout())?;

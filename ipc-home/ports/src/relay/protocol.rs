@@ -54,9 +54,9 @@ pub(super) enum Frame {
 pub(super) enum Route {
     /// Sent by a forwarding node to both ends, to report the detour.
     Detour,
-    /// A shortcut offer from the leading end, with its node and the number of messages that it has sent.
+    /// A shortcut offer, with the node of the offering end and the number of messages that it has sent.
     Offer { node: NodeId, token: ShortcutToken, sent: u64 },
-    /// The last frame on the old stream, sent first by the non-leading end and then by the leading one.
+    /// The last frame on the old stream, sent first by the end that accepts the offer and then by the one that made it.
     Moved { token: ShortcutToken, sent: u64 },
 }
 
@@ -68,7 +68,7 @@ pub(super) type ShortcutToken = [u8; 16];
 pub(super) struct PassedFd {
     pub(super) fd_type: FdType,
     /// Whether the receiving end makes the shortcut offers.
-    pub(super) is_leader: bool,
+    pub(super) offers_shortcuts: bool,
     /// Number of times relays have forwarded the descriptor since a program last held it.
     pub(super) hops: u8,
 }

@@ -104,10 +104,10 @@ impl RelayConnection {
 
     /// Performs this end's part in replacing a detour by a shortcut. The detour stays if the two ends cannot reach each
     /// other.
-    pub(super) async fn reroute(&mut self, ticket: &Ticket, route: Route, is_leader: bool) {
+    pub(super) async fn reroute(&mut self, ticket: &Ticket, route: Route, offers_shortcuts: bool) {
         let relay = &ticket.relay;
         match route {
-            Route::Detour if is_leader => {
+            Route::Detour if offers_shortcuts => {
                 let mut token = ShortcutToken::default();
                 if getrandom(&mut token, GetRandomFlags::empty()).is_err() {
                     return;
@@ -121,7 +121,7 @@ impl RelayConnection {
                 self.send_queue.send_control(Frame::Route(offer));
             }
             Route::Offer { node, token, sent }
-                if !is_leader && self.accepted_streams.len() < ACCEPTED_OFFERS_MAX =>
+                if !offers_shortcuts && self.accepted_streams.len() < ACCEPTED_OFFERS_MAX =>
             {
                 if let Ok((sending, recv_stream)) =
                     relay.open(node, ticket.uid(), StreamHeader::Shortcut(token)).await

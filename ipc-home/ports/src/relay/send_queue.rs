@@ -21,21 +21,21 @@ use crate::end::CloseKind;
 /// reset after the queued data.
 #[derive(Clone)]
 pub(super) struct SendQueue {
-    shared: Rc<Shared>,
-    queue: mpsc::UnboundedSender<Item>,
+    shared: Rc<QueueState>,
+    queue: mpsc::UnboundedSender<QueuedItem>,
 }
 
 /// A descriptor to send, the user whom its stream is charged to, and a callback that receives its relay connection.
 pub(super) type OutgoingFd = (PassedFd, u32, Box<dyn FnOnce(RelayConnection)>);
 
 #[derive(Default)]
-struct Shared {
+struct QueueState {
     ledger: RefCell<Ledger>,
     queued_bytes: Cell<usize>,
     written: Notify,
 }
 
-enum Item {
+enum QueuedItem {
     Message(Bytes, Vec<OutgoingFd>),
     Control(Frame),
     Switch(SendHalf),
@@ -44,7 +44,7 @@ enum Item {
 
 impl SendQueue {
     pub(super) fn new(stream: SendHalf) -> SendQueue {
-        let (shared, (queue, items)) = (Rc::<Shared>::default(), mpsc::unbounded_channel());
+        let (shared, (queue, items)) = (Rc::<QueueState>::default(), mpsc::unbounded_channel());
         let send_queue = SendQueue { shared: Rc::clone(&shared), queue };
         spawn_local(async move {
             if let Err(error) = write_loop(stream, items, &shared).await {
@@ -65,23 +65,23 @@ impl SendQueue {
 
     pub(super) fn send(&self, bytes: Bytes, fds: Vec<OutgoingFd>) {
         self.ledger().record_sent();
-        self.push(Item::Message(bytes, fds));
+        self.push(QueuedItem::Message(bytes, fds));
     }
 
     pub(super) fn send_control(&self, frame: Frame) {
-        self.push(Item::Control(frame));
+        self.push(QueuedItem::Control(frame));
     }
 
     /// Sends `last` as the final frame on the old stream, then switches to `stream`.
     pub(super) fn switch_stream(&self, last: Route, stream: SendHalf) {
         self.send_control(Frame::Route(last));
-        self.push(Item::Switch(stream));
+        self.push(QueuedItem::Switch(stream));
     }
 
     pub(super) fn close(&self, close_kind: CloseKind) {
         let last = self.ledger().close_frame(close_kind);
         last.into_iter().for_each(|last| self.send_control(last));
-        self.push(Item::End);
+        self.push(QueuedItem::End);
     }
 
     pub(super) fn ledger(&self) -> RefMut<'_, Ledger> {
@@ -94,17 +94,17 @@ impl SendQueue {
         self.shared.queued_bytes.get() > QUEUED_BYTES_MAX
     }
 
-    fn push(&self, item: Item) {
+    fn push(&self, item: QueuedItem) {
         self.shared.queued_bytes.update(|bytes| bytes + item.charged_bytes());
         // A message lost here is detected through the other end's message count.
         let _ = self.queue.send(item);
     }
 }
 
-impl Item {
+impl QueuedItem {
     fn charged_bytes(&self) -> usize {
         match self {
-            Item::Message(bytes, fds) => bytes.len() + ITEM_OVERHEAD_BYTES * (1 + fds.len()),
+            QueuedItem::Message(bytes, fds) => bytes.len() + ITEM_OVERHEAD_BYTES * (1 + fds.len()),
             _ => ITEM_OVERHEAD_BYTES,
         }
     }
@@ -112,13 +112,13 @@ impl Item {
 
 async fn write_loop(
     mut stream: SendHalf,
-    mut items: mpsc::UnboundedReceiver<Item>,
-    shared: &Shared,
+    mut items: mpsc::UnboundedReceiver<QueuedItem>,
+    shared: &QueueState,
 ) -> io::Result<()> {
     while let Some(item) = items.recv().await {
         let charged_bytes = item.charged_bytes();
         match item {
-            Item::Message(bytes, outgoing_fds) => {
+            QueuedItem::Message(bytes, outgoing_fds) => {
                 let mut fds = Vec::new();
                 for (passed_fd, uid, start) in outgoing_fds {
                     let (number, fd_stream) = stream.open_fd_stream(uid).await?;
@@ -128,10 +128,10 @@ async fn write_loop(
                 stream.frames.send_bytes(&Frame::Message(fds), bytes).await.map_err(io::Error::other)?;
             }
             // The peer does not support direct channels, so drop the frame; the offer is never answered.
-            Item::Control(Frame::DirectChannel(_)) if !stream.supports_channels() => {}
-            Item::Control(frame) => stream.frames.send(&frame, &[]).await.map_err(io::Error::other)?,
-            Item::Switch(next) => stream = next,
-            Item::End => break,
+            QueuedItem::Control(Frame::DirectChannel(_)) if !stream.supports_channels() => {}
+            QueuedItem::Control(frame) => stream.frames.send(&frame, &[]).await.map_err(io::Error::other)?,
+            QueuedItem::Switch(next) => stream = next,
+            QueuedItem::End => break,
         }
         shared.queued_bytes.update(|bytes| bytes - charged_bytes);
         shared.written.notify_waiters();

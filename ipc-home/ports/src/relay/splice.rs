@@ -13,7 +13,7 @@ use ipc_home::channels::protocol::PartnerMessage;
 use tokio::task::spawn_local;
 
 use super::export::{self, next_hop};
-use super::forwarder::{Forwarder, State};
+use super::forwarder::{Forwarder, ForwarderState};
 use super::protocol::{Frame, PassedFd, Route};
 use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::{OutgoingFd, SendQueue};
@@ -31,7 +31,12 @@ pub(super) async fn splice_connections(
     match redirect(&forwarder, &passed_end, &relay_conn.send_queue).await {
         Ok(true) => drop(passed_end),
         Ok(false) => {
-            return export::forward_passed_end(passed_end, relay_conn, ticket, !forwarder.role.is_leader);
+            return export::forward_passed_end(
+                passed_end,
+                relay_conn,
+                ticket,
+                !forwarder.role.offers_shortcuts,
+            );
         }
         Err(error) => {
             forwarder.send_queue.close(CloseKind::Reset);
@@ -43,12 +48,14 @@ pub(super) async fn splice_connections(
         (forwarder.send_queue.clone(), relay_conn.send_queue.clone(), forwarder.state.subscribe());
     drop(forwarder);
     let on_last_close = async {
-        if state.clone().wait_for(|state| *state != State::Open).await.is_ok() {
+        if state.clone().wait_for(|state| *state != ForwarderState::Open).await.is_ok() {
             announce_detour([&back, &onward]);
         }
     };
-    let (close_kind, ()) =
-        tokio::join!(forward(relay_conn, &back, &ticket, || *state.borrow() != State::Open), on_last_close);
+    let (close_kind, ()) = tokio::join!(
+        forward(relay_conn, &back, &ticket, || *state.borrow() != ForwarderState::Open),
+        on_last_close
+    );
     back.close(close_kind);
 }
 
@@ -68,7 +75,7 @@ async fn redirect(forwarder: &Forwarder, passed_end: &LocalEnd, onward: &SendQue
             }
         }
     };
-    if *forwarder.state.borrow() != State::Open || forwarder.is_spliced.replace(true) {
+    if *forwarder.state.borrow() != ForwarderState::Open || forwarder.is_spliced.replace(true) {
         return Ok(false);
     }
     if drain(forwarder, passed_end, onward, true).await? {

@@ -12,22 +12,22 @@ use machine::shares::{Claim, ShareExceeded, Shares};
 use tokio::task::spawn_local;
 
 use super::Relay;
-use super::slots::{Pool, Slot, Slots};
+use super::slots::{ConnectionSlot, ConnectionSlots, SlotPool};
 use crate::control::Client;
 use crate::users::{PeerProcess, User};
 use crate::worker::Worker;
 
 pub(super) struct Ticket {
     pub(super) relay: Rc<Relay>,
-    pub(super) port: Rc<Traffic>,
+    pub(super) traffic: Rc<PortTraffic>,
     /// The worker process that represents the remote program locally.
     pub(super) worker: Rc<Worker>,
     /// UID of the local program. Blocking calls are charged to this user.
     pub(super) local_uid: u32,
-    /// Like `worker`, but for passed descriptors, which may lead to any service of this node.
-    fd_user: User,
+    /// The user who represents the remote program on passed descriptors, which may lead to any service of this node.
+    passed_fd_user: User,
     /// The slot in the client user's budget.
-    slot: Slot,
+    slot: ConnectionSlot,
     /// Inode of the socket under which the client is registered for identity queries.
     inode: Option<u64>,
     /// Bytes transferred in both directions.
@@ -36,7 +36,7 @@ pub(super) struct Ticket {
 
 /// Traffic counters of the relay for one port.
 #[derive(Default)]
-pub(super) struct Traffic {
+pub(super) struct PortTraffic {
     /// Full port name, `HOME/NAME`.
     pub(super) name: String,
     messages: Cell<u64>,
@@ -45,16 +45,16 @@ pub(super) struct Traffic {
 
 /// The resources that tickets are issued from.
 pub(super) struct Tickets {
-    pub(super) slots: Slots,
-    workers: RefCell<HashMap<User, Kept>>,
+    pub(super) slots: ConnectionSlots,
+    workers: RefCell<HashMap<User, CachedWorker>>,
     worker_shares: Shares,
-    traffic: RefCell<HashMap<String, Rc<Traffic>>>,
+    traffic: RefCell<HashMap<String, Rc<PortTraffic>>>,
     /// Remote clients, by the inode of the socket that represents each at its server.
     clients: RefCell<HashMap<u64, ClientEntry>>,
 }
 
 /// A worker, the time of its last use, and its claim on its user's share.
-type Kept = (Rc<Worker>, Instant, Claim);
+type CachedWorker = (Rc<Worker>, Instant, Claim);
 
 /// A client and the byte counter of its connection.
 type ClientEntry = (PeerProcess, Rc<Cell<u64>>);
@@ -63,26 +63,31 @@ impl Relay {
     /// Issues a ticket for a remote client, if its node is trusted for that user.
     pub(super) fn admit(
         self: &Rc<Relay>,
-        port: Rc<Traffic>,
+        traffic: Rc<PortTraffic>,
         node: &str,
         client: &User,
     ) -> io::Result<Ticket> {
-        self.admit_with_slot(self.tickets.slots.try_acquire(client.uid, Pool::Incoming)?, port, node, client)
+        self.admit_with_slot(
+            self.tickets.slots.try_acquire(client.uid, SlotPool::Incoming)?,
+            traffic,
+            node,
+            client,
+        )
     }
 
     /// Like `admit`, but waits while the user has no free slot, because the client may already have sent its data and
     /// exited.
     pub(super) async fn admit_waiting(
         self: &Rc<Relay>,
-        port: Rc<Traffic>,
+        traffic: Rc<PortTraffic>,
         node: &str,
         client: &User,
     ) -> io::Result<Ticket> {
-        self.admit_with_slot(self.await_slot(client.uid, Pool::Incoming).await, port, node, client)
+        self.admit_with_slot(self.await_slot(client.uid, SlotPool::Incoming).await, traffic, node, client)
     }
 
     /// Acquires a slot. If none is free, reports that and waits.
-    pub(super) async fn await_slot(&self, uid: u32, pool: Pool) -> Slot {
+    pub(super) async fn await_slot(&self, uid: u32, pool: SlotPool) -> ConnectionSlot {
         match self.tickets.slots.try_acquire(uid, pool) {
             Ok(slot) => return slot,
             Err(full) => self.notify_users(format!("connections to ports wait: {full}")),
@@ -92,32 +97,33 @@ impl Relay {
 
     fn admit_with_slot(
         self: &Rc<Relay>,
-        slot: Slot,
-        port: Rc<Traffic>,
+        slot: ConnectionSlot,
+        traffic: Rc<PortTraffic>,
         node: &str,
         client: &User,
     ) -> io::Result<Ticket> {
         if !self.trusts(node, client.uid) {
             let user = user_name(client.uid);
             return Err(io::Error::other(format!(
-                "{node} may not speak for {user} at {}; to allow it there: homing agent --port-users people,{node}:{user}",
+                "{node} may not speak for {user} at {}; to allow it there: \
+                 homing agent --port-users people,{node}:{user}",
                 self.settings.node_name
             )));
         }
         let user = client.with_local_groups();
-        self.new_ticket(port, slot, &user.clone(), user)
+        self.new_ticket(traffic, slot, &user.clone(), user)
     }
 
     /// Issues a ticket for a local client of a server that `owner` runs at `home`.
     pub(super) fn outgoing_ticket(
         self: &Rc<Relay>,
-        port: Rc<Traffic>,
-        slot: Slot,
+        traffic: Rc<PortTraffic>,
+        slot: ConnectionSlot,
         home: &str,
         owner: &User,
     ) -> io::Result<Ticket> {
-        let fd_user = if self.trusts(home, owner.uid) { owner.clone() } else { User::NOBODY };
-        self.new_ticket(port, slot, owner, fd_user)
+        let passed_fd_user = if self.trusts(home, owner.uid) { owner.clone() } else { User::NOBODY };
+        self.new_ticket(traffic, slot, owner, passed_fd_user)
     }
 
     fn trusts(&self, node: &str, uid: u32) -> bool {
@@ -126,19 +132,19 @@ impl Relay {
 
     fn new_ticket(
         self: &Rc<Relay>,
-        port: Rc<Traffic>,
-        slot: Slot,
+        traffic: Rc<PortTraffic>,
+        slot: ConnectionSlot,
         worker_user: &User,
-        fd_user: User,
+        passed_fd_user: User,
     ) -> io::Result<Ticket> {
         let worker = self.tickets.worker(worker_user)?;
         let local_uid = slot.uid;
         Ok(Ticket {
             relay: Rc::clone(self),
-            port,
+            traffic,
             worker,
             local_uid,
-            fd_user,
+            passed_fd_user,
             slot,
             inode: None,
             bytes: Rc::default(),
@@ -154,15 +160,19 @@ impl Ticket {
 
     pub(super) fn for_passed_fd(&self) -> io::Result<Ticket> {
         let slot = self.relay.tickets.slots.try_acquire(self.slot.uid, self.slot.pool)?;
-        let mut ticket =
-            self.relay.new_ticket(Rc::clone(&self.port), slot, &self.fd_user, self.fd_user.clone())?;
+        let mut ticket = self.relay.new_ticket(
+            Rc::clone(&self.traffic),
+            slot,
+            &self.passed_fd_user,
+            self.passed_fd_user.clone(),
+        )?;
         ticket.local_uid = self.local_uid;
         Ok(ticket)
     }
 
     /// Registers the client for identity queries, with the groups that it was admitted with.
     pub(super) fn register_client(&mut self, inode: u64, client: PeerProcess) {
-        let client = PeerProcess { user: self.fd_user.clone(), ..client };
+        let client = PeerProcess { user: self.passed_fd_user.clone(), ..client };
         self.relay.tickets.clients.borrow_mut().insert(inode, (client, Rc::clone(&self.bytes)));
         self.inode = Some(inode);
     }
@@ -173,11 +183,11 @@ impl Ticket {
             let _ = self.relay.spin_trigger.send(());
         }
         self.bytes.update(|before| before + bytes as u64);
-        self.port.messages.update(|messages| messages + 1);
+        self.traffic.messages.update(|messages| messages + 1);
     }
 
     pub(super) fn report_reset(&self, error: &io::Error) {
-        self.relay.report_reset(&self.port.name, error);
+        self.relay.report_reset(&self.traffic.name, error);
     }
 
     /// Runs `work` in a new task that holds the ticket, and reports its error.
@@ -196,7 +206,7 @@ impl Drop for Ticket {
 impl Default for Tickets {
     fn default() -> Tickets {
         Tickets {
-            slots: Slots::default(),
+            slots: ConnectionSlots::default(),
             workers: RefCell::default(),
             worker_shares: Shares::new(WORKERS_MAX, WORKERS_PER_USER_MAX),
             traffic: RefCell::default(),
@@ -211,12 +221,14 @@ impl Tickets {
         let (worker, claim) = match workers.remove(user).filter(|(worker, ..)| !worker.has_exited()) {
             Some((worker, _, claim)) => (worker, claim),
             None => {
-                let claim = self.worker_shares.claim(user.uid, 1).map_err(|ShareExceeded { held, .. }| {
-                    io::Error::other(format!(
-                        "{} has {held} homing-port processes here, one for each combination of groups, and no more are free for that user",
-                        user_name(user.uid)
-                    ))
-                })?;
+                let claim =
+                    self.worker_shares.claim(user.uid, 1).map_err(|ShareExceeded { held, .. }| {
+                        io::Error::other(format!(
+                            "{} has {held} homing-port processes here, one for each combination of groups, \
+                             and no more are free for that user",
+                            user_name(user.uid)
+                        ))
+                    })?;
                 (Rc::new(Worker::start(user)?), claim)
             }
         };
@@ -225,22 +237,22 @@ impl Tickets {
     }
 
     pub(super) fn client(&self, inode: u64) -> Option<PeerProcess> {
-        self.clients.borrow().get(&inode).map(|(party, _)| party.clone())
+        self.clients.borrow().get(&inode).map(|(process, _)| process.clone())
     }
 
     pub(super) fn clients(&self) -> HashMap<u64, Client> {
-        let client = |(&inode, (party, bytes)): (&u64, &ClientEntry)| {
-            (inode, Client { party: party.clone(), inode, bytes: Some(bytes.get()) })
+        let client = |(&inode, (process, bytes)): (&u64, &ClientEntry)| {
+            (inode, Client { process: process.clone(), inode, bytes: Some(bytes.get()) })
         };
         self.clients.borrow().iter().map(client).collect()
     }
 
-    pub(super) fn traffic(&self, name: String) -> Rc<Traffic> {
+    pub(super) fn traffic(&self, name: String) -> Rc<PortTraffic> {
         Rc::clone(
             self.traffic
                 .borrow_mut()
                 .entry(name.clone())
-                .or_insert_with(|| Rc::new(Traffic { name, ..Traffic::default() })),
+                .or_insert_with(|| Rc::new(PortTraffic { name, ..PortTraffic::default() })),
         )
     }
 
@@ -249,9 +261,9 @@ impl Tickets {
         self.workers.borrow_mut().retain(|_, (worker, last_used, _)| {
             Rc::strong_count(worker) > 1 || last_used.elapsed() < WORKER_IDLE_TIMEOUT
         });
-        self.traffic.borrow_mut().retain(|_, port| {
-            port.messages_per_s.set(port.messages.take());
-            Rc::strong_count(port) > 1 || port.messages_per_s.get() > 0
+        self.traffic.borrow_mut().retain(|_, traffic| {
+            traffic.messages_per_s.set(traffic.messages.take());
+            Rc::strong_count(traffic) > 1 || traffic.messages_per_s.get() > 0
         });
         !self.slots.is_unused()
     }

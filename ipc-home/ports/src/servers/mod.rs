@@ -21,5 +21,7 @@ fn identify_client(root: &Path, client: &Port) -> io::Result<PeerProcess> {
 
 /// Returns the client's mailbox name, `HOME/PID`, or an empty string if the client cannot be identified.
 fn client_address(root: &Path, client: &Port) -> String {
-    identify_client(root, client).map(|party| format!("{}/{}", party.node, party.pid)).unwrap_or_default()
+    identify_client(root, client)
+        .map(|process| format!("{}/{}", process.node, process.pid))
+        .unwrap_or_default()
 }

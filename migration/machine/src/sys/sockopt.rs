@@ -17,8 +17,8 @@ pub fn get(socket: BorrowedFd<'_>, option: i32, value: &mut [u8]) -> Result<u32,
     Ok(length)
 }
 
-/// Makes `sendmsg` fail with EPERM for peers that send descriptors to this Unix socket, or to the connections of this listener.
-/// Does nothing before Linux 6.16, so the caller must still cope with descriptors that arrive.
+/// Makes `sendmsg` fail with EPERM for peers that send descriptors to this Unix socket, or to the connections of this
+/// listener. Does nothing before Linux 6.16, so the caller must still cope with descriptors that arrive.
 pub fn refuse_descriptors(socket: BorrowedFd<'_>) {
     let off: libc::c_int = 0;
     // SAFETY: the kernel reads the four bytes of the local.

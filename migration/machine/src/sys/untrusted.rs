@@ -1,12 +1,12 @@
 //! Closes descriptors that a user controls without making the caller wait.
 //!
-//! The last close of a file runs in the thread that causes it, and the file's owner can choose how long it takes: by `SO_LINGER`,
-//! or as the server of a FUSE file system. That also holds for a Unix socket, since such files can be queued in it. So these
-//! descriptors are closed on other threads. The kernel ignores `SO_LINGER` in a thread that exits, so the last reference is
-//! given to one that does, and lingering sockets do not pile up threads.
+//! The last close of a file runs in the thread that causes it, and the file's owner can choose how long it takes: by
+//! `SO_LINGER`, or as the server of a FUSE file system. That also holds for a Unix socket, since such files can be queued
+//! in it. So these descriptors are closed on other threads. The kernel ignores `SO_LINGER` in a thread that exits, so the
+//! last reference is given to one that does, and lingering sockets do not pile up threads.
 //!
-//! A close that is [charged](Untrusted::charge) to a user waits for no close of another user. A process that receives descriptors
-//! bounds the threads by [receiving no more](congested_since) from a user who blocks too many.
+//! A close that is [charged](Untrusted::charge) to a user waits for no close of another user. A process that receives
+//! descriptors bounds the threads by [receiving no more](congested_since) from a user who blocks too many.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;

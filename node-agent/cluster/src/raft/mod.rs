@@ -6,18 +6,31 @@
 //!
 //! The crate's documentation barely mentions these, and overlooking any of them breaks consensus.
 //!
-//! | behaviour of the crate | how this module handles it |
-//! |---|---|
-//! | It returns messages in two groups. Those from `take_persisted_messages` are votes and acknowledgements of entries. | They are sent only after the entries and the vote are on disk; otherwise a restarted server could vote twice ([`RaftCore::process_ready`]). |
-//! | `advance_append` can advance the commit index, and the next `Ready` does not report that again. | The in-memory hard state is updated immediately; this needs no disk write of its own. |
-//! | The entry that ends a joint configuration has no data, like the first entry of a new leader. | Entries are distinguished by their type first. |
-//! | It leaves a joint configuration automatically only as long as the leader stays the same. | The next leader leaves it (`plan`). |
-//! | A server ignores a snapshot that does not list it as a voter or learner. | A snapshot is only sent if it lists its recipient (`log`). |
-//! | After sending a snapshot it sends that server nothing else until the result is reported. | [`RaftCore::snapshot_sent`] is always called, even when the snapshot was dropped. |
-//! | It panics on a log with gaps, on most errors of its `Storage`, and on replies to a leader that was removed. | The log is validated before it is opened (`snapshot`), such replies are dropped, and the driver turns any other panic into [`FatalError::Panic`]. |
-//! | Proposals can be lost, or be committed twice. | Each has a [`ProposalId`], so it can be retried and is applied only once. |
-//! | A server is not notified of its removal, and a reused ID is mistaken for the server that had it before. | IDs are derived from the nodes' keys; a node that rejoins has a new key. |
-//! | By default a partitioned server forces an election when it reconnects, a leader without a quorum stays leader, and a message carries one entry. | [`RaftCore::open`] overrides all of these defaults. |
+//! The behaviours of the crate, and how this module handles each:
+//!
+//! - It returns messages in two groups. Those from `take_persisted_messages` are votes and acknowledgements of entries.
+//!   - They are sent only after the entries and the vote are on disk; otherwise a restarted server could vote twice
+//!     ([`RaftCore::process_ready`]).
+//! - `advance_append` can advance the commit index, and the next `Ready` does not report that again.
+//!   - The in-memory hard state is updated immediately; this needs no disk write of its own.
+//! - The entry that ends a joint configuration has no data, like the first entry of a new leader.
+//!   - Entries are distinguished by their type first.
+//! - It leaves a joint configuration automatically only as long as the leader stays the same.
+//!   - The next leader leaves it (`plan`).
+//! - A server ignores a snapshot that does not list it as a voter or learner.
+//!   - A snapshot is only sent if it lists its recipient (`log`).
+//! - After sending a snapshot it sends that server nothing else until the result is reported.
+//!   - [`RaftCore::snapshot_sent`] is always called, even when the snapshot was dropped.
+//! - It panics on a log with gaps, on most errors of its `Storage`, and on replies to a leader that was removed.
+//!   - The log is validated before it is opened (`snapshot`), such replies are dropped, and the driver turns any other
+//!     panic into [`FatalError::Panic`].
+//! - Proposals can be lost, or be committed twice.
+//!   - Each has a [`ProposalId`], so it can be retried and is applied only once.
+//! - A server is not notified of its removal, and a reused ID is mistaken for the server that had it before.
+//!   - IDs are derived from the nodes' keys; a node that rejoins has a new key.
+//! - By default a partitioned server forces an election when it reconnects, a leader without a quorum stays leader, and a
+//!   message carries one entry.
+//!   - [`RaftCore::open`] overrides all of these defaults.
 //!
 //! The crate's types are converted in `convert`: messages from peers and data on disk are decoded by
 //! [`transport::wire`]. Protobuf only parses configuration changes, which are stored in the log and come from leaders

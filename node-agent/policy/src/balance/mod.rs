@@ -20,14 +20,22 @@
 //!
 //! # Rationale
 //!
-//! | rule | what happens without it |
-//! |---|---|
-//! | The target decides, using its actual load and its reservations. | All nodes that see the same stale gossip send their programs to the same node. |
-//! | A target's last free cores carry a penalty ([`Tunables::scarcity_penalty`]), and only part of the gain from a faster CPU counts ([`Tunables::speed_discount`]). | Long-running programs take the best nodes, and new programs, most of which are short, wait for them. |
-//! | The effect on the other processes of both nodes counts ([`Tunables::others_weight`]). | One program gains what several lose. |
-//! | The latency of forwarded calls and of messages to [peers](affinity) counts. | A syscall-heavy program migrates to an idle node and spends its time there waiting. |
-//! | The nodes of home and of peers are always considered, along with a sample of the others. | The best nodes for such a program are rarely in the sample. |
-//! | A program stays for [a minimum time](Tunables::min_residency), and does not return for [a longer one](Tunables::no_return_period). | Programs bounce between nodes, because each migration changes the loads. |
+//! Each rule is followed by what would happen without it.
+//!
+//! - The target decides, using its actual load and its reservations.
+//!   - All nodes that see the same stale gossip send their programs to the same node.
+//! - A target's last free cores carry a penalty ([`Tunables::scarcity_penalty`]), and only part of the gain from a faster
+//!   CPU counts ([`Tunables::speed_discount`]).
+//!   - Long-running programs take the best nodes, and new programs, most of which are short, wait for them.
+//! - The effect on the other processes of both nodes counts ([`Tunables::others_weight`]).
+//!   - One program gains what several lose.
+//! - The latency of forwarded calls and of messages to [peers](affinity) counts.
+//!   - A syscall-heavy program migrates to an idle node and spends its time there waiting.
+//! - The nodes of home and of peers are always considered, along with a sample of the others.
+//!   - The best nodes for such a program are rarely in the sample.
+//! - A program stays for [a minimum time](Tunables::min_residency), and does not return for
+//!   [a longer one](Tunables::no_return_period).
+//!   - Programs bounce between nodes, because each migration changes the loads.
 //!
 //! Agents derive a process's peers from its direct channels.
 //!
@@ -44,7 +52,8 @@
 //! - A node that is draining or in use by its owner accepts no process, and those on it leave for other nodes or go home.
 //! - A gossip message fits in one datagram, and an entry's age decreases only when a newer entry replaces it.
 //! - The same input and seed give the same decision; invalid figures are rejected.
-//! - More load never makes a node more attractive, more memory never makes a migration better, and more calls never drive a process away from home.
+//! - More load never makes a node more attractive, more memory never makes a migration better, and more calls never drive
+//!   a process away from home.
 //! - A syscall-heavy program ends up at home, unless home is overloaded.
 //! - On simulated nodes, programs run nearly as fast as on one shared machine.
 

@@ -20,7 +20,7 @@ use crate::agent::Event;
 use crate::agent::consensus::{proposal_failure, token_role};
 use crate::agent::credentials::ca::Signer;
 use crate::agent::credentials::error::SigningError;
-use crate::agent::credentials::welcome::JoinInfo;
+use crate::agent::credentials::join_info::JoinInfo;
 use crate::api::{Response, TokenInfo};
 use crate::members::Member;
 
@@ -169,7 +169,7 @@ impl Admitter {
         let token = request.token.id();
         self.propose(membership::Command::Admit { token, id, name }).await.map_err(join_refusal)?;
         let server = self.state().membership.nodes().get(&id).is_some_and(|node| node.role == Role::Server);
-        let peers = self.welcome(server).to_lines();
+        let peers = self.join_info(server).to_lines();
         // Sign again: the CA may have been rotated before the commit. Any later rotation step waits for the new node.
         let authorities_pem = signer.trusted_pem(self.state().membership.rotation());
         Ok(JoinGrant { certificate_pem: sign()?, authorities_pem, peers })
@@ -211,7 +211,7 @@ impl Admitter {
     }
 
     /// Returns the cluster information for a joining node, including the members that it can dial.
-    fn welcome(&self, server: bool) -> JoinInfo {
+    fn join_info(&self, server: bool) -> JoinInfo {
         let state = self.state();
         let others = state.membership.nodes().iter().filter(|(id, _)| **id != self.me.id);
         let reachable = others

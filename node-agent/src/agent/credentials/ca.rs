@@ -17,7 +17,7 @@ pub(in crate::agent) struct Signer {
     /// Directory of the cluster's first CA. Each later CA is in a subdirectory.
     dir: PathBuf,
     /// The loaded CAs, starting with the cluster's first one if it still exists.
-    cas: Mutex<Vec<StoredCa>>,
+    authorities: Mutex<Vec<StoredCa>>,
 }
 
 #[derive(Clone, Debug)]
@@ -46,7 +46,7 @@ impl Signer {
             }
         }
         // The list may be empty if this node had a copy of a CA that has since been replaced. The node still works.
-        Ok(Some(Signer { dir, cas: Mutex::new(stored) }))
+        Ok(Some(Signer { dir, authorities: Mutex::new(stored) }))
     }
 
     /// Returns the CA that currently signs. A new CA takes over once every node trusts it.
@@ -59,14 +59,14 @@ impl Signer {
             Some(rotation) => rotation.former_pem.as_ref(),
             None => None,
         };
-        let stored = self.lock_cas();
+        let stored = self.lock_authorities();
         let found = stored.iter().find(|stored| self.is_same_ca(stored, pem));
         found.map(|stored| Arc::clone(&stored.ca)).ok_or_else(|| SigningError::KeyMissing(self.dir.clone()))
     }
 
     /// Returns the CA certificates that a new node must trust, in PEM format.
     pub(in crate::agent) fn trusted_pem(&self, rotation: Option<&Rotation>) -> String {
-        let stored = self.lock_cas();
+        let stored = self.lock_authorities();
         let first = stored.iter().find(|stored| self.is_same_ca(stored, None));
         let first = first.map_or_else(String::new, |stored| stored.ca.certificate_pem().to_owned());
         rotation.map_or_else(|| first.clone(), |rotation| rotation.trusted_pem(&first))
@@ -80,14 +80,14 @@ impl Signer {
         let ca = Arc::new(CertificateAuthority::create(cluster, SystemTime::now())?);
         let dir = self.dir.join(ca.pin().to_string());
         ca.save(&dir)?;
-        self.lock_cas().push(StoredCa { dir, ca: Arc::clone(&ca) });
+        self.lock_authorities().push(StoredCa { dir, ca: Arc::clone(&ca) });
         Ok(ca)
     }
 
     /// Deletes the key of a CA that has been replaced. Calling it again finishes a deletion interrupted by a crash or a
     /// full disk.
     pub(in crate::agent) fn delete_replaced(&self, rotation: &Rotation) -> Result<(), IdentityError> {
-        let mut stored = self.lock_cas();
+        let mut stored = self.lock_authorities();
         let replaced = stored.iter().position(|stored| self.is_same_ca(stored, rotation.former_pem.as_ref()));
         let replaced = replaced.filter(|_| rotation.is_complete());
         let Some(replaced) = replaced else { return Ok(()) };
@@ -102,8 +102,8 @@ impl Signer {
         pem.map_or(stored.dir == self.dir, |pem| stored.ca.certificate_pem() == pem)
     }
 
-    fn lock_cas(&self) -> MutexGuard<'_, Vec<StoredCa>> {
-        self.cas.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_authorities(&self) -> MutexGuard<'_, Vec<StoredCa>> {
+        self.authorities.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -115,16 +115,16 @@ mod tests {
 
     /// Returns the rotation state of a one-node cluster after rotating to these CAs, with `steps` steps of the last
     /// rotation done.
-    fn rotation(cas: &[&CertificateAuthority], steps: usize) -> Rotation {
+    fn rotation(authorities: &[&CertificateAuthority], steps: usize) -> Rotation {
         let (id, node) =
             (transport::NodeId([1; 32]), Node { name: "a".into(), addr: None, role: Role::Server });
         let mut state = State::bootstrap(vec![(id, node)], Vec::new());
-        let commands = (1..).zip(cas).flat_map(|(number, ca)| {
+        let commands = (1..).zip(authorities).flat_map(|(number, ca)| {
             let follow = |step| Command::ConfirmRotationStep { id, number, step };
             let rotate = Command::Rotate { authority_pem: ca.certificate_pem().to_owned() };
             [rotate, follow(RotationStep::Trust), follow(RotationStep::Show)]
         });
-        for (command, index) in commands.take(3 * cas.len() - 2 + steps).zip(2..) {
+        for (command, index) in commands.take(3 * authorities.len() - 2 + steps).zip(2..) {
             let command = cluster::Command::Membership(command);
             state
                 .apply(index, Proposal { request: ProposalId::from_number(index.into(), index), command })
@@ -146,8 +146,8 @@ mod tests {
         load().create_successor("lab").unwrap();
         let second = load().create_successor("lab").unwrap();
         let third = load().create_successor("lab").unwrap();
-        let signing_pin = |cas: &[&CertificateAuthority], steps| {
-            load().current_ca(Some(&rotation(cas, steps))).unwrap().pin()
+        let signing_pin = |authorities: &[&CertificateAuthority], steps| {
+            load().current_ca(Some(&rotation(authorities, steps))).unwrap().pin()
         };
         assert_eq!(
             (load().current_ca(None).unwrap().pin(), signing_pin(&[&second], 0)),
@@ -164,11 +164,15 @@ mod tests {
         let trusted_count =
             |steps| load().trusted_pem(Some(&rotation(&[&second], steps))).matches("BEGIN").count();
         assert_eq!((trusted_count(0), trusted_count(1), trusted_count(2)), (2, 2, 1));
-        assert_eq!(load().lock_cas().len(), 4, "no CA key may be deleted before the rotation has finished");
+        assert_eq!(
+            load().lock_authorities().len(),
+            4,
+            "no CA key may be deleted before the rotation has finished"
+        );
         load().delete_replaced(&rotation(&[&second], 2)).unwrap();
         assert_eq!(signing_pin(&[&second], 2), second.pin());
         assert!(load().current_ca(None).unwrap_err().to_string().contains("is not in"));
         load().delete_replaced(&rotation(&[&second, &third], 2)).unwrap();
-        assert_eq!((load().lock_cas().len(), signing_pin(&[&second, &third], 2)), (2, third.pin()));
+        assert_eq!((load().lock_authorities().len(), signing_pin(&[&second, &third], 2)), (2, third.pin()));
     }
 }

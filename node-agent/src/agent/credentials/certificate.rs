@@ -156,7 +156,7 @@ impl Credentials {
                     // Report an explicit refusal in preference to errors from unreachable members.
                     Err(error @ JoinError::Refused(_)) => Err(error.into()),
                     Err(error) => {
-                        result.map_err(|former| if former.is_refusal() { former } else { error.into() })
+                        result.map_err(|previous| if previous.is_refusal() { previous } else { error.into() })
                     }
                 };
                 if result.is_ok() {
@@ -205,13 +205,13 @@ impl Credentials {
             self.certificate.rejected_at = Some(Instant::now());
             return self.warn_of_expiry(&error_chain(&error));
         }
-        let former = std::mem::replace(&mut self.certificate.identity, identity);
+        let previous = std::mem::replace(&mut self.certificate.identity, identity);
         self.save_certificate();
         let (identity, name) = (&self.certificate.identity, self.name.clone());
-        if identity.expires_at() != former.expires_at() {
+        if identity.expires_at() != previous.expires_at() {
             let text = format!("{name} has a new certificate, valid for {} days", self.days_left());
             Some((EventLevel::Info, text))
-        } else if identity.trusted_cas().len() < former.trusted_cas().len() {
+        } else if identity.trusted_cas().len() < previous.trusted_cas().len() {
             let text = format!("{name} now accepts only certificates from the new CA");
             Some((EventLevel::Info, text))
         } else {

@@ -16,10 +16,10 @@ pub(super) mod admission;
 mod ca;
 pub(super) mod certificate;
 pub(super) mod error;
+mod join_info;
 pub(super) mod rotation;
-mod welcome;
 
-pub use welcome::JoinInfo;
+pub use join_info::JoinInfo;
 
 /// This node's certificate and, if it has one, its CA key.
 #[derive(Debug)]

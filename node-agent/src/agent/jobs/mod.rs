@@ -9,7 +9,7 @@
 //! | writing the record | a waiting task | claims it, or leaves it to other nodes |
 //! | proposing to claim the task | a waiting task, or its own | does the same; both proposals have the same outcome |
 //! | the queue has assigned it the task | its own task, not started | starts the parent process |
-//! | starting the parent process | the parent's lock, or its program | waits for the parent; a second one would exit at once |
+//! | starting the parent process | the parent's lock, or its program | waits for it; a second one would exit at once |
 //! | the program has started or exited | the parent's status file | reports that to the queue |
 //!
 //! An unreachable home keeps running its tasks, and reports when it is reachable again. After a reboot, tasks that had
@@ -74,7 +74,7 @@ pub(super) struct Jobs {
     freshness: watch::Receiver<Freshness>,
     /// The tasks that this node runs or is about to claim.
     local_tasks: BTreeMap<TaskId, LocalTask>,
-    seconds: u64,
+    uptime_s: u64,
     queue_head: Option<QueueHead>,
     pending_submissions: PendingSubmissions,
     pub(super) usage: JobUsage,
@@ -130,7 +130,7 @@ impl Jobs {
             events,
             freshness: freshness::watch_freshness(handle.clone(), me.clone()),
             local_tasks: BTreeMap::new(),
-            seconds: 0,
+            uptime_s: 0,
             queue_head: None,
             pending_submissions: PendingSubmissions::default(),
             usage: JobUsage::default(),
@@ -163,8 +163,8 @@ impl Jobs {
     /// Does the once-a-second work. Unchanged tasks are rechecked in turn, because a parent process may die without
     /// notice.
     pub(super) fn on_second(&mut self, context: &Context<'_>) {
-        self.seconds += 1;
-        let turn = self.seconds % RECHECK_INTERVAL_S;
+        self.uptime_s += 1;
+        let turn = self.uptime_s % RECHECK_INTERVAL_S;
         let mut unchanged = Vec::new();
         for (task, local) in &mut self.local_tasks {
             local.is_dirty |= local.error.is_some();

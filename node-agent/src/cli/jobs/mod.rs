@@ -15,14 +15,14 @@ use crate::api::client::Client;
 use crate::api::jobs::{JobRequest, JobResponse, JobRow};
 use crate::api::{Request, Response};
 use args::{AttachArgs, JobListArgs, JobsArgs, KillArgs, WaitArgs};
-use listing::render_jobs;
+use render::render_jobs;
 
 pub mod args;
 mod batch;
 mod file;
-mod listing;
 mod logs;
 mod outputs;
+mod render;
 mod submit;
 mod targets;
 

@@ -111,7 +111,7 @@ async fn clients(common: &Common, port: &str) -> Result<Vec<PeerProcess>, Failur
         .ok_or_else(|| failure(&what, &io::ErrorKind::NotFound.into()))?;
     let no_reply =
         || Failure::new(ExitCode::Failed, what, format!("{} does not answer", row.home)).next("homing nodes");
-    row.usage.map(|usage| usage.visible_clients().map(|client| client.party).collect()).ok_or_else(no_reply)
+    row.usage.map(|usage| usage.visible_clients().map(|client| client.process).collect()).ok_or_else(no_reply)
 }
 
 async fn rows(common: &Common) -> Result<Vec<PortRow>, Failure> {

@@ -46,10 +46,10 @@ pub(super) fn queue(
     common: &Common,
     name: &Name,
     options: &ServeOptions,
-    bounds: QueueLimits,
+    limits: QueueLimits,
 ) -> Result<(), Failure> {
     let root = root(common);
-    let work = |listener| run_on_threads(1, move || queue::serve(&root, &listener, bounds));
+    let work = |listener| run_on_threads(1, move || queue::serve(&root, &listener, limits));
     OwnPort::new(common, name)?.serve(options, Listener::at, work)
 }
 

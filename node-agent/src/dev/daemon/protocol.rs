@@ -1,12 +1,12 @@
-//! Messages between the frontend of `homing dev` and its keeper.
+//! Messages between the frontend of `homing dev` and its daemon.
 
 use machine::exit::Failure;
 use serde::{Deserialize, Serialize};
 
-/// A message from the keeper to a frontend. A frontend that connects to the socket first receives `InUse` or
+/// A message from the daemon to a frontend. A frontend that connects to the socket first receives `InUse` or
 /// `Orphaned`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FromKeeper {
+pub enum FromDaemon {
     /// Another frontend controls the nodes.
     InUse {
         /// PID of that frontend.
@@ -24,9 +24,9 @@ pub enum FromKeeper {
     Stopped,
 }
 
-/// A request from a frontend to the keeper.
+/// A request from a frontend to the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ToKeeper {
+pub enum ToDaemon {
     /// Bring every process home, then stop the nodes and exit.
     Stop,
 }

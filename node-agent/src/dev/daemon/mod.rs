@@ -1,14 +1,14 @@
-//! The keeper: the process that owns the nodes of `homing dev`. It runs as the hidden verb `dev-keeper`.
+//! The daemon: the process that owns the nodes of `homing dev`. It runs as the hidden verb `dev-keeper`.
 //!
 //! The nodes, and the bodies on them, depend on pipes and threads of the process that created them. That process is
 //! therefore not the command in the user's terminal (the *frontend*), but a process in its own session, which is not
 //! affected by Ctrl-C or by `kill -9` of the frontend:
 //!
-//! - The frontend starts the keeper with one end of a socket pair as its standard input, and controls the nodes while
-//!   that connection is open. [`ToKeeper::Stop`] brings every process home and stops everything.
-//! - If the frontend dies without sending `Stop`, the keeper changes nothing, and bodies keep running. The next
-//!   frontend finds the keeper's socket, receives [`FromKeeper::Orphaned`], and sends `Stop`.
-//! - If the keeper itself is killed, the nodes and the bodies on them end immediately. The next keeper terminates the
+//! - The frontend starts the daemon with one end of a socket pair as its standard input, and controls the nodes while
+//!   that connection is open. [`ToDaemon::Stop`] brings every process home and stops everything.
+//! - If the frontend dies without sending `Stop`, the daemon changes nothing, and bodies keep running. The next
+//!   frontend finds the daemon's socket, receives [`FromDaemon::Orphaned`], and sends `Stop`.
+//! - If the daemon itself is killed, the nodes and the bodies on them end immediately. The next daemon terminates the
 //!   first node's agent and wardens.
 
 use std::fs;
@@ -27,7 +27,7 @@ use tokio::time::interval;
 use super::cluster::{Cluster, ClusterError};
 use super::paths::{DevPaths, node_name};
 use frontend::Frontend;
-use protocol::{FromKeeper, ToKeeper};
+use protocol::{FromDaemon, ToDaemon};
 
 mod frontend;
 pub mod protocol;
@@ -40,39 +40,39 @@ mod recall;
 pub fn main(paths: &DevPaths, count: u8, balance: bool) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = runtime
-        .map_err(KeeperError::EventLoop)
+        .map_err(DaemonError::EventLoop)
         .and_then(|runtime| runtime.block_on(run(paths, count, balance)));
     if result.is_ok() { ExitCode::Done } else { ExitCode::Failed }
 }
 
-async fn run(paths: &DevPaths, count: u8, balance: bool) -> Result<(), KeeperError> {
-    let frontend = Frontend::new(stdin_connection()?).map_err(KeeperError::Frontend)?;
-    match start_keeper(paths, count, balance).await {
-        Ok(keeper) => {
-            frontend.send(FromKeeper::Ready);
-            keeper.serve(frontend).await
+async fn run(paths: &DevPaths, count: u8, balance: bool) -> Result<(), DaemonError> {
+    let frontend = Frontend::new(stdin_connection()?).map_err(DaemonError::Frontend)?;
+    match start_daemon(paths, count, balance).await {
+        Ok(daemon) => {
+            frontend.send(FromDaemon::Ready);
+            daemon.serve(frontend).await
         }
         Err(error) => {
             let what = "cannot create the nodes on this machine";
             let failure = Failure::from_error(ExitCode::Failed, what, &error).next("homing doctor");
-            frontend.send(FromKeeper::Failed(failure));
+            frontend.send(FromDaemon::Failed(failure));
             frontend.flush_and_close().await;
             Err(error)
         }
     }
 }
 
-async fn start_keeper(paths: &DevPaths, count: u8, balance: bool) -> Result<Keeper, KeeperError> {
-    rustix::process::setsid().map_err(|error| KeeperError::Session(error.into()))?;
-    let program = std::env::current_exe().map_err(KeeperError::Program)?;
-    let terminate = signal(SignalKind::terminate()).map_err(KeeperError::EventLoop)?;
+async fn start_daemon(paths: &DevPaths, count: u8, balance: bool) -> Result<Daemon, DaemonError> {
+    rustix::process::setsid().map_err(|error| DaemonError::Session(error.into()))?;
+    let program = std::env::current_exe().map_err(DaemonError::Program)?;
+    let terminate = signal(SignalKind::terminate()).map_err(DaemonError::EventLoop)?;
     let mut cluster = Cluster::start(&program, paths, count, balance)?;
     cluster.wait_until_ready().await?;
-    let listener = listen(&paths.keeper_socket()).map_err(KeeperError::Listen)?;
-    Ok(Keeper { cluster, paths: paths.clone(), listener, terminate })
+    let listener = listen(&paths.daemon_socket()).map_err(DaemonError::Listen)?;
+    Ok(Daemon { cluster, paths: paths.clone(), listener, terminate })
 }
 
-struct Keeper {
+struct Daemon {
     cluster: Cluster,
     paths: DevPaths,
     listener: UnixListener,
@@ -80,14 +80,14 @@ struct Keeper {
 }
 
 enum Event {
-    Request(ToKeeper),
+    Request(ToDaemon),
     FrontendGone,
     NewFrontend(UnixStream),
     Tick,
 }
 
-impl Keeper {
-    async fn serve(mut self, frontend: Frontend) -> Result<(), KeeperError> {
+impl Daemon {
+    async fn serve(mut self, frontend: Frontend) -> Result<(), DaemonError> {
         let mut frontend = Some(frontend);
         let mut ticker = interval(Duration::from_secs(1));
         loop {
@@ -95,18 +95,18 @@ impl Keeper {
                 request = next_request(frontend.as_mut()) => request.map_or(Event::FrontendGone, Event::Request),
                 Ok((new_frontend, _)) = self.listener.accept() => Event::NewFrontend(new_frontend),
                 _ = ticker.tick() => Event::Tick,
-                _ = self.terminate.recv() => Event::Request(ToKeeper::Stop),
+                _ = self.terminate.recv() => Event::Request(ToDaemon::Stop),
             };
             match event {
-                Event::Request(ToKeeper::Stop) => break,
+                Event::Request(ToDaemon::Stop) => break,
                 Event::FrontendGone => frontend = None,
                 Event::NewFrontend(new_frontend) => {
                     // This fails only if the new frontend has already disconnected.
                     let Ok(new_frontend) = Frontend::new(new_frontend) else { continue };
                     match &frontend {
-                        Some(current) => new_frontend.send(FromKeeper::InUse { pid: current.pid() }),
+                        Some(current) => new_frontend.send(FromDaemon::InUse { pid: current.pid() }),
                         None => {
-                            new_frontend.send(FromKeeper::Orphaned);
+                            new_frontend.send(FromDaemon::Orphaned);
                             frontend = Some(new_frontend);
                         }
                     }
@@ -121,20 +121,20 @@ impl Keeper {
         self.stop(frontend).await
     }
 
-    async fn stop(self, frontend: Option<Frontend>) -> Result<(), KeeperError> {
+    async fn stop(self, frontend: Option<Frontend>) -> Result<(), DaemonError> {
         let wardens = self.paths.node(&node_name(1)).wardens();
         recall::recall(&wardens, |text| send_notice(frontend.as_ref(), text)).await;
-        // Release everything before sending `Stopped`: its receiver may start the next keeper immediately.
+        // Release everything before sending `Stopped`: its receiver may start the next daemon immediately.
         drop(self);
         if let Some(frontend) = frontend {
-            frontend.send(FromKeeper::Stopped);
+            frontend.send(FromDaemon::Stopped);
             frontend.flush_and_close().await;
         }
         Ok(())
     }
 }
 
-async fn next_request(frontend: Option<&mut Frontend>) -> Option<ToKeeper> {
+async fn next_request(frontend: Option<&mut Frontend>) -> Option<ToDaemon> {
     match frontend {
         Some(frontend) => frontend.recv().await,
         None => std::future::pending().await,
@@ -143,29 +143,29 @@ async fn next_request(frontend: Option<&mut Frontend>) -> Option<ToKeeper> {
 
 fn send_notice(frontend: Option<&Frontend>, text: String) {
     if let Some(frontend) = frontend {
-        frontend.send(FromKeeper::Notice(text));
+        frontend.send(FromDaemon::Notice(text));
     }
 }
 
-/// Returns the connection to the frontend that started this keeper, which is its standard input.
-fn stdin_connection() -> Result<UnixStream, KeeperError> {
-    let socket = io::stdin().as_fd().try_clone_to_owned().map_err(KeeperError::Frontend)?;
+/// Returns the connection to the frontend that started this daemon, which is its standard input.
+fn stdin_connection() -> Result<UnixStream, DaemonError> {
+    let socket = io::stdin().as_fd().try_clone_to_owned().map_err(DaemonError::Frontend)?;
     let socket = std::os::unix::net::UnixStream::from(socket);
-    socket.set_nonblocking(true).map_err(KeeperError::Frontend)?;
-    UnixStream::from_std(socket).map_err(KeeperError::Frontend)
+    socket.set_nonblocking(true).map_err(DaemonError::Frontend)?;
+    UnixStream::from_std(socket).map_err(DaemonError::Frontend)
 }
 
-/// Binds the keeper's socket, accessible only to root, since any client can stop all nodes.
+/// Binds the daemon's socket, accessible only to root, since any client can stop all nodes.
 fn listen(socket: &Path) -> io::Result<UnixListener> {
     let listener = UnixListener::bind(socket)?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
     Ok(listener)
 }
 
-/// A failure of the keeper.
+/// A failure of the daemon.
 #[derive(Debug, Error)]
-enum KeeperError {
-    #[error("cannot run the keeper's event loop")]
+enum DaemonError {
+    #[error("cannot run the dev daemon's event loop")]
     EventLoop(#[source] io::Error),
     #[error("cannot communicate with the `homing dev` command that started the nodes")]
     Frontend(#[source] io::Error),
@@ -180,4 +180,4 @@ enum KeeperError {
 }
 
 /// The hidden verb of the `homing` command that runs [`main`].
-pub const DEV_KEEPER_VERB: &str = "dev-keeper";
+pub const DEV_DAEMON_VERB: &str = "dev-keeper";

@@ -1,4 +1,4 @@
-//! The keeper's connection to a frontend, the `homing dev` command in the user's terminal.
+//! The daemon's connection to a frontend, the `homing dev` command in the user's terminal.
 
 use std::io;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use transport::frame::{Reader, Writer};
 
-use super::protocol::{FromKeeper, ToKeeper};
+use super::protocol::{FromDaemon, ToDaemon};
 
 /// A connection to a frontend.
 #[derive(Debug)]
 pub(super) struct Frontend {
     pid: u32,
-    requests: mpsc::Receiver<ToKeeper>,
-    outgoing: mpsc::Sender<FromKeeper>,
+    requests: mpsc::Receiver<ToDaemon>,
+    outgoing: mpsc::Sender<FromDaemon>,
     writer_task: JoinHandle<()>,
 }
 
@@ -27,7 +27,7 @@ impl Frontend {
         let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
         let (request_sender, requests) = mpsc::channel(QUEUED_REQUESTS_MAX);
         tokio::spawn(async move {
-            while let Ok(Some((request, _))) = reader.recv::<ToKeeper>().await {
+            while let Ok(Some((request, _))) = reader.recv::<ToDaemon>().await {
                 if request_sender.send(request).await.is_err() {
                     return;
                 }
@@ -36,7 +36,7 @@ impl Frontend {
         let (outgoing, mut to_write) = mpsc::channel(QUEUED_MESSAGES_MAX);
         let writer_task = tokio::spawn(async move {
             while let Some(message) = to_write.recv().await {
-                if writer.send::<FromKeeper>(&message, &[]).await.is_err() {
+                if writer.send::<FromDaemon>(&message, &[]).await.is_err() {
                     return;
                 }
             }
@@ -49,12 +49,12 @@ impl Frontend {
     }
 
     /// Receives the frontend's next request, or `None` once it has disconnected.
-    pub(super) async fn recv(&mut self) -> Option<ToKeeper> {
+    pub(super) async fn recv(&mut self) -> Option<ToDaemon> {
         self.requests.recv().await
     }
 
     /// Queues a message for the frontend. It is dropped if the frontend is not reading or has disconnected.
-    pub(super) fn send(&self, message: FromKeeper) {
+    pub(super) fn send(&self, message: FromDaemon) {
         let _ = self.outgoing.try_send(message);
     }
 

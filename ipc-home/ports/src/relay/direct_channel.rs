@@ -1,4 +1,4 @@
-//! Sets up a [direct channel](ipc_home::ways) between programs of two homes. Each relay acts as a proxy for the other
+//! Sets up a direct channel between programs of two homes. Each relay acts as a proxy for the other
 //! home's warden, and forwards its own warden's messages over the relay connection.
 //!
 //! `Held` is sent after all of the program's data, so when it arrives that data is already in the receiver's socket.
@@ -29,7 +29,7 @@ use crate::names::SocketKind;
 
 /// A forwarder's state for a direct channel.
 #[derive(Default)]
-pub(super) struct Bypass {
+pub(super) struct DirectChannelState {
     /// True until this side has sent its final message.
     is_active: watch::Sender<bool>,
     /// True until the other side has sent its final message.
@@ -83,16 +83,16 @@ pub(super) fn listen(relay: &Rc<Relay>) -> io::Result<()> {
                 |kind| relay.forwarders.borrow().get(&(inode, EndType::Socket(kind)))?.upgrade();
             let forwarder = [SocketKind::Stream, SocketKind::Seqpacket].into_iter().find_map(find_forwarder);
             if let Some(forwarder) =
-                forwarder.filter(|forwarder| forwarder.bypass.is_idle() && forwarder.is_exclusive())
+                forwarder.filter(|forwarder| forwarder.direct_channel.is_idle() && forwarder.is_exclusive())
             {
                 forwarder.send_queue.send_control(Frame::DirectChannel(Some(offer)));
-                forwarder.start_bypass(Some(warden));
+                forwarder.start_direct_channel(Some(warden));
             }
         });
     })
 }
 
-impl Bypass {
+impl DirectChannelState {
     fn is_idle(&self) -> bool {
         !*self.is_active.borrow() && !self.is_peer_active.get()
     }
@@ -113,27 +113,27 @@ impl Bypass {
 impl Forwarder {
     /// Consumes direct channel messages. Returns any other message, once it may be written to the socket.
     pub(super) async fn filter_channel_message(self: &Rc<Forwarder>, received: Incoming) -> Option<Incoming> {
-        let bypass = &self.bypass;
+        let direct_channel = &self.direct_channel;
         match received {
             Incoming::Control(Frame::DirectChannel(Some(message))) => {
-                if matches!(message, PartnerMessage::Offer { .. }) && bypass.is_idle() {
-                    self.start_bypass(None);
+                if matches!(message, PartnerMessage::Offer { .. }) && direct_channel.is_idle() {
+                    self.start_direct_channel(None);
                 }
-                let to_warden = bypass.to_warden.borrow().clone()?;
-                bypass.has_received_held.update(|has| has || message == PartnerMessage::Held);
+                let to_warden = direct_channel.to_warden.borrow().clone()?;
+                direct_channel.has_received_held.update(|has| has || message == PartnerMessage::Held);
                 // A warden never sends more messages than the queue holds.
                 let _ = to_warden.try_send(message);
                 None
             }
             Incoming::Control(Frame::DirectChannel(None)) => {
-                bypass.is_peer_active.set(false);
-                bypass.to_warden.take();
+                direct_channel.is_peer_active.set(false);
+                direct_channel.to_warden.take();
                 None
             }
             Incoming::Control(Frame::Route(_)) => Some(received),
-            _ if bypass.has_received_held.get() || matches!(received, Incoming::Closed(_)) => {
-                bypass.to_warden.take();
-                bypass.wait_until_inactive().await;
+            _ if direct_channel.has_received_held.get() || matches!(received, Incoming::Closed(_)) => {
+                direct_channel.to_warden.take();
+                direct_channel.wait_until_inactive().await;
                 Some(received)
             }
             _ => Some(received),
@@ -145,22 +145,22 @@ impl Forwarder {
         !self.is_spliced.get() && Rc::strong_count(&self.end) == 1
     }
 
-    fn start_bypass(self: &Rc<Forwarder>, warden: Option<WardenConnection>) {
+    fn start_direct_channel(self: &Rc<Forwarder>, warden: Option<WardenConnection>) {
         let (forwarder, (to_warden, from_peer)) = (Rc::clone(self), mpsc::channel(WARDEN_QUEUE_CAPACITY));
-        self.bypass.to_warden.replace(Some(to_warden));
-        self.bypass.is_active.send_replace(true);
-        self.bypass.is_peer_active.set(true);
+        self.direct_channel.to_warden.replace(Some(to_warden));
+        self.direct_channel.is_active.send_replace(true);
+        self.direct_channel.is_peer_active.set(true);
         spawn_local(async move {
             let warden = if warden.is_some() { warden } else { forwarder.connect_to_warden().await };
             if let Some(warden) = warden {
                 forwarder.proxy_messages(warden, from_peer).await;
             }
-            let bypass = &forwarder.bypass;
+            let direct_channel = &forwarder.direct_channel;
             forwarder.send_queue.send_control(Frame::DirectChannel(None));
-            bypass.to_warden.take();
-            bypass.has_sent_held.set(false);
-            bypass.has_received_held.set(false);
-            bypass.is_active.send_replace(false);
+            direct_channel.to_warden.take();
+            direct_channel.has_sent_held.set(false);
+            direct_channel.has_received_held.set(false);
+            direct_channel.is_active.send_replace(false);
         });
     }
 
@@ -189,7 +189,7 @@ impl Forwarder {
         mut warden: WardenConnection,
         mut from_peer: mpsc::Receiver<PartnerMessage>,
     ) {
-        let Bypass { has_sent_held, has_received_held, .. } = &self.bypass;
+        let DirectChannelState { has_sent_held, has_received_held, .. } = &self.direct_channel;
         loop {
             let should_continue = tokio::select! {
                 message = warden.incoming.recv() => match message.flatten() {

@@ -1,4 +1,4 @@
-//! The frontend's connection to the keeper, the process that owns the dev nodes.
+//! The frontend's connection to the daemon, the process that owns the dev nodes.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream as StdUnixStream;
@@ -13,64 +13,64 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use transport::frame::{Reader, Writer};
 
-use super::keeper::DEV_KEEPER_VERB;
-use super::keeper::protocol::{FromKeeper, ToKeeper};
+use super::daemon::DEV_DAEMON_VERB;
+use super::daemon::protocol::{FromDaemon, ToDaemon};
 use super::paths::DevPaths;
 
 /// A connection that controls the dev nodes. If it is dropped, the nodes keep running until the next `homing dev` stops
 /// them.
 #[derive(Debug)]
-pub struct KeeperClient {
-    messages: mpsc::Receiver<FromKeeper>,
+pub struct DaemonClient {
+    messages: mpsc::Receiver<FromDaemon>,
     writer: Writer<OwnedWriteHalf>,
-    /// The keeper process, if this process started it.
+    /// The daemon process, if this process started it.
     child: Option<Child>,
 }
 
-impl KeeperClient {
-    /// Starts a keeper that creates `count` nodes. Its first message reports whether that succeeded.
+impl DaemonClient {
+    /// Starts a daemon that creates `count` nodes. Its first message reports whether that succeeded.
     ///
     /// # Errors
-    /// When the keeper cannot be started.
+    /// When the daemon cannot be started.
     pub fn start(
         program: &Path,
         paths: &DevPaths,
         count: u8,
         balance: bool,
-    ) -> Result<KeeperClient, Failure> {
+    ) -> Result<DaemonClient, Failure> {
         let failed = |error| {
             Failure::new(ExitCode::Failed, "cannot start the process that supervises the nodes", error)
         };
-        let (frontend_end, keeper_end) = StdUnixStream::pair().map_err(failed)?;
+        let (frontend_end, daemon_end) = StdUnixStream::pair().map_err(failed)?;
         frontend_end.set_nonblocking(true).map_err(failed)?;
         let mut command = Command::new(program);
-        command.args([DEV_KEEPER_VERB, "--nodes", &count.to_string()]);
+        command.args([DEV_DAEMON_VERB, "--nodes", &count.to_string()]);
         command.args(balance.then_some("--balance"));
         command.arg("--run-dir").arg(paths.run()).arg("--socket").arg(paths.socket()).current_dir("/");
-        command.stdin(OwnedFd::from(keeper_end)).stdout(Stdio::null()).stderr(Stdio::null());
+        command.stdin(OwnedFd::from(daemon_end)).stdout(Stdio::null()).stderr(Stdio::null());
         let child = command.spawn().map_err(failed)?;
-        Ok(KeeperClient {
+        Ok(DaemonClient {
             child: Some(child),
-            ..KeeperClient::new(UnixStream::from_std(frontend_end).map_err(failed)?)
+            ..DaemonClient::new(UnixStream::from_std(frontend_end).map_err(failed)?)
         })
     }
 
-    /// Takes over the keeper of a frontend that has died. Returns `None` if no keeper is running.
+    /// Takes over the daemon of a frontend that has died. Returns `None` if no daemon is running.
     ///
     /// # Errors
-    /// If another frontend controls the nodes, or the keeper does not reply.
-    pub async fn take_over(paths: &DevPaths) -> Result<Option<KeeperClient>, Failure> {
-        let Ok(stream) = UnixStream::connect(paths.keeper_socket()).await else { return Ok(None) };
-        let mut client = KeeperClient::new(stream);
+    /// If another frontend controls the nodes, or the daemon does not reply.
+    pub async fn take_over(paths: &DevPaths) -> Result<Option<DaemonClient>, Failure> {
+        let Ok(stream) = UnixStream::connect(paths.daemon_socket()).await else { return Ok(None) };
+        let mut client = DaemonClient::new(stream);
         let what = "cannot start nodes on this machine";
         match timeout(STOP_TIMEOUT, client.recv()).await {
-            Ok(Some(FromKeeper::Orphaned)) => Ok(Some(client)),
-            Ok(Some(FromKeeper::InUse { pid })) => {
+            Ok(Some(FromDaemon::Orphaned)) => Ok(Some(client)),
+            Ok(Some(FromDaemon::InUse { pid })) => {
                 let why = format!("`homing dev` is already running, as process {pid}");
                 let next = format!("use its nodes (homing nodes), or stop it first (kill {pid})");
                 Err(Failure::new(ExitCode::Failed, what, why).next(next))
             }
-            // The keeper was shutting down and has now exited.
+            // The daemon was shutting down and has now exited.
             Ok(_) => Ok(None),
             Err(_) => {
                 let why = format!(
@@ -83,27 +83,27 @@ impl KeeperClient {
         }
     }
 
-    /// Receives the keeper's next message, or `None` once it has exited. This method is cancel safe.
-    pub async fn recv(&mut self) -> Option<FromKeeper> {
+    /// Receives the daemon's next message, or `None` once it has exited. This method is cancel safe.
+    pub async fn recv(&mut self) -> Option<FromDaemon> {
         self.messages.recv().await
     }
 
-    /// Asks the keeper to bring every process home and stop all nodes. Its progress messages are passed to
+    /// Asks the daemon to bring every process home and stop all nodes. Its progress messages are passed to
     /// `on_message`.
     ///
     /// # Errors
-    /// If the keeper dies or does not finish in time.
+    /// If the daemon dies or does not finish in time.
     pub async fn stop(mut self, mut on_message: impl FnMut(&str)) -> Result<(), Failure> {
         let what = "cannot stop the nodes";
         let stopping = async {
-            // If the keeper is gone, `recv` below returns `None`.
-            let _ = self.writer.send(&ToKeeper::Stop, &[]).await;
+            // If the daemon is gone, `recv` below returns `None`.
+            let _ = self.writer.send(&ToDaemon::Stop, &[]).await;
             loop {
                 match self.recv().await {
-                    Some(FromKeeper::Notice(text)) => on_message(&text),
-                    Some(FromKeeper::Stopped) => return Ok(()),
+                    Some(FromDaemon::Notice(text)) => on_message(&text),
+                    Some(FromDaemon::Stopped) => return Ok(()),
                     Some(_) => {}
-                    None => return Err(keeper_died(what)),
+                    None => return Err(daemon_died(what)),
                 }
             }
         };
@@ -113,36 +113,36 @@ impl KeeperClient {
                 .next("they may still stop; the next `homing dev` checks"))
         });
         if let Some(mut child) = self.child.filter(|_| stopped.is_ok()) {
-            // The keeper exits right after its last message, so this does not block.
+            // The daemon exits right after its last message, so this does not block.
             let _ = child.wait();
         }
         stopped
     }
 
-    fn new(stream: UnixStream) -> KeeperClient {
+    fn new(stream: UnixStream) -> DaemonClient {
         let (reader, writer) = stream.into_split();
         let (sender, messages) = mpsc::channel(QUEUED_MESSAGES_MAX);
         tokio::spawn(async move {
             let mut reader = Reader::new(reader);
-            while let Ok(Some((message, _))) = reader.recv::<FromKeeper>().await {
+            while let Ok(Some((message, _))) = reader.recv::<FromDaemon>().await {
                 if sender.send(message).await.is_err() {
                     return;
                 }
             }
         });
-        KeeperClient { messages, writer: Writer::new(writer), child: None }
+        DaemonClient { messages, writer: Writer::new(writer), child: None }
     }
 }
 
-/// Returns the failure for a keeper that has died.
+/// Returns the failure for a daemon that has died.
 #[must_use]
-pub fn keeper_died(what: &str) -> Failure {
+pub fn daemon_died(what: &str) -> Failure {
     let why = "the process that keeps the nodes has exited, which also stopped the nodes";
     Failure::new(ExitCode::Failed, what, why).next("start `homing dev` again: it removes the leftovers")
 }
 
-/// Capacity of the queue of received messages. When it is full, the keeper's socket buffer fills.
+/// Capacity of the queue of received messages. When it is full, the daemon's socket buffer fills.
 const QUEUED_MESSAGES_MAX: usize = 64;
 
-/// Timeout for stopping the nodes. It is longer than all of the keeper's own shutdown timeouts together.
+/// Timeout for stopping the nodes. It is longer than all of the daemon's own shutdown timeouts together.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
