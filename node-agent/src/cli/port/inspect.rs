@@ -57,7 +57,7 @@ pub(super) async fn list(common: &Common, is_json: bool) -> Result<(), Failure> 
     let mut entries: Vec<PortEntry> = entries.collect();
     entries.sort_by(|one, other| one.name.cmp(&other.name));
     if is_json {
-        return print_json(&json!({ "ports": entries }));
+        return print_json(&json!({ "v": 1, "ports": entries }));
     }
     let mut table = Table::new(PORT_COLUMNS);
     for PortEntry { name, kind, owner, mode, server, connections, messages_per_s, .. } in entries {
@@ -89,7 +89,7 @@ pub(super) async fn who(common: &Common, port: Option<&str>, is_json: bool) -> R
     let processes = processes(common).await.unwrap_or_default();
     let clients: Vec<Program> = clients.into_iter().map(|client| program(client, &processes)).collect();
     if is_json {
-        return print_json(&json!({ "clients": clients }));
+        return print_json(&json!({ "v": 1, "clients": clients }));
     }
     let mut table = Table::new(CLIENT_COLUMNS);
     for Program { home, pid, user, at, command } in clients {
