@@ -47,14 +47,16 @@ impl Profile {
     }
 }
 
-impl FromStr for Profile {
-    type Err = String;
+/// The error for a name that no [`Profile`] has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown profile; the profiles are {}", Profile::ALL.map(Profile::name).join(" and "))]
+pub struct UnknownProfile;
 
-    fn from_str(text: &str) -> Result<Profile, String> {
-        let found = Profile::ALL.into_iter().find(|profile| profile.name() == text);
-        found.ok_or_else(|| {
-            format!("unknown profile; the profiles are {}", Profile::ALL.map(Profile::name).join(" and "))
-        })
+impl FromStr for Profile {
+    type Err = UnknownProfile;
+
+    fn from_str(text: &str) -> Result<Profile, UnknownProfile> {
+        Profile::ALL.into_iter().find(|profile| profile.name() == text).ok_or(UnknownProfile)
     }
 }
 

@@ -38,6 +38,13 @@ pub struct Leases {
     is_incomplete: bool,
 }
 
+/// The error for a shared file mapping whose file could change undetected.
+#[derive(Debug, thiserror::Error)]
+#[error("{path}: a mapped file that is open for writing")]
+pub struct OpenForWriting {
+    path: String,
+}
+
 impl Leases {
     /// Returns the name of a file that the process has mapped shared and that is open for writing, if there is one.
     ///
@@ -56,10 +63,10 @@ impl Leases {
     ///
     /// # Errors
     /// The outer error means that the process has exited. The inner error names a file that is open for writing.
-    pub fn monitor_mappings(&mut self, pid: u32) -> io::Result<Result<(), String>> {
+    pub fn monitor_mappings(&mut self, pid: u32) -> io::Result<Result<(), OpenForWriting>> {
         let written = shared_files(pid)?
             .find(|map| !self.try_monitor(pid, PinnedFile::from_mapping(pid, map.start..map.end)));
-        Ok(written.map_or(Ok(()), |map| Err(map.name)))
+        Ok(written.map_or(Ok(()), |map| Err(OpenForWriting { path: map.name })))
     }
 
     /// Starts monitoring the file that a process is about to map. Returns false if it could change undetected.

@@ -40,8 +40,9 @@ mod unmapped;
 mod work;
 
 pub use idle::IDLE_AFTER;
-pub use leases::Leases;
+pub use leases::{Leases, OpenForWriting};
 pub use shared::{ProtectError, SharedMemory};
+pub use signals::SignalQueueFull;
 pub use state::{DeputyProcess, Effect, ShadowState};
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};

@@ -50,7 +50,7 @@ impl Deputy {
                 let signal = SigInfo::from_bytes(&info).map_or(0, |info| info.signo());
                 let home = self.processes.get(&thread.pid);
                 let action = home.and_then(|home| home.actions.get(&signal));
-                if action.is_some_and(|action| action.handler > SIG_IGN) {
+                if action.is_some_and(SignalAction::is_caught) {
                     self.forward_signal(&mut thread, tid, info);
                 } else {
                     // Let home's kernel apply the default action. This fails only if the thread is dead.
@@ -252,4 +252,3 @@ fn make_restartable_at_home(task: &Stopped, call: &Call) -> Result<(), TraceErro
 }
 
 const INTERRUPTED: i64 = -(libc::EINTR as i64);
-const SIG_IGN: u64 = 1;

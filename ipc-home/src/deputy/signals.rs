@@ -25,13 +25,18 @@ pub(super) enum Delivery {
     Kernel(i32),
 }
 
+/// The error for a family whose pending signals do not fit into its user's signal queue at home.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("its queue of signals is nearly full (ulimit -i); try again when it has handled them")]
+pub struct SignalQueueFull;
+
 impl Deputy {
     /// Handles a signal-delivery-stop of a shadow thread.
     pub(super) fn on_signal(&mut self, thread: &mut Thread, task: &Stopped, signal: i32) -> Delivery {
         let action = self.processes.get(&thread.pid).and_then(|home| home.actions.get(&signal));
-        let caught = action.is_some_and(|action| action.handler > SIG_IGN);
+        let caught = action.is_some_and(SignalAction::is_caught);
         // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
-        if signal == libc::SIGTRAP && action.is_some_and(|action| action.handler == SIG_IGN) {
+        if signal == libc::SIGTRAP && action.is_some_and(SignalAction::is_ignored) {
             return Delivery::Kernel(0);
         }
         // A core dump of the deputy would lack the program's memory. Forward the signal, so that the body comes home
@@ -77,8 +82,8 @@ impl Deputy {
     /// not be queued.
     ///
     /// # Errors
-    /// Returns the reason as a message for the user.
-    pub fn check_signal_queue_space(&self, family: &FamilyImage) -> Result<(), String> {
+    /// Fails if they would exceed `RLIMIT_SIGPENDING`.
+    pub fn check_signal_queue_space(&self, family: &FamilyImage) -> Result<(), SignalQueueFull> {
         let unacknowledged =
             self.threads.values().flat_map(|thread| &thread.unacked_signals).map(|(_, info)| info);
         let captured = family.processes.iter().flat_map(|process| {
@@ -88,10 +93,7 @@ impl Deputy {
         let count = all.filter(|info| real_time_set([*info]) != 0).count();
         // The limit is per user. A process that has exited needs no space.
         if count > 0 && self.pids().any(|pid| has_queue_space(pid, count).is_ok_and(|has_space| !has_space)) {
-            return Err(
-                "its queue of signals is nearly full (ulimit -i); try again when it has handled them"
-                    .to_owned(),
-            );
+            return Err(SignalQueueFull);
         }
         Ok(())
     }
@@ -133,7 +135,7 @@ impl Deputy {
         let is_missing = actions.iter().all(|(signal, _)| *signal != libc::SIGTRAP);
         actions.extend(
             trap_action
-                .filter(|action| is_missing && action.handler == SIG_IGN)
+                .filter(|action| is_missing && action.is_ignored())
                 .map(|action| (libc::SIGTRAP, *action)),
         );
     }
@@ -142,15 +144,14 @@ impl Deputy {
     #[must_use]
     pub fn ignores_trap(&self, pid: u32) -> bool {
         let action = self.processes.get(&pid).and_then(|home| home.actions.get(&libc::SIGTRAP));
-        action.is_some_and(|action| action.handler == SIG_IGN)
+        action.is_some_and(SignalAction::is_ignored)
     }
 
     /// Hides an ignored signal from a call. Natively such a signal interrupts nothing, but it does interrupt a traced
     /// thread, so a call that returned EINTR is restarted.
     pub(super) fn hide_ignored_signal(&self, task: &Stopped, signal: i32, call: &Call, pid: u32) {
         let action = self.processes.get(&pid).and_then(|home| home.actions.get(&signal));
-        let ignored =
-            is_in(IGNORED_BY_DEFAULT, signal) || action.is_some_and(|action| action.handler == SIG_IGN);
+        let ignored = is_in(IGNORED_BY_DEFAULT, signal) || action.is_some_and(SignalAction::is_ignored);
         let Ok(registers) = task.registers() else { return };
         let got_eintr =
             registers.rax.cast_signed() == INTERRUPTED && may_fail_with_eintr_on_stop(u64::from(call.nr));
@@ -254,5 +255,4 @@ fn would_dump_core(pid: u32, signal: i32) -> bool {
     is_in(DUMPED_AT_HOME, signal) && soft_limit().is_some_and(|limit| limit != "0")
 }
 
-const SIG_IGN: u64 = 1;
 const INTERRUPTED: i64 = -(libc::EINTR as i64);

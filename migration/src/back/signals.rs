@@ -98,7 +98,7 @@ pub(super) fn kept_actions(image: &ProcessImage) -> io::Result<u64> {
     let mut kept = IGNORED_BY_DEFAULT & !deputy.caught & !deputy.ignored;
     for (number, action) in image.actions.iter().filter(|(number, _)| is_in(u64::MAX, *number)) {
         kept &= !bit(*number);
-        if action.handler == libc::SIG_IGN as u64 {
+        if action.is_ignored() {
             // An ignored signal is pending only while blocked. Otherwise set the action again, since the program can
             // read back its flags.
             kept |= bit(*number) & deputy.ignored & deputy.pending();

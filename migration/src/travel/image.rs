@@ -65,7 +65,7 @@ impl ProcessImage {
     /// Returns whether the program has a handler for this signal.
     #[must_use]
     pub fn has_handler(&self, signal: i32) -> bool {
-        self.actions.iter().any(|(number, action)| *number == signal && action.handler > IGNORE)
+        self.actions.iter().any(|(number, action)| *number == signal && action.is_caught())
     }
 }
 
@@ -255,6 +255,18 @@ pub struct SignalAction {
 }
 
 impl SignalAction {
+    /// Returns whether the action is `SIG_IGN`.
+    #[must_use]
+    pub fn is_ignored(&self) -> bool {
+        self.handler == libc::SIG_IGN as u64
+    }
+
+    /// Returns whether the action is a handler, and so neither `SIG_DFL` nor `SIG_IGN`.
+    #[must_use]
+    pub fn is_caught(&self) -> bool {
+        self.handler > libc::SIG_IGN as u64
+    }
+
     /// Decodes the kernel's binary layout.
     #[must_use]
     pub fn from_bytes(raw: &[u8; 32]) -> SignalAction {
@@ -327,9 +339,6 @@ pub enum RemainingTimeout {
 
 /// Upper bound of user-space addresses (with five-level page tables).
 const ADDRESS_END: u64 = 1 << 56;
-
-/// `SIG_IGN`; `SIG_DFL` is zero.
-const IGNORE: u64 = 1;
 
 #[cfg(test)]
 mod tests {

@@ -22,8 +22,7 @@ pub(super) fn obstacle(pid: u32) -> io::Result<Option<String>> {
     if let Some(name) = find_denied(pid, |file| file.metadata().map(drop))? {
         return Ok(Some(format!("{name}: a mapped file that root may not read")));
     }
-    Ok(Leases::find_open_for_writing(pid)?
-        .map(|name| format!("{name}: a mapped file that is open for writing")))
+    Ok(Leases::find_open_for_writing(pid)?.map(|error| error.to_string()))
 }
 
 /// Returns the name of a mapped file for which `access` fails with a permission error.
@@ -61,7 +60,7 @@ impl HomeWarden {
         for pid in self.sharers.pids.clone() {
             // Skip a process that has exited.
             let leased = self.leases().monitor_mappings(pid).unwrap_or(Ok(()));
-            leased.map_err(|name| format!("{name}: a mapped file that is open for writing"))?;
+            leased.map_err(|error| error.to_string())?;
         }
         Ok(())
     }

@@ -104,6 +104,7 @@ impl HomeWarden {
             .as_ref()
             .ok_or("the family has no deputy processes at home")?
             .check_signal_queue_space(family)
+            .map_err(|error| error.to_string())
     }
 
     pub(super) fn release_all(&mut self) -> Result<(), String> {
