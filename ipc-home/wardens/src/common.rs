@@ -20,6 +20,7 @@ use transport::endpoint::{Connection, Executor, Liveness, Options, WardenEndpoin
 use transport::frame::{Reader, Writer};
 use transport::version::Versions;
 
+use super::bulk::TransferError;
 use super::control::{FromWarden, ToWarden};
 
 /// Returns the options for a warden's system call connection. Its idle timeout is the lease of the family's home.
@@ -156,8 +157,10 @@ pub(super) enum Readiness {
 ///
 /// # Errors
 /// Returns the thread's error, or an error if the thread has exited.
-pub(super) async fn await_reply<T>(reply: oneshot::Receiver<Result<T, String>>) -> Result<T, String> {
-    reply.await.map_err(|_| "the memory transfer thread has exited".to_owned())?
+pub(super) async fn await_reply<T>(
+    reply: oneshot::Receiver<Result<T, TransferError>>,
+) -> Result<T, TransferError> {
+    reply.await.map_err(|_| TransferError::ThreadExited)?
 }
 
 /// Awaits `future` with a timeout that restarts whenever `progress` has grown by at least `progress_min`. Whether a
@@ -221,7 +224,3 @@ pub(super) fn describe(error: impl std::error::Error) -> String {
 
 /// Delay before retrying after `accept` has failed.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-
-/// Error for a family whose memory digest at the destination differs from the source's, so that it must not run.
-pub(super) const DIGEST_MISMATCH: &str =
-    "memory digest mismatch: the received memory differs from what was sent";

@@ -24,21 +24,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use machine::sys::kernel;
 use rustix::process::{Signal, getpid, kill_process};
 
+use crate::RunError;
 use crate::clocks::Clocks;
 
 /// Enables the fault that the environment specifies.
 ///
 /// # Errors
 /// Fails if the specification is invalid, since a test would otherwise pass without testing anything.
-pub(super) fn arm() -> Result<(), String> {
+pub(super) fn arm() -> Result<(), RunError> {
     if let Ok(text) = env::var(VARIABLE) {
-        let fault = parse(&text);
-        let fault = fault.ok_or_else(|| {
-            format!(
-                "invalid {VARIABLE}={text}: expected `SIDE.STEP:kill [N]`, `SIDE.STEP:stop [N]`, \
-             `pages:damage N`, `clocks:ahead N` or `kernel:old`"
-            )
-        })?;
+        let fault = parse(&text).ok_or(RunError::InvalidFault(text))?;
         if fault == Fault::OldKernel {
             kernel::simulate_old_kernel();
         }
@@ -142,7 +137,7 @@ static BATCHES: AtomicUsize = AtomicUsize::new(0);
 /// A prime multiplier that varies the position of the flipped bit.
 const SPREAD: usize = 7919;
 
-const VARIABLE: &str = "HOMING_FAIL";
+pub(super) const VARIABLE: &str = "HOMING_FAIL";
 
 #[cfg(test)]
 mod tests {

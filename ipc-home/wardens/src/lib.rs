@@ -33,23 +33,44 @@ mod streams;
 
 pub use settings::{Settings, Side};
 
+/// Why a warden exited abnormally.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    /// The environment specifies a fault to inject, and the specification is invalid.
+    #[error(
+        "invalid {variable}={0}: expected `SIDE.STEP:kill [N]`, `SIDE.STEP:stop [N]`, \
+         `pages:damage N`, `clocks:ahead N` or `kernel:old`",
+        variable = failpoints::VARIABLE
+    )]
+    InvalidFault(String),
+    /// The asynchronous runtime could not be created.
+    #[error("starting the event loop")]
+    StartRuntime(#[source] std::io::Error),
+    /// The warden's main task panicked.
+    #[error(transparent)]
+    Panicked(#[from] tokio::task::JoinError),
+    /// The home or guest warden failed. Their error types are private to this crate.
+    #[error(transparent)]
+    Warden(Box<dyn std::error::Error>),
+}
+
 /// Runs a warden until its family has exited or runs natively at home again.
 ///
 /// # Errors
-/// Returns a description of the failure for the warden's log.
-pub fn run(side: Side, settings: Settings) -> Result<(), String> {
+/// Returns the reason for an abnormal exit, for the warden's log.
+pub fn run(side: Side, settings: Settings) -> Result<(), RunError> {
     failpoints::arm()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("starting the event loop: {error}"))?;
+    let runtime = runtime.map_err(RunError::StartRuntime)?;
     // Run the warden as a task beside its connections' tasks, so that they can wake it without a system call.
     let warden = async {
         let run = tokio::task::spawn_local(async move {
             match side {
-                Side::Home { pid } => home::run(pid, &settings).await,
-                Side::Guest => guest::run(&settings).await,
+                Side::Home { pid } => home::run(pid, &settings).await.map_err(Into::into),
+                Side::Guest => guest::run(&settings).await.map_err(Into::into),
             }
         });
-        run.await.unwrap_or_else(|error| Err(error.to_string()))
+        run.await?.map_err(RunError::Warden)
     };
     let result = tokio::task::LocalSet::new().block_on(&runtime, warden);
     // Do not wait for blocking tasks: a process inspection may hang on an unresponsive file server.

@@ -206,7 +206,8 @@ fn run_warden(args: &WardenArgs) -> Result<(), Failure> {
     rustix::process::setsid().map_err(|error| Failure::new(ExitCode::Failed, what.as_str(), error))?;
     hardening::harden_warden().map_err(|error| Failure::new(ExitCode::Failed, what.as_str(), error))?;
     let _cgroup_guard = cgroup::leave_agent_cgroup(settings.control.parent().unwrap_or(Path::new("/")));
-    wardens::run(side, settings).map_err(|why| Failure::new(ExitCode::Failed, what, why))
+    wardens::run(side, settings)
+        .map_err(|error| Failure::new(ExitCode::Failed, what, machine::exit::error_chain(&error)))
 }
 
 /// Runs a verb until it completes or `--timeout` expires.

@@ -8,8 +8,8 @@ use transport::channel::Channel;
 use transport::endpoint::Connection;
 use transport::frame::{FrameReceiver, FrameSender};
 
-use super::is_valid_batch;
-use crate::common::{describe, timeout_unless_progressing};
+use super::{TransferError, is_valid_batch};
+use crate::common::timeout_unless_progressing;
 use crate::memory::{MarkAck, MemoryMessage};
 
 /// A stream of page frames, interleaved with marks that the receiver acknowledges.
@@ -23,13 +23,13 @@ pub(super) struct PageStream {
 }
 
 impl PageStream {
-    pub(super) async fn open(connection: &Connection) -> Result<PageStream, String> {
-        let (sender, acks) = connection.open(Channel::Pages).await.map_err(describe)?;
+    pub(super) async fn open(connection: &Connection) -> Result<PageStream, TransferError> {
+        let (sender, acks) = connection.open(Channel::Pages).await?;
         Ok(PageStream { connection: connection.clone(), sender, acks, is_precopy: false, marks: 0 })
     }
 
     /// Sends a mark after everything sent so far.
-    pub(super) async fn mark(&mut self, transfer: u64, is_frozen: bool) -> Result<(), String> {
+    pub(super) async fn mark(&mut self, transfer: u64, is_frozen: bool) -> Result<(), TransferError> {
         self.marks += 1;
         let number = self.marks;
         let mark = match is_frozen {
@@ -40,34 +40,30 @@ impl PageStream {
     }
 
     /// Waits for the acknowledgement of the last mark, and returns the batches that arrived corrupted before it.
-    pub(super) async fn wait_for_ack(&mut self) -> Result<Vec<(u32, Vec<PageRun>)>, String> {
-        let disconnected = || "the memory receiver has disconnected".to_owned();
+    pub(super) async fn wait_for_ack(&mut self) -> Result<Vec<(u32, Vec<PageRun>)>, TransferError> {
         loop {
             let (bytes_sent, ack) =
                 (progress_counter(&self.connection, self.is_precopy), self.acks.recv::<MarkAck>());
             let ack = timeout_unless_progressing(ACK_TIMEOUT, PROGRESS_BYTES_MIN, bytes_sent, ack).await;
-            let ack = ack.ok_or_else(|| {
-                format!("the receiver did not acknowledge the memory pages within {ACK_TIMEOUT:?}")
-            })?;
-            match ack.map_err(|_| disconnected())?.ok_or_else(disconnected)?.0 {
-                MarkAck { failure: Some(reason), .. } => return Err(reason.into()),
+            let ack = ack.ok_or(TransferError::AckTimeout(ACK_TIMEOUT))?;
+            match ack.ok().flatten().ok_or(TransferError::ReceiverDisconnected)?.0 {
+                MarkAck { failure: Some(reason), .. } => {
+                    return Err(TransferError::ReportedByReceiver(reason));
+                }
                 MarkAck { number, corrupted, .. } if number == self.marks => {
                     let is_valid = corrupted.iter().all(|(_, runs)| is_valid_batch(runs));
-                    let invalid =
-                        || "the memory receiver reported an invalid list of corrupted batches".to_owned();
-                    return is_valid.then_some(corrupted).ok_or_else(invalid);
+                    return is_valid.then_some(corrupted).ok_or(TransferError::InvalidAck);
                 }
                 MarkAck { .. } => {}
             }
         }
     }
 
-    pub(super) async fn send(&mut self, frame: &MemoryMessage, tail: Bytes) -> Result<(), String> {
+    pub(super) async fn send(&mut self, frame: &MemoryMessage, tail: Bytes) -> Result<(), TransferError> {
         let (bytes_sent, sent) =
             (progress_counter(&self.connection, self.is_precopy), self.sender.send_bytes(frame, tail));
         let sent = timeout_unless_progressing(FRAME_TIMEOUT, PROGRESS_BYTES_MIN, bytes_sent, sent).await;
-        let sent = sent.ok_or_else(|| format!("sending memory pages timed out after {FRAME_TIMEOUT:?}"))?;
-        sent.map_err(|error| error.to_string())
+        Ok(sent.ok_or(TransferError::SendTimeout(FRAME_TIMEOUT))??)
     }
 }
 

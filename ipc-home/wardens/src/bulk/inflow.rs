@@ -18,10 +18,12 @@ use transport::channel::Channel;
 use transport::endpoint::{Connection, Peer, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
 
+use super::error::{ReceiveError, StreamError};
 use super::place::{unpacked, write_pages};
 use super::protected::Tracer;
 use super::transfers::Transfers;
-use super::{MappingRequest, PAGES_PER_BATCH, Progress, is_valid_batch};
+use super::{MappingRequest, Progress, TransferError, is_valid_batch};
+use crate::common::describe;
 use crate::memory::{MarkAck, MemoryMessage};
 
 /// The receiving side of the pages thread, with the state of all incoming transfers.
@@ -56,7 +58,7 @@ impl Inflow {
     }
 
     /// Returns the incoming connection from this peer, waiting briefly if it has not been accepted yet.
-    pub(super) async fn incoming_connection(&self, key: KeyHash) -> Result<Connection, String> {
+    pub(super) async fn incoming_connection(&self, key: KeyHash) -> Result<Connection, TransferError> {
         let dialled = async {
             loop {
                 let waiting = self.changed.notified();
@@ -67,23 +69,21 @@ impl Inflow {
                 waiting.await;
             }
         };
-        timeout(INCOMING_TIMEOUT, dialled)
-            .await
-            .map_err(|_| "the home node did not open the connection for the memory transfer".to_owned())
+        timeout(INCOMING_TIMEOUT, dialled).await.map_err(|_| TransferError::NotDialledByHome)
     }
 
     /// Waits until a transfer is complete, and returns its digest.
-    pub(super) async fn wait_complete(&self, transfer: u64) -> Result<digest::Transfer, String> {
+    pub(super) async fn wait_complete(&self, transfer: u64) -> Result<digest::Transfer, TransferError> {
         loop {
             let waiting = self.changed.notified();
             {
                 let mut state = self.state.borrow_mut();
                 if let Some(failure) = state.failures.get(&transfer).cloned() {
                     state.forget(transfer);
-                    return Err(failure);
+                    return Err(TransferError::Receive(failure));
                 }
                 if transfer < state.first {
-                    return Err("the memory transfer was cancelled".to_owned());
+                    return Err(TransferError::Cancelled);
                 }
                 if state.complete.contains(&transfer) {
                     let sum = state.digests.get(&transfer).copied().unwrap_or_default();
@@ -100,35 +100,30 @@ impl Inflow {
         frame: MemoryMessage,
         tail: &Bytes,
         acks: &mut FrameSender,
-    ) -> Result<(), String> {
+    ) -> Result<(), StreamError> {
         let Some(frame) = self.state.borrow_mut().assemble(frame) else { return Ok(()) };
         let transfer = frame.transfer();
         if transfer < self.state.borrow().first {
             return Ok(());
         }
         if self.state.borrow().open_count() > OPEN_MAX {
-            return Err(format!("more than {OPEN_MAX} memory transfers are open"));
+            return Err(StreamError::TooManyTransfers(OPEN_MAX));
         }
         match frame {
             MemoryMessage::Layout { .. } | MemoryMessage::Batch { .. } if self.has_failed(transfer) => {}
             MemoryMessage::Layout { pid, plan, .. } => {
-                self.update_digest(transfer, |sum| sum.mapping_update(pid, &plan))
-                    .map_err(|error| error.to_string())?;
+                self.update_digest(transfer, |sum| sum.mapping_update(pid, &plan))?;
                 let (done, reply) = oneshot::channel();
                 let requested = self.mapping_requests.send(MappingRequest { transfer, pid, plan, done });
-                requested.map_err(|_| "the warden is shutting down".to_owned())?;
-                match reply.await.unwrap_or_else(|_| {
-                    Err("the warden dropped the request to set up the mappings".to_owned())
-                }) {
-                    Ok(target) => drop(self.state.borrow_mut().targets.insert(pid, target.map(Arc::new))),
-                    Err(reason) => self.fail(
-                        transfer,
-                        format!("cannot set up the memory mappings of process {pid}: {reason}"),
-                    ),
+                requested.map_err(|_| StreamError::ShuttingDown)?;
+                match reply.await {
+                    Ok(Ok(target)) => drop(self.state.borrow_mut().targets.insert(pid, target.map(Arc::new))),
+                    Ok(Err(source)) => self.fail(transfer, ReceiveError::SetUpMappings { pid, source }),
+                    Err(_) => self.fail(transfer, ReceiveError::MappingRequestDropped { pid }),
                 }
             }
             MemoryMessage::Batch { runs, .. } if !is_valid_batch(&runs) => {
-                self.fail(transfer, format!("received a batch of more than {PAGES_PER_BATCH} memory pages"));
+                self.fail(transfer, ReceiveError::BatchTooLarge);
             }
             MemoryMessage::Batch { pid, runs, unpacked_bytes, digest, is_resend, .. } => {
                 if !is_resend {
@@ -140,11 +135,11 @@ impl Inflow {
                     return Ok(());
                 };
                 self.progress.add(data.len());
-                if let Err(error) = self.place(pid, runs, data).await {
-                    self.fail(transfer, format!("cannot write memory pages of process {pid}: {error}"));
+                if let Err(source) = self.place(pid, runs, data).await {
+                    self.fail(transfer, ReceiveError::WritePages { pid, source });
                 }
             }
-            MemoryMessage::Part { .. } => self.fail(transfer, "a part inside a part".to_owned()),
+            MemoryMessage::Part { .. } => self.fail(transfer, ReceiveError::NestedPart),
             MemoryMessage::Mark { number, .. } => self.acknowledge(transfer, number, acks).await?,
             MemoryMessage::Complete { number, .. } => {
                 if !self.state.borrow().damaged.contains_key(&transfer) {
@@ -185,20 +180,25 @@ impl Inflow {
         let is_too_much = damaged.len() > DAMAGED_MAX;
         drop(state);
         if is_too_much {
-            self.fail(transfer, format!("more than {DAMAGED_MAX} batches of memory pages arrived corrupted"));
+            self.fail(transfer, ReceiveError::TooManyCorrupted(DAMAGED_MAX));
         }
     }
 
     /// Acknowledges a mark, reporting any corrupted batches or the transfer's failure.
-    async fn acknowledge(&self, transfer: u64, number: u64, acks: &mut FrameSender) -> Result<(), String> {
+    async fn acknowledge(
+        &self,
+        transfer: u64,
+        number: u64,
+        acks: &mut FrameSender,
+    ) -> Result<(), StreamError> {
         let corrupted = self.state.borrow_mut().damaged.remove(&transfer).unwrap_or_default();
         let times = self.times_damaged(transfer, corrupted.len());
         if times >= DAMAGED_TIMES_MAX {
-            self.fail(transfer, format!("memory pages arrived corrupted {times} times in a row"));
+            self.fail(transfer, ReceiveError::RepeatedlyCorrupted(times));
         }
-        let failure = self.state.borrow().failures.get(&transfer).map(|reason| reason.as_str().into());
+        let failure = self.state.borrow().failures.get(&transfer).map(|error| describe(error).into());
         let corrupted = if failure.is_some() { Vec::new() } else { corrupted };
-        acks.send(&MarkAck { number, failure, corrupted }, &[]).await.map_err(|error| error.to_string())
+        Ok(acks.send(&MarkAck { number, failure, corrupted }, &[]).await?)
     }
 
     /// Counts the consecutive acknowledgements that report corrupted batches. A batch that stays in consecutive reports
@@ -215,11 +215,11 @@ impl Inflow {
         *times
     }
 
-    pub(super) fn fail(&self, transfer: u64, reason: String) {
+    pub(super) fn fail(&self, transfer: u64, error: ReceiveError) {
         if let Entry::Vacant(first) = self.state.borrow_mut().failures.entry(transfer) {
             // The sender gets the reason. It either fails the move with it, or sends everything again after the freeze.
-            tracing::info!(transfer, %reason, "receiving the memory transfer failed");
-            first.insert(reason);
+            tracing::info!(transfer, reason = %describe(&error), "receiving the memory transfer failed");
+            first.insert(Arc::new(error));
         }
         let mut state = self.state.borrow_mut();
         state.forget(transfer);
@@ -299,7 +299,7 @@ mod tests {
         let inflow = Inflow::new(mpsc::unbounded_channel().0, Arc::default(), Tracer::channel().0);
         let open = || inflow.state.borrow().open_count();
         (0..10).for_each(|transfer| inflow.note_damage(transfer, 7, Vec::new()));
-        (5..20).for_each(|transfer| inflow.fail(transfer, "broken".to_owned()));
+        (5..20).for_each(|transfer| inflow.fail(transfer, ReceiveError::NotNeeded));
         assert_eq!(open(), 5);
         inflow.expect(20);
         assert_eq!(open(), 0);

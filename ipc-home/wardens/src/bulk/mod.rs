@@ -3,6 +3,7 @@
 //! It reads and writes process memory through `/proc/PID/mem`, which needs no ptrace. Operations that do need ptrace
 //! (creating mappings and overriding page protection) are delegated to the warden's main thread.
 
+mod error;
 mod frames;
 mod inflow;
 mod outflow;
@@ -34,6 +35,8 @@ use transport::KeyHash;
 use transport::endpoint::{Options, Profile, WardenEndpoint};
 use transport::identity::WardenKey;
 
+use error::ReceiveError;
+pub(super) use error::{MappingError, TransferError};
 use inflow::Inflow;
 use outflow::{Job, Outflow};
 pub(super) use progress::Progress;
@@ -63,7 +66,7 @@ pub(super) struct MappingRequest {
     /// The mappings to set up.
     pub plan: LayoutPlan,
     /// Receives the target for the pages, or an error. The target is `None` if the process has exited.
-    pub done: oneshot::Sender<Result<Option<Target>, String>>,
+    pub done: oneshot::Sender<Result<Option<Target>, MappingError>>,
 }
 
 /// The destination for the pages of one process.
@@ -78,13 +81,13 @@ pub(super) struct Target {
 }
 
 enum Command {
-    Dial { to: SocketAddr, key: KeyHash, done: oneshot::Sender<Result<(), String>> },
+    Dial { to: SocketAddr, key: KeyHash, done: oneshot::Sender<Result<(), TransferError>> },
     Job(Job),
     StopTracking,
     Stop,
     Expect(u64),
     Refuse(u64),
-    Await { transfer: u64, done: oneshot::Sender<Result<digest::Transfer, String>> },
+    Await { transfer: u64, done: oneshot::Sender<Result<digest::Transfer, TransferError>> },
     Allow(KeyHash),
     FollowAddress,
 }
@@ -148,7 +151,7 @@ impl Bulk {
     }
 
     /// Connects to the receiver of the pages.
-    pub(super) fn dial(&self, to: SocketAddr, key: KeyHash) -> oneshot::Receiver<Result<(), String>> {
+    pub(super) fn dial(&self, to: SocketAddr, key: KeyHash) -> oneshot::Receiver<Result<(), TransferError>> {
         self.request(|done| Command::Dial { to, key, done })
     }
 
@@ -157,7 +160,7 @@ impl Bulk {
         &self,
         transfer: u64,
         sources: Vec<Source>,
-    ) -> oneshot::Receiver<Result<TransferStats, String>> {
+    ) -> oneshot::Receiver<Result<TransferStats, TransferError>> {
         self.request(|done| Command::Job(Job::Rounds { transfer, sources, done }))
     }
 
@@ -167,7 +170,7 @@ impl Bulk {
         &self,
         transfer: u64,
         sources: Vec<(Source, Layout)>,
-    ) -> oneshot::Receiver<Result<FinalPass, String>> {
+    ) -> oneshot::Receiver<Result<FinalPass, TransferError>> {
         self.request(|done| Command::Job(Job::Final { transfer, sources, done }))
     }
 
@@ -192,7 +195,10 @@ impl Bulk {
     }
 
     /// Resolves to the transfer's digest once all its pages have been written.
-    pub(super) fn wait_complete(&self, transfer: u64) -> oneshot::Receiver<Result<digest::Transfer, String>> {
+    pub(super) fn wait_complete(
+        &self,
+        transfer: u64,
+    ) -> oneshot::Receiver<Result<digest::Transfer, TransferError>> {
         self.request(|done| Command::Await { transfer, done })
     }
 
@@ -239,7 +245,7 @@ async fn serve(
             }
             Command::Job(job) => match &outflow {
                 Some(outflow) => outflow.submit(job),
-                None => job.refuse("there is no connection for the memory transfer"),
+                None => job.refuse(TransferError::NotConnected),
             },
             Command::StopTracking => {
                 if let Some(outflow) = &outflow {
@@ -248,9 +254,7 @@ async fn serve(
             }
             Command::Stop => outflow = None,
             Command::Expect(transfer) => inflow.expect(transfer),
-            Command::Refuse(transfer) => {
-                inflow.fail(transfer, "the memory transfer is no longer needed".to_owned())
-            }
+            Command::Refuse(transfer) => inflow.fail(transfer, ReceiveError::NotNeeded),
             Command::Await { transfer, done } => {
                 let inflow = Rc::clone(&inflow);
                 tokio::task::spawn_local(async move {

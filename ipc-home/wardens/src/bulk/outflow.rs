@@ -13,10 +13,10 @@ use transport::endpoint::WardenEndpoint;
 
 use super::inflow::{Inflow, serve};
 use super::recipient::Recipient;
-use super::{DIALLED_BY_HOME, FinalPass, Progress, Source, TransferStats};
+use super::{DIALLED_BY_HOME, FinalPass, Progress, Source, TransferError, TransferStats};
 use crate::common::describe;
 
-type ReplySender<T> = oneshot::Sender<Result<T, String>>;
+type ReplySender<T> = oneshot::Sender<Result<T, TransferError>>;
 
 /// A send operation. Jobs run in the order in which they were submitted.
 pub(super) enum Job {
@@ -26,11 +26,10 @@ pub(super) enum Job {
 }
 
 impl Job {
-    pub(super) fn refuse(self, reason: &str) {
-        let reason = reason.to_owned();
+    pub(super) fn refuse(self, error: TransferError) {
         match self {
-            Job::Rounds { done, .. } => drop(done.send(Err(reason))),
-            Job::Final { done, .. } => drop(done.send(Err(reason))),
+            Job::Rounds { done, .. } => drop(done.send(Err(error))),
+            Job::Final { done, .. } => drop(done.send(Err(error))),
             Job::StopTracking => {}
         }
     }
@@ -55,12 +54,12 @@ impl Outflow {
         let task = tokio::task::spawn_local(async move {
             let connection = match to {
                 DIALLED_BY_HOME => inflow.incoming_connection(key).await,
-                to => endpoint.connect(to, key).await.map_err(describe),
+                to => endpoint.connect(to, key).await.map_err(TransferError::Connect),
             };
             let recipient = async { Recipient::open(connection?, progress, inflow.tracer.clone()).await };
             let mut recipient = match recipient.await {
                 Ok(recipient) => recipient,
-                Err(reason) => return drop(dialled.send(Err(reason))),
+                Err(error) => return drop(dialled.send(Err(error))),
             };
             let _ = dialled.send(Ok(()));
             // The peer may also send memory back over this connection.
@@ -77,8 +76,8 @@ impl Outflow {
                         // The caller need not wait for the acknowledgement, because the receiver does not start the
                         // family until the memory is complete.
                         let _ = done.send(sent);
-                        if is_sent && let Err(reason) = recipient.resend_damaged(transfer, true).await {
-                            tracing::warn!(%reason, "the final memory pages were not delivered");
+                        if is_sent && let Err(error) = recipient.resend_damaged(transfer, true).await {
+                            tracing::warn!(reason = %describe(error), "the final memory pages were not delivered");
                         }
                     }
                     Job::StopTracking => recipient.stop_tracking(),
@@ -90,7 +89,7 @@ impl Outflow {
 
     pub(super) fn submit(&self, job: Job) {
         if let Err(refused) = self.jobs.send(job) {
-            refused.0.refuse("the connection for the memory transfer is closed");
+            refused.0.refuse(TransferError::ConnectionClosed);
         }
     }
 }

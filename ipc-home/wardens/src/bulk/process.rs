@@ -8,8 +8,8 @@ use migration::travel::layout;
 use migration::travel::pages::{self, PageRun};
 use migration::travel::tracking::{Changes, DirtyTracker, Phase};
 
-use super::Source;
 use super::protected::Tracer;
+use super::{Source, TransferError};
 use crate::privileges::may_read_memory;
 
 /// A source of pages that are copied to a receiver.
@@ -40,12 +40,11 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn new(source: Source) -> Result<Process, String> {
+    pub(super) fn new(source: Source) -> Result<Process, TransferError> {
         let Source { pid, host_pid, changed, reports, written, excluded_pages, reader_uid, side: _ } = source;
         let open = |name: &str| {
             let path = format!("/proc/{host_pid}/{name}");
-            File::open(&path)
-                .map_err(|error| format!("cannot read the memory of process {pid} ({path}): {error}"))
+            File::open(&path).map_err(|source| TransferError::OpenMemory { pid, path, source })
         };
         let tracking = DirtyTracker::new(open("pagemap")?, changed, reports, written, excluded_pages);
         Ok(Process { host_pid, memory: open("mem")?, tracking, layout: None, reader_uid })

@@ -18,7 +18,7 @@ use super::frames::PageStream;
 use super::process::{PageSource, Process};
 use super::protected::Tracer;
 use super::shared::SharedMemory;
-use super::{FinalPass, PAGES_PER_BATCH, Progress, Source, TransferStats};
+use super::{FinalPass, PAGES_PER_BATCH, Progress, Source, TransferError, TransferStats};
 use crate::memory::{LayoutPlan, MemoryMessage};
 use crate::{failpoints, parts};
 
@@ -50,7 +50,7 @@ impl Recipient {
         connection: Connection,
         progress: Arc<Progress>,
         tracer: Tracer,
-    ) -> Result<Recipient, String> {
+    ) -> Result<Recipient, TransferError> {
         let frames = PageStream::open(&connection).await?;
         Ok(Recipient {
             connection,
@@ -83,7 +83,7 @@ impl Recipient {
         &mut self,
         transfer: u64,
         sources: Vec<Source>,
-    ) -> Result<TransferStats, String> {
+    ) -> Result<TransferStats, TransferError> {
         self.start_transfer(transfer);
         self.frames.is_precopy = true;
         let sides: Vec<_> = sources.iter().map(|source| (source.pid, source.side.clone())).collect();
@@ -145,15 +145,13 @@ impl Recipient {
         &mut self,
         transfer: u64,
         sources: Vec<(Source, Layout)>,
-    ) -> Result<FinalPass, String> {
+    ) -> Result<FinalPass, TransferError> {
         self.start_transfer(transfer);
         self.frames.is_precopy = false;
         let mut sent = TransferStats::default();
         for (source, layout) in &sources {
             let opened = self.shared.discover((source.host_pid, &source.side), layout);
-            opened.map_err(|error| {
-                format!("cannot open the shared memory of process {}: {error}", source.pid)
-            })?;
+            opened.map_err(|error| TransferError::OpenSharedMemory { pid: source.pid, source: error })?;
         }
         for (memory, changes) in self.scan_shared(transfer, true).await? {
             sent += self
@@ -168,9 +166,7 @@ impl Recipient {
             }
             let Some(process) = self.processes.get_mut(&pid) else { continue };
             let scanned = process.tracking.scan(&layout, Phase::Frozen);
-            let mut changes = scanned.map_err(|errno| {
-                format!("cannot scan the memory of process {pid} for changed pages: {errno}")
-            })?;
+            let mut changes = scanned.map_err(|source| TransferError::ScanPages { pid, source })?;
             // Each hole costs the receiver a system call, while a zero page costs only a little space, so send excess
             // holes as pages.
             changes.send.extend(changes.discarded.split_off(changes.discarded.len().min(GONE_MAX)));
@@ -197,12 +193,15 @@ impl Recipient {
     }
 
     /// Scans shared memory for changes and announces its layout, which the receiver needs before it can map it.
-    async fn scan_shared(&mut self, transfer: u64, is_frozen: bool) -> Result<Vec<(u32, Changes)>, String> {
+    async fn scan_shared(
+        &mut self,
+        transfer: u64,
+        is_frozen: bool,
+    ) -> Result<Vec<(u32, Changes)>, TransferError> {
         let mut dirty = Vec::new();
         for number in self.shared.wire_ids() {
             let Some(memory) = self.shared.get(number) else { continue };
-            let (plan, changes) =
-                memory.scan(is_frozen).map_err(|error| format!("cannot read shared memory: {error}"))?;
+            let (plan, changes) = memory.scan(is_frozen).map_err(TransferError::ReadSharedMemory)?;
             if let Some(plan) = plan {
                 self.send_layout(transfer, number, plan).await?;
             }
@@ -219,7 +218,7 @@ impl Recipient {
         layout: Layout,
         empty_pages: Vec<PageRun>,
         is_frozen: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), TransferError> {
         let Some(process) = self.processes.get_mut(&pid) else { return Ok(()) };
         if !is_frozen && empty_pages.is_empty() && process.layout.as_ref() == Some(&layout) {
             return Ok(());
@@ -229,10 +228,10 @@ impl Recipient {
         self.send_layout(transfer, pid, LayoutPlan { layout, is_new_program, empty_pages, is_frozen }).await
     }
 
-    async fn send_layout(&mut self, transfer: u64, pid: u32, plan: LayoutPlan) -> Result<(), String> {
-        self.running_digest.mapping_update(pid, &plan).map_err(|error| error.to_string())?;
+    async fn send_layout(&mut self, transfer: u64, pid: u32, plan: LayoutPlan) -> Result<(), TransferError> {
+        self.running_digest.mapping_update(pid, &plan)?;
         let count = plan.layout.vmas.len();
-        let too_many = || format!("process {pid} has {count} mappings, more than can be moved there");
+        let too_many = || TransferError::TooManyMappings { pid, count };
         if count > ITEMS_MAX {
             return Err(too_many());
         }
@@ -250,7 +249,7 @@ impl Recipient {
         pid: u32,
         changed: &[PageRun],
         SendMode { is_frozen, is_resend }: SendMode,
-    ) -> Result<TransferStats, String> {
+    ) -> Result<TransferStats, TransferError> {
         let mut sent = TransferStats::default();
         for runs in pages::batches(changed, PAGES_PER_BATCH) {
             let Some(page_source) = self.page_source(pid) else { return Ok(sent) };
@@ -265,7 +264,7 @@ impl Recipient {
                 Ok(data) => data,
                 // The program has unmapped some of these pages. The next scan will detect that.
                 Err(_) if !is_frozen => continue,
-                Err(error) => return Err(format!("cannot read memory pages of process {pid}: {error}")),
+                Err(source) => return Err(TransferError::ReadPages { pid, source }),
             };
             if !is_frozen && !page_source.is_accessible() {
                 continue;
@@ -287,7 +286,7 @@ impl Recipient {
     }
 
     /// Waits until the receiver has written everything sent so far.
-    async fn flush(&mut self, transfer: u64) -> Result<TransferStats, String> {
+    async fn flush(&mut self, transfer: u64) -> Result<TransferStats, TransferError> {
         self.frames.mark(transfer, false).await?;
         self.resend_damaged(transfer, false).await
     }
@@ -298,7 +297,7 @@ impl Recipient {
         &mut self,
         transfer: u64,
         is_frozen: bool,
-    ) -> Result<TransferStats, String> {
+    ) -> Result<TransferStats, TransferError> {
         let mut sent = TransferStats::default();
         loop {
             let damaged = self.frames.wait_for_ack().await?;

@@ -7,6 +7,7 @@ use migration::travel::digest;
 use migration::travel::pages::PageRun;
 
 use super::Target;
+use super::error::ReceiveError;
 use crate::memory::MemoryMessage;
 use crate::parts::Reassembler;
 
@@ -23,8 +24,8 @@ pub(super) struct Transfers {
     pub(super) damaged: HashMap<u64, Vec<(u32, Vec<PageRun>)>>,
     /// Per transfer, the number of consecutive acknowledgements that reported corrupted batches.
     pub(super) repairs: HashMap<u64, u32>,
-    /// The error message of each failed transfer, for callers that wait for it.
-    pub(super) failures: BTreeMap<u64, String>,
+    /// The error of each failed transfer, for callers that wait for it.
+    pub(super) failures: BTreeMap<u64, Arc<ReceiveError>>,
     /// The list of mappings that is arriving in parts, and its transfer.
     parts: (u64, Reassembler),
 }

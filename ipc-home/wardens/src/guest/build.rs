@@ -23,7 +23,7 @@ use super::progress::with_progress_reports;
 use super::{Arrival, Event, Family, GuestWarden, Stage};
 use crate::bulk::{Bulk, MappingRequest, Receiver, Target};
 use crate::clocks::Clocks;
-use crate::common::{DIGEST_MISMATCH, await_reply, describe};
+use crate::common::{await_reply, describe};
 use crate::link::LinkMonitor;
 use crate::memory::LayoutPlan;
 use crate::messages::ToHome;
@@ -117,13 +117,13 @@ impl GuestWarden {
             if self.cancelled_transfers.contains(&mapping_request.transfer) {
                 let _ = mapping_request
                     .done
-                    .send(Err("the home node cancelled the transfer of this program".to_owned()));
+                    .send(Err("the home node cancelled the transfer of this program".into()));
                 continue;
             }
             let (Stage::Building(family) | Stage::Active(family)) = &mut self.stage else { return };
             if let Some((memory, bytes)) = mapping_request.plan.shared_memory() {
                 let place = family.allocate_shared(memory, bytes, &mapping_request.plan).map_err(describe);
-                let _ = mapping_request.done.send(place.map(Some));
+                let _ = mapping_request.done.send(place.map(Some).map_err(Into::into));
                 continue;
             }
             if family.guest.processes().contains_key(&mapping_request.pid) {
@@ -140,7 +140,7 @@ impl GuestWarden {
                 target.map(Some)
             });
             // The receiver is gone if the transfer was cancelled.
-            let _ = done.send(target);
+            let _ = done.send(target.map_err(Into::into));
         }
     }
 
@@ -150,7 +150,8 @@ impl GuestWarden {
         let (received, events) = (family.bulk.wait_complete(transfer), self.events.clone());
         let progress = Arc::clone(&family.progress);
         tokio::task::spawn_local(async move {
-            let received = with_progress_reports(await_reply(received), progress, &events).await;
+            let received =
+                with_progress_reports(await_reply(received), progress, &events).await.map_err(describe);
             drop(events.send(Event::Received(arrival, received)));
         });
     }
@@ -180,7 +181,7 @@ impl GuestWarden {
                     if digest == expected {
                         self.build_program(&image)
                     } else {
-                        Err(DIGEST_MISMATCH.to_owned())
+                        Err(describe(crate::bulk::TransferError::DigestMismatch))
                     }
                 });
                 let message = match built {

@@ -141,7 +141,11 @@ impl GuestWarden {
                     None => Ok(TransferStats::default()),
                 }
             };
-            drop(events.send(Event::Copied(HandoffRequest::Copy(epoch), transfer, sent.await)));
+            drop(events.send(Event::Copied(
+                HandoffRequest::Copy(epoch),
+                transfer,
+                sent.await.map_err(describe),
+            )));
         });
         Ok(())
     }
@@ -201,7 +205,8 @@ impl GuestWarden {
         let (progress, events) = (Arc::clone(&family.progress), self.events.clone());
         self.sending = Some((request, transfer, image));
         tokio::task::spawn_local(async move {
-            let sent = with_progress_reports(await_reply(final_pass), progress, &events).await;
+            let sent =
+                with_progress_reports(await_reply(final_pass), progress, &events).await.map_err(describe);
             drop(events.send(Event::Sent(transfer, sent)));
         });
         Ok(())

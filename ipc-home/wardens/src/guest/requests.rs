@@ -12,7 +12,7 @@ use super::build::Preparation;
 use super::clocks::{self, Estimate};
 use super::{Arrival, GuestWarden, Stage};
 use crate::bulk::TransferStats;
-use crate::common::{DIGEST_MISMATCH, reachable_address};
+use crate::common::{describe, reachable_address};
 use crate::failpoints;
 use crate::messages::{ToGuest, ToHome};
 use crate::parts;
@@ -224,7 +224,11 @@ impl GuestWarden {
                 let reason = std::mem::take(&mut self.reply_data.error);
                 ToHome::Failed {
                     request,
-                    reason: if reason.is_empty() { DIGEST_MISMATCH.into() } else { reason.into() },
+                    reason: if reason.is_empty() {
+                        describe(crate::bulk::TransferError::DigestMismatch).into()
+                    } else {
+                        reason.into()
+                    },
                 }
             }
         };

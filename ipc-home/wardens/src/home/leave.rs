@@ -112,7 +112,7 @@ impl HomeWarden {
     fn capture_programs(
         &mut self,
         DepartingProcesses(processes): &mut DepartingProcesses,
-    ) -> Result<oneshot::Receiver<Result<FinalPass, String>>, String> {
+    ) -> Result<oneshot::Receiver<Result<FinalPass, crate::bulk::TransferError>>, String> {
         self.lease_mapped_files()?;
         let reserved =
             self.reserved_region.ok_or("homing's reserved address range has not been chosen")?.range();

@@ -232,9 +232,9 @@ impl HomeWarden {
     /// Waits for a reply from the pages thread, handling other events in the meantime.
     pub(super) async fn wait_for_bulk<T>(
         &mut self,
-        reply: oneshot::Receiver<Result<T, String>>,
+        reply: oneshot::Receiver<Result<T, crate::bulk::TransferError>>,
     ) -> Result<T, String> {
-        self.run_unless_cancelled(await_reply(reply)).await
+        self.run_unless_cancelled(async { await_reply(reply).await.map_err(describe) }).await
     }
 }
 

@@ -23,7 +23,7 @@ use super::peer::STEP_TIMEOUT;
 use super::shared_opens::OpenWatcher;
 use super::state::describe_exit;
 use crate::bulk::{DIALLED_BY_HOME, MappingRequest, Target};
-use crate::common::{DIGEST_MISMATCH, describe, reachable_address, timeout_unless_progressing};
+use crate::common::{describe, reachable_address, timeout_unless_progressing};
 use crate::memory::LayoutPlan;
 use crate::messages::ToGuest;
 
@@ -83,7 +83,7 @@ impl HomeWarden {
             format!("no memory has arrived from the guest for {} s", STEP_TIMEOUT.as_secs())
         })??;
         if memory_digest.finish_with(&family).map(Digest).map_err(describe)? != expected_digest {
-            return Err(DIGEST_MISMATCH.to_owned());
+            return Err(describe(crate::bulk::TransferError::DigestMismatch));
         }
         cpu::check_registers(&family).map_err(describe)?;
         self.check_deputies(&family).await?;
@@ -182,7 +182,7 @@ impl HomeWarden {
             };
             let target =
                 file_result.map(|file| file.map(|memory| Target { memory, uffd: None, staged: None }));
-            let _ = mapping_request.done.send(target);
+            let _ = mapping_request.done.send(target.map_err(Into::into));
             return;
         }
         let MappingRequest {
@@ -193,7 +193,7 @@ impl HomeWarden {
         } = mapping_request;
         if !self.is_coming_home() {
             // The request belongs to an aborted migration, and the deputies are executing calls again.
-            let _ = done.send(Err("no migration home is in progress".to_owned()));
+            let _ = done.send(Err("no migration home is in progress".into()));
             return;
         }
         let result = self.prepare_target(pid, is_frozen, |home, task| {
@@ -229,7 +229,7 @@ impl HomeWarden {
             other => other.map(Some),
         };
         // The receiver is gone if the transfer was cancelled.
-        let _ = done.send(result);
+        let _ = done.send(result.map_err(Into::into));
     }
 
     /// Returns whether a process of the family has exited. One that is in the middle of `execve` has not.

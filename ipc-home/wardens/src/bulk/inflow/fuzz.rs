@@ -9,6 +9,7 @@ use migration::travel::pages;
 use transport::wire;
 
 use super::*;
+use crate::bulk::PAGES_PER_BATCH;
 use crate::bulk::place::staging_runs;
 use crate::memory::LayoutPlan;
 

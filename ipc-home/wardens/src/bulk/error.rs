@@ -1,0 +1,103 @@
+//! The ways in which a memory transfer fails.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use machine::sys::Errno;
+use thiserror::Error;
+use transport::endpoint::EndpointError;
+use transport::frame::FrameError;
+use transport::text::Text;
+use transport::wire::WireError;
+
+use super::PAGES_PER_BATCH;
+
+/// Why an operation of the pages thread failed.
+#[derive(Debug, Error)]
+pub(crate) enum TransferError {
+    #[error("the memory transfer thread has exited")]
+    ThreadExited,
+    #[error("there is no connection for the memory transfer")]
+    NotConnected,
+    #[error("the connection for the memory transfer is closed")]
+    ConnectionClosed,
+    #[error("the home node did not open the connection for the memory transfer")]
+    NotDialledByHome,
+    #[error(transparent)]
+    Connect(#[from] EndpointError),
+    #[error(transparent)]
+    Stream(#[from] FrameError),
+    #[error(transparent)]
+    Encode(#[from] WireError),
+    #[error("sending memory pages timed out after {0:?}")]
+    SendTimeout(Duration),
+    #[error("the receiver did not acknowledge the memory pages within {0:?}")]
+    AckTimeout(Duration),
+    #[error("the memory receiver has disconnected")]
+    ReceiverDisconnected,
+    #[error("the memory receiver reported an invalid list of corrupted batches")]
+    InvalidAck,
+    /// The failure that the receiving node reported.
+    #[error("{0}")]
+    ReportedByReceiver(Text),
+    #[error("cannot read the memory of process {pid} ({path})")]
+    OpenMemory { pid: u32, path: String, source: io::Error },
+    #[error("cannot scan the memory of process {pid} for changed pages")]
+    ScanPages { pid: u32, source: Errno },
+    #[error("cannot read memory pages of process {pid}")]
+    ReadPages { pid: u32, source: io::Error },
+    #[error("cannot open the shared memory of process {pid}")]
+    OpenSharedMemory { pid: u32, source: io::Error },
+    #[error("cannot read shared memory")]
+    ReadSharedMemory(#[source] io::Error),
+    #[error("process {pid} has {count} mappings, more than can be moved there")]
+    TooManyMappings { pid: u32, count: usize },
+    #[error("the memory transfer was cancelled")]
+    Cancelled,
+    /// The error is shared because it is also reported to the sender.
+    #[error(transparent)]
+    Receive(Arc<ReceiveError>),
+    /// The family must not run with this memory.
+    #[error("memory digest mismatch: the received memory differs from what was sent")]
+    DigestMismatch,
+}
+
+/// Why an incoming transfer failed.
+#[derive(Debug, Error)]
+pub(crate) enum ReceiveError {
+    #[error("the memory transfer is no longer needed")]
+    NotNeeded,
+    #[error("cannot set up the memory mappings of process {pid}")]
+    SetUpMappings { pid: u32, source: MappingError },
+    #[error(
+        "cannot set up the memory mappings of process {pid}: the warden dropped the request to set up the mappings"
+    )]
+    MappingRequestDropped { pid: u32 },
+    #[error("received a batch of more than {PAGES_PER_BATCH} memory pages")]
+    BatchTooLarge,
+    #[error("cannot write memory pages of process {pid}")]
+    WritePages { pid: u32, source: io::Error },
+    #[error("a part inside a part")]
+    NestedPart,
+    #[error("more than {0} batches of memory pages arrived corrupted")]
+    TooManyCorrupted(usize),
+    #[error("memory pages arrived corrupted {0} times in a row")]
+    RepeatedlyCorrupted(u32),
+}
+
+/// Why the main thread could not serve a mapping request. Home and guest wardens each have their own error type.
+pub(crate) type MappingError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Why the receiver stops reading a page stream.
+#[derive(Debug, Error)]
+pub(super) enum StreamError {
+    #[error("more than {0} memory transfers are open")]
+    TooManyTransfers(usize),
+    #[error("the warden is shutting down")]
+    ShuttingDown,
+    #[error(transparent)]
+    Encode(#[from] WireError),
+    #[error(transparent)]
+    Acknowledge(#[from] FrameError),
+}
