@@ -227,14 +227,6 @@ impl Cluster {
                 flows.push(flow("n1", &node.name, calls * 200.0));
             }
         }
-        let pages = |migration: &MoveInProgress| Flow {
-            from: migration.from.clone(),
-            to: migration.to.clone(),
-            kind: FlowKind::Pages,
-            calls_per_s: 0.0,
-            bytes_per_s: migration.bytes_total.unwrap_or(0) as f32 / MOVE_STEPS as f32,
-        };
-        flows.extend(view.moves.iter().map(pages));
         view.flows = flows;
     }
 

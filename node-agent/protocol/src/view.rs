@@ -266,22 +266,18 @@ pub struct Flow {
     pub to: String,
     /// Kind of traffic.
     pub kind: FlowKind,
-    /// Calls or messages per second; 0 for pages.
+    /// Calls per second.
     pub calls_per_s: f32,
     /// Payload bytes per second.
     pub bytes_per_s: f32,
 }
 
-/// Kind of traffic in a flow.
+/// Kind of traffic in a flow. Releases decode the indices 1 and 2 as `pages` and `mail`, which no agent has ever sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FlowKind {
     /// System calls from a body to its deputy, with their results.
     Calls,
-    /// Memory of a migrating process.
-    Pages,
-    /// Messages between ports.
-    Mail,
 }
 
 impl FlowKind {
@@ -290,8 +286,6 @@ impl FlowKind {
     pub fn label(self) -> &'static str {
         match self {
             FlowKind::Calls => "calls",
-            FlowKind::Pages => "pages",
-            FlowKind::Mail => "mail",
         }
     }
 }

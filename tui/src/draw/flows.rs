@@ -11,7 +11,7 @@ use crate::draw::layout::split_top;
 use crate::draw::table::{Cell, Column, table};
 use crate::draw::text::{format_byte_rate, format_count, put, put_right};
 use crate::draw::{Frame, draw_placeholder};
-use crate::model::{Conversation, Flow, FlowKind, View};
+use crate::model::{Conversation, Flow, View};
 
 /// Widths of the matrix's sender column and of each receiver column.
 const FROM_COLUMN_WIDTH: u16 = 9;
@@ -103,17 +103,8 @@ pub(super) fn draw_summary_line(buffer: &mut Buffer, area: Rect, app: &App) {
     };
     for flow in largest_first(view) {
         rest = put(buffer, rest, &format!("  {}>{} ", flow.from, flow.to), app.theme.plain());
-        let amount = match flow.kind {
-            FlowKind::Pages => format!("pages {}/s", format_byte_rate(flow.bytes_per_s)),
-            kind => {
-                format!(
-                    "{} {}/s {}/s",
-                    kind.label(),
-                    format_count(flow.calls_per_s),
-                    format_byte_rate(flow.bytes_per_s)
-                )
-            }
-        };
+        let (calls, bytes) = (format_count(flow.calls_per_s), format_byte_rate(flow.bytes_per_s));
+        let amount = format!("{} {calls}/s {bytes}/s", flow.kind.label());
         rest = put(buffer, rest, &amount, app.theme.plain());
     }
 }
@@ -123,13 +114,11 @@ fn draw_list(buffer: &mut Buffer, area: Rect, app: &App, view: &View, focused: b
     let rows: Vec<Vec<Cell>> = largest_first(view)
         .into_iter()
         .map(|flow| {
-            let calls =
-                if flow.kind == FlowKind::Pages { "-".to_owned() } else { format_count(flow.calls_per_s) };
             vec![
                 (flow.from.clone(), plain),
                 (flow.to.clone(), plain),
                 (flow.kind.label().to_owned(), plain),
-                (calls, plain),
+                (format_count(flow.calls_per_s), plain),
                 (format_byte_rate(flow.bytes_per_s), plain),
             ]
         })
@@ -138,7 +127,7 @@ fn draw_list(buffer: &mut Buffer, area: Rect, app: &App, view: &View, focused: b
     table(buffer, area, COLUMNS, &rows, selected, focused, app.theme);
 }
 
-/// Draws a row per sender and a column per receiver. A cell shows calls above bytes, and `+` if pages flow too.
+/// Draws a row per sender and a column per receiver. A cell shows calls above bytes.
 fn draw_matrix(buffer: &mut Buffer, area: Rect, app: &App, view: &View, names: &[&str]) {
     let (titles, body) = split_top(area, 1);
     put(
@@ -162,12 +151,8 @@ fn draw_matrix(buffer: &mut Buffer, area: Rect, app: &App, view: &View, names: &
             }
             let calls: f32 = between().map(|flow| flow.calls_per_s).sum();
             let bytes: f32 = between().map(|flow| flow.bytes_per_s).sum();
-            let pages = between().any(|flow| flow.kind == FlowKind::Pages);
-            let calls_text =
-                if calls > 0.0 || !pages { format!("{}/s", format_count(calls)) } else { "pages".to_owned() };
-            let sign = if pages && calls > 0.0 { "+" } else { "" };
-            let style = if pages { app.theme.heading() } else { app.theme.plain() };
-            put_right(buffer, calls_area, &format!("{sign}{calls_text}"), style);
+            let style = app.theme.plain();
+            put_right(buffer, calls_area, &format!("{}/s", format_count(calls)), style);
             put_right(buffer, bytes_area, &format!("{}/s", format_byte_rate(bytes)), style);
         }
     }

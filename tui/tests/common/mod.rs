@@ -69,9 +69,8 @@ pub(crate) fn busy_view() -> View {
             process(40118, "cfd_solve 3", "ana", ["delta", "bravo"], ProcessState::Frozen, 0.0, 5120, 0.0),
         ],
         flows: vec![
-            flow("bravo", "alpha", FlowKind::Calls, 2122.0, 3.4 * MIB as f32),
-            flow("alpha", "bravo", FlowKind::Calls, 2122.0, 0.2 * MIB as f32),
-            flow("alpha", "charlie", FlowKind::Pages, 0.0, 118.0 * MIB as f32),
+            flow("bravo", "alpha", 2122.0, 3.4 * MIB as f32),
+            flow("alpha", "bravo", 2122.0, 0.2 * MIB as f32),
         ],
         events: vec![
             event(
@@ -204,8 +203,8 @@ fn process(
     }
 }
 
-fn flow(from: &str, to: &str, kind: FlowKind, calls_per_s: f32, bytes_per_s: f32) -> Flow {
-    Flow { from: from.into(), to: to.into(), kind, calls_per_s, bytes_per_s }
+fn flow(from: &str, to: &str, calls_per_s: f32, bytes_per_s: f32) -> Flow {
+    Flow { from: from.into(), to: to.into(), kind: FlowKind::Calls, calls_per_s, bytes_per_s }
 }
 
 fn event(age_ms: u64, level: EventLevel, pid: Option<u32>, node: Option<&str>, text: &str) -> LoggedEvent {
