@@ -3,7 +3,6 @@
 use migration::process::reserved_region::SLOT_BYTES;
 
 use super::Deputy;
-use super::state::Thread;
 use crate::confinement::{Confinement, ConfinementPolicy};
 use crate::syscall::marshal::PlacedCall;
 
@@ -24,11 +23,11 @@ impl Deputy {
         self.confinement.iter().flat_map(Confinement::refused)
     }
 
-    /// Checks a call against the confinement policy before it is executed.
+    /// Checks a call against the confinement policy before it is executed. Its buffers are at address `buffer`.
     pub(super) fn authorize(
         &mut self,
-        thread: &Thread,
-        tid: u32,
+        (pid, tid): (u32, u32),
+        buffer: u64,
         nr: u32,
         placed: &mut PlacedCall,
     ) -> Result<(), i32> {
@@ -36,16 +35,15 @@ impl Deputy {
         // An anchor would let the guest overwrite the deputy's memory. It is also useless, because a confined family
         // never comes home.
         placed.anchor = None;
-        let start = self.reserved_region.slot(thread.slot);
         let is_family = |id| id == tid || self.processes.contains_key(&id) || self.threads.contains_key(&id);
-        confinement.authorize((thread.pid, start..start + SLOT_BYTES), nr, placed, is_family)
+        confinement.authorize((pid, buffer..buffer + SLOT_BYTES), nr, placed, is_family)
     }
 
     /// Returns whether this `mmap` is allowed. A confined family must not map over the reserved region with homing's
     /// code and buffers.
     pub(super) fn may_map(&mut self, [addr, length, _, flags, ..]: &[u64; 6]) -> bool {
         let Some(confinement) = &mut self.confinement else { return true };
-        let reserved = self.reserved_region.range();
+        let reserved = self.tracer.reserved_region.range();
         let end = addr.checked_add(*length).and_then(|end| end.checked_next_multiple_of(PAGE));
         let is_outside_reserved = end.is_some_and(|end| end <= reserved.start || reserved.end <= *addr);
         // The only anonymous memory that a deputy maps is the counterpart of the family's shared memory.

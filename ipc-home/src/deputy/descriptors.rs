@@ -1,4 +1,4 @@
-//! Inspects a deputy's descriptors, for splitting large calls, for mappings and for direct channels.
+//! Inspects a deputy's descriptors, for splitting large calls, for mappings, for `/proc` files and for direct channels.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -6,13 +6,28 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use machine::procfs;
 use rustix::fs::{getxattr, major, minor};
 
-use super::passed_fds;
+use super::work::Call;
+use super::{Deputy, passed_fds};
 use crate::channels::protocol::Descriptor;
+use crate::proc_files::{self, counters::CounterFile};
 use crate::protocol::FileClass;
 use crate::syscall::at_home::{Pieces, at_home};
 use crate::syscall::marshal::{PAYLOAD_BYTES, PlacedCall, Request};
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
+
+impl Deputy {
+    /// Detects from a call's outputs whether it read a `/proc` counter file of a family process, and returns which one.
+    pub(super) fn counters_read(&self, reader: u32, call: &Call, outputs: &[u8]) -> Option<FileClass> {
+        let reads = matches!(call.nr.into(), libc::SYS_read | libc::SYS_pread64);
+        let counters = CounterFile::detect(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
+        let path = path_of(reader, call.first_arg)?;
+        let (pid, name) = proc_files::parse(&path, reader)?;
+        let is_thread_stat = counters == CounterFile::Stat && path.contains("/task/");
+        (name == counters.name() && !is_thread_stat && self.processes.contains_key(&pid))
+            .then_some(FileClass::Counters(pid, counters))
+    }
+}
 
 /// Classifies a descriptor of the deputy.
 pub(super) fn file_class(pid: u32, fd: u64) -> FileClass {
@@ -95,6 +110,10 @@ fn ignores_file_content(nr: u32, args: &[u64; 6]) -> bool {
 
 pub(super) fn is_open_for_writing(pid: u32, fd: u64) -> bool {
     flags(pid, fd).is_some_and(|flags| flags & libc::O_ACCMODE != libc::O_RDONLY)
+}
+
+pub(super) fn path_of(pid: u32, fd: u64) -> Option<String> {
+    fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?.into_os_string().into_string().ok()
 }
 
 /// Returns the `O_*` flags of a descriptor.

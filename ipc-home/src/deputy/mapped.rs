@@ -5,12 +5,15 @@ use std::fs::File;
 use std::io;
 
 use migration::pinned::PinnedFile;
+use migration::process::tracee::TraceError;
 use migration::travel::layout::is_jvm_perf_data;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use migration::travel::shared;
 
 use super::name_caches::NameCache;
-use super::{Deputy, descriptors};
+use super::state::Thread;
+use super::work::{Call, syscall_number};
+use super::{Deputy, Leases, SharedMemory, descriptors};
 use crate::protocol::SharedMapping;
 use crate::syscall::marshal::PlacedCall;
 
@@ -37,59 +40,106 @@ pub(super) struct Mapping<'a> {
 
 /// How an `mmap` of a body is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mapper {
+enum MmapPlan {
     /// The deputy maps it, and the body gets copies of the pages.
-    Deputy,
+    MapInDeputy,
     /// The family comes home, where the program makes the call.
-    Program,
+    ComeHome,
     /// The call fails with ENODEV, as on a file system without `mmap`; programs have a fallback for that.
-    Refused,
+    Refuse,
 }
 
-impl Deputy {
+/// The objects that the family has mapped and whose pages exist both at home and on the guest.
+#[derive(Debug)]
+pub(super) struct MappedObjects {
+    pub(super) shared: SharedMemory,
+    pub(super) leases: Leases,
+}
+
+impl MappedObjects {
     /// Decides how to serve an `mmap`. This leases the file before the body can see any page of it.
-    pub(super) fn choose_mapper(&mut self, pid: u32, &[_, length, _, flags, fd, _]: &[u64; 6]) -> Mapper {
+    fn plan_mmap(
+        &mut self,
+        pid: u32,
+        &[_, length, _, flags, fd, _]: &[u64; 6],
+        is_confined: bool,
+    ) -> MmapPlan {
         // A zero length makes the call fail. Let the kernel choose the errno.
         if flags & ANONYMOUS != 0 || length == 0 {
-            return Mapper::Deputy;
+            return MmapPlan::MapInDeputy;
         }
         // The kernel takes the descriptor as an int.
         let fd = fd & u64::from(u32::MAX);
         if flags & SHARED == 0 {
             // The current content of the family's shared memory is at the guest.
-            let is_stale = !self.is_confined() && self.shared.has_files() && self.shared.is_open_as(pid, fd);
-            return if is_stale { Mapper::Program } else { Mapper::Deputy };
+            let is_stale = !is_confined && self.shared.has_files() && self.shared.is_open_as(pid, fd);
+            return if is_stale { MmapPlan::ComeHome } else { MmapPlan::MapInDeputy };
         }
         let name = PinnedFile::from_descriptor(pid, fd).and_then(|file| file.name()).unwrap_or_default();
         if NameCache::from_path(&name).is_some() {
-            return Mapper::Refused;
+            return MmapPlan::Refuse;
         }
         let is_memory = shared::is_shared_memory_fd(pid, fd) && !self.leases.is_writable_through(pid, fd);
         if is_memory || is_jvm_perf_data(&name) || self.leases.monitor_descriptor(pid, fd) {
-            return Mapper::Deputy;
+            return MmapPlan::MapInDeputy;
         }
         // The protection does not matter: `write` and `mprotect` can change a file behind a read-only mapping.
-        if !self.is_confined() {
-            Mapper::Program
+        if !is_confined {
+            MmapPlan::ComeHome
         } else if length > PAGE {
-            Mapper::Refused
+            MmapPlan::Refuse
         } else {
             // A single page is usually a flag file, such as dconf's, whose users abort if it cannot be mapped.
-            Mapper::Deputy
+            MmapPlan::MapInDeputy
         }
     }
 
     /// Returns whether a call would access shared memory whose content is on the guest, or change a file of which the
     /// guest has copies.
-    pub(super) fn conflicts_with_mappings(&self, pid: u32, nr: u32, placed: &PlacedCall, slot: u64) -> bool {
+    pub(super) fn conflicts_with_call(
+        &self,
+        pid: u32,
+        nr: u32,
+        placed: &PlacedCall,
+        slot: u64,
+        can_come_home: bool,
+    ) -> bool {
         let checks_memory = self.shared.has_files();
-        let checks_files = self.leases.is_incomplete() && self.can_come_home(pid);
+        let checks_files = self.leases.is_incomplete() && can_come_home;
         let conflicts = |fd| {
             checks_memory && self.shared.is_open_as(pid, fd)
                 || checks_files && self.leases.is_writable_through(pid, fd)
         };
         (checks_memory || checks_files)
             && descriptors::used_for_content(nr, placed, slot).into_iter().any(conflicts)
+    }
+}
+
+impl Deputy {
+    /// Starts `mmap` in a shadow thread, or replies at once if the deputy cannot serve it.
+    pub(super) fn map_file(
+        &mut self,
+        thread: &mut Thread,
+        seq: u64,
+        args: [u64; 6],
+    ) -> Result<(), TraceError> {
+        let is_confined = self.is_confined();
+        match self.mappings.plan_mmap(thread.pid, &args, is_confined) {
+            MmapPlan::ComeHome => thread.calls.reply_come_home(&mut self.effects, seq),
+            MmapPlan::Refuse => {
+                thread.calls.reply_error(&mut self.effects, seq, libc::ENODEV);
+            }
+            MmapPlan::MapInDeputy => {
+                self.free_if_overlapping(thread, &(args[0]..args[0].saturating_add(args[1])))?;
+                let creates_shared_mapping = args[3] & libc::MAP_SHARED as u64 != 0;
+                let call = Call {
+                    creates_shared_mapping,
+                    ..Call::without_buffers(seq, syscall_number(libc::SYS_mmap), args[4])
+                };
+                return self.run_in_shadow(thread, args, call);
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether an `open` with `O_NONBLOCK` may have failed because of a warden's lease. When repeated at home,
@@ -107,7 +157,7 @@ impl Deputy {
             address: address.cast_unsigned(),
             is_confined: self.is_confined(),
         };
-        let mapped = self.shared.classify_mapping(mapping, &mut self.leases);
+        let mapped = self.mappings.shared.classify_mapping(mapping, &mut self.mappings.leases);
         mapped.unwrap_or_else(|error| {
             tracing::warn!(pid, %error, "cannot use this shared memory on a guest; the family must come home");
             MappingKind::NeedsHome

@@ -1,57 +1,44 @@
 //! The deputies of a family. Each shadow thread executes the system calls of its body thread, one at a time.
 //!
-//! ```text
-//! Parked ── work ──▶ Calling ── int3 after the call ──▶ Parked
-//! Calling ── signal with a handler ──▶ send Signal, then Return ──▶ Parked
-//! Parked ── 2 ms without work ──▶ Idle ── work: interrupt and stop ──▶ Parked
-//! ```
-//! A parked thread receives no signals, because the kernel does not wake a stopped tracee. A thread without work
-//! therefore idles in pause(2) with the body's signal mask, where home's kernel delivers signals to it as usual.
+//! [`calls`] queues each thread's calls and caches its last reply, [`signals`] tracks the signals sent to it, and
+//! [`execute`] checks a call and replies to it. In between, an [`Executor`] runs the call. [`ptrace`] implements that
+//! interface and holds everything that concerns registers and ptrace stops.
+//!
+//! A *recall* brings the family home. From its start, no call is executed and no signal is forwarded.
 //!
 //! No method blocks. Each does what is possible now and queues its outputs for [`Deputy::next_effect`].
 
-mod anchor;
-mod clones;
+mod calls;
 mod confined;
-mod deadlines;
 mod descriptors;
-mod events;
 mod execute;
-mod exit;
 pub mod files;
-mod freeing;
 mod guard;
-mod halt;
-mod idle;
 mod leases;
 mod mapped;
 mod name_caches;
 mod passed_fds;
-mod proc_files;
-mod release;
+mod ptrace;
+mod reconcile;
 mod restart;
 mod shared;
 mod signals;
-mod slots;
 mod split;
 mod state;
-mod transitions;
 mod unmapped;
 mod work;
 
-pub use idle::IDLE_AFTER;
 pub use leases::{Leases, OpenForWriting};
+pub use ptrace::IDLE_AFTER;
 pub use shared::{ProtectError, SharedMemory};
 pub use signals::SignalQueueFull;
-pub use state::{DeputyProcess, Effect, ShadowState};
+pub use state::Effect;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
-use std::fs::OpenOptions;
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::io;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use handoff::replies::CallStatus;
 use migration::leave::deputize::ShadowThread;
 use migration::leave::unused::UnusedMemory;
 use migration::process::reserved_region::ReservedRegion;
@@ -60,32 +47,31 @@ use migration::travel::image::ProcessImage;
 
 use crate::confinement::Confinement;
 use crate::protocol::FromBody;
-use freeing::Freeing;
-use slots::Slots;
-use state::Thread;
+use execute::Executor;
+use mapped::MappedObjects;
+use ptrace::{DeputyMemory, Shadow, Tracer};
+use state::{Effects, Process, Thread};
 use work::Work;
 
 /// All deputies of one family.
 #[derive(Debug)]
 pub struct Deputy {
-    reserved_region: ReservedRegion,
-    waiter: Rc<Waiter>,
-    processes: BTreeMap<u32, DeputyProcess>,
+    tracer: Tracer,
+    processes: BTreeMap<u32, Process>,
     threads: HashMap<u32, Thread>,
     /// New tasks whose first stop was reported before their parent's clone event.
     early_stops: HashSet<u32>,
-    effects: VecDeque<Effect>,
+    effects: Effects,
     calls: u64,
     /// Number of executed calls that had side effects.
     side_effect_calls: u64,
     /// Present if the family is confined.
     confinement: Option<Confinement>,
     /// The family is coming home, so no more calls are executed.
-    recalled: bool,
+    is_recalled: bool,
     /// Signals that arrived since the recall, by thread.
     held_signals: HashMap<u32, Vec<Vec<u8>>>,
-    shared: SharedMemory,
-    leases: Leases,
+    mappings: MappedObjects,
     /// A fork that starts a pool of workers brings the family home.
     splits_at_forks: bool,
 }
@@ -100,10 +86,8 @@ impl Deputy {
         leases: Leases,
     ) -> Deputy {
         Deputy {
-            shared,
-            leases,
-            reserved_region,
-            waiter,
+            tracer: Tracer { reserved_region, waiter },
+            mappings: MappedObjects { shared, leases },
             processes: BTreeMap::new(),
             threads: HashMap::new(),
             early_stops: HashSet::new(),
@@ -111,7 +95,7 @@ impl Deputy {
             calls: 0,
             side_effect_calls: 0,
             confinement: None,
-            recalled: false,
+            is_recalled: false,
             splits_at_forks: false,
             held_signals: HashMap::new(),
         }
@@ -128,24 +112,14 @@ impl Deputy {
     ) -> io::Result<()> {
         let pid = image.pid;
         let actions = image.actions.iter().copied().collect();
-        let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
-        self.processes.insert(
-            pid,
-            DeputyProcess {
-                memory,
-                actions,
-                slots: Slots::with_used(slot_number(shadows.len())),
-                anchored: BTreeSet::new(),
-                freeing: Freeing::new(unused),
-                is_vfork_child: false,
-            },
-        );
+        let memory = DeputyMemory::open(pid, slot_number(shadows.len()), unused)?;
+        self.processes.insert(pid, Process { memory, actions, is_vfork_child: false });
         for (slot, ShadowThread { tid, task }) in shadows.into_iter().enumerate() {
             let thread_image = image.threads.iter().find(|thread| thread.tid == tid);
             let mask = thread_image.map_or(0, |thread_image| thread_image.mask);
-            let mut thread = Thread::new(pid, slot_number(slot), mask, ShadowState::Parked(task));
-            thread.has_restart_block = true;
-            thread.deadline = thread_image.and_then(|thread_image| thread_image.deadline);
+            let shadow = Shadow::from_frozen(self.tracer.clone(), task, slot_number(slot), mask);
+            let mut thread = Thread::new(pid, tid, shadow);
+            thread.calls.deadline = thread_image.and_then(|thread_image| thread_image.deadline);
             self.threads.insert(tid, thread);
         }
         Ok(())
@@ -177,12 +151,12 @@ impl Deputy {
 
     /// Returns the family's shared memory.
     pub fn shared(&mut self) -> &mut SharedMemory {
-        &mut self.shared
+        &mut self.mappings.shared
     }
 
     /// Returns the leases on the files that the family has mapped.
     pub fn leases(&mut self) -> &mut Leases {
-        &mut self.leases
+        &mut self.mappings.leases
     }
 
     /// Returns the PIDs of the family in ascending order.
@@ -211,7 +185,7 @@ impl Deputy {
     /// Returns whether this process exists and is not exiting.
     #[must_use]
     pub fn is_alive(&self, pid: u32) -> bool {
-        let is_live = |thread: &Thread| thread.pid == pid && !matches!(thread.state, ShadowState::Exiting(_));
+        let is_live = |thread: &Thread| thread.pid == pid && !thread.shadow.is_exiting();
         self.processes.contains_key(&pid) && self.threads.values().any(is_live)
     }
 
@@ -221,52 +195,68 @@ impl Deputy {
         self.threads.contains_key(&tid)
     }
 
+    /// Returns whether the process can return home to make a call itself.
+    fn can_come_home(&self, pid: u32) -> bool {
+        !self.is_confined() && self.processes.get(&pid).is_some_and(|process| !process.is_vfork_child)
+    }
+
+    /// Describes the state and queued work of each thread, for logs.
+    #[must_use]
+    pub fn states(&self) -> Vec<String> {
+        let all = self.threads.iter();
+        all.map(|(tid, thread)| {
+            let queue: Vec<_> = thread.calls.queue.iter().map(Work::name).collect();
+            format!("{}, queued: {queue:?}", thread.describe(*tid))
+        })
+        .collect()
+    }
+
     /// Handles a message from a body thread.
     pub fn body_message(&mut self, tid: u32, body_message: FromBody, tail: Bytes) {
         // Ignore late messages from a thread whose process has exited. Its guest is notified of that exit.
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         if let Some(seq) = body_message.call_seq() {
             let is_in_progress = thread.has_call(seq);
-            match thread.replies.on_call(seq, is_in_progress) {
-                CallStatus::New => thread.abandon_call(),
-                CallStatus::InProgress => return,
-                CallStatus::Answered((body_message, tail)) => {
-                    let (body_message, tail) = (body_message.clone(), tail.clone());
-                    return self.effects.push_back(Effect::Send { tid, message: body_message, tail });
-                }
-                CallStatus::Stale => {
-                    return tracing::warn!(tid, seq, "ignoring a call with a stale sequence number");
-                }
+            if !thread.calls.admit(&mut self.effects, seq, is_in_progress) {
+                return;
+            }
+            // If an earlier call is still executing, the guest's `Interrupt` for it was lost in a migration.
+            if !thread.shadow.is_aborting() {
+                thread.shadow.abort();
             }
         }
         match body_message {
             FromBody::Attach { .. } => return,
             FromBody::Mappings(pid) => {
-                thread.mappings = Some((pid, tail));
+                thread.body_mappings = Some((pid, tail));
                 return;
             }
             FromBody::SignalAck(number) => return thread.acknowledge_signals(number),
-            FromBody::Call { seq, .. } if self.recalled => return self.reject_late_call(tid, seq),
+            FromBody::Call { seq, .. } if self.is_recalled => {
+                return thread.calls.reply_restart(&mut self.effects, seq);
+            }
             FromBody::Call { seq, request, attempt } => {
-                thread.enqueue(Work::Call { seq, request, image: tail, issue: attempt });
+                thread.calls.enqueue(Work::Call { seq, request, inputs: tail, attempt });
             }
             FromBody::Interrupt { seq } if !thread.has_call(seq) => return,
             FromBody::FinishPending { seq } | FromBody::Interrupt { seq } => {
-                return self.abort_call(tid, seq);
+                return thread.abort_call(&mut self.effects, seq);
             }
-            FromBody::MapFile { seq, args } => thread.enqueue(Work::MapFile { seq, args }),
-            FromBody::Unmap { seq, start, end } => thread.enqueue(Work::Unmap { seq, range: start..end }),
+            FromBody::MapFile { seq, args } => thread.calls.enqueue(Work::MapFile { seq, args }),
+            FromBody::Unmap { seq, start, end } => {
+                thread.calls.enqueue(Work::Unmap { seq, range: start..end })
+            }
             FromBody::Spawn { seq, flags, exit_signal } => {
-                thread.enqueue(Work::Clone { seq, flags, exit_signal });
+                thread.calls.enqueue(Work::Clone { seq, flags, exit_signal });
             }
             FromBody::Exec { seq, request } => {
-                thread.enqueue(Work::Exec { seq, request, image: tail });
+                thread.calls.enqueue(Work::Exec { seq, request, inputs: tail });
             }
-            FromBody::SignalMask(mask) => thread.enqueue(Work::Mask(mask)),
-            FromBody::SignalAction(signal, action) => thread.enqueue(Work::Action(signal, action)),
-            FromBody::ThreadExit(status) => thread.enqueue(Work::ThreadExit(status)),
-            FromBody::ProcessExit(status) => thread.enqueue(Work::ProcessExit(status)),
-            FromBody::ProcessKilled(signal) => thread.enqueue(Work::ProcessKilled(signal)),
+            FromBody::SignalMask(mask) => thread.calls.enqueue(Work::Mask(mask)),
+            FromBody::SignalAction(signal, action) => thread.calls.enqueue(Work::Action(signal, action)),
+            FromBody::ThreadExit(status) => thread.calls.enqueue(Work::ThreadExit(status)),
+            FromBody::ProcessExit(status) => thread.calls.enqueue(Work::ProcessExit(status)),
+            FromBody::ProcessKilled(signal) => thread.calls.enqueue(Work::ProcessKilled(signal)),
         }
         self.wake(tid);
     }
@@ -274,8 +264,4 @@ impl Deputy {
 
 fn slot_number(index: usize) -> u32 {
     u32::try_from(index).unwrap_or(u32::MAX)
-}
-
-fn low_32_bits(message: u64) -> u32 {
-    u32::try_from(message & 0xffff_ffff).unwrap_or(0)
 }

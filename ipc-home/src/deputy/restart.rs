@@ -10,8 +10,8 @@ use crate::syscall::at_home::{Wait, at_home};
 /// A new call is always restarted after the handler. A call that was in progress before a migration is interrupted by
 /// the signal under the usual `SA_RESTART` rules. A call that never blocks, including I/O on a regular file, must not
 /// fail with EINTR.
-pub(super) fn restart_code_for_signal(nr: u32, issue: Attempt, file: impl Fn() -> FileClass) -> i64 {
-    match (issue, at_home(nr).map_or(Wait::Never, |call| call.wait)) {
+pub(super) fn restart_code_for_signal(nr: u32, attempt: Attempt, file: impl Fn() -> FileClass) -> i64 {
+    match (attempt, at_home(nr).map_or(Wait::Never, |call| call.wait)) {
         (Attempt::First, _) | (_, Wait::Never) => RESTART_ALWAYS,
         (_, Wait::ByFile(_)) if file() == FileClass::Regular => RESTART_ALWAYS,
         (_, Wait::ByFile(_) | Wait::Restarts(_)) => RESTART_IF_WANTED,
@@ -23,9 +23,9 @@ pub(super) fn restart_code_for_signal(nr: u32, issue: Attempt, file: impl Fn() -
 mod tests {
     use super::*;
 
-    fn check(nr: i64, issue: Attempt, file: FileClass, expect: i64) {
+    fn check(nr: i64, attempt: Attempt, file: FileClass, expect: i64) {
         let nr = u32::try_from(nr).expect("the system call number should fit in a u32");
-        assert_eq!(restart_code_for_signal(nr, issue, || file), expect, "call {nr}, {issue:?}, {file:?}");
+        assert_eq!(restart_code_for_signal(nr, attempt, || file), expect, "call {nr}, {attempt:?}, {file:?}");
     }
 
     #[test]

@@ -1,28 +1,82 @@
 //! Signals at home: default actions are left to home's kernel, caught ones go to the body.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
-use machine::procfs;
-use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume, SigInfo};
-use machine::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, is_in};
+use machine::sys::ptrace::SigInfo;
 use migration::back::signals::{has_queue_space, real_time_set};
-use migration::process::tracee::Stopped;
 use migration::travel::image::{FamilyImage, ProcessImage, SignalAction};
 
 use super::Deputy;
-use super::descriptors::file_class;
-use super::restart::restart_code_for_signal;
-use super::state::{Effect, ShadowState, Thread};
-use super::work::Call;
-use crate::protocol::{FileClass, ToBody};
-use crate::syscall::at_home::may_fail_with_eintr_on_stop;
+use super::state::{Effect, Effects};
+use crate::protocol::ToBody;
 
-/// How a signal that reached a deputy is delivered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Delivery {
-    /// The signal was forwarded to the body.
-    Forwarded,
-    /// Home's kernel applies the default action of this signal; 0 suppresses the signal.
-    Kernel(i32),
+/// The signals and the job control state that home has sent to one body thread.
+#[derive(Debug)]
+pub(super) struct ForwardedSignals {
+    tid: u32,
+    /// Number of signals forwarded so far, which is also the sequence number of the last one.
+    count: u64,
+    /// Sequence number and `siginfo_t` of the signals that the body has not acknowledged yet.
+    pub(super) unacked: VecDeque<(u64, Vec<u8>)>,
+    /// The thread is stopped by job control, and the body has been notified.
+    pub(super) job_stopped: bool,
+}
+
+impl ForwardedSignals {
+    pub(super) fn new(tid: u32) -> ForwardedSignals {
+        ForwardedSignals { tid, count: 0, unacked: VecDeque::new(), job_stopped: false }
+    }
+
+    /// Sends a signal to the body, and keeps it until the body acknowledges it.
+    pub(super) fn forward(&mut self, effects: &mut Effects, info: Vec<u8>) {
+        self.count += 1;
+        self.unacked.push_back((self.count, info.clone()));
+        self.send(effects, ToBody::Signal { number: self.count, info });
+    }
+
+    /// Sends the job control state and all unacknowledged signals again.
+    pub(super) fn resend(&self, effects: &mut Effects) {
+        if self.job_stopped {
+            self.send(effects, ToBody::Stop);
+        }
+        for (number, info) in &self.unacked {
+            self.send(effects, ToBody::Signal { number: *number, info: info.clone() });
+        }
+    }
+
+    /// Drops the signals up to `number`, which the body has received. Returns whether there were any.
+    pub(super) fn acknowledge(&mut self, number: u64) -> bool {
+        let is_new = self.unacked.front().is_some_and(|(sent, _)| *sent <= number);
+        self.unacked.retain(|(sent, _)| *sent > number);
+        is_new
+    }
+
+    /// Returns whether few enough signals are unacknowledged to forward more. Otherwise they stay pending in home's
+    /// kernel, which merges identical ones.
+    pub(super) fn has_capacity(&self) -> bool {
+        self.unacked.len() < UNACKED_SIGNALS_MAX
+    }
+
+    /// Records that job control has stopped the process, and notifies the body. Returns false if it was already stopped.
+    pub(super) fn on_stopped(&mut self, effects: &mut Effects) -> bool {
+        let is_new = !std::mem::replace(&mut self.job_stopped, true);
+        if is_new {
+            self.send(effects, ToBody::Stop);
+        }
+        is_new
+    }
+
+    /// Records that the process is no longer stopped by job control, and notifies the body.
+    pub(super) fn on_continued(&mut self, effects: &mut Effects) {
+        if std::mem::take(&mut self.job_stopped) {
+            self.send(effects, ToBody::Continue);
+        }
+    }
+
+    fn send(&self, effects: &mut Effects, message: ToBody) {
+        effects.push_back(Effect::Send { tid: self.tid, message, tail: Bytes::new() });
+    }
 }
 
 /// The error for a family whose pending signals do not fit into its user's signal queue at home.
@@ -31,50 +85,30 @@ pub(super) enum Delivery {
 pub struct SignalQueueFull;
 
 impl Deputy {
-    /// Handles a signal-delivery-stop of a shadow thread.
-    pub(super) fn on_signal(&mut self, thread: &mut Thread, task: &Stopped, signal: i32) -> Delivery {
-        let action = self.processes.get(&thread.pid).and_then(|home| home.actions.get(&signal));
-        let caught = action.is_some_and(SignalAction::is_caught);
-        // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
-        if signal == libc::SIGTRAP && action.is_some_and(SignalAction::is_ignored) {
-            return Delivery::Kernel(0);
-        }
-        // A core dump of the deputy would lack the program's memory. Forward the signal, so that the body comes home
-        // with it pending.
-        let is_default = action.is_none_or(|action| action.handler == 0);
-        let dumps_core = || {
-            is_default
-                && !thread.is_dying
-                && self.can_come_home(thread.pid)
-                && would_dump_core(thread.pid, signal)
-        };
-        if !caught && !dumps_core() {
-            // A child may have inherited the placeholder for a handler that its parent has just removed.
-            return Delivery::Kernel(if is_in(IGNORED_BY_DEFAULT, signal) { 0 } else { signal });
-        }
-        let Ok(info) = task.signal_info() else { return Delivery::Kernel(signal) };
-        self.forward_signal(thread, task.tid(), info.0.to_vec());
-        Delivery::Forwarded
+    /// Returns the program's action for a signal.
+    pub(super) fn signal_action(&self, pid: u32, signal: i32) -> SignalAction {
+        self.processes.get(&pid).and_then(|process| process.actions.get(&signal)).copied().unwrap_or_default()
     }
 
-    /// Sends a signal to the body, and keeps it until the body acknowledges it.
-    pub(super) fn forward_signal(&mut self, thread: &mut Thread, tid: u32, info: Vec<u8>) {
-        thread.signals += 1;
-        let number = thread.signals;
-        thread.unacked_signals.push_back((number, info.clone()));
-        let message = ToBody::Signal { number, info };
-        self.effects.push_back(Effect::Send { tid, message, tail: Bytes::new() });
+    /// Returns whether this process's program ignores SIGTRAP. The deputy's action in the kernel does not reflect that.
+    #[must_use]
+    pub fn ignores_trap(&self, pid: u32) -> bool {
+        self.signal_action(pid, libc::SIGTRAP).is_ignored()
+    }
+
+    /// Adds an ignored SIGTRAP to the captured actions of a body, because homing's own traps reset it to the default in
+    /// a guest's kernel.
+    pub(super) fn keep_ignored_trap(&self, pid: u32, actions: &mut Vec<(i32, SignalAction)>) {
+        let action = self.signal_action(pid, libc::SIGTRAP);
+        if action.is_ignored() && actions.iter().all(|(signal, _)| *signal != libc::SIGTRAP) {
+            actions.push((libc::SIGTRAP, action));
+        }
     }
 
     /// Resends the job control state and all unacknowledged signals to a body thread that has connected or reconnected.
     pub fn resend_signals(&mut self, tid: u32) {
-        let Some(thread) = self.threads.get(&tid) else { return };
-        if thread.job_stopped {
-            self.effects.push_back(Effect::Send { tid, message: ToBody::Stop, tail: Bytes::new() });
-        }
-        for (number, info) in &thread.unacked_signals {
-            let message = ToBody::Signal { number: *number, info: info.clone() };
-            self.effects.push_back(Effect::Send { tid, message, tail: Bytes::new() });
+        if let Some(thread) = self.threads.get(&tid) {
+            thread.signals.resend(&mut self.effects);
         }
     }
 
@@ -85,7 +119,7 @@ impl Deputy {
     /// Fails if they would exceed `RLIMIT_SIGPENDING`.
     pub fn check_signal_queue_space(&self, family: &FamilyImage) -> Result<(), SignalQueueFull> {
         let unacknowledged =
-            self.threads.values().flat_map(|thread| &thread.unacked_signals).map(|(_, info)| info);
+            self.threads.values().flat_map(|thread| &thread.signals.unacked).map(|(_, info)| info);
         let captured = family.processes.iter().flat_map(|process| {
             process.threads.iter().flat_map(|thread| &thread.pending).chain(&process.pending)
         });
@@ -116,7 +150,7 @@ impl Deputy {
                 .threads
                 .get_mut(&thread.tid)
                 .into_iter()
-                .flat_map(|shadow| shadow.unacked_signals.drain(..));
+                .flat_map(|thread| thread.signals.unacked.drain(..));
             for info in unacknowledged
                 .map(|(_, info)| info)
                 .chain(self.held_signals.remove(&thread.tid).unwrap_or_default())
@@ -128,131 +162,7 @@ impl Deputy {
             }
         }
     }
-
-    /// Adds an ignored SIGTRAP to the captured actions of a body: homing's own traps reset it to the default in a guest's kernel.
-    pub(super) fn keep_ignored_trap(&self, pid: u32, actions: &mut Vec<(i32, SignalAction)>) {
-        let trap_action = self.processes.get(&pid).and_then(|home| home.actions.get(&libc::SIGTRAP));
-        let is_missing = actions.iter().all(|(signal, _)| *signal != libc::SIGTRAP);
-        actions.extend(
-            trap_action
-                .filter(|action| is_missing && action.is_ignored())
-                .map(|action| (libc::SIGTRAP, *action)),
-        );
-    }
-
-    /// Returns whether this process's program ignores SIGTRAP. The deputy's action in the kernel does not reflect that.
-    #[must_use]
-    pub fn ignores_trap(&self, pid: u32) -> bool {
-        let action = self.processes.get(&pid).and_then(|home| home.actions.get(&libc::SIGTRAP));
-        action.is_some_and(SignalAction::is_ignored)
-    }
-
-    /// Hides an ignored signal from a call. Natively such a signal interrupts nothing, but it does interrupt a traced
-    /// thread, so a call that returned EINTR is restarted.
-    pub(super) fn hide_ignored_signal(&self, task: &Stopped, signal: i32, call: &Call, pid: u32) {
-        let action = self.processes.get(&pid).and_then(|home| home.actions.get(&signal));
-        let ignored = is_in(IGNORED_BY_DEFAULT, signal) || action.is_some_and(SignalAction::is_ignored);
-        let Ok(registers) = task.registers() else { return };
-        let got_eintr =
-            registers.rax.cast_signed() == INTERRUPTED && may_fail_with_eintr_on_stop(u64::from(call.nr));
-        if ignored && got_eintr && registers.rip != self.reserved_region.code() {
-            let restarted = Registers {
-                rax: RESTART_WITHOUT_HANDLER.cast_unsigned(),
-                ..call.with_remaining_timeout(registers)
-            };
-            // If the thread has died, its exit is reported separately.
-            let _ = task.set_registers(&restarted);
-        }
-    }
-
-    /// Handles a job control stop with PTRACE_LISTEN. Parked threads must join it too, because a group-stop is
-    /// complete, and reported to the parent, only when all threads have stopped.
-    pub(super) fn listen(&mut self, thread: &mut Thread, task: Stopped, call: Option<Call>) -> ShadowState {
-        self.stopped_by_job_control(thread, task.tid());
-        task.resume(Resume::Listen, 0).map_or(ShadowState::Lost, |task| match call {
-            None => ShadowState::Idle(task),
-            Some(call) => ShadowState::Calling(task, call),
-        })
-    }
-
-    pub(super) fn stopped_by_job_control(&mut self, thread: &mut Thread, tid: u32) {
-        if std::mem::replace(&mut thread.job_stopped, true) {
-            return;
-        }
-        self.effects.push_back(Effect::Send { tid, message: ToBody::Stop, tail: Bytes::new() });
-        if self.recalled {
-            // During a recall the threads must stay parked. The group-stop completes when they are detached.
-            return;
-        }
-        let parked: Vec<u32> = self
-            .threads
-            .iter()
-            .filter(|(_, other)| other.pid == thread.pid && matches!(other.state, ShadowState::Parked(_)))
-            .map(|(tid, _)| *tid)
-            .collect();
-        for tid in parked {
-            self.make_idle(tid);
-        }
-    }
-
-    /// Aborts a call that was in progress during a migration, because a signal handler is about to run on the guest.
-    pub(super) fn abort_call(&mut self, tid: u32, seq: u64) {
-        let Some(mut thread) = self.threads.remove(&tid) else { return };
-        match (&thread.state, thread.replies.get(seq)) {
-            (_, Some((message, tail))) => {
-                let (message, tail) = (message.clone(), tail.clone());
-                self.effects.push_back(Effect::Send { tid, message, tail });
-            }
-            (ShadowState::Calling(task, call), None) if call.seq == seq => {
-                thread.aborting_call = task.interrupt().is_ok();
-            }
-            _ => {
-                thread.queue.retain(|work| work.call().is_none_or(|(queued, ..)| queued != seq));
-                self.reply(&mut thread, tid, seq, RESTART_ALWAYS, FileClass::Other, Bytes::new());
-            }
-        }
-        self.threads.insert(tid, thread);
-    }
-
-    /// Completes a call with the result in the thread's registers. The call has returned, or was interrupted by a
-    /// signal or a recall.
-    pub(super) fn complete_call(&mut self, thread: &mut Thread, task: Stopped, call: Call) -> ShadowState {
-        let Ok(registers) = task.registers() else { return ShadowState::Lost };
-        self.complete_call_with(thread, task, call, &registers)
-    }
-
-    /// Like `complete_call`, with the registers already read.
-    pub(super) fn complete_call_with(
-        &mut self,
-        thread: &mut Thread,
-        task: Stopped,
-        call: Call,
-        registers: &Registers,
-    ) -> ShadowState {
-        thread.aborting_call = false;
-        // Stopped before its first instruction: nothing was executed, so the body must issue it again.
-        let not_started = registers.rip == self.reserved_region.code();
-        let result = if not_started {
-            restart_code_for_signal(call.nr, call.issue, || file_class(thread.pid, call.first_arg))
-        } else {
-            call.or_timeout(registers.rax.cast_signed())
-        };
-        let Ok(task) = self.substitute_maps_file(thread, task, call.nr, result) else {
-            return ShadowState::Lost;
-        };
-        self.finish_call(thread, task.tid(), call, result);
-        thread.park(task)
-    }
 }
 
-/// Returns whether the default action of a signal would dump core for this process.
-fn would_dump_core(pid: u32, signal: i32) -> bool {
-    let soft_limit = || {
-        let limits = procfs::read_text(format!("/proc/{pid}/limits")).ok()?;
-        let line = limits.lines().find_map(|line| line.strip_prefix("Max core file size"))?;
-        line.split_whitespace().next().map(str::to_owned)
-    };
-    is_in(DUMPED_AT_HOME, signal) && soft_limit().is_some_and(|limit| limit != "0")
-}
-
-const INTERRUPTED: i64 = -(libc::EINTR as i64);
+/// Maximum number of forwarded signals that the body has not acknowledged.
+const UNACKED_SIGNALS_MAX: usize = 1024;

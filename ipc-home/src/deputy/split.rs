@@ -19,14 +19,15 @@ impl Deputy {
         let exec = Exec {
             is_confined: self.is_confined(),
             has_relatives: self.pids().any(|other| other != pid && self.is_alive(other)),
-            has_shared_memory_open: self.shared.has_files() && self.shared.is_open_in(pid),
+            has_shared_memory_open: self.mappings.shared.has_files() && self.mappings.shared.is_open_in(pid),
         };
         exec.stays_at_home()
     }
 
     /// Returns whether the family must come home before this process calls `clone` with these flags.
     pub(super) fn forks_at_home(&self, pid: u32, flags: u64) -> bool {
-        let is_vforked = |child: &u32| self.processes.get(child).is_some_and(|home| home.is_vfork_child);
+        let is_vforked =
+            |child: &u32| self.processes.get(child).is_some_and(|process| process.is_vfork_child);
         let workers = || {
             let children = procfs::children(pid).into_iter().filter(|child| !is_vforked(child));
             children.filter(|child| procfs::is_forked_worker(*child)).take(WORKERS_MAX).count()

@@ -5,73 +5,63 @@ use std::collections::HashSet;
 use std::io;
 use std::ops::Range;
 
-use bytes::Bytes;
 use machine::procfs;
 use migration::pinned::PinnedFile;
-use migration::process::tracee::{Stopped, TraceError};
+use migration::process::tracee::TraceError;
 
 use super::Deputy;
-use super::execute::syscall_number;
+use super::execute::Executor;
 use super::leases::{FileId, file_id};
-use super::state::{ShadowState, Thread};
-use super::work::Call;
-use crate::protocol::FileClass;
+use super::state::Thread;
+use super::work::{Call, syscall_number};
 
 impl Deputy {
     /// Starts `munmap` in a shadow thread.
     pub(super) fn unmap(
         &mut self,
         thread: &mut Thread,
-        task: Stopped,
         seq: u64,
         range: Range<u64>,
-    ) -> Result<ShadowState, TraceError> {
-        let reserved = self.reserved_region.range();
+    ) -> Result<(), TraceError> {
+        let reserved = self.tracer.reserved_region.range();
         // The kernel rounds the length up, but that cannot create an overlap because the reserved region is
         // page-aligned.
         if range.is_empty() || range.start < reserved.end && reserved.start < range.end {
-            self.reply(thread, task.tid(), seq, -i64::from(libc::EINVAL), FileClass::Other, Bytes::new());
-            return Ok(thread.park(task));
+            thread.calls.reply_error(&mut self.effects, seq, libc::EINVAL);
+            return Ok(());
         }
-        if let Some(home) = self.processes.get_mut(&thread.pid) {
-            home.anchored.retain(|page| !range.contains(page));
+        if let Some(process) = self.processes.get_mut(&thread.pid) {
+            process.memory.forget_anchor_pages(&range);
         }
-        let removes_shared_mapping = !self.leases.is_empty() && has_shared_mapping(thread.pid, &range);
+        let removes_shared_mapping =
+            !self.mappings.leases.is_empty() && has_shared_mapping(thread.pid, &range);
         let call = Call {
             removes_shared_mapping,
-            ..Call::plain(seq, syscall_number(libc::SYS_munmap), range.start)
+            ..Call::without_buffers(seq, syscall_number(libc::SYS_munmap), range.start)
         };
-        self.run_syscall(
-            thread,
-            task,
-            libc::SYS_munmap,
-            [range.start, range.end - range.start, 0, 0, 0, 0],
-            call,
-        )
+        self.run_in_shadow(thread, [range.start, range.end - range.start, 0, 0, 0, 0], call)
     }
 
     /// Releases the leases of files that no process of the family has mapped any more. If that cannot be determined,
     /// all are kept.
     pub fn release_unmapped_files(&mut self) {
         if let Ok(mapped) = self.mapped_files() {
-            self.leases.retain(&mapped);
+            self.mappings.leases.retain(&mapped);
         }
     }
 
     fn mapped_files(&self) -> io::Result<HashSet<FileId>> {
         // Keep shared memory objects, because the guest retains its copy even while they are not mapped.
-        let mut files = self.shared.files()?;
+        let mut files = self.mappings.shared.files()?;
         for thread in self.threads.values() {
-            match &thread.state {
-                ShadowState::Calling(_, call) if call.creates_shared_mapping => {
+            match thread.shadow.current_call() {
+                Some(call) if call.creates_shared_mapping => {
                     // Anonymous memory has no descriptor.
                     let file = PinnedFile::from_descriptor(thread.pid, call.first_arg & u64::from(u32::MAX));
                     files.extend(file.and_then(|file| file.metadata()).map(|file| file_id(&file)));
                 }
                 // A child that is still being created may have inherited any mapping.
-                ShadowState::Calling(_, call)
-                    if call.nr == syscall_number(libc::SYS_clone) && !is_thread(call.first_arg) =>
-                {
+                Some(call) if call.nr == syscall_number(libc::SYS_clone) && !is_thread(call.first_arg) => {
                     return Err(io::ErrorKind::WouldBlock.into());
                 }
                 _ => {}

@@ -4,18 +4,15 @@ use std::ops::Range;
 use std::time::Instant;
 
 use bytes::Bytes;
-use machine::sys::ptrace::Registers;
 use migration::process::deadline::Deadline;
 use migration::travel::image::SignalAction;
 
-use super::execute::syscall_number;
 use crate::protocol::Attempt;
 use crate::syscall::marshal::{Anchor, PlacedCall, Request};
-use crate::syscall::rest;
 
 /// A system call in progress.
 #[derive(Debug)]
-pub struct Call {
+pub(crate) struct Call {
     /// Sequence number that the body thread gave the call.
     pub seq: u64,
     /// System call number.
@@ -27,7 +24,7 @@ pub struct Call {
     /// The buffer that is placed at the program's own address, if any.
     pub anchor: Option<Anchor>,
     /// Whether the call is new, reissued or resumed.
-    pub issue: Attempt,
+    pub attempt: Attempt,
     /// When the call started.
     pub started_at: Instant,
     /// The original deadline, set once a restart has made the kernel's timeout later than the program's.
@@ -42,15 +39,15 @@ pub struct Call {
 
 impl Call {
     /// Creates a call without buffers that starts now.
-    pub(super) fn plain(seq: u64, nr: u32, first_arg: u64) -> Call {
-        let (issue, started_at) = (Attempt::First, Instant::now());
+    pub(super) fn without_buffers(seq: u64, nr: u32, first_arg: u64) -> Call {
+        let (attempt, started_at) = (Attempt::First, Instant::now());
         Call {
             seq,
             nr,
             first_arg,
             placed: None,
             anchor: None,
-            issue,
+            attempt,
             started_at,
             deadline: None,
             has_expired: false,
@@ -58,28 +55,25 @@ impl Call {
             removes_shared_mapping: false,
         }
     }
-
-    /// Returns the registers for restarting the call with its remaining timeout.
-    pub(super) fn with_remaining_timeout(&self, registers: Registers) -> Registers {
-        let (nr, mut args) = (self.nr.into(), registers.arguments());
-        let (Some(timeout), Some(total_ms)) = (rest::untracked_timeout_arg(nr), rest::timeout_ms(nr, &args))
-        else {
-            return registers;
-        };
-        let elapsed_ms = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        args[timeout] = total_ms.saturating_sub(elapsed_ms);
-        registers.with_arguments(args)
-    }
 }
 
-/// A work item for a shadow thread.
+/// The fields that all work items with a reply have in common; see [`Call`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct QueuedCall {
+    pub(super) seq: u64,
+    pub(super) nr: u32,
+    pub(super) first_arg: u64,
+    pub(super) attempt: Attempt,
+}
+
+/// A work item for a shadow thread. `inputs` are the marshalled input buffers of a call.
 #[derive(Debug)]
 pub(super) enum Work {
-    Call { seq: u64, request: Request, image: Bytes, issue: Attempt },
+    Call { seq: u64, request: Request, inputs: Bytes, attempt: Attempt },
     MapFile { seq: u64, args: [u64; 6] },
     Unmap { seq: u64, range: Range<u64> },
     Clone { seq: u64, flags: u64, exit_signal: u32 },
-    Exec { seq: u64, request: Request, image: Bytes },
+    Exec { seq: u64, request: Request, inputs: Bytes },
     Mask(u64),
     Action(i32, SignalAction),
     ThreadExit(i32),
@@ -88,7 +82,7 @@ pub(super) enum Work {
 }
 
 impl Work {
-    /// Returns a name for logs, like [`ShadowState::name`].
+    /// Returns a name for logs. It omits the call's data, which must not be logged.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Work::Call { request, .. } | Work::Exec { request, .. } => crate::syscall::name(request.nr),
@@ -101,22 +95,19 @@ impl Work {
         }
     }
 
-    /// For work that needs a reply, returns its sequence number, system call number, first argument and issue kind.
-    pub(super) fn call(&self) -> Option<(u64, u32, u64, Attempt)> {
-        match self {
-            Work::Call { seq, request, issue, .. } => Some((*seq, request.nr, request.args[0], *issue)),
-            Work::Exec { seq, request, .. } => Some((*seq, request.nr, request.args[0], Attempt::First)),
-            Work::MapFile { seq, args } => {
-                Some((*seq, syscall_number(libc::SYS_mmap), args[0], Attempt::First))
-            }
+    /// Returns the call that this item stands for, if it needs a reply.
+    pub(super) fn call(&self) -> Option<QueuedCall> {
+        let (seq, nr, first_arg, attempt) = match self {
+            Work::Call { seq, request, attempt, .. } => (seq, request.nr, request.args[0], *attempt),
+            Work::Exec { seq, request, .. } => (seq, request.nr, request.args[0], Attempt::First),
+            Work::MapFile { seq, args } => (seq, syscall_number(libc::SYS_mmap), args[0], Attempt::First),
             Work::Unmap { seq, range } => {
-                Some((*seq, syscall_number(libc::SYS_munmap), range.start, Attempt::First))
+                (seq, syscall_number(libc::SYS_munmap), range.start, Attempt::First)
             }
-            Work::Clone { seq, flags, .. } => {
-                Some((*seq, syscall_number(libc::SYS_clone), *flags, Attempt::First))
-            }
-            _ => None,
-        }
+            Work::Clone { seq, flags, .. } => (seq, syscall_number(libc::SYS_clone), *flags, Attempt::First),
+            _ => return None,
+        };
+        Some(QueuedCall { seq: *seq, nr, first_arg, attempt })
     }
 
     /// Returns whether `later` supersedes this item, provided that no call is queued between them.
@@ -133,4 +124,8 @@ impl Work {
     pub(super) fn is_call(&self) -> bool {
         self.call().is_some()
     }
+}
+
+pub(super) fn syscall_number(nr: i64) -> u32 {
+    u32::try_from(nr).unwrap_or(u32::MAX)
 }

@@ -2,15 +2,17 @@
 
 use machine::sys::ptrace::{Registers, Resume};
 use machine::sys::wait::Event;
-use migration::process::call_site::TRAP_BYTES;
 use migration::process::tracee::{Running, Stopped};
 
-use super::Deputy;
+use super::ShadowState;
 use super::idle::resume_idle;
 use super::signals::Delivery;
-use super::state::{Effect, ShadowState, Thread};
 use super::transitions::{PriorState, StopReason, Transition, transition};
-use super::work::Call;
+use crate::deputy::Deputy;
+use crate::deputy::descriptors::file_class;
+use crate::deputy::restart::restart_code_for_signal;
+use crate::deputy::state::{Effect, Thread};
+use crate::deputy::work::Call;
 
 impl Deputy {
     /// Handles a wait event of a task that the warden traces.
@@ -25,8 +27,8 @@ impl Deputy {
             }
             return;
         };
-        let state = std::mem::replace(&mut thread.state, ShadowState::Lost);
-        thread.state = match state {
+        let state = thread.shadow.take_state();
+        thread.shadow.state = match state {
             ShadowState::Idle(task) => self.on_stop(&mut thread, task.stopped(), None, event),
             ShadowState::Calling(task, call) => self.on_stop(&mut thread, task.stopped(), Some(call), event),
             ShadowState::Parked(task) => {
@@ -49,26 +51,26 @@ impl Deputy {
                     // An earlier operation on this thread timed out. That work was never started and will be requested
                     // again.
                     tracing::warn!(tid, ?event, "an unresponsive shadow thread reported an event again");
-                    thread.park(Running::attached(tid).stopped())
+                    thread.shadow.park(Running::attached(tid).stopped())
                 }
             },
         };
         if self.has_unused(thread.pid)
-            && let ShadowState::Parked(_) = thread.state
-            && let ShadowState::Parked(task) = std::mem::replace(&mut thread.state, ShadowState::Lost)
+            && let ShadowState::Parked(_) = thread.shadow.state
+            && let ShadowState::Parked(task) = thread.shadow.take_state()
         {
-            thread.state = self.free_between_calls(thread.pid, task);
+            thread.shadow.state = self.free_between_calls(thread.pid, task);
         }
         self.threads.insert(tid, thread);
         self.start_next_work(tid);
     }
 
     /// Wakes a thread that has work queued.
-    pub(super) fn wake(&mut self, tid: u32) {
+    pub(crate) fn wake(&mut self, tid: u32) {
         let Some(thread) = self.threads.get_mut(&tid) else { return };
-        if let ShadowState::Idle(task) = &thread.state {
-            if !thread.wake_requested {
-                thread.wake_requested = task.interrupt().is_ok();
+        if let ShadowState::Idle(task) = &thread.shadow.state {
+            if !thread.shadow.wake_requested {
+                thread.shadow.wake_requested = task.interrupt().is_ok();
             }
         } else {
             self.start_next_work(tid);
@@ -76,21 +78,22 @@ impl Deputy {
     }
 
     /// Starts the next queued work item of a parked thread.
-    pub(super) fn start_next_work(&mut self, tid: u32) {
+    pub(crate) fn start_next_work(&mut self, tid: u32) {
         loop {
             let Some(thread) = self.threads.get_mut(&tid) else { return };
-            if !matches!(thread.state, ShadowState::Parked(_)) {
+            if !matches!(thread.shadow.state, ShadowState::Parked(_)) {
                 return;
             }
-            let Some(work) = thread.queue.pop_front() else { return };
-            if self.recalled && work.is_call() {
+            let Some(work) = thread.calls.queue.pop_front() else { return };
+            if self.is_recalled && work.is_call() {
                 continue;
             }
-            let ShadowState::Parked(task) = std::mem::replace(&mut thread.state, ShadowState::Lost) else {
-                return;
-            };
             let Some(mut thread) = self.threads.remove(&tid) else { return };
-            thread.state = self.start_work(&mut thread, task, work).unwrap_or(ShadowState::Lost);
+            match self.start_work(&mut thread, work) {
+                Ok(()) if matches!(thread.shadow.state, ShadowState::Parked(_)) => thread.shadow.on_parked(),
+                Ok(()) => {}
+                Err(_) => thread.shadow.state = ShadowState::Lost,
+            }
             self.threads.insert(tid, thread);
         }
     }
@@ -104,15 +107,16 @@ impl Deputy {
         event: Event,
     ) -> ShadowState {
         // Do not interrupt a call that has just completed: its pending trap would hit the next call.
-        thread.aborting_call = thread.aborting_call && !self.has_trap_pending(&task, event);
+        thread.shadow.aborting_call =
+            thread.shadow.aborting_call && !self.tracer.has_trap_pending(&task, event);
         let state = match &call {
-            None => PriorState::Idle { has_work: !thread.queue.is_empty() },
-            Some(_) => PriorState::Calling { is_aborting: thread.aborting_call },
+            None => PriorState::Idle { has_work: !thread.calls.queue.is_empty() },
+            Some(_) => PriorState::Calling { is_aborting: thread.shadow.aborting_call },
         };
         // Read the registers only once. If the call has completed, they contain its result.
         let final_registers = match event {
             Event::Signal(libc::SIGTRAP) if call.is_some() => {
-                task.registers().ok().filter(|registers| self.is_at_call_end(registers))
+                task.registers().ok().filter(|registers| self.tracer.is_at_call_end(registers))
             }
             _ => None,
         };
@@ -126,7 +130,7 @@ impl Deputy {
         };
         let next = transition(state, observed);
         if observed == StopReason::Stop {
-            thread.on_continued(&mut self.effects, task.tid());
+            thread.signals.on_continued(&mut self.effects);
         }
         match (next, call) {
             (Transition::HandleExec, _) => self.on_exec(thread, task.tid()),
@@ -140,10 +144,10 @@ impl Deputy {
             // again.
             (Transition::Resume, None) => resume_idle(thread, task, signal),
             (Transition::GoIdle, None) => {
-                thread.wake_requested = false;
-                self.start_pause(thread, task)
+                thread.shadow.wake_requested = false;
+                thread.shadow.start_pause(task)
             }
-            (_, None) => thread.park(task),
+            (_, None) => thread.shadow.park(task),
         }
     }
 
@@ -162,10 +166,40 @@ impl Deputy {
         }
         match task.resume(Resume::Cont, signal) {
             // The stop consumed the pending interrupt, so issue it again.
-            Ok(task) if thread.aborting_call && task.interrupt().is_err() => ShadowState::Lost,
+            Ok(task) if thread.shadow.aborting_call && task.interrupt().is_err() => ShadowState::Lost,
             Ok(task) => ShadowState::Calling(task, call),
             Err(_) => ShadowState::Lost,
         }
+    }
+
+    /// Completes a call with the result in the thread's registers. The call has returned, or was interrupted by a
+    /// signal or a recall.
+    pub(super) fn complete_call(&mut self, thread: &mut Thread, task: Stopped, call: Call) -> ShadowState {
+        let Ok(registers) = task.registers() else { return ShadowState::Lost };
+        self.complete_call_with(thread, task, call, &registers)
+    }
+
+    /// Like `complete_call`, with the registers already read.
+    fn complete_call_with(
+        &mut self,
+        thread: &mut Thread,
+        task: Stopped,
+        call: Call,
+        registers: &Registers,
+    ) -> ShadowState {
+        thread.shadow.aborting_call = false;
+        // Stopped before its first instruction: nothing was executed, so the body must issue it again.
+        let not_started = registers.rip == self.tracer.reserved_region.code();
+        let result = if not_started {
+            restart_code_for_signal(call.nr, call.attempt, || file_class(thread.pid, call.first_arg))
+        } else {
+            call.or_timeout(registers.rax.cast_signed())
+        };
+        let Ok(task) = self.substitute_maps_file(thread, task, call.nr, result) else {
+            return ShadowState::Lost;
+        };
+        self.finish_call(thread.pid, &mut thread.calls, &thread.shadow, call, result);
+        thread.shadow.park(task)
     }
 
     /// Handles an exec. Whichever thread called it, the surviving thread has the leader's ID, and the leader's work is
@@ -174,13 +208,5 @@ impl Deputy {
         let task = Running::attached(tid).stopped();
         self.effects.push_back(Effect::Exec { pid: thread.pid, task });
         ShadowState::Lost
-    }
-
-    pub(super) fn has_finished_call(&self, task: &Stopped) -> bool {
-        task.registers().is_ok_and(|registers| self.is_at_call_end(&registers))
-    }
-
-    fn is_at_call_end(&self, registers: &Registers) -> bool {
-        registers.rip == self.reserved_region.code() + TRAP_BYTES
     }
 }

@@ -4,14 +4,28 @@
 use std::time::{Duration, Instant};
 
 use machine::procfs;
+use machine::sys::ptrace::Registers;
 use migration::process::deadline::{Deadline, is_interruption};
 use migration::travel::image::ProcessImage;
 
-use super::Deputy;
-use super::state::ShadowState;
-use super::work::Call;
+use super::ShadowState;
+use crate::deputy::Deputy;
+use crate::deputy::work::Call;
+use crate::syscall::rest;
 
 impl Call {
+    /// Returns the registers for restarting the call with its remaining timeout.
+    pub(super) fn with_remaining_timeout(&self, registers: Registers) -> Registers {
+        let (nr, mut args) = (self.nr.into(), registers.arguments());
+        let (Some(timeout), Some(total_ms)) = (rest::untracked_timeout_arg(nr), rest::timeout_ms(nr, &args))
+        else {
+            return registers;
+        };
+        let elapsed_ms = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        args[timeout] = total_ms.saturating_sub(elapsed_ms);
+        registers.with_arguments(args)
+    }
+
     /// Records the deadline of an interrupted call that will be restarted.
     pub(super) fn record_deadline(&mut self, pid: u32) {
         if let (None, Some(placed)) = (self.deadline, &self.placed) {
@@ -32,14 +46,15 @@ impl Deputy {
     /// Interrupts the calls whose deadline has passed. Returns when to check again.
     pub(super) fn expire_calls(&mut self, now: Instant) -> Option<Instant> {
         let due = self.threads.values_mut().filter_map(|thread| {
-            let ShadowState::Calling(task, call) = &mut thread.state else { return None };
-            let remaining = call.deadline.filter(|_| !thread.aborting_call && !thread.job_stopped)?.left();
+            let ShadowState::Calling(task, call) = &mut thread.shadow.state else { return None };
+            let remaining =
+                call.deadline.filter(|_| !thread.shadow.aborting_call && !thread.signals.job_stopped)?.left();
             // The awaited event may have occurred by now, so only interrupt a thread that is asleep in the call.
             if !remaining.is_zero() || procfs::is_runnable(task.tid()) {
                 return Some(now + remaining.max(RECHECK_INTERVAL));
             }
             call.has_expired = true;
-            thread.aborting_call = task.interrupt().is_ok();
+            thread.shadow.aborting_call = task.interrupt().is_ok();
             None
         });
         due.min()
@@ -48,7 +63,8 @@ impl Deputy {
     /// Stores the deadlines of interrupted calls in the image of a process that is coming home.
     pub fn copy_deadlines_to(&self, image: &mut ProcessImage) {
         for thread_image in &mut image.threads {
-            thread_image.deadline = self.threads.get(&thread_image.tid).and_then(|thread| thread.deadline);
+            thread_image.deadline =
+                self.threads.get(&thread_image.tid).and_then(|thread| thread.calls.deadline);
         }
     }
 }

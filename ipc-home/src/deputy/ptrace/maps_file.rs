@@ -1,35 +1,22 @@
-//! Home's part of [`crate::proc_files`].
+//! Gives a program the merged list of its mappings when it opens its own `/proc` maps file; see [`crate::proc_files`].
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
-use bytes::Bytes;
 use machine::procfs;
 use machine::sys::{pidfd, procvm};
 use migration::process::remote::Remote;
 use migration::process::tracee::{Stopped, TraceError};
 use rustix::fs::fcntl_get_seals;
 
-use super::Deputy;
-use super::state::{ShadowState, Thread};
-use super::work::Call;
-use crate::proc_files::counters::CounterFile;
+use super::ShadowState;
+use crate::deputy::Deputy;
+use crate::deputy::descriptors::path_of;
+use crate::deputy::state::Thread;
 use crate::proc_files::{self, mappings};
-use crate::protocol::FileClass;
 
 impl Deputy {
-    /// Detects from a call's outputs whether it read a `/proc` counter file of a family process, and returns which one.
-    pub(super) fn counters_read(&self, reader: u32, call: &Call, outputs: &[u8]) -> Option<FileClass> {
-        let reads = matches!(call.nr.into(), libc::SYS_read | libc::SYS_pread64);
-        let counters = CounterFile::detect(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
-        let path = path_of(reader, call.first_arg)?;
-        let (pid, name) = proc_files::parse(&path, reader)?;
-        let is_thread_stat = counters == CounterFile::Stat && path.contains("/task/");
-        (name == counters.name() && !is_thread_stat && self.processes.contains_key(&pid))
-            .then_some(FileClass::Counters(pid, counters))
-    }
-
     /// Post-processes a completed call. If it opened the `/proc` maps file for which the guest sent the body's
     /// mappings, the descriptor is replaced by a memfd with the merged list. The program can then read it in any
     /// chunks, even after migrating.
@@ -41,15 +28,15 @@ impl Deputy {
         result: i64,
     ) -> Result<Stopped, TraceError> {
         let (Some((pid, guest_list)), Ok(fd)) =
-            (thread.mappings.take().filter(|_| proc_files::is_open_call(nr)), u64::try_from(result))
+            (thread.body_mappings.take().filter(|_| proc_files::is_open_call(nr)), u64::try_from(result))
         else {
             return Ok(task);
         };
         let Some(text) = self.merged_maps_text(thread.pid, fd, (pid, &guest_list)) else { return Ok(task) };
-        let name = self.reserved_region.scratch();
+        let name = self.tracer.reserved_region.scratch();
         procvm::write(task.tid(), name, format!("{COPY_NAME}{pid}\0").as_bytes())
             .map_err(|_| TraceError::Died(task.tid()))?;
-        let mut remote = Remote::trapping(&self.waiter, task, self.reserved_region.code())?;
+        let mut remote = self.tracer.remote(task)?;
         // If no descriptor is available, the program sees the deputy's mappings.
         if let Ok(copy) = remote.call(libc::SYS_memfd_create, [name, libc::MFD_CLOEXEC.into(), 0, 0, 0, 0])? {
             if write_to_memfd(thread.pid, copy, &text).is_some() {
@@ -62,23 +49,22 @@ impl Deputy {
 
     /// Serves `PROCMAP_QUERY`, which needs the program's own address space, by bringing the family home. A descriptor
     /// that [`Deputy::substitute_maps_file`] has replaced is switched back to the kernel's file, at the same position.
-    pub(super) fn query_mappings(
+    pub(in crate::deputy) fn query_mappings(
         &mut self,
         thread: &mut Thread,
-        mut task: Stopped,
         seq: u64,
         fd: u64,
-    ) -> Result<ShadowState, TraceError> {
-        let (tid, fd) = (task.tid(), fd & u64::from(u32::MAX));
+    ) -> Result<(), TraceError> {
+        let (tid, fd) = (thread.shadow.tid, fd & u64::from(u32::MAX));
         if !self.can_come_home(thread.pid) {
-            self.reply(thread, tid, seq, -i64::from(libc::ENOTTY), FileClass::Other, Bytes::new());
-            return Ok(thread.park(task));
+            thread.calls.reply_error(&mut self.effects, seq, libc::ENOTTY);
+            return Ok(());
         }
         if let Some(pid) = path_of(thread.pid, fd).as_deref().and_then(pid_of_maps_copy) {
-            let path = self.reserved_region.scratch();
+            let path = self.tracer.reserved_region.scratch();
             procvm::write(tid, path, format!("/proc/{pid}/maps\0").as_bytes())
                 .map_err(|_| TraceError::Died(tid))?;
-            let mut remote = Remote::trapping(&self.waiter, task, self.reserved_region.code())?;
+            let mut remote = self.tracer.remote(thread.shadow.take_parked()?)?;
             let flags = (libc::O_RDONLY | libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
             if let Ok(original) = remote.call(libc::SYS_open, [path, flags, 0, 0, 0, 0])? {
                 let position =
@@ -87,10 +73,10 @@ impl Deputy {
                 replace(&mut remote, fd, original)?;
                 let _ = remote.call(libc::SYS_close, [original, 0, 0, 0, 0, 0])?;
             }
-            task = remote.restore()?;
+            thread.shadow.state = ShadowState::Parked(remote.restore()?);
         }
-        self.reply_come_home(thread, tid, seq);
-        Ok(thread.park(task))
+        thread.calls.reply_come_home(&mut self.effects, seq);
+        Ok(())
     }
 
     fn merged_maps_text(&self, reader: u32, fd: u64, (pid, guest_list): (u32, &[u8])) -> Option<String> {
@@ -129,10 +115,6 @@ fn write_to_memfd(pid: u32, fd: u64, text: &str) -> Option<()> {
     // Only memfds and other tmpfs files support seals.
     fcntl_get_seals(&file).ok()?;
     file.write_all_at(text.as_bytes(), 0).ok()
-}
-
-fn path_of(pid: u32, fd: u64) -> Option<String> {
-    fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?.into_os_string().into_string().ok()
 }
 
 /// Name prefix of a memfd that holds a list of mappings. The PID follows it.

@@ -2,17 +2,16 @@
 
 use std::mem;
 use std::ops::Range;
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use machine::procfs;
 use migration::leave::unused::UnusedMemory;
-use migration::process::remote::Remote;
-use migration::process::tracee::{Stopped, TraceError, Waiter};
+use migration::process::tracee::{Stopped, TraceError};
 
-use super::Deputy;
 use super::halt::with_saved_state;
-use super::state::ShadowState;
+use super::{ShadowState, Tracer};
+use crate::deputy::Deputy;
+use crate::deputy::state::Thread;
 use crate::syscall::at_home::{OnStop, on_stop};
 
 /// Progress of freeing one deputy's unused memory.
@@ -56,9 +55,9 @@ impl Deputy {
     /// Uses an idle thread if there is one. If all threads stay in calls, the body is blocked too, so a call that can
     /// be restarted transparently is interrupted. That restarts its timeout.
     pub(super) fn free_some(&mut self, now: Instant) -> Option<Instant> {
-        let pending = self.processes.iter().filter(|(_, home)| !home.freeing.is_done());
-        let (pid, home) = pending.min_by_key(|(_, home)| home.freeing.due)?;
-        let (pid, due, age) = (*pid, home.freeing.due, now - home.freeing.started_at);
+        let pending = self.processes.iter().filter(|(_, process)| !process.memory.freeing.is_done());
+        let (pid, process) = pending.min_by_key(|(_, process)| process.memory.freeing.due)?;
+        let (pid, due, age) = (*pid, process.memory.freeing.due, now - process.memory.freeing.started_at);
         if now < due {
             return Some(due);
         }
@@ -68,19 +67,19 @@ impl Deputy {
             }
             _ => false,
         };
-        if let Some(home) = self.processes.get_mut(&pid) {
-            home.freeing.schedule_next(done);
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.memory.freeing.schedule_next(done);
         }
-        let pending = self.processes.values().filter(|home| !home.freeing.is_done());
-        pending.map(|home| home.freeing.due).min()
+        let pending = self.processes.values().filter(|process| !process.memory.freeing.is_done());
+        pending.map(|process| process.memory.freeing.due).min()
     }
 
     /// Chooses a thread to free memory with, and returns its TID and whether it is idle.
     fn thread_for_freeing(&self, pid: u32) -> Option<(u32, bool)> {
         // Skip threads that are stopped by job control.
         let process_threads =
-            self.threads.iter().filter(|(_, thread)| thread.pid == pid && !thread.job_stopped);
-        let candidates = process_threads.filter_map(|(tid, thread)| match &thread.state {
+            self.threads.iter().filter(|(_, thread)| thread.pid == pid && !thread.signals.job_stopped);
+        let candidates = process_threads.filter_map(|(tid, thread)| match &thread.shadow.state {
             ShadowState::Parked(_) | ShadowState::Idle(_) => Some((*tid, true)),
             ShadowState::Calling(_, call)
                 if is_restartable_after_stop(call.nr) && is_interruptibly_sleeping(pid, *tid) =>
@@ -93,12 +92,12 @@ impl Deputy {
     }
 
     fn free_using_thread(&mut self, pid: u32, tid: u32, budget: Duration) -> bool {
-        let Some(home) = self.processes.get_mut(&pid) else { return false };
-        let mut unused = mem::take(&mut home.freeing.unused);
-        let (code, waiter) = (self.reserved_region.code(), Rc::clone(&self.waiter));
-        let freed = self.with_this_thread(tid, |task| free(&mut unused, &waiter, task, code, budget));
-        if let Some(home) = self.processes.get_mut(&pid) {
-            home.freeing.unused = unused;
+        let Some(process) = self.processes.get_mut(&pid) else { return false };
+        let mut unused = mem::take(&mut process.memory.freeing.unused);
+        let tracer = self.tracer.clone();
+        let freed = self.with_this_thread(tid, |task| free(&mut unused, &tracer, task, budget));
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.memory.freeing.unused = unused;
         }
         match freed {
             Ok(done) => done,
@@ -114,31 +113,39 @@ impl Deputy {
         self.free_for_budget(pid, task, BETWEEN_CALLS_BUDGET).map_or(ShadowState::Lost, ShadowState::Parked)
     }
 
-    /// Frees all remaining memory, because something else is about to be mapped there.
-    pub(super) fn free_all(&mut self, pid: u32, mut task: Stopped) -> Result<Stopped, TraceError> {
-        while self.has_unused(pid) {
-            task = self.free_for_budget(pid, task, FORCED_BUDGET)?;
+    /// Frees all remaining memory with a parked thread, if something else is about to be mapped over a part of it.
+    pub(in crate::deputy) fn free_if_overlapping(
+        &mut self,
+        thread: &mut Thread,
+        range: &Range<u64>,
+    ) -> Result<(), TraceError> {
+        if self.processes.get(&thread.pid).is_some_and(|process| process.memory.freeing.overlaps(range)) {
+            let mut task = thread.shadow.take_parked()?;
+            while self.has_unused(thread.pid) {
+                task = self.free_for_budget(thread.pid, task, FORCED_BUDGET)?;
+            }
+            thread.shadow.state = ShadowState::Parked(task);
         }
-        Ok(task)
+        Ok(())
     }
 
     fn free_for_budget(&mut self, pid: u32, task: Stopped, budget: Duration) -> Result<Stopped, TraceError> {
-        let Some(home) = self.processes.get_mut(&pid) else { return Ok(task) };
-        let (unused, code, tid) = (&mut home.freeing.unused, self.reserved_region.code(), task.tid());
+        let Some(process) = self.processes.get_mut(&pid) else { return Ok(task) };
+        let (unused, tid) = (&mut process.memory.freeing.unused, task.tid());
         let (task, done) =
-            with_saved_state(&self.waiter, task, |task| free(unused, &self.waiter, task, code, budget));
+            with_saved_state(&self.tracer.waiter, task, |task| free(unused, &self.tracer, task, budget));
         done.and_then(|()| task.ok_or(TraceError::Died(tid)))
     }
 
     /// Returns whether the process still has memory to free.
     pub(super) fn has_unused(&self, pid: u32) -> bool {
-        self.processes.get(&pid).is_some_and(|home| !home.freeing.is_done())
+        self.processes.get(&pid).is_some_and(|process| !process.memory.freeing.is_done())
     }
 
     /// Records that all of this deputy's memory except file mappings has been unmapped.
     pub fn mark_cleared(&mut self, pid: u32) {
-        if let Some(home) = self.processes.get_mut(&pid) {
-            home.freeing = Freeing::new(UnusedMemory::default());
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.memory.freeing = Freeing::new(UnusedMemory::default());
         }
     }
 }
@@ -146,12 +153,11 @@ impl Deputy {
 /// Injects calls into the thread to free memory for up to `budget`.
 fn free(
     unused: &mut UnusedMemory,
-    waiter: &Waiter,
+    tracer: &Tracer,
     task: Stopped,
-    code: u64,
     budget: Duration,
 ) -> Result<Stopped, TraceError> {
-    let mut remote = Remote::trapping(waiter, task, code)?;
+    let mut remote = tracer.remote(task)?;
     unused.free(&mut remote, budget)?;
     remote.release()
 }

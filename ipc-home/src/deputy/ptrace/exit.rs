@@ -3,13 +3,23 @@
 use machine::sys::ptrace::Resume;
 use machine::sys::signal;
 use machine::sys::wait::Event;
-use migration::arrive::restorer::Restorer as Injector;
-use migration::process::remote::Remote;
-use migration::process::tracee::{Stopped, TraceError};
+use migration::arrive::restorer::Restorer;
+use migration::process::tracee::TraceError;
 use migration::travel::image::SignalAction;
 
-use super::Deputy;
-use super::state::{Effect, ShadowState, Thread};
+use super::{Shadow, ShadowState};
+use crate::deputy::Deputy;
+use crate::deputy::state::{Effect, Thread};
+
+impl Shadow {
+    /// Makes a parked thread exit with the same call and status as the body's thread or process.
+    pub(crate) fn exit(&mut self, nr: i64, status: i32) -> Result<(), TraceError> {
+        let task = self.take_parked()?;
+        self.tracer.prepare_syscall(&task, nr, [i64::from(status).cast_unsigned(), 0, 0, 0, 0, 0])?;
+        self.state = ShadowState::Exiting(task.resume(Resume::Cont, 0)?);
+        Ok(())
+    }
+}
 
 impl Deputy {
     /// Handles the exit of a shadow thread.
@@ -24,9 +34,9 @@ impl Deputy {
             self.threads.iter().filter(|entry| has_exited(*entry)).map(|(tid, _)| *tid).collect();
         for tid in exited {
             if let Some(thread) = self.threads.remove(&tid)
-                && let Some(home) = self.processes.get_mut(&thread.pid)
+                && let Some(process) = self.processes.get_mut(&thread.pid)
             {
-                home.slots.release(thread.slot);
+                process.memory.slots.release(thread.shadow.slot);
             }
             self.effects.push_back(Effect::ThreadExited { tid });
         }
@@ -35,52 +45,45 @@ impl Deputy {
         }
     }
 
-    /// Makes the shadow thread exit with the same call and status as the body's thread or process.
-    pub(super) fn exit(&mut self, task: Stopped, nr: i64, status: i32) -> Result<ShadowState, TraceError> {
-        self.prepare_syscall(&task, nr, [i64::from(status).cast_unsigned(), 0, 0, 0, 0, 0])?;
-        Ok(ShadowState::Exiting(task.resume(Resume::Cont, 0)?))
-    }
-
     /// Makes every process of the family exit with `status`. Used when the bodies are lost without reporting an exit.
     pub fn exit_all(&mut self, status: i32) {
         // A thread that fails to stop is killed when the warden exits.
         let _ = self.recall();
         let leaders: Vec<u32> = self.processes.keys().copied().collect();
         for tid in leaders {
-            let Some(mut thread) = self.threads.remove(&tid) else { continue };
-            if let ShadowState::Parked(task) = std::mem::replace(&mut thread.state, ShadowState::Lost) {
-                thread.state = self.exit(task, libc::SYS_exit_group, status).unwrap_or(ShadowState::Lost);
+            if let Some(thread) = self.threads.get_mut(&tid) {
+                // A thread that is not parked or has died is left as lost.
+                let _ = thread.shadow.exit(libc::SYS_exit_group, status);
             }
-            self.threads.insert(tid, thread);
         }
     }
 
     /// Kills the deputy with the signal that killed the body, without a core dump of the deputy.
-    pub(super) fn kill_with_signal(
+    pub(in crate::deputy) fn kill_with_signal(
         &mut self,
-        tid: u32,
         thread: &mut Thread,
-        task: Stopped,
         number: i32,
-    ) -> Result<ShadowState, TraceError> {
-        thread.is_dying = true;
-        let memory = self.processes.get(&thread.pid).and_then(|home| home.memory.try_clone().ok());
+    ) -> Result<(), TraceError> {
+        let (tid, task) = (thread.shadow.tid, thread.shadow.take_parked()?);
+        thread.shadow.is_dying = true;
+        let memory = self.processes.get(&thread.pid).and_then(|process| process.memory.file.try_clone().ok());
         let memory = memory.ok_or(TraceError::Died(tid))?;
-        let remote = Remote::trapping(&self.waiter, task, self.reserved_region.code())?;
-        let mut injector = Injector { remote, memory, reserved_region: self.reserved_region };
-        let _ = injector.set_action(number, SignalAction::default());
+        let remote = self.tracer.remote(task)?;
+        let mut restorer = Restorer { remote, memory, reserved_region: self.tracer.reserved_region };
+        let _ = restorer.set_action(number, SignalAction::default());
         let no_core = [libc::PR_SET_DUMPABLE as u64, 0, 0, 0, 0, 0];
-        let _ = injector.remote.call(libc::SYS_prctl, no_core)?;
-        let task = injector.remote.release()?;
+        let _ = restorer.remote.call(libc::SYS_prctl, no_core)?;
+        let task = restorer.remote.release()?;
         task.set_mask(0)?;
-        self.prepare_syscall(&task, libc::SYS_pause, [0; 6])?;
+        self.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6])?;
         let running = task.resume(Resume::Cont, 0)?;
         // Forget the handler, so that the signal-delivery-stop is treated as a default action and home's kernel kills
         // the process.
-        if let Some(home) = self.processes.get_mut(&thread.pid) {
-            home.actions.remove(&number);
+        if let Some(process) = self.processes.get_mut(&thread.pid) {
+            process.actions.remove(&number);
         }
         let _ = signal::tgkill(thread.pid, tid, number);
-        Ok(ShadowState::Idle(running))
+        thread.shadow.state = ShadowState::Idle(running);
+        Ok(())
     }
 }

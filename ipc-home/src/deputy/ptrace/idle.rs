@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 use machine::sys::ptrace::Resume;
 use migration::process::tracee::Stopped;
 
-use super::Deputy;
-use super::state::{ShadowState, Thread};
+use super::{Shadow, ShadowState};
+use crate::deputy::Deputy;
+use crate::deputy::state::Thread;
 
 impl Deputy {
     /// Does periodic work: makes long-parked threads idle, expires calls and frees memory. Returns when to call it
     /// again.
     pub fn run_timers(&mut self, now: Instant) -> Option<Instant> {
-        if self.recalled {
+        if self.is_recalled {
             return None;
         }
         let mut next = self.free_some(now).into_iter().chain(self.expire_calls(now)).min();
@@ -21,9 +22,9 @@ impl Deputy {
             .threads
             .iter()
             .filter(|(_, thread)| {
-                matches!(thread.state, ShadowState::Parked(_)) && thread.can_forward_signals()
+                matches!(thread.shadow.state, ShadowState::Parked(_)) && thread.signals.has_capacity()
             })
-            .map(|(tid, thread)| (*tid, thread.parked_at + IDLE_AFTER))
+            .map(|(tid, thread)| (*tid, thread.shadow.parked_at + IDLE_AFTER))
             .collect();
         for (tid, due) in parked {
             if due <= now {
@@ -37,16 +38,18 @@ impl Deputy {
 
     pub(super) fn make_idle(&mut self, tid: u32) {
         let Some(mut thread) = self.threads.remove(&tid) else { return };
-        if let ShadowState::Parked(task) = std::mem::replace(&mut thread.state, ShadowState::Lost) {
-            thread.state = self.start_pause(&thread, task);
+        if let ShadowState::Parked(task) = thread.shadow.take_state() {
+            thread.shadow.state = thread.shadow.start_pause(task);
         }
         self.threads.insert(tid, thread);
     }
+}
 
-    pub(super) fn start_pause(&self, thread: &Thread, task: Stopped) -> ShadowState {
-        let started = self.prepare_syscall(&task, libc::SYS_pause, [0; 6]);
+impl Shadow {
+    pub(super) fn start_pause(&self, task: Stopped) -> ShadowState {
+        let started = self.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6]);
         started
-            .and_then(|()| task.set_mask(thread.mask))
+            .and_then(|()| task.set_mask(self.mask))
             .and_then(|()| task.resume(Resume::Cont, 0))
             .map_or(ShadowState::Lost, ShadowState::Idle)
     }
@@ -56,7 +59,7 @@ impl Deputy {
 pub(super) fn resume_idle(thread: &mut Thread, task: Stopped, signal: i32) -> ShadowState {
     match task.resume(Resume::Cont, signal) {
         Ok(task) => {
-            thread.wake_requested = !thread.queue.is_empty() && task.interrupt().is_ok();
+            thread.shadow.wake_requested = !thread.calls.queue.is_empty() && task.interrupt().is_ok();
             ShadowState::Idle(task)
         }
         Err(_) => ShadowState::Lost,

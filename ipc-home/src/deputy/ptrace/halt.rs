@@ -5,9 +5,10 @@ use machine::sys::wait::Event;
 use migration::process::call_site::restart_spurious_eintr;
 use migration::process::tracee::{Running, Stopped, TraceError, Waiter};
 
-use super::Deputy;
-use super::state::{ShadowState, Thread};
-use super::work::{Call, Work};
+use super::ShadowState;
+use crate::deputy::Deputy;
+use crate::deputy::state::Thread;
+use crate::deputy::work::Call;
 
 impl Deputy {
     /// Runs `work` on a stopped thread of the process. If the thread was in a call, the call resumes transparently
@@ -48,8 +49,9 @@ impl Deputy {
     /// Returns the threads of a process that are not exiting, those that are cheapest to stop first.
     fn stop_candidates(&self, pid: u32) -> Vec<u32> {
         let process_threads = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
-        let mut candidates: Vec<(u8, u32)> =
-            process_threads.filter_map(|(tid, thread)| Some((stop_cost(&thread.state)?, *tid))).collect();
+        let mut candidates: Vec<(u8, u32)> = process_threads
+            .filter_map(|(tid, thread)| Some((stop_cost(&thread.shadow.state)?, *tid)))
+            .collect();
         candidates.sort_unstable();
         candidates.into_iter().map(|(_, tid)| tid).collect()
     }
@@ -62,15 +64,15 @@ impl Deputy {
         work: impl FnOnce(Stopped) -> Result<Stopped, E>,
     ) -> Result<(), E> {
         let tid = task.tid();
-        let (task, done) = with_saved_state(&self.waiter, task, work);
-        if thread.job_stopped || (thread.aborting_call && call.is_some()) {
+        let (task, done) = with_saved_state(&self.tracer.waiter, task, work);
+        if thread.signals.job_stopped || (thread.shadow.aborting_call && call.is_some()) {
             // Injection ended the thread's previous stop, so make the kernel report it again. This fails only if the
             // thread is dead.
             let _ = ptrace::interrupt(tid);
         }
-        thread.state = match (task, call) {
+        thread.shadow.state = match (task, call) {
             (None, _) => ShadowState::Lost,
-            (Some(task), None) => thread.park(task),
+            (Some(task), None) => thread.shadow.park(task),
             (Some(task), Some(mut call)) => {
                 call.record_deadline(thread.pid);
                 task.resume(Resume::Cont, 0)
@@ -88,13 +90,13 @@ impl Deputy {
     /// Fails if the thread does not stop in time. Retrying is pointless, and the warden is blocked while it waits.
     fn take_halted(&mut self, tid: u32) -> Result<Option<(Thread, Stopped, Option<Call>)>, TraceError> {
         let Some(mut thread) = self.threads.remove(&tid) else { return Ok(None) };
-        let state = std::mem::replace(&mut thread.state, ShadowState::Lost);
+        let state = thread.shadow.take_state();
         let (state, timeout_error) = match self.halt(&mut thread, state) {
             HaltOutcome::Stopped(task, call) => return Ok(Some((thread, task, call))),
             HaltOutcome::OtherEvent(state) => (state, None),
             HaltOutcome::TimedOut(state, error) => (state, Some(error)),
         };
-        thread.state = state;
+        thread.shadow.state = state;
         self.threads.insert(tid, thread);
         self.start_next_work(tid);
         timeout_error.map_or(Ok(None), Err)
@@ -111,18 +113,18 @@ impl Deputy {
             ShadowState::Idle(task) => (task, None),
             ShadowState::Calling(task, call) => (task, Some(call)),
         };
-        match self.interrupt_and_wait(&task) {
+        match self.tracer.interrupt_and_wait(&task) {
             // This stop was requested in order to abort the thread's call.
             Ok(Event::Stop(libc::SIGTRAP))
-                if thread.aborting_call
+                if thread.shadow.aborting_call
                     && let Some(call) = call =>
             {
                 HaltOutcome::OtherEvent(self.complete_call(thread, task.stopped(), call))
             }
             Ok(event @ Event::Stop(_)) => {
-                thread.wake_requested = false;
+                thread.shadow.wake_requested = false;
                 let task = task.stopped();
-                self.update_job_control(thread, task.tid(), event);
+                self.update_job_control(thread, event);
                 HaltOutcome::Stopped(task, call)
             }
             Ok(event) => HaltOutcome::OtherEvent(self.on_stop(thread, task.stopped(), call, event)),
@@ -135,38 +137,14 @@ impl Deputy {
         }
     }
 
-    /// Interrupts a thread and returns the event with which it stopped. If it dies, its exit is reported later. If it
-    /// does not stop in time, it keeps running and its stop is handled later as a normal event.
-    pub(super) fn interrupt_and_wait(&self, task: &Running) -> Result<Event, TraceError> {
-        task.interrupt()?;
-        let event = self.waiter.wait_event(task)?;
-        let stopped = Running::attached(task.tid()).stopped();
-        if self.has_trap_pending(&stopped, event) {
-            let running = stopped.resume(Resume::Cont, 0)?;
-            return self.waiter.wait_event(&running);
-        }
-        Ok(event)
-    }
-
     /// Updates the job control state from a requested stop, which shows up as a group-stop while the process is stopped
     /// and as SIGTRAP after SIGCONT.
-    pub(super) fn update_job_control(&mut self, thread: &mut Thread, tid: u32, stop: Event) {
+    pub(super) fn update_job_control(&mut self, thread: &mut Thread, stop: Event) {
         match stop {
-            Event::Stop(libc::SIGTRAP) => thread.on_continued(&mut self.effects, tid),
-            Event::Stop(_) => self.stopped_by_job_control(thread, tid),
+            Event::Stop(libc::SIGTRAP) => thread.signals.on_continued(&mut self.effects),
+            Event::Stop(_) => self.stopped_by_job_control(thread),
             _ => {}
         }
-    }
-
-    /// Describes the state and queued work of each thread, for logs.
-    #[must_use]
-    pub fn states(&self) -> Vec<String> {
-        let all = self.threads.iter();
-        all.map(|(tid, thread)| {
-            let queue: Vec<_> = thread.queue.iter().map(Work::name).collect();
-            format!("thread {tid} of process {}: {}, queued: {queue:?}", thread.pid, thread.state.name())
-        })
-        .collect()
     }
 }
 
@@ -185,14 +163,6 @@ pub(super) fn still_running(error: TraceError, task: Running, call: Option<Call>
         (TraceError::Died(_), _) => ShadowState::Lost,
         (_, None) => ShadowState::Idle(task),
         (_, Some(call)) => ShadowState::Calling(task, call),
-    }
-}
-
-impl Deputy {
-    /// Returns whether a requested stop came between the `int3` after a call and its SIGTRAP. That trap must be
-    /// consumed before anything else runs in the thread, or it would be mistaken for the end of the next call.
-    pub(super) fn has_trap_pending(&self, task: &Stopped, event: Event) -> bool {
-        event == Event::Stop(libc::SIGTRAP) && self.has_finished_call(task)
     }
 }
 

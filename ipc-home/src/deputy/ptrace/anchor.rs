@@ -4,39 +4,41 @@
 //! the family comes home, the shadow thread becomes the program's thread again and keeps that block, so its pointers
 //! must be valid in the program.
 
+use std::ops::Range;
+
 use machine::sys::{Errno, procvm};
-use migration::process::remote::Remote;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Stopped, TraceError};
 use migration::travel::pages::PAGE;
 
-use super::Deputy;
-use super::state::Thread;
+use super::{DeputyMemory, Tracer};
 use crate::syscall::marshal::{Anchor, PlacedCall};
 
-impl Deputy {
+impl DeputyMemory {
+    /// Records that the deputy is about to unmap a range, with any anchor pages in it.
+    pub(crate) fn forget_anchor_pages(&mut self, range: &Range<u64>) {
+        self.anchor_pages.retain(|page| !range.contains(page));
+    }
+
     /// Copies the call's anchored buffer to the program's address. If that is impossible, the buffer stays in the slot,
     /// and an interrupted call then restarts with its full timeout.
     pub(super) fn place_anchor(
         &mut self,
-        thread: &Thread,
+        tracer: &Tracer,
         task: Stopped,
         placed: &mut PlacedCall,
     ) -> Result<(Stopped, Option<Anchor>), TraceError> {
         let Some(anchor) = placed.anchor else { return Ok((task, None)) };
-        let Some(range) = anchor_pages(anchor, self.reserved_region) else { return Ok((task, None)) };
-        let Some(home) = self.processes.get(&thread.pid) else { return Ok((task, None)) };
-        let new_pages: Vec<u64> = range.filter(|page| !home.anchored.contains(page)).collect();
-        if new_pages.iter().any(|page| home.freeing.overlaps(&(*page..*page + PAGE))) {
+        let Some(range) = anchor_pages(anchor, tracer.reserved_region) else { return Ok((task, None)) };
+        let new_pages: Vec<u64> = range.filter(|page| !self.anchor_pages.contains(page)).collect();
+        if new_pages.iter().any(|page| self.freeing.overlaps(&(*page..*page + PAGE))) {
             return Ok((task, None));
         }
-        if home.anchored.len() + new_pages.len() > PAGES_MAX {
+        if self.anchor_pages.len() + new_pages.len() > PAGES_MAX {
             return Ok((task, None));
         }
-        let task = if new_pages.is_empty() { task } else { self.map_pages(task, &new_pages)? };
-        if let Some(home) = self.processes.get_mut(&thread.pid) {
-            home.anchored.extend(new_pages);
-        }
+        let task = if new_pages.is_empty() { task } else { map_pages(tracer, task, &new_pages)? };
+        self.anchor_pages.extend(new_pages);
         let (start, end) = (anchor.offset as usize, (anchor.offset + anchor.len) as usize);
         // An output buffer lies past the end of the input bytes, so it has no initial content.
         let content = placed.bytes.get(start..end).map_or_else(|| vec![0; end - start], <[u8]>::to_vec);
@@ -46,26 +48,26 @@ impl Deputy {
         placed.args[usize::from(anchor.arg)] = anchor.addr;
         Ok((task, Some(anchor)))
     }
+}
 
-    /// Maps the given pages in the deputy. Pages that are already mapped are used as they are.
-    fn map_pages(&self, task: Stopped, pages: &[u64]) -> Result<Stopped, TraceError> {
-        let mask = task.mask()?;
-        let mut remote = Remote::trapping(&self.waiter, task, self.reserved_region.code())?;
-        let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
-        let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
-        for page in pages {
-            match remote.call(libc::SYS_mmap, [*page, PAGE, protection, flags, u64::MAX, 0])? {
-                Ok(_) | Err(Errno(libc::EEXIST)) => {}
-                // The caller's write to the page will fail too, which it handles.
-                Err(errno) => {
-                    tracing::debug!(page, %errno, "cannot map an anchor page at the program's address")
-                }
+/// Maps the given pages in the deputy. Pages that are already mapped are used as they are.
+fn map_pages(tracer: &Tracer, task: Stopped, pages: &[u64]) -> Result<Stopped, TraceError> {
+    let mask = task.mask()?;
+    let mut remote = tracer.remote(task)?;
+    let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
+    let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
+    for page in pages {
+        match remote.call(libc::SYS_mmap, [*page, PAGE, protection, flags, u64::MAX, 0])? {
+            Ok(_) | Err(Errno(libc::EEXIST)) => {}
+            // The caller's write to the page will fail too, which it handles.
+            Err(errno) => {
+                tracing::debug!(page, %errno, "cannot map an anchor page at the program's address")
             }
         }
-        let task = remote.release()?;
-        task.set_mask(mask)?;
-        Ok(task)
     }
+    let task = remote.release()?;
+    task.set_mask(mask)?;
+    Ok(task)
 }
 
 /// Returns the pages that hold the anchored buffer, or `None` if they are outside user space or in the reserved region.

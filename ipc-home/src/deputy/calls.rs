@@ -1,0 +1,166 @@
+//! The calls of one body thread: the queue of those that wait, and the reply cache that makes each execute at most once.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use handoff::replies::{CallStatus, ReplyCache};
+use machine::sys::ptrace::RESTART_ALWAYS;
+use migration::process::deadline::Deadline;
+
+use super::state::{Effect, Effects};
+use super::work::Work;
+use crate::protocol::{FileClass, ToBody};
+
+/// The queued work and the last reply of one thread.
+#[derive(Debug)]
+pub(super) struct Calls {
+    pub(super) tid: u32,
+    pub(super) queue: VecDeque<Work>,
+    /// The last reply, for a body thread that resends its call.
+    replies: ReplyCache<(ToBody, Bytes)>,
+    /// Sequence number of a queued call that the body sent before it acknowledged a signal.
+    pub(super) crossed_call: Option<u64>,
+    /// The deadline of the call that the last freeze or recall has interrupted, until the next call.
+    pub(super) deadline: Option<Deadline>,
+}
+
+impl Calls {
+    pub(super) fn new(tid: u32) -> Calls {
+        Calls {
+            tid,
+            queue: VecDeque::new(),
+            replies: ReplyCache::default(),
+            crossed_call: None,
+            deadline: None,
+        }
+    }
+
+    /// Registers the arrival of a call and returns whether it must be executed. A call that was already answered gets
+    /// the same reply again.
+    pub(super) fn admit(&mut self, effects: &mut Effects, seq: u64, is_in_progress: bool) -> bool {
+        let tid = self.tid;
+        match self.replies.on_call(seq, is_in_progress) {
+            CallStatus::New => return true,
+            CallStatus::InProgress => {}
+            CallStatus::Answered((message, tail)) => {
+                effects.push_back(Effect::Send { tid, message: message.clone(), tail: tail.clone() });
+            }
+            CallStatus::Stale => tracing::warn!(tid, seq, "ignoring a call with a stale sequence number"),
+        }
+        false
+    }
+
+    /// Appends work to the queue. Updates are coalesced and the queue is bounded, because a program can change its
+    /// signal actions faster than home applies them, and the guest is not trusted.
+    pub(super) fn enqueue(&mut self, work: Work) {
+        let after_last_call = self.queue.iter().rposition(Work::is_call).map_or(0, |at| at + 1);
+        let replaced = (after_last_call..self.queue.len()).find(|at| self.queue[*at].is_replaced_by(&work));
+        match replaced {
+            Some(at) => self.queue[at] = work,
+            None if self.queue.len() < QUEUE_MAX => self.queue.push_back(work),
+            None => tracing::warn!(
+                work = work.name(),
+                "a shadow thread's work queue is full; dropping the work item"
+            ),
+        }
+    }
+
+    /// Returns the sequence numbers of the queued calls.
+    pub(super) fn queued(&self) -> Vec<u64> {
+        self.queue
+            .iter()
+            .filter_map(|work| match work {
+                Work::Call { seq, .. } | Work::MapFile { seq, .. } | Work::Exec { seq, .. } => Some(*seq),
+                _ => None,
+            })
+            .collect()
+    }
+
+    pub(super) fn is_queued(&self, seq: u64) -> bool {
+        self.queue.iter().filter_map(Work::call).any(|call| call.seq == seq)
+    }
+
+    /// Records that the last queued call, if any, was sent before the body received a forwarded signal.
+    pub(super) fn mark_last_as_crossed(&mut self) {
+        self.crossed_call = self.queue.iter().rev().find_map(Work::call).map(|call| call.seq);
+    }
+
+    /// Removes a call from the queue and replies that it must be restarted.
+    pub(super) fn cancel(&mut self, effects: &mut Effects, seq: u64) {
+        self.queue.retain(|work| work.call().is_none_or(|call| call.seq != seq));
+        self.reply_restart(effects, seq);
+    }
+
+    /// Sends the cached reply to a call again. Returns false if there is none.
+    pub(super) fn resend_reply(&self, effects: &mut Effects, seq: u64) -> bool {
+        let Some((message, tail)) = self.replies.get(seq).cloned() else { return false };
+        effects.push_back(Effect::Send { tid: self.tid, message, tail });
+        true
+    }
+
+    /// Replies with the result of a call and its output buffers.
+    pub(super) fn reply(
+        &mut self,
+        effects: &mut Effects,
+        seq: u64,
+        result: i64,
+        file: FileClass,
+        tail: Bytes,
+    ) {
+        self.store_and_send(effects, seq, ToBody::Return { seq, result, file }, tail);
+    }
+
+    /// Replies that a call fails with this positive errno.
+    pub(super) fn reply_error(&mut self, effects: &mut Effects, seq: u64, errno: i32) {
+        self.reply(effects, seq, -i64::from(errno), FileClass::Other, Bytes::new());
+    }
+
+    /// Replies that a call was not executed and must be restarted. After a recall, its thread does that at home. If the
+    /// recall is cancelled, the body may resend the call with the same sequence number before this reply arrives. It then
+    /// gets this cached reply instead of an execution, because it will act on the reply and issue the call again.
+    pub(super) fn reply_restart(&mut self, effects: &mut Effects, seq: u64) {
+        self.reply(effects, seq, RESTART_ALWAYS, FileClass::Other, Bytes::new());
+    }
+
+    /// Replies that the call must be made by the program itself at home. The thread waits until the family has come
+    /// home.
+    pub(super) fn reply_come_home(&mut self, effects: &mut Effects, seq: u64) {
+        self.store_and_send(effects, seq, ToBody::ComeHome { seq }, Bytes::new());
+    }
+
+    fn store_and_send(&mut self, effects: &mut Effects, seq: u64, message: ToBody, tail: Bytes) {
+        self.replies.store(seq, (message.clone(), tail.clone()));
+        effects.push_back(Effect::Send { tid: self.tid, message, tail });
+    }
+}
+
+/// Maximum length of a work queue. It has space for a call, all mask and action updates before and after it, and some
+/// exits.
+const QUEUE_MAX: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use migration::travel::image::SignalAction;
+
+    use super::*;
+
+    #[test]
+    fn the_work_queue_is_bounded() {
+        let action = |handler| SignalAction { handler, ..SignalAction::default() };
+        let mut calls = Calls::new(7);
+        for round in 0..10_000 {
+            calls.enqueue(Work::Mask(round));
+            calls.enqueue(Work::Action(10, action(round)));
+            calls.enqueue(Work::Action(12, action(round)));
+        }
+        assert_eq!(calls.queue.len(), 3);
+        assert!(matches!(calls.queue[0], Work::Mask(9_999)));
+        assert!(matches!(&calls.queue[2], Work::Action(12, last) if last.handler == 9_999));
+        calls.enqueue(Work::MapFile { seq: 1, args: [0; 6] });
+        // An update queued before a call is not replaced by one queued after it.
+        calls.enqueue(Work::Mask(1));
+        assert_eq!(calls.queue.len(), 5);
+        (0..10_000).for_each(|seq| calls.enqueue(Work::MapFile { seq, args: [0; 6] }));
+        assert_eq!(calls.queue.len(), QUEUE_MAX);
+    }
+}

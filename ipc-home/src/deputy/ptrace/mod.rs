@@ -1,0 +1,145 @@
+//! Executes calls in shadow threads, which the warden controls with ptrace.
+//!
+//! A shadow thread runs only homing's code in the reserved region: a `syscall` instruction followed by `int3`. Without a
+//! call it is either *parked*, in a ptrace stop from which a call starts at once, or *idle*, asleep in pause(2).
+//!
+//! ```text
+//! Parked ── work ──▶ Calling ── int3 after the call ──▶ Parked
+//! Calling ── signal with a handler ──▶ send Signal, then Return ──▶ Parked
+//! Parked ── 2 ms without work ──▶ Idle ── work: interrupt and stop ──▶ Parked
+//! ```
+//! A parked thread receives no signals, because the kernel does not wake a stopped tracee. A thread without work
+//! therefore idles with the body's signal mask, where home's kernel delivers signals to it as usual.
+//!
+//! Each thread has a *slot*, its part of the reserved region for the buffers of its calls. An [*anchor*](anchor) is a
+//! buffer that is placed at the program's own address instead.
+
+mod anchor;
+mod clones;
+mod deadlines;
+mod events;
+mod exit;
+mod freeing;
+mod halt;
+mod idle;
+mod maps_file;
+mod recall;
+mod shadow;
+mod signals;
+mod slots;
+mod transitions;
+
+pub(super) use clones::deputy_clone_flags;
+pub use idle::IDLE_AFTER;
+pub(super) use shadow::Shadow;
+
+use std::collections::BTreeSet;
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::rc::Rc;
+
+use machine::sys::ptrace::{NO_CALL, Registers, Resume};
+use machine::sys::wait::Event;
+use migration::leave::unused::UnusedMemory;
+use migration::process::call_site::TRAP_BYTES;
+use migration::process::remote::Remote;
+use migration::process::reserved_region::ReservedRegion;
+use migration::process::tracee::{Running, Stopped, TraceError, Waiter};
+
+use freeing::Freeing;
+use shadow::ShadowState;
+use slots::Slots;
+
+/// Makes the traced threads of one family run the code in its reserved region.
+#[derive(Clone, Debug)]
+pub(crate) struct Tracer {
+    pub(super) reserved_region: ReservedRegion,
+    pub(super) waiter: Rc<Waiter>,
+}
+
+impl Tracer {
+    /// Prepares a stopped thread for injected calls, each of which blocks the warden until it returns.
+    fn remote(&self, task: Stopped) -> Result<Remote<'_>, TraceError> {
+        Remote::trapping(&self.waiter, task, self.reserved_region.code())
+    }
+
+    /// Sets the registers so that the thread executes system call `nr` when it is resumed.
+    fn prepare_syscall(&self, task: &Stopped, nr: i64, args: [u64; 6]) -> Result<(), TraceError> {
+        self.prepare_syscall_from(&task.registers()?, task, nr, args)
+    }
+
+    /// Like `prepare_syscall`, but takes the other registers from `base` instead of reading them.
+    fn prepare_syscall_from(
+        &self,
+        base: &Registers,
+        task: &Stopped,
+        nr: i64,
+        args: [u64; 6],
+    ) -> Result<(), TraceError> {
+        let [rdi, rsi, rdx, r10, r8, r9] = args;
+        let rax = nr.cast_unsigned();
+        let rip = self.reserved_region.code();
+        task.set_registers(&Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..*base })
+    }
+
+    /// Interrupts a thread and returns the event with which it stopped. If it dies, its exit is reported later. If it
+    /// does not stop in time, it keeps running and its stop is handled later as a normal event.
+    fn interrupt_and_wait(&self, task: &Running) -> Result<Event, TraceError> {
+        task.interrupt()?;
+        let event = self.waiter.wait_event(task)?;
+        let stopped = Running::attached(task.tid()).stopped();
+        if self.has_trap_pending(&stopped, event) {
+            let running = stopped.resume(Resume::Cont, 0)?;
+            return self.waiter.wait_event(&running);
+        }
+        Ok(event)
+    }
+
+    /// Returns whether a requested stop came between the `int3` after a call and its SIGTRAP. That trap must be
+    /// consumed before anything else runs in the thread, or it would be mistaken for the end of the next call.
+    fn has_trap_pending(&self, task: &Stopped, event: Event) -> bool {
+        event == Event::Stop(libc::SIGTRAP)
+            && task.registers().is_ok_and(|registers| self.is_at_call_end(&registers))
+    }
+
+    fn is_at_call_end(&self, registers: &Registers) -> bool {
+        registers.rip == self.reserved_region.code() + TRAP_BYTES
+    }
+}
+
+/// The address space of one deputy.
+#[derive(Debug)]
+pub(crate) struct DeputyMemory {
+    /// `/proc/PID/mem`.
+    file: File,
+    slots: Slots,
+    /// Pages that the deputy has mapped at the program's own addresses for anchors.
+    anchor_pages: BTreeSet<u64>,
+    /// Memory that has migrated with the body and is still to be freed here.
+    freeing: Freeing,
+}
+
+impl DeputyMemory {
+    /// Opens the memory of a process that has just become a deputy with this many threads.
+    pub(super) fn open(pid: u32, threads: u32, unused: UnusedMemory) -> io::Result<DeputyMemory> {
+        Ok(DeputyMemory {
+            file: OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?,
+            slots: Slots::with_used(threads),
+            anchor_pages: BTreeSet::new(),
+            freeing: Freeing::new(unused),
+        })
+    }
+
+    /// Opens the memory of a child that the thread with slot `parent_slot` has forked.
+    fn after_fork(&self, child: u32, parent_slot: u32) -> io::Result<DeputyMemory> {
+        // The child did not inherit any of the memory that its parent has yet to free.
+        let empty = DeputyMemory::open(child, 0, UnusedMemory::default())?;
+        Ok(DeputyMemory {
+            slots: self.slots.after_fork(parent_slot),
+            anchor_pages: self.anchor_pages.clone(),
+            ..empty
+        })
+    }
+}
+
+const INTERRUPTED: i64 = -(libc::EINTR as i64);

@@ -1,0 +1,144 @@
+//! Stops a family's shadow threads when it comes home, so that they can become the program's threads again.
+
+use machine::sys::ptrace::{RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
+use machine::sys::wait::Event;
+use migration::leave::deputize::ShadowThread;
+use migration::process::tracee::{Stopped, TraceError};
+
+use super::halt::still_running;
+use super::{INTERRUPTED, ShadowState};
+use crate::deputy::Deputy;
+use crate::deputy::state::Thread;
+use crate::deputy::work::Call;
+use crate::syscall::at_home::may_fail_with_eintr_on_stop;
+use crate::syscall::marshal::PlacedCall;
+use crate::syscall::rest::{has_pointer, needs_memory};
+
+impl Deputy {
+    /// Ends every call in progress, with its result if it has completed and otherwise with the kernel's restart code.
+    /// From now on no call is executed and no signal is forwarded.
+    ///
+    /// The bodies must already be frozen.
+    ///
+    /// # Errors
+    /// Fails if a thread does not stop.
+    pub fn recall(&mut self) -> Result<(), TraceError> {
+        self.is_recalled = true;
+        let tids: Vec<u32> = self.threads.keys().copied().collect();
+        let mut failure = None;
+        for tid in tids {
+            match self.recall_thread(tid) {
+                // A dead thread's exit is reported separately, and it has no state to restore.
+                Ok(()) | Err(TraceError::Died(_)) => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Describes the shadow threads that are not parked after a recall, because an operation timed out. They cannot be
+    /// released yet.
+    #[must_use]
+    pub fn unavailable_threads(&self) -> Vec<String> {
+        let unavailable =
+            self.threads.iter().filter(|(_, thread)| !matches!(thread.shadow.state, ShadowState::Parked(_)));
+        unavailable.map(|(tid, thread)| thread.describe(*tid)).collect()
+    }
+
+    /// Hands the parked threads of a process over to the caller, the leader first.
+    pub fn take_threads(&mut self, pid: u32) -> Vec<ShadowThread> {
+        let mut shadows = Vec::new();
+        for (tid, thread) in self.threads.iter_mut().filter(|(_, thread)| thread.pid == pid) {
+            if let ShadowState::Parked(task) = thread.shadow.take_state() {
+                shadows.push(ShadowThread { tid: *tid, task });
+            }
+        }
+        shadows.sort_by_key(|shadow| (shadow.tid != pid, shadow.tid));
+        shadows
+    }
+
+    fn recall_thread(&mut self, tid: u32) -> Result<(), TraceError> {
+        let Some(mut thread) = self.threads.remove(&tid) else { return Ok(()) };
+        let queued = thread.calls.queued();
+        tracing::debug!(tid, ?queued, state = thread.shadow.state_name(), "recalling a shadow thread");
+        let mut failure = None;
+        let state = match thread.shadow.take_state() {
+            ShadowState::Parked(task) => {
+                queued.into_iter().for_each(|seq| thread.calls.reply_restart(&mut self.effects, seq));
+                ShadowState::Parked(task)
+            }
+            ShadowState::Idle(task) => match self.tracer.interrupt_and_wait(&task) {
+                Ok(Event::Exec) => self.on_exec(&thread, tid),
+                Ok(event) => {
+                    let task = task.stopped();
+                    self.update_job_control(&mut thread, event);
+                    self.hold_if_signal(&task, event);
+                    queued.into_iter().for_each(|seq| thread.calls.reply_restart(&mut self.effects, seq));
+                    thread.shadow.park(task)
+                }
+                Err(error) => {
+                    failure = Some(error);
+                    still_running(error, task, None)
+                }
+            },
+            ShadowState::Calling(task, call) => match self.tracer.interrupt_and_wait(&task) {
+                Ok(Event::Exec) => self.on_exec(&thread, tid),
+                Ok(event) => {
+                    let task = task.stopped();
+                    self.update_job_control(&mut thread, event);
+                    let state = self.end_call(&mut thread, task, call, event);
+                    queued.into_iter().for_each(|seq| thread.calls.reply_restart(&mut self.effects, seq));
+                    state
+                }
+                Err(error) => {
+                    failure = Some(error);
+                    still_running(error, task, Some(call))
+                }
+            },
+            ending @ (ShadowState::Exiting(_) | ShadowState::Lost) => ending,
+        };
+        thread.shadow.state = state;
+        self.threads.insert(tid, thread);
+        self.start_next_work(tid);
+        failure.map_or(Ok(()), Err)
+    }
+
+    fn end_call(&mut self, thread: &mut Thread, task: Stopped, mut call: Call, event: Event) -> ShadowState {
+        if event != Event::Signal(libc::SIGTRAP) {
+            call.record_deadline(thread.pid);
+            thread.calls.deadline = call.deadline.filter(|_| !call.has_expired);
+            self.hold_if_signal(&task, event);
+            if make_restartable_at_home(&task, &call).is_err() {
+                return ShadowState::Lost;
+            }
+        }
+        self.complete_call(thread, task, call)
+    }
+
+    /// If the thread stopped for delivery of a signal, holds the signal for the program at home, whether or not it has
+    /// a handler.
+    fn hold_if_signal(&mut self, task: &Stopped, event: Event) {
+        if matches!(event, Event::Signal(_))
+            && let Ok(info) = task.signal_info()
+        {
+            self.held_signals.entry(task.tid()).or_default().push(info.0.to_vec());
+        }
+    }
+}
+
+/// Adjusts the result of an interrupted call so that the program can restart it itself at home.
+fn make_restartable_at_home(task: &Stopped, call: &Call) -> Result<(), TraceError> {
+    let registers = task.registers()?;
+    let points_to_slot =
+        |placed: &PlacedCall| call.anchor.is_none() && has_pointer(call.nr.into(), &placed.args);
+    let restart_code = match registers.rax.cast_signed() {
+        // Only the recall interrupted the call. If a signal is delivered after all, it still fails with EINTR.
+        INTERRUPTED if may_fail_with_eintr_on_stop(u64::from(call.nr)) => RESTART_WITHOUT_HANDLER,
+        // The restart block points to a call buffer that is about to be unmapped.
+        RESTART_BLOCK if needs_memory(call.nr.into()) && call.placed.as_ref().is_some_and(points_to_slot) => {
+            RESTART_WITHOUT_HANDLER
+        }
+        _ => return Ok(()),
+    };
+    task.set_registers(&Registers { rax: restart_code.cast_unsigned(), ..registers })
+}

@@ -1,0 +1,226 @@
+//! One shadow thread: its ptrace state, and the [`Executor`] that runs calls in it.
+
+use std::time::Instant;
+
+use machine::sys::ptrace::{Registers, Resume};
+use machine::sys::{Errno, procvm};
+use migration::leave::deputize::map_slot;
+use migration::process::tracee::{Running, Stopped, TraceError};
+
+use super::Tracer;
+use crate::deputy::execute::{AuthorizedCall, Executor};
+use crate::deputy::state::Process;
+use crate::deputy::work::Call;
+use crate::protocol::Attempt;
+
+/// The state of a shadow thread.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost every forwarded call an allocation")]
+pub(super) enum ShadowState {
+    /// In a ptrace stop at homing's injected code, ready for work.
+    Parked(Stopped),
+    /// Sleeping in pause(2), where it can receive signals.
+    Idle(Running),
+    /// Executing a call.
+    Calling(Running, Call),
+    /// Executing exit(2). A stop that was requested earlier must not hold it up.
+    Exiting(Running),
+    /// Dead, dying or unresponsive. Its next event is reported separately.
+    Lost,
+}
+
+/// A shadow thread.
+#[derive(Debug)]
+pub(crate) struct Shadow {
+    pub(super) tracer: Tracer,
+    pub(super) tid: u32,
+    pub(super) state: ShadowState,
+    /// Index of the thread's slot, which is mapped on first use.
+    pub(super) slot: u32,
+    pub(super) slot_mapped: bool,
+    /// The body thread's signal mask.
+    pub(crate) mask: u64,
+    /// Cached registers that no call changes, such as the segment registers. Read before the first call.
+    base_registers: Option<Registers>,
+    /// The thread has made no call since the freeze, so the restart block of the interrupted call is still valid.
+    has_restart_block: bool,
+    /// The body was killed by a signal, and the deputy is being killed by the same one.
+    pub(super) is_dying: bool,
+    /// The idle thread has been interrupted because it has work.
+    pub(super) wake_requested: bool,
+    /// The thread has been interrupted in order to abort its call.
+    pub(super) aborting_call: bool,
+    pub(super) parked_at: Instant,
+}
+
+impl Shadow {
+    pub(super) fn new(tracer: Tracer, tid: u32, slot: u32, mask: u64, state: ShadowState) -> Shadow {
+        Shadow {
+            tracer,
+            tid,
+            state,
+            slot,
+            slot_mapped: true,
+            mask,
+            base_registers: None,
+            has_restart_block: false,
+            is_dying: false,
+            wake_requested: false,
+            aborting_call: false,
+            parked_at: Instant::now(),
+        }
+    }
+
+    /// Takes over a thread of the program that was frozen for its migration.
+    pub(crate) fn from_frozen(tracer: Tracer, task: Stopped, slot: u32, mask: u64) -> Shadow {
+        Shadow {
+            has_restart_block: true,
+            ..Shadow::new(tracer, task.tid(), slot, mask, ShadowState::Parked(task))
+        }
+    }
+
+    /// Returns a name for logs. It omits the call's data, which must not be logged.
+    pub(crate) fn state_name(&self) -> &'static str {
+        match &self.state {
+            ShadowState::Parked(_) => "parked",
+            ShadowState::Idle(_) => "idle",
+            ShadowState::Calling(_, call) => crate::syscall::name(call.nr),
+            ShadowState::Exiting(_) => "exiting",
+            ShadowState::Lost => "lost",
+        }
+    }
+
+    pub(crate) fn is_exiting(&self) -> bool {
+        matches!(self.state, ShadowState::Exiting(_))
+    }
+
+    /// Takes the state for a transition. The thread counts as lost until the next state is stored.
+    pub(super) fn take_state(&mut self) -> ShadowState {
+        std::mem::replace(&mut self.state, ShadowState::Lost)
+    }
+
+    /// Like `take_state`, for a thread that must be parked.
+    pub(super) fn take_parked(&mut self) -> Result<Stopped, TraceError> {
+        match self.take_state() {
+            ShadowState::Parked(task) => Ok(task),
+            _ => Err(TraceError::Died(self.tid)),
+        }
+    }
+
+    pub(super) fn park(&mut self, task: Stopped) -> ShadowState {
+        self.on_parked();
+        ShadowState::Parked(task)
+    }
+
+    pub(super) fn on_parked(&mut self) {
+        self.parked_at = Instant::now();
+        // A requested stop may still arrive during the thread's next work, where it is ignored. Keeping the flag set
+        // would prevent the thread from ever being interrupted again.
+        self.wake_requested = false;
+    }
+
+    /// Gives a parked thread the signal mask of its body thread.
+    pub(crate) fn set_mask(&mut self, mask: u64) -> Result<(), TraceError> {
+        let task = self.take_parked()?;
+        task.set_mask(mask)?;
+        (self.mask, self.state) = (mask, ShadowState::Parked(task));
+        Ok(())
+    }
+
+    /// Makes a parked thread execute system call `nr` on behalf of `call`.
+    pub(crate) fn run(&mut self, nr: i64, args: [u64; 6], call: Call) -> Result<(), TraceError> {
+        let task = self.take_parked()?;
+        self.resume_into_call(task, nr, args, call)
+    }
+
+    fn resume_into_call(
+        &mut self,
+        task: Stopped,
+        nr: i64,
+        args: [u64; 6],
+        call: Call,
+    ) -> Result<(), TraceError> {
+        self.has_restart_block = false;
+        let base = self.base_registers(&task)?;
+        self.tracer.prepare_syscall_from(&base, &task, nr, args)?;
+        self.state = ShadowState::Calling(task.resume(Resume::Cont, 0)?, call);
+        Ok(())
+    }
+
+    /// Returns the registers that calls do not change. They are cached to save one ptrace call per forwarded call.
+    fn base_registers(&mut self, task: &Stopped) -> Result<Registers, TraceError> {
+        if let Some(base) = self.base_registers {
+            return Ok(base);
+        }
+        let base = task.registers()?;
+        self.base_registers = Some(base);
+        Ok(base)
+    }
+
+    fn slot_address(&self) -> u64 {
+        self.tracer.reserved_region.slot(self.slot)
+    }
+}
+
+impl Executor for Shadow {
+    type Error = TraceError;
+
+    fn prepare_buffer(&mut self) -> Result<u64, TraceError> {
+        if !self.slot_mapped {
+            let task = self.take_parked()?;
+            let mask = task.mask()?;
+            let mut remote = self.tracer.remote(task)?;
+            map_slot(&mut remote, self.tracer.reserved_region, self.slot)?;
+            let task = remote.release()?;
+            task.set_mask(mask)?;
+            (self.slot_mapped, self.state) = (true, ShadowState::Parked(task));
+        }
+        Ok(self.slot_address())
+    }
+
+    fn start(&mut self, call: AuthorizedCall, process: Option<&mut Process>) -> Result<i64, TraceError> {
+        let AuthorizedCall { seq, nr, attempt, deadline, mut placed, had_anchor } = call;
+        let task = self.take_parked()?;
+        procvm::write(self.tid, self.slot_address(), &placed.bytes)
+            .map_err(|_| TraceError::Died(self.tid))?;
+        let (task, anchor) = match process {
+            Some(process) => process.memory.place_anchor(&self.tracer, task, &mut placed)?,
+            None => (task, None),
+        };
+        let args = placed.args;
+        let uses_restart_block =
+            attempt == Attempt::Resumed && self.has_restart_block && anchor.is_some() == had_anchor;
+        let executed = if uses_restart_block { libc::SYS_restart_syscall } else { i64::from(nr) };
+        let call = Call {
+            placed: Some(placed),
+            anchor,
+            attempt,
+            deadline,
+            ..Call::without_buffers(seq, nr, args[0])
+        };
+        self.resume_into_call(task, executed, args, call)?;
+        Ok(executed)
+    }
+
+    fn current_call(&self) -> Option<&Call> {
+        match &self.state {
+            ShadowState::Calling(_, call) => Some(call),
+            _ => None,
+        }
+    }
+
+    fn abort(&mut self) {
+        if let ShadowState::Calling(task, _) = &self.state {
+            self.aborting_call = task.interrupt().is_ok();
+        }
+    }
+
+    fn is_aborting(&self) -> bool {
+        self.aborting_call
+    }
+
+    fn read_output(&self, call: &Call, offset: u32, output: &mut [u8]) -> Result<(), Errno> {
+        let anchored = call.anchor.and_then(|anchor| anchor.address_of(offset, output.len()));
+        procvm::read(self.tid, anchored.unwrap_or(self.slot_address() + u64::from(offset)), output)
+    }
+}

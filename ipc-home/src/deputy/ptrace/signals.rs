@@ -1,0 +1,141 @@
+//! The signal stops and job control stops of shadow threads, and the signal actions of deputies.
+
+use std::io;
+
+use machine::procfs;
+use machine::sys::ptrace::{RESTART_WITHOUT_HANDLER, Registers, Resume};
+use machine::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, is_in};
+use migration::arrive::restorer::Restorer;
+use migration::leave::deputize::deputy_action;
+use migration::process::tracee::{Stopped, TraceError};
+use migration::travel::image::SignalAction;
+
+use super::{INTERRUPTED, ShadowState};
+use crate::deputy::Deputy;
+use crate::deputy::state::Thread;
+use crate::deputy::work::Call;
+use crate::syscall::at_home::may_fail_with_eintr_on_stop;
+
+/// How a signal that reached a deputy is delivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Delivery {
+    /// The signal was forwarded to the body.
+    Forwarded,
+    /// Home's kernel applies the default action of this signal; 0 suppresses the signal.
+    Kernel(i32),
+}
+
+impl Deputy {
+    /// Handles a signal-delivery-stop of a shadow thread.
+    pub(super) fn on_signal(&mut self, thread: &mut Thread, task: &Stopped, signal: i32) -> Delivery {
+        let action = self.signal_action(thread.pid, signal);
+        let caught = action.is_caught();
+        // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
+        if signal == libc::SIGTRAP && action.is_ignored() {
+            return Delivery::Kernel(0);
+        }
+        // A core dump of the deputy would lack the program's memory. Forward the signal, so that the body comes home
+        // with it pending.
+        let is_default = action.handler == 0;
+        let dumps_core = || {
+            is_default
+                && !thread.shadow.is_dying
+                && self.can_come_home(thread.pid)
+                && would_dump_core(thread.pid, signal)
+        };
+        if !caught && !dumps_core() {
+            // A child may have inherited the placeholder for a handler that its parent has just removed.
+            return Delivery::Kernel(if is_in(IGNORED_BY_DEFAULT, signal) { 0 } else { signal });
+        }
+        let Ok(info) = task.signal_info() else { return Delivery::Kernel(signal) };
+        thread.signals.forward(&mut self.effects, info.0.to_vec());
+        Delivery::Forwarded
+    }
+
+    /// Hides an ignored signal from a call. Natively such a signal interrupts nothing, but it does interrupt a traced
+    /// thread, so a call that returned EINTR is restarted.
+    pub(super) fn hide_ignored_signal(&self, task: &Stopped, signal: i32, call: &Call, pid: u32) {
+        let action = self.signal_action(pid, signal);
+        let ignored = is_in(IGNORED_BY_DEFAULT, signal) || action.is_ignored();
+        let Ok(registers) = task.registers() else { return };
+        let got_eintr =
+            registers.rax.cast_signed() == INTERRUPTED && may_fail_with_eintr_on_stop(u64::from(call.nr));
+        if ignored && got_eintr && registers.rip != self.tracer.reserved_region.code() {
+            let restarted = Registers {
+                rax: RESTART_WITHOUT_HANDLER.cast_unsigned(),
+                ..call.with_remaining_timeout(registers)
+            };
+            // If the thread has died, its exit is reported separately.
+            let _ = task.set_registers(&restarted);
+        }
+    }
+
+    /// Mirrors a signal action to the deputy. Home's kernel must know which signals are ignored or caught and how
+    /// children are reaped. The handlers themselves run in the body.
+    pub(in crate::deputy) fn mirror_action(
+        &mut self,
+        thread: &mut Thread,
+        signal: i32,
+        action: SignalAction,
+    ) -> Result<(), TraceError> {
+        let Some(process) = self.processes.get_mut(&thread.pid) else { return Ok(()) };
+        let former = process.actions.insert(signal, action).unwrap_or_default();
+        let mirrored = deputy_action(signal, action);
+        if deputy_action(signal, former) == mirrored {
+            return Ok(());
+        }
+        let task = thread.shadow.take_parked()?;
+        let memory = process.memory.file.try_clone().map_err(|_: io::Error| TraceError::Died(task.tid()))?;
+        let mask = task.mask()?;
+        let remote = self.tracer.remote(task)?;
+        let mut restorer = Restorer { remote, memory, reserved_region: self.tracer.reserved_region };
+        if restorer.set_action(signal, mirrored).is_err() {
+            tracing::debug!(signal, "cannot mirror a signal action to the deputy");
+        }
+        let task = restorer.remote.release()?;
+        task.set_mask(mask)?;
+        thread.shadow.state = ShadowState::Parked(task);
+        Ok(())
+    }
+
+    /// Handles a job control stop with PTRACE_LISTEN. Parked threads must join it too, because a group-stop is
+    /// complete, and reported to the parent, only when all threads have stopped.
+    pub(super) fn listen(&mut self, thread: &mut Thread, task: Stopped, call: Option<Call>) -> ShadowState {
+        self.stopped_by_job_control(thread);
+        task.resume(Resume::Listen, 0).map_or(ShadowState::Lost, |task| match call {
+            None => ShadowState::Idle(task),
+            Some(call) => ShadowState::Calling(task, call),
+        })
+    }
+
+    pub(super) fn stopped_by_job_control(&mut self, thread: &mut Thread) {
+        if !thread.signals.on_stopped(&mut self.effects) {
+            return;
+        }
+        if self.is_recalled {
+            // During a recall the threads must stay parked. The group-stop completes when they are detached.
+            return;
+        }
+        let parked: Vec<u32> = self
+            .threads
+            .iter()
+            .filter(|(_, other)| {
+                other.pid == thread.pid && matches!(other.shadow.state, ShadowState::Parked(_))
+            })
+            .map(|(tid, _)| *tid)
+            .collect();
+        for tid in parked {
+            self.make_idle(tid);
+        }
+    }
+}
+
+/// Returns whether the default action of a signal would dump core for this process.
+fn would_dump_core(pid: u32, signal: i32) -> bool {
+    let soft_limit = || {
+        let limits = procfs::read_text(format!("/proc/{pid}/limits")).ok()?;
+        let line = limits.lines().find_map(|line| line.strip_prefix("Max core file size"))?;
+        line.split_whitespace().next().map(str::to_owned)
+    };
+    is_in(DUMPED_AT_HOME, signal) && soft_limit().is_some_and(|limit| limit != "0")
+}

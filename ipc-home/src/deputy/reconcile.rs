@@ -1,0 +1,98 @@
+//! Reconciles home's records with the image of a family that is migrating, and resumes after a cancelled recall.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use machine::sys::ptrace::SigInfo;
+use machine::sys::signal;
+use migration::travel::image::{FamilyImage, SignalAction};
+
+use super::Deputy;
+use super::work::Work;
+
+impl Deputy {
+    /// Cancels a recall: calls are executed again, and the signals held in the meantime are delivered.
+    pub fn cancel_recall(&mut self) {
+        self.is_recalled = false;
+        for (tid, held) in std::mem::take(&mut self.held_signals) {
+            let Some(mut thread) = self.threads.remove(&tid) else { continue };
+            for info in held {
+                let signal = SigInfo::from_bytes(&info).map_or(0, |info| info.signo());
+                if self.signal_action(thread.pid, signal).is_caught() {
+                    thread.signals.forward(&mut self.effects, info);
+                } else {
+                    // Let home's kernel apply the default action. This fails only if the thread is dead.
+                    let _ = signal::tgkill(thread.pid, tid, signal);
+                }
+            }
+            self.threads.insert(tid, thread);
+        }
+        let tids: Vec<u32> = self.threads.keys().copied().collect();
+        tids.into_iter().for_each(|tid| self.start_next_work(tid));
+    }
+
+    /// Describes the shadow threads that have no body thread in the image, and vice versa. The exit message of a body
+    /// thread may still be in flight, and its shadow thread must exit too before the process can resume.
+    #[must_use]
+    pub fn unmatched_threads(&self, family: &FamilyImage) -> Vec<String> {
+        // Skip processes that were just killed at home, which the image may still contain.
+        let alive = family.processes.iter().filter(|process| self.is_alive(process.pid));
+        let bodies: HashSet<u32> =
+            alive.flat_map(|process| &process.threads).map(|thread| thread.tid).collect();
+        let shadows = self.threads.iter().filter(|(tid, _)| !bodies.contains(tid));
+        let shadows = shadows.map(|(tid, thread)| thread.describe(*tid));
+        let bodies = bodies.iter().filter(|tid| !self.threads.contains_key(tid));
+        shadows.chain(bodies.map(|tid| format!("thread {tid}: unknown at home"))).collect()
+    }
+
+    /// Drops the forwarded signals that the captured image shows the body to have received.
+    pub fn acknowledge_signals(&mut self, family: &FamilyImage) {
+        for thread_image in family.processes.iter().flat_map(|process| &process.threads) {
+            if let Some(thread) = self.threads.get_mut(&thread_image.tid) {
+                thread.signals.acknowledge(thread_image.signals);
+            }
+        }
+    }
+
+    /// Updates the deputies' signal masks and actions to match the captured family. The latest updates may have been
+    /// lost in the migration, and the next guest does not resend them.
+    pub fn sync_signal_state(&mut self, family: &FamilyImage) {
+        let mut updated = Vec::new();
+        for process in &family.processes {
+            let Some(deputy) = self.processes.get(&process.pid) else { continue };
+            let mut wanted = process.actions.clone();
+            self.keep_ignored_trap(process.pid, &mut wanted);
+            let wanted: BTreeMap<i32, SignalAction> = wanted.into_iter().collect();
+            // The image omits default actions, and only home knows how children are reaped.
+            let handled =
+                deputy.actions.iter().filter(|(_, action)| action.handler != 0).map(|(signal, _)| signal);
+            let signals: BTreeSet<i32> = handled.chain(wanted.keys()).copied().collect();
+            let action = |actions: &BTreeMap<i32, SignalAction>, signal| {
+                actions.get(&signal).copied().unwrap_or_default()
+            };
+            let differs = |signal: &i32| action(&deputy.actions, *signal) != action(&wanted, *signal);
+            let changed = signals.into_iter().filter(differs);
+            let changed: Vec<Work> =
+                changed.map(|signal| Work::Action(signal, action(&wanted, signal))).collect();
+            if let Some(leader) = self.threads.get_mut(&process.pid).filter(|_| !changed.is_empty()) {
+                changed.into_iter().for_each(|work| leader.calls.enqueue(work));
+                updated.push(process.pid);
+            }
+            for thread_image in &process.threads {
+                if let Some(thread) = self
+                    .threads
+                    .get_mut(&thread_image.tid)
+                    .filter(|thread| thread.shadow.mask != thread_image.mask)
+                {
+                    thread.calls.enqueue(Work::Mask(thread_image.mask));
+                    updated.push(thread_image.tid);
+                }
+            }
+        }
+        updated.into_iter().for_each(|tid| self.wake(tid));
+    }
+
+    /// Resends the unacknowledged signals to every body thread, for a family that resumes on the same guest.
+    pub fn resend_all_signals(&mut self) {
+        self.threads.values().for_each(|thread| thread.signals.resend(&mut self.effects));
+    }
+}
