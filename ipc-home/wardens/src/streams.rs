@@ -1,54 +1,102 @@
-//! Frame I/O on one stream, with a task for each direction so that the event loop never blocks on a peer.
+//! Frame I/O on one stream, such that the event loop never blocks on a peer.
 
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::mpsc;
 use transport::frame::{FrameError, FrameReceiver, FrameSender};
 
 use super::backlog::{BacklogCharge, StreamBacklog};
 use super::common::describe;
 
-/// A queue that sends frames of one type in order. Dropping it finishes the stream.
+/// Sends frames of one type in order, without blocking. Dropping it finishes the stream after the queued frames.
+///
+/// A frame goes straight to the stream if nothing is queued and flow control allows it. A task exists only while the
+/// stream is being opened or is blocked.
 #[derive(Debug)]
 pub(super) struct Outbox<T> {
-    frames: mpsc::UnboundedSender<(T, Bytes, BacklogCharge)>,
+    queue: Rc<RefCell<SendQueue<T>>>,
     backlog: Arc<StreamBacklog>,
 }
 
+#[derive(Debug)]
+struct SendQueue<T> {
+    frames: VecDeque<Frame<T>>,
+    /// The stream, unless it is still opening, is held by [`write_queued`], or has failed.
+    idle_sender: Option<FrameSender>,
+    has_failed: bool,
+}
+
 impl<T: Serialize + 'static> Outbox<T> {
-    /// Starts the task that writes to the stream.
-    pub(super) fn new(mut sender: FrameSender, backlog: Arc<StreamBacklog>) -> Outbox<T> {
-        let (outbox, mut frames) = mpsc::unbounded_channel::<(T, Bytes, BacklogCharge)>();
-        tokio::task::spawn_local(async move {
-            while let Some((message, tail, _load)) = frames.recv().await {
-                match sender.send_bytes(&message, tail).await {
-                    Ok(()) => {}
-                    // No part of the message was sent, so the stream stays usable. The side that expects the message
-                    // times out.
-                    Err(error @ FrameError::Message(_)) => {
-                        tracing::error!(error = describe(error), "cannot send a message");
-                    }
-                    Err(error) => return tracing::debug!(%error, "stopped writing to a stream"),
-                }
-            }
-            sender.finish();
-        });
-        Outbox { frames: outbox, backlog }
+    pub(super) fn new(sender: FrameSender, backlog: Arc<StreamBacklog>) -> Outbox<T> {
+        Outbox::with_sender(Some(sender), backlog)
     }
 
-    /// Queues a frame. Queued frames pause reading from the same stream, so a peer that does not read replies gets no
-    /// more.
+    /// Returns an outbox that queues frames until `open` yields the stream.
+    pub(super) fn opening(
+        backlog: Arc<StreamBacklog>,
+        open: impl Future<Output = Option<FrameSender>> + 'static,
+    ) -> Outbox<T> {
+        let outbox = Outbox::with_sender(None, backlog);
+        let queue = Rc::clone(&outbox.queue);
+        tokio::task::spawn_local(async move {
+            if let Some(sender) = open.await {
+                write_queued(sender, queue).await;
+            }
+        });
+        outbox
+    }
+
+    fn with_sender(idle_sender: Option<FrameSender>, backlog: Arc<StreamBacklog>) -> Outbox<T> {
+        let queue = SendQueue { frames: VecDeque::new(), idle_sender, has_failed: false };
+        Outbox { queue: Rc::new(RefCell::new(queue)), backlog }
+    }
+
+    /// Sends or queues a frame. Queued frames pause reading from the same stream, so a peer that does not read replies
+    /// gets no more.
     pub(super) fn send(&self, message: T, tail: Bytes) {
-        let load = self.backlog.charge_outgoing(tail.len());
+        let mut queue = self.queue.borrow_mut();
         // A lost peer is detected when the connection closes.
-        let _ = self.frames.send((message, tail, load));
+        if queue.has_failed {
+            return;
+        }
+        let charge = self.backlog.charge_outgoing(tail.len());
+        queue.frames.push_back((message, tail, charge));
+        let Some(sender) = queue.idle_sender.take() else { return };
+        drop(queue);
+        let mut writing = Box::pin(write_queued(sender, Rc::clone(&self.queue)));
+        // No wake-up is lost: a new task is polled at least once, and registers its own waker then.
+        if writing.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            tokio::task::spawn_local(writing);
+        }
     }
 }
 
-/// A received frame. It counts toward the backlog until its `BacklogCharge` is dropped.
+/// Writes frames until the queue is empty, and then returns the stream to it. Dropping the stream finishes it.
+async fn write_queued<T: Serialize>(mut sender: FrameSender, queue: Rc<RefCell<SendQueue<T>>>) {
+    let next_frame = || queue.borrow_mut().frames.pop_front();
+    while let Some((message, tail, _charge)) = next_frame() {
+        match sender.send_bytes(&message, tail).await {
+            Ok(()) => {}
+            // No part of the message was sent, so the stream stays usable. The side that expects the message times out.
+            Err(error @ FrameError::Message(_)) => {
+                tracing::error!(error = describe(error), "cannot send a message")
+            }
+            Err(error) => {
+                queue.replace(SendQueue { frames: VecDeque::new(), idle_sender: None, has_failed: true });
+                return tracing::debug!(%error, "stopped writing to a stream");
+            }
+        }
+    }
+    queue.borrow_mut().idle_sender = Some(sender);
+}
+
+/// A received or queued frame. It counts toward the backlog until its `BacklogCharge` is dropped.
 pub(super) type Frame<T> = (T, Bytes, BacklogCharge);
 
 /// Starts a task that passes each frame to `handle`, and finally `None` when the stream ends or the peer exceeds its
@@ -78,16 +126,14 @@ async fn next_frame<T: DeserializeOwned>(
 ) -> Result<Option<Frame<T>>, FrameError> {
     backlog.wait_for_space().await;
     let Some(bytes) = receiver.peek_frame_len().await? else { return Ok(None) };
-    let Some(load) = backlog.charge_incoming(bytes) else { return Ok(None) };
+    let Some(charge) = backlog.charge_incoming(bytes) else { return Ok(None) };
     let frame = receiver.recv::<T>().await?;
-    Ok(frame.map(|(message, tail)| (message, tail, load)))
+    Ok(frame.map(|(message, tail)| (message, tail, charge)))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::cell::RefCell;
     use std::net::Ipv4Addr;
-    use std::rc::Rc;
     use std::time::Duration;
 
     use tokio::task::LocalSet;
@@ -182,6 +228,33 @@ mod tests {
             assert!(end.contains("too much data in flight for this process family"), "{end}");
             let bytes = buffered.borrow().len() * FRAME_BYTES;
             assert!((16 << 20..80 << 20).contains(&bytes), "{bytes} bytes are buffered");
+        };
+        timeout(TEST_TIMEOUT, LocalSet::new().run_until(scenario)).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_dropped_outbox_delivers_direct_and_queued_frames_in_order_and_then_ends() {
+        let scenario = async {
+            let (_endpoints, peer_conn, local_conn) = connected_pair().await;
+            let backlog = Backlog::for_connection(&local_conn);
+            for is_open in [true, false] {
+                let (sender, _receiver) = local_conn.open(Channel::Calls).await.unwrap();
+                let outbox = match is_open {
+                    true => Outbox::new(sender, backlog.stream()),
+                    false => Outbox::opening(backlog.stream(), async { Some(sender) }),
+                };
+                let frames = 10 * FRAMES;
+                (0..frames).for_each(|number| outbox.send(number, Bytes::from_static(&[7; FRAME_BYTES])));
+                let queued = u32::try_from(outbox.queue.borrow().frames.len()).unwrap();
+                assert!(queued > 0 && (queued < frames) == is_open, "{queued} frames are queued");
+                drop(outbox);
+                let (_, _sender, mut receiver) = peer_conn.accept().await.unwrap();
+                for expected in 0..frames {
+                    let (number, tail) = receiver.recv::<u32>().await.unwrap().unwrap();
+                    assert_eq!((number, tail.len()), (expected, FRAME_BYTES));
+                }
+                assert!(receiver.recv::<u32>().await.unwrap().is_none());
+            }
         };
         timeout(TEST_TIMEOUT, LocalSet::new().run_until(scenario)).await.unwrap();
     }
