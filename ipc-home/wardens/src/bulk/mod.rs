@@ -46,15 +46,6 @@ pub(super) use source::{FinalPass, Source, TransferStats};
 use super::common::{call_connection_options, follow_address};
 use super::memory::LayoutPlan;
 
-/// The kind of process that receives the memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Receiver {
-    /// A stub process at a guest, where any page can be written at any time.
-    Stub,
-    /// A deputy at home, which keeps executing calls until the body is frozen.
-    Deputy,
-}
-
 /// A request to set up the mappings that a process needs before more of its pages can be written. Only the main thread
 /// may change mappings.
 #[derive(Debug)]

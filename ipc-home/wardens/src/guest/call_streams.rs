@@ -1,75 +1,98 @@
-//! Turns the family's call streams, seccomp listener and page fault descriptors into events.
+//! The path of forwarded calls and page faults: from the kernel to the event loop, and between it and home.
 
 use std::cell::RefCell;
+use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use ipc_home::guest::Effect;
 use ipc_home::protocol::{FromBody, ToBody};
 use machine::sys::seccomp;
+use migration::travel::pages::PageRun;
 use migration::travel::uffd_events::UffdEvents;
+use transport::Epoch;
 use transport::channel::Channel;
-use transport::frame::{Reader, Writer};
+use transport::endpoint::Connection;
+use transport::frame::FrameError;
 
-use super::{CallStream, Event, GuestWarden};
-use crate::common::{InputState, Readiness, describe, poll_input, watch, watch_with_backpressure};
-use crate::control::{Accept, Offer};
-use crate::memory::FetchReply;
+use super::home_link::HomeLink;
+use super::{Event, EventSender};
+use crate::backlog::Backlog;
+use crate::common::{InputState, Readiness, poll_input, watch, watch_with_backpressure};
+use crate::memory::{FetchReply, FetchRequest};
+use crate::messages::ToHome;
 use crate::streams::{Outbox, spawn_reader};
 
-impl GuestWarden {
-    pub(super) fn attach(&mut self, pid: u32, tid: u32) {
-        let backlog = self.backlog.stream();
-        let stream =
-            CallStream { is_closed: false, open: None, queued: Vec::new(), backlog: Arc::clone(&backlog) };
-        let stream = Rc::new(RefCell::new(stream));
-        self.calls.insert(tid, Rc::clone(&stream));
-        let (connection, events, epoch) = (self.connection.clone(), self.events.clone(), self.epoch());
-        tokio::task::spawn_local(async move {
-            let Ok((sender, receiver)) = connection.open(Channel::Calls).await else { return };
-            let outbox = Outbox::new(sender, Arc::clone(&backlog));
-            outbox.send(FromBody::Attach { pid, tid, epoch }, Bytes::new());
-            let reader_stream = Rc::clone(&stream);
+/// The streams to home that the bodies use: one for the calls of each thread, and one to fetch pages.
+pub(super) struct CallStreams {
+    connection: Connection,
+    backlog: Arc<Backlog>,
+    events: EventSender,
+    fetch_stream: Option<Outbox<FetchRequest>>,
+    by_thread: HashMap<u32, CallStream>,
+}
+
+/// A thread's stream, shared with the task that reads it. It is `None` once the thread has exited, and late replies are
+/// then dropped, because a thread of a new program may reuse the ID.
+type CallStream = Rc<RefCell<Option<Outbox<FromBody>>>>;
+
+impl CallStreams {
+    pub(super) fn new(home: &HomeLink, events: EventSender) -> CallStreams {
+        let (connection, backlog) = (home.connection.clone(), Arc::clone(&home.backlog));
+        CallStreams { connection, backlog, events, fetch_stream: None, by_thread: HashMap::new() }
+    }
+
+    /// Carries out one effect of the bodies, which run in this epoch.
+    pub(super) fn apply(&mut self, effect: Effect, epoch: Epoch, home: &HomeLink) {
+        match effect {
+            Effect::Attach { pid, tid } => self.attach(pid, tid, epoch),
+            Effect::Send { tid, message, tail } => {
+                if let Some(stream) = self.by_thread.get(&tid)
+                    && let Some(outbox) = &*stream.borrow()
+                {
+                    outbox.send(message, tail);
+                }
+            }
+            Effect::Listen { listener, .. } => self.watch_calls(listener),
+            Effect::Serve { pid, uffd_events } => self.watch_faults(pid, &uffd_events),
+            Effect::Fetch { pid, start, pages } => {
+                if let Some(stream) = &self.fetch_stream {
+                    stream.send(FetchRequest { pid, pages: PageRun { start, pages } }, Bytes::new());
+                }
+            }
+            Effect::ComeHome { reason } => home.send(ToHome::ComeHome { what: reason.into() }),
+            Effect::RequestChannel(descriptor) => home.send(ToHome::RequestChannel(descriptor)),
+            // The stream ends after its queued messages have been sent.
+            Effect::ThreadExited { tid } => {
+                drop(self.by_thread.remove(&tid).and_then(|stream| stream.take()))
+            }
+            Effect::ProcessExited { .. } => {}
+        }
+    }
+
+    fn attach(&mut self, pid: u32, tid: u32, epoch: Epoch) {
+        let (stream, backlog) = (CallStream::default(), self.backlog.stream());
+        let (connection, events, reader_stream) =
+            (self.connection.clone(), self.events.clone(), Rc::clone(&stream));
+        let outbox = Outbox::opening(Arc::clone(&backlog), async move {
+            let (sender, receiver) = connection.open(Channel::Calls).await.ok()?;
             spawn_reader::<ToBody>(receiver, backlog, move |frame| {
                 if let Some(frame) = frame
-                    && !reader_stream.borrow().is_closed
+                    && reader_stream.borrow().is_some()
                 {
-                    drop(events.send(Event::Message(tid, frame)));
+                    drop(events.send(Event::CallMessage(tid, frame)));
                 }
             });
-            let mut stream = stream.borrow_mut();
-            for (message, tail, _charge) in stream.queued.drain(..) {
-                outbox.send(message, tail);
-            }
-            if !stream.is_closed {
-                stream.open = Some(outbox);
-            }
+            Some(sender)
         });
+        outbox.send(FromBody::Attach { pid, tid, epoch }, Bytes::new());
+        stream.replace(Some(outbox));
+        self.by_thread.insert(tid, stream);
     }
 
-    pub(super) fn send_to_home(&mut self, tid: u32, message: FromBody, tail: Bytes) {
-        let Some(stream) = self.calls.get(&tid) else { return };
-        let mut stream = stream.borrow_mut();
-        match &stream.open {
-            Some(outbox) => outbox.send(message, tail),
-            None => {
-                let charge = stream.backlog.charge_outgoing(tail.len());
-                stream.queued.push((message, tail, charge));
-            }
-        }
-    }
-
-    /// Closes the stream of an exited thread after its queued messages have been sent.
-    pub(super) fn close_stream(&mut self, tid: u32) {
-        if let Some(stream) = self.calls.remove(&tid) {
-            let mut stream = stream.borrow_mut();
-            stream.is_closed = true;
-            stream.open = None;
-        }
-    }
-
-    pub(super) fn listen(&self, listener: Rc<OwnedFd>) {
+    fn watch_calls(&self, listener: Rc<OwnedFd>) {
         let (events, backlog) = (self.events.clone(), Arc::clone(&self.backlog));
         // Backpressure: a notification that has not been received stays in the kernel, and its thread stays blocked.
         let wait_for_space = {
@@ -83,7 +106,7 @@ impl GuestWarden {
                 }
                 match poll_input(listener.as_fd()) {
                     InputState::Readable => match seccomp::receive(listener.as_fd()) {
-                        Ok(Some(notification)) => drop(events.send(Event::Notified(notification))),
+                        Ok(Some(notification)) => drop(events.send(Event::TrappedCall(notification))),
                         Ok(None) => {}
                         Err(_) => return Readiness::Closed,
                     },
@@ -97,11 +120,11 @@ impl GuestWarden {
         }
     }
 
-    pub(super) fn serve_faults(&self, pid: u32, reports: &UffdEvents) {
+    fn watch_faults(&self, pid: u32, uffd_events: &UffdEvents) {
         let events = self.events.clone();
-        let watched = reports.readiness().try_clone_to_owned().and_then(|readiness| {
+        let watched = uffd_events.readiness().try_clone_to_owned().and_then(|readiness| {
             watch(&readiness, move |readiness| {
-                drop(events.send(Event::Fault(pid)));
+                drop(events.send(Event::PageFault(pid)));
                 if poll_input(readiness.as_fd()) == InputState::Closed {
                     Readiness::Closed
                 } else {
@@ -114,35 +137,15 @@ impl GuestWarden {
         }
     }
 
-    pub(super) async fn open_fetches(&mut self) -> Result<(), String> {
-        let (sender, receiver) = self.connection.open(Channel::Pages).await.map_err(describe)?;
+    pub(super) async fn open_fetch_stream(&mut self) -> Result<(), FrameError> {
+        let (sender, receiver) = self.connection.open(Channel::Pages).await?;
         let (events, backlog) = (self.events.clone(), self.backlog.stream());
         spawn_reader::<FetchReply>(receiver, Arc::clone(&backlog), move |frame| {
             if let Some(frame) = frame {
-                drop(events.send(Event::Fetched(frame)));
+                drop(events.send(Event::PagesFetched(frame)));
             }
         });
-        self.fetches = Some(Outbox::new(sender, backlog));
+        self.fetch_stream = Some(Outbox::new(sender, backlog));
         Ok(())
     }
-}
-
-/// Reads home's offer from standard input.
-pub(super) async fn read_offer() -> Result<Offer, String> {
-    let pipe = tokio::net::unix::pipe::Receiver::from_owned_fd(duplicate(&std::io::stdin())?)
-        .map_err(|error| format!("standard input is not a pipe: {error}"))?;
-    let offer = Reader::new(pipe).recv::<Offer>().await.map_err(describe)?;
-    offer
-        .map(|(offer, _)| offer)
-        .ok_or_else(|| "standard input closed before the migration offer arrived".to_owned())
-}
-
-pub(super) async fn accept_offer(accept: Accept) -> Result<(), String> {
-    let pipe = tokio::net::unix::pipe::Sender::from_owned_fd(duplicate(&std::io::stdout())?)
-        .map_err(|error| format!("standard output is not a pipe: {error}"))?;
-    Writer::new(pipe).send(&accept, &[]).await.map_err(describe)
-}
-
-pub(super) fn duplicate(fd: &impl AsFd) -> Result<OwnedFd, String> {
-    fd.as_fd().try_clone_to_owned().map_err(describe)
 }

@@ -1,15 +1,14 @@
 //! The guest's driver for [`ipc_home::channels`]: connections to other guest wardens, and a timer.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
-
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use ipc_home::channels::protocol::{ChannelId, ChannelReport, LinkMessage};
 use ipc_home::channels::{Channels, Output};
+use ipc_home::guest::Guest;
 use machine::sys::seccomp::{self, Notification};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::task::{JoinSet, spawn_local};
@@ -20,7 +19,9 @@ use transport::endpoint::{CODE_DONE, Connection, Options, Peer, Profile, WardenE
 use transport::frame::{FrameReceiver, FrameSender};
 use transport::version::Versions;
 
-use super::{Event, GuestWarden};
+use super::home_link::HomeLink;
+use super::identity::Identity;
+use super::{Event, EventSender};
 use crate::backlog::Backlog;
 use crate::common::call_connection_options;
 use crate::messages::ToHome;
@@ -36,17 +37,18 @@ pub(super) enum ChannelEvent {
 type PeerConnection = (Connection, FrameSender, FrameReceiver);
 
 /// Connections to the guest wardens at the other ends of direct channels.
-#[derive(Default)]
-pub(super) struct Partners {
+pub(super) struct PartnerLinks {
+    identity: Rc<Identity>,
+    events: EventSender,
     links: HashMap<KeyHash, Link>,
-    connections: u64,
+    /// The number given to the latest connection.
+    last_connection_number: u64,
     /// When the agent last queried the traffic statistics.
-    pub(super) last_query: Option<Instant>,
+    last_query: Option<Instant>,
     /// The endpoint and its accept task. They exist only while there is a link.
     endpoint: Option<(Rc<WardenEndpoint>, JoinSet<()>)>,
     timer: JoinSet<()>,
-    /// When the timer expires.
-    due: Option<Instant>,
+    timer_expiry: Option<Instant>,
 }
 
 enum Link {
@@ -54,80 +56,74 @@ enum Link {
     Established { number: u64, connection: Connection, outbox: Outbox<Vec<LinkMessage>> },
 }
 
-impl Partners {
-    fn disconnect(&mut self, key: KeyHash) {
-        if let Some(Link::Established { connection, .. }) = self.links.remove(&key) {
-            connection.close(CODE_DONE, "no direct channel uses this connection any more");
-        }
-        self.endpoint.iter().for_each(|(endpoint, _)| endpoint.disallow(key));
-        self.endpoint.take_if(|_| self.links.is_empty());
-    }
-}
-
-impl GuestWarden {
-    /// Handles a trapped call, plus any that follow immediately and are served by direct channels, so that their writes
-    /// share one frame.
-    pub(super) fn serve_calls(&mut self, first: Notification) {
-        if let Some(guest) = self.guest() {
-            guest.on_notification(first);
-        }
-        self.serve_burst();
-    }
-
-    fn serve_burst(&mut self) {
-        let (Some(guest), began) = (self.guest(), Instant::now()) else { return };
-        loop {
-            let now = Instant::now();
-            guest.poll_channels(now);
-            let answered = guest
-                .take_last_listener()
-                .filter(|_| now - began < BURST_MAX && !guest.channels().is_urgent());
-            let Some(next) = answered.and_then(|listener| next_call(&listener)) else { return };
-            guest.on_notification(next);
+impl PartnerLinks {
+    pub(super) fn new(identity: Rc<Identity>, events: EventSender) -> PartnerLinks {
+        PartnerLinks {
+            identity,
+            events,
+            links: HashMap::new(),
+            last_connection_number: 0,
+            last_query: None,
+            endpoint: None,
+            timer: JoinSet::new(),
+            timer_expiry: None,
         }
     }
 
-    pub(super) fn on_channel_event(&mut self, event: ChannelEvent) {
+    pub(super) fn on_event(&mut self, event: ChannelEvent, guest: Option<&mut Guest>) {
         match event {
-            ChannelEvent::TimerExpired => self.partners.due = None,
-            ChannelEvent::Connected(key, peer_connection) => self.on_peer_connected(key, *peer_connection),
+            ChannelEvent::TimerExpired => self.timer_expiry = None,
+            ChannelEvent::Connected(key, peer_connection) => {
+                self.on_peer_connected(key, *peer_connection, guest)
+            }
             ChannelEvent::Received(key, connection_number, frame) => {
-                let is_current = matches!(self.partners.links.get(&key), Some(Link::Established { number, .. }) if *number == connection_number);
-                let Some(guest) = self.guest().filter(|_| is_current) else { return };
+                let is_current = matches!(
+                    self.links.get(&key),
+                    Some(Link::Established { number, .. }) if *number == connection_number
+                );
+                let Some(guest) = guest.filter(|_| is_current) else { return };
                 match frame {
                     Some((messages, tail, _charge)) => guest.channels().on_frame(key, &messages, &tail),
                     None => guest.channels().on_disconnected(key),
                 }
-                self.serve_burst();
+                serve_burst(guest);
             }
         }
     }
 
+    /// Returns the rate of round trips over direct channels since the last query, by partner node.
+    pub(super) fn round_trips_per_s(&mut self, guest: Option<&mut Guest>) -> Vec<(String, f64)> {
+        let elapsed_s =
+            self.last_query.replace(Instant::now()).map_or(1.0, |at| at.elapsed().as_secs_f64().max(0.1));
+        let mut by_node = BTreeMap::new();
+        for (node, round_trips) in guest.into_iter().flat_map(|guest| guest.channels().take_round_trips()) {
+            *by_node.entry(node).or_default() += round_trips / elapsed_s;
+        }
+        by_node.into_iter().collect()
+    }
+
     /// Performs all pending actions of the direct channels and rearms their timer.
-    pub(super) fn drive_channels(&mut self) {
-        let Some(guest) = self.guest() else { return };
+    pub(super) fn drive(&mut self, guest: &mut Guest, home: &HomeLink) {
         let due = guest.poll_channels(Instant::now());
         guest.take_last_listener();
         for output in guest.channels().take_outputs() {
             match output {
-                Output::Report(channel, report) => {
-                    self.control.send(ToHome::DirectChannel(channel, report), Bytes::new())
-                }
-                Output::Listen(channel, key) => self.listen_for(channel, key),
+                Output::Report(channel, report) => home.send(ToHome::DirectChannel(channel, report)),
+                Output::Listen(channel, key) => self.listen_for(channel, key, home),
                 Output::Dial(key, addr) => self.dial(key, addr),
                 Output::Send(key, messages, tail) => {
-                    if let Some(Link::Established { outbox, .. }) = self.partners.links.get(&key) {
+                    if let Some(Link::Established { outbox, .. }) = self.links.get(&key) {
                         outbox.send(messages, tail.into());
                     }
                 }
-                Output::HangUp(key) => self.partners.disconnect(key),
+                Output::HangUp(key) => self.disconnect(key),
             }
         }
-        if let Some(due) = due.filter(|due| self.partners.due.is_none_or(|set| *due < set)) {
-            self.partners.due = Some(due);
+        if let Some(due) = due.filter(|due| self.timer_expiry.is_none_or(|set| *due < set)) {
+            self.timer_expiry = Some(due);
             let events = self.events.clone();
-            self.partners.timer = JoinSet::new();
-            self.partners.timer.spawn_local(async move {
+            self.timer = JoinSet::new();
+            self.timer.spawn_local(async move {
                 sleep_until(due.into()).await;
                 drop(events.send(Event::DirectChannel(ChannelEvent::TimerExpired)));
             });
@@ -137,14 +133,15 @@ impl GuestWarden {
     /// Returns the endpoint for direct channels, creating it if needed. Without it no channel opens. It is separate
     /// because the call endpoint treats any new address as home's.
     fn channel_endpoint(&mut self) -> Option<Rc<WardenEndpoint>> {
-        if self.partners.endpoint.is_none() {
+        if self.endpoint.is_none() {
+            let Identity { settings, key, .. } = &*self.identity;
             let versions = Versions::for_direct_channels();
             let options =
                 Options { profile: Profile::Bulk, versions, ..call_connection_options(IDLE_TIMEOUT) };
             // These UDP ports count towards no user's quota, so they are limited to the last fifth of a large range.
-            let (all, last) = (&self.settings.ports, *self.settings.ports.end());
+            let (all, last) = (&settings.ports, *settings.ports.end());
             let first = all.clone().nth_back((all.len() / 5).max(UDP_PORTS_MIN) - 1).unwrap_or(*all.start());
-            let bound = WardenEndpoint::bind_with(&self.key, self.settings.ip, first..=last, options);
+            let bound = WardenEndpoint::bind_with(key, settings.ip, first..=last, options);
             let endpoint = Rc::new(
                 bound
                     .inspect_err(
@@ -169,24 +166,20 @@ impl GuestWarden {
                     });
                 }
             });
-            self.partners.endpoint = Some((endpoint, accepting));
+            self.endpoint = Some((endpoint, accepting));
         }
-        self.partners.endpoint.as_ref().map(|(endpoint, _)| Rc::clone(endpoint))
+        self.endpoint.as_ref().map(|(endpoint, _)| Rc::clone(endpoint))
     }
 
-    fn listen_for(&mut self, channel: ChannelId, key: KeyHash) {
+    fn listen_for(&mut self, channel: ChannelId, key: KeyHash, home: &HomeLink) {
         let Some(endpoint) = self.channel_endpoint() else { return };
         endpoint.allow(key);
-        self.partners.links.entry(key).or_insert(Link::Connecting { _dialling: JoinSet::new() });
-        self.control.send(
-            ToHome::DirectChannel(channel, ChannelReport::Listening(endpoint.local_addr().port())),
-            Bytes::new(),
-        );
+        self.links.entry(key).or_insert(Link::Connecting { _dialling: JoinSet::new() });
+        home.send(ToHome::DirectChannel(channel, ChannelReport::Listening(endpoint.local_addr().port())));
     }
 
     fn dial(&mut self, key: KeyHash, addr: SocketAddr) {
-        let Some(endpoint) = self.channel_endpoint().filter(|_| !self.partners.links.contains_key(&key))
-        else {
+        let Some(endpoint) = self.channel_endpoint().filter(|_| !self.links.contains_key(&key)) else {
             return;
         };
         let (mut dialling, events) = (JoinSet::new(), self.events.clone());
@@ -201,16 +194,29 @@ impl GuestWarden {
                 ))));
             }
         });
-        self.partners.links.insert(key, Link::Connecting { _dialling: dialling });
+        self.links.insert(key, Link::Connecting { _dialling: dialling });
     }
 
-    fn on_peer_connected(&mut self, key: KeyHash, (connection, sender, receiver): PeerConnection) {
-        let Some(link @ Link::Connecting { .. }) = self.partners.links.get_mut(&key) else {
+    fn disconnect(&mut self, key: KeyHash) {
+        if let Some(Link::Established { connection, .. }) = self.links.remove(&key) {
+            connection.close(CODE_DONE, "no direct channel uses this connection any more");
+        }
+        self.endpoint.iter().for_each(|(endpoint, _)| endpoint.disallow(key));
+        self.endpoint.take_if(|_| self.links.is_empty());
+    }
+
+    fn on_peer_connected(
+        &mut self,
+        key: KeyHash,
+        (connection, sender, receiver): PeerConnection,
+        guest: Option<&mut Guest>,
+    ) {
+        let Some(link @ Link::Connecting { .. }) = self.links.get_mut(&key) else {
             return connection.close(CODE_DONE, "no direct channel is waiting for this connection");
         };
-        self.partners.connections += 1;
+        self.last_connection_number += 1;
         let (number, events, backlog) =
-            (self.partners.connections, self.events.clone(), Backlog::for_connection(&connection));
+            (self.last_connection_number, self.events.clone(), Backlog::for_connection(&connection));
         backlog.set_limit(Channels::MAX);
         // Use separate backlogs for the two directions, or two peers that write heavily to each other would both stop
         // reading.
@@ -218,7 +224,20 @@ impl GuestWarden {
             drop(events.send(Event::DirectChannel(ChannelEvent::Received(key, number, frame))))
         });
         *link = Link::Established { number, connection, outbox: Outbox::new(sender, backlog.stream()) };
-        self.guest().into_iter().for_each(|guest| guest.channels().on_connected(key));
+        guest.into_iter().for_each(|guest| guest.channels().on_connected(key));
+    }
+}
+
+/// Handles the calls that immediately follow one that a direct channel served, so that their writes share one frame.
+pub(super) fn serve_burst(guest: &mut Guest) {
+    let began = Instant::now();
+    loop {
+        let now = Instant::now();
+        guest.poll_channels(now);
+        let answered =
+            guest.take_last_listener().filter(|_| now - began < BURST_MAX && !guest.channels().is_urgent());
+        let Some(next) = answered.and_then(|listener| next_call(&listener)) else { return };
+        guest.on_notification(next);
     }
 }
 

@@ -1,265 +1,303 @@
 //! The guest warden, which supervises the bodies of one family on this node.
+//!
+//! [`GuestWarden`] only connects parts that own their state. A family passes through them in this order:
+//! [`Preparation`] creates it, [`Arrivals`] builds its processes, [`CallStreams`] and [`PartnerLinks`] carry its calls, and
+//! [`Departure`] freezes it and sends it on. [`requests`] routes home's messages to these parts.
+//!
+//! Each turn of the event loop calls them in this order:
+//!
+//! 1. [`Reports`] sends the counts of refused calls, if they are due.
+//! 2. One [`Event`] goes to the part that it concerns. The warden exits here if it must.
+//! 3. [`Arrivals`] serves the mapping requests that can be served now.
+//! 4. [`PartnerLinks`] and then [`CallStreams`] carry out what the bodies have asked for.
+//! 5. The family is paused if home has been unreachable for too long.
+//! 6. [`Departure`] advances the pending handoff step.
+//! 7. Step 4 is repeated, because freezing produces messages for home.
 
-mod build;
+mod arrival;
 mod call_streams;
 mod channels;
 mod clocks;
-mod effects;
-mod lease;
-mod leave;
+mod departure;
+mod error;
+mod family;
+mod home_link;
+mod identity;
+mod preparation;
 mod progress;
+mod reports;
 mod requests;
 mod shared;
 mod start;
-mod status;
 
 pub(super) use start::run;
 
-use std::cell::RefCell;
-use std::collections::{HashMap, VecDeque};
 use std::os::fd::AsFd;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use handoff::HandoffRequest;
 use handoff::decide::{self, ExitReason, GuestEvent};
-use handoff::{Digest, HandoffRequest};
-use ipc_home::guest::{Guest, Terms};
-use ipc_home::protocol::{FromBody, ToBody};
+use ipc_home::protocol::ToBody;
 use machine::spin::AdaptiveSpin;
-use machine::sys::seccomp;
-use migration::arrive::cgroups::FamilyCgroups;
-use migration::arrive::init::FamilyInit;
-use migration::arrive::stub::Stub;
-use migration::process::reserved_region::ReservedRegion;
+use machine::sys::{seccomp, wait};
 use migration::process::tracee::Waiter;
 use migration::travel::digest::Transfer;
-use migration::travel::image::{FamilyImage, ProcessImage};
-use migration::vdso;
 use tokio::sync::mpsc;
-use transport::endpoint::{Closed, Connection, WardenEndpoint};
-use transport::identity::WardenKey;
-use transport::{KeyHash, ProcessId};
+use transport::Epoch;
+use transport::endpoint::Closed;
 
-use self::build::Preparation;
-use self::lease::{LEASE_EXPIRED, exit_message};
-use self::requests::{PendingStep, ReplyData};
-use crate::backlog::{Backlog, BacklogCharge, StreamBacklog};
-use crate::bulk::{Bulk, FinalPass, MappingRequest, Progress, Receiver, TransferStats};
-use crate::common::{AgentRequest, Readiness, watch};
-use crate::link::LinkMonitor;
-use crate::memory::{FetchReply, FetchRequest};
+use self::arrival::{Arrival, Arrivals};
+use self::call_streams::CallStreams;
+use self::channels::{ChannelEvent, PartnerLinks};
+use self::departure::Departure;
+use self::error::{GuestError, StepError};
+use self::family::Stage;
+use self::home_link::HomeLink;
+use self::identity::Identity;
+use self::preparation::Preparation;
+use self::reports::Reports;
+use crate::backlog::BacklogCharge;
+use crate::bulk::{FinalPass, MappingRequest, TransferError, TransferStats};
+use crate::common::{AgentRequest, Readiness, describe, watch};
+use crate::control::{FromWarden, ToWarden};
+use crate::memory::FetchReply;
 use crate::messages::{ToGuest, ToHome};
-use crate::settings::Settings;
-use crate::streams::{Frame, Outbox};
+use crate::streams::Frame;
 
 enum Event {
-    Children,
-    Notified(seccomp::Notification),
-    Fault(u32),
+    /// A traced process may have a new wait status.
+    ChildSignal,
+    TrappedCall(seccomp::Notification),
+    /// The userfaultfd of the process with this PID is readable.
+    PageFault(u32),
+    /// A message on the control stream, or `None` when that stream has ended.
     Control(Option<(ToGuest, BacklogCharge)>),
-    Message(u32, Frame<ToBody>),
-    Fetched(Frame<FetchReply>),
-    /// Pre-copy has finished, because further rounds would not shrink the remaining memory.
-    Copied(HandoffRequest, u64, Result<TransferStats, String>),
+    /// A message on the call stream of the thread with this ID.
+    CallMessage(u32, Frame<ToBody>),
+    PagesFetched(Frame<FetchReply>),
+    /// The pre-copy rounds of this transfer have finished, or have failed.
+    Copied(HandoffRequest, u64, Result<TransferStats, TransferError>),
     /// The final pass of this transfer has been sent, or has failed.
-    Sent(u64, Result<FinalPass, String>),
+    FinalPassSent(u64, Result<FinalPass, TransferError>),
     /// A step that home is waiting for has transferred more memory.
     Progress,
     /// Incoming memory needs these mappings first.
-    Memory(MappingRequest),
+    MappingRequest(MappingRequest),
     /// All memory of a family or of a new program has arrived, or its transfer has failed.
-    Received(Arrival, Result<Transfer, String>),
+    MemoryReceived(Arrival, Result<Transfer, TransferError>),
     AgentRequest(AgentRequest),
     /// The link to home has gone silent or has recovered.
-    Contact,
-    DirectChannel(channels::ChannelEvent),
+    LinkChecked,
+    DirectChannel(ChannelEvent),
 }
 
-/// The purpose of an incoming memory transfer.
-enum Arrival {
-    /// A migrating family, with the request that it arrives for.
-    Family(HandoffRequest, FamilyImage),
-    Program {
-        image: Box<ProcessImage>,
-        transfer: u64,
-        /// Expected digest of the image and its memory.
-        digest: Digest,
-    },
-}
+type EventSender = mpsc::UnboundedSender<Event>;
 
-/// The lifecycle stage of the family at this guest.
-enum Stage {
-    Empty,
-    Building(Family),
-    Active(Family),
-}
-
-struct Family {
-    init: FamilyInit,
-    bulk: Bulk,
-    /// Counts the memory that `bulk` sends and receives.
-    progress: Arc<Progress>,
-    /// Offset of the family's clocks from this node's.
-    clocks: clocks::Estimate,
-    reserved_region: ReservedRegion,
-    /// Home's vDSO, which the family's programs expect, if home has sent it.
-    home_vdso: Option<vdso::Image>,
-    guest: Guest,
-    /// Stub processes that have not become bodies yet, by PID.
-    stubs: HashMap<u32, Stub>,
-    /// The kind of process that receives the memory sent from here.
-    receiver: Receiver,
-    /// Whether the family came from home rather than from another guest.
-    is_from_home: bool,
-}
-
+/// The fields are dropped in this order: the family must be gone before `preparation` releases its cgroups.
 struct GuestWarden {
-    name: String,
-    process: ProcessId,
-    home_name: String,
-    /// Home's vDSO, which the family's programs expect, once home has sent it.
-    home_vdso: Option<vdso::Image>,
-    /// What home allows this family.
-    terms: Terms,
-    /// The family's nice value.
-    nice: u8,
+    identity: Rc<Identity>,
     waiter: Rc<Waiter>,
-    key: Arc<WardenKey>,
-    settings: Settings,
-    home_key: KeyHash,
-    endpoint: Rc<WardenEndpoint>,
-    connection: Connection,
-    /// Monitor of the link to home, created once home has sent the lease.
-    link: Option<LinkMonitor>,
-    control: Outbox<ToHome>,
-    /// Accounts for the memory held for messages from home and for the family's calls.
-    backlog: Arc<Backlog>,
-    fetches: Option<Outbox<FetchRequest>>,
-    calls: HashMap<u32, Rc<RefCell<CallStream>>>,
-    events: mpsc::UnboundedSender<Event>,
+    home: HomeLink,
+    call_streams: CallStreams,
     stage: Stage,
-    /// A `Prepare` request that is waiting for home's clocks.
-    preparation: Option<Preparation>,
+    preparation: Preparation,
+    partner_links: PartnerLinks,
+    departure: Departure,
+    arrivals: Arrivals,
+    reports: Reports,
     /// The state machine that decides what happens to the family here.
     decisions: decide::Guest,
-    /// Set when the warden must exit, with the reason.
+    /// Why the current step failed, until the state machine has the failure sent to home.
+    step_error: Option<StepError>,
+    /// Set when the warden must exit.
     exit_reason: Option<ExitReason>,
-    /// Data for replies to home, kept in case they must be resent.
-    reply_data: ReplyData,
-    /// A step that home requested and that the family is not ready for yet.
-    pending_step: Option<PendingStep>,
-    /// When the pending step was requested, or when its freeze began.
-    pending_since: Instant,
-    /// The number of refused calls last reported to home, and the time of that report.
-    refused_reported: (u64, Instant),
-    /// The cgroups that limit the family's resources on this node.
-    groups: FamilyCgroups,
-    /// Number of OOM kills that have been reported to home.
-    oom_kills: u64,
-    spinner: AdaptiveSpin,
-    partners: channels::Partners,
-    /// The request, transfer ID and image of the frozen family while its memory is being sent.
-    sending: Option<(HandoffRequest, u64, FamilyImage)>,
-    /// Queued mapping requests. The first may have to wait for an old body to exit.
-    mapping_requests: VecDeque<MappingRequest>,
-    /// The latest program transfers that home cancelled. Their remaining frames are ignored.
-    cancelled_transfers: VecDeque<u64>,
-}
-
-/// The call stream of one thread. It opens asynchronously, shortly after the first message is queued.
-struct CallStream {
-    /// Whether the thread has exited. A thread of a new program may reuse its ID.
-    is_closed: bool,
-    open: Option<Outbox<FromBody>>,
-    queued: Vec<Frame<FromBody>>,
-    backlog: Arc<StreamBacklog>,
 }
 
 impl GuestWarden {
-    async fn serve(&mut self, mut inbox: mpsc::UnboundedReceiver<Event>) -> Result<(), String> {
-        let children = self.events.clone();
+    async fn serve(
+        &mut self,
+        events: EventSender,
+        mut inbox: mpsc::UnboundedReceiver<Event>,
+    ) -> Result<(), GuestError> {
         watch(self.waiter.descriptor(), move |fd| {
             machine::sys::signal::drain(fd.as_fd());
-            drop(children.send(Event::Children));
+            drop(events.send(Event::ChildSignal));
             Readiness::Drained
-        })
-        .map_err(|error| error.to_string())?;
+        })?;
+        let mut spinner = AdaptiveSpin::default();
         loop {
             // Poll, because a pending step may be blocked by something that produces no event.
-            let is_dropping_pages = self.guest().is_some_and(|guest| guest.is_dropping_pages());
-            let pause = match self.pending_step {
-                Some(_) => Some(POLL_INTERVAL),
-                None if self.decisions.is_pause_due() => Some(POLL_INTERVAL),
-                None if is_dropping_pages => Some(POLL_INTERVAL),
-                None => self.report_refused_calls(),
+            let must_poll = self.departure.pending_step().is_some()
+                || self.decisions.is_pause_due()
+                || self.stage.guest().is_some_and(|guest| guest.is_dropping_pages());
+            let wait_max = match must_poll {
+                true => Some(POLL_INTERVAL),
+                false => {
+                    self.stage.guest().and_then(|guest| self.reports.send_refused_calls(guest, &self.home))
+                }
             };
-            let event = match pause {
-                _ if self.waiter.has_missed() => Some(Event::Children),
-                None => self.spinner.next(&mut inbox).await,
-                Some(pause) => match tokio::time::timeout(pause, inbox.recv()).await {
-                    Ok(event) => event,
-                    Err(_) => Some(Event::Children),
-                },
+            let event = match wait_max {
+                _ if self.waiter.has_missed() => Some(Event::ChildSignal),
+                None => spinner.next(&mut inbox).await,
+                Some(limit) => {
+                    tokio::time::timeout(limit, inbox.recv()).await.unwrap_or(Some(Event::ChildSignal))
+                }
             };
             let Some(event) = event else { return Ok(()) };
-            match event {
-                Event::Children => self.reap(),
-                Event::Notified(notification) => self.serve_calls(notification),
-                Event::DirectChannel(event) => self.on_channel_event(event),
-                Event::Fault(pid) => {
-                    if let Some(guest) = self.guest() {
-                        guest.handle_uffd_events(pid);
-                    }
-                }
-                Event::Message(tid, (message, tail, _charge)) => {
-                    if let Some(guest) = self.guest() {
-                        guest.home_message(tid, message, &tail);
-                    }
-                }
-                Event::Fetched((FetchReply { pid, start }, data, _charge)) => {
-                    if let Some(guest) = self.guest() {
-                        guest.on_pages_fetched(pid, start, &data);
-                    }
-                }
-                Event::Contact => self.on_contact(),
-                Event::Copied(request, transfer, sent) => self.on_precopy_done(request, transfer, sent),
-                Event::Sent(transfer, sent) => self.on_final_sent(transfer, sent),
-                Event::Progress => self.control.send(ToHome::Progress, bytes::Bytes::new()),
-                Event::Memory(mapping_request) => self.mapping_requests.push_back(mapping_request),
-                Event::Received(arrival, received) => self.received(arrival, received).await,
-                Event::AgentRequest(agent_request) => {
-                    self.serve_request(&agent_request);
-                    if let Some(reason) = self.fatal_reason(&agent_request.request) {
-                        return Err(reason.to_owned());
-                    }
-                }
-                Event::Control(None) if self.connection.close_reason() == Some(Closed::TimedOut) => {
-                    return Err(LEASE_EXPIRED.to_owned());
-                }
-                Event::Control(None) => self.decide(GuestEvent::Orphaned, None),
-                Event::Control(Some((message, _charge))) => self.on_control_message(message),
+            self.dispatch(event).await?;
+            match self.exit_reason {
+                None => {}
+                Some(ExitReason::Discarded) => return Ok(()),
+                Some(ExitReason::LeaseExpired) => return Err(GuestError::LeaseExpired),
+                Some(ExitReason::Abandoned) => return Err(GuestError::Abandoned),
+                Some(ExitReason::Orphaned) => return Err(GuestError::ConnectionClosed),
             }
-            if let Some(exit_reason) = self.exit_reason {
-                return exit_message(exit_reason).map_or(Ok(()), |reason| Err(reason.to_owned()));
-            }
-            self.set_up_mappings();
+            self.arrivals.set_up_mappings(&mut self.stage);
             self.apply_effects();
             self.pause_if_due();
             // A freeze may find all threads already stopped, so check again right after starting it.
-            if matches!(self.pending_step, Some(PendingStep::Stop { .. })) {
-                self.advance_pending_step();
+            if matches!(self.departure.pending_step(), Some(departure::PendingStep::Stop { .. })) {
+                self.advance_departure();
             }
-            self.advance_pending_step();
+            self.advance_departure();
             self.apply_effects();
         }
     }
 
-    fn guest(&mut self) -> Option<&mut Guest> {
-        match &mut self.stage {
-            Stage::Active(family) => Some(&mut family.guest),
-            _ => None,
+    async fn dispatch(&mut self, event: Event) -> Result<(), GuestError> {
+        match (event, self.stage.guest()) {
+            (Event::TrappedCall(notification), Some(guest)) => {
+                guest.on_notification(notification);
+                channels::serve_burst(guest);
+            }
+            (Event::PageFault(pid), Some(guest)) => guest.handle_uffd_events(pid),
+            (Event::CallMessage(tid, (message, tail, _charge)), Some(guest)) => {
+                guest.home_message(tid, message, &tail);
+            }
+            (Event::PagesFetched((FetchReply { pid, start }, data, _charge)), Some(guest)) => {
+                guest.on_pages_fetched(pid, start, &data);
+            }
+            (
+                Event::TrappedCall(_) | Event::PageFault(_) | Event::CallMessage(..) | Event::PagesFetched(_),
+                None,
+            ) => {}
+            (Event::DirectChannel(event), guest) => self.partner_links.on_event(event, guest),
+            (Event::ChildSignal, _) => self.reap(),
+            (Event::LinkChecked, _) => {
+                if let Some(link) = &self.home.monitor {
+                    self.decide(GuestEvent::Silent(link.silence(), link.lease), None);
+                }
+            }
+            (Event::Copied(request, transfer, sent), _) => {
+                let result = sent.map(|stats| self.departure.copied = (transfer, stats));
+                self.finish_step(request, result.map(|()| None).map_err(StepError::Transfer));
+            }
+            (Event::FinalPassSent(transfer, sent), _) => {
+                if let Some((request, result)) = self.departure.on_final_pass_sent(transfer, sent) {
+                    self.finish_step(request, result.map(Some));
+                }
+            }
+            (Event::Progress, _) => self.home.send(ToHome::Progress),
+            (Event::MappingRequest(request), _) => self.arrivals.mapping_requests.push_back(request),
+            (Event::MemoryReceived(arrival, memory), _) => self.on_memory_received(arrival, memory).await,
+            (Event::AgentRequest(request), _) => self.serve_agent(&request)?,
+            (Event::Control(None), _) if self.home.connection.close_reason() == Some(Closed::TimedOut) => {
+                return Err(GuestError::LeaseExpired);
+            }
+            (Event::Control(None), _) => self.decide(GuestEvent::Orphaned, None),
+            (Event::Control(Some((message, _charge))), _) => self.on_control_message(message),
         }
+        Ok(())
+    }
+
+    fn apply_effects(&mut self) {
+        let epoch = self.epoch();
+        let Some(guest) = self.stage.guest() else { return };
+        self.partner_links.drive(guest, &self.home);
+        guest.drop_clean_pages();
+        guest.serve_held_faults();
+        while let Some(effect) = guest.next_effect() {
+            self.call_streams.apply(effect, epoch, &self.home);
+        }
+    }
+
+    fn reap(&mut self) {
+        loop {
+            match self.waiter.poll_any() {
+                Ok(Some((host_pid, event))) => {
+                    if event == wait::Event::Killed(libc::SIGKILL) {
+                        self.reports.send_oom_kills(&self.preparation.cgroups, &self.home);
+                    }
+                    if let Some(guest) = self.stage.guest() {
+                        guest.wait_event(host_pid, event);
+                    }
+                }
+                Ok(None) => return,
+                Err(error) => return tracing::error!(%error, "waitpid failed for the family's processes"),
+            }
+        }
+    }
+
+    /// Pauses the family if home is unreachable and the family can be frozen now.
+    fn pause_if_due(&mut self) {
+        let Some(guest) = self.stage.guest() else { return };
+        if !self.decisions.is_pause_due() || guest.is_freezing() || guest.is_busy() {
+            return;
+        }
+        match guest.freeze(false) {
+            Ok(()) => self.decide(GuestEvent::Paused, None),
+            Err(error) => {
+                tracing::warn!(reason = %describe(error), "cannot pause the family");
+                self.departure.cancel(&mut self.stage);
+            }
+        }
+    }
+
+    fn advance_departure(&mut self) {
+        let has_mapping_requests = !self.arrivals.mapping_requests.is_empty();
+        if let Some((request, result)) = self.departure.advance(&mut self.stage, has_mapping_requests) {
+            self.finish_step(request, result.map(|()| None));
+        }
+    }
+
+    /// Replies to the agent. Fails if the agent reports that home is gone, so that the family must be killed.
+    fn serve_agent(&mut self, AgentRequest { request, replies }: &AgentRequest) -> Result<(), GuestError> {
+        let offer = &self.identity.offer;
+        match request {
+            ToWarden::NodeAt { node, ip } if *node == offer.home_name => self.home.add_candidate_address(*ip),
+            ToWarden::Status => self.identity.publish_cpu_time(self.stage.guest()),
+            _ => {}
+        }
+        let reply = match request {
+            ToWarden::NodeAt { .. }
+            | ToWarden::Status
+            | ToWarden::PeerGone { .. }
+            | ToWarden::NodeGone { .. } => FromWarden::Status(self.identity.status(
+                self.epoch(),
+                self.decisions.is_moving(),
+                self.stage.guest(),
+            )),
+            ToWarden::Partners => {
+                FromWarden::Partners(self.partner_links.round_trips_per_s(self.stage.guest()))
+            }
+            _ => FromWarden::Failed {
+                reason: "only a home warden can migrate a family".into(),
+                still_runs: true,
+            },
+        };
+        // Ignore the error if the agent has disconnected.
+        let _ = replies.send(reply);
+        match request {
+            ToWarden::PeerGone { key } if *key == offer.home_key => Err(GuestError::HomeWardenKilled),
+            ToWarden::NodeGone { node } if *node == offer.home_name => Err(GuestError::HomeRestarted),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the epoch of the family at this guest.
+    fn epoch(&self) -> Epoch {
+        self.decisions.keeper().epoch().unwrap_or(Epoch(0))
     }
 }
 

@@ -5,17 +5,16 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::Event;
+use super::{Event, EventSender};
 use crate::bulk::Progress;
 
 /// Waits for a transfer, and raises [`Event::Progress`] for each interval in which it has advanced.
 pub(super) async fn with_progress_reports<T>(
     transfer: impl Future<Output = T>,
     progress: Arc<Progress>,
-    events: &mpsc::UnboundedSender<Event>,
+    events: &EventSender,
 ) -> T {
     let mut transfer = pin!(transfer);
     loop {

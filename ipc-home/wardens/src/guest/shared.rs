@@ -3,37 +3,34 @@
 
 use std::io;
 
-use bytes::Bytes;
 use migration::back::staging::StagedRange;
 use migration::travel::image::{Backing, FamilyImage};
 use migration::travel::shared;
 
-use super::{Family, GuestWarden, Stage};
+use super::error::StepError;
+use super::family::Family;
+use super::home_link::HomeLink;
 use crate::bulk::Target;
 use crate::memory::LayoutPlan;
 use crate::messages::{SharedChunk, ToHome};
 
-impl GuestWarden {
+impl Family {
     /// Frees those of the given objects that no process has mapped, and reports them to home.
-    pub(super) fn release_shared(&self, mut numbers: Vec<u64>) {
-        let Stage::Active(family) = &self.stage else { return };
-        let Some(mapped) = family.guest.mapped_memory() else { return };
-        numbers.retain(|number| !mapped.contains(number) && family.init.shared().release(*number));
-        self.control.send(ToHome::Released(numbers), Bytes::new());
+    pub(super) fn release_shared(&self, mut numbers: Vec<u64>, home: &HomeLink) {
+        let Some(mapped) = self.guest.mapped_memory() else { return };
+        numbers.retain(|number| !mapped.contains(number) && self.init.shared().release(*number));
+        home.send(ToHome::Released(numbers));
     }
 
     /// Sends home the next written range of a shared memory object.
-    pub(super) fn read_shared(&self, memory: u64, from: u64) {
-        let Stage::Active(family) = &self.stage else { return };
-        match family.read_chunk(memory, from) {
-            Ok(chunk) => self.control.send(ToHome::Shared(chunk), Bytes::new()),
+    pub(super) fn send_shared_chunk(&self, memory: u64, from: u64, home: &HomeLink) {
+        match self.read_chunk(memory, from) {
+            Ok(chunk) => home.send(ToHome::Shared(chunk)),
             // Home reports the failure when its wait times out.
             Err(error) => tracing::error!(%error, "cannot read shared memory"),
         }
     }
-}
 
-impl Family {
     /// Allocates space for an incoming shared memory object and returns the target for its pages.
     pub(super) fn allocate_shared(&self, memory: u64, bytes: u64, plan: &LayoutPlan) -> io::Result<Target> {
         let store = self.init.shared();
@@ -41,15 +38,15 @@ impl Family {
         if plan.is_new_program {
             shared::punch_hole(store.file(), range.clone())?;
         }
-        let gone = plan.empty_pages.iter().map(|run| range.start + run.start..range.start + run.end());
-        gone.into_iter().try_for_each(|part| shared::punch_hole(store.file(), part))?;
+        let mut holes = plan.empty_pages.iter().map(|run| range.start + run.start..range.start + run.end());
+        holes.try_for_each(|part| shared::punch_hole(store.file(), part))?;
         let staged = Some(vec![StagedRange { start: 0, end: bytes, staged_at: range.start }]);
         Ok(Target { memory: store.file().try_clone()?, uffd: None, staged })
     }
 
     /// Frees objects that were unmapped after their transfer from home began, and that therefore stayed at home. Home
     /// would not take this copy back, and a process that maps the object again must not see it.
-    pub(super) fn free_unmapped_copies(&self, image: &FamilyImage) -> Result<(), String> {
+    pub(super) fn free_unmapped_copies(&self, image: &FamilyImage) -> Result<(), StepError> {
         let vmas = || image.processes.iter().flat_map(|process| &process.layout.vmas);
         let is_mapped = |number| {
             vmas().any(|vma| matches!(vma.backing, Backing::Shared { memory, .. } if memory == number))
@@ -57,10 +54,7 @@ impl Family {
         let store = self.init.shared();
         let mut unmapped =
             store.numbers().into_iter().filter(|number| self.is_from_home && !is_mapped(*number));
-        unmapped
-            .all(|number| store.release(number))
-            .then_some(())
-            .ok_or_else(|| "cannot free unused shared memory".to_owned())
+        unmapped.all(|number| store.release(number)).then_some(()).ok_or(StepError::FreeSharedMemory)
     }
 
     fn read_chunk(&self, memory: u64, from: u64) -> io::Result<Option<SharedChunk>> {

@@ -1,0 +1,102 @@
+//! Incoming memory transfers: that of the migrating family, and later those of the programs that it executes.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use handoff::Digest;
+use migration::travel::digest::Transfer;
+use migration::travel::image::{FamilyImage, ProcessImage};
+use serde::Serialize;
+use transport::Epoch;
+
+use super::error::StepError;
+use super::family::Stage;
+use super::progress::with_progress_reports;
+use super::{Event, EventSender};
+use crate::bulk::{MappingRequest, TransferError};
+use crate::common::await_reply;
+
+/// The image that an incoming transfer's memory belongs to. `digest` is the expected digest of both.
+pub(super) enum Arrival {
+    Family { image: FamilyImage, epoch: Epoch, digest: Digest },
+    Program { image: Box<ProcessImage>, transfer: u64, digest: Digest },
+}
+
+pub(super) struct Arrivals {
+    events: EventSender,
+    /// The first request may have to wait for an old body to exit.
+    pub(super) mapping_requests: VecDeque<MappingRequest>,
+    /// The latest program transfers that home cancelled. Their remaining frames are ignored.
+    cancelled_transfers: VecDeque<u64>,
+}
+
+impl Arrivals {
+    pub(super) fn new(events: EventSender) -> Arrivals {
+        Arrivals { events, mapping_requests: VecDeque::new(), cancelled_transfers: VecDeque::new() }
+    }
+
+    /// Serves queued mapping requests in order, until one has to wait.
+    pub(super) fn set_up_mappings(&mut self, stage: &mut Stage) {
+        while let Some(request) = self.mapping_requests.pop_front() {
+            if self.cancelled_transfers.contains(&request.transfer) {
+                let _ = request.done.send(Err(StepError::ProgramCancelled.into()));
+                continue;
+            }
+            let Some(family) = stage.family() else { return };
+            let target = match request.plan.shared_memory() {
+                Some((memory, bytes)) => {
+                    family.allocate_shared(memory, bytes, &request.plan).map_err(StepError::Io)
+                }
+                None if family.guest.processes().contains_key(&request.pid) => {
+                    // The process has called `execve`. Its old body must exit first, which arrives as an event.
+                    family.guest.kill_process(request.pid);
+                    return self.mapping_requests.push_front(request);
+                }
+                None => family.prepare_stub(request.pid, request.plan),
+            };
+            // The receiver is gone if the transfer was cancelled.
+            let _ = request.done.send(target.map(Some).map_err(Into::into));
+        }
+    }
+
+    /// Raises [`Event::MemoryReceived`] once all memory of a transfer has arrived.
+    pub(super) fn await_memory(&self, stage: &mut Stage, arrival: Arrival, transfer: u64) {
+        let Some(family) = stage.family() else { return };
+        let (received, events) = (family.bulk.wait_complete(transfer), self.events.clone());
+        let progress = Arc::clone(&family.progress);
+        tokio::task::spawn_local(async move {
+            let received = with_progress_reports(await_reply(received), progress, &events).await;
+            drop(events.send(Event::MemoryReceived(arrival, received)));
+        });
+    }
+
+    /// Kills a body, and cancels the transfer of its new program if one is given.
+    pub(super) fn kill_body(&mut self, stage: &mut Stage, pid: u32, transfer: Option<u64>) {
+        self.mapping_requests.retain(|request| request.pid != pid);
+        let Some(family) = stage.family() else { return };
+        if let Some(transfer) = transfer {
+            // Its memory may still be in flight, and its mappings must not be created.
+            family.bulk.refuse(transfer);
+            self.cancelled_transfers.push_back(transfer);
+            if self.cancelled_transfers.len() > CANCELLED_TRANSFERS_MAX {
+                self.cancelled_transfers.pop_front();
+            }
+        }
+        family.guest.kill_process(pid);
+        if let Some(stub) = family.stubs.remove(&pid) {
+            stub.kill();
+        }
+    }
+}
+
+/// Returns the digest of an image and of the memory that was received for it.
+pub(super) fn digest_of(
+    memory: Result<Transfer, TransferError>,
+    image: &impl Serialize,
+) -> Result<Digest, StepError> {
+    Ok(Digest(memory?.finish_with(image)?))
+}
+
+/// Number of cancelled transfers to remember. It exceeds what can be in flight, because home sends programs one at a
+/// time.
+const CANCELLED_TRANSFERS_MAX: usize = 64;

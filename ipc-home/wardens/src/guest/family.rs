@@ -1,0 +1,174 @@
+//! The family at this guest: its namespaces, its stub processes, and the bodies that they become.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ipc_home::guest::{Guest, ReadOnly};
+use migration::arrive::body::{Body, FilterInstruction};
+use migration::arrive::init::FamilyInit;
+use migration::arrive::stub::Stub;
+use migration::leave::capture::{Injection, capture};
+use migration::leave::sharers;
+use migration::process::reserved_region::ReservedRegion;
+use migration::process::tracee::Waiter;
+use migration::travel::image::{FamilyImage, Layout, ProcessImage};
+use migration::travel::layout;
+use migration::travel::pages::DirtyCriterion;
+use migration::vdso;
+
+use super::clocks;
+use super::error::StepError;
+use crate::bulk::{Bulk, Progress, Source, Target};
+use crate::memory::LayoutPlan;
+
+/// The lifecycle stage of the family at this guest.
+pub(super) enum Stage {
+    Empty,
+    /// Memory is arriving in stub processes.
+    Building(Family),
+    /// The bodies are complete. They may be running or frozen.
+    Active(Family),
+}
+
+impl Stage {
+    pub(super) fn family(&mut self) -> Option<&mut Family> {
+        match self {
+            Stage::Building(family) | Stage::Active(family) => Some(family),
+            Stage::Empty => None,
+        }
+    }
+
+    pub(super) fn active(&mut self) -> Result<&mut Family, StepError> {
+        match self {
+            Stage::Active(family) => Ok(family),
+            _ => Err(StepError::NoFamily),
+        }
+    }
+
+    /// Returns the supervisor of the bodies, once they are complete.
+    pub(super) fn guest(&mut self) -> Option<&mut Guest> {
+        self.active().ok().map(|family| &mut family.guest)
+    }
+
+    /// Turns the stub processes into frozen bodies. A failure drops the family.
+    pub(super) fn activate(&mut self, image: &FamilyImage) -> Result<(), StepError> {
+        let Stage::Building(mut family) = std::mem::replace(self, Stage::Empty) else {
+            return Err(StepError::NotPrepared);
+        };
+        for process in &image.processes {
+            family.complete_body(process)?;
+        }
+        // Discard the stubs of processes that exited after their memory transfer began.
+        family.stubs.drain().for_each(|(_, stub)| stub.kill());
+        family.free_unmapped_copies(image)?;
+        *self = Stage::Active(family);
+        Ok(())
+    }
+}
+
+pub(super) struct Family {
+    pub(super) init: FamilyInit,
+    pub(super) bulk: Bulk,
+    /// Counts the memory that `bulk` sends and receives.
+    pub(super) progress: Arc<Progress>,
+    /// Offset of the family's clocks from this node's.
+    pub(super) clocks: clocks::Estimate,
+    pub(super) reserved_region: ReservedRegion,
+    /// Home's vDSO, which the family's programs expect, if it is usable.
+    pub(super) home_vdso: Option<vdso::Image>,
+    pub(super) guest: Guest,
+    /// Stub processes that have not become bodies yet, by PID.
+    pub(super) stubs: HashMap<u32, Stub>,
+    pub(super) waiter: Rc<Waiter>,
+    /// Whether the family came from home rather than from another guest.
+    pub(super) is_from_home: bool,
+    /// Whether the destination of the latest `Copy` request is home rather than another guest.
+    pub(super) is_leaving_for_home: bool,
+}
+
+impl Family {
+    /// Creates or updates the stub process for `pid`, and returns the target for its pages.
+    pub(super) fn prepare_stub(&mut self, pid: u32, plan: LayoutPlan) -> Result<Target, StepError> {
+        let LayoutPlan { layout, is_new_program, empty_pages, is_frozen } = plan;
+        let (waiter, vdso) = (&*self.waiter, self.home_vdso.as_ref());
+        let stub = match self.stubs.remove(&pid) {
+            None => Stub::build(&self.init, waiter, pid, layout, self.reserved_region, vdso)?
+                .keep_empty(waiter, &empty_pages)?,
+            Some(stub) => {
+                let stub = if is_new_program { stub.reset(waiter, &layout.special, vdso)? } else { stub };
+                stub.apply_layout(waiter, layout, &empty_pages, is_frozen)?
+            }
+        };
+        let stub = self.stubs.entry(pid).or_insert(stub);
+        Ok(Target { memory: stub.memory.try_clone()?, uffd: Some(stub.uffd.try_clone()?), staged: None })
+    }
+
+    /// Completes the body of a process that has called `execve`.
+    pub(super) fn start_program(&mut self, image: &ProcessImage) -> Result<(), StepError> {
+        self.complete_body(image)?;
+        // A frozen family is resumed as a whole later.
+        if !self.guest.is_freezing() {
+            self.guest.start();
+        }
+        Ok(())
+    }
+
+    /// Turns a stub process whose memory is complete into a body.
+    fn complete_body(&mut self, image: &ProcessImage) -> Result<(), StepError> {
+        let stub = self.stubs.remove(&image.pid).ok_or(StepError::NoMemory)?;
+        self.guest.set_limits(image.pid, stub.outer_pid, image.restrictions.limits);
+        let body = Body::complete(stub, image, &filter_of(image), &self.init, &self.waiter)?;
+        self.guest.adopt(body, image);
+        Ok(())
+    }
+
+    /// Describes every process for the pages thread.
+    pub(super) fn memory_sources(&self) -> Vec<Source> {
+        let sources = self.guest.processes().iter().map(|(pid, process)| Source {
+            pid: *pid,
+            host_pid: process.outer_pid,
+            side: process.side(self.reserved_region),
+            changed: DirtyCriterion::Written,
+            reports: Some(Arc::clone(&process.uffd_events)),
+            written: process.write_history.clone(),
+            excluded_pages: Vec::new(),
+            reader_uid: None,
+        });
+        sources.collect()
+    }
+
+    /// Fails if the frozen family has created a mapping that cannot be migrated.
+    pub(super) fn check_mappings(&self) -> Result<(), StepError> {
+        for (pid, process) in self.guest.processes() {
+            let read = layout::read(process.outer_pid, &process.side(self.reserved_region));
+            if read.is_err() && sharers::is_exiting(process.outer_pid) {
+                continue;
+            }
+            let (_, obstacles) = read?;
+            if let Some(obstacle) = obstacles.into_iter().next() {
+                return Err(StepError::Mapping { pid: *pid, obstacle });
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn capture_body(&mut self, pid: u32, layout: Layout) -> Result<ProcessImage, StepError> {
+        let mut frozen = self.guest.take_threads(pid).ok_or(StepError::NoThreads)?;
+        let access =
+            Injection::Trap { code: self.reserved_region.code(), scratch: self.reserved_region.scratch() };
+        let image = capture(&mut frozen, layout, access, &self.waiter);
+        self.guest.return_threads(frozen);
+        let mut image = image?;
+        self.guest.complete_image(pid, &mut image);
+        Ok(image)
+    }
+}
+
+fn filter_of(image: &ProcessImage) -> Vec<FilterInstruction> {
+    ReadOnly::of(image)
+        .filter()
+        .into_iter()
+        .map(|step| FilterInstruction { code: step.code, jt: step.jt, jf: step.jf, k: step.k })
+        .collect()
+}

@@ -1,0 +1,103 @@
+//! The connection to the home warden, with its control stream and the monitor that enforces the lease.
+//!
+//! When home is unreachable, the family keeps running for 80 % of its lease, is then paused, and resumes when home
+//! responds. When the lease expires, the family is killed. While one of its threads waits for home in a call that cannot
+//! be continued on another node, such as fork, the other threads are not paused.
+//!
+//! A family that has never run here is discarded sooner, because its valid body is still elsewhere. (The exception is
+//! when its previous guest also died, between home's commit and a start request that was lost on the broken link.)
+//!
+//! The lease does not decide which body is valid: home executes only the calls that reach it, and never runs a second
+//! body. It only saves the guest from useless computation.
+
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use transport::KeyHash;
+use transport::channel::Channel;
+use transport::endpoint::{Connection, WardenEndpoint};
+
+use super::{Event, EventSender};
+use crate::backlog::Backlog;
+use crate::bulk::Bulk;
+use crate::common::follow_address;
+use crate::link::LinkMonitor;
+use crate::messages::{ToGuest, ToHome};
+use crate::parts::Reassembler;
+use crate::streams::{Outbox, spawn_reader};
+
+pub(super) struct HomeLink {
+    endpoint: Rc<WardenEndpoint>,
+    pub(super) connection: Connection,
+    /// Exists once home has sent the lease.
+    pub(super) monitor: Option<LinkMonitor>,
+    control: Outbox<ToHome>,
+    /// Accounts for the memory held for messages from home and for the family's calls.
+    pub(super) backlog: Arc<Backlog>,
+}
+
+impl HomeLink {
+    /// Waits for the home warden to connect, and from then on raises [`Event::Control`] for its messages.
+    pub(super) async fn accept(
+        endpoint: Rc<WardenEndpoint>,
+        home_key: KeyHash,
+        events: EventSender,
+    ) -> Option<HomeLink> {
+        // Connect back to home. QUIC lets only the client change its address, and the endpoint follows changes of home's.
+        let incoming = endpoint.accept().await?;
+        let dialled = endpoint.connect(incoming.remote_address(), home_key).await;
+        let connection =
+            dialled.inspect_err(|error| tracing::warn!(%error, "cannot connect to the home warden")).ok()?;
+        endpoint.follow(&connection);
+        let (Channel::Control, sender, receiver) = connection.accept().await? else { return None };
+        let backlog = Backlog::for_connection(&connection);
+        let control_backlog = backlog.stream();
+        let mut reassembler = Reassembler::default();
+        spawn_reader(receiver, Arc::clone(&control_backlog), move |frame| {
+            let message = match frame {
+                Some((ToGuest::Part(part), _, charge)) => {
+                    let Some(message) = reassembler.add(&part) else { return };
+                    Some((message, charge))
+                }
+                frame => frame.map(|(message, _, charge)| (message, charge)),
+            };
+            drop(events.send(Event::Control(message)));
+        });
+        Some(HomeLink {
+            endpoint,
+            connection,
+            monitor: None,
+            control: Outbox::new(sender, control_backlog),
+            backlog,
+        })
+    }
+
+    pub(super) fn send(&self, message: ToHome) {
+        self.control.send(message, Bytes::new());
+    }
+
+    /// Raises [`Event::LinkChecked`] from now on, while home is silent and when it responds again.
+    pub(super) fn start_monitor(&mut self, lease: Duration, events: EventSender) {
+        let report = move |_| drop(events.send(Event::LinkChecked));
+        self.monitor =
+            Some(LinkMonitor::watch(Rc::clone(&self.endpoint), self.connection.clone(), lease, report));
+    }
+
+    /// Pings home, after rebinding this socket and that of the pages thread if this node's address has changed.
+    pub(super) fn ping(&self, bulk: Option<&Bulk>) {
+        if follow_address(&self.endpoint)
+            && let Some(bulk) = bulk
+        {
+            bulk.follow_address();
+        }
+        self.send(ToHome::Ping);
+    }
+
+    /// Adds an address to which home may have moved.
+    pub(super) fn add_candidate_address(&self, ip: IpAddr) {
+        self.endpoint.add_candidate_address(&self.connection, ip);
+    }
+}

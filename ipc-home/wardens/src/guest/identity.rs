@@ -1,0 +1,79 @@
+//! What identifies this warden and its family, and the status that it publishes under that identity.
+
+use std::sync::Arc;
+
+use ipc_home::guest::Guest;
+use machine::config::{CPU_TIME_FILE, HOME_UNREACHABLE_FILE};
+use transport::identity::WardenKey;
+use transport::{Epoch, wire};
+
+use super::reports::refused_calls;
+use crate::common::write_atomically;
+use crate::control::{CpuTime, Offer, ProcessStatus, WardenRole, WardenStatus};
+use crate::settings::Settings;
+
+/// The data that is fixed for the life of the warden.
+pub(super) struct Identity {
+    pub(super) settings: Settings,
+    /// Home's offer, which names the family and its home warden.
+    pub(super) offer: Offer,
+    pub(super) key: Arc<WardenKey>,
+}
+
+impl Identity {
+    pub(super) fn status(&self, epoch: Epoch, moving: bool, guest: Option<&mut Guest>) -> WardenStatus {
+        let mut status = WardenStatus {
+            pid: std::process::id(),
+            key: self.key.hash(),
+            role: WardenRole::Guest,
+            process: self.offer.process,
+            home_name: self.offer.home_name.clone(),
+            at: self.settings.node_name.clone(),
+            epoch,
+            moving,
+            processes: Vec::new(),
+            calls: 0,
+            call_bytes: 0,
+            effects: 0,
+            refused_calls: Vec::new(),
+        };
+        if let Some(guest) = guest {
+            (status.calls, status.call_bytes) = guest.traffic();
+            status.refused_calls = refused_calls(guest);
+            let processes = guest.processes().iter().map(|(pid, process)| ProcessStatus {
+                pid: *pid,
+                local_pid: process.outer_pid,
+                command: machine::procfs::command(process.outer_pid).unwrap_or_default(),
+                threads: u32::try_from(guest.thread_count(*pid)).unwrap_or(u32::MAX),
+            });
+            status.processes = processes.collect();
+        }
+        status
+    }
+
+    /// Writes the family's CPU time to a file, where the agent finds the final figure after this warden has exited.
+    pub(super) fn publish_cpu_time(&self, guest: Option<&mut Guest>) {
+        let Some(time) = guest.map(Guest::cpu_time) else { return };
+        let cpu_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let cpu_time = CpuTime { family: self.offer.process, warden: std::process::id(), cpu_ms };
+        let mut bytes = Vec::new();
+        if wire::encode(&cpu_time, &mut bytes).is_ok()
+            && let Err(error) = write_atomically(&self.settings.control.with_extension(CPU_TIME_FILE), &bytes)
+        {
+            tracing::debug!(%error, "cannot publish the CPU time");
+        }
+    }
+
+    /// Writes a marker file that tells the agent that the lease expired. Otherwise the leftover socket would look like a
+    /// killed warden.
+    pub(super) fn publish_lease_expiry(&self) {
+        let marker = self.settings.control.with_extension(HOME_UNREACHABLE_FILE);
+        if let Err(error) = std::fs::write(&marker, "") {
+            tracing::warn!(
+                path = %marker.display(),
+                %error,
+                "cannot write the lease expiry marker; the agent will report a wrong cause for this family's exit"
+            );
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Serves home's `Prepare` request: measures the offset of home's clocks, and then creates an empty family.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use handoff::HandoffRequest;
+use ipc_home::guest::{Guest, Terms};
+use migration::arrive::cgroups::{self, FamilyCgroups};
+use migration::arrive::init::FamilyInit;
+use migration::process::reserved_region::ReservedRegion;
+use migration::process::tracee::Waiter;
+use migration::vdso;
+use transport::{Epoch, KeyHash};
+
+use super::clocks::{Estimate, local_clocks};
+use super::error::StepError;
+use super::family::Family;
+use super::home_link::HomeLink;
+use super::identity::Identity;
+use super::{Event, EventSender};
+use crate::bulk::Bulk;
+use crate::clocks::Clocks;
+use crate::messages::ToHome;
+
+/// The parameters of [`ToGuest::Prepare`](crate::messages::ToGuest::Prepare).
+pub(super) struct PrepareRequest {
+    pub(super) epoch: Epoch,
+    pub(super) reserved_region: ReservedRegion,
+    pub(super) transfer: u64,
+    pub(super) pages_from: Option<KeyHash>,
+    pub(super) lease: Duration,
+}
+
+/// What a family is created from.
+pub(super) struct Preparation {
+    identity: Rc<Identity>,
+    waiter: Rc<Waiter>,
+    events: EventSender,
+    /// Home's vDSO, which the family's programs expect, if it is usable.
+    home_vdso: Option<vdso::Image>,
+    /// What home allows this family.
+    terms: Terms,
+    /// The request that is waiting for home's clocks, with the measurements so far.
+    pending: Option<(PrepareRequest, Estimate)>,
+    /// The cgroups that limit the family's resources on this node.
+    pub(super) cgroups: FamilyCgroups,
+}
+
+impl Preparation {
+    pub(super) fn new(identity: Rc<Identity>, waiter: Rc<Waiter>, events: EventSender) -> Preparation {
+        let (terms, cgroups) = Default::default();
+        Preparation { identity, waiter, events, home_vdso: None, terms, pending: None, cgroups }
+    }
+
+    pub(super) fn on_hello(&mut self, terms: Terms, vdso: vdso::Image) {
+        self.home_vdso = Some(vdso).filter(vdso::Image::is_usable);
+        self.terms = terms;
+    }
+
+    /// Asks home for its clocks. The request waits for the reply.
+    pub(super) fn query_clocks(
+        &mut self,
+        request: PrepareRequest,
+        mut estimate: Estimate,
+        home: &HomeLink,
+    ) -> Result<(), StepError> {
+        let query_id = estimate.start_query(local_clocks()?);
+        self.pending = Some((request, estimate));
+        home.send(ToHome::AskClocks(query_id));
+        Ok(())
+    }
+
+    /// Queries home's clocks again, or finishes the request and returns it with its result.
+    pub(super) fn on_clocks_reply(
+        &mut self,
+        query_id: u64,
+        home_clocks: Clocks,
+        home: &mut HomeLink,
+    ) -> Option<(HandoffRequest, Result<Family, StepError>)> {
+        let (request, mut estimate) = self.pending.take()?;
+        let step = HandoffRequest::Prepare(request.epoch);
+        let result = match local_clocks().map(|now| estimate.on_reply(query_id, home_clocks, now)) {
+            Ok(true) => Err(self.query_clocks(request, estimate, home).err()?),
+            Ok(false) => self.create_family(&request, estimate, home),
+            Err(error) => Err(error.into()),
+        };
+        Some((step, result))
+    }
+
+    fn create_family(
+        &mut self,
+        request: &PrepareRequest,
+        clocks: Estimate,
+        home: &mut HomeLink,
+    ) -> Result<Family, StepError> {
+        let PrepareRequest { reserved_region, transfer, pages_from, lease, epoch: _ } = *request;
+        let Identity { settings, offer, key } = &*self.identity;
+        let offsets = clocks.offsets().ok_or(StepError::NoClocks)?;
+        // Create the namespaces first. That requires a single-threaded process, and the pages thread would be a second
+        // thread.
+        self.cgroups = FamilyCgroups::for_family(settings.node_id, settings.family_memory, offer.needs.nice);
+        let init = FamilyInit::start(offsets, &self.cgroups, settings.family_memory)?;
+        let progress = Arc::default();
+        let (bulk, mut mapping_requests) =
+            Bulk::start(Arc::clone(key), settings.ip, settings.ports.clone(), lease, Arc::clone(&progress))?;
+        let events = self.events.clone();
+        tokio::task::spawn_local(async move {
+            while let Some(mapping_request) = mapping_requests.recv().await {
+                drop(events.send(Event::MappingRequest(mapping_request)));
+            }
+        });
+        bulk.expect(transfer);
+        bulk.allow(pages_from.unwrap_or(offer.home_key));
+        bulk.allow(offer.home_key);
+        home.start_monitor(lease, self.events.clone());
+        let mut guest = Guest::new(reserved_region, Rc::clone(&self.waiter), self.terms, key.hash());
+        guest.limit_memory(settings.family_memory.min(cgroups::memory_left_bytes().unwrap_or(u64::MAX)));
+        Ok(Family {
+            init,
+            bulk,
+            progress,
+            clocks,
+            reserved_region,
+            home_vdso: self.home_vdso.clone(),
+            guest,
+            stubs: HashMap::new(),
+            waiter: Rc::clone(&self.waiter),
+            is_from_home: pages_from.is_none(),
+            is_leaving_for_home: false,
+        })
+    }
+}
