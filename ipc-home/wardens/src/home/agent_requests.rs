@@ -1,54 +1,120 @@
-//! Serves agents' long-running requests to a home warden, one at a time.
+//! Serves the requests of agents. Those that take long are served one at a time.
 
-use std::sync::Arc;
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use ipc_home::deputy::Deputy;
-use tokio::sync::mpsc;
-use tokio::task::JoinSet;
-use tokio::time::sleep;
 
 use super::HomeWarden;
-use super::auto_recall::CONFINED;
+use super::error::MoveError;
+use super::status::move_report;
 use crate::bulk::TransferStats;
-use crate::common::{AgentConnection, AgentRequest};
+use crate::common::{AgentConnection, AgentRequest, describe};
 use crate::control::{FromWarden, ToWarden};
 
+/// The agents that are connected to this warden, and their requests.
+#[derive(Debug, Default)]
+pub(super) struct Agents {
+    /// Long-running requests that are waiting to be served.
+    pub(super) queued: VecDeque<AgentRequest>,
+    open_connections: usize,
+    /// Whether any agent has connected yet. The first is the agent that started this warden.
+    has_had_connection: bool,
+}
+
+impl Agents {
+    pub(super) fn on_connection(&mut self, change: AgentConnection) {
+        match change {
+            AgentConnection::Opened => {
+                (self.open_connections, self.has_had_connection) = (self.open_connections + 1, true)
+            }
+            AgentConnection::Closed => self.open_connections -= 1,
+        }
+    }
+
+    /// Returns whether all agents have disconnected. A warden whose family is at home is then no longer needed.
+    pub(super) fn have_left(&self) -> bool {
+        self.has_had_connection && self.open_connections == 0
+    }
+}
+
 impl HomeWarden {
+    /// Handles an agent's request. Long-running requests are queued, or refused during a migration.
+    pub(super) fn on_agent_request(&mut self, agent_request: AgentRequest) {
+        let reply = match &agent_request.request {
+            ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall
+                if self.current_move.is_some() =>
+            {
+                self.failure(MoveError::Busy)
+            }
+            ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall => {
+                return self.agents.queued.push_back(agent_request);
+            }
+            request => self.apply_agent_update(request),
+        };
+        // Ignore the error if the agent has disconnected.
+        let _ = agent_request.replies.send(reply);
+    }
+
+    /// Applies a notification or setting from an agent, and returns the warden's status.
+    fn apply_agent_update(&mut self, update: &ToWarden) -> FromWarden {
+        match update {
+            ToWarden::PeerGone { key } => self.guests.on_guest_killed(*key),
+            ToWarden::NodeGone { node } => self.guests.on_node_restarted(node),
+            ToWarden::NodeAt { node, ip } => self.guests.on_node_address(node, *ip),
+            ToWarden::Split(may_split) => self.family.may_split = *may_split,
+            ToWarden::Status
+            | ToWarden::Partners
+            | ToWarden::Prepare
+            | ToWarden::Requirements { .. }
+            | ToWarden::Move { .. }
+            | ToWarden::Recall => {}
+        }
+        FromWarden::Status(self.status())
+    }
+
     pub(super) async fn serve_request(&mut self, AgentRequest { request, replies }: AgentRequest) {
         let reply = match request {
             ToWarden::Prepare => match self.unreachable_reason().await {
                 Some(reason) => FromWarden::Refused(vec![reason.into()]),
                 None => {
-                    let _reporter = self.report_progress(&replies);
-                    self.offer().await
+                    let _reporter = self.transfers.report_progress(&replies);
+                    self.family.offer(self.ownership.placement().highest_issued().next()).await
                 }
             },
-            ToWarden::Requirements { with_rseq } => FromWarden::Requirements(self.requirements(with_rseq)),
+            ToWarden::Requirements { with_rseq } => {
+                FromWarden::Requirements(self.family.requirements(with_rseq))
+            }
             ToWarden::Move { ref node, accept } => {
-                let _reporter = self.report_progress(&replies);
+                let _reporter = self.transfers.report_progress(&replies);
                 let moved = self.relocate(Some((node, accept))).await;
-                moved.map_or_else(|reason| self.failure(reason), FromWarden::Moved)
+                moved.map_or_else(|error| self.failure(error), FromWarden::Moved)
             }
             // The family came home by itself while the request was in flight.
-            ToWarden::Recall if !self.is_away() && self.was_auto_recalled() => {
-                FromWarden::Moved(self.report(
-                    &self.settings.node_name,
+            ToWarden::Recall
+                if !self.ownership.is_away()
+                    && self
+                        .auto_recall
+                        .was_last_return(&self.identity, self.ownership.placement().epoch()) =>
+            {
+                FromWarden::Moved(move_report(
+                    self.ownership.placement().epoch(),
+                    &self.identity.settings.node_name,
                     Instant::now(),
                     Duration::ZERO,
                     TransferStats::default(),
                 ))
             }
-            ToWarden::Recall if !self.is_away() => self.failure("the family is already at home".to_owned()),
-            ToWarden::Recall if self.deputy.as_ref().is_some_and(Deputy::is_confined) => {
-                FromWarden::Refused(vec![CONFINED.into()])
+            ToWarden::Recall if !self.ownership.is_away() => self.failure(MoveError::AlreadyHome),
+            ToWarden::Recall if self.family.deputy.as_ref().is_some_and(Deputy::is_confined) => {
+                FromWarden::Refused(vec![describe(MoveError::Confined).into()])
             }
             ToWarden::Recall => match self.unreachable_reason().await {
                 Some(reason) => FromWarden::Refused(vec![reason.into()]),
                 None => {
-                    let _reporter = self.report_progress(&replies);
+                    let _reporter = self.transfers.report_progress(&replies);
                     let moved = self.relocate(None).await;
-                    moved.map_or_else(|reason| self.failure(reason), FromWarden::Moved)
+                    moved.map_or_else(|error| self.failure(error), FromWarden::Moved)
                 }
             },
             update => self.apply_agent_update(&update),
@@ -56,49 +122,7 @@ impl HomeWarden {
         // Ignore the error if the agent has disconnected.
         let _ = replies.send(reply);
     }
-
-    /// Reports progress once a second until the result is dropped. Large transfers take time, and the agent needs to
-    /// know that this warden is alive.
-    fn report_progress(&self, replies: &mpsc::UnboundedSender<FromWarden>) -> JoinSet<()> {
-        self.progress.reset();
-        let (progress, replies) = (Arc::clone(&self.progress), replies.clone());
-        let mut reporter = JoinSet::new();
-        reporter.spawn_local(async move {
-            loop {
-                sleep(PROGRESS_INTERVAL).await;
-                let (round, bytes) = progress.get();
-                // Ignore the error if the agent has disconnected.
-                let _ = replies.send(FromWarden::Progress { round, bytes });
-            }
-        });
-        reporter
-    }
 }
-
-/// Tracks the agents that are connected to this warden.
-#[derive(Debug, Default)]
-pub(super) struct AgentConnections {
-    open: usize,
-    /// Whether any agent has connected yet. The first is the agent that started this warden.
-    had_one: bool,
-}
-
-impl AgentConnections {
-    pub(super) fn step(&mut self, change: AgentConnection) {
-        match change {
-            AgentConnection::Opened => (self.open, self.had_one) = (self.open + 1, true),
-            AgentConnection::Closed => self.open -= 1,
-        }
-    }
-
-    /// Returns whether all agents have disconnected. A warden whose family is at home is then no longer needed.
-    pub(super) fn have_left(&self) -> bool {
-        self.had_one && self.open == 0
-    }
-}
-
-/// Interval between progress reports during a migration.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -106,13 +130,13 @@ mod tests {
 
     #[test]
     fn agents_count_as_left_only_after_one_has_connected() {
-        let mut connections = AgentConnections::default();
+        let mut connections = Agents::default();
         assert!(!connections.have_left());
-        connections.step(AgentConnection::Opened);
-        connections.step(AgentConnection::Opened);
-        connections.step(AgentConnection::Closed);
+        connections.on_connection(AgentConnection::Opened);
+        connections.on_connection(AgentConnection::Opened);
+        connections.on_connection(AgentConnection::Closed);
         assert!(!connections.have_left());
-        connections.step(AgentConnection::Closed);
+        connections.on_connection(AgentConnection::Closed);
         assert!(connections.have_left());
     }
 }

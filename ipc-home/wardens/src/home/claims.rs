@@ -3,7 +3,6 @@
 //! Both would track its writes through the same page table bits, and each would miss the writes that the other has
 //! seen. A claim is a lock on `/proc/PID/mem`: it is released when its warden exits, and no other user can take it.
 
-use std::fmt;
 use std::fs::{File, TryLockError};
 
 /// Claims on a set of processes, held until this is dropped.
@@ -13,18 +12,9 @@ pub(super) struct Claims {
 }
 
 /// Another warden has claimed this process.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("busy: another move is already migrating process {0} and the processes that share memory with it")]
 pub(super) struct Busy(u32);
-
-impl fmt::Display for Busy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "busy: another move is already migrating process {} and the processes that share memory with it",
-            self.0
-        )
-    }
-}
 
 /// Claims all of these processes or none.
 pub(super) fn take(pids: &[u32]) -> Result<Claims, Busy> {

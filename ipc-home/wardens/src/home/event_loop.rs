@@ -1,13 +1,35 @@
 //! The home warden's event loop and its idle timer.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 
 use ipc_home::deputy::IDLE_AFTER;
-use tokio::time::{Instant, sleep_until};
+use machine::spin::AdaptiveSpin;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::HomeWarden;
+use super::error::MoveError;
 use super::events::Event;
-use super::guests::GUEST_GONE;
+use crate::bulk::TransferError;
+use crate::common::await_reply;
+
+pub(super) type EventSender = mpsc::UnboundedSender<Event>;
+
+/// The sources of the warden's events.
+pub(super) struct Inbox {
+    pub(super) sender: EventSender,
+    pub(super) receiver: mpsc::UnboundedReceiver<Event>,
+    /// Timer for the next check for idle shadow threads.
+    idle_timer: Option<Pin<Box<Sleep>>>,
+    spinner: AdaptiveSpin,
+}
+
+impl Inbox {
+    pub(super) fn new() -> Inbox {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Inbox { sender, receiver, idle_timer: None, spinner: AdaptiveSpin::default() }
+    }
+}
 
 /// The event channel has closed, so no more events can arrive.
 #[derive(Clone, Copy, Debug)]
@@ -58,57 +80,52 @@ impl HomeWarden {
     /// Returns the error of `work`, or an error if the operation was cancelled.
     pub(super) async fn run_unless_cancelled<T>(
         &mut self,
-        work: impl Future<Output = Result<T, String>>,
-    ) -> Result<T, String> {
-        let check_cancelled = |home: &mut HomeWarden| home.is_cancelled().then(|| Err(GUEST_GONE.to_owned()));
-        self.run_until(work, check_cancelled)
-            .await
-            .unwrap_or_else(|InboxClosed| Err(SHUTTING_DOWN.to_owned()))
+        work: impl Future<Output = Result<T, MoveError>>,
+    ) -> Result<T, MoveError> {
+        let check_cancelled = |home: &mut HomeWarden| home.is_cancelled().then(|| Err(MoveError::GuestGone));
+        self.run_until(work, check_cancelled).await.unwrap_or_else(|InboxClosed| Err(MoveError::ShuttingDown))
+    }
+
+    /// Waits for a reply from the pages thread, handling other events in the meantime.
+    pub(super) async fn wait_for_bulk<T>(
+        &mut self,
+        reply: oneshot::Receiver<Result<T, TransferError>>,
+    ) -> Result<T, MoveError> {
+        self.run_unless_cancelled(async { await_reply(reply).await.map_err(MoveError::from) }).await
     }
 
     /// Returns the next event. While waiting, it puts shadow threads without work into the idle state.
-    pub(super) async fn next_event(&mut self) -> Option<Event> {
+    async fn next_event(&mut self) -> Option<Event> {
         loop {
-            if self.waiter.has_missed() {
-                return Some(Event::Children);
+            if self.family.waiter.has_missed() {
+                return Some(Event::ChildStatus);
             }
             // Reuse the timer instead of creating one per event, because a new earliest timer wakes the runtime. If the
             // thread that it was set for is busy again when it fires, the next timer is set then. A timer that is too
             // far away is replaced, so that a newly parked thread does not wait for it.
             let now = std::time::Instant::now();
             if self
+                .inbox
                 .idle_timer
                 .as_ref()
                 .is_none_or(|idle_timer| idle_timer.deadline().into_std() > now + IDLE_AFTER)
             {
-                let idle = self.deputy.as_mut().and_then(|deputy| deputy.run_timers(now));
-                self.idle_timer = idle.map(|due| Box::pin(tokio::time::sleep_until(due.into())));
+                let idle = self.family.deputy.as_mut().and_then(|deputy| deputy.run_timers(now));
+                self.inbox.idle_timer = idle.map(|due| Box::pin(tokio::time::sleep_until(due.into())));
                 // A thread that was interrupted to go idle may have completed its call.
                 self.apply_effects();
-                if self.waiter.has_missed() {
+                if self.family.waiter.has_missed() {
                     continue;
                 }
             }
-            let Some(idle_timer) = &mut self.idle_timer else {
-                return self.spinner.next(&mut self.inbox).await;
+            let Some(idle_timer) = &mut self.inbox.idle_timer else {
+                return self.inbox.spinner.next(&mut self.inbox.receiver).await;
             };
             tokio::select! {
                 biased;
-                () = idle_timer => self.idle_timer = None,
-                event = self.spinner.next(&mut self.inbox) => return event,
-            }
-        }
-    }
-
-    /// Collects all pending wait statuses of the family and passes them to the deputy.
-    pub(super) fn reap(&mut self) {
-        while let Ok(Some((tid, event))) = self.waiter.poll_any() {
-            if let Some(deputy) = &mut self.deputy {
-                deputy.wait_event(tid, event);
+                () = idle_timer => self.inbox.idle_timer = None,
+                event = self.inbox.spinner.next(&mut self.inbox.receiver) => return event,
             }
         }
     }
 }
-
-/// Error for a wait that was interrupted because the warden is exiting.
-pub(super) const SHUTTING_DOWN: &str = "the warden is shutting down";

@@ -2,42 +2,43 @@
 
 use std::rc::Rc;
 
+use bytes::Bytes;
 use handoff::Incarnation;
 use handoff::decide::HomeEvent;
 use handoff::lease::Contact;
-use ipc_home::deputy::files;
+use ipc_home::deputy::{Deputy, Effect, files};
 use ipc_home::protocol::{FromBody, ToBody};
 use migration::travel::pages::PageRun;
 
 use super::HomeWarden;
-use super::auto_recall::RecallCause;
-use super::call_streams::StreamId;
+use super::call_streams::{CallPolicy, StreamId};
 use super::channels::ChannelEvent;
 use crate::backlog::BacklogCharge;
 use crate::bulk::MappingRequest;
 use crate::clocks::Clocks;
 use crate::common::{AgentConnection, AgentRequest};
-use crate::control::{FromWarden, ToWarden};
+use crate::control::RecallCause;
 use crate::failpoints;
 use crate::memory::{FetchReply, FetchRequest};
 use crate::messages::{ToGuest, ToHome};
 use crate::streams::{Frame, Outbox};
 
 pub(super) enum Event {
-    Children,
+    /// A traced thread has a wait status to collect.
+    ChildStatus,
     /// A body thread has opened its call stream.
     Attached(StreamId, Outbox<ToBody>),
-    Message(StreamId, Frame<FromBody>),
+    FromBody(StreamId, Frame<FromBody>),
     /// A request for file pages. The charge covers the reply.
     Fetch(FetchRequest, Rc<Outbox<FetchReply>>, BacklogCharge),
-    /// A control message from the guest warden with this number, or `None` when its stream closes.
-    Control(u64, Option<(ToHome, BacklogCharge)>),
-    /// The link state of the guest warden with this number.
-    Contact(u64, Contact),
+    /// A control message from a guest warden, or `None` when its stream closes.
+    Control(Incarnation, Option<(ToHome, BacklogCharge)>),
+    /// The link state of a guest warden.
+    Contact(Incarnation, Contact),
     AgentRequest(AgentRequest),
     AgentConnection(AgentConnection),
     /// Pages that are migrating home need these mappings first.
-    Memory(MappingRequest),
+    Mappings(MappingRequest),
     /// A process wants to write a mapped file that the warden holds a file lease on.
     LeaseBreak,
     /// A process is opening the family's named shared memory.
@@ -51,40 +52,46 @@ impl HomeWarden {
     /// Handles one event without waiting.
     pub(super) fn handle(&mut self, event: Event) {
         match event {
-            Event::Children => self.reap(),
-            Event::AgentConnection(change) => self.agent_connections.step(change),
+            Event::ChildStatus => self.family.reap(),
+            Event::AgentConnection(change) => self.agents.on_connection(change),
             Event::Attached(stream, outbox) => {
-                if self.accepts_stream(stream) {
-                    self.attach(stream, outbox);
-                }
+                self.calls.attach(stream, outbox, &mut self.guests, &self.ownership, &mut self.family)
             }
-            Event::Message(stream, frame) => {
-                self.call_bytes += frame.1.len() as u64;
+            Event::FromBody(stream, frame) => {
+                self.calls.bytes += frame.1.len() as u64;
                 self.on_call(stream, frame);
             }
             Event::Fetch(FetchRequest { pid, pages: PageRun { start, pages } }, replies, _charge) => {
-                match files::read(pid, PageRun { start, pages }, self.leases()) {
+                match files::read(pid, PageRun { start, pages }, self.family.leases()) {
                     Ok(data) => replies.send(FetchReply { pid, start }, data.into()),
                     Err(error) => {
                         tracing::error!(pid, start, %error, "cannot read a page of a mapped file");
-                        self.on_unreadable_page(pid);
+                        self.family.on_unreadable_page(pid, &mut self.auto_recall);
                     }
                 }
             }
-            Event::Control(number, Some((ToHome::ComeHome { what }, _charge))) => {
-                self.on_recall_request(number, what)
+
+            Event::Control(guest, Some((message, _charge))) => self.on_guest_message(guest, message),
+            Event::Control(incarnation, None) => {
+                self.offloads.on_guest_gone(incarnation, &self.guests);
+                self.ownership.decide(HomeEvent::Gone(incarnation));
             }
-            Event::Control(number, Some((message, _charge))) => self.on_guest_message(number, message),
-            Event::Control(number, None) => {
-                self.on_channel_guest_gone(number);
-                self.decide(HomeEvent::Gone(Incarnation(number)));
+            Event::DirectChannel(event) => {
+                self.offloads.on_event(event, self.offload_target(), &self.guests, &self.programs)
             }
-            Event::DirectChannel(event) => self.on_channel_event(event),
-            Event::Contact(number, contact) => self.on_contact(number, contact),
-            Event::Memory(mapping_request) => self.set_up_mappings(mapping_request),
-            Event::LeaseBreak => self.on_lease_break(),
-            Event::SharedOpen => self.on_shared_open(),
-            Event::RetryRecall(cause) if self.is_away() => self.request_recall_for(cause),
+            Event::Contact(guest, contact) => {
+                let is_transferring = self.current_move.is_some() || self.programs.are_starting();
+                self.guests.on_contact(guest, contact, &self.transfers, &self.ownership, is_transferring);
+            }
+            Event::Mappings(request) => {
+                let is_coming_home = self.ownership.is_coming_home();
+                self.staging.set_up_mappings(request, is_coming_home, &mut self.family, &self.programs);
+            }
+            Event::LeaseBreak => self.family.on_lease_break(self.stays_at_home(), &mut self.auto_recall),
+            Event::SharedOpen => self.family.on_shared_open(self.ownership.is_away(), &mut self.auto_recall),
+            Event::RetryRecall(cause) if self.ownership.is_away() => {
+                self.auto_recall.request(cause, &self.family)
+            }
             // The family has already come home for another reason.
             Event::RetryRecall(_) => {}
             Event::AgentRequest(agent_request) => self.on_agent_request(agent_request),
@@ -95,110 +102,138 @@ impl HomeWarden {
 
     /// Handles a control message from a guest warden. Requests are served at once, and replies are queued for the step
     /// that awaits them.
-    fn on_guest_message(&mut self, number: u64, message: ToHome) {
+    fn on_guest_message(&mut self, incarnation: Incarnation, message: ToHome) {
+        let is_current = self.current_incarnation() == Some(incarnation);
         match message {
-            ToHome::Refused(counts) => self.refused.update(number, counts),
-            ToHome::RequestChannel(descriptor) => self.on_channel_request(descriptor),
-            ToHome::DirectChannel(channel, report) => self.on_report(number, channel, report),
-            ToHome::OutOfMemory => self.on_out_of_memory(number),
+            ToHome::ComeHome { what } if is_current => {
+                self.auto_recall.request(RecallCause::Need(what), &self.family)
+            }
+            ToHome::OutOfMemory if is_current => self.report_out_of_memory(),
+            ToHome::Released(objects) if is_current => self.family.shared().release(&objects),
+            ToHome::ComeHome { .. } | ToHome::OutOfMemory | ToHome::Released(_) => {}
+            ToHome::Refused(counts) => self.guests.refused.update(incarnation, counts),
+            ToHome::RequestChannel(descriptor) => {
+                if self.family.deputy.as_ref().is_some_and(|deputy| deputy.is_alive(descriptor.pid)) {
+                    self.offloads.on_request(descriptor, self.offload_target());
+                }
+            }
+            ToHome::DirectChannel(channel, report) => {
+                self.offloads.on_report(incarnation, channel, report, &self.guests)
+            }
+
             ToHome::Progress => {
-                if let Some(guest) = self.guests.get_mut(number) {
+                if let Some(guest) = self.guests.get_mut(incarnation) {
                     guest.progress_reports += 1;
                 }
             }
-            ToHome::Released(numbers) => {
-                if self.current_guest().is_some_and(|guest| guest.number == number) {
-                    self.shared().release(&numbers);
-                }
-            }
+
             ToHome::Ping => {
                 // Ignore the error if the guest warden has been dismissed.
-                let _ = self.guests.send(number, ToGuest::Pong);
+                let _ = self.guests.send(incarnation, ToGuest::Pong);
             }
             ToHome::AskClocks(query_id) => {
                 failpoints::hit("home", "ask clocks");
                 match Clocks::now() {
                     // Ignore the error if the guest warden has been dismissed.
                     Ok(clocks) => {
-                        drop(
-                            self.guests
-                                .send(number, ToGuest::Clocks { query_id, clocks: failpoints::skew(clocks) }),
-                        );
+                        let reply = ToGuest::Clocks { query_id, clocks: failpoints::skew(clocks) };
+                        drop(self.guests.send(incarnation, reply));
                     }
                     Err(error) => tracing::error!(%error, "cannot read the home node's clocks"),
                 }
             }
             reply => {
-                let name = reply.name();
-                failpoints::hit("home", name);
-                if matches!(reply, ToHome::Taken { .. }) {
-                    // Keep only the latest image. Each can be 64 MiB, and older ones are obsolete.
-                    self.queued_replies.retain(|(guest, queued)| {
-                        *guest != number || !matches!(queued, ToHome::Taken { .. })
-                    });
+                let is_awaited =
+                    self.ownership.is_active_guest(incarnation) && self.programs.may_await(&reply);
+                self.guests.replies.push(incarnation, reply, is_awaited);
+            }
+        }
+    }
+
+    /// Carries out the effects that the deputies have produced.
+    pub(super) fn apply_effects(&mut self) {
+        while let Some(effect) = self.family.deputy.as_mut().and_then(Deputy::next_effect) {
+            match effect {
+                Effect::Send { tid, message, tail } => {
+                    self.calls.bytes += tail.len() as u64;
+                    let target = self.guests.reply_target(&self.ownership);
+                    for channel in self.offloads.falling_back(&self.guests) {
+                        self.calls.send_to_thread(target, tid, ToBody::FallBack(channel), Bytes::new());
+                    }
+                    self.calls.send_to_thread(target, tid, message, tail);
                 }
-                if self.queued_replies.iter().filter(|(guest, _)| *guest == number).count()
-                    >= QUEUED_REPLIES_MAX
-                {
-                    tracing::warn!(
-                        number,
-                        name,
-                        "a guest warden sent too many unsolicited replies; dropping this one"
-                    );
-                } else if self.is_active_guest(number) && self.is_awaited(&reply) {
-                    self.queued_replies.push_back((number, reply));
+                Effect::Exec { pid, task } => {
+                    self.calls.close_stream(pid, &mut self.guests);
+                    // The staging mappings were part of the old program's memory.
+                    self.staging.forget(pid);
+                    self.calls.begin_program(pid);
+                    self.programs.add(pid, task);
+                    self.family.release_leases();
+                }
+                Effect::Opened(tid, descriptor) => {
+                    let target = self.guests.reply_target(&self.ownership);
+                    for channel in self.offloads.fall_back_for_descriptor(descriptor, &self.guests) {
+                        self.calls.send_to_thread(target, tid, ToBody::Reopened(channel), Bytes::new());
+                    }
+                }
+                Effect::Mapped { pid } => {
+                    self.family.watch_shared_opens();
+                    if self.current_move.is_none() && self.family.shared().has_grown() {
+                        self.family.sweep_shared(self.guests.current(&self.ownership));
+                    }
+                    self.family.lease_new_files(pid, self.stays_at_home(), &mut self.auto_recall);
+                }
+                Effect::Fork { pid } => self.auto_recall.request(RecallCause::Fork(pid), &self.family),
+                Effect::ThreadExited { tid } => self.calls.on_thread_exit(tid, &mut self.guests),
+                Effect::ProcessExited { pid } => {
+                    self.staging.forget(pid);
+                    self.family.release_leases();
+                    self.calls.exited_pids.push(pid);
+                    self.calls.report_exits(self.guests.at(self.ownership.placement().runs_at()));
                 }
             }
         }
     }
 
-    /// Handles an agent's request. Long-running requests are queued, or refused during a migration.
-    fn on_agent_request(&mut self, agent_request: AgentRequest) {
-        let reply = match &agent_request.request {
-            ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall
-                if self.current_move.is_some() =>
-            {
-                self.failure("busy: moving".to_owned())
-            }
-            ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall => {
-                return self.queued_requests.push_back(agent_request);
-            }
-            request => self.apply_agent_update(request),
+    fn on_call(&mut self, stream: StreamId, frame: Frame<FromBody>) {
+        let policy = CallPolicy {
+            // After a failed recall a fork no longer waits for one, since it also works at the guest.
+            splits_at_forks: self.family.may_split && !self.auto_recall.has_failed(),
+            expects_new_threads: self.programs.are_starting() || self.current_move.is_some(),
         };
-        // Ignore the error if the agent has disconnected.
-        let _ = agent_request.replies.send(reply);
+        self.calls.on_call(stream, frame, policy, &mut self.ownership, &mut self.family);
     }
 
-    /// Applies a notification or setting from an agent, and returns the warden's status.
-    pub(super) fn apply_agent_update(&mut self, update: &ToWarden) -> FromWarden {
-        match update {
-            ToWarden::PeerGone { key } => self.on_guest_killed(*key),
-            ToWarden::NodeGone { node } => self.on_node_restarted(node),
-            ToWarden::NodeAt { node, ip } => self.on_node_address(node, *ip),
-            ToWarden::Split(splits) => self.splits = *splits,
-            ToWarden::Status
-            | ToWarden::Partners
-            | ToWarden::Prepare
-            | ToWarden::Requirements { .. }
-            | ToWarden::Move { .. }
-            | ToWarden::Recall => {}
+    /// Replays the messages that were deferred until their body was known to be valid.
+    pub(super) fn replay_deferred(&mut self) {
+        for (stream, frame) in self.calls.take_deferred() {
+            self.on_call(stream, frame);
         }
-        FromWarden::Status(self.status())
+        self.family.reap();
+        self.apply_effects();
     }
 
-    /// Returns whether home may be waiting for this reply. A reply about a program must match the one being sent.
-    fn is_awaited(&self, message: &ToHome) -> bool {
-        match message {
-            ToHome::ProgramRuns { transfer } | ToHome::ProgramFailed { transfer, .. } => {
-                self.programs.transfer() == Some(*transfer)
-            }
-            _ => true,
-        }
+    /// Scales each guest warden's backlog limit to the family's thread count.
+    fn limit_backlogs(&self) {
+        let threads = match (&self.family.deputy, &self.current_move) {
+            (Some(deputy), _) => deputy.threads(),
+            (None, Some(moving)) => moving.image.processes.iter().map(|process| process.threads.len()).sum(),
+            (None, None) => return,
+        };
+        self.guests.iter().for_each(|guest| guest.backlog.set_limit(threads));
+    }
+
+    /// Returns whether the family is at home and no migration is in progress.
+    fn stays_at_home(&self) -> bool {
+        !self.ownership.is_away() && self.current_move.is_none()
+    }
+
+    /// Returns the guest to which the family's pipes and sockets may be offloaded now. Confined families are excluded,
+    /// because home must see all their calls.
+    fn offload_target(&self) -> Option<Incarnation> {
+        let is_settled = self.current_move.is_none() && !self.ownership.placement().is_lost();
+        self.current_guest()
+            .filter(|_| is_settled && self.family.accepts_recall())
+            .map(|guest| guest.incarnation)
     }
 }
-
-/// Maximum number of queued replies per guest warden. Home waits for at most one step and one new program at a time.
-const QUEUED_REPLIES_MAX: usize = 16;
-
-/// Maximum number of pages per fetch. A guest normally requests sixteen.
-pub(super) const PAGES_PER_FETCH_MAX: u32 = 256;

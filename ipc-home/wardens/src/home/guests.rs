@@ -2,15 +2,23 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use handoff::{Incarnation, Location};
 use ipc_home::protocol::ToBody;
-use transport::endpoint::Connection;
+use tokio::time::timeout;
+use transport::endpoint::{Connection, WardenEndpoint};
 use transport::{Epoch, KeyHash};
 
-use super::HomeWarden;
+use super::error::MoveError;
+use super::event_loop::EventSender;
+use super::events::Event;
+use super::ownership::Ownership;
+use super::refused::RefusedCalls;
+use super::replies::{ReplyQueue, STEP_TIMEOUT};
 use crate::backlog::Backlog;
 use crate::clocks::Clocks;
 use crate::control::Accept;
@@ -21,8 +29,8 @@ use crate::streams::Outbox;
 
 /// A guest warden that home is connected to.
 pub(super) struct Guest {
-    /// Unique number of this guest warden, which distinguishes its late messages from another's.
-    pub(super) number: u64,
+    /// Distinguishes this guest warden's late messages from another's.
+    pub(super) incarnation: Incarnation,
     pub(super) node: String,
     pub(super) accept: Accept,
     pub(super) connection: Connection,
@@ -42,68 +50,90 @@ pub(super) struct Guest {
 
 impl Guest {
     pub(super) fn location(&self) -> Location {
-        Location::Guest(Incarnation(self.number))
+        Location::Guest(self.incarnation)
     }
 
     /// Sends a message that may exceed a frame.
     ///
     /// # Errors
     /// Fails if the message is too large.
-    pub(super) fn send_large(&self, message: ToGuest) -> Result<(), String> {
+    pub(super) fn send_large(&self, message: ToGuest) -> Result<(), MoveError> {
         let frames = parts::split(message, ToGuest::Part)
-            .map_err(|error| format!("the family is too large for {} ({error})", self.node))?;
+            .map_err(|error| MoveError::TooLarge { node: self.node.clone(), error })?;
         frames.into_iter().for_each(|frame| self.control.send(frame, Bytes::new()));
         Ok(())
     }
 }
 
-/// All guest wardens by number. The placement state says which one has the family.
-#[derive(Default)]
+/// All guest wardens, and the endpoint that connects to them. The placement state says which one has the family.
 pub(super) struct Guests {
-    /// The most recently assigned guest warden number.
-    last: u64,
+    pub(super) endpoint: Rc<WardenEndpoint>,
+    pub(super) lease: Duration,
+    pub(super) events: EventSender,
+    last_incarnation: u64,
     /// The key by which agents identify each guest warden, including those still being connected to.
-    keys: BTreeMap<u64, KeyHash>,
+    keys: BTreeMap<Incarnation, KeyHash>,
     /// The connected guest wardens. One that has died stays here until the consequences for the family are known.
-    connected: BTreeMap<u64, Guest>,
+    pub(super) connected: BTreeMap<Incarnation, Guest>,
     /// Connections to dismissed guest wardens that may not have received the dismissal yet.
     closing: Vec<Connection>,
-    /// Number of the guest warden whose death the agent reported, or 0.
-    pub(super) reported_dead: u64,
-    /// Number of the guest warden that timed out, or 0.
-    pub(super) timed_out: u64,
+    /// The last guest warden whose death the agent reported.
+    pub(super) reported_dead: Option<Incarnation>,
+    /// The last guest warden that timed out.
+    pub(super) timed_out: Option<Incarnation>,
+    pub(super) replies: ReplyQueue,
+    pub(super) refused: RefusedCalls,
 }
 
 impl Guests {
-    /// Assigns a number to a guest warden that home is about to connect to.
-    pub(super) fn register(&mut self, key: KeyHash) -> u64 {
-        self.last += 1;
-        self.keys.insert(self.last, key);
-        self.last
+    pub(super) fn new(endpoint: WardenEndpoint, lease: Duration, events: EventSender) -> Guests {
+        Guests {
+            endpoint: Rc::new(endpoint),
+            lease,
+            events,
+            last_incarnation: 0,
+            keys: BTreeMap::new(),
+            connected: BTreeMap::new(),
+            closing: Vec::new(),
+            reported_dead: None,
+            timed_out: None,
+            replies: ReplyQueue::default(),
+            refused: RefusedCalls::default(),
+        }
     }
 
-    pub(super) fn connect(&mut self, guest: Guest) {
-        self.connected.insert(guest.number, guest);
+    /// Assigns an incarnation to a guest warden that home is about to connect to.
+    pub(super) fn register(&mut self, key: KeyHash) -> Incarnation {
+        self.last_incarnation += 1;
+        let incarnation = Incarnation(self.last_incarnation);
+        self.keys.insert(incarnation, key);
+        incarnation
     }
 
-    pub(super) fn with_key(&self, key: KeyHash) -> Option<u64> {
-        self.keys.iter().find(|(_, candidate)| **candidate == key).map(|(number, _)| *number)
+    pub(super) fn get(&self, incarnation: Incarnation) -> Option<&Guest> {
+        self.connected.get(&incarnation)
     }
 
-    pub(super) fn get(&self, number: u64) -> Option<&Guest> {
-        self.connected.get(&number)
-    }
-
-    pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut Guest> {
-        self.connected.get_mut(&number)
+    pub(super) fn get_mut(&mut self, incarnation: Incarnation) -> Option<&mut Guest> {
+        self.connected.get_mut(&incarnation)
     }
 
     /// Returns the guest warden at this location, or `None` for home or an unknown location.
     pub(super) fn at(&self, location: Option<Location>) -> Option<&Guest> {
         match location {
-            Some(Location::Guest(Incarnation(number))) => self.get(number),
+            Some(Location::Guest(incarnation)) => self.get(incarnation),
             Some(Location::Home) | None => None,
         }
+    }
+
+    /// Returns the guest warden that has the body, or `None` if the family is at home.
+    pub(super) fn current(&self, ownership: &Ownership) -> Option<&Guest> {
+        self.at(Some(ownership.placement().body_location()))
+    }
+
+    /// Returns the guest warden that receives the replies to system calls.
+    pub(super) fn reply_target(&self, ownership: &Ownership) -> Option<&Guest> {
+        self.at(ownership.placement().reply_target())
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Guest> {
@@ -114,8 +144,8 @@ impl Guests {
     ///
     /// # Errors
     /// Fails if the guest warden has been dismissed.
-    pub(super) fn send(&self, number: u64, message: ToGuest) -> Result<(), String> {
-        self.get(number).ok_or(GUEST_GONE)?.control.send(message, Bytes::new());
+    pub(super) fn send(&self, incarnation: Incarnation, message: ToGuest) -> Result<(), MoveError> {
+        self.get(incarnation).ok_or(MoveError::GuestGone)?.control.send(message, Bytes::new());
         Ok(())
     }
 
@@ -125,49 +155,52 @@ impl Guests {
     }
 
     /// Dismisses a guest warden, telling it to discard any bodies of this epoch or an earlier one.
-    pub(super) fn dismiss(&mut self, number: u64, epoch: Epoch) {
-        self.keys.remove(&number);
-        let Some(guest) = self.connected.remove(&number) else { return };
+    pub(super) fn dismiss(&mut self, incarnation: Incarnation, epoch: Epoch) {
+        self.replies.drop_all(incarnation);
+        self.keys.remove(&incarnation);
+        let Some(guest) = self.connected.remove(&incarnation) else { return };
         guest.control.send(ToGuest::Discard { epoch }, Bytes::new());
         self.closing.retain(|connection| connection.close_reason().is_none());
         self.closing.push(guest.connection);
     }
 
     /// Drops all guest wardens except `kept`.
-    pub(super) fn retain_only(&mut self, kept: Option<u64>) {
-        self.keys.retain(|number, _| Some(*number) == kept);
-        self.connected.retain(|number, _| Some(*number) == kept);
+    pub(super) fn retain_only(&mut self, kept: Option<Incarnation>) {
+        self.keys.retain(|incarnation, _| Some(*incarnation) == kept);
+        self.connected.retain(|incarnation, _| Some(*incarnation) == kept);
     }
 
-    /// Waits until all dismissed guest wardens have closed their connections.
-    pub(super) async fn wait_for_dismissed(&self) {
-        for connection in &self.closing {
-            connection.closed().await;
+    /// Handles an agent's report that a guest warden was killed.
+    pub(super) fn on_guest_killed(&mut self, key: KeyHash) {
+        if let Some((&incarnation, _)) = self.keys.iter().find(|(_, candidate)| **candidate == key) {
+            self.reported_dead = Some(incarnation);
+            self.give_up(incarnation);
         }
     }
-}
 
-impl HomeWarden {
-    pub(super) fn is_away(&self) -> bool {
-        self.placement().location() != Location::Home
+    /// Handles the restart of a node, which has killed all guest wardens on it.
+    pub(super) fn on_node_restarted(&self, node: &str) {
+        self.iter().filter(|guest| guest.node == node).for_each(|guest| self.give_up(guest.incarnation));
     }
 
-    /// Returns the guest warden that has the body, or `None` if the family is at home.
-    pub(super) fn current_guest(&self) -> Option<&Guest> {
-        self.guests.at(Some(self.placement().body_location()))
+    /// Treats a guest warden as if its control stream had ended.
+    pub(super) fn give_up(&self, incarnation: Incarnation) {
+        // Sending cannot fail, because this warden owns the receiver.
+        let _ = self.events.send(Event::Control(incarnation, None));
     }
 
-    /// Returns whether this guest warden is active, so that its messages are accepted.
-    pub(super) fn is_active_guest(&self, number: u64) -> bool {
-        self.decisions.is_active(Incarnation(number))
-    }
-
-    /// Dismisses a guest warden and drops its queued replies.
-    pub(super) fn dismiss(&mut self, number: u64, epoch: Epoch) {
-        self.queued_replies.retain(|(other, _)| *other != number);
-        self.guests.dismiss(number, epoch);
+    /// Closes the endpoint once all dismissed guest wardens have received the dismissal. The last packet may be lost,
+    /// and could not be retransmitted after this warden has exited.
+    pub(super) async fn close(&self) {
+        // An unreachable guest warden times out by itself.
+        let _ = timeout(STEP_TIMEOUT, all_closed(&self.closing)).await;
+        // Closing the endpoint informs any guest warden that has not been dismissed yet.
+        self.endpoint.close().await;
     }
 }
 
-/// Error for a request to a guest warden that has exited or been dismissed.
-pub(super) const GUEST_GONE: &str = "the guest warden has exited or disconnected";
+async fn all_closed(connections: &[Connection]) {
+    for connection in connections {
+        connection.closed().await;
+    }
+}

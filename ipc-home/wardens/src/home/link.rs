@@ -4,12 +4,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
+use handoff::Incarnation;
 use handoff::lease::{Contact, home_timeout};
 use machine::exit::JOB_LOST_STATUS;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::events::Event;
-use super::{HomeWarden, guests::Guest};
+use super::HomeWarden;
+use super::guests::{Guest, Guests};
+use super::ownership::Ownership;
+use super::transfers::Transfers;
 use crate::common::follow_address;
 use crate::messages::ToGuest;
 
@@ -28,28 +31,34 @@ impl Guest {
     }
 }
 
-impl HomeWarden {
-    /// Handles a change in the link state of the guest warden with this number.
-    pub(super) fn on_contact(&mut self, number: u64, contact: Contact) {
+impl Guests {
+    /// Handles a change in the link state of this guest warden.
+    pub(super) fn on_contact(
+        &mut self,
+        incarnation: Incarnation,
+        contact: Contact,
+        transfers: &Transfers,
+        ownership: &Ownership,
+        is_transferring: bool,
+    ) {
         if contact != Contact::Alive {
-            self.follow_address();
+            self.follow_address(transfers);
             // The message has no content, but forces an acknowledgement. Ignore the error for a dismissed guest warden.
-            let _ = self.guests.send(number, ToGuest::Pong);
-        } else if self.current_move.is_none() && !self.programs.are_starting() {
-            self.reconnect_pages(number);
+            let _ = self.send(incarnation, ToGuest::Pong);
+        } else if !is_transferring {
+            self.reconnect_pages(incarnation, transfers, ownership);
         }
-        let silence = self.guests.get(number).map_or(Duration::ZERO, |guest| guest.link.silence());
-        if silence >= home_timeout(self.lease()) {
-            tracing::warn!(number, ?silence, "giving up on an unresponsive guest warden");
-            self.guests.timed_out = number;
-            // Sending cannot fail, because this warden owns the receiver.
-            let _ = self.events.send(Event::Control(number, None));
+        let silence = self.get(incarnation).map_or(Duration::ZERO, |guest| guest.link.silence());
+        if silence >= home_timeout(self.lease) {
+            tracing::warn!(?incarnation, ?silence, "giving up on an unresponsive guest warden");
+            self.timed_out = Some(incarnation);
+            self.give_up(incarnation);
         }
     }
 
-    fn follow_address(&self) {
+    fn follow_address(&self, transfers: &Transfers) {
         if follow_address(&self.endpoint)
-            && let Some(bulk) = &self.bulk
+            && let Some(bulk) = &transfers.thread
         {
             bulk.follow_address();
         }
@@ -57,9 +66,9 @@ impl HomeWarden {
 
     /// Reopens the memory connection to a guest that is reachable again, possibly at a new address, so that new
     /// programs can follow the family.
-    fn reconnect_pages(&self, number: u64) {
-        if let (Some(bulk), Some(guest)) = (&self.bulk, self.current_guest())
-            && let Some(pages) = guest.pages.filter(|_| guest.number == number)
+    fn reconnect_pages(&self, incarnation: Incarnation, transfers: &Transfers, ownership: &Ownership) {
+        if let (Some(bulk), Some(guest)) = (&transfers.thread, self.current(ownership))
+            && let Some(pages) = guest.pages.filter(|_| guest.incarnation == incarnation)
         {
             // A failure is reported when the connection is next used.
             drop(bulk.dial(guest.reachable_address(pages), guest.accept.key));
@@ -68,18 +77,21 @@ impl HomeWarden {
 
     /// Tries an additional address for a node, at which the agent has just reached it.
     pub(super) fn on_node_address(&self, node: &str, ip: IpAddr) {
-        for guest in self.guests.iter().filter(|guest| guest.node == node) {
+        for guest in self.iter().filter(|guest| guest.node == node) {
             self.endpoint.add_candidate_address(&guest.connection, ip);
         }
     }
+}
 
+impl HomeWarden {
     /// Probes the family's guest warden. Returns an explanation for the user if it does not respond.
     pub(super) async fn unreachable_reason(&mut self) -> Option<String> {
         let guest = self.current_guest()?;
-        let (number, node, connection) = (guest.number, guest.node.clone(), guest.connection.clone());
-        self.follow_address();
-        let (probed_at, endpoint) = (Instant::now(), Rc::clone(&self.endpoint));
-        self.guests.send(number, ToGuest::Pong).ok()?;
+        let (incarnation, node, connection) =
+            (guest.incarnation, guest.node.clone(), guest.connection.clone());
+        self.guests.follow_address(&self.transfers);
+        let (probed_at, endpoint) = (Instant::now(), Rc::clone(&self.guests.endpoint));
+        self.guests.send(incarnation, ToGuest::Pong).ok()?;
         let answered = async {
             while endpoint.check_acks(&connection).is_none_or(|sent| sent < probed_at.into_std()) {
                 sleep(PROBE_POLL_INTERVAL).await;
@@ -87,12 +99,12 @@ impl HomeWarden {
             true
         };
         let is_reachable = async { timeout(PROBE_TIMEOUT, answered).await.unwrap_or(false) };
-        let is_gone = |home: &mut HomeWarden| (!home.is_active_guest(number)).then_some(false);
+        let is_gone = |home: &mut HomeWarden| (!home.ownership.is_active_guest(incarnation)).then_some(false);
         if self.run_until(is_reachable, is_gone).await.ok()? {
             return None;
         }
-        let silence = self.guests.get(number)?.link.silence();
-        let remaining = self.lease().saturating_sub(silence);
+        let silence = self.guests.get(incarnation)?.link.silence();
+        let remaining = self.identity.settings.lease.saturating_sub(silence);
         Some(format!(
             "its warden at {node} has not answered for {} s; unless it responds within {} s, the \
              program exits with status {JOB_LOST_STATUS} (check that the machines can reach each other on \

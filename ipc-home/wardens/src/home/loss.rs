@@ -1,64 +1,67 @@
 //! Terminates a family whose body has been lost, and reports the loss.
 
+use std::time::Duration;
+
 use ipc_home::deputy::Deputy;
 use machine::config::{KNOWN_LOST_FILE, LOST_FILE};
 use machine::exit::JOB_LOST_STATUS;
-use machine::losses;
-use machine::procfs;
-use transport::KeyHash;
+use machine::{losses, procfs};
 use transport::endpoint::Closed;
 
-use super::events::Event;
-use super::{HomeWarden, guests::Guest};
-use crate::common::write_atomically;
+use super::HomeWarden;
+use super::error::HomeError;
+use super::guests::Guest;
+
+/// How a family's body was lost.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Loss {
+    #[error(
+        "lost with {node} after {} calls forwarded to the home node: no sign of life from {node} for {} s, so its \
+         lease has expired and the process is killed there",
+        with_separators(*.calls),
+        .lease.as_secs()
+    )]
+    LeaseExpired { node: String, calls: u64, lease: Duration },
+    #[error("lost with {node} after {} calls forwarded to the home node: {GUEST_EXITED}", with_separators(*.calls))]
+    GuestExited { node: String, calls: u64 },
+    #[error("{GUEST_EXITED}")]
+    GuestDismissed,
+}
+
+const GUEST_EXITED: &str = "the guest warden has exited, which killed the migrated process";
 
 impl HomeWarden {
-    /// Handles an agent's report that a guest warden was killed, in the same way as the end of its control stream.
-    pub(super) fn on_guest_killed(&mut self, key: KeyHash) {
-        if let Some(number) = self.guests.with_key(key) {
-            self.guests.reported_dead = number;
-            // Sending cannot fail, because this warden owns the receiver.
-            let _ = self.events.send(Event::Control(number, None));
-        }
-    }
-
-    /// Handles the restart of a node, which has killed all guest wardens on it.
-    pub(super) fn on_node_restarted(&mut self, node: &str) {
-        for guest in self.guests.iter().filter(|guest| guest.node == node) {
-            // Sending cannot fail, because this warden owns the receiver.
-            let _ = self.events.send(Event::Control(guest.number, None));
-        }
-    }
-
     /// Makes every process of the family exit with the `JOB_LOST_STATUS` status, and returns the reason.
-    pub(super) async fn terminate_family(&mut self) -> String {
-        let reason = self.loss_reason();
-        self.record_loss(&reason);
-        let Some(deputy) = &mut self.deputy else { return reason };
+    pub(super) async fn terminate_family(&mut self) -> HomeError {
+        let loss = self.diagnose_loss();
+        self.record_loss(&loss);
+        let Some(deputy) = &mut self.family.deputy else { return HomeError::Lost(loss) };
         deputy.exit_all(JOB_LOST_STATUS);
         let deadline = tokio::time::Instant::now() + EXIT_TIMEOUT;
         // Wait for them, because they would be killed instead if the warden exited first.
         let all_exited =
-            |home: &mut HomeWarden| home.deputy.as_ref().is_none_or(Deputy::is_empty).then_some(());
+            |home: &mut HomeWarden| home.family.deputy.as_ref().is_none_or(Deputy::is_empty).then_some(());
         match self.run_until_deadline(deadline, all_exited).await {
-            Ok(Some(())) => reason,
-            _ => format!("{reason}; some processes did not exit in time"),
+            Ok(Some(())) => HomeError::Lost(loss),
+            _ => HomeError::ExitTimeout(loss),
         }
     }
 
     /// Writes the reason to disk, for the process that waits for the program and for the agent, which may only start
     /// later.
-    fn record_loss(&self, reason: &str) {
+    fn record_loss(&self, loss: &Loss) {
         // Without deputies, it was the program at home that exited, so there is no loss to report.
-        if self.deputy.is_none() {
+        if self.family.deputy.is_none() {
             return;
         }
-        let is_known = self.current_guest().is_some_and(|guest| guest.number == self.guests.reported_dead);
+        let is_known =
+            self.current_guest().is_some_and(|guest| Some(guest.incarnation) == self.guests.reported_dead);
         let kind = if is_known { KNOWN_LOST_FILE } else { LOST_FILE };
-        let text = format!("{reason}; the process has ended with status {JOB_LOST_STATUS}");
-        self.write_report(kind, &text);
-        let Some(wardens) = self.settings.control.parent() else { return };
+        let text = format!("{loss}; the process has ended with status {JOB_LOST_STATUS}");
+        self.identity.write_report(kind, &text);
+        let Some(wardens) = self.identity.settings.control.parent() else { return };
         let lost: Vec<_> = self
+            .family
             .deputy
             .iter()
             .flat_map(Deputy::pids)
@@ -72,51 +75,31 @@ impl HomeWarden {
     }
 
     /// Records that the guest's OOM killer has killed a process of the family. Its deputy dies from the same signal.
-    pub(super) fn on_out_of_memory(&self, number: u64) {
-        if let Some(Guest { node, .. }) = self.current_guest().filter(|guest| guest.number == number) {
+    pub(super) fn report_out_of_memory(&self) {
+        if let Some(Guest { node, .. }) = self.current_guest() {
             let text = format!(
                 "out of memory on {node}, whose kernel has killed one of the program's processes (signal 9)"
             );
-            self.write_report(LOST_FILE, &text);
+            self.identity.write_report(LOST_FILE, &text);
         }
     }
 
-    pub(super) fn write_report(&self, kind: &str, text: &str) {
-        let notice_path = self.settings.control.with_extension(kind);
-        if let Err(error) = write_atomically(&notice_path, text) {
-            tracing::warn!(path = %notice_path.display(), %error, "cannot write the report on why this family was terminated");
-        }
-    }
-
-    fn loss_reason(&self) -> String {
-        let calls = self.deputy.as_ref().map_or(0, Deputy::calls);
-        let current_guest = self.current_guest();
-        let why = match current_guest {
-            Some(Guest { number, node, connection, .. })
-                if *number == self.guests.timed_out
-                    || connection.close_reason() == Some(Closed::TimedOut) =>
-            {
-                let lease = self.lease().as_secs();
-                format!(
-                    "no sign of life from {node} for {lease} s, so its lease has expired and the process \
-                 is killed there"
-                )
-            }
-            _ => "the guest warden has exited, which killed the migrated process".to_owned(),
-        };
-        match current_guest {
-            Some(Guest { node, .. }) => format!(
-                "lost with {node} after {} calls forwarded to the home node: {why}",
-                with_separators(calls)
-            ),
-            None => why,
+    fn diagnose_loss(&self) -> Loss {
+        let Some(guest) = self.current_guest() else { return Loss::GuestDismissed };
+        let (node, calls) = (guest.node.clone(), self.family.deputy.as_ref().map_or(0, Deputy::calls));
+        if self.guests.timed_out == Some(guest.incarnation)
+            || guest.connection.close_reason() == Some(Closed::TimedOut)
+        {
+            Loss::LeaseExpired { node, calls, lease: self.identity.settings.lease }
+        } else {
+            Loss::GuestExited { node, calls }
         }
     }
 }
 
 /// Formats a number with thousands separators, such as 381,204.
-fn with_separators(number: u64) -> String {
-    let digits = number.to_string();
+fn with_separators(count: u64) -> String {
+    let digits = count.to_string();
     let head_len = digits.len() % 3;
     let (head, rest) = digits.split_at(head_len);
     let groups = (0..rest.len()).step_by(3).map(|at| &rest[at..at + 3]);
@@ -125,7 +108,7 @@ fn with_separators(number: u64) -> String {
 }
 
 /// How long to wait for the deputies to exit.
-const EXIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {

@@ -15,12 +15,15 @@ use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Stopped;
 use migration::travel::image::ProcessImage;
-use migration::travel::layout::{self, Side};
+use migration::travel::layout::Side;
 
 use super::HomeWarden;
-use super::leave::source;
-use super::peer::STEP_TIMEOUT;
+use super::departure::{movable_layout, source};
+use super::error::MoveError;
+use super::family::Family;
+use super::replies::STEP_TIMEOUT;
 use crate::common::describe;
+use crate::control::RecallCause;
 use crate::messages::{ToGuest, ToHome};
 
 /// Processes of the family that have called `execve` and whose new program has not started yet.
@@ -50,7 +53,17 @@ impl PendingPrograms {
         self.waiting.iter().map(|(pid, _)| pid).chain(starting).any(|started| *started == pid)
     }
 
-    pub(super) fn transfer(&self) -> Option<u64> {
+    /// Returns whether home may be waiting for this reply. A reply about a program must match the one being sent.
+    pub(super) fn may_await(&self, reply: &ToHome) -> bool {
+        match reply {
+            ToHome::ProgramRuns { transfer } | ToHome::ProgramFailed { transfer, .. } => {
+                self.transfer() == Some(*transfer)
+            }
+            _ => true,
+        }
+    }
+
+    fn transfer(&self) -> Option<u64> {
         self.starting?.1
     }
 }
@@ -77,48 +90,54 @@ impl HomeWarden {
                     tracing::debug!(pid, "the newly executed program leaves its family and stays at home")
                 }
                 Err(reason) => {
-                    tracing::info!(pid, %reason, "the newly executed program cannot follow its family and continues at home");
-                    if self.shared().is_open_in(pid) {
-                        self.request_recall("shared memory used by a program that stayed at home".into());
+                    tracing::info!(
+                        pid,
+                        reason = describe(&reason),
+                        "the newly executed program cannot follow its family and continues at home"
+                    );
+                    if self.family.shared().is_open_in(pid) {
+                        let cause =
+                            RecallCause::Need("shared memory used by a program that stayed at home".into());
+                        self.auto_recall.request(cause, &self.family);
                     }
                 }
             }
-            if let Some(guest) = self.guests.at(self.placement().runs_at()) {
+            if let Some(guest) = self.guests.at(self.ownership.placement().runs_at()) {
                 guest.control.send(ToGuest::KillBody { pid, transfer }, Bytes::new());
             }
         }
     }
 
-    async fn send_program(&mut self, pid: u32, task: Stopped) -> Result<StartLocation, String> {
+    async fn send_program(&mut self, pid: u32, task: Stopped) -> Result<StartLocation, MoveError> {
         tracing::debug!(
             pid,
             moving = self.current_move.is_some(),
             "a process of the family executed a new program"
         );
-        let ignores_trap = self.deputy.as_ref().is_some_and(|deputy| deputy.ignores_trap(pid));
-        if let Some(deputy) = &mut self.deputy {
+        let ignores_trap = self.family.deputy.as_ref().is_some_and(|deputy| deputy.ignores_trap(pid));
+        if let Some(deputy) = &mut self.family.deputy {
             deputy.forget(pid);
         }
-        let task = task.resume_to_stop().map_err(describe)?;
-        let mut thread = wait_for_interrupt_stop(&self.waiter, task).map_err(describe)?;
+        let task = task.resume_to_stop()?;
+        let mut thread = wait_for_interrupt_stop(&self.family.waiter, task)?;
         if ignores_trap {
-            thread.task = signals::ignore_trap(thread.task, &self.waiter).map_err(describe)?;
+            thread.task = signals::ignore_trap(thread.task, &self.family.waiter)?;
         }
         let mut frozen = FrozenProcess { pid, threads: vec![thread], waits: Waits::default() };
-        let Some(reserved_region) = self.reserved_region else {
+        let Some(reserved_region) = self.family.reserved_region else {
             frozen.thaw();
-            return Err("the family is already at home".to_owned());
+            return Err(MoveError::AlreadyHome);
         };
         // The first process identifies the family and this warden, so it cannot split off.
-        let may_split = self.splits && pid != self.pid;
-        if may_split && self.deputy.as_ref().is_some_and(|deputy| deputy.keeps_new_program(pid)) {
+        let may_split = self.family.may_split && pid != self.identity.pid;
+        if may_split && self.family.deputy.as_ref().is_some_and(|deputy| deputy.keeps_new_program(pid)) {
             release_native(frozen);
             return Ok(StartLocation::AtHome);
         }
         let built = self.offer_program(&mut frozen, reserved_region).await;
         match built {
             Ok((image, area)) => {
-                let deputized = self.deputize_program(frozen, (&image, &area), reserved_region);
+                let deputized = deputize_program(&mut self.family, frozen, (&image, &area), reserved_region);
                 if deputized.is_err() {
                     // The body already runs at the guest, so the process here must not continue. It may have exited
                     // already.
@@ -134,54 +153,38 @@ impl HomeWarden {
         }
     }
 
-    /// Turns the process at home into the deputy of the new program's body, which now runs at the guest.
-    fn deputize_program(
-        &mut self,
-        frozen: FrozenProcess,
-        (image, area): (&ProcessImage, &RecoveryArea),
-        reserved_region: ReservedRegion,
-    ) -> Result<(), String> {
-        let shadows = deputize(frozen, image, area, reserved_region, &self.waiter).map_err(describe)?;
-        match &mut self.deputy {
-            Some(deputy) => deputy.adopt(image, shadows).map_err(describe),
-            None => Ok(()),
-        }
-    }
-
-    pub(super) async fn offer_program(
+    async fn offer_program(
         &mut self,
         frozen: &mut FrozenProcess,
         reserved_region: ReservedRegion,
-    ) -> Result<(ProcessImage, RecoveryArea), String> {
+    ) -> Result<(ProcessImage, RecoveryArea), MoveError> {
         let pid = frozen.pid;
-        self.check_frozen(frozen)?;
-        let (layout, obstacles) = layout::read(pid, &Side::Home).map_err(describe)?;
-        if let Some(obstacle) = obstacles.first() {
-            return Err(obstacle.to_string());
-        }
+        self.family.check_frozen(frozen)?;
+        let layout = movable_layout(pid, &Side::Home)?;
         let reserved = reserved_region.range();
         if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
-            return Err("the new program has a mapping in homing's reserved address range".to_owned());
+            return Err(MoveError::ProgramInReservedRegion);
         }
-        let area = RecoveryArea::find(pid).map_err(describe)?;
-        let transfer = self.next_transfer();
+        let area = RecoveryArea::find(pid)?;
+        let transfer = self.transfers.next_id();
         self.programs.starting = Some((pid, Some(transfer)));
-        let final_pass =
-            self.bulk()?.send_final(transfer, vec![(source(pid, Some(&area), None), layout.clone())]);
-        let mut image =
-            capture(frozen, layout, Injection::Recoverable(&area), &self.waiter).map_err(describe)?;
+        let final_pass = self
+            .transfers
+            .bulk()?
+            .send_final(transfer, vec![(source(pid, Some(&area), None), layout.clone())]);
+        let mut image = capture(frozen, layout, Injection::Recoverable(&area), &self.family.waiter)?;
         // The guest continues the account of the previous program.
         image.account = Default::default();
         let guest =
-            self.guests.at(self.placement().runs_at()).ok_or("the family is not running on a guest")?.number;
+            self.guests.at(self.ownership.placement().runs_at()).ok_or(MoveError::NotAtGuest)?.incarnation;
         let (_, memory_digest) = self.wait_for_bulk(final_pass).await?;
-        self.bulk()?.stop_tracking();
-        let digest = memory_digest.finish_with(&image).map(Digest).map_err(describe)?;
+        self.transfers.bulk()?.stop_tracking();
+        let digest = memory_digest.finish_with(&image).map(Digest)?;
         self.guests.send(guest, ToGuest::NewProgram { image: Box::new(image.clone()), transfer, digest })?;
         self.wait_for_message(guest, STEP_TIMEOUT, move |message| match message {
             ToHome::ProgramRuns { transfer: id } if *id == transfer => Some(Ok(())),
             ToHome::ProgramFailed { transfer: id, reason } if *id == transfer => {
-                Some(Err(reason.to_string()))
+                Some(Err(MoveError::Guest(reason.clone())))
             }
             _ => None,
         })
@@ -190,8 +193,22 @@ impl HomeWarden {
     }
 }
 
+/// Turns the process at home into the deputy of the new program's body, which now runs at the guest.
+fn deputize_program(
+    family: &mut Family,
+    frozen: FrozenProcess,
+    (image, area): (&ProcessImage, &RecoveryArea),
+    reserved_region: ReservedRegion,
+) -> Result<(), MoveError> {
+    let shadows = deputize(frozen, image, area, reserved_region, &family.waiter)?;
+    match &mut family.deputy {
+        Some(deputy) => deputy.adopt(image, shadows).map_err(MoveError::from),
+        None => Ok(()),
+    }
+}
+
 /// Releases a process that has left the family to run natively.
-pub(super) fn release_native(frozen: FrozenProcess) {
+fn release_native(frozen: FrozenProcess) {
     for thread in &frozen.threads {
         let _ = thread.task.set_options(machine::sys::ptrace::OPTIONS);
     }

@@ -2,26 +2,28 @@
 
 use std::collections::BTreeMap;
 
+use handoff::Incarnation;
+
 /// Counts of refused calls, by call name.
 #[derive(Debug, Default)]
 pub(super) struct RefusedCalls {
     /// Totals from earlier guest wardens.
     earlier: BTreeMap<String, u64>,
-    /// The number of the current guest warden, and its counts.
-    current: (u64, Vec<(String, u64)>),
+    /// The current guest warden, and its counts.
+    current: (Option<Incarnation>, Vec<(String, u64)>),
 }
 
 impl RefusedCalls {
     /// Replaces the counts of a guest warden with its latest report.
-    pub(super) fn update(&mut self, peer: u64, mut counts: Vec<(String, u64)>) {
+    pub(super) fn update(&mut self, guest: Incarnation, mut counts: Vec<(String, u64)>) {
         counts.retain(|(name, _)| name.len() <= NAME_BYTES_MAX);
         counts.truncate(NAMES_MAX);
-        if self.current.0 != peer {
+        if self.current.0 != Some(guest) {
             for (name, count) in std::mem::take(&mut self.current.1) {
                 add(&mut self.earlier, name, count);
             }
         }
-        self.current = (peer, counts);
+        self.current = (Some(guest), counts);
     }
 
     /// Returns the total counts, by call name.
@@ -58,7 +60,7 @@ mod tests {
         let mut refused = RefusedCalls::default();
         for peer in 0..5 {
             let names = (0..2 * NAMES_MAX).map(|number| (format!("{peer}-{number}"), 1));
-            refused.update(peer, names.chain([("x".repeat(NAME_BYTES_MAX + 1), 1)]).collect());
+            refused.update(Incarnation(peer), names.chain([("x".repeat(NAME_BYTES_MAX + 1), 1)]).collect());
         }
         assert_eq!(refused.total().len(), NAMES_MAX);
     }
@@ -66,11 +68,11 @@ mod tests {
     #[test]
     fn counts_of_one_guest_replace_each_other_and_those_of_several_add_up() {
         let mut refused = RefusedCalls::default();
-        refused.update(1, vec![("shmget".into(), 1)]);
-        refused.update(1, vec![("ptrace".into(), 1), ("shmget".into(), 3)]);
-        refused.update(2, vec![("shmget".into(), 2)]);
+        refused.update(Incarnation(1), vec![("shmget".into(), 1)]);
+        refused.update(Incarnation(1), vec![("ptrace".into(), 1), ("shmget".into(), 3)]);
+        refused.update(Incarnation(2), vec![("shmget".into(), 2)]);
         assert_eq!(refused.total(), [("ptrace".into(), 1), ("shmget".into(), 5)]);
-        refused.update(3, vec![("shmget".into(), u64::MAX)]);
+        refused.update(Incarnation(3), vec![("shmget".into(), u64::MAX)]);
         assert_eq!(refused.total()[1].1, u64::MAX);
     }
 }

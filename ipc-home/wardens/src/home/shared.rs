@@ -1,35 +1,25 @@
-//! Manages the lifetime of shared memory: the guest frees unreachable objects, and home fetches those that outlive the
-//! family.
+//! Fetches the shared memory that outlives a family that has exited at a guest.
 
 use std::os::unix::fs::FileExt;
 
-use ipc_home::deputy::Deputy;
+use handoff::Incarnation;
 use machine::config::LOST_FILE;
 use migration::travel::shared;
 
 use super::HomeWarden;
-use super::peer::STEP_TIMEOUT;
+use super::error::MoveError;
+use super::replies::STEP_TIMEOUT;
 use crate::common::describe;
 use crate::messages::{SharedChunk, ToGuest, ToHome};
 
 impl HomeWarden {
-    /// Tells the guest which objects are kept alive only by their mappings. Must not be called while memory is being
-    /// sent.
-    pub(super) fn sweep_shared(&mut self) {
-        let family: Vec<u32> = self.deputy.iter().flat_map(Deputy::pids).collect();
-        let unreachable = self.shared().unreachable(&family);
-        if let Some(guest) = self.current_guest().filter(|_| !unreachable.is_empty()) {
-            // A dismissed guest warden has nothing to free.
-            let _ = self.guests.send(guest.number, ToGuest::Release(unreachable));
-        }
-    }
-
     /// Fetches the shared memory that outlives a family that has exited at this guest. Processes that open it block
     /// until this is done.
-    pub(super) async fn fetch_outliving(&mut self, guest: u64) {
-        for (memory, bytes) in self.shared().outliving() {
-            if let Err(reason) = self.fetch_shared(guest, memory, bytes).await {
-                self.write_report(
+    pub(super) async fn fetch_outliving(&mut self, guest: Incarnation) {
+        for (memory, bytes) in self.family.shared().outliving() {
+            if let Err(error) = self.fetch_shared(guest, memory, bytes).await {
+                let reason = describe(error);
+                self.identity.write_report(
                     LOST_FILE,
                     &format!(
                         "some of the data that it wrote to shared memory could not be copied home: {reason}"
@@ -37,12 +27,11 @@ impl HomeWarden {
                 );
             }
         }
-        // Unblock the processes that are waiting to open it.
-        (self.open_watcher, *self.shared()) = Default::default();
+        self.family.close_shared();
     }
 
-    async fn fetch_shared(&mut self, guest: u64, memory: u64, bytes: u64) -> Result<(), String> {
-        let Some(file) = self.shared().prepare_restore(memory, false, &[]).map_err(describe)? else {
+    async fn fetch_shared(&mut self, guest: Incarnation, memory: u64, bytes: u64) -> Result<(), MoveError> {
+        let Some(file) = self.family.shared().prepare_restore(memory, false, &[])? else {
             return Ok(());
         };
         let match_chunk = |message: &ToHome| match message {
@@ -59,9 +48,7 @@ impl HomeWarden {
             };
             let start = if content.is_empty() { bytes } else { start.clamp(from, bytes) };
             content.truncate(usize::try_from(bytes - start).unwrap_or(usize::MAX));
-            shared::punch_hole(&file, from..start)
-                .and_then(|()| file.write_all_at(&content, start))
-                .map_err(describe)?;
+            shared::punch_hole(&file, from..start).and_then(|()| file.write_all_at(&content, start))?;
             from = start + content.len() as u64;
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use handoff::{Digest, HandoffReply, HandoffRequest, Location};
+use handoff::{Digest, HandoffReply, HandoffRequest, Incarnation, Location};
 use ipc_home::deputy::Deputy;
 use migration::process::limits::Limits;
 use migration::travel::image::{FamilyImage, Restrictions};
@@ -10,7 +10,7 @@ use migration::travel::layout;
 use transport::Epoch;
 
 use super::HomeWarden;
-use super::guests::GUEST_GONE;
+use super::error::MoveError;
 use crate::clocks::Clocks;
 use crate::common::describe;
 use crate::messages::{ToGuest, ToHome};
@@ -20,7 +20,7 @@ impl HomeWarden {
     pub(super) async fn step_at_home(
         &mut self,
         request: HandoffRequest,
-    ) -> Result<Option<HandoffReply>, String> {
+    ) -> Result<Option<HandoffReply>, MoveError> {
         match request {
             HandoffRequest::Prepare(epoch) => {
                 self.expect_memory().await?;
@@ -31,7 +31,8 @@ impl HomeWarden {
                 Ok(Some(HandoffReply::Accepted(epoch, digest)))
             }
             HandoffRequest::Start(epoch) => {
-                self.release_all()?;
+                let image = std::mem::take(&mut self.current_move()?.image);
+                self.family.release_all(image)?;
                 Ok(Some(HandoffReply::Running(epoch)))
             }
             HandoffRequest::Copy(epoch) => {
@@ -39,7 +40,8 @@ impl HomeWarden {
                 Ok(Some(HandoffReply::Copied(epoch)))
             }
             HandoffRequest::Stop(epoch) => {
-                self.stop_programs()?;
+                let moving = self.current_move.as_mut().ok_or(MoveError::NoMove)?;
+                moving.departure.freeze(&mut self.family)?;
                 Ok(Some(HandoffReply::Stopped(epoch)))
             }
             HandoffRequest::Take(epoch) => {
@@ -51,32 +53,37 @@ impl HomeWarden {
                 Ok(Some(HandoffReply::Running(epoch)))
             }
             // After an aborted migration home there is nothing to discard, and the deputies continue.
-            HandoffRequest::Discard(_) if self.deputy.is_some() => Ok(None),
+            HandoffRequest::Discard(_) if self.family.deputy.is_some() => Ok(None),
             HandoffRequest::Discard(_) => self.become_deputies().map(|()| None),
         }
     }
 
-    /// Executes a step at the guest warden with this number. Returns `None` if the step has no reply.
+    /// Executes a step at this guest warden. Returns `None` if the step has no reply.
     pub(super) async fn step_at_guest(
         &mut self,
-        number: u64,
+        incarnation: Incarnation,
         request: HandoffRequest,
-    ) -> Result<Option<HandoffReply>, String> {
+    ) -> Result<Option<HandoffReply>, MoveError> {
         // Only one request is outstanding at a time, so any queued reply belongs to an earlier one.
-        self.queued_replies.retain(|(guest, message)| *guest != number || message.reply().is_none());
+        self.guests.replies.drop_step_replies(incarnation);
         match request {
-            HandoffRequest::Prepare(epoch) => self.prepare_guest(number, epoch).await?,
-            HandoffRequest::Copy(epoch) => self.precopy_from_guest(number, epoch).await?,
-            HandoffRequest::Stop(epoch) => self.stop_at_guest(number, epoch).await?,
+            HandoffRequest::Prepare(epoch) => self.prepare_guest(incarnation, epoch).await?,
+            HandoffRequest::Copy(epoch) => self.precopy_from_guest(incarnation, epoch).await?,
+            HandoffRequest::Stop(epoch) => self.stop_at_guest(incarnation, epoch).await?,
             HandoffRequest::Take(epoch) => {
-                return Ok(Some(HandoffReply::Taken(epoch, self.capture_at_guest(number, epoch).await?)));
+                return Ok(Some(HandoffReply::Taken(
+                    epoch,
+                    self.capture_at_guest(incarnation, epoch).await?,
+                )));
             }
-            HandoffRequest::Accept(epoch, digest) => self.send_image(number, epoch, digest).await?,
+            HandoffRequest::Accept(epoch, digest) => self.send_image(incarnation, epoch, digest).await?,
             HandoffRequest::Start(epoch) => {
-                self.guests.send(number, ToGuest::Start { epoch })?;
-                self.wait_for_reply(number, request).await?;
+                self.guests.send(incarnation, ToGuest::Start { epoch })?;
+                self.wait_for_reply(incarnation, request).await?;
             }
-            HandoffRequest::Resume { former, epoch } => self.resume_at_guest(number, former, epoch).await?,
+            HandoffRequest::Resume { former, epoch } => {
+                self.resume_at_guest(incarnation, former, epoch).await?
+            }
             // A guest warden is discarded by dismissing it.
             HandoffRequest::Discard(_) => {}
         }
@@ -93,24 +100,23 @@ impl HomeWarden {
     }
 
     /// Asks a guest to prepare for the family.
-    async fn prepare_guest(&mut self, number: u64, epoch: Epoch) -> Result<(), String> {
-        if self.deputy.is_none() {
-            self.choose_reserved_region()?;
+    async fn prepare_guest(&mut self, incarnation: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
+        if self.family.deputy.is_none() {
+            let moving = self.current_move.as_mut().ok_or(MoveError::NoMove)?;
+            moving.departure.prepare(&mut self.family)?;
         }
         let prepare = ToGuest::Prepare {
             epoch,
-            reserved_region: self
-                .reserved_region
-                .ok_or("homing's reserved address range has not been chosen")?,
+            reserved_region: self.family.reserved_region.ok_or(MoveError::NoReservedRegion)?,
             transfer: self.current_move()?.transfer,
             pages_from: self.current_guest().map(|guest| guest.accept.key),
-            lease: self.lease(),
+            lease: self.identity.settings.lease,
         };
-        self.guests.send(number, prepare)?;
+        self.guests.send(incarnation, prepare)?;
         if let ToHome::Prepared { pages, .. } =
-            self.wait_for_reply(number, HandoffRequest::Prepare(epoch)).await?
+            self.wait_for_reply(incarnation, HandoffRequest::Prepare(epoch)).await?
         {
-            let next = self.guests.get_mut(number).ok_or(GUEST_GONE)?;
+            let next = self.guests.get_mut(incarnation).ok_or(MoveError::GuestGone)?;
             // Give other guests the address at which home reaches it, since it may be behind NAT.
             let pages = next.reachable_address(pages);
             next.pages = Some(pages);
@@ -120,77 +126,86 @@ impl HomeWarden {
     }
 
     /// Asks the guest to pre-copy memory while the family runs there.
-    async fn precopy_from_guest(&mut self, number: u64, epoch: Epoch) -> Result<(), String> {
-        self.sweep_shared();
-        let copied = self.request_copy(number, epoch, true).await;
+    async fn precopy_from_guest(&mut self, incarnation: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
+        self.family.sweep_shared(self.guests.current(&self.ownership));
+        let copied = self.request_copy(incarnation, epoch, true).await;
         let Err(reason) = copied else { return self.check_downtime() };
-        if !self.is_coming_home() || !self.is_active_guest(number) {
+        if !self.ownership.is_coming_home() || !self.ownership.is_active_guest(incarnation) {
             return Err(reason);
         }
         // Pre-copy fails if no thread can create staging mappings, as under a job-control stop. Send everything after
         // the freeze then.
-        tracing::info!(%reason, "pre-copy to home failed; all memory will be sent after the family is frozen");
-        self.current_move()?.transfer = self.next_transfer();
+        tracing::info!(
+            reason = describe(&reason),
+            "pre-copy to home failed; all memory will be sent after the family is frozen"
+        );
+        self.current_move()?.transfer = self.transfers.next_id();
         self.expect_memory().await?;
-        self.request_copy(number, epoch, false).await
+        self.request_copy(incarnation, epoch, false).await
     }
 
     /// Checks that the remaining memory can be sent within an acceptable downtime.
-    pub(super) fn check_downtime(&mut self) -> Result<(), String> {
+    pub(super) fn check_downtime(&mut self) -> Result<(), MoveError> {
         let downtime = Duration::from_millis(self.current_move()?.sent.rest_ms);
         // A family that needs home migrates however long that takes.
         if downtime <= DOWNTIME_MAX || self.auto_recall.is_in_progress {
             return Ok(());
         }
-        Err(format!(
-            "its memory changes faster than the network can transfer it: the program would be frozen for {} s",
-            downtime.as_secs()
-        ))
+        Err(MoveError::Downtime(downtime))
     }
 
-    async fn request_copy(&mut self, number: u64, epoch: Epoch, rounds: bool) -> Result<(), String> {
-        let next = self.guests.at(self.placement().destination());
-        let key = next.map_or_else(|| self.key.hash(), |next| next.accept.key);
+    async fn request_copy(
+        &mut self,
+        incarnation: Incarnation,
+        epoch: Epoch,
+        rounds: bool,
+    ) -> Result<(), MoveError> {
+        let next = self.guests.at(self.ownership.placement().destination());
+        let key = next.map_or_else(|| self.identity.key.hash(), |next| next.accept.key);
         let moving = self.current_move()?;
-        let (pages, expected_transfer) =
-            (moving.pages.ok_or("the destination node has not been prepared")?, moving.transfer);
-        self.guests.send(number, ToGuest::Copy { epoch, pages, key, transfer: expected_transfer, rounds })?;
-        match self.wait_for_reply(number, HandoffRequest::Copy(epoch)).await? {
+        let (pages, expected_transfer) = (moving.pages.ok_or(MoveError::NotPrepared)?, moving.transfer);
+        self.guests
+            .send(incarnation, ToGuest::Copy { epoch, pages, key, transfer: expected_transfer, rounds })?;
+        match self.wait_for_reply(incarnation, HandoffRequest::Copy(epoch)).await? {
             ToHome::Copied { transfer, sent, .. } if transfer == expected_transfer => {
                 self.current_move()?.sent += sent;
                 Ok(())
             }
             // A late reply to the first attempt, which was wrongly considered failed.
-            _ => Err("the guest warden replied for a different memory transfer".to_owned()),
+            _ => Err(MoveError::WrongTransfer),
         }
     }
 
-    async fn stop_at_guest(&mut self, number: u64, epoch: Epoch) -> Result<(), String> {
-        let to_home = self.is_coming_home();
-        self.guests.send(number, ToGuest::Stop { epoch, to_home })?;
-        let reply = self.wait_for_reply(number, HandoffRequest::Stop(epoch)).await?;
-        if let (ToHome::Stopped { clocks, .. }, Some(guest)) = (reply, self.guests.get_mut(number)) {
+    async fn stop_at_guest(&mut self, incarnation: Incarnation, epoch: Epoch) -> Result<(), MoveError> {
+        let to_home = self.ownership.is_coming_home();
+        self.guests.send(incarnation, ToGuest::Stop { epoch, to_home })?;
+        let reply = self.wait_for_reply(incarnation, HandoffRequest::Stop(epoch)).await?;
+        if let (ToHome::Stopped { clocks, .. }, Some(guest)) = (reply, self.guests.get_mut(incarnation)) {
             guest.stopped_at = clocks;
         }
         Ok(())
     }
 
     /// Asks the guest to send the remaining memory and the family's image. Returns their digest.
-    async fn capture_at_guest(&mut self, number: u64, epoch: Epoch) -> Result<Digest, String> {
-        if self.is_coming_home() {
-            self.recall_deputies(number)?;
+    async fn capture_at_guest(
+        &mut self,
+        incarnation: Incarnation,
+        epoch: Epoch,
+    ) -> Result<Digest, MoveError> {
+        if self.ownership.is_coming_home() {
+            self.recall_deputies(incarnation)?;
         }
         let transfer = self.current_move()?.transfer;
-        self.guests.send(number, ToGuest::Take { epoch, transfer })?;
-        let reply = self.wait_for_reply(number, HandoffRequest::Take(epoch)).await?;
+        self.guests.send(incarnation, ToGuest::Take { epoch, transfer })?;
+        let reply = self.wait_for_reply(incarnation, HandoffRequest::Take(epoch)).await?;
         let ToHome::Taken { digest, family, sent, .. } = reply else {
-            return Err("the guest warden did not send the family's image".to_owned());
+            return Err(MoveError::NoImage);
         };
-        if !self.is_coming_home() {
-            family.processes.iter().try_for_each(|image| self.check_level(image))?;
+        if !self.ownership.is_coming_home() {
+            family.processes.iter().try_for_each(|image| self.family.check_level(image))?;
         }
-        let stays_away = !self.is_coming_home();
-        if let Some(deputy) = &mut self.deputy {
+        let stays_away = !self.ownership.is_coming_home();
+        if let Some(deputy) = &mut self.family.deputy {
             deputy.acknowledge_signals(&family);
             if stays_away {
                 deputy.sync_signal_state(&family);
@@ -198,20 +213,20 @@ impl HomeWarden {
         }
         let moving = self.current_move()?;
         moving.sent += sent;
-        moving.family = family;
+        moving.image = family;
         Ok(digest)
     }
 
     /// Keeps the family frozen until home's clocks, which it uses next, have caught up with the latest time it may have
     /// seen.
     ///
-    /// Home's clocks fall behind the guest's through drift, and while home is suspended. This is the last thing before the commit, so
-    /// that a move which fails does not wait. Returns whether it has waited.
-    pub(super) async fn wait_for_clocks(&mut self) -> Result<bool, String> {
-        let source = self.current_guest().map(|guest| guest.number);
-        let stopped_at = source.and_then(|number| self.guests.get_mut(number)?.stopped_at.take());
+    /// Home's clocks fall behind the guest's through drift, and while home is suspended. This is the last thing
+    /// before the commit, so that a move which fails does not wait. Returns whether it has waited.
+    pub(super) async fn wait_for_clocks(&mut self) -> Result<bool, MoveError> {
+        let source = self.current_incarnation();
+        let stopped_at = source.and_then(|incarnation| self.guests.get_mut(incarnation)?.stopped_at.take());
         let Some(stopped_at) = stopped_at else { return Ok(false) };
-        let lead = stopped_at.lead_over(Clocks::now().map_err(describe)?);
+        let lead = stopped_at.lead_over(Clocks::now()?);
         if lead > CLOCK_WAIT_MAX {
             tracing::warn!(
                 ?lead,
@@ -231,9 +246,14 @@ impl HomeWarden {
     }
 
     /// Sends the family's image to the destination and waits until it has built the bodies.
-    async fn send_image(&mut self, number: u64, epoch: Epoch, digest: Digest) -> Result<(), String> {
+    async fn send_image(
+        &mut self,
+        incarnation: Incarnation,
+        epoch: Epoch,
+        digest: Digest,
+    ) -> Result<(), MoveError> {
         let moving = self.current_move()?;
-        let (family, transfer) = (moving.family.clone(), moving.transfer);
+        let (family, transfer) = (moving.image.clone(), moving.transfer);
         self.wait_for_matching_threads(&family).await?;
         let restrictions = family.processes.iter().map(|process| Restrictions {
             limits: Limits::read(process.pid).ok(),
@@ -241,50 +261,54 @@ impl HomeWarden {
         });
         let restrictions = restrictions.collect();
         let accept = ToGuest::Accept { epoch, digest, family, restrictions, transfer };
-        self.guests.get(number).ok_or(GUEST_GONE)?.send_large(accept)?;
-        self.wait_for_reply(number, HandoffRequest::Accept(epoch, digest)).await?;
+        self.guests.get(incarnation).ok_or(MoveError::GuestGone)?.send_large(accept)?;
+        self.wait_for_reply(incarnation, HandoffRequest::Accept(epoch, digest)).await?;
         self.wait_for_clocks().await?;
         Ok(())
     }
 
     /// Resumes the family at its source guest after an aborted migration.
-    async fn resume_at_guest(&mut self, number: u64, former: Epoch, epoch: Epoch) -> Result<(), String> {
+    async fn resume_at_guest(
+        &mut self,
+        incarnation: Incarnation,
+        former: Epoch,
+        epoch: Epoch,
+    ) -> Result<(), MoveError> {
         if self.current_move()?.to == Location::Home {
             self.resume_deputies();
         }
-        self.guests.send(number, ToGuest::Resume { former, epoch })?;
+        self.guests.send(incarnation, ToGuest::Resume { former, epoch })?;
         self.on_running_at_guest();
-        self.wait_for_reply(number, HandoffRequest::Resume { former, epoch }).await?;
+        self.wait_for_reply(incarnation, HandoffRequest::Resume { former, epoch }).await?;
         Ok(())
     }
 
     /// Delivers everything that was deferred, now that the family runs at a guest again.
     pub(super) fn on_running_at_guest(&mut self) {
-        self.report_exits();
-        self.resend_to_all();
+        self.calls.report_exits(self.guests.at(self.ownership.placement().runs_at()));
+        if let Some(target) = self.guests.reply_target(&self.ownership) {
+            self.calls.resend_to_all(target, &mut self.family);
+        }
         self.replay_deferred();
     }
 
     /// Waits until home has the same threads as the image. Exit messages sent before the freeze may still be in flight.
-    pub(super) async fn wait_for_matching_threads(&mut self, family: &FamilyImage) -> Result<(), String> {
-        self.wait_for_threads("the guest and the home node disagree about which threads exist", |deputy| {
-            deputy.unmatched_threads(family)
-        })
-        .await
+    pub(super) async fn wait_for_matching_threads(&mut self, family: &FamilyImage) -> Result<(), MoveError> {
+        self.wait_for_threads(MoveError::ThreadMismatch, |deputy| deputy.unmatched_threads(family)).await
     }
 
-    /// Waits until `threads` returns no blocking threads, or fails with `context` and their list.
+    /// Waits until `threads` returns no blocking threads, or fails with the `error` for their list.
     pub(super) async fn wait_for_threads(
         &mut self,
-        context: &str,
+        error: fn(Vec<String>) -> MoveError,
         threads: impl Fn(&Deputy) -> Vec<String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), MoveError> {
         let deadline = tokio::time::Instant::now() + self.step_timeout();
-        let remaining = |home: &HomeWarden| home.deputy.as_ref().map_or_else(Vec::new, &threads);
+        let remaining = |home: &HomeWarden| home.family.deputy.as_ref().map_or_else(Vec::new, &threads);
         let result = self.run_until_deadline(deadline, |home| remaining(home).is_empty().then_some(())).await;
         match result {
             Ok(Some(())) => Ok(()),
-            _ => Err(format!("{context}: {}", remaining(self).join(", "))),
+            _ => Err(error(remaining(self))),
         }
     }
 }

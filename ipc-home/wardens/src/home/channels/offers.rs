@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
+use handoff::Incarnation;
 use ipc_home::channels::protocol::{ChannelId, Descriptor, Partner, PartnerMessage};
 use ipc_home::channels::{Channels, Offload, OffloadEvent, partner};
 use machine::sockets::FdTarget;
@@ -11,10 +12,10 @@ use tokio::net::UnixStream;
 
 use super::object::KernelObject;
 use super::survey::{OffloadCandidate, Survey, identify};
-use super::{ChannelEvent, OffloadedEnd};
-use crate::home::HomeWarden;
+use super::{ChannelEvent, OffloadedEnd, Offloads};
 use crate::home::events::Event;
-use crate::home::guests::Guest;
+use crate::home::guests::Guests;
+use crate::home::program::PendingPrograms;
 
 /// A completed survey, with the requests and channels that were waiting for it when it started.
 pub(in crate::home) struct SurveyResult {
@@ -24,40 +25,38 @@ pub(in crate::home) struct SurveyResult {
     channels: Vec<ChannelId>,
 }
 
-impl HomeWarden {
-    /// Returns the guest to which another end can be offloaded, if any. Confined families are excluded, because home
-    /// must see all their calls.
-    fn offload_target(&self) -> Option<&Guest> {
-        let has_capacity = self.offloads.alarms.is_some() && self.offloads.ends.len() < Channels::MAX;
-        let is_settled =
-            self.current_move.is_none() && !self.offloads.is_ending && !self.placement().is_lost();
-        self.current_guest().filter(|_| has_capacity && is_settled && self.accepts_recall())
+impl Offloads {
+    fn accepts_more_ends(&self) -> bool {
+        self.alarms.is_some() && self.ends.len() < Channels::MAX && !self.is_ending
     }
 
-    pub(in crate::home) fn on_channel_request(&mut self, descriptor: Descriptor) {
-        if self.offload_target().is_some()
-            && self.deputy.as_ref().is_some_and(|deputy| deputy.is_alive(descriptor.pid))
-        {
-            self.offloads.requests.add(descriptor);
+    pub(in crate::home) fn on_request(&mut self, descriptor: Descriptor, target: Option<Incarnation>) {
+        if target.is_some() && self.accepts_more_ends() {
+            self.requests.add(descriptor);
             self.survey_if_due();
         }
     }
 
-    pub(super) fn begin_offload(&mut self, stream: UnixStream, warden: u32) -> Option<ChannelId> {
-        let (guest, events) = (self.offload_target()?.number, self.events.clone());
-        self.offloads.last += 1;
-        let channel = self.offloads.last;
+    pub(super) fn begin_offload(
+        &mut self,
+        stream: UnixStream,
+        warden: u32,
+        target: Option<Incarnation>,
+    ) -> Option<ChannelId> {
+        let (guest, events) = (target.filter(|_| self.accepts_more_ends())?, self.events.clone());
+        self.last_id += 1;
+        let channel = self.last_id;
         let to_partner = partner::spawn_connection(stream, move |message| {
             drop(events.send(Event::DirectChannel(ChannelEvent::Received(channel, message))))
         });
-        self.offloads.ends.insert(
+        self.ends.insert(
             channel,
             OffloadedEnd {
                 offload: Offload::default(),
                 guest,
                 warden,
                 to_partner,
-                identity: None,
+                descriptor: None,
                 candidate: None,
                 object: None,
                 calls: 0,
@@ -69,15 +68,15 @@ impl HomeWarden {
     }
 
     pub(super) fn survey_if_due(&mut self) {
-        if self.offloads.is_surveying {
+        if self.is_surveying {
             return;
         }
-        let (channels, events) = (std::mem::take(&mut self.offloads.to_examine), self.events.clone());
-        let requests = self.offloads.requests.take(!channels.is_empty());
+        let (channels, events) = (std::mem::take(&mut self.to_examine), self.events.clone());
+        let requests = self.requests.take(!channels.is_empty());
         if channels.is_empty() && requests.is_empty() {
             return;
         }
-        self.offloads.is_surveying = true;
+        self.is_surveying = true;
         tokio::task::spawn_local(async move {
             let began = Instant::now();
             let survey = tokio::task::spawn_blocking(Survey::take).await.unwrap_or_default();
@@ -93,19 +92,29 @@ impl HomeWarden {
     pub(super) fn on_survey_done(
         &mut self,
         SurveyResult { survey, took, requests, channels }: &SurveyResult,
+        target: Option<Incarnation>,
+        guests: &Guests,
+        programs: &PendingPrograms,
     ) {
-        self.offloads.is_surveying = false;
+        self.is_surveying = false;
         for channel in channels {
-            let event = self.examine(survey, *channel);
-            self.step_offload(*channel, event.unwrap_or(OffloadEvent::FallBack));
+            let event = self.examine(survey, *channel, guests, programs);
+            self.step_offload(*channel, event.unwrap_or(OffloadEvent::FallBack), guests);
         }
-        let granted = requests.iter().filter_map(|descriptor| self.grant(survey, *descriptor)).count();
+        let granted =
+            requests.iter().filter_map(|descriptor| self.grant(survey, *descriptor, target, guests)).count();
         if channels.is_empty() {
-            self.offloads.requests.delay_next_survey(*took, granted > 0);
+            self.requests.delay_next_survey(*took, granted > 0);
         }
     }
 
-    fn grant(&mut self, survey: &Survey, descriptor: Descriptor) -> Option<()> {
+    fn grant(
+        &mut self,
+        survey: &Survey,
+        descriptor: Descriptor,
+        target: Option<Incarnation>,
+        guests: &Guests,
+    ) -> Option<()> {
         let open = identify(descriptor).filter(|open| !self.is_offloaded(*open))?;
         // Only one of two wardens starts the offer. Relays merge offers that cross.
         let candidate = survey
@@ -113,22 +122,19 @@ impl HomeWarden {
             .map(|(candidate, _)| candidate)
             .filter(|candidate| open < candidate.opposite || partner::is_relay(candidate.warden));
         let Some((stream, candidate)) = candidate.and_then(|candidate| {
-            Some((partner::connect(self.settings.node_id, candidate.warden)?, candidate))
+            Some((partner::connect(self.identity.settings.node_id, candidate.warden)?, candidate))
         }) else {
-            self.offloads.requests.record_failure(open, survey.local_holder(descriptor));
+            self.requests.record_failure(open, survey.local_holder(descriptor));
             return None;
         };
-        let channel = self.begin_offload(stream, candidate.warden)?;
-        let event = self.offer_end(channel, descriptor, candidate);
-        self.step_offload(channel, event.unwrap_or(OffloadEvent::FallBack));
+        let channel = self.begin_offload(stream, candidate.warden, target)?;
+        let event = self.offer_end(channel, descriptor, candidate, guests);
+        self.step_offload(channel, event.unwrap_or(OffloadEvent::FallBack), guests);
         Some(())
     }
 
     fn is_offloaded(&self, open: FdTarget) -> bool {
-        self.offloads
-            .ends
-            .values()
-            .any(|end| end.candidate.as_ref().is_some_and(|candidate| candidate.open == open))
+        self.ends.values().any(|end| end.candidate.as_ref().is_some_and(|candidate| candidate.open == open))
     }
 
     fn offer_end(
@@ -136,9 +142,10 @@ impl HomeWarden {
         channel: ChannelId,
         descriptor: Descriptor,
         candidate: OffloadCandidate,
+        guests: &Guests,
     ) -> Option<OffloadEvent> {
-        let end = self.offloads.ends.get_mut(&channel)?;
-        let guest = self.guests.get(end.guest)?;
+        let end = self.ends.get_mut(&channel)?;
+        let guest = guests.get(end.guest)?;
         let sender_end = Partner {
             channel,
             key: guest.accept.key,
@@ -153,25 +160,31 @@ impl HomeWarden {
                 sender_end,
             })
             .ok()?;
-        end.identity = Some((descriptor, candidate.open.inode()?));
+        end.descriptor = Some((descriptor, candidate.open.inode()?));
         Some(OffloadEvent::Offered(end.candidate.insert(candidate).end.clone()))
     }
 
-    fn examine(&mut self, survey: &Survey, channel: ChannelId) -> Option<OffloadEvent> {
-        let end = self.offloads.ends.get_mut(&channel)?;
-        let (descriptor, inode) = end.identity?;
+    fn examine(
+        &mut self,
+        survey: &Survey,
+        channel: ChannelId,
+        guests: &Guests,
+        programs: &PendingPrograms,
+    ) -> Option<OffloadEvent> {
+        let end = self.ends.get_mut(&channel)?;
+        let (descriptor, inode) = end.descriptor?;
         let (candidate, watches) = survey
             .examine(descriptor, Some(end.warden))
             .filter(|(candidate, _)| candidate.open.inode() == Some(inode))?;
         // A process in the middle of `execve` may end up staying at home.
-        if candidate.end.holders.iter().any(|(holder, _)| self.programs.contains(holder.pid)) {
+        if candidate.end.holders.iter().any(|(holder, _)| programs.contains(holder.pid)) {
             return None;
         }
         match &end.candidate {
             None => (!self.is_offloaded(candidate.open))
-                .then(|| self.offer_end(channel, descriptor, candidate))?,
+                .then(|| self.offer_end(channel, descriptor, candidate, guests))?,
             Some(offered) if *offered == candidate && end.offload.wants_draining() => {
-                let object = KernelObject::acquire(&candidate, channel, self.offloads.alarms.as_ref()?)?;
+                let object = KernelObject::acquire(&candidate, channel, self.alarms.as_ref()?)?;
                 let bytes = object.drain(&watches)?;
                 tracing::debug!(channel, ?descriptor, "offloaded a pipe or socket end to a direct channel");
                 end.object = Some(object);

@@ -1,8 +1,9 @@
 //! Delays the last step of a fallback while an outsider, a third process that has written through `/proc/PID/fd`, still
 //! has the pipe open.
 //!
-//! Its bytes are in the pipe already, so they must be taken out to put the older bytes of the channel ahead of them. That is safe only
-//! when it can write no more. Without the wait, the scheduler would decide where the line of a plain `echo` ends up.
+//! Its bytes are in the pipe already, so they must be taken out to put the older bytes of the channel ahead of them.
+//! That is safe only when it can write no more. Without the wait, the scheduler would decide where the line of a plain
+//! `echo` ends up.
 
 use std::time::Duration;
 
@@ -11,8 +12,7 @@ use ipc_home::channels::protocol::{ChannelId, Descriptor};
 use tokio::time::{Instant, sleep};
 
 use super::survey::{OffloadCandidate, Survey, identify};
-use super::{ChannelEvent, OffloadedEnd};
-use crate::home::HomeWarden;
+use super::{ChannelEvent, OffloadedEnd, Offloads};
 use crate::home::events::Event;
 
 /// What is known about the outsiders of an offloaded end.
@@ -25,7 +25,7 @@ pub(in crate::home) enum Outsiders {
     StillOpen,
 }
 
-impl HomeWarden {
+impl Offloads {
     /// Returns whether the next action of the offloaded end has to wait. If so, [`ChannelEvent::Outsiders`] ends the wait.
     pub(super) fn awaits_outsiders(&self, channel: ChannelId, end: &mut OffloadedEnd) -> bool {
         if let (Outsiders::Unchecked, Some(OffloadAction::Restore(bytes, _)), Some(object)) =

@@ -5,19 +5,22 @@ use std::collections::HashSet;
 use std::io;
 
 use ipc_home::deputy::{Deputy, Leases};
-use machine::procfs::{self, MapLine};
+use machine::procfs;
+use machine::procfs::MapLine;
 use migration::pinned::PinnedFile;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::HomeWarden;
-use super::events::Event;
-use crate::common::describe;
+use super::Family;
+use crate::control::RecallCause;
+use crate::home::auto_recall::AutoRecall;
+use crate::home::error::MoveError;
+use crate::home::events::Event;
 
 /// Returns the reason why a mapped file prevents a process from migrating, if any.
 ///
 /// # Errors
 /// Fails if the process has exited.
-pub(super) fn obstacle(pid: u32) -> io::Result<Option<String>> {
+pub(super) fn mapped_file_obstacle(pid: u32) -> io::Result<Option<String>> {
     // If root can stat a file but not open it, as on NFS, its pages are read through the mapping.
     if let Some(name) = find_denied(pid, |file| file.metadata().map(drop))? {
         return Ok(Some(format!("{name}: a mapped file that root may not read")));
@@ -37,15 +40,15 @@ fn find_denied(pid: u32, access: impl Fn(PinnedFile) -> io::Result<()>) -> io::R
     Ok(unique_files.find(is_denied).map(|map| map.name))
 }
 
-impl HomeWarden {
+impl Family {
     /// Returns the family's file leases, which its deputies take over when it leaves.
-    pub(super) fn leases(&mut self) -> &mut Leases {
+    pub(in crate::home) fn leases(&mut self) -> &mut Leases {
         self.deputy.as_mut().map_or(&mut self.leases, Deputy::leases)
     }
 
     /// Starts listening for SIGIO, which signals that a process wants to write a leased file.
-    pub(super) fn watch_lease_breaks(&self) -> Result<(), String> {
-        let mut writers = signal(SignalKind::io()).map_err(describe)?;
+    pub(in crate::home) fn watch_lease_breaks(&self) -> io::Result<()> {
+        let mut writers = signal(SignalKind::io())?;
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
             while writers.recv().await.is_some() {
@@ -56,37 +59,37 @@ impl HomeWarden {
     }
 
     /// Takes leases on the program's mapped files, whose pages are about to be copied.
-    pub(super) fn lease_mapped_files(&mut self) -> Result<(), String> {
+    pub(in crate::home) fn lease_mapped_files(&mut self) -> Result<(), MoveError> {
         for pid in self.sharers.pids.clone() {
             // Skip a process that has exited.
-            let leased = self.leases().monitor_mappings(pid).unwrap_or(Ok(()));
-            leased.map_err(|error| error.to_string())?;
+            self.leases().monitor_mappings(pid).unwrap_or(Ok(()))?;
         }
         Ok(())
     }
 
     /// Takes leases after the program has mapped another file while away.
-    pub(super) fn lease_new_files(&mut self, pid: u32) {
-        self.watch_shared_opens();
-        if self.current_move.is_none() && self.shared().has_grown() {
-            self.sweep_shared();
-        }
+    pub(in crate::home) fn lease_new_files(
+        &mut self,
+        pid: u32,
+        stays_at_home: bool,
+        recall: &mut AutoRecall,
+    ) {
         if let Ok(Err(_)) = self.leases().monitor_mappings(pid) {
-            self.on_mapped_file_write();
+            self.on_mapped_file_write(stays_at_home, recall);
         }
     }
 
     /// Handles a page that could not be read, because its process has just exited or because only the program may read
     /// the file. The latter triggers a recall.
-    pub(super) fn on_unreadable_page(&mut self, pid: u32) {
+    pub(in crate::home) fn on_unreadable_page(&self, pid: u32, recall: &mut AutoRecall) {
         if self.accepts_recall() && matches!(find_denied(pid, |file| file.open(false).map(drop)), Ok(Some(_)))
         {
-            self.request_recall("a mapped file that root may not read".into());
+            recall.request(RecallCause::Need("a mapped file that root may not read".into()), self);
         }
     }
 
     /// Releases the leases that are no longer needed after a process has exited or called `exec`.
-    pub(super) fn release_leases(&mut self) {
+    pub(in crate::home) fn release_leases(&mut self) {
         if self.leases().has_leases()
             && let Some(deputy) = &mut self.deputy
         {
@@ -95,23 +98,22 @@ impl HomeWarden {
     }
 
     /// Handles SIGIO. The file may have been mapped only by a process that has exited since.
-    pub(super) fn on_lease_break(&mut self) {
+    pub(in crate::home) fn on_lease_break(&mut self, stays_at_home: bool, recall: &mut AutoRecall) {
         if let Some(deputy) = &mut self.deputy {
             deputy.release_unmapped_files();
         }
         if self.leases().needs_recall() {
-            self.on_mapped_file_write();
+            self.on_mapped_file_write(stays_at_home, recall);
         }
     }
 
     /// Handles a write, or an imminent write, to a file that the program has mapped.
-    fn on_mapped_file_write(&mut self) {
-        let is_at_home = !self.is_away() && self.current_move.is_none();
-        if is_at_home || !self.accepts_recall() {
+    fn on_mapped_file_write(&mut self, stays_at_home: bool, recall: &mut AutoRecall) {
+        if stays_at_home || !self.accepts_recall() {
             *self.leases() = Leases::default();
         } else {
             self.leases().note_break();
-            self.request_recall("a mapped file that others write".into());
+            recall.request(RecallCause::Need("a mapped file that others write".into()), self);
         }
     }
 }

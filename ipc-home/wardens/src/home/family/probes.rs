@@ -4,13 +4,14 @@
 
 use machine::procfs;
 use machine::sys::ptrace;
-use migration::leave::{capture, timers};
+use migration::leave::capture::CaptureError;
+use migration::leave::timers;
 
-use super::HomeWarden;
-use super::departing::thaw;
+use super::Family;
+use super::freezing::thaw;
 use crate::control::Requirements;
 
-impl HomeWarden {
+impl Family {
     /// Returns why the family cannot leave home, if one of its processes runs a CPU-time interval timer.
     pub(super) fn timer_obstacle(&self) -> Option<String> {
         if self.deputy.is_some() {
@@ -18,7 +19,7 @@ impl HomeWarden {
         }
         let pid =
             self.pids().into_iter().find(|pid| timers::is_likely_in_use(*pid) && self.runs_timer(*pid))?;
-        Some(self.sharer_reason(pid, &capture::CaptureError::CpuTimer.to_string()))
+        Some(self.identity.sharer_reason(pid, &CaptureError::CpuTimer.to_string()))
     }
 
     /// Returns whether a process runs a CPU-time interval timer. If the probe fails, the migration reports the reason
@@ -33,15 +34,15 @@ impl HomeWarden {
     }
 
     /// Returns what the family requires of a guest's kernel.
-    pub(super) fn requirements(&self, with_rseq: bool) -> Requirements {
+    pub(in crate::home) fn requirements(&self, with_rseq: bool) -> Requirements {
         let pids = self.pids();
         let ids = pids.iter().flat_map(|pid| procfs::threads(*pid).unwrap_or_default());
         let rseq_bytes = match self.deputy {
             Some(_) => self.rseq_bytes,
-            None if with_rseq => self.probe_rseq_bytes(self.pid).unwrap_or(0),
+            None if with_rseq => self.probe_rseq_bytes(self.identity.pid).unwrap_or(0),
             None => 0,
         };
-        Requirements { highest_id: ids.max().unwrap_or(self.pid), rseq_bytes }
+        Requirements { highest_id: ids.max().unwrap_or(self.identity.pid), rseq_bytes }
     }
 
     fn probe_rseq_bytes(&self, pid: u32) -> Option<u32> {

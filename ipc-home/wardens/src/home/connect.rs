@@ -1,0 +1,196 @@
+//! Connects to a guest warden, and turns the messages on its streams into events.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use handoff::decide::HomeEvent;
+use handoff::{Incarnation, Location};
+use ipc_home::guest::Terms;
+use ipc_home::protocol::FromBody;
+use transport::channel::Channel;
+use transport::endpoint::{CODE_DONE, Connection, Peer as Caller, WardenEndpoint};
+use transport::frame::{FrameReceiver, FrameSender};
+use transport::{Epoch, KeyHash};
+
+use super::HomeWarden;
+use super::call_streams::StreamId;
+use super::error::MoveError;
+use super::event_loop::{EventSender, InboxClosed};
+use super::events::Event;
+use super::guests::{Guest, Guests};
+use super::replies::STEP_TIMEOUT;
+use crate::backlog::{Backlog, StreamBacklog};
+use crate::control::Accept;
+use crate::link::LinkMonitor;
+use crate::memory::{FetchReply, FetchRequest};
+use crate::messages::{ToGuest, ToHome};
+use crate::parts::Reassembler;
+use crate::streams::{Outbox, spawn_reader};
+
+impl HomeWarden {
+    /// Connects to a guest warden and returns it as a new location.
+    pub(super) async fn dial(&mut self, node: &str, accept: Accept) -> Result<Location, MoveError> {
+        let incarnation = self.guests.register(accept.key);
+        self.ownership.decide(HomeEvent::Joined(incarnation));
+
+        let is_gone = move |home: &mut HomeWarden| {
+            (!home.ownership.is_active_guest(incarnation) || home.ownership.placement().is_lost())
+                .then(|| Err(MoveError::GuestGone))
+        };
+        let dialled = connect(Rc::clone(&self.guests.endpoint), accept);
+        let dialled =
+            self.run_until(dialled, is_gone).await.unwrap_or_else(|InboxClosed| Err(MoveError::ShuttingDown));
+        let connected = dialled.inspect_err(|_| self.ownership.decide(HomeEvent::Gone(incarnation)))?;
+        let terms = Terms {
+            allows_coming_home: self.family.accepts_recall(),
+            allows_process_vm: is_ptrace_unrestricted(),
+        };
+        self.guests.add(incarnation, (node, accept), connected, terms, self.calls.counter());
+        Ok(Location::Guest(incarnation))
+    }
+}
+
+impl Guests {
+    /// Starts serving the streams of a newly connected guest warden, and sends it the first message.
+    fn add(
+        &mut self,
+        incarnation: Incarnation,
+        (node, accept): (&str, Accept),
+        (connection, sender, receiver): (Connection, FrameSender, FrameReceiver),
+        terms: Terms,
+        last_sequence: Rc<Cell<u64>>,
+    ) {
+        let (events, backlog) = (self.events.clone(), Backlog::for_connection(&connection));
+        let control = backlog.stream();
+        let mut assembly = Reassembler::default();
+        spawn_reader(receiver, Arc::clone(&control), move |frame| {
+            let message = match frame {
+                Some((ToHome::Part(part), _, charge)) => {
+                    let Some(message @ ToHome::Taken { .. }) = assembly.add(&part) else {
+                        return;
+                    };
+                    Some((message, charge))
+                }
+                frame => frame.map(|(message, _, charge)| (message, charge)),
+            };
+            drop(events.send(Event::Control(incarnation, message)));
+        });
+        let (streams, events) = (connection.clone(), self.events.clone());
+        let stream_backlog = Arc::clone(&backlog);
+        tokio::task::spawn_local(async move {
+            while let Some((channel, sender, receiver)) = streams.accept().await {
+                match channel {
+                    Channel::Calls => {
+                        let sequence = last_sequence.get() + 1;
+                        last_sequence.set(sequence);
+                        let stream_id = StreamId { guest: incarnation, tid: 0, epoch: Epoch(0), sequence };
+                        serve_calls(stream_id, (sender, receiver), stream_backlog.stream(), events.clone());
+                    }
+                    Channel::Pages => {
+                        serve_fetches((sender, receiver), stream_backlog.stream(), events.clone())
+                    }
+                    Channel::Agent | Channel::Control | Channel::Cluster | Channel::Ports => {}
+                }
+            }
+        });
+        let (control, events) = (Outbox::new(sender, control), self.events.clone());
+
+        let (version, vdso) = (env!("CARGO_PKG_VERSION").into(), migration::vdso::Image::local().clone());
+        control.send(ToGuest::Hello { version, terms, vdso }, Bytes::new());
+        let on_contact = move |contact| drop(events.send(Event::Contact(incarnation, contact)));
+        let link = LinkMonitor::watch(Rc::clone(&self.endpoint), connection.clone(), self.lease, on_contact);
+        let (node, call_streams) = (node.to_owned(), HashMap::new());
+        let guest = Guest {
+            incarnation,
+            node,
+            accept,
+            connection,
+            progress_reports: 0,
+            stopped_at: None,
+            link,
+            control,
+            backlog,
+            pages: None,
+            call_streams,
+        };
+        self.connected.insert(incarnation, guest);
+    }
+}
+
+/// Connects to a guest warden and opens the control stream.
+async fn connect(
+    endpoint: Rc<WardenEndpoint>,
+    accept: Accept,
+) -> Result<(Connection, FrameSender, FrameReceiver), MoveError> {
+    endpoint.allow(accept.key);
+    let first_connection = endpoint.connect(accept.addr, accept.key).await?;
+    // Have the guest connect back, because QUIC lets only the client change its address. The guest follows
+    // changes of home's address.
+    let dialled_back = tokio::time::timeout(STEP_TIMEOUT, dialled_back(&endpoint, accept.key)).await;
+    endpoint.disallow(accept.key);
+    let connection = dialled_back.ok().flatten().ok_or(MoveError::NoReverseConnection)?;
+    first_connection.close(CODE_DONE, "replaced by the reverse connection");
+    let (sender, receiver) = connection.open(Channel::Control).await?;
+    Ok((connection, sender, receiver))
+}
+
+/// Returns whether the kernel lets a process inspect other processes of its user
+/// (Documentation/admin-guide/LSM/Yama.rst).
+fn is_ptrace_unrestricted() -> bool {
+    std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").map_or(true, |scope| scope.trim() == "0")
+}
+
+/// Accepts the reverse connection from the guest warden with this key.
+async fn dialled_back(endpoint: &WardenEndpoint, key: KeyHash) -> Option<Connection> {
+    while let Some(connection) = endpoint.accept().await {
+        if *connection.peer() == Caller::Warden(key) {
+            return Some(connection);
+        }
+        // This connection belongs to an abandoned attempt.
+        connection.close(CODE_DONE, "this migration attempt was abandoned");
+    }
+    None
+}
+
+fn serve_calls(
+    mut stream_id: StreamId,
+    (sender, receiver): (FrameSender, FrameReceiver),
+    backlog: Arc<StreamBacklog>,
+    events: EventSender,
+) {
+    let mut outbox = Some(Outbox::new(sender, Arc::clone(&backlog)));
+    let mut is_attached = false;
+    spawn_reader::<FromBody>(receiver, backlog, move |frame| match frame {
+        Some((FromBody::Attach { tid, epoch, .. }, ..)) => {
+            if let Some(outbox) = outbox.take() {
+                (stream_id.tid, stream_id.epoch, is_attached) = (tid, epoch, true);
+                drop(events.send(Event::Attached(stream_id, outbox)));
+            }
+        }
+        Some(frame) if is_attached => drop(events.send(Event::FromBody(stream_id, frame))),
+        // Ignore messages on a stream that has not identified its thread.
+        Some(_) | None => {}
+    });
+}
+
+fn serve_fetches(
+    (sender, receiver): (FrameSender, FrameReceiver),
+    backlog: Arc<StreamBacklog>,
+    events: EventSender,
+) {
+    let replies: Rc<Outbox<FetchReply>> = Rc::new(Outbox::new(sender, Arc::clone(&backlog)));
+    spawn_reader::<FetchRequest>(receiver, backlog, move |frame| {
+        if let Some((mut fetch, _, mut charge)) = frame {
+            fetch.pages.pages = fetch.pages.pages.min(PAGES_PER_FETCH_MAX);
+            // A small request causes a large reply, so charge for the reply now.
+            charge.add(fetch.pages.bytes());
+            drop(events.send(Event::Fetch(fetch, Rc::clone(&replies), charge)));
+        }
+    });
+}
+
+/// Maximum number of pages per fetch. A guest normally requests sixteen.
+const PAGES_PER_FETCH_MAX: u32 = 256;

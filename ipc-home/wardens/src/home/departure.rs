@@ -1,0 +1,235 @@
+//! Takes the processes that leave home together from running, through frozen and captured, to deputies.
+
+use std::sync::Arc;
+
+use ipc_home::confinement::ConfinementPolicy;
+use machine::sys::signal;
+use migration::cpu::linker;
+use migration::leave::capture::{Injection, capture};
+use migration::leave::deputize::deputize;
+use migration::leave::freeze::FrozenProcess;
+use migration::leave::sharers::Sharers;
+use migration::process::call_site::RecoveryArea;
+use migration::process::reserved_region::ReservedRegion;
+use migration::travel::image::{FamilyImage, Layout, ProcessImage};
+use migration::travel::layout;
+use migration::travel::layout::Side;
+use migration::travel::pages::DirtyCriterion;
+use migration::travel::tracking::SharedWriteHistory;
+use migration::travel::uffd_events::UffdEvents;
+use tokio::sync::oneshot;
+
+use super::claims;
+use super::claims::Claims;
+use super::error::MoveError;
+use super::family::{Family, thaw};
+use super::transfers::Transfers;
+use crate::bulk::{FinalPass, Source, TransferError};
+use crate::common::describe;
+
+/// The state of a migration whose source is home.
+#[derive(Default)]
+pub(super) struct Departure {
+    processes: Vec<DepartingProcess>,
+    claims: Claims,
+    /// The restrictions that will apply to the program's calls at home, if it is confined.
+    confinement: Option<ConfinementPolicy>,
+}
+
+/// A process that is leaving home.
+#[derive(Default)]
+struct DepartingProcess {
+    pid: u32,
+    /// Space for injected code, once it has been found.
+    area: Option<RecoveryArea>,
+    frozen: Option<FrozenProcess>,
+    image: Option<ProcessImage>,
+}
+
+impl Departure {
+    /// Claims the processes, and chooses the address range that homing reserves in every process of the family.
+    pub(super) fn prepare(&mut self, family: &mut Family) -> Result<(), MoveError> {
+        family.sharers = Sharers::for_process(family.identity.pid)?;
+        self.claims = claims::take(&family.sharers.pids)?;
+        let mut occupied = Layout::default();
+        for pid in &family.sharers.pids {
+            let layout = movable_layout(*pid, &Side::Home);
+            if layout.is_err() && family.identity.is_exiting_sharer(*pid) {
+                continue;
+            }
+            let mut layout = layout?;
+            occupied.vmas.append(&mut layout.vmas);
+            occupied.special.append(&mut layout.special);
+        }
+        family.reserved_region = Some(ReservedRegion::find(&occupied).ok_or(MoveError::NoFreeRange)?);
+        Ok(())
+    }
+
+    /// Starts tracking the writes of the running processes, and returns them as sources for pre-copy.
+    pub(super) async fn start_tracking(&mut self, family: &Family) -> Result<Vec<Source>, MoveError> {
+        let mut sources = Vec::new();
+        for pid in family.sharers.pids.clone() {
+            // Yield, because this thread also serves the connections.
+            tokio::task::yield_now().await;
+            let tracked = family.track_writes(pid);
+            if tracked.is_err() && family.identity.is_exiting_sharer(pid) {
+                continue;
+            }
+            let (tracker, area) = tracked?.map_or((None, None), |(reports, area)| (reports, Some(area)));
+            sources.push(Source { reader_uid: family.reader_uid(), ..source(pid, area.as_ref(), tracker) });
+            self.processes.push(DepartingProcess { pid, area, ..DepartingProcess::default() });
+        }
+        Ok(sources)
+    }
+
+    /// Freezes all processes, or none.
+    pub(super) fn freeze(&mut self, family: &mut Family) -> Result<(), MoveError> {
+        family.lease_mapped_files()?;
+        self.stop_all(family).inspect_err(|_| self.thaw())
+    }
+
+    /// Freezes the processes one at a time, including any that they start in the meantime.
+    fn stop_all(&mut self, family: &mut Family) -> Result<(), MoveError> {
+        let processes = &mut self.processes;
+        loop {
+            for pid in &family.sharers.pids {
+                let index = processes.iter().position(|process| process.pid == *pid);
+                if index.is_some_and(|index| processes[index].frozen.is_some()) {
+                    continue;
+                }
+                let area = index.and_then(|index| processes.remove(index).area);
+                match family.stop_at_home(*pid, area) {
+                    Ok((frozen, area)) => {
+                        let (frozen, area) = (Some(frozen), Some(area));
+                        processes.push(DepartingProcess { pid: *pid, frozen, area, image: None });
+                    }
+                    Err(_) if family.identity.is_exiting_sharer(*pid) => {}
+                    Err(error) => return Err(family.identity.name_sharer(*pid, error)),
+                }
+            }
+            if !family.sharers.add_new_members()? {
+                // The family's first process must come first in the list.
+                processes.sort_by_key(|process| (process.pid != family.identity.pid, process.pid));
+                family.sharers.pids = processes.iter().map(|process| process.pid).collect();
+                return check_sharers(family);
+            }
+        }
+    }
+
+    /// Captures the frozen processes and starts sending their remaining memory.
+    pub(super) fn capture(
+        &mut self,
+        family: &mut Family,
+        transfers: &mut Transfers,
+        transfer: u64,
+    ) -> Result<oneshot::Receiver<Result<FinalPass, TransferError>>, MoveError> {
+        family.lease_mapped_files()?;
+        let reserved = family.reserved_region.ok_or(MoveError::NoReservedRegion)?.range();
+        let mut memory = Vec::new();
+        for DepartingProcess { pid, area, .. } in &self.processes {
+            let layout = movable_layout(*pid, &Side::HomeTracked)?;
+            if layout.vmas.iter().any(|vma| vma.start < reserved.end && reserved.start < vma.end) {
+                return Err(MoveError::ReservedRegionMapped);
+            }
+            linker::enlarge_save_area(*pid)?;
+            family.shared().open_mapped(*pid, &layout)?;
+            memory.push((source(*pid, area.as_ref(), None), layout));
+        }
+        family.protect_shared()?;
+        let layouts: Vec<Layout> = memory.iter().map(|(_, layout)| layout.clone()).collect();
+
+        // The pages thread reads memory while this one reads registers.
+        let final_pass = transfers.bulk()?.send_final(transfer, memory);
+        family.record_level()?;
+        for (process, layout) in self.processes.iter_mut().zip(layouts) {
+            let stopped = process.frozen.as_mut().zip(process.area.as_ref());
+            let (frozen, area) = stopped.ok_or(MoveError::NotFrozen)?;
+            let image = capture(frozen, layout, Injection::Recoverable(area), &family.waiter)?;
+            family.check_level(&image)?;
+            process.image = Some(image);
+        }
+        self.confinement = family.identity.confinement()?;
+        Ok(final_pass)
+    }
+
+    /// Returns the image of the processes that have been captured.
+    pub(super) fn image(&self) -> FamilyImage {
+        FamilyImage { processes: self.processes.iter().filter_map(|process| process.image.clone()).collect() }
+    }
+
+    /// Resumes frozen processes and removes the injected code.
+    pub(super) fn thaw(&mut self) {
+        for DepartingProcess { frozen, area, .. } in std::mem::take(&mut self.processes) {
+            if let (Some(frozen), Some(area)) = (frozen, area) {
+                // The page stays a private copy until a later migration drops it.
+                let _ = area.erase();
+                thaw(frozen);
+            }
+        }
+    }
+
+    /// Turns the processes into deputies once their bodies run at the guest. They drop their memory and execute the
+    /// bodies' calls. If that fails, they are killed.
+    pub(super) fn become_deputies(&mut self, family: &mut Family) -> Result<(), MoveError> {
+        let pids: Vec<u32> = self.processes.iter().map(|process| process.pid).collect();
+        self.deputize(family).inspect_err(|reason| {
+            tracing::error!(
+                reason = describe(reason),
+                "cannot turn the process at home into a deputy; terminating its family"
+            );
+            for pid in pids {
+                // The process may have exited already.
+                let _ = signal::kill(pid, libc::SIGKILL);
+            }
+        })
+    }
+
+    fn deputize(&mut self, family: &mut Family) -> Result<(), MoveError> {
+        let processes = std::mem::take(&mut self.processes);
+        let reserved_region = family.reserved_region.ok_or(MoveError::NoReservedRegion)?;
+        let mut deputy = family.new_deputy(reserved_region);
+        for DepartingProcess { frozen, image, area, .. } in processes {
+            let all = frozen.zip(image).zip(area);
+            let ((frozen, image), area) = all.ok_or(MoveError::NotCaptured)?;
+            let shadows = deputize(frozen, &image, &area, reserved_region, &family.waiter)?;
+            deputy.adopt(&image, shadows)?;
+        }
+        if let Some(policy) = self.confinement.take() {
+            deputy.confine(policy);
+        }
+        family.deputy = Some(deputy);
+        Ok(())
+    }
+}
+
+/// Checks the shared memory and its users, which are only final once all processes are frozen.
+fn check_sharers(family: &Family) -> Result<(), MoveError> {
+    if !family.sharers.shares_memory() {
+        return Ok(());
+    }
+    let mut reasons = family.sharers.obstacles();
+    for pid in &family.sharers.pids {
+        let differences = family.identity.differences(*pid)?;
+        reasons.extend(differences.iter().map(|reason| family.identity.sharer_reason(*pid, reason)));
+    }
+    reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
+}
+
+pub(super) fn movable_layout(pid: u32, side: &Side) -> Result<Layout, MoveError> {
+    let (layout, obstacles) = layout::read(pid, side)?;
+    obstacles.into_iter().next().map_or(Ok(layout), |obstacle| Err(MoveError::Mapping(obstacle)))
+}
+
+/// Describes a process at home for the pages thread.
+pub(super) fn source(pid: u32, area: Option<&RecoveryArea>, reports: Option<UffdEvents>) -> Source {
+    Source {
+        pid,
+        host_pid: pid,
+        side: Side::HomeTracked,
+        changed: DirtyCriterion::Copied,
+        reports: reports.map(Arc::new),
+        written: SharedWriteHistory::default(),
+        excluded_pages: area.map_or_else(Vec::new, |area| area.pages().collect()),
+        reader_uid: None,
+    }
+}

@@ -1,0 +1,178 @@
+//! The errors of a home warden.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use ipc_home::deputy::{OpenForWriting, ProtectError, SignalQueueFull};
+use machine::sys::Errno;
+use migration::arrive::stub::BuildError;
+use migration::cpu::{Level, UnsupportedRegisters};
+use migration::leave::capture::CaptureError;
+use migration::leave::freeze::FreezeError;
+use migration::process::tracee::TraceError;
+use migration::travel::layout::MappingObstacle;
+use transport::endpoint::EndpointError;
+use transport::frame::FrameError;
+use transport::identity::IdentityError;
+use transport::text::Text;
+use transport::wire::WireError;
+
+use super::claims::Busy;
+use super::loss::Loss;
+use super::replies::{COPY_TIMEOUT, STEP_TIMEOUT};
+use crate::bulk::TransferError;
+
+/// Why a home warden exited abnormally.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HomeError {
+    #[error("process {0} has ended, and its PID was reused")]
+    PidReused(u32),
+    #[error("cannot listen on {}", .path.display())]
+    Listen { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Lost(Loss),
+    #[error("{0}; some processes did not exit in time")]
+    ExitTimeout(Loss),
+    #[error(transparent)]
+    Key(#[from] IdentityError),
+    #[error(transparent)]
+    Endpoint(#[from] EndpointError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Errno(#[from] Errno),
+}
+
+/// Why a migration, one of its steps, or the sending of a new program failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MoveError {
+    #[error("busy: moving")]
+    Busy,
+    #[error("the family is already on that node")]
+    AlreadyThere,
+    #[error("the family is already at home")]
+    AlreadyHome,
+    #[error("the family has been lost with its guest")]
+    Lost,
+    #[error("it is confined, and code returning from the guest would run unconfined on the home node")]
+    Confined,
+    #[error("the warden is shutting down")]
+    ShuttingDown,
+    #[error("a step of the migration has failed")]
+    StepFailed,
+
+    // The program cannot leave home.
+    /// An entry from a list of obstacles, which the inspection of a process returns as sentences.
+    #[error("{0}")]
+    Obstacle(String),
+    #[error("{0}")]
+    Mapping(MappingObstacle),
+    #[error("it shares memory with process {pid} ({name}), which cannot leave")]
+    Sharer { pid: u32, name: String, source: Box<MoveError> },
+    #[error("the process has exited")]
+    ProcessExited,
+    #[error("process {0} has ended, and its PID was reused")]
+    PidReused(u32),
+    #[error("{0}, and anyone who controls the guest node could abuse these privileges on the home node")]
+    ExtraPrivileges(&'static str),
+    #[error("it was started for {}, but is currently using CPU features beyond that level", .0.name())]
+    CpuLevelExceeded(Level),
+    #[error("no free address range for homing's reserved region")]
+    NoFreeRange,
+    #[error("the program has just mapped memory in homing's reserved address range; try again")]
+    ReservedRegionMapped,
+    #[error("the new program has a mapping in homing's reserved address range")]
+    ProgramInReservedRegion,
+    #[error("another process has just opened the program's shared memory; try again")]
+    SharedMemoryOpened,
+    #[error("{0}")]
+    Protect(ProtectError),
+    #[error(transparent)]
+    Claimed(#[from] Busy),
+    #[error(transparent)]
+    OpenForWriting(#[from] OpenForWriting),
+
+    // The guest warden or the network has failed.
+    /// The failure that the guest warden reported.
+    #[error("{0}")]
+    Guest(Text),
+    #[error("the guest warden has exited or disconnected")]
+    GuestGone,
+    #[error("the guest warden did not connect back to the home node")]
+    NoReverseConnection,
+    #[error("the guest warden did not answer within {}s", .0.as_secs())]
+    NoAnswer(Duration),
+    #[error("the guest warden replied for a different memory transfer")]
+    WrongTransfer,
+    #[error("the guest warden did not send the family's image")]
+    NoImage,
+    #[error("the family is too large for {node} ({error})")]
+    TooLarge { node: String, error: WireError },
+    #[error("the network is too slow: copying memory did not finish within {} min", COPY_TIMEOUT.as_secs() / 60)]
+    CopyTimeout,
+    #[error("no memory has arrived from the guest for {} s", STEP_TIMEOUT.as_secs())]
+    NoMemoryArrived,
+    #[error(
+        "its memory changes faster than the network can transfer it: the program would be frozen for {} s",
+        .0.as_secs()
+    )]
+    Downtime(Duration),
+    #[error(
+        "data in transit between it and a program at {0} could not be returned to the home node; try again \
+         when both nodes respond"
+    )]
+    FallbackTimeout(Text),
+    #[error("the guest and the home node disagree about which threads exist: {}", .0.join(", "))]
+    ThreadMismatch(Vec<String>),
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+    #[error(transparent)]
+    Endpoint(#[from] EndpointError),
+    #[error(transparent)]
+    Stream(#[from] FrameError),
+
+    // An operation at home has failed.
+    #[error("cannot write the epoch file next to {}", .next_to.display())]
+    EpochFile { next_to: PathBuf, source: io::Error },
+    #[error("some threads at home did not stop in time: {}", .0.join(", "))]
+    ThreadsNotStopped(Vec<String>),
+    #[error(transparent)]
+    SignalQueue(#[from] SignalQueueFull),
+    #[error(transparent)]
+    Registers(#[from] UnsupportedRegisters),
+    #[error(transparent)]
+    Freeze(#[from] FreezeError),
+    #[error(transparent)]
+    Capture(#[from] CaptureError),
+    #[error(transparent)]
+    Build(#[from] BuildError),
+    #[error(transparent)]
+    Trace(#[from] TraceError),
+    #[error(transparent)]
+    Encode(#[from] WireError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Errno(#[from] Errno),
+
+    // A step was requested in the wrong state.
+    #[error("no migration is in progress")]
+    NoMove,
+    #[error("no migration home is in progress")]
+    NotComingHome,
+    #[error("the family is not running on a guest")]
+    NotAtGuest,
+    #[error("the family has no deputy processes at home")]
+    NoDeputies,
+    #[error("the migration has no destination guest")]
+    NoDestination,
+    #[error("the destination node has not been prepared")]
+    NotPrepared,
+    #[error("homing's reserved address range has not been chosen")]
+    NoReservedRegion,
+    #[error("cannot capture the program because it is not frozen")]
+    NotFrozen,
+    #[error("the program has not been captured")]
+    NotCaptured,
+}

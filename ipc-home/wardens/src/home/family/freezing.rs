@@ -1,0 +1,74 @@
+//! Freezes and resumes single processes at home.
+
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+
+use migration::back::timeouts;
+use migration::back::timeouts::TimedWait;
+use migration::leave::freeze::FrozenProcess;
+use migration::leave::watch;
+use migration::process::call_site::RecoveryArea;
+use migration::travel::precopy::BYTES_MIN;
+use migration::travel::uffd_events::UffdEvents;
+
+use super::Family;
+use crate::home::error::MoveError;
+use crate::home::footprint::Footprint;
+
+impl Family {
+    /// Freezes a process at home, and finds space for injected code unless `area` is given.
+    pub(in crate::home) fn stop_at_home(
+        &self,
+        pid: u32,
+        area: Option<RecoveryArea>,
+    ) -> Result<(FrozenProcess, RecoveryArea), MoveError> {
+        let frozen = FrozenProcess::new(pid, &self.waiter)?;
+        let area = self.check_frozen(&frozen).and_then(|()| {
+            area.map_or_else(|| RecoveryArea::find_unused(&frozen), Ok).map_err(MoveError::from)
+        });
+        match area {
+            Ok(area) => Ok((frozen, area)),
+            Err(reason) => {
+                thaw(frozen);
+                Err(reason)
+            }
+        }
+    }
+
+    /// Starts tracking a process's writes, if it has enough memory to justify stopping it for a millisecond.
+    pub(in crate::home) fn track_writes(
+        &self,
+        pid: u32,
+    ) -> Result<Option<(Option<UffdEvents>, RecoveryArea)>, MoveError> {
+        if Footprint::read(pid)?.private_bytes < TRACKED_BYTES_MIN {
+            return Ok(None);
+        }
+        let (mut frozen, area) = self.stop_at_home(pid, None)?;
+        let tracker = watch::start_write_tracking(&mut frozen, &area, &self.waiter);
+        // Some kernels let only the tracer write to program text.
+        let erased = area.erase();
+        thaw(frozen);
+        erased?;
+        Ok(Some((tracker?, area)))
+    }
+}
+
+/// Resumes a program at home. Its waiting calls keep their deadlines.
+pub(in crate::home) fn thaw(frozen: FrozenProcess) {
+    spawn_deadline_helper(&frozen.thaw_with_waits());
+}
+
+/// Starts the helper process that ends these blocked calls at their deadlines. It may outlive the warden.
+pub(super) fn spawn_deadline_helper(waits: &[TimedWait]) {
+    if waits.is_empty() {
+        return;
+    }
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("homing").arg(timeouts::VERB).args(waits.iter().map(TimedWait::to_string));
+    if let Err(error) = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
+        tracing::warn!(%error, "cannot start the timeout helper; blocked system calls restart with their full timeout");
+    }
+}
+
+/// Below this size, sending all memory is faster than tracking it.
+const TRACKED_BYTES_MIN: u64 = 4 * BYTES_MIN;

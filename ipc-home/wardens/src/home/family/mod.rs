@@ -1,0 +1,203 @@
+//! The family's processes at home: the program before it leaves, and its deputies while it is away.
+
+mod freezing;
+mod mapped_files;
+mod offer;
+mod privileges;
+mod probes;
+mod shared_opens;
+
+use std::io;
+use std::rc::Rc;
+
+use ipc_home::deputy::{Deputy, Leases, SharedMemory};
+use machine::sys::signal;
+use migration::arrive::stub::BuildError;
+use migration::back::{homecoming, timeouts};
+use migration::cpu::Level;
+use migration::leave::sharers::Sharers;
+use migration::process::reserved_region::ReservedRegion;
+use migration::process::tracee::{TraceError, Waiter};
+use migration::travel::image::{FamilyImage, ProcessImage};
+
+use self::freezing::spawn_deadline_helper;
+use self::shared_opens::OpenWatcher;
+use super::error::MoveError;
+use super::event_loop::EventSender;
+use super::identity::Identity;
+use super::status::describe_exit;
+use crate::common::describe;
+
+pub(super) use self::freezing::thaw;
+
+pub(super) struct Family {
+    pub(super) identity: Rc<Identity>,
+    pub(super) waiter: Rc<Waiter>,
+    events: EventSender,
+    /// UID of the program's owner when it was offered for migration.
+    owner_uid: Option<u32>,
+    /// The deputies, while the family is away.
+    pub(super) deputy: Option<Deputy>,
+    pub(super) reserved_region: Option<ReservedRegion>,
+    /// The processes that leave home together with the first.
+    pub(super) sharers: Sharers,
+    /// File leases on the program's mapped files, until the deputies take them over.
+    leases: Leases,
+    /// The family's shared memory, until the deputies take it over.
+    shared: SharedMemory,
+    open_watcher: OpenWatcher,
+    /// The CPU level that the migrated program is limited to, if it was started with one.
+    cpu_level: Option<Level>,
+    /// The largest rseq area of the family when it left home.
+    pub(super) rseq_bytes: u32,
+    /// Number of calls with lasting side effects that were executed before the last migration.
+    pub(super) effects_before: u64,
+    /// Whether the agent wants the family to split while it is away.
+    pub(super) may_split: bool,
+}
+
+impl Family {
+    pub(super) fn new(identity: Rc<Identity>, waiter: Rc<Waiter>, events: EventSender) -> Family {
+        Family {
+            identity,
+            waiter,
+            events,
+            owner_uid: None,
+            deputy: None,
+            reserved_region: None,
+            sharers: Sharers::default(),
+            leases: Leases::default(),
+            shared: SharedMemory::default(),
+            open_watcher: OpenWatcher::default(),
+            cpu_level: None,
+            rseq_bytes: 0,
+            effects_before: 0,
+            may_split: false,
+        }
+    }
+
+    /// Returns the process that represents the family: the first one, or another if the first has exited.
+    pub(super) fn representative_pid(&self) -> u32 {
+        let pids = || self.deputy.iter().flat_map(Deputy::pids);
+        pids().find(|pid| *pid == self.identity.pid).or_else(|| pids().next()).unwrap_or(self.identity.pid)
+    }
+
+    /// Returns all processes of the family. At home, these are the processes that would leave together.
+    pub(super) fn pids(&self) -> Vec<u32> {
+        match &self.deputy {
+            Some(deputy) => deputy.pids().collect(),
+            None if self.sharers.pids.is_empty() => vec![self.identity.pid],
+            None => self.sharers.pids.clone(),
+        }
+    }
+
+    /// Returns the number of calls with lasting side effects since the last migration.
+    pub(super) fn side_effect_count(&self) -> u64 {
+        self.deputy
+            .as_ref()
+            .map_or(0, |deputy| deputy.side_effect_calls().saturating_sub(self.effects_before))
+    }
+
+    /// Returns whether the family may come home on its own request. A confined family may not, because nothing would
+    /// confine it at home.
+    pub(super) fn accepts_recall(&self) -> bool {
+        match &self.deputy {
+            Some(deputy) => !Deputy::is_confined(deputy),
+            None => matches!(self.identity.confinement(), Ok(None)),
+        }
+    }
+
+    /// Collects all pending wait statuses of the family and passes them to the deputy.
+    pub(super) fn reap(&mut self) {
+        while let Ok(Some((tid, event))) = self.waiter.poll_any() {
+            if let Some(deputy) = &mut self.deputy {
+                deputy.wait_event(tid, event);
+            }
+        }
+    }
+
+    /// Records the CPU level of the processes that are leaving home.
+    pub(super) fn record_level(&mut self) -> io::Result<()> {
+        self.cpu_level = common_level(&self.sharers.pids)?;
+        Ok(())
+    }
+
+    /// Checks that a process uses no registers beyond the CPU level it was started with. Code that queries CPUID itself
+    /// can exceed that level.
+    pub(super) fn check_level(&self, image: &ProcessImage) -> Result<(), MoveError> {
+        let Some(level) = self.cpu_level else { return Ok(()) };
+        if image.threads.iter().any(|thread| level.is_exceeded(&thread.xstate)) {
+            return Err(MoveError::CpuLevelExceeded(level));
+        }
+        Ok(())
+    }
+
+    /// Returns a deputy without processes, which takes over the shared memory and the file leases.
+    pub(super) fn new_deputy(&mut self, reserved_region: ReservedRegion) -> Deputy {
+        let (shared, leases) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.leases));
+        Deputy::new(reserved_region, Rc::clone(&self.waiter), shared, leases)
+    }
+
+    /// Discards the state of a departure that was aborted.
+    pub(super) fn abort_departure(&mut self) {
+        self.reserved_region = None;
+        self.leases = Leases::default();
+        (self.shared, self.open_watcher) = Default::default();
+    }
+
+    /// Turns the deputies into the program again, and lets it run.
+    pub(super) fn release_all(&mut self, family: FamilyImage) -> Result<(), MoveError> {
+        let reserved_region = self.reserved_region.ok_or(MoveError::AlreadyHome)?;
+        self.shared().trim();
+        let mut waits = Vec::new();
+        for mut image in family.processes {
+            self.deputy.iter().for_each(|deputy| deputy.copy_deadlines_to(&mut image));
+            waits.extend(timeouts::tag_calls(&mut image));
+            self.release_process(image, reserved_region);
+        }
+        spawn_deadline_helper(&waits);
+        Ok(())
+    }
+
+    /// Restores one process and lets it run natively. The migration is already committed, so the others continue even
+    /// if this fails.
+    fn release_process(&mut self, mut image: ProcessImage, reserved_region: ReservedRegion) {
+        let Some(deputy) = &mut self.deputy else { return };
+        let pid = image.pid;
+        let threads = deputy.take_threads(pid);
+        deputy.move_signals_to_image(&mut image);
+        match homecoming::restore_and_detach(image, threads, reserved_region, &self.waiter) {
+            Ok(()) => {}
+            // The process was killed just now.
+            Err(BuildError::Trace(TraceError::Died(_))) if describe_exit(pid).is_some() => {}
+            Err(error) => {
+                tracing::error!(
+                    pid,
+                    error = describe(error),
+                    "cannot restore the process at home; killing it"
+                );
+                // The process may have exited already.
+                let _ = signal::kill(pid, libc::SIGKILL);
+            }
+        }
+    }
+
+    /// Drops the deputies once the family runs natively at home.
+    pub(super) fn finish_homecoming(&mut self) {
+        self.deputy = None;
+        self.reserved_region = None;
+        self.open_watcher = OpenWatcher::default();
+    }
+}
+
+/// Returns the CPU level that the processes were started with, if it is the same for all.
+fn common_level(pids: &[u32]) -> io::Result<Option<Level>> {
+    let mut levels = pids.iter().map(|pid| Level::for_process(*pid));
+    let first = levels.next().transpose()?.flatten();
+    for level in levels {
+        if level? != first {
+            return Ok(None);
+        }
+    }
+    Ok(first)
+}

@@ -1,0 +1,177 @@
+//! Finds out what the family needs at a guest, or why it cannot migrate.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use machine::procfs;
+use migration::cpu::{CpuFeatures, Level};
+use migration::leave::obstacles;
+use migration::leave::sharers::Sharers;
+use migration::travel::layout;
+use migration::travel::layout::Side;
+use rustix::process::{Pid, getpriority_process};
+use transport::Epoch;
+use transport::text::first_reasons;
+
+use super::mapped_files::mapped_file_obstacle;
+use super::shared_opens::confined_obstacle;
+use super::{Family, common_level};
+use crate::common::describe;
+use crate::control::{FromWarden, Needs, Offer};
+use crate::home::claims::Busy;
+use crate::home::footprint::Footprint;
+use crate::home::status::explain;
+use crate::home::{claims, cooldown};
+
+/// Why no offer can be made.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error(transparent)]
+    Unreadable(#[from] io::Error),
+    #[error(transparent)]
+    Claimed(#[from] Busy),
+    #[error("{}", .0.join("; "))]
+    Obstacles(Vec<String>),
+}
+
+impl Refusal {
+    fn is_transient(&self) -> bool {
+        matches!(self, Refusal::Obstacles(all) if all.iter().all(|reason| obstacles::is_transient(reason)))
+    }
+}
+
+impl Family {
+    /// Describes the family for a migration that would begin this epoch.
+    pub(in crate::home) async fn offer(&mut self, epoch: Epoch) -> FromWarden {
+        let deadline = Instant::now() + VFORK_TIMEOUT;
+        let mut needs = self.needs().await;
+        while needs.as_ref().is_err_and(Refusal::is_transient) && Instant::now() < deadline {
+            tokio::time::sleep(VFORK_POLL_INTERVAL).await;
+            needs = self.needs().await;
+        }
+        self.owner_uid = needs.as_ref().ok().map(|needs| needs.uid).or(self.owner_uid);
+        match needs.and_then(|needs| {
+            self.timer_obstacle().map_or(Ok(needs), |reason| Err(Refusal::Obstacles(vec![reason])))
+        }) {
+            Ok(needs) => FromWarden::Offer(Offer {
+                process: self.identity.process,
+                home_name: self.identity.settings.node_name.clone(),
+                command: procfs::command(self.identity.pid).unwrap_or_default(),
+                epoch,
+                home_key: self.identity.key.hash(),
+                needs,
+            }),
+            Err(refusal) => FromWarden::Refused(first_reasons(match refusal {
+                Refusal::Unreadable(error) => vec![explain(self.representative_pid(), describe(error))],
+                Refusal::Claimed(busy) => vec![busy.to_string()],
+                Refusal::Obstacles(reasons) => reasons,
+            })),
+        }
+    }
+
+    /// Returns the family's resource needs, or the reasons why it cannot migrate. No process is stopped for this.
+    async fn needs(&mut self) -> Result<Needs, Refusal> {
+        let pid = self.representative_pid();
+        let uid = procfs::user_of(pid)?;
+        let mut needs = Needs {
+            memory_bytes: Footprint::read(pid)?.total_bytes,
+            processes: 1,
+            threads: u32::try_from(procfs::threads(pid)?.len()).unwrap_or(u32::MAX),
+            uid,
+            nice: nice(pid),
+            cpu: self.cpu(),
+        };
+        needs.cpu.flags.push(transport::version::FAMILY_PROTOCOL_FLAG.to_owned());
+        if let Some(deputy) = &self.deputy {
+            needs.processes = u32::try_from(deputy.pids().count()).unwrap_or(u32::MAX);
+            return Ok(needs);
+        }
+        let sharers = Sharers::for_process(pid)?;
+        claims::check(&sharers.pids)?;
+        let mut reasons = self.process_obstacles(pid).await?;
+        reasons.extend(cooldown::reason(self.identity.wardens_dir(), self.identity.pid));
+        for other in sharers.pids.iter().copied().filter(|other| *other != pid) {
+            let obstacles_found = match self.process_obstacles(other).await {
+                Ok(obstacles_found) => obstacles_found,
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error.into()),
+                // A process that has exited no longer shares anything.
+                Err(_) => continue,
+            };
+            if !obstacles_found.is_empty() && self.identity.is_exiting_sharer(other) {
+                continue;
+            }
+            reasons.extend(obstacles_found.iter().map(|reason| self.identity.sharer_reason(other, reason)));
+            needs.processes += 1;
+            needs.threads +=
+                procfs::threads(other).map_or(0, |threads| u32::try_from(threads.len()).unwrap_or(0));
+            needs.memory_bytes += Footprint::read(other).unwrap_or_default().total_bytes;
+        }
+        if sharers.shares_memory() {
+            reasons.extend(sharers.obstacles());
+            // Each process's footprint includes the shared pages that it touched, so count those only once.
+            let counted: u64 =
+                sharers.pids.iter().map(|pid| Footprint::read(*pid).unwrap_or_default().shared_bytes).sum();
+            needs.memory_bytes = needs.memory_bytes.saturating_sub(counted) + sharers.shared_bytes();
+        }
+        if !reasons.is_empty() {
+            // The tracer or userfaultfd that was found may belong to a migration that has started in the meantime.
+            claims::check(&sharers.pids)?;
+        }
+        self.sharers = sharers;
+        if reasons.is_empty() { Ok(needs) } else { Err(Refusal::Obstacles(reasons)) }
+    }
+
+    /// Returns the reasons why one process cannot leave home.
+    async fn process_obstacles(&self, pid: u32) -> io::Result<Vec<String>> {
+        // Inspect on another thread, so that progress reports to the agent continue for a large family.
+        let inspection = tokio::task::spawn_blocking(move || inspect_obstacles(pid));
+        let mut reasons = tokio::time::timeout(INSPECTION_TIMEOUT, inspection).await???;
+        if let Some(policy) = self.identity.confinement()? {
+            reasons.extend(policy.migration_blockers(pid)?);
+            reasons.extend(confined_obstacle(pid)?);
+        }
+        reasons.extend(self.identity.differences(pid)?);
+        Ok(reasons)
+    }
+
+    /// Returns the CPU features that the family needs: those of its CPU level, or else all that home has.
+    fn cpu(&self) -> CpuFeatures {
+        let all = migration::cpu::CpuFeatures::detect().only_listed_in_cpuinfo();
+        if let Some(level) = self.required_level() { level.restrict(all) } else { all }
+    }
+
+    /// Returns the CPU level that the program was started with.
+    fn required_level(&self) -> Option<Level> {
+        // If the level is unknown, the program needs all of home's features.
+        if self.deputy.is_some() { self.cpu_level } else { common_level(&self.pids()).unwrap_or_default() }
+    }
+}
+
+fn inspect_obstacles(pid: u32) -> io::Result<Vec<String>> {
+    let mut reasons = obstacles::find(pid)?;
+    reasons.extend(layout::read(pid, &Side::Home)?.1.iter().map(ToString::to_string));
+    // A file with a writable shared mapping has already been reported above.
+    if reasons.is_empty() {
+        reasons.extend(mapped_file_obstacle(pid)?);
+    }
+    Ok(reasons)
+}
+
+/// How long to wait for a vfork(2) child to call `execve`. One that takes longer may never do so.
+const VFORK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Timeout for inspecting one process, whose mapped files may be on an unresponsive file system.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Interval between checks of a vfork child.
+const VFORK_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Returns the nice value of a program's first thread, clamped so that a guest never raises its priority.
+fn nice(pid: u32) -> u8 {
+    let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
+    let nice = process.and_then(|process| getpriority_process(Some(process)).ok());
+    nice.and_then(|nice| u8::try_from(nice).ok()).unwrap_or(0).min(NICE_MAX)
+}
+
+/// Highest nice value for a guest process. Nice 19 is reserved for when the node's owner wants the machine back.
+const NICE_MAX: u8 = 18;

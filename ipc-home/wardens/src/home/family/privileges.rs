@@ -1,0 +1,54 @@
+//! Checks whether a program may and can leave home. The check is made when a migration is requested, but is only final
+//! once the program is frozen. Until then it can sandbox itself, or execute a file that grants more privileges than its
+//! user has.
+
+use machine::procfs;
+use migration::leave::freeze::FrozenProcess;
+use migration::leave::obstacles;
+
+use super::Family;
+use crate::home::error::MoveError;
+use crate::privileges::extra_privileges;
+
+impl Family {
+    /// Checks a frozen process, which can no longer change its state.
+    ///
+    /// # Errors
+    /// Returns the reason why the process must stay at home.
+    pub(in crate::home) fn check_frozen(&self, frozen: &FrozenProcess) -> Result<(), MoveError> {
+        self.check_privileges(frozen)?;
+        let mut reasons = obstacles::find_frozen(frozen.pid)?;
+        // Restrictions are looked up through the first process, which may have exited while the family is away.
+        // Confined families cannot call `execve`, so they need no check then.
+        if self.deputy.is_none()
+            && let Some(policy) = self.identity.confinement()?
+        {
+            reasons.extend(policy.migration_blockers(frozen.pid)?);
+        }
+        reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
+    }
+
+    fn check_privileges(&self, frozen: &FrozenProcess) -> Result<(), MoveError> {
+        let pid = frozen.pid;
+        let stat = procfs::stat(pid).ok_or(MoveError::ProcessExited)?;
+        // Credentials are per thread, while the other fields are per process.
+        for thread in &frozen.threads {
+            let info = procfs::process_from_stat(thread.task.tid(), &stat).ok_or(MoveError::ProcessExited)?;
+            if pid == self.identity.pid && info.start_ticks != self.identity.process.start_ticks {
+                return Err(MoveError::PidReused(pid));
+            }
+            if !self.identity.settings.allow_root
+                && let Some(privileges) = extra_privileges(self.owner_uid, &info)
+            {
+                return Err(MoveError::ExtraPrivileges(privileges));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the UID that must be allowed to read the memory sent during pre-copy, or `None` if root processes may
+    /// migrate.
+    pub(in crate::home) fn reader_uid(&self) -> Option<u32> {
+        self.owner_uid.filter(|_| !self.identity.settings.allow_root)
+    }
+}

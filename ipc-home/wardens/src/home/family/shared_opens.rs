@@ -1,0 +1,118 @@
+//! Handles the family's shared memory. A process that opens it by name while the family is away blocks until the family
+//! is home.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+
+use bytes::Bytes;
+use ipc_home::deputy::{Deputy, ProtectError, SharedMemory};
+use machine::procfs;
+use migration::pinned::PinnedFile;
+use migration::travel::shared;
+use tokio::task::JoinHandle;
+
+use super::Family;
+use crate::common::{Readiness, watch};
+use crate::control::RecallCause;
+use crate::home::auto_recall::AutoRecall;
+use crate::home::error::MoveError;
+use crate::home::events::Event;
+use crate::home::guests::Guest;
+use crate::messages::ToGuest;
+
+/// The task that watches for opens of the shared memory. Dropping this stops it.
+#[derive(Debug, Default)]
+pub(super) struct OpenWatcher(Option<JoinHandle<()>>);
+
+impl Drop for OpenWatcher {
+    fn drop(&mut self) {
+        if let Some(task) = self.0.take() {
+            task.abort();
+        }
+    }
+}
+
+/// Returns the reason why a confined process cannot migrate because of its named shared memory, if any.
+///
+/// # Errors
+/// Fails if the process has exited.
+pub(super) fn confined_obstacle(pid: u32) -> io::Result<Option<String>> {
+    for map in procfs::maps(pid)?.iter().filter(|map| shared::id_of_mapping(pid, map).is_some()) {
+        let file = PinnedFile::from_mapping(pid, map.start..map.end).and_then(|file| file.metadata());
+        let has_name = shared::has_file(map) && file.is_ok_and(|file| file.nlink() > 0);
+        if has_name && procfs::may_write_through(pid, map)? {
+            return Ok(Some(format!("{}: {}; unlink the file first", map.name, ProtectError::Confined)));
+        }
+    }
+    Ok(None)
+}
+
+impl Family {
+    /// Returns the family's shared memory, whether or not the deputies have taken it over yet.
+    pub(in crate::home) fn shared(&mut self) -> &mut SharedMemory {
+        self.deputy.as_mut().map_or(&mut self.shared, Deputy::shared)
+    }
+
+    /// Makes other processes block when they open the shared memory of the frozen family.
+    pub(in crate::home) fn protect_shared(&mut self) -> Result<(), MoveError> {
+        let is_confined = !self.accepts_recall();
+        self.shared
+            .protect_all(self.identity.pid, &mut self.leases, is_confined)
+            .map_err(MoveError::Protect)?;
+        self.watch_shared_opens();
+        if self.shared.has_files() {
+            // A process may have opened the shared memory before it was protected.
+            let has_grown = self.sharers.add_new_members()?;
+            if has_grown || !self.sharers.obstacles().is_empty() {
+                return Err(MoveError::SharedMemoryOpened);
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the shared memory, which unblocks the processes that are waiting to open it.
+    pub(in crate::home) fn close_shared(&mut self) {
+        (self.open_watcher, *self.shared()) = Default::default();
+    }
+
+    /// Starts watching for opens, unless already watching. Call it whenever named shared memory may have been added.
+    pub(in crate::home) fn watch_shared_opens(&mut self) {
+        if self.open_watcher.0.is_some() {
+            return;
+        }
+        let events = self.events.clone();
+        let Some(notifications) = self.shared().waiter_ready() else { return };
+        let task = watch(notifications, move |notifications| {
+            machine::sys::signal::drain(notifications.as_fd());
+            drop(events.send(Event::SharedOpen));
+            Readiness::Drained
+        });
+        match task {
+            Ok(task) => self.open_watcher = OpenWatcher(Some(task)),
+            Err(error) => {
+                tracing::error!(%error, "cannot watch for opens of shared memory; processes that open it \
+                    will block until the family is home")
+            }
+        }
+    }
+
+    /// Handles an open of the shared memory. The family's own processes continue, while any other process triggers a
+    /// recall.
+    pub(in crate::home) fn on_shared_open(&mut self, is_away: bool, recall: &mut AutoRecall) {
+        let family: Vec<u32> = self.deputy.iter().flat_map(Deputy::pids).collect();
+        if self.shared().needs_recall(&family) && is_away {
+            recall.request(RecallCause::Need("shared memory that others open".into()), self);
+        }
+    }
+
+    /// Tells the guest which objects are kept alive only by their mappings. Must not be called while memory is being
+    /// sent.
+    pub(in crate::home) fn sweep_shared(&mut self, guest: Option<&Guest>) {
+        let family: Vec<u32> = self.deputy.iter().flat_map(Deputy::pids).collect();
+        let unreachable = self.shared().unreachable(&family);
+        if let Some(guest) = guest.filter(|_| !unreachable.is_empty()) {
+            guest.control.send(ToGuest::Release(unreachable), Bytes::new());
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! What never changes while a home warden runs: its first process, its key and its node's settings.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use ipc_home::confinement::ConfinementPolicy;
+use machine::procfs;
+use migration::leave::sharers;
+use transport::ProcessId;
+use transport::identity::WardenKey;
+
+use super::error::MoveError;
+use crate::common::{describe, write_atomically};
+use crate::confined;
+use crate::settings::Settings;
+
+pub(super) struct Identity {
+    /// PID of the family's first process.
+    pub(super) pid: u32,
+    pub(super) process: ProcessId,
+    pub(super) settings: Settings,
+    pub(super) key: Arc<WardenKey>,
+}
+
+impl Identity {
+    /// Returns the directory with the files of this node's wardens.
+    pub(super) fn wardens_dir(&self) -> &Path {
+        self.settings.control.parent().unwrap_or(Path::new("/"))
+    }
+
+    /// Returns the restrictions that the program was started with, if it is confined.
+    pub(super) fn confinement(&self) -> io::Result<Option<ConfinementPolicy>> {
+        confined::bounds(self.wardens_dir(), self.pid)
+    }
+
+    /// Returns the reasons why a process cannot be in the same family as the first process.
+    pub(super) fn differences(&self, pid: u32) -> io::Result<Vec<String>> {
+        let mut reasons = Vec::new();
+        if pid != self.pid {
+            if procfs::user_of(pid)? != procfs::user_of(self.pid)? {
+                reasons.push("it belongs to another user".to_owned());
+            }
+            if confined::bounds(self.wardens_dir(), pid)? != self.confinement()? {
+                reasons.push("it has different confinement settings".to_owned());
+            }
+        }
+        Ok(reasons)
+    }
+
+    /// Adds the name of the process that cannot leave to an error, unless it is the first process.
+    pub(super) fn name_sharer(&self, pid: u32, error: MoveError) -> MoveError {
+        if pid == self.pid {
+            return error;
+        }
+        MoveError::Sharer { pid, name: procfs::command(pid).unwrap_or_default(), source: Box::new(error) }
+    }
+
+    /// Like [`Identity::name_sharer`], for an entry in a list of obstacles.
+    pub(super) fn sharer_reason(&self, pid: u32, reason: &str) -> String {
+        describe(self.name_sharer(pid, MoveError::Obstacle(reason.to_owned())))
+    }
+
+    /// Returns whether a process other than the first is exiting. The others then migrate without it.
+    pub(super) fn is_exiting_sharer(&self, pid: u32) -> bool {
+        pid != self.pid && sharers::is_exiting(pid)
+    }
+
+    /// Writes a report for the agent next to the control socket. `kind` is the extension of the file.
+    pub(super) fn write_report(&self, kind: &str, text: &str) {
+        let notice_path = self.settings.control.with_extension(kind);
+        if let Err(error) = write_atomically(&notice_path, text) {
+            let path = notice_path.display();
+            tracing::warn!(%path, %error, "cannot write the report on why this family was terminated");
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Queues the replies of guest wardens, and waits for them.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use handoff::{HandoffReply, HandoffRequest, Incarnation};
+use ipc_home::deputy::Deputy;
+use tokio::time::Instant;
+
+use super::HomeWarden;
+use super::error::MoveError;
+use super::event_loop::InboxClosed;
+use crate::messages::ToHome;
+use crate::{failpoints, freezing};
+
+/// The replies that no step has taken yet, each with its sender.
+#[derive(Default)]
+pub(super) struct ReplyQueue(VecDeque<(Incarnation, ToHome)>);
+
+impl ReplyQueue {
+    /// Queues a reply if home may be waiting for it.
+    pub(super) fn push(&mut self, incarnation: Incarnation, reply: ToHome, is_awaited: bool) {
+        let name = reply.name();
+        failpoints::hit("home", name);
+        if matches!(reply, ToHome::Taken { .. }) {
+            // Keep only the latest image. Each can be 64 MiB, and older ones are obsolete.
+            self.0.retain(|(guest, queued)| *guest != incarnation || !matches!(queued, ToHome::Taken { .. }));
+        }
+        if self.0.iter().filter(|(guest, _)| *guest == incarnation).count() >= QUEUED_REPLIES_MAX {
+            tracing::warn!(
+                ?incarnation,
+                name,
+                "a guest warden sent too many unsolicited replies; dropping this one"
+            );
+        } else if is_awaited {
+            self.0.push_back((incarnation, reply));
+        }
+    }
+
+    /// Removes the first reply of this guest warden that `matcher` accepts.
+    fn take<T>(&mut self, incarnation: Incarnation, matcher: impl Fn(&ToHome) -> Option<T>) -> Option<T> {
+        let mut replies = self.0.iter().enumerate().filter(|(_, (guest, _))| *guest == incarnation);
+        let (index, found) = replies.find_map(|(index, (_, message))| Some((index, matcher(message)?)))?;
+        self.0.remove(index);
+        Some(found)
+    }
+
+    /// Drops this guest warden's replies to migration steps, but not those about new programs.
+    pub(super) fn drop_step_replies(&mut self, incarnation: Incarnation) {
+        self.0.retain(|(guest, message)| *guest != incarnation || message.reply().is_none());
+    }
+
+    pub(super) fn drop_all(&mut self, incarnation: Incarnation) {
+        self.0.retain(|(guest, _)| *guest != incarnation);
+    }
+}
+
+impl HomeWarden {
+    /// Waits for a guest warden's reply to a request, handling other events in the meantime.
+    pub(super) async fn wait_for_reply(
+        &mut self,
+        incarnation: Incarnation,
+        request: HandoffRequest,
+    ) -> Result<ToHome, MoveError> {
+        let limit =
+            if matches!(request, HandoffRequest::Copy(_)) { COPY_TIMEOUT } else { self.step_timeout() };
+        self.wait_for_message(incarnation, limit, |message| {
+            let reply = message.reply().filter(|reply| request.is_answered_by(*reply));
+            reply.map(|reply| match (reply, message) {
+                (HandoffReply::Failed(_), ToHome::Failed { reason, .. }) => {
+                    Err(MoveError::Guest(reason.clone()))
+                }
+                _ => Ok(message.clone()),
+            })
+        })
+        .await
+    }
+
+    /// Returns the timeout for one migration step, which grows with the size of the family.
+    pub(super) fn step_timeout(&self) -> Duration {
+        let (processes, threads) = match (&self.family.deputy, &self.current_move) {
+            (Some(deputy), _) => (deputy.pids().count(), deputy.threads()),
+            (None, Some(moving)) => (moving.image.processes.len(), moving.image.threads().count()),
+            (None, None) => (0, 0),
+        };
+        STEP_TIMEOUT + freezing::extra_time(processes, threads)
+    }
+
+    /// Returns a value that changes while memory is transferred to or from this guest.
+    fn progress_of(&self, incarnation: Incarnation) -> (u64, Option<u64>) {
+        (self.transfers.progress.get().1, self.guests.get(incarnation).map(|guest| guest.progress_reports))
+    }
+
+    /// Waits for a matching message from a guest warden. The timeout restarts whenever memory is transferred, up to
+    /// [`COPY_TIMEOUT`].
+    pub(super) async fn wait_for_message<T>(
+        &mut self,
+        incarnation: Incarnation,
+        limit: Duration,
+        matcher: impl Fn(&ToHome) -> Option<Result<T, MoveError>>,
+    ) -> Result<T, MoveError> {
+        let began = Instant::now();
+        let (mut deadline, mut progress) = (began + limit, self.progress_of(incarnation));
+        loop {
+            let check = |home: &mut HomeWarden| {
+                if let Some(result) = home.guests.replies.take(incarnation, &matcher) {
+                    return Some(WaitOutcome::Reply(result));
+                }
+                if home.is_cancelled() || !home.ownership.is_active_guest(incarnation) {
+                    return Some(WaitOutcome::Reply(Err(MoveError::GuestGone)));
+                }
+                // A guest that was asked to stop first waits for the programs that its family is starting, so send
+                // those.
+                let has_program = !home.programs.are_starting() && home.programs.are_waiting();
+                has_program.then_some(WaitOutcome::NewProgram)
+            };
+            match self.run_until_deadline(deadline.min(Instant::now() + PROGRESS_POLL), check).await {
+                Ok(Some(WaitOutcome::Reply(reply))) => return reply,
+                Ok(Some(WaitOutcome::NewProgram)) => Box::pin(self.send_programs()).await,
+                Err(InboxClosed) => return Err(MoveError::ShuttingDown),
+                Ok(None) if self.progress_of(incarnation) != progress => {
+                    progress = self.progress_of(incarnation);
+                    deadline = (Instant::now() + limit).min(began + COPY_TIMEOUT);
+                    if began.elapsed() >= COPY_TIMEOUT {
+                        return Err(MoveError::CopyTimeout);
+                    }
+                }
+                Ok(None) if Instant::now() < deadline => {}
+                Ok(None) => {
+                    let states = self.family.deputy.as_ref().map(Deputy::states);
+                    tracing::warn!(?states, "timed out waiting for the guest warden");
+                    return Err(MoveError::NoAnswer(limit));
+                }
+            }
+        }
+    }
+}
+
+/// The event that ends a wait for a guest warden's reply.
+enum WaitOutcome<T> {
+    Reply(Result<T, MoveError>),
+    /// A process of the family has a new program, which must be sent first.
+    NewProgram,
+}
+
+/// Maximum number of queued replies per guest warden. Home waits for at most one step and one new program at a time.
+const QUEUED_REPLIES_MAX: usize = 16;
+
+/// Interval between checks for memory transfer progress.
+const PROGRESS_POLL: Duration = Duration::from_secs(1);
+
+/// Timeout for one step of a guest warden with a small family, while no memory is being transferred.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout for all pre-copy rounds. The family keeps running, so this only ends transfers that would never finish.
+pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(30 * 60);

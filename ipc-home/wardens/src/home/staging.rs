@@ -1,0 +1,121 @@
+//! Prepares the deputies' address spaces for the memory that arrives in a migration home.
+
+use std::collections::HashMap;
+use std::fs::File;
+
+use migration::arrive::stub::BuildError;
+use migration::back::homecoming;
+use migration::back::staging::Staging;
+use migration::process::remote::Remote;
+use migration::process::tracee::TraceError;
+
+use super::error::MoveError;
+use super::family::Family;
+use super::program::PendingPrograms;
+use super::transfers::Transfers;
+use crate::bulk::{MappingRequest, Target};
+use crate::common::describe;
+use crate::memory::LayoutPlan;
+
+/// The staging mappings of each deputy, by PID. They receive memory while the body still runs.
+#[derive(Default)]
+pub(super) struct StagingAreas(HashMap<u32, Staging>);
+
+impl StagingAreas {
+    /// Sets up the mappings that a deputy needs for incoming memory: staging mappings while the body runs, and the
+    /// body's own mappings once it is frozen.
+    pub(super) fn set_up_mappings(
+        &mut self,
+        MappingRequest { pid, plan, done, .. }: MappingRequest,
+        is_coming_home: bool,
+        family: &mut Family,
+        programs: &PendingPrograms,
+    ) {
+        let target = if !is_coming_home {
+            // The request belongs to an aborted migration, and the deputies are executing calls again.
+            Err(MoveError::NotComingHome)
+        } else if let Some((memory, _)) = plan.shared_memory() {
+            let empty_pages: Vec<_> = plan.empty_pages.iter().map(|run| run.start..run.end()).collect();
+            let file = family.shared().prepare_restore(memory, plan.is_new_program, &empty_pages);
+            file.map(|file| file.map(|memory| Target { memory, uffd: None, staged: None }))
+                .map_err(MoveError::from)
+        } else {
+            let prepared = self.prepare_target(pid, &plan, family);
+            if plan.is_frozen
+                && let Some(deputy) = &mut family.deputy
+            {
+                deputy.mark_cleared(pid);
+            }
+            match prepared {
+                Err(reason) if !plan.is_frozen && has_exited(pid, family, programs) => {
+                    tracing::debug!(
+                        pid,
+                        reason = describe(reason),
+                        "skipping the memory of a process that has exited"
+                    );
+                    Ok(None)
+                }
+                other => other.map(Some),
+            }
+        };
+        // The receiver is gone if the transfer was cancelled.
+        let _ = done.send(target.map_err(Into::into));
+    }
+
+    fn prepare_target(
+        &mut self,
+        pid: u32,
+        plan: &LayoutPlan,
+        family: &mut Family,
+    ) -> Result<Target, MoveError> {
+        let LayoutPlan { layout, is_new_program, empty_pages, is_frozen } = plan;
+        let reserved_region = family.reserved_region.ok_or(MoveError::AlreadyHome)?;
+        let (staging, waiter) = (self.0.entry(pid).or_default(), &family.waiter);
+        let deputy = family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
+        deputy.with_thread::<BuildError>(pid, |task| {
+            let mut remote = Remote::trapping(waiter, task, reserved_region.code())?;
+            if *is_new_program {
+                staging.clear(&mut remote)?;
+            }
+            if !is_frozen {
+                staging.extend(&mut remote, layout, empty_pages)?;
+                return Ok(remote.release()?);
+            }
+            let task = remote.release()?;
+            homecoming::apply_layout(pid, task, (layout, empty_pages), reserved_region, staging, waiter)
+        })?;
+        let staged = (!is_frozen).then(|| staging.ranges());
+        let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
+        Ok(Target { memory, uffd: None, staged })
+    }
+
+    /// Forgets the mappings of a process whose address space is gone.
+    pub(super) fn forget(&mut self, pid: u32) {
+        self.0.remove(&pid);
+    }
+
+    /// Frees the staged memory of an aborted migration home.
+    pub(super) fn free(&mut self, family: &mut Family, transfers: &Transfers) {
+        let Some(reserved_region) = family.reserved_region else { return };
+        transfers.close_incoming();
+        family.shared().free();
+        for (pid, mut staging) in std::mem::take(&mut self.0) {
+            let Some(deputy) = &mut family.deputy else { return };
+            let cleared = deputy.with_thread::<TraceError>(pid, |task| {
+                let mut remote = Remote::trapping(&family.waiter, task, reserved_region.code())?;
+                staging.clear(&mut remote)?;
+                remote.release()
+            });
+            if let Err(error) = cleared {
+                tracing::warn!(pid, %error, "cannot free the memory of an aborted migration; it stays \
+                    allocated until the deputy exits");
+            }
+        }
+    }
+}
+
+/// Returns whether a process of the family has exited. One that is in the middle of `execve` has not.
+fn has_exited(pid: u32, family: &mut Family, programs: &PendingPrograms) -> bool {
+    family.reap();
+    !programs.contains(pid) && family.deputy.as_ref().is_some_and(|deputy| !deputy.is_alive(pid))
+}

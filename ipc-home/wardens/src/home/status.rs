@@ -1,0 +1,121 @@
+//! Builds the status reports and failure messages for the agent.
+
+use std::time::{Duration, Instant};
+
+use ipc_home::deputy::Deputy;
+use machine::procfs;
+use transport::Epoch;
+
+use super::HomeWarden;
+use super::error::MoveError;
+use crate::bulk::TransferStats;
+use crate::common::describe;
+use crate::control::{FromWarden, MoveReport, ProcessStatus, WardenRole, WardenStatus};
+
+impl HomeWarden {
+    /// Builds the reply for a failed request.
+    pub(super) fn failure(&self, error: MoveError) -> FromWarden {
+        // If the body is lost, the deputies at home are about to exit.
+        let still_runs = describe_exit(self.family.representative_pid()).is_none()
+            && !self.ownership.placement().is_lost();
+        FromWarden::Failed {
+            still_runs,
+            reason: explain(self.family.representative_pid(), describe(error)).into(),
+        }
+    }
+
+    pub(super) fn status(&self) -> WardenStatus {
+        let pids = self.family.pids();
+        WardenStatus {
+            pid: std::process::id(),
+            key: self.identity.key.hash(),
+            role: WardenRole::Home,
+            process: self.identity.process,
+            home_name: self.identity.settings.node_name.clone(),
+            at: self
+                .current_guest()
+                .map_or_else(|| self.identity.settings.node_name.clone(), |guest| guest.node.clone()),
+            epoch: self.ownership.placement().epoch(),
+            moving: self.current_move.is_some(),
+            processes: pids
+                .into_iter()
+                .map(|pid| ProcessStatus {
+                    pid,
+                    local_pid: pid,
+                    command: procfs::command(pid).unwrap_or_default(),
+                    threads: procfs::threads(pid)
+                        .map_or(0, |threads| u32::try_from(threads.len()).unwrap_or(u32::MAX)),
+                })
+                .collect(),
+            calls: self.family.deputy.as_ref().map_or(0, Deputy::calls),
+            call_bytes: self.calls.bytes,
+            effects: self.family.side_effect_count(),
+            refused_calls: self.refused_calls(),
+        }
+    }
+
+    /// Returns the calls refused by guests as unsupported, and those refused at home because the family is confined.
+    fn refused_calls(&self) -> Vec<(String, u64)> {
+        let here = self.family.deputy.iter().flat_map(Deputy::refused);
+        self.guests
+            .refused
+            .total()
+            .into_iter()
+            .chain(here.map(|(name, count)| (name.to_owned(), count)))
+            .collect()
+    }
+}
+
+pub(super) fn move_report(
+    epoch: Epoch,
+    at: &str,
+    started: Instant,
+    pause: Duration,
+    sent: TransferStats,
+) -> MoveReport {
+    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    MoveReport {
+        epoch,
+        at: at.to_owned(),
+        bytes_sent: sent.wire_bytes,
+        bytes_resident: sent.raw_bytes,
+        rounds: sent.rounds,
+        dirty_rate: sent.dirty_rate,
+        pause_us: micros(pause),
+        total_us: micros(started.elapsed()),
+    }
+}
+
+/// Returns the reason to report for a failed step. If the program has exited, that is the likely cause.
+pub(super) fn explain(pid: u32, reason: String) -> String {
+    describe_exit(pid).map_or(reason, |how| format!("process {pid} {how} while it was being moved"))
+}
+
+/// Describes how a process exited, or returns `None` if it is still alive.
+pub(super) fn describe_exit(pid: u32) -> Option<String> {
+    let Ok(state) = procfs::state(&pid.to_string()) else { return Some("ended".to_owned()) };
+    if !matches!(state, 'Z' | 'X') {
+        return None;
+    }
+    let status = procfs::stat_field(pid, EXIT_STATUS_FIELD).unwrap_or(0);
+    Some(match status & 0x7f {
+        0 => format!("ended (exit {})", status >> 8 & 0xff),
+        signal => format!("ended (signal {signal})"),
+    })
+}
+
+/// `exit_code` in proc(5)'s list for `stat`.
+const EXIT_STATUS_FIELD: usize = 52;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_the_program_replaces_the_error_that_it_causes() {
+        // No process has this number.
+        let gone = u32::MAX;
+        assert_eq!(explain(gone, "ENOENT".into()), format!("process {gone} ended while it was being moved"));
+        assert_eq!(explain(std::process::id(), "ENOENT".into()), "ENOENT");
+    }
+}

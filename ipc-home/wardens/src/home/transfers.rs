@@ -1,0 +1,86 @@
+//! The home warden's side of memory transfers: their IDs, and the thread that sends and receives the pages.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::event_loop::EventSender;
+use super::events::Event;
+use super::identity::Identity;
+use crate::bulk::{Bulk, Progress};
+use crate::control::FromWarden;
+
+pub(super) struct Transfers {
+    identity: Rc<Identity>,
+    events: EventSender,
+    /// The memory transfer thread, once a transfer has needed it.
+    pub(super) thread: Option<Bulk>,
+    pub(super) progress: Arc<Progress>,
+    last_id: u64,
+}
+
+impl Transfers {
+    pub(super) fn new(identity: Rc<Identity>, events: EventSender) -> Transfers {
+        Transfers { identity, events, thread: None, progress: Arc::default(), last_id: 0 }
+    }
+
+    /// Returns the memory transfer thread, and starts it if necessary.
+    pub(super) fn bulk(&mut self) -> io::Result<&Bulk> {
+        let bulk = match self.thread.take() {
+            Some(bulk) => bulk,
+            None => self.start_thread()?,
+        };
+        Ok(self.thread.insert(bulk))
+    }
+
+    fn start_thread(&self) -> io::Result<Bulk> {
+        let Identity { key, settings, .. } = &*self.identity;
+        let (key, progress) = (Arc::clone(key), Arc::clone(&self.progress));
+        let (bulk, mut mapping_requests) =
+            Bulk::start(key, settings.ip, settings.ports.clone(), settings.lease, progress)?;
+        let events = self.events.clone();
+        tokio::task::spawn_local(async move {
+            while let Some(mapping_request) = mapping_requests.recv().await {
+                drop(events.send(Event::Mappings(mapping_request)));
+            }
+        });
+        Ok(bulk)
+    }
+
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// Stops receiving all transfers so far, and closes their files.
+    pub(super) fn close_incoming(&self) {
+        if let Some(bulk) = &self.thread {
+            bulk.expect(self.last_id + 1);
+        }
+    }
+
+    /// Reports progress once a second until the result is dropped. Large transfers take time, and the agent needs to
+    /// know that this warden is alive.
+    pub(super) fn report_progress(&self, replies: &mpsc::UnboundedSender<FromWarden>) -> JoinSet<()> {
+        self.progress.reset();
+        let (progress, replies) = (Arc::clone(&self.progress), replies.clone());
+        let mut reporter = JoinSet::new();
+        reporter.spawn_local(async move {
+            loop {
+                sleep(PROGRESS_INTERVAL).await;
+                let (round, bytes) = progress.get();
+                // Ignore the error if the agent has disconnected.
+                let _ = replies.send(FromWarden::Progress { round, bytes });
+            }
+        });
+        reporter
+    }
+}
+
+/// Interval between progress reports during a migration.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
