@@ -189,12 +189,18 @@ impl Guests {
         let _ = self.events.send(Event::Control(incarnation, None));
     }
 
-    /// Closes the endpoint once all dismissed guest wardens have received the dismissal. The last packet may be lost,
-    /// and could not be retransmitted after this warden has exited.
-    pub(super) async fn close(&self) {
+    /// Closes the endpoint once every guest warden knows that home is done with it. QUIC never retransmits the packet
+    /// that closes a connection, and nothing can be retransmitted after this warden has exited.
+    pub(super) async fn close(&mut self) {
+        // Guest wardens remain only if the family is lost. Dropping one ends its control stream, upon which it kills
+        // the bodies and closes the connection.
+        let orphaned: Vec<_> =
+            std::mem::take(&mut self.connected).into_values().map(|guest| guest.connection).collect();
         // An unreachable guest warden times out by itself.
-        let _ = timeout(STEP_TIMEOUT, all_closed(&self.closing)).await;
-        // Closing the endpoint informs any guest warden that has not been dismissed yet.
+        let _ = tokio::join!(
+            timeout(ORPHAN_TIMEOUT, all_closed(&orphaned)),
+            timeout(STEP_TIMEOUT, all_closed(&self.closing))
+        );
         self.endpoint.close().await;
     }
 }
@@ -204,3 +210,6 @@ async fn all_closed(connections: &[Connection]) {
         connection.closed().await;
     }
 }
+
+/// How long to wait for the guest warden of a lost family to close its connection. It may be dead or unreachable.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(2);
