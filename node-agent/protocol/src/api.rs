@@ -161,6 +161,17 @@ pub enum Request {
     OffloadedEnds,
 }
 
+impl Request {
+    /// Returns the conversion to apply to this request's replies, before sending and after receiving them.
+    #[must_use]
+    pub fn reply_conversion(&self, encoding: Encoding) -> fn(Response) -> Response {
+        match (self, encoding) {
+            (Request::Confine(_), Encoding::Legacy) => legacy::convert_confine_reply,
+            _ => std::convert::identity,
+        }
+    }
+}
+
 /// A request to migrate a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveRequest {

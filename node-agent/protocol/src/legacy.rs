@@ -69,6 +69,15 @@ pub(crate) fn encode(message: &impl Serialize) -> Result<Vec<u8>, WireError> {
     wire::encode(message, &mut bytes).map(|()| bytes)
 }
 
+/// Converts the reply to `Confine` in either direction: those releases reply `Registered` instead of `Ack`.
+pub(crate) fn convert_confine_reply(response: Response) -> Response {
+    match response {
+        Response::Ack => Response::Registered { mark: None, unmanaged: None },
+        Response::Registered { .. } => Response::Ack,
+        other => other,
+    }
+}
+
 /// Returns the option of a request that an agent of those releases would silently ignore, if there is one.
 pub(crate) fn unsupported_option(request: &Request) -> Option<&'static str> {
     match request {

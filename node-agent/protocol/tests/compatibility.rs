@@ -1,5 +1,5 @@
 //! Checks that messages stay readable by other versions.
-#![expect(clippy::unwrap_used, reason = "test helpers")]
+#![allow(clippy::unwrap_used, reason = "test helpers")]
 
 use std::fs;
 
@@ -180,6 +180,15 @@ fn a_return_home_is_read_from_wardens_of_any_version() {
     let fork = homecoming(RecallCause::Fork(4711));
     assert_eq!(Homecoming::decode(&fork.encode()), Some(fork));
     assert_eq!(Homecoming::decode(b"sim\nshmget"), Some(homecoming(RecallCause::Need("shmget".into()))));
+}
+
+#[test]
+fn earlier_releases_acknowledge_confinement_with_registered() {
+    let convert =
+        Request::Confine(ipc_home::confinement::Profile::Compute).reply_conversion(Encoding::Legacy);
+    let registered = [1];
+    assert_eq!(convert(Response::Ack).to_legacy().unwrap(), registered);
+    assert!(matches!(convert(Response::from_legacy(&registered).unwrap()), Response::Ack));
 }
 
 fn event(text: &str, kind: EventKind) -> LoggedEvent {

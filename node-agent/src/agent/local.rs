@@ -97,6 +97,7 @@ async fn serve_client(
             }
             _ => None,
         };
+        let convert = request.reply_conversion(encoding);
         let caller = Caller { uid: owner.uid, pid: client.pid() };
         let is_sent = match refusal {
             Some(failure) => reply.send(Response::Failed(failure)).await.is_ok(),
@@ -105,7 +106,7 @@ async fn serve_client(
         if !is_sent {
             return;
         }
-        while let Some(response) = responses.recv().await {
+        while let Some(response) = responses.recv().await.map(convert) {
             if !matches!(
                 timeout(WRITE_TIMEOUT, exchange::send(&mut writer, &response, encoding)).await,
                 Ok(Ok(()))

@@ -114,7 +114,7 @@ impl Client {
             match exchange::recv_reply(&mut self.reader).await {
                 Ok(Some(Response::Progress { round, bytes_sent })) => on_progress(round, bytes_sent),
                 Ok(Some(Response::Failed(failure))) => break Err(failure),
-                Ok(Some(response)) => break Ok(response),
+                Ok(Some(response)) => break Ok(request.reply_conversion(self.encoding)(response)),
                 Ok(None) => return Err(self.closed_failure()),
                 Err(error @ FrameError::Unsupported) => break Err(self.version_failure(error)),
                 Err(error) => return Err(self.transport_failure(&error)),
