@@ -10,25 +10,25 @@ use machine::exit::{ExitCode, Failure};
 use policy::balance::decision::Estimate;
 use policy::balance::{Cause, NodeNumber, Peer};
 use policy::gossip::{self, LoadEntry, Message};
-use protocol::control::{Homecoming, RecallCause};
-use protocol::exchange::Message as _;
-use transport::text::Text;
-use transport::wire::{self, ITEMS_MAX, MESSAGE_BYTES_MAX, extensible};
-use transport::{Epoch, KeyHash, NodeId, ProcessId};
-use tui::model::{self, EventLevel, FlowKind, LoggedEvent, NodeState, ProcessRef, ProcessState};
-use wardens::control::{
+use protocol::api::jobs::{JobRequest, NewJob};
+use protocol::api::{
+    CaReport, Greeting, MoveRequest, Reason, Request, Response, RotationReport, Target, WhyReport,
+};
+use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
+use protocol::control::{
     Accept, FromWarden, MoveReport, Needs, Offer, ProcessStatus, ToWarden, WardenRole, WardenStatus,
 };
-
-use crate::agent::balance::messages::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
-use crate::agent::protocol::{
+use protocol::control::{Homecoming, RecallCause};
+use protocol::exchange::Message as _;
+use protocol::peer::{
     Accounting, BodySample, GuestUsage, Hello, Machine, NodeSample, PeerRequest, PeerResponse, Report,
     TaskUsage,
 };
-use crate::api::jobs::{JobRequest, NewJob};
-use crate::api::{
-    CaReport, Greeting, MoveRequest, Reason, Request, Response, RotationReport, Target, WhyReport,
-};
+use protocol::view::{self as model, EventLevel, FlowKind, LoggedEvent, NodeState, ProcessRef, ProcessState};
+use transport::text::Text;
+use transport::wire::{self, ITEMS_MAX, MESSAGE_BYTES_MAX, extensible};
+use transport::{Epoch, KeyHash, NodeId, ProcessId};
+
 use crate::dev::daemon::protocol::{FromDaemon, ToDaemon};
 use crate::members::{Member, Members};
 use crate::mover::Refusal;

@@ -13,5 +13,3 @@ pub mod mover;
 pub mod self_test;
 pub mod service;
 pub mod view;
-
-pub use protocol::api;

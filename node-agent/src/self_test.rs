@@ -15,10 +15,10 @@ use migration::arrive::body::FilterInstruction;
 use migration::arrive::cgroups::FamilyCgroups;
 use migration::causes;
 use migration::trial::{self, SelfTestError, SelfTestReport};
+use protocol::api::Reason;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
-use crate::api::Reason;
 use crate::doctor::Check;
 use crate::hardening;
 

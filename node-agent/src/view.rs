@@ -4,10 +4,9 @@ use std::collections::HashMap;
 
 use protocol::api::Response;
 use protocol::exchange::Message;
+use protocol::peer::{BodySample, NodeSample, Report};
+use protocol::view::{Flow, LoggedEvent, Node, NodeState, Process, ProcessState, VIEW_VERSION, View};
 use transport::NodeId;
-use tui::model::{Flow, LoggedEvent, Node, NodeState, Process, ProcessState, VIEW_VERSION, View};
-
-use crate::agent::protocol::{BodySample, NodeSample, Report};
 
 /// An agent's information about one node, the input to [`build`].
 #[derive(Clone, Debug)]
@@ -161,8 +160,8 @@ const COMMAND_CHARS_MAX: usize = 200;
 
 #[cfg(test)]
 mod tests {
+    use protocol::view::FlowKind;
     use transport::{ProcessId, wire};
-    use tui::model::FlowKind;
 
     use super::*;
 
@@ -271,7 +270,7 @@ mod tests {
         let full_report = report(vec![Process { command, ..process("alpha") }; PROCESSES_MAX], vec![]);
         let nodes: Vec<_> = (0..255)
             .map(|id| {
-                let load_history = vec![1.0; tui::model::HISTORY_MAX];
+                let load_history = vec![1.0; protocol::view::HISTORY_MAX];
                 NodeSnapshot { load_history, ..snapshot(id, "alpha", NodeState::Ok, Some(&full_report)) }
             })
             .collect();

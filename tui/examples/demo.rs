@@ -7,11 +7,11 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use tui::Outcome;
-use tui::model::{
+use protocol::view::{
     EventLevel, Flow, FlowKind, HISTORY_MAX, LoggedEvent, MoveInProgress, Node, NodeState, Process,
     ProcessState, View,
 };
+use tui::Outcome;
 use tui::terminal::{Terminal, TerminalError};
 use tui::{App, Event, Request, Theme, run};
 

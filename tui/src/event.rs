@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::model::{Conversation, ProcessRef, View};
+use protocol::view::{Conversation, ProcessRef, View};
 
 /// An input to the dashboard.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,6 +1,6 @@
-//! The terminal dashboard, and the plain view types that it displays.
+//! The terminal dashboard.
 //!
-//! The caller sends [`Event`]s that carry [`model::View`]s, and executes the [`Request`]s that come back:
+//! The caller sends [`Event`]s that carry [`View`](protocol::view::View)s, and executes the [`Request`]s that come back:
 //!
 //! ```text
 //! caller --Event--> update(&mut App, Event) --Option<Request>--> caller
@@ -27,6 +27,5 @@ mod theme;
 
 pub use app::{App, update};
 pub use event::{Event, Key, Outcome, Request, Signal};
-pub use protocol::view as model;
 pub use run::run;
 pub use theme::Theme;

@@ -1,6 +1,6 @@
 //! Fixtures for unit tests.
 
-use crate::model::{Process, ProcessState};
+use protocol::view::{Process, ProcessState};
 
 /// Returns a process with the given identity and location, and defaults for everything else.
 pub(crate) fn process(pid: u32, command: &str, home: &str, at: &str) -> Process {

@@ -1,9 +1,8 @@
 //! Styles by role. Plain text keeps the terminal's own colours, no background is ever set, and every state also has a
 //! label or marker, so a theme only adds emphasis.
 
+use protocol::view::{EventLevel, NodeState, ProcessState};
 use ratatui::style::{Color, Modifier, Style};
-
-use crate::model::{EventLevel, NodeState, ProcessState};
 
 /// A colour scheme.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

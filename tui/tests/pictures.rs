@@ -3,7 +3,7 @@
 mod common;
 
 use common::{app_with_view, busy_view, render, text};
-use tui::model::{EventLevel, NodeState, ProcessState, View};
+use protocol::view::{EventLevel, NodeState, ProcessState, View};
 use tui::{App, Event, Key, Theme, update};
 
 const SIZES: [(u16, u16); 3] = [(80, 24), (100, 30), (160, 50)];

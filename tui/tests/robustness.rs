@@ -3,7 +3,7 @@
 mod common;
 
 use common::{app_with_view, busy_view, render, text};
-use tui::model::{Flow, LoggedEvent, MoveInProgress, Node, Process, ProcessRef, View};
+use protocol::view::{Flow, LoggedEvent, MoveInProgress, Node, Process, ProcessRef, View};
 use tui::screen::Screen;
 use tui::{App, Event, Key, Outcome, Request, draw, update};
 

@@ -5,7 +5,7 @@ mod common;
 use std::time::Duration;
 
 use common::{app_with_view, busy_view, render, text};
-use tui::model::{LoggedEvent, Process, ProcessRef, View};
+use protocol::view::{LoggedEvent, Process, ProcessRef, View};
 use tui::{App, Event, Key, Outcome, Request, Signal, update};
 
 /// PIDs of the first two rows of the process table, which is initially sorted by CPU usage.

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
 use cluster_tests::programs::BenchProgram;
 use cluster_tests::support::try_to_migrate;
-use node_agent::api::client::Client;
-use node_agent::api::{MoveRequest, Request, Response, Target};
+use protocol::api::client::Client;
+use protocol::api::{MoveRequest, Request, Response, Target};
+use protocol::control::MoveReport;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
-use wardens::control::MoveReport;
 
 /// Result type of the benchmarks; any error aborts the run.
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn Error>>;

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use cluster::queue::{Home, Owner, Spec};
 use cluster_tests::support::cpu_time;
-use node_agent::api::client::Client;
-use node_agent::api::jobs::{JobRequest, JobResponse, NewJob};
-use node_agent::api::{Request, Response};
+use protocol::api::client::Client;
+use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
+use protocol::api::{Request, Response};
 
 use crate::fixture::{AGENT_SOCKET, Bench, Result, WAIT_TIMEOUT};
 use crate::sample::Sample;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use machine::exit::ExitCode;
 use migration::cpu::CpuFeatures;
 use node_agent::mover::{Action, Event, MoveCommand, Mover, Outcome, Refusal};
+use protocol::control::{Accept, FromWarden, Needs, Offer};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
-use wardens::control::{Accept, FromWarden, Needs, Offer};
 
 use super::context::{Effect, SimContext};
 use super::fail_points::FailPoint;
@@ -121,7 +121,7 @@ impl Agent {
                 Action::FindWarden => self.step(ctx, ticket, Event::WardenFound),
                 Action::SendToWarden(message) => {
                     let point = FailPoint::AgentDiesAfterMove;
-                    let is_move = matches!(message, wardens::control::ToWarden::Move { .. });
+                    let is_move = matches!(message, protocol::control::ToWarden::Move { .. });
                     ctx.send(Address::Home(family), SimMessage::ToWarden { ticket, message });
                     if is_move && ctx.should_fail(point) {
                         ctx.effects.push(Effect::Die);

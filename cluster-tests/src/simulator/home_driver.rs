@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use handoff::decide::{self, HomeAction, HomeEvent};
 use handoff::replies::ReplyCache;
 use handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
+use protocol::control::{FromWarden, MoveReport};
 use transport::Epoch;
-use wardens::control::{FromWarden, MoveReport};
 
 use super::agent;
 use super::body::{Body, Reply};

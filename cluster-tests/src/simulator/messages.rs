@@ -5,8 +5,8 @@ use std::mem::discriminant;
 
 use cluster::raft_types::Message;
 use handoff::{HandoffReply, HandoffRequest};
+use protocol::control::{FromWarden, ToWarden};
 use transport::Epoch;
-use wardens::control::{FromWarden, ToWarden};
 
 use super::body::{Body, Reply};
 

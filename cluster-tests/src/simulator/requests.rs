@@ -3,7 +3,7 @@
 use handoff::decide::{HomeAction, HomeEvent};
 use handoff::lease::keep_alive;
 use handoff::{Incarnation, Location};
-use wardens::control::{FromWarden, ToWarden};
+use protocol::control::{FromWarden, ToWarden};
 
 use super::agent;
 use super::bugs::Bug;

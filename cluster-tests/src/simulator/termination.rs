@@ -4,8 +4,8 @@ use handoff::decide::{self, HomeEvent};
 use handoff::lease::{home_timeout, keep_alive};
 use handoff::replies::ReplyCache;
 use handoff::{HandoffRequest, Incarnation, Location};
+use protocol::control::FromWarden;
 use transport::Epoch;
-use wardens::control::FromWarden;
 
 use super::bugs::Bug;
 use super::checker::JobState;

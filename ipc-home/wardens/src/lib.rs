@@ -11,7 +11,7 @@
 #![forbid(unsafe_code)]
 
 pub mod confined;
-pub use protocol::control;
+use protocol::control;
 
 mod backlog;
 mod bulk;

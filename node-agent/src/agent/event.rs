@@ -5,11 +5,13 @@ use std::path::PathBuf;
 
 use cluster::queue::TaskId;
 use cluster::swim::Datagram;
+use protocol::api::{Request, Response};
+use protocol::control::WardenStatus;
+use protocol::peer::{Hello, PeerRequest, PeerResponse};
 use tokio::sync::{mpsc, oneshot};
 use transport::endpoint::Connection;
 use transport::text::Text;
 use transport::{Capabilities, NodeId};
-use wardens::control::WardenStatus;
 
 use super::access::Caller;
 use super::balance::BalancerMessage;
@@ -18,9 +20,7 @@ use super::credentials::error::RenewalError;
 use super::jobs::ReconcileResult;
 use super::peers::DialError;
 use super::peers::newcomers::IdentityCheck;
-use super::protocol::{Hello, PeerRequest, PeerResponse};
 use super::supervisor::WardenError;
-use crate::api::{Request, Response};
 use crate::mover;
 
 /// An input to the agent's event loop.

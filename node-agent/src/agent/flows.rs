@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use futures::future::join_all;
 use machine::procfs;
 use machine::sockets::{self, FdTarget};
+use protocol::api::Connection;
+use protocol::peer::{EndId, OpenEnd, PeerRequest, PeerResponse};
+use protocol::view::ConversationEnd;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use transport::text;
-use tui::model::ConversationEnd;
 
-use super::protocol::{EndId, OpenEnd, PeerRequest, PeerResponse};
 use super::{Agent, peers};
-use crate::api::Connection;
 
 impl Agent {
     /// Returns the open ends of this home's processes and of all their descendants.

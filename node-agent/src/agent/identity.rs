@@ -17,10 +17,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use machine::config::{self, ConfigError};
+use protocol::peer::Machine;
 use serde::{Deserialize, Serialize};
 use transport::Capabilities;
-
-use super::protocol::Machine;
 
 /// Describes the machine that is using a node's identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

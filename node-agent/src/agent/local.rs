@@ -11,6 +11,8 @@ use machine::client::ClientStream;
 use machine::exit::{ExitCode, Failure};
 use machine::shares::{Claim, Shares};
 use machine::sys::{Errno, peer, sockopt};
+use protocol::api::jobs::{JobRequest, NewJob};
+use protocol::api::{Greeting, Request, Response};
 use protocol::exchange;
 use tokio::net::unix::UCred;
 use tokio::net::{UnixListener, UnixStream};
@@ -21,8 +23,6 @@ use transport::frame::{Reader, Writer};
 use super::AgentError;
 use super::Event;
 use super::access::Caller;
-use crate::api::jobs::{JobRequest, NewJob};
-use crate::api::{Greeting, Request, Response};
 
 mod client_process;
 
@@ -193,8 +193,8 @@ const CLIENTS_MAX: u64 = 512;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::VERSION;
-    use crate::api::client::Client;
+    use protocol::api::VERSION;
+    use protocol::api::client::Client;
 
     #[tokio::test]
     async fn version_mismatch_error_names_both_versions() {

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use protocol::view::{EventKind, EventLevel, LoggedEvent, ProcessRef};
 use transport::NodeId;
 use transport::text::Text;
-use tui::model::{EventKind, EventLevel, LoggedEvent, ProcessRef};
 
 use super::report::bounds::bounded;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use machine::accounts::user_name;
 use machine::clock::unix_ms;
 use machine::procfs;
-use tui::model::{Lineage, NodeState, Process, ProcessState, View};
+use protocol::view::{Lineage, NodeState, Process, ProcessState, View};
 
 use super::Agent;
 use super::access::Caller;

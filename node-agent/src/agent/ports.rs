@@ -7,15 +7,15 @@ use ports::control::Member;
 use ports::names::Listing;
 use ports::registrar::{Registrar, RelayConfig};
 use ports::relay::Settings;
+use protocol::peer::PeerRequest;
+use protocol::view::{EventLevel, NodeState};
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use transport::NodeId;
 use transport::endpoint::Connection;
 use transport::text::Text;
-use tui::model::{EventLevel, NodeState};
 
 use super::peers::{self, Peer};
-use super::protocol::PeerRequest;
 use super::warden_tasks::wardens_ip;
 use super::{Agent, Options};
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use machine::exit::{ExitCode, Failure};
+use protocol::api::{Request, Response};
 
 use super::access::Caller;
 use super::balance::Balancer;
@@ -10,7 +11,6 @@ use super::consensus::{self, LeaveCheck};
 use super::moves::send_response;
 use super::why;
 use super::{Agent, Event, Reply};
-use crate::api::{Request, Response};
 
 impl Agent {
     pub(super) fn handle_local_request(&mut self, caller: Caller, request: Request, reply: Reply) {

@@ -15,12 +15,12 @@ use machine::address;
 use machine::config::{HOME_UNREACHABLE_FILE, UdpPortRange, home_warden_file};
 use machine::procfs;
 use machine::shares::Claim;
+use protocol::control::{Accept, Offer};
 use tokio::process::{Child, Command};
 use tokio::sync::{Mutex, RwLock};
 use tokio::time::{Instant, sleep, timeout_at};
 use transport::frame::{Reader, Writer};
 use transport::{NodeId, ProcessId};
-use wardens::control::{Accept, Offer};
 
 use crate::members::node_id_to_hex;
 use crate::mover::place::Reserve;

@@ -8,6 +8,11 @@ use machine::config::{Dirs, NodeFile};
 use machine::exit::{ExitCode, Failure};
 use machine::procfs;
 use migration::cpu::CpuFeatures;
+use protocol::api::{MoveRequest, Request, Response, Target};
+use protocol::control::{
+    FromWarden, MoveReport, Needs, Offer, ProcessStatus, ToWarden, WardenRole, WardenStatus,
+};
+use protocol::peer::{PeerRequest, PeerResponse};
 use tokio::net::UnixListener;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -15,15 +20,10 @@ use transport::frame::{Reader, Writer};
 use transport::identity::CertificateAuthority;
 use transport::version::Versions;
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
-use wardens::control::{
-    FromWarden, MoveReport, Needs, Offer, ProcessStatus, ToWarden, WardenRole, WardenStatus,
-};
 
 use super::access::Caller;
-use super::protocol::{PeerRequest, PeerResponse};
 use super::start::{EVENTS_MAX, build_agent};
 use super::*;
-use crate::api::{MoveRequest, Request, Response, Target};
 use crate::members::{Member, Members};
 use crate::mover::Refusal;
 use crate::mover::place::Reserve;

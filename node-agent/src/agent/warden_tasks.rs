@@ -4,14 +4,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use protocol::control::{Accept, Offer, ToWarden, WardenRole, WardenStatus};
+use protocol::peer::PeerResponse;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use transport::Epoch;
-use wardens::control::{Accept, Offer, ToWarden, WardenRole, WardenStatus};
 
 use super::Event;
 use super::peers::Peer;
-use super::protocol::PeerResponse;
 use super::supervisor::WardenSupervisor;
 use crate::mover::{self, PREPARE_TIMEOUT, Refusal};
 

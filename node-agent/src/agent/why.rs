@@ -3,21 +3,21 @@
 use futures::future::join_all;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
+use protocol::api::{Gain, NodeVerdict, Reachability, Reason, Response, WhyReport};
+use protocol::control::{FromWarden, Offer, Requirements, ToWarden};
+use protocol::peer::{PeerRequest, PeerResponse};
 use tokio::join;
 use tokio::time::{Instant, timeout_at};
 use transport::NodeId;
 use transport::endpoint::Connection;
 use transport::text::Text;
-use wardens::control::{FromWarden, Offer, Requirements, ToWarden};
 
 use super::access;
 use super::moves::limits;
 use super::peers::probe::{self, probe_node};
 use super::peers::{self, Peers};
 use super::programs::Programs;
-use super::protocol::{PeerRequest, PeerResponse};
 use super::supervisor::{WardenError, WardenSupervisor};
-use crate::api::{Gain, NodeVerdict, Reachability, Reason, Response, WhyReport};
 use crate::mover::limits::Limits;
 use crate::mover::{PREPARE_TIMEOUT, Refusal};
 

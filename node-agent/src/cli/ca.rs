@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use machine::exit::Failure;
+use protocol::api::client::unexpected;
+use protocol::api::{CaReport, Request, Response, RotationReport};
 
 use super::args::{Common, RotateArgs};
 use super::{connect, print, print_json, print_status, table};
-use crate::api::client::unexpected;
-use crate::api::{CaReport, Request, Response, RotationReport};
 use machine::clock::unix_ms;
 
 pub(super) async fn show(common: &Common, json: bool) -> Result<(), Failure> {

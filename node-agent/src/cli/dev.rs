@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use machine::config::RUN_DIR;
 use machine::exit::{ExitCode, Failure};
+use protocol::api::client::{Client, unexpected};
+use protocol::api::{Request, Response};
 use time::{OffsetDateTime, UtcOffset};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -14,8 +16,6 @@ use tokio::time::sleep;
 use super::args::{Common, DevArgs};
 use super::show::event_line;
 use super::{block_on, print, table, top};
-use crate::api::client::{Client, unexpected};
-use crate::api::{Request, Response};
 use crate::dev::daemon::protocol::FromDaemon;
 use crate::dev::daemon_client::{DaemonClient, daemon_died};
 use crate::dev::demo::{self, Progress, Summary};

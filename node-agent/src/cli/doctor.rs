@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use machine::config::{AGENT_PORT, WARDEN_PORTS};
 use machine::exit::{ExitCode, Failure};
+use protocol::api::client::Client;
+use protocol::api::{ConnectivityReport, Request, Response};
 use tokio::time::timeout;
 
 use super::args::Common;
 use super::table::{Align, Column, Table};
 use super::{block_on, node_file, print, print_json, print_status, use_colour};
-use crate::api::client::Client;
-use crate::api::{ConnectivityReport, Request, Response};
 use crate::doctor::{Check, Installation, State, connectivity_checks, run_checks};
 use crate::self_test;
 

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use machine::exit::{ExitCode, Failure};
-use tui::model::{Closed, NodeState, View};
+use protocol::api::client::unexpected;
+use protocol::api::{MoveRequest, Request, Response, Target};
+use protocol::view::{Closed, NodeState, View};
 
 use super::args::{Common, DrainArgs};
 use super::{connect, print, print_status, show};
-use crate::api::client::unexpected;
-use crate::api::{MoveRequest, Request, Response, Target};
 
 pub(super) async fn drain(common: &Common, args: &DrainArgs) -> Result<(), Failure> {
     set_draining(common, &args.node, true).await?;
@@ -130,7 +130,7 @@ fn count_guests(view: &View, node: &str) -> usize {
     let reported_by_node =
         view.nodes.iter().find(|one| one.name == node).map_or(0, |one| one.guests as usize);
     let orphans = view.processes.iter().filter(|one| one.at == node && is_lost(&one.home)).count();
-    let is_incoming = |process: &&tui::model::Process| {
+    let is_incoming = |process: &&protocol::view::Process| {
         view.moves.iter().any(|one| one.process == process.id() && one.to == node)
     };
     let reported_by_homes = view
@@ -169,7 +169,7 @@ fn settle_time(view: &View) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use tui::model::{Process, ProcessState};
+    use protocol::view::{Process, ProcessState};
 
     use super::*;
 

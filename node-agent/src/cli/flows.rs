@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use machine::exit::Failure;
 use ports::control::{self, PortRow};
 use ports::users::PeerProcess;
+use protocol::api::client::unexpected;
+use protocol::api::{Connection, Request, Response};
+use protocol::view::{Conversation, ConversationEnd, Process};
 use serde_json::json;
-use tui::model::{Conversation, ConversationEnd, Process};
 
 use super::args::Common;
 use super::table::{self, Align, Column, Table};
 use super::{connect, print, print_json, show, use_colour};
-use crate::api::client::unexpected;
-use crate::api::{Connection, Request, Response};
 
 pub(super) async fn flows(common: &Common, is_json: bool) -> Result<(), Failure> {
     let mut meter = FlowMeter::default();

@@ -10,11 +10,11 @@ use clap::Parser;
 use machine::config::{NodeFile, read_json};
 use machine::exit::{ExitCode, Failure};
 use machine::{address, cgroup, priority};
+use protocol::api::client::Client;
 use transport::version::Versions;
 use wardens::Side;
 
 use crate::agent::{self, AgentError};
-use crate::api::client::Client;
 use crate::hardening;
 use crate::mover::place::Reserve;
 use args::{AgentArgs, CaVerb, Cli, Common, RaftVerb, Verb};

@@ -4,14 +4,14 @@ use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use machine::exit::{ExitCode, Failure};
+use protocol::api::client::Client;
+use protocol::api::{MoveRequest, Request, Target};
+use protocol::view::{ProcessState, View};
 use tokio::time::sleep;
-use tui::model::{ProcessState, View};
 
 use super::args::{Common, MoveArgs};
 use super::movement::migrate_one;
 use super::{connect, jobs, show, values};
-use crate::api::client::Client;
-use crate::api::{MoveRequest, Request, Target};
 
 /// Migrates as many of the job's processes as possible, and returns the first failure.
 pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), Failure> {

@@ -4,13 +4,13 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
+use protocol::api::client::{Client, unexpected};
+use protocol::api::{Gain, MoveRequest, Plan, Reason, Request, Response, Target, WhyReport};
+use protocol::control::MoveReport;
 use tui::escape;
-use wardens::control::MoveReport;
 
 use super::args::{Common, MoveArgs, WhyArgs};
 use super::{connect, move_job, print, print_json, print_status, table};
-use crate::api::client::{Client, unexpected};
-use crate::api::{Gain, MoveRequest, Plan, Reason, Request, Response, Target, WhyReport};
 
 pub(super) async fn migrate(common: &Common, args: &MoveArgs) -> Result<(), Failure> {
     if args.job {
@@ -166,7 +166,7 @@ mod tests {
     use transport::Epoch;
 
     use super::*;
-    use crate::api::NodeVerdict;
+    use protocol::api::NodeVerdict;
 
     #[test]
     fn move_report_is_one_line() {

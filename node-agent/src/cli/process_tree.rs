@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use tui::model::{Process, ProcessRef, View};
+use protocol::view::{Process, ProcessRef, View};
 
 /// A process and its depth in the tree.
 pub(super) struct Row<'a> {
@@ -35,7 +35,7 @@ pub(super) fn rows(view: &View) -> Vec<Row<'_>> {
 
 #[cfg(test)]
 mod tests {
-    use tui::model::{Lineage, ProcessState};
+    use protocol::view::{Lineage, ProcessState};
 
     use super::*;
 

@@ -6,12 +6,12 @@ use std::path::Path;
 use cluster::queue::TaskId;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
+use protocol::api::client::{Client, unexpected};
+use protocol::api::jobs::JobRequest;
+use protocol::api::{Request, Response};
 
 use super::args::{Common, RunArgs};
 use super::output::warn;
-use crate::api::client::{Client, unexpected};
-use crate::api::jobs::JobRequest;
-use crate::api::{Request, Response};
 
 /// Starts a run with this process, and confines it if `--confine` is given.
 ///

@@ -4,16 +4,16 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use machine::exit::Failure;
+use protocol::api::client::{Client, unexpected};
+use protocol::api::{Request, Response};
+use protocol::view::{Confinement, EventKind, LoggedEvent, Node, ProcessState, View, came_home_text};
 use time::{OffsetDateTime, UtcOffset};
 use tui::escape;
-use tui::model::{Confinement, EventKind, LoggedEvent, Node, ProcessState, View, came_home_text};
 
 use super::args::{Common, EventsArgs, PsArgs};
 use super::process_tree::{self, Row};
 use super::table::{self, Align, Column, Table};
 use super::{WATCH_INTERVAL, connect, print, print_json, print_table, repeat, run_verb, use_colour};
-use crate::api::client::{Client, unexpected};
-use crate::api::{Request, Response};
 
 pub(super) fn ps(common: &Common, args: &PsArgs) -> Result<(), Failure> {
     let print_once = || async {

@@ -5,11 +5,13 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
+use protocol::api::client::unexpected;
+use protocol::api::{MoveRequest, Request, Response, Target};
+use protocol::view::ProcessRef;
 use rustix::process::{Pid, kill_process};
 use time::UtcOffset;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{interval, sleep, timeout};
-use tui::model::ProcessRef;
 use tui::terminal::Terminal;
 use tui::{App, Event, Outcome, Request as DashboardCommand, Theme};
 
@@ -18,8 +20,6 @@ use super::flows::FlowMeter;
 use super::movement::format_why_report;
 use super::show::view;
 use super::{block_on, connect};
-use crate::api::client::unexpected;
-use crate::api::{MoveRequest, Request, Response, Target};
 
 pub(super) fn top(common: &Common) -> Result<(), Failure> {
     // The local UTC offset can be read only while the process is single-threaded.

@@ -10,10 +10,12 @@ use std::time::{Duration, SystemTime};
 use cluster::membership::{self, Role};
 use cluster::{State, member};
 use machine::config::{AGENT_PORT, ConfigError, NodeFile, write_json};
+use protocol::api::client::Client;
+use protocol::api::{Request, Response};
+use protocol::view::NodeState;
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
 use transport::identity::{CertificateAuthority, IdentityError, NodeIdentity};
-use tui::model::NodeState;
 
 use super::agents::{self, FirstAgent};
 use super::cleanup;
@@ -22,8 +24,6 @@ use super::paths::{DevPaths, node_name};
 use super::spec::{CommandSpec, Isolation, NodeSpec};
 use super::switch::{Switch, SwitchError};
 use super::uplink::{Uplink, UplinkError};
-use crate::api::client::Client;
-use crate::api::{Request, Response};
 use crate::members::{Member, Members};
 
 /// Nodes `n1`, `n2`... whose agents know each other. Dropping the cluster stops and removes all of them.

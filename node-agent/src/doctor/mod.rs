@@ -5,9 +5,8 @@ use std::fs;
 use std::net::IpAddr;
 
 use machine::config::{Dirs, UdpPortRange};
+use protocol::api::ConnectivityReport;
 use serde::Serialize;
-
-use crate::api::ConnectivityReport;
 
 mod cgroups;
 mod hardware;

@@ -4,9 +4,9 @@ use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
 use machine::config::UdpPortRange;
+use protocol::api::{ConnectivityReport, Reachability};
 
 use super::{Check, Installation, read};
-use crate::api::{ConnectivityReport, Reachability};
 
 pub(super) fn checks(installation: &Installation) -> Vec<Check> {
     let ip = installation.ip.unwrap_or([0, 0, 0, 0].into());

@@ -1,10 +1,10 @@
 //! The inputs and outputs of the `Mover` state machine.
 
 use machine::exit::Failure;
-use wardens::control::{Accept, FromWarden, MoveReport, Offer, ToWarden};
+use protocol::api::Plan;
+use protocol::control::{Accept, FromWarden, MoveReport, Offer, ToWarden};
 
 use super::place::Refusal;
-use crate::api::Plan;
 
 /// A command to migrate a process.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,8 +2,8 @@
 //! compares them with the family's requirements.
 
 use machine::procfs;
+use protocol::control::{Needs, Requirements};
 use transport::Capabilities;
-use wardens::control::{Needs, Requirements};
 
 use super::Refusal;
 

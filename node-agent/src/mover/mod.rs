@@ -14,9 +14,8 @@
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
-use wardens::control::{FromWarden, Offer, ToWarden};
-
-use crate::api::Plan;
+use protocol::api::Plan;
+use protocol::control::{FromWarden, Offer, ToWarden};
 
 mod event;
 pub mod limits;

@@ -1,8 +1,8 @@
 //! Tests of the mover in virtual time, covering every path from command to outcome.
 
 use migration::cpu::CpuFeatures;
+use protocol::control::{Accept, MoveReport, Needs};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
-use wardens::control::{Accept, MoveReport, Needs};
 
 use super::*;
 

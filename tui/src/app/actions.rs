@@ -1,12 +1,13 @@
 //! Executes the actions that keys are bound to.
 
+use protocol::view::{NodeState, Process, ProcessRef, ProcessState};
+
 use crate::app::cursor::Step;
 use crate::app::dialog::{Dialog, DialogOutcome};
 use crate::app::filter::Filter;
 use crate::app::{App, Pane, RATES_HZ};
 use crate::event::{Key, Request};
 use crate::keys::{self, Action};
-use crate::model::{NodeState, Process, ProcessRef, ProcessState};
 
 impl App {
     /// Passes a key to the open dialog, or else runs its action from the key table.

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use protocol::view::ProcessRef;
+
 use crate::event::{Key, Request, Signal};
-use crate::model::ProcessRef;
 
 /// Time after a confirmation opens during which keys are ignored as type-ahead.
 pub(crate) const TYPE_AHEAD: Duration = Duration::from_millis(300);

@@ -1,6 +1,6 @@
 //! The process filter: conditions such as `user=ana at=bravo`, or plain words to search for in the command.
 
-use crate::model::Process;
+use protocol::view::Process;
 
 /// Conditions that a process must all meet to be shown; an empty filter shows every process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -8,12 +8,13 @@ mod sort;
 
 use std::time::Duration;
 
+use protocol::view::{Conversation, Node, Process, ProcessRef, VIEW_VERSION, View};
+
 use crate::app::cursor::Cursor;
 use crate::app::dialog::Dialog;
 use crate::app::filter::Filter;
 use crate::app::sort::Sort;
 use crate::event::{Event, Outcome, Request};
-use crate::model::{Conversation, Node, Process, ProcessRef, VIEW_VERSION, View};
 use crate::theme::Theme;
 
 /// How long a message stays in the status line.

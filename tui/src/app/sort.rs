@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use crate::model::Process;
+use protocol::view::Process;
 
 /// A sort column and a direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

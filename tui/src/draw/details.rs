@@ -1,12 +1,12 @@
 //! Draws the full details of one process or node.
 
+use protocol::view::{LoggedEvent, Node, Process, View};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
 use crate::app::{App, Pane};
 use crate::draw::text::{format_byte_rate, format_bytes, format_count, format_pause, format_time, put, wrap};
 use crate::draw::{Frame, draw_placeholder, events, nodes, processes};
-use crate::model::{LoggedEvent, Node, Process, View};
 
 /// Draws the details pane for the selected process.
 pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App) {

@@ -1,5 +1,6 @@
 //! Draws the dialogs on top of everything else.
 
+use protocol::view::{ProcessRef, View};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Offset, Rect};
 use ratatui::widgets::{Clear, Widget};
@@ -10,7 +11,6 @@ use crate::draw::text::{display_width, format_bytes, put, wrap};
 use crate::draw::{Frame, details, nodes, table::first_row};
 use crate::event::{Request, Signal};
 use crate::keys::BINDINGS;
-use crate::model::{ProcessRef, View};
 
 /// Maximum width of a text dialog, for readability.
 const TEXT_COLUMNS_MAX: u16 = 100;

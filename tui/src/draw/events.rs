@@ -1,12 +1,12 @@
 //! Draws the events pane: newest event first, each with a marker for its level.
 
+use protocol::view::EventLevel;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
 use crate::app::{App, Pane};
 use crate::draw::text::{format_time, put, wrap};
 use crate::draw::{Frame, draw_placeholder};
-use crate::model::EventLevel;
 
 /// Columns before an event's text: space, time, space, level marker, space.
 const INDENT: u16 = 12;

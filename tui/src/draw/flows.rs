@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use protocol::view::{Conversation, Flow, View};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
@@ -11,7 +12,6 @@ use crate::draw::layout::split_top;
 use crate::draw::table::{Cell, Column, table};
 use crate::draw::text::{format_byte_rate, format_count, put, put_right};
 use crate::draw::{Frame, draw_placeholder};
-use crate::model::{Conversation, Flow, View};
 
 /// Widths of the matrix's sender column and of each receiver column.
 const FROM_COLUMN_WIDTH: u16 = 9;

@@ -1,5 +1,6 @@
 //! Draws the lines outside the panes: the cluster summary at the top, key hints and status at the bottom.
 
+use protocol::view::{NodeState, ProcessState, View};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
@@ -7,7 +8,6 @@ use crate::app::App;
 use crate::draw::text::{format_time, put, put_right};
 use crate::draw::{details, layout::split_left};
 use crate::keys::BINDINGS;
-use crate::model::{NodeState, ProcessState, View};
 
 /// Draws the one-line cluster summary or, if the agent is unreachable, the reason.
 pub(super) fn header(buffer: &mut Buffer, area: Rect, app: &App) {

@@ -1,12 +1,12 @@
 //! Draws each node's CPU load over the last few minutes as a horizontal graph.
 
+use protocol::view::Node;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
 use crate::app::App;
 use crate::draw::text::{block_char, format_age, put};
 use crate::draw::{Frame, draw_placeholder};
-use crate::model::Node;
 
 /// Width of the node name column, including a space on each side.
 const NAME_COLUMN_WIDTH: u16 = 11;

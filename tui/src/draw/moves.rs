@@ -1,12 +1,12 @@
 //! Draws the migrations in progress, each with a progress bar.
 
+use protocol::view::{MoveInProgress, View};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
 use crate::app::App;
 use crate::draw::text::{format_age, format_byte_rate, format_bytes, put, wrap};
 use crate::draw::{Frame, draw_placeholder};
-use crate::model::{MoveInProgress, View};
 
 /// Width of a progress bar, in columns.
 const BAR_WIDTH: usize = 16;

@@ -1,5 +1,6 @@
 //! Draws the nodes pane.
 
+use protocol::view::{Node, NodeState, View};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
@@ -7,7 +8,6 @@ use crate::app::{App, Pane};
 use crate::draw::table::{Cell, Column, table};
 use crate::draw::text::{bar, format_age, format_bytes, sparkline};
 use crate::draw::{Frame, draw_placeholder};
-use crate::model::{Node, NodeState, View};
 
 /// Width of a usage bar in a wide pane and in a narrow one.
 const BAR_WIDE: usize = 14;

@@ -1,5 +1,6 @@
 //! Draws the processes pane.
 
+use protocol::view::{Process, ProcessState, View};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
@@ -7,7 +8,6 @@ use crate::app::{App, Pane};
 use crate::draw::table::{Cell, Column, table};
 use crate::draw::text::{format_byte_rate, format_bytes, format_count, format_pause};
 use crate::draw::{Frame, draw_placeholder};
-use crate::model::{Process, ProcessState, View};
 
 const COLUMNS: &[Column] = &[
     Column::up_to("PID", 7, 0).align_right(),

@@ -1,12 +1,12 @@
 //! A sample view that covers every state, and helpers to render it.
 #![allow(dead_code, reason = "each test file uses only some of these helpers")]
 
-use ratatui::buffer::Buffer;
-use ratatui::layout::Rect;
-use tui::model::{
+use protocol::view::{
     EventLevel, Flow, FlowKind, LoggedEvent, MoveInProgress, Node, NodeState, Process, ProcessRef,
     ProcessState, View,
 };
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
 use tui::{App, Event, Theme, draw, update};
 
 /// 2026-03-01 12:04:31 UTC.

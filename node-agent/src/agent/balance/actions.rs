@@ -3,17 +3,17 @@
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
 use policy::balance::NodeNumber;
+use protocol::api::{MoveRequest, Target};
+use protocol::balance::{CapacityRequest, RebalanceRequest};
+use protocol::control::MoveReport;
+use protocol::peer::{PeerRequest, PeerResponse};
+use protocol::view::EventLevel;
 use transport::{NodeId, ProcessId};
-use tui::model::EventLevel;
-use wardens::control::MoveReport;
 
-use super::messages::{CapacityRequest, RebalanceRequest};
 use super::{Action, Balancer, BalancerMessage, Context};
 use crate::agent::access::Caller;
 use crate::agent::log::EventSubject;
-use crate::agent::protocol::{PeerRequest, PeerResponse};
 use crate::agent::{Agent, Event, peers};
-use crate::api::{MoveRequest, Target};
 
 impl Agent {
     /// Calls `operation` with the balancer and a view of the agent's current state, then executes the queued actions.

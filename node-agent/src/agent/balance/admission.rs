@@ -2,7 +2,7 @@
 
 use machine::exit::{ExitCode, Failure};
 use policy::balance::AdmissionState;
-use tui::model::Closed;
+use protocol::view::Closed;
 
 use super::{Balancer, Context};
 

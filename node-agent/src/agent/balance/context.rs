@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
 use policy::balance::NodeNumber;
+use protocol::peer::NodeSample;
 use transport::{NodeId, ProcessId};
 
 use crate::agent::jobs::Jobs;
 use crate::agent::moves::Moves;
 use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
-use crate::agent::protocol::NodeSample;
 use crate::members::Member;
 
 /// References to the current state of the agent's other components.

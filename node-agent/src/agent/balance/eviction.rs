@@ -10,9 +10,9 @@ use policy::balance::decision::Estimate;
 use policy::balance::evict::{self, Evictee, Eviction};
 use policy::balance::{Cause, NodeLoad, NodeNumber};
 use policy::gossip::LoadEntry;
+use protocol::balance::{FamilyUsage, RebalanceRequest};
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 
-use super::messages::{FamilyUsage, RebalanceRequest};
 use super::{Balancer, Context};
 use crate::agent::programs::families::Families;
 

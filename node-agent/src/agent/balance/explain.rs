@@ -3,11 +3,11 @@
 use cluster::membership::node_number;
 use policy::balance::placement::{self, Program};
 use policy::balance::{Affinity, NodeLoad, NodeNumber, migration};
+use protocol::api::Gain;
+use protocol::balance::FamilyUsage;
 use transport::ProcessId;
 
-use super::messages::FamilyUsage;
 use super::{Balancer, Context};
-use crate::api::Gain;
 
 impl Balancer {
     /// Returns the estimated benefit of migrating a process of this home to each other node, based on the loads known

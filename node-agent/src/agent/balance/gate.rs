@@ -6,7 +6,7 @@ use std::time::Duration;
 use machine::config::Dirs;
 use policy::balance::AdmissionState;
 use policy::balance::owner::{self, OwnerActivity, OwnerDetector};
-use tui::model::Closed;
+use protocol::view::Closed;
 
 use super::BalancingOptions;
 use super::flag::PersistentFlag;

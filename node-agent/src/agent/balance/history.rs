@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use machine::config::{read_json, write_json};
 use policy::balance::profile::{Profiles, Run};
-
-use super::messages::FamilyUsage;
+use protocol::balance::FamilyUsage;
 
 /// Program profiles and the file in which they are saved.
 #[derive(Debug)]

@@ -9,12 +9,12 @@ use policy::balance::reservations::Refusal;
 use policy::balance::search::{TargetQuery, TargetSearch};
 use policy::balance::{Cause, NodeNumber};
 use policy::gossip::{self, LoadEntry};
+use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
+use protocol::peer::PeerResponse;
 use tokio::sync::oneshot;
 use transport::{NodeId, ProcessId};
 
-use super::messages::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 use super::{Action, Balancer, Context};
-use crate::agent::protocol::PeerResponse;
 
 /// A rebalance request whose candidate targets are being asked for capacity.
 #[derive(Debug)]

@@ -5,8 +5,8 @@ use machine::procfs;
 use policy::balance::placement;
 use policy::balance::{Cause, NodeLoad};
 use policy::gossip::LoadEntry;
+use protocol::balance::{FamilyUsage, RebalanceRequest};
 
-use super::messages::{FamilyUsage, RebalanceRequest};
 use super::{Balancer, Context};
 use crate::agent::access::check_not_homing;
 

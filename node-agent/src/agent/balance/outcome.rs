@@ -6,8 +6,8 @@ use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
 use policy::balance::NodeNumber;
 use policy::balance::migration_history::MigrationHistory;
+use protocol::control::MoveReport;
 use transport::ProcessId;
-use wardens::control::MoveReport;
 
 use super::{Balancer, Context, mib};
 use crate::agent::moves::failure_line;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use policy::balance::memory_relief::MemoryPressure;
 use policy::balance::{NodeLoad, NodeNumber};
+use protocol::peer::NodeSample;
 
 use super::pressure::PressureGauge;
 use super::{BalancingOptions, capacity, mib};
-use crate::agent::protocol::NodeSample;
 
 /// The latest measurement of this node's load and capacity.
 #[derive(Debug)]

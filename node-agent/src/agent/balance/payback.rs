@@ -1,8 +1,8 @@
 //! Keeps a process at home if it would not run long enough to repay the cost of its migration.
 
 use policy::balance::payback::{self, Candidate};
+use protocol::balance::FamilyUsage;
 
-use super::messages::FamilyUsage;
 use super::{Balancer, Context};
 
 impl Balancer {

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use policy::balance::migration_history::MigrationHistory;
+use protocol::balance::FamilyUsage;
 use transport::ProcessId;
 
-use super::messages::FamilyUsage;
 use super::target::reservation_key;
 use super::{Arrival, Balancer, Context, TrackedFamily, history};
 

@@ -7,10 +7,10 @@ use policy::balance::migration::{self, Process, RankContext};
 use policy::balance::{Cause, NodeLoad, NodeNumber};
 use policy::balance::{memory_relief, payback};
 use policy::gossip::LoadEntry;
+use protocol::balance::{FamilyUsage, RebalanceRequest};
 use transport::ProcessId;
 
 use super::distance::Distances;
-use super::messages::{FamilyUsage, RebalanceRequest};
 use super::meter::Measurement;
 use super::{Action, Balancer, Context};
 

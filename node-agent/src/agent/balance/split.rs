@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cluster::membership::node_number;
 use policy::balance::{Cause, NodeLoad};
-use wardens::control::WardenStatus;
+use protocol::control::WardenStatus;
 
 use super::{Action, Balancer, Context, mib};
 

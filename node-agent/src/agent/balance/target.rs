@@ -8,9 +8,9 @@ use policy::balance::migration_history::MigrationHistory;
 use policy::balance::placement;
 use policy::balance::reservations::{Refusal, ReservationKey, ReservationRequest};
 use policy::balance::{Cause, memory_relief, migration};
+use protocol::balance::{CapacityReply, CapacityRequest};
 use transport::{NodeId, ProcessId};
 
-use super::messages::{CapacityReply, CapacityRequest};
 use super::meter::Measurement;
 use super::{Arrival, Balancer, Context};
 

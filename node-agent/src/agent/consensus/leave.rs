@@ -2,7 +2,7 @@
 
 use cluster::State;
 use machine::exit::{ExitCode, Failure};
-use tui::model::Process;
+use protocol::view::Process;
 
 use crate::agent::credentials::admission::Admitter;
 use crate::agent::node::Node;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use cluster::{Command, Handle, Participant, ProposeError, State, membership};
+use protocol::view::EventLevel;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use tui::model::EventLevel;
 
 use super::Event;
 use super::log::Notice;

@@ -6,10 +6,10 @@ use cluster::drain::{self, Drain};
 use cluster::membership::{self, Role, raft_id};
 use cluster::{Command, Handle, Participant, ProposalId, ProposeError, Refused};
 use machine::exit::{ExitCode, Failure};
+use protocol::api::{RaftReport, Response};
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 
-use crate::api::{RaftReport, Response};
 use crate::members::Member;
 use machine::clock::unix_ms;
 

@@ -8,6 +8,7 @@ use cluster::membership::{self, Membership, Role, Rotation, RotationStep, Token}
 use cluster::{Command, Handle, ProposeError, Refused, State};
 use machine::config::{self, Dirs};
 use machine::exit::{ExitCode, Failure, error_chain};
+use protocol::api::{Response, TokenInfo};
 use tokio::sync::mpsc;
 use transport::NodeId;
 use transport::endpoint::AgentEndpoint;
@@ -21,7 +22,6 @@ use crate::agent::consensus::{proposal_failure, token_role};
 use crate::agent::credentials::ca::Signer;
 use crate::agent::credentials::error::SigningError;
 use crate::agent::credentials::join_info::JoinInfo;
-use crate::api::{Response, TokenInfo};
 use crate::members::Member;
 
 /// Issues join tokens and certificates, and decides which nodes may join.

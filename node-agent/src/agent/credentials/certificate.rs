@@ -7,18 +7,18 @@ use std::time::{Duration, Instant, SystemTime};
 use cluster::State;
 use cluster::membership::RotationStep;
 use machine::exit::error_chain;
+use protocol::peer::{PeerRequest, PeerResponse};
+use protocol::view::EventLevel;
 use transport::NodeId;
 use transport::endpoint::{AgentEndpoint, Connection};
 use transport::identity::NodeIdentity;
 use transport::join::{self, JoinError, JoinGrant};
-use tui::model::EventLevel;
 
 use super::Credentials;
 use super::error::RenewalError;
 use crate::agent::Event;
 use crate::agent::log::Notice;
 use crate::agent::peers::{self, Peers};
-use crate::agent::protocol::{PeerRequest, PeerResponse};
 
 /// The node's current certificate and the state of its renewal.
 #[derive(Debug)]

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant, SystemTime};
 use cluster::membership::{self, Rotation, RotationStep};
 use cluster::{Command, Handle, State};
 use machine::exit::error_chain;
+use protocol::api::{CaReport, Response, RotationReport};
 use transport::endpoint::{CODE_DONE, Connection};
 
 use super::Credentials;
 use crate::agent::peers::Peers;
-use crate::api::{CaReport, Response, RotationReport};
 
 impl Credentials {
     /// Performs the current step of the committed rotation, or confirms that it is done. Call this repeatedly until the

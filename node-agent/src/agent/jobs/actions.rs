@@ -1,13 +1,13 @@
 //! Connects the job manager to the rest of the agent.
 
 use cluster::queue::TaskId;
-use tui::model::EventLevel;
+use protocol::peer::NodeSample;
+use protocol::view::EventLevel;
 
 use super::{Context, Jobs, ReconcileResult};
 use crate::agent::Agent;
 use crate::agent::log::EventSubject;
 use crate::agent::programs::runs::Attempt;
-use crate::agent::protocol::NodeSample;
 
 impl Agent {
     /// Calls `operation` with the job manager and a view of the agent's current state.

@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 
 use cluster::State as ClusterState;
 use cluster::queue::Job;
-use tui::model::NodeState;
+use protocol::peer::NodeSample;
+use protocol::view::NodeState;
 
 use super::{Context, Jobs};
-use crate::agent::protocol::NodeSample;
 use jobs::capacity::{self, NodeCapacity, NodeResources, ProgramKey};
 use machine::clock::unix_ms;
 

@@ -6,11 +6,11 @@ use cluster::{
     Reply as ClusterReply,
 };
 use machine::exit::{ExitCode, Failure, error_chain};
+use protocol::api::jobs::NewJob;
 
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
 use crate::agent::accounting::MANAGES_TREES;
-use crate::api::jobs::NewJob;
 use jobs::share::PendingSubmissions;
 use jobs::{capacity, launch};
 use machine::clock::unix_ms;

@@ -10,6 +10,8 @@ use jobs::record::{Record, StartedProcess};
 use jobs::{propose, reconcile, tree};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
+use protocol::api::jobs::JobResponse;
+use protocol::peer::{PeerRequest, PeerResponse};
 use transport::NodeId;
 use transport::endpoint::Connection;
 
@@ -18,8 +20,6 @@ use super::requests::respond;
 use super::{Context, Jobs, intake, peers};
 use crate::agent::Reply;
 use crate::agent::accounting::MANAGES_TREES;
-use crate::agent::protocol::{PeerRequest, PeerResponse};
-use crate::api::jobs::JobResponse;
 
 impl Jobs {
     /// Cancels a job or one task on behalf of user `uid`, whose permission has been checked.

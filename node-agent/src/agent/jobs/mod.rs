@@ -27,11 +27,11 @@ use jobs::record::{Record, StartedProcess};
 use jobs::share::PendingSubmissions;
 use jobs::step::{AttemptAction, DesiredState, next_action};
 use machine::{cgroup, losses};
+use protocol::peer::NodeSample;
 use tokio::sync::{Mutex, mpsc, watch};
 
 use super::peers::{self, Peers};
 use super::programs::Programs;
-use super::protocol::NodeSample;
 use super::{Event, Options};
 use crate::members::Member;
 

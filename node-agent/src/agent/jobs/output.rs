@@ -4,6 +4,8 @@ use std::time::Instant;
 
 use cluster::queue::{Job, State, TaskId};
 use machine::exit::{ExitCode, Failure};
+use protocol::api::jobs::{JobResponse, Output};
+use protocol::peer::{PeerError, PeerRequest, PeerResponse};
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 use transport::NodeId;
@@ -13,8 +15,6 @@ use super::requests::respond;
 use super::{Context, Jobs, Record, peers};
 use crate::agent::Reply;
 use crate::agent::access::Caller;
-use crate::agent::protocol::{PeerError, PeerRequest, PeerResponse};
-use crate::api::jobs::{JobResponse, Output};
 use jobs::output::{self, OutputChunk, Stream};
 use jobs::signal;
 

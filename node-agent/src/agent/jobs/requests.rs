@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use cluster::queue::{Command, Job, TaskId};
 use machine::exit::{ExitCode, Failure};
+use protocol::api::jobs::{JobRequest, JobResponse};
+use protocol::api::{Request, Response};
 
 use super::freshness::Freshness;
 use super::output::OutputPosition;
@@ -12,8 +14,6 @@ use crate::agent::access::Caller;
 use crate::agent::moves::send_response;
 use crate::agent::permissions::Action;
 use crate::agent::{Event, Reply};
-use crate::api::jobs::{JobRequest, JobResponse};
-use crate::api::{Request, Response};
 use jobs::propose;
 
 impl Jobs {

@@ -8,13 +8,13 @@ use cluster::queue::{AttemptEnd, Job, ProgramSpec, State, Task, TaskId};
 use machine::accounts::user_name;
 use machine::exit::Failure;
 use machine::units::format_mib;
+use protocol::api::jobs::{JobResponse, JobRow, ROWS_MAX};
+use protocol::peer::TaskUsage;
 use transport::NodeId;
 
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
 use crate::agent::permissions::Action;
-use crate::agent::protocol::TaskUsage;
-use crate::api::jobs::{JobResponse, JobRow, ROWS_MAX};
 use crate::view;
 use jobs::capacity::{self, NodeCapacity};
 

@@ -8,6 +8,7 @@ use cluster::membership::node_number;
 use machine::mark::RunMark;
 use machine::procfs;
 use policy::balance::NodeNumber;
+use protocol::peer::TaskUsage;
 use transport::NodeId;
 
 use super::{Context, Jobs};
@@ -15,7 +16,6 @@ use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
 use crate::agent::programs::managed::Reading;
 use crate::agent::programs::runs::Attempt;
-use crate::agent::protocol::TaskUsage;
 
 /// Resource usage of this home's tasks, as of the last update.
 #[derive(Debug, Default)]

@@ -2,13 +2,13 @@
 
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::Process;
+use protocol::api::{MoveRequest, Reason, Target};
 
 use super::Moves;
 use crate::agent::access;
 use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
 use crate::agent::supervisor::NoUdpPorts;
-use crate::api::{MoveRequest, Reason, Target};
 use crate::mover::MoveCommand;
 
 impl Moves {

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
-use tui::model::{EventKind, EventLevel};
-use wardens::control::{FromWarden, MoveReport, Offer};
+use protocol::api::{MoveRequest, Response};
+use protocol::control::{FromWarden, MoveReport, Offer};
+use protocol::peer::{PeerRequest, PeerResponse};
+use protocol::view::{EventKind, EventLevel};
 
 use super::{ActiveMove, MoveOrigin, failure_line, limits, send_response};
 use crate::agent::access::Caller;
 use crate::agent::log::EventSubject;
 use crate::agent::programs::warden_events::fetch_first_status;
-use crate::agent::protocol::{PeerRequest, PeerResponse};
 use crate::agent::warden_tasks::relay_home_warden;
 use crate::agent::{Agent, Event, Reply, peers};
-use crate::api::{MoveRequest, Response};
 use crate::mover::{self, Action, MoveCommand, Outcome, Refusal};
 
 impl Agent {

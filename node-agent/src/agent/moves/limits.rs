@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use protocol::control::{Needs, Requirements};
 use transport::NodeId;
 use transport::endpoint::Connection;
-use wardens::control::{Needs, Requirements};
 
 use crate::agent::peers::{Peers, capabilities};
 use crate::agent::supervisor;

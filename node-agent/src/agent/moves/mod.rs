@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use machine::exit::Failure;
+use protocol::api::Response;
+use protocol::control::{FromWarden, ToWarden};
+use protocol::view::{MoveInProgress, ProcessRef};
 use tokio::sync::mpsc;
-use tui::model::{MoveInProgress, ProcessRef};
-use wardens::control::{FromWarden, ToWarden};
 
 use super::Reply;
-use crate::api::Response;
 use crate::mover::{self, Action, MoveCommand, Mover};
 use machine::clock::unix_ms;
 

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use machine::address::{self, is_local};
 use machine::config::{NodeFile, write_json};
+use protocol::view::EventLevel;
 use tokio::net::UnixListener;
 use tokio::time::sleep;
 use transport::endpoint::{AgentEndpoint, EndpointError};
-use tui::model::EventLevel;
 
 use super::Node;
 use crate::agent::log::Notice;

@@ -8,16 +8,16 @@ use std::time::Duration;
 use cluster::Participant;
 use machine::address::is_local;
 use machine::exit::{ExitCode, Failure};
+use protocol::peer::{Hello, Machine, PeerRequest, PeerResponse};
+use protocol::view::EventLevel;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use transport::NodeId;
 use transport::endpoint::{AgentEndpoint, Connection};
-use tui::model::EventLevel;
 
 use super::Node;
 use crate::agent::log::Notice;
 use crate::agent::peers::newcomers::CLOSE_COPY_PREFIX;
-use crate::agent::protocol::{Hello, Machine, PeerRequest, PeerResponse};
 use crate::agent::{AgentError, Event, peers};
 
 /// Whether peers report that this node is running on another machine, and at which address.

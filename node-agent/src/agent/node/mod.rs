@@ -1,9 +1,9 @@
 //! This node's identity and addresses.
 
 use machine::config::Dirs;
+use protocol::peer::Machine;
 
 use crate::agent::identity::MachineIdentity;
-use crate::agent::protocol::Machine;
 use crate::members::Member;
 use addresses::AddressState;
 use cloned::CloneSuspicion;

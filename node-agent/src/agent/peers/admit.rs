@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
+use protocol::view::{EventKind, EventLevel};
 use transport::NodeId;
 use transport::endpoint::{CODE_DONE, Closed, Connection, Peer};
-use tui::model::{EventKind, EventLevel};
 
 use super::newcomers::{IdentityCheck, Newcomer};
 use super::{CLOSE_DUPLICATE, CLOSE_REMOVED, DialError};

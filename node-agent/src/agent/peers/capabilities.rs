@@ -1,11 +1,11 @@
 //! The capabilities that nodes advertise to each other. A node whose version lacks this request resets the stream and
 //! is treated as having no capabilities.
 
+use protocol::peer::{PeerRequest, PeerResponse};
 use transport::endpoint::Connection;
 use transport::{Capabilities, NodeId};
 
 use crate::agent::peers::{self, Peers};
-use crate::agent::protocol::{PeerRequest, PeerResponse};
 
 /// Requests a node's capabilities. Returns an empty set if it does not reply.
 pub(in crate::agent) async fn fetch(connection: &Connection) -> Capabilities {

@@ -4,10 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use cluster::MEMBERS_MAX;
 use cluster::membership::{Membership, Role, node_number};
+use protocol::peer::{Hello, PeerRequest, PeerResponse};
+use protocol::view::{EventKind, EventLevel};
 use tokio::sync::oneshot;
 use transport::endpoint::{CODE_DONE, Connection};
 use transport::{Capabilities, NodeId};
-use tui::model::{EventKind, EventLevel};
 
 use super::probe::SUPPORTS_ECHO;
 use super::{CLOSE_REMOVED, DialError, Peer, capabilities, send_request};
@@ -17,7 +18,6 @@ use crate::agent::identity::MachineIdentity;
 use crate::agent::jobs::Jobs;
 use crate::agent::log::EventSubject;
 use crate::agent::ports::HAS_PORTS;
-use crate::agent::protocol::{Hello, PeerRequest, PeerResponse};
 use crate::agent::report::bounds::report_request;
 use crate::agent::{Agent, Event};
 use crate::members::Member;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use cluster::membership::node_number;
 use cluster::swim::{Action, Datagram, Event, Liveness};
 use policy::balance::NodeNumber;
+use protocol::view::NodeState;
 use transport::NodeId;
-use tui::model::NodeState;
 
 use super::{Peer, Peers};
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::swim::Swim;
+use protocol::peer::Machine;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use transport::endpoint::{AgentEndpoint, CODE_DONE, Closed, Connection};
 use transport::{Capabilities, NodeId, join};
 
 use super::Event;
-use super::protocol::Machine;
 use crate::members::{Member, Members};
 use crate::mover::Refusal;
 

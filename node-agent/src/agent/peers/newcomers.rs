@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::Participant;
+use protocol::peer::{Hello, PeerRequest, PeerResponse};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use transport::endpoint::{AgentEndpoint, CODE_DONE, Connection};
@@ -15,7 +16,6 @@ use super::datagrams::receive_datagrams;
 use super::{Peers, capabilities, send_request, serve};
 use crate::agent::Event;
 use crate::agent::identity::{MachineIdentity, supersedes};
-use crate::agent::protocol::{Hello, PeerRequest, PeerResponse};
 
 /// A connection whose peer has a member's certificate but has not been admitted as that member yet.
 #[derive(Debug)]

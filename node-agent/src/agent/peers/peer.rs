@@ -4,11 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use protocol::peer::{Accounting, Machine, Report};
 use transport::Capabilities;
 use transport::endpoint::Connection;
 
 use super::dialling::DialError;
-use crate::agent::protocol::{Accounting, Machine, Report};
 
 /// This node's state for one other node.
 #[derive(Debug)]
@@ -109,7 +109,7 @@ impl Peer {
 
 /// Appends a load sample to `history`, dropping the oldest one if it is full.
 pub(in crate::agent) fn push_load_sample(history: &mut Vec<f32>, cpu_percent: f32) {
-    if history.len() >= tui::model::HISTORY_MAX {
+    if history.len() >= protocol::view::HISTORY_MAX {
         history.remove(0);
     }
     history.push(cpu_percent);

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use machine::config::UdpPortRange;
 use policy::balance::Random;
+use protocol::api::{ConnectivityReport, Reachability, Reason, Response};
+use protocol::peer::{Echo, PeerRequest, PeerResponse};
 use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -14,9 +16,7 @@ use transport::NodeId;
 use transport::endpoint::Connection;
 
 use super::{Peers, send_request};
-use crate::agent::protocol::{Echo, PeerRequest, PeerResponse};
 use crate::agent::supervisor::WardenSupervisor;
-use crate::api::{ConnectivityReport, Reachability, Reason, Response};
 use machine::clock::unix_ms;
 
 impl Peers {

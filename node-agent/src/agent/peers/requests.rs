@@ -7,16 +7,16 @@ use machine::clock::unix_ms;
 use machine::exit::error_chain;
 use machine::procfs;
 use migration::arrive::cgroups;
+use protocol::api::Reason;
+use protocol::control::Offer;
+use protocol::peer::{BodySample, PeerRequest, PeerResponse};
 use tokio::sync::oneshot;
 use transport::NodeId;
-use wardens::control::Offer;
 
 use crate::agent::Agent;
 use crate::agent::jobs::OutputPosition;
-use crate::agent::protocol::{BodySample, PeerRequest, PeerResponse};
 use crate::agent::report::bounds::bounded_report;
 use crate::agent::warden_tasks::{start_guest_warden, wardens_ip};
-use crate::api::Reason;
 use crate::mover::Refusal;
 use crate::mover::place::{Capacity, check};
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use cluster::Participant;
 use machine::exit::error_chain;
 use protocol::exchange::{self, Encoding};
+use protocol::peer::{PeerRequest, PeerResponse};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 use transport::NodeId;
@@ -15,7 +16,6 @@ use transport::frame::FrameError;
 use transport::text::Text;
 
 use crate::agent::Event;
-use crate::agent::protocol::{PeerRequest, PeerResponse};
 use crate::mover::Refusal;
 
 /// Sends a request to another agent and returns its response.

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use machine::mark::RunMark;
 use machine::procfs::{self, ProcessMemory};
+use protocol::control::CpuTime;
+use protocol::peer::GuestUsage;
 use transport::{NodeId, ProcessId};
-use wardens::control::CpuTime;
 
 use super::Programs;
 use super::families::Families;
 use crate::agent::background::BackgroundMeasurement;
-use crate::agent::protocol::GuestUsage;
 
 /// Measures the resource usage of the guest families on this node.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use machine::accounts::home_directory;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use machine::procfs::Process;
-use tui::model::{Confinement, View};
+use protocol::view::{Confinement, View};
 use wardens::confined;
 
 use super::Programs;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use machine::procfs::Process;
+use protocol::control::{ProcessStatus, WardenRole, WardenStatus};
 use transport::ProcessId;
-use wardens::control::{ProcessStatus, WardenRole, WardenStatus};
 
 /// Families, keyed by the path of their warden's socket.
 #[derive(Debug, Default)]

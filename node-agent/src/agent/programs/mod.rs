@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::Process;
+use protocol::control::{MoveReport, ProcessStatus, WardenRole, WardenStatus};
 use transport::{KeyHash, ProcessId};
-use wardens::control::{MoveReport, ProcessStatus, WardenRole, WardenStatus};
 
 use crate::agent::access::{self, Caller};
 use crate::agent::peers::Peers;

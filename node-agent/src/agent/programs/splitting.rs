@@ -1,7 +1,7 @@
 //! Keeps each home warden informed of whether its family may split.
 
+use protocol::control::ToWarden;
 use transport::ProcessId;
-use wardens::control::ToWarden;
 
 use crate::agent::Agent;
 use crate::agent::supervisor::{self, WardenError};

@@ -11,14 +11,14 @@ use machine::config::HOME_UNREACHABLE_FILE;
 use machine::exit::JOB_LOST_STATUS;
 use machine::procfs;
 use machine::sys::{pidfd, readiness};
+use protocol::control::{Homecoming, ToWarden, WardenRole, WardenStatus};
+use protocol::peer::PeerRequest;
+use protocol::view::{EventKind, EventLevel, came_home_text};
 use tokio::sync::mpsc;
 use transport::{KeyHash, NodeId, ProcessId};
-use tui::model::{EventKind, EventLevel, came_home_text};
-use wardens::control::{Homecoming, ToWarden, WardenRole, WardenStatus};
 
 use crate::agent::log::EventSubject;
 use crate::agent::peers;
-use crate::agent::protocol::PeerRequest;
 use crate::agent::supervisor::{self, WardenError};
 use crate::agent::{Agent, Event};
 

@@ -2,11 +2,11 @@
 //! programs, guest processes and users there are and however long their names are.
 
 use protocol::exchange::Message;
+use protocol::peer::{Accounting, PeerRequest, Report};
+use protocol::view::{EventKind, Flow, LoggedEvent, MoveInProgress, Process, ProcessRef};
 use transport::text::{Text, truncate};
-use tui::model::{EventKind, Flow, LoggedEvent, MoveInProgress, Process, ProcessRef};
 
 use crate::agent::log::OWN_EVENTS_MAX;
-use crate::agent::protocol::{Accounting, PeerRequest, Report};
 use crate::view::PROCESSES_MAX;
 
 /// Returns the request that sends a report. If a report is near several limits at once, it loses rows until it fits.
@@ -110,12 +110,12 @@ const ROWS_THAT_FIT: usize = 100;
 mod tests {
     use cluster::queue::TaskId;
     use policy::balance::NodeNumber;
+    use protocol::peer::{BodySample, GuestUsage, NodeSample, TaskUsage};
+    use protocol::view::{EventLevel, FlowKind, Lineage, ProcessState};
     use transport::wire::extensible;
     use transport::{NodeId, ProcessId, wire};
-    use tui::model::{EventLevel, FlowKind, Lineage, ProcessState};
 
     use super::*;
-    use crate::agent::protocol::{BodySample, GuestUsage, NodeSample, TaskUsage};
 
     /// A report that peers could not decode would cost the node its connections.
     #[test]

@@ -5,14 +5,14 @@ use std::time::Instant;
 
 use machine::accounts::user_name;
 use machine::procfs;
-use tui::model::{Closed, Flow, FlowKind, LoggedEvent, Process, ProcessState};
-use wardens::control::{ProcessStatus, WardenStatus};
+use protocol::control::{ProcessStatus, WardenStatus};
+use protocol::peer::{BodySample, NodeSample, Report};
+use protocol::view::{Closed, Flow, FlowKind, LoggedEvent, Process, ProcessState};
 
 use super::moves::Moves;
 use super::permissions::{Action, CallerRole};
 use super::programs::Programs;
 use super::programs::families::Family;
-use super::protocol::{BodySample, NodeSample, Report};
 use crate::view;
 use sample::Sampler;
 

@@ -4,9 +4,8 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use machine::procfs::{self, TICKS_PER_S};
+use protocol::peer::NodeSample;
 use sysinfo::{MemoryRefreshKind, System};
-
-use crate::agent::protocol::NodeSample;
 
 /// Keeps the previous samples, since CPU usage is computed from the difference between two.
 #[derive(Debug)]

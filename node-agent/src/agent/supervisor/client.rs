@@ -5,13 +5,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use machine::exit::error_chain;
+use protocol::control::{FromWarden, Requirements, ToWarden, WardenStatus};
 use protocol::exchange;
 use thiserror::Error;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::{Instant, timeout_at};
 use transport::frame::{FrameError, Reader, Writer};
-use wardens::control::{FromWarden, Requirements, ToWarden, WardenStatus};
 
 /// A connection to a warden.
 #[derive(Debug)]

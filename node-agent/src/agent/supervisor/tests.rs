@@ -3,8 +3,8 @@
 use std::os::unix::fs::PermissionsExt;
 
 use migration::cpu::CpuFeatures;
+use protocol::control::Needs;
 use transport::{Epoch, KeyHash};
-use wardens::control::Needs;
 
 use super::*;
 

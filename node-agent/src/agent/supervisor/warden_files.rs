@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use machine::config::{CAME_HOME_FILE, CPU_TIME_FILE, KNOWN_LOST_FILE, LOST_FILE};
 use machine::procfs;
+use protocol::control::{CpuTime, Homecoming};
 use transport::wire;
-use wardens::control::{CpuTime, Homecoming};
 
 use super::WardenSupervisor;
 

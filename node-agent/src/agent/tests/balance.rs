@@ -4,9 +4,9 @@ use cluster::membership::node_number;
 use policy::balance::reservations::Refusal;
 use policy::balance::{Cause, NodeLoad, NodeNumber, Tunables, UniformDistance, placement};
 use policy::gossip::LoadEntry;
+use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 
 use super::*;
-use crate::agent::balance::messages::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 
 const BRAVO: NodeId = NodeId([2; 32]);
 

@@ -5,18 +5,18 @@ use std::net::{SocketAddr, UdpSocket};
 use cluster::membership::{Node, Role};
 use cluster::{State, member};
 use machine::config::write_json;
+use protocol::api::client::Client;
+use protocol::peer::{Hello, Machine, NodeSample, Report};
+use protocol::view::LoggedEvent;
 use tokio::task::JoinHandle;
 use transport::channel::Channel;
 use transport::endpoint::Connection;
 use transport::identity::{CaPin, TokenStore};
 use transport::join::join;
 use transport::wire::STRING_BYTES_MAX;
-use tui::model::LoggedEvent;
 
 use super::super::peers::send_request;
-use super::super::protocol::{Hello, Machine, NodeSample, Report};
 use super::*;
-use crate::api::client::Client;
 
 /// A running agent (alpha) and the endpoint of a malicious member (mallory) that the test controls.
 struct Fixture {

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
+use protocol::api::jobs::{JobRequest, JobResponse, JobRow, Output};
 use tokio::time::sleep;
 use tui::escape;
 
 use super::args::LogsArgs;
 use super::{RetryingClient, describe_job, unexpected};
-use crate::api::jobs::{JobRequest, JobResponse, JobRow, Output};
 use crate::cli::args::Common;
 use crate::cli::output::{print_status, warn};
 use jobs::output::Stream;

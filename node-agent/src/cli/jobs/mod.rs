@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
+use protocol::api::client::Client;
+use protocol::api::jobs::{JobRequest, JobResponse, JobRow};
+use protocol::api::{Request, Response};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
@@ -11,9 +14,6 @@ use super::output::warn;
 use super::{
     WATCH_INTERVAL, connect, print_json, print_status, print_table, repeat, run_verb as run, use_colour,
 };
-use crate::api::client::Client;
-use crate::api::jobs::{JobRequest, JobResponse, JobRow};
-use crate::api::{Request, Response};
 use args::{AttachArgs, JobListArgs, JobsArgs, KillArgs, WaitArgs};
 use render::render_jobs;
 
@@ -246,12 +246,12 @@ pub(crate) fn read_job_file(text: &str) -> Result<(), ()> {
 async fn send_job_request(client: &mut Client, request: JobRequest) -> Result<JobResponse, Failure> {
     match client.request(&Request::Job(request), |_, _| {}).await? {
         Response::Job(response) => Ok(response),
-        other => Err(crate::api::client::unexpected(&other)),
+        other => Err(protocol::api::client::unexpected(&other)),
     }
 }
 
 fn unexpected(response: &JobResponse) -> Failure {
-    crate::api::client::unexpected(&Response::Job(response.clone()))
+    protocol::api::client::unexpected(&Response::Job(response.clone()))
 }
 
 /// Initial interval for polling a job. It is short, so that short jobs are noticed quickly.

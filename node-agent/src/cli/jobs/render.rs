@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use machine::clock::unix_ms;
+use protocol::api::jobs::JobRow;
 
 use super::super::table::{self, Align, Column, Table};
-use crate::api::jobs::JobRow;
 
 pub(super) fn render_jobs(rows: &[JobRow], colourful: bool) -> table::RenderedTable {
     let mut table = Table::new(COLUMNS);

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use cluster::queue::{Bytes, ExecEnvironment, Home, Owner, ProgramSpec, Spec};
 use machine::exit::{ExitCode, Failure, error_chain};
+use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
 use rustix::fs::Mode;
 
 use super::args::SubmitArgs;
 use super::file::{self, CommandLine, JobFile};
 use super::{RetryingClient, batch, outputs};
-use crate::api::jobs::{JobRequest, JobResponse, NewJob};
 use crate::cli::args::Common;
 use crate::cli::{print, print_status, values};
 

@@ -6,12 +6,12 @@ use std::io::IsTerminal;
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs;
+use protocol::api::client::Client;
+use protocol::api::jobs::{JobRequest, JobResponse, JobRow};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{send_job_request, unexpected};
-use crate::api::client::Client;
-use crate::api::jobs::{JobRequest, JobResponse, JobRow};
 use crate::cli::args::Common;
 use crate::cli::output::{confirm, warn};
 use crate::cli::{connect, print_status, show};

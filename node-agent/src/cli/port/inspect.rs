@@ -7,9 +7,9 @@ use machine::exit::{ExitCode, Failure};
 use ports::control::{self, PortRow};
 use ports::names::NODE_INFO_DIR;
 use ports::users::PeerProcess;
+use protocol::view::Process;
 use serde::Serialize;
 use serde_json::json;
-use tui::model::Process;
 
 use super::{failure, root};
 use crate::cli::args::Common;

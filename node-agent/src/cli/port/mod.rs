@@ -7,10 +7,10 @@ use machine::exit::{ExitCode, Failure};
 use machine::{cgroup, priority};
 use ports::relay::Settings;
 use ports::servers::queue::QueueLimits;
+use protocol::api::Request;
 
 use super::args::Common;
 use super::{block_on, connect, print, run_verb, start_logging};
-use crate::api::Request;
 use crate::hardening;
 use args::PortVerb;
 

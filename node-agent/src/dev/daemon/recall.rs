@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use machine::exit::error_chain;
 use machine::procfs;
+use protocol::control::{FromWarden, ToWarden, WardenRole, WardenStatus};
 use protocol::exchange;
 use thiserror::Error;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout_at};
 use transport::frame::{FrameError, Reader, Writer};
-use wardens::control::{FromWarden, ToWarden, WardenRole, WardenStatus};
 
 use super::super::cleanup;
 

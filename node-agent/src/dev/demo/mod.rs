@@ -9,13 +9,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
+use protocol::api::client::Client;
+use protocol::api::{Request, Response};
+use protocol::view::LoggedEvent;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use tui::model::LoggedEvent;
 
 use super::paths::DevPaths;
-use crate::api::client::Client;
-use crate::api::{Request, Response};
 use ledger::Ledger;
 use script::{Script, ScriptError};
 
