@@ -1,6 +1,9 @@
 //! CPU time accounting across nodes. Each kernel counts only its own share, so results are corrected: calls executed at
 //! home get the time used on guests added, and local calls the time used on earlier nodes.
 
+use std::collections::HashMap;
+use std::time::Duration;
+
 use machine::procfs;
 use machine::sys::clock;
 use machine::sys::ptrace::Resume;
@@ -9,10 +12,23 @@ use migration::process::tracee::Stopped;
 use migration::travel::image::ProcessImage;
 use migration::travel::usage::{CpuAccount, CpuUsage, PeakRss};
 
+use super::bodies::Bodies;
 use super::memory::MemoryView;
-use super::state::{BodyProcess, ThreadState};
+use super::process::BodyProcess;
+use super::state::ThreadState;
 use super::{Guest, low_i32, state_after_resume};
 use crate::syscall::marshal::Memory;
+
+/// The CPU time of a family that no live process's account holds.
+#[derive(Debug, Default)]
+pub(super) struct Accounts {
+    /// The accounts of bodies that have exited here, kept until their parent has waited for them at home.
+    pub(super) closed: HashMap<u32, CpuAccount>,
+    /// The last readings of the live bodies' CPU clocks, by local PID.
+    clock_readings: HashMap<u32, Duration>,
+    /// The CPU time that exited bodies used here. The kernel keeps no sum, because their parent never waits for them.
+    exited_time: Duration,
+}
 
 impl BodyProcess {
     /// Returns the CPU time that the process has used on all guests so far, including this one.
@@ -35,11 +51,23 @@ impl BodyProcess {
     }
 }
 
-impl Guest {
+impl Accounts {
+    /// Reads the CPU clock of a body. It must be read once more just before the body exits.
+    fn read_clock(&mut self, outer_pid: u32) {
+        if let Ok(ns) = clock::cpu_time_ns(outer_pid) {
+            self.clock_readings.insert(outer_pid, Duration::from_nanos(ns.unsigned_abs()));
+        }
+    }
+
+    /// Adds the last reading of an exited body to the total.
+    pub(super) fn add_exited(&mut self, outer_pid: u32) {
+        self.exited_time += self.clock_readings.remove(&outer_pid).unwrap_or_default();
+    }
+
     /// Creates the account of an arriving process. After an exec it continues the account of the previous program.
     pub(super) fn open_account(&mut self, image: &ProcessImage) -> CpuAccount {
         let mut account = image.account.clone();
-        if let Some(former) = self.closed_accounts.remove(&image.pid) {
+        if let Some(former) = self.closed.remove(&image.pid) {
             account = CpuAccount { threads: vec![(image.pid, former.at_home + former.away)], ..former };
         }
         account
@@ -47,55 +75,44 @@ impl Guest {
 
     /// Saves the account of a body that is about to exit, for the parent's `wait` or for the next program after an
     /// exec.
-    pub(super) fn close_account(&mut self, pid: u32) {
-        let Some(process) = self.processes.get(&pid).filter(|process| !process.is_exiting) else { return };
-        self.cpu_time.read(process.outer_pid);
-        if self.closed_accounts.len() >= CLOSED_ACCOUNTS_MAX {
+    pub(super) fn close_account(&mut self, bodies: &Bodies, pid: u32) {
+        let Some(process) = bodies.processes.get(&pid).filter(|process| !process.is_exiting) else { return };
+        self.read_clock(process.outer_pid);
+        if self.closed.len() >= CLOSED_ACCOUNTS_MAX {
             // The parents evidently never wait for these children.
-            self.closed_accounts.clear();
+            self.closed.clear();
         }
         let before = process.account.peaks;
         let peaks = PeakRss { own: before.own.max(procfs::peak_kib(process.outer_pid)), ..before };
-        self.closed_accounts.insert(
+        self.closed.insert(
             pid,
             CpuAccount { away: process.cpu_time_away(), threads: Vec::new(), peaks, ..process.account },
         );
     }
 
-    /// Adds the CPU time from earlier nodes to the values that were captured on this one.
-    pub(super) fn complete_account(&self, pid: u32, captured: &mut CpuAccount) {
-        let Some(BodyProcess { account, .. }) = self.processes.get(&pid) else { return };
-        let threads = captured.threads.iter().filter_map(|(outer, cpu_time)| {
-            let tid = *self.tid_by_outer_tid.get(outer)?;
-            Some((tid, self.threads.get(&tid)?.earlier_cpu_time + *cpu_time))
-        });
-        let peaks = PeakRss { own: account.peaks.own.max(captured.peaks.own), ..account.peaks };
-        *captured =
-            CpuAccount { away: account.away + captured.away, threads: threads.collect(), peaks, ..*account };
-    }
-
     /// Adds the CPU time used on guests to the result of a call that home has executed, if the call reports CPU time.
     pub(super) fn adjust_forwarded_usage(
         &mut self,
+        bodies: &mut Bodies,
         tid: u32,
         nr: u32,
         args: &[u64; 6],
         result: i64,
     ) -> Option<()> {
-        let process = self.process_of(tid)?;
+        let process = bodies.process_of(tid)?;
         match i64::from(nr) {
             libc::SYS_wait4 if result > 0 => {
-                let usage = self.collect_child_usage(tid, u32::try_from(result).ok()?)?;
-                self.add_usage(tid, args[3], usage)
+                let usage = self.collect_child_usage(bodies, tid, u32::try_from(result).ok()?)?;
+                add_usage(bodies, tid, args[3], usage)
             }
             libc::SYS_waitid if result == 0 && low_i32(args[3]) & libc::WNOWAIT == 0 => {
                 let mut pid = [0; 4];
                 MemoryView::new(process).read(args[2].wrapping_add(PID_IN_SIGINFO), &mut pid).ok()?;
-                let usage = self.collect_child_usage(tid, u32::from_le_bytes(pid))?;
-                self.add_usage(tid, args[4], usage)
+                let usage = self.collect_child_usage(bodies, tid, u32::from_le_bytes(pid))?;
+                add_usage(bodies, tid, args[4], usage)
             }
             libc::SYS_getrusage if result == 0 => {
-                self.add_usage(tid, args[1], (process.account.children, process.account.peaks.children))
+                add_usage(bodies, tid, args[1], (process.account.children, process.account.peaks.children))
             }
             libc::SYS_times if result >= 0 => {
                 let (view, mut raw) = (MemoryView::new(process), [0; 32]);
@@ -109,6 +126,24 @@ impl Guest {
         }
     }
 
+    /// Adds a reaped child's CPU time and peak memory (KiB) to its parent's account, and returns them.
+    fn collect_child_usage(&mut self, bodies: &mut Bodies, tid: u32, child: u32) -> Option<(CpuUsage, u64)> {
+        let CpuAccount { away, children, peaks, .. } = self.closed.remove(&child)?;
+        let account = &mut bodies.processes.get_mut(&bodies.threads.get(&tid)?.pid)?.account;
+        let peak = peaks.own.max(peaks.children);
+        account.children = account.children + away + children;
+        account.peaks.children = account.peaks.children.max(peak);
+        Some((away + children, peak))
+    }
+}
+
+impl Guest {
+    /// Returns the CPU time of all bodies that the family has had here.
+    pub fn cpu_time(&mut self) -> Duration {
+        self.bodies.processes.values().for_each(|process| self.accounts.read_clock(process.outer_pid));
+        self.accounts.exited_time + self.accounts.clock_readings.values().sum::<Duration>()
+    }
+
     /// Handles the completion of a local `getrusage` for the process or thread, by adding the time used on earlier
     /// nodes.
     pub(super) fn on_getrusage_exit(&mut self, tid: u32, task: Stopped, event: Event) -> ThreadState {
@@ -116,7 +151,7 @@ impl Guest {
             return self.on_stop(tid, task, event);
         }
         let (Ok(registers), Some(thread), Some(process)) =
-            (task.registers(), self.threads.get(&tid), self.process_of(tid))
+            (task.registers(), self.bodies.threads.get(&tid), self.bodies.process_of(tid))
         else {
             return ThreadState::Lost;
         };
@@ -125,30 +160,36 @@ impl Guest {
                 libc::RUSAGE_THREAD => thread.earlier_cpu_time,
                 _ => process.account.at_home + process.account.away,
             };
-            self.add_usage(tid, registers.rsi, (before, process.account.peaks.own));
+            add_usage(&self.bodies, tid, registers.rsi, (before, process.account.peaks.own));
         }
         // A freeze does not wait for threads in this state, so this thread must stop by itself.
-        state_after_resume(if self.freezing { task.resume_to_stop() } else { task.resume(Resume::Cont, 0) })
+        state_after_resume(if self.freeze.is_active {
+            task.resume_to_stop()
+        } else {
+            task.resume(Resume::Cont, 0)
+        })
     }
+}
 
-    /// Adds a reaped child's CPU time and peak memory (KiB) to its parent's account, and returns them.
-    fn collect_child_usage(&mut self, tid: u32, child: u32) -> Option<(CpuUsage, u64)> {
-        let CpuAccount { away, children, peaks, .. } = self.closed_accounts.remove(&child)?;
-        let account = &mut self.processes.get_mut(&self.threads.get(&tid)?.pid)?.account;
-        let peak = peaks.own.max(peaks.children);
-        account.children = account.children + away + children;
-        account.peaks.children = account.peaks.children.max(peak);
-        Some((away + children, peak))
-    }
+/// Adds the CPU time from earlier nodes to the values that were captured on this one.
+pub(super) fn complete_account(bodies: &Bodies, pid: u32, captured: &mut CpuAccount) {
+    let Some(BodyProcess { account, .. }) = bodies.processes.get(&pid) else { return };
+    let threads = captured.threads.iter().filter_map(|(outer, cpu_time)| {
+        let tid = *bodies.tid_by_outer_tid.get(outer)?;
+        Some((tid, bodies.threads.get(&tid)?.earlier_cpu_time + *cpu_time))
+    });
+    let peaks = PeakRss { own: account.peaks.own.max(captured.peaks.own), ..account.peaks };
+    *captured =
+        CpuAccount { away: account.away + captured.away, threads: threads.collect(), peaks, ..*account };
+}
 
-    /// Adds to the times of the `struct rusage` at this address, if there is one, and raises `ru_maxrss`, which follows them.
-    fn add_usage(&self, tid: u32, addr: u64, (cpu_time, peak): (CpuUsage, u64)) -> Option<()> {
-        let (view, mut raw) = (MemoryView::new(self.process_of(tid)?), [0; 40]);
-        view.read(addr, &mut raw).ok()?;
-        let mut usage = (CpuUsage::from_usage(raw.first_chunk()?) + cpu_time).to_usage();
-        usage.extend(u64::from_le_bytes(*raw.last_chunk()?).max(peak).to_le_bytes());
-        view.write(addr, &usage).ok()
-    }
+/// Adds to the times of the `struct rusage` at this address, if there is one, and raises `ru_maxrss`, which follows them.
+fn add_usage(bodies: &Bodies, tid: u32, addr: u64, (cpu_time, peak): (CpuUsage, u64)) -> Option<()> {
+    let (view, mut raw) = (MemoryView::new(bodies.process_of(tid)?), [0; 40]);
+    view.read(addr, &mut raw).ok()?;
+    let mut usage = (CpuUsage::from_usage(raw.first_chunk()?) + cpu_time).to_usage();
+    usage.extend(u64::from_le_bytes(*raw.last_chunk()?).max(peak).to_le_bytes());
+    view.write(addr, &usage).ok()
 }
 
 /// `USER_HZ` is 100 on x86_64.

@@ -3,7 +3,6 @@
 use migration::travel::image::RemainingTimeout;
 
 use crate::syscall::marshal::Memory;
-
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
 

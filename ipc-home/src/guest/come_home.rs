@@ -10,10 +10,10 @@ use machine::sys::seccomp::NotificationReply;
 use migration::process::remote::Remote;
 use migration::process::tracee::{Running, Stopped};
 
+use super::Guest;
+use super::bodies::Bodies;
 use super::calls::{rewind_to_syscall, skip_call};
-use super::effect::Effect;
 use super::state::{PendingCall, PendingKind, ThreadState, TrapWait};
-use super::{Guest, trapped_state};
 use crate::protocol::FileClass;
 use crate::syscall::at_home::{self, Reach};
 use crate::syscall::marshal::{Split, SplitKind};
@@ -29,42 +29,11 @@ pub struct Terms {
 }
 
 impl Guest {
-    /// Brings the family home for a call that is waiting in a seccomp notification. `reason` is shown by `homing why`;
-    /// if it is just the call's name, the responsible argument is added. A program that may not come home gets `errno`.
-    pub(super) fn come_home_for_call(
-        &mut self,
-        tid: u32,
-        task: Running,
-        call: PendingCall,
-        (reason, errno): (&'static str, i32),
-    ) -> ThreadState {
-        if reason == name(call.nr) && self.can_come_home(tid) {
-            self.request_come_home(describe(call.nr, &call.args));
-        }
-        if self.try_come_home(tid, reason) {
-            return ThreadState::Waiting(task, PendingCall { kind: PendingKind::ComingHome, ..call });
-        }
-        self.reply(tid, task, call.notification, NotificationReply::Return(-i64::from(errno)))
-    }
-
-    /// Like `come_home_for_call`, for a thread in a seccomp stop.
-    pub(super) fn come_home_for_trap(
-        &mut self,
-        tid: u32,
-        task: Stopped,
-        registers: &Registers,
-        (reason, errno): (&'static str, i32),
-    ) -> ThreadState {
-        if !self.try_come_home(tid, reason) {
-            return skip_call(task, registers, -i64::from(errno));
-        }
-        wait_for_home(task, registers)
-    }
-
     /// Handles home's reply that only the program itself can make this call.
     pub(super) fn on_come_home_reply(&mut self, tid: u32, seq: u64) {
-        self.direct.recalled.remove(&tid);
-        let Some(thread) = self.threads.get_mut(&tid).filter(|thread| thread.seq == seq) else { return };
+        let Some(thread) = self.bodies.threads.get_mut(&tid).filter(|thread| thread.seq == seq) else {
+            return;
+        };
         let next = match std::mem::replace(&mut thread.state, ThreadState::Lost) {
             ThreadState::Waiting(task, call) => {
                 let reason = match call.kind {
@@ -74,9 +43,10 @@ impl Guest {
                     } => "a write of more than 256 KiB that must stay whole",
                     _ => name(call.nr),
                 };
-                self.come_home_for_call(tid, task, call, (reason, libc::EIO))
+                come_home_for_call(&mut self.bodies, tid, task, call, (reason, libc::EIO))
             }
-            ThreadState::Trapped(task, TrapWait::Map { addr, length, at_exit }) => self.come_home_for_mmap(
+            ThreadState::Trapped(task, TrapWait::Map { addr, length, at_exit }) => come_home_for_mmap(
+                &mut self.bodies,
                 tid,
                 task,
                 at_exit.then_some((addr, length)),
@@ -92,64 +62,82 @@ impl Guest {
                 return self.on_reply(tid, seq, RESTART_ALWAYS, FileClass::Other, &Bytes::new());
             }
         };
-        self.set_state(tid, next);
+        self.bodies.set_state(tid, next);
     }
+}
 
-    /// Unmaps the addresses reserved for a mapping, if any, and brings the family home so that the program makes the
-    /// `mmap` there.
-    pub(super) fn come_home_for_mmap(
-        &mut self,
-        tid: u32,
-        task: Stopped,
-        reserved: Option<(u64, u64)>,
-        requirement: (&'static str, i32),
-    ) -> ThreadState {
-        let (waiter, code) = (Rc::clone(&self.waiter), self.reserved_region.code());
-        let task = match reserved {
-            None => Ok(task),
-            Some((start, length)) => Remote::trapping(&waiter, task, code).and_then(|mut remote| {
-                remote.call_checked(
-                    "unmapping the reserved addresses",
-                    libc::SYS_munmap,
-                    [start, length, 0, 0, 0, 0],
-                )?;
-                remote.restore()
-            }),
-        };
-        let registers = task.and_then(|task| Ok((task.registers()?, task)));
-        let Ok((registers, task)) = registers else { return ThreadState::Lost };
-        self.come_home_for_trap(tid, task, &registers, requirement)
+/// Brings the family home for a call that is waiting in a seccomp notification. `reason` is shown by `homing why`;
+/// if it is just the call's name, the responsible argument is added. A program that may not come home gets `errno`.
+pub(super) fn come_home_for_call(
+    bodies: &mut Bodies,
+    tid: u32,
+    task: Running,
+    call: PendingCall,
+    (reason, errno): (&'static str, i32),
+) -> ThreadState {
+    if reason == name(call.nr) && bodies.can_come_home(tid) {
+        bodies.outbox.request_come_home(describe(call.nr, &call.args));
     }
+    if try_come_home(bodies, tid, reason) {
+        return ThreadState::Waiting(task, PendingCall { kind: PendingKind::ComingHome, ..call });
+    }
+    bodies.respond(tid, task, call.notification, NotificationReply::Return(-i64::from(errno)))
+}
 
-    /// Returns whether this thread may bring the family home. A `vfork` child may not, because its parent is blocked
-    /// until the exec and could not migrate.
-    pub(super) fn can_come_home(&self, tid: u32) -> bool {
-        self.terms.allows_coming_home
-            && self.process_of(tid).is_some_and(|process| !process.shares_parent_memory)
+/// Like `come_home_for_call`, for a thread in a seccomp stop.
+pub(super) fn come_home_for_trap(
+    bodies: &mut Bodies,
+    tid: u32,
+    task: Stopped,
+    registers: &Registers,
+    (reason, errno): (&'static str, i32),
+) -> ThreadState {
+    if !try_come_home(bodies, tid, reason) {
+        return skip_call(task, registers, -i64::from(errno));
     }
+    wait_for_home(task, registers)
+}
 
-    /// Requests to come home. Returns false, and counts the refusal, if this thread may not.
-    pub(super) fn try_come_home(&mut self, tid: u32, reason: &'static str) -> bool {
-        if !self.can_come_home(tid) {
-            *self.refused.entry(reason).or_default() += 1;
-            return false;
-        }
-        self.request_come_home(reason.to_owned());
-        true
-    }
+/// Unmaps the addresses reserved for a mapping, if any, and brings the family home so that the program makes the
+/// `mmap` there.
+pub(super) fn come_home_for_mmap(
+    bodies: &mut Bodies,
+    tid: u32,
+    task: Stopped,
+    reserved: Option<(u64, u64)>,
+    requirement: (&'static str, i32),
+) -> ThreadState {
+    let (waiter, code) = (Rc::clone(&bodies.waiter), bodies.reserved_region.code());
+    let task = match reserved {
+        None => Ok(task),
+        Some((start, length)) => Remote::trapping(&waiter, task, code).and_then(|mut remote| {
+            remote.call_checked(
+                "unmapping the reserved addresses",
+                libc::SYS_munmap,
+                [start, length, 0, 0, 0, 0],
+            )?;
+            remote.restore()
+        }),
+    };
+    let registers = task.and_then(|task| Ok((task.registers()?, task)));
+    let Ok((registers, task)) = registers else { return ThreadState::Lost };
+    come_home_for_trap(bodies, tid, task, &registers, requirement)
+}
 
-    /// Sends the request to come home, unless one was already sent. Only the first reason is reported.
-    pub(super) fn request_come_home(&mut self, reason: String) {
-        if !std::mem::replace(&mut self.has_requested_home, true) {
-            self.effects.push_back(Effect::ComeHome { reason });
-        }
+/// Requests to come home. Returns false, and counts the refusal, if this thread may not.
+pub(super) fn try_come_home(bodies: &mut Bodies, tid: u32, reason: &'static str) -> bool {
+    if !bodies.can_come_home(tid) {
+        *bodies.outbox.refused.entry(reason).or_default() += 1;
+        return false;
     }
+    bodies.outbox.request_come_home(reason.to_owned());
+    true
 }
 
 /// Rewinds a thread in a seccomp stop and holds it until the family is home.
 pub(super) fn wait_for_home(task: Stopped, registers: &Registers) -> ThreadState {
     rewind_to_syscall(task, registers)
-        .map_or(ThreadState::Lost, |task| trapped_state(task, TrapWait::ComingHome))
+        .map_or(ThreadState::Lost, |task| ThreadState::Trapped(task, TrapWait::ComingHome))
 }
 
 /// Returns why a call that could be forwarded must still be made by the program itself, and the errno if it may not

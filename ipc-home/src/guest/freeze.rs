@@ -10,28 +10,42 @@ use migration::leave::waits::Waits;
 use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::travel::image::{ProcessImage, RemainingTimeout, ThreadImage};
 
+use super::accounts::complete_account;
+use super::bodies::wait_until_asleep;
 use super::calls::rewind_to_syscall;
-use super::replies::wait_until_asleep;
-use super::signals::original_siginfo;
+use super::ignored_trap::add_ignored_trap;
+use super::open_calls::reenter_open_call;
+use super::signals::QueuedSignals;
 use super::state::{InFlight, InterruptedCall, PendingCall, PendingKind, ThreadState, TrapWait};
 use super::thread::Thread;
 use super::{Guest, state_after_resume};
 use crate::protocol::FileClass;
 use crate::syscall::rest;
 
+/// The progress of stopping a family.
+#[derive(Debug, Default)]
+pub(super) struct Freeze {
+    /// Every thread that stops is kept stopped.
+    pub(super) is_active: bool,
+    /// The family's image has been captured, so new signals belong to the next guest.
+    pub(super) is_captured: bool,
+    /// The freeze is for a migration home.
+    pub(super) is_going_home: bool,
+}
+
 impl Guest {
     /// Returns whether a thread is in an operation that must finish before a freeze: a clone, an exec, a mapping, a
-    /// call on a direct channel, or the entry to a signal handler.
+    /// call that a handler holds, or the entry to a signal handler. It is also true until the handlers are drained.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        if self.direct.is_busy() {
+        if !self.handlers.are_drained() {
             return true;
         }
-        self.threads.values().any(|thread| {
+        self.bodies.threads.values().any(|thread| {
             thread.pending_clone.is_some()
                 || thread.vfork_child.is_some()
                 // The thread has two signal masks at this point, but an image can hold only one.
-                || thread.delivery_mask.or(thread.saved_mask).is_some()
+                || thread.signals.delivery_mask.or(thread.signals.saved_mask).is_some()
                 || match &thread.state {
                     ThreadState::Trapped(_, TrapWait::ComingHome) => false,
                     ThreadState::Trapped(..)
@@ -50,7 +64,7 @@ impl Guest {
     /// migrates home then sees a short count, so it is better to let the call finish.
     #[must_use]
     pub fn split_calls(&self) -> SplitCalls {
-        let calls = self.threads.values().filter_map(|thread| match &thread.state {
+        let calls = self.bodies.threads.values().filter_map(|thread| match &thread.state {
             ThreadState::Waiting(_, call)
                 if matches!(call.kind, PendingKind::Forwarded { split: Some(_), .. }) =>
             {
@@ -75,9 +89,9 @@ impl Guest {
     /// # Errors
     /// Fails if a thread cannot be interrupted for an unexpected reason.
     pub fn freeze(&mut self, to_home: bool) -> Result<(), TraceError> {
-        self.freezing = true;
-        self.going_home = to_home;
-        for thread in self.threads.values_mut() {
+        self.freeze.is_active = true;
+        self.freeze.is_going_home = to_home;
+        for thread in self.bodies.threads.values_mut() {
             match std::mem::replace(&mut thread.state, ThreadState::Lost) {
                 ThreadState::Running(task) => {
                     interrupt(&task)?;
@@ -98,7 +112,7 @@ impl Guest {
                             restart_code: RESTART_ALWAYS,
                         });
                     }
-                    if let Some(process) = self.processes.get(&thread.pid) {
+                    if let Some(process) = self.bodies.processes.get(&thread.pid) {
                         let restart = NotificationReply::Return(RESTART_ALWAYS);
                         wait_until_asleep(task.tid());
                         // ENOENT means that the thread was killed. Its exit is reported separately.
@@ -116,30 +130,34 @@ impl Guest {
     /// Returns whether a freeze is in progress or complete.
     #[must_use]
     pub fn is_freezing(&self) -> bool {
-        self.freezing
+        self.freeze.is_active
     }
 
     /// Returns whether a freeze was started and every thread has stopped.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         let is_stopped = |thread: &Thread| matches!(thread.state, ThreadState::Frozen(_) | ThreadState::Lost);
-        self.freezing && self.threads.values().all(is_stopped)
+        self.freeze.is_active && self.bodies.threads.values().all(is_stopped)
     }
 
     /// Handles a stop during a freeze by keeping the thread stopped.
     pub(super) fn hold_for_freeze(&mut self, tid: u32, task: Stopped, event: Event) -> ThreadState {
-        match prepare_for_capture(task, event, &mut self.original_siginfos) {
+        match prepare_for_capture(task, event, &mut self.signals) {
             Ok((task, held)) => {
                 // Not at a seccomp stop, where the kernel would execute the call that the registers specify.
-                let task = if event == Event::Seccomp { Ok(task) } else { self.reenter_open_call(tid, task) };
+                let task = if event == Event::Seccomp {
+                    Ok(task)
+                } else {
+                    reenter_open_call(&self.bodies, tid, task)
+                };
                 let Ok(task) = task else { return ThreadState::Lost };
-                let Some(thread) = self.threads.get_mut(&tid) else { return ThreadState::Lost };
+                let Some(thread) = self.bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
                 if held.is_some() {
-                    thread.held_signal = held;
+                    thread.signals.held = held;
                 }
                 match thread.early_reply.take() {
                     Some((result, file, tail)) => {
-                        self.complete_frozen_call(tid, task, self.going_home, (result, file, &tail))
+                        self.complete_frozen_call(tid, task, self.freeze.is_going_home, (result, file, &tail))
                     }
                     None => ThreadState::Frozen(task),
                 }
@@ -151,29 +169,29 @@ impl Guest {
     /// Returns the TID and sequence number of each call that home has yet to reply to, for logs.
     #[must_use]
     pub fn calls_in_flight(&self) -> Vec<(u32, u64)> {
-        let threads = self.threads.iter().filter(|(_, thread)| thread.in_flight.is_some());
+        let threads = self.bodies.threads.iter().filter(|(_, thread)| thread.in_flight.is_some());
         threads.map(|(tid, thread)| (*tid, thread.seq)).collect()
     }
 
     /// Describes the state of each thread, for logs.
     #[must_use]
     pub fn thread_states(&self) -> Vec<String> {
-        let all = self.threads.iter();
+        let all = self.bodies.threads.iter();
         all.map(|(tid, thread)| format!("thread {tid} of process {}: {:?}", thread.pid, thread.state))
             .collect()
     }
 
     /// Hands the threads of a frozen process over to the caller, for capturing.
     pub fn take_threads(&mut self, pid: u32) -> Option<FrozenProcess> {
-        let outer_pid = self.processes.get(&pid)?.outer_pid;
+        let outer_pid = self.bodies.processes.get(&pid)?.outer_pid;
         let mut threads = Vec::new();
         let mut tids: Vec<u32> =
-            self.threads.iter().filter(|(_, thread)| thread.pid == pid).map(|(tid, _)| *tid).collect();
+            self.bodies.threads.iter().filter(|(_, thread)| thread.pid == pid).map(|(tid, _)| *tid).collect();
         tids.sort_unstable_by_key(|tid| (*tid != pid, *tid));
         for tid in tids {
-            let thread = self.threads.get_mut(&tid)?;
+            let thread = self.bodies.threads.get_mut(&tid)?;
             if let ThreadState::Frozen(task) = std::mem::replace(&mut thread.state, ThreadState::Lost) {
-                threads.push(FrozenThread { task, signal: thread.held_signal.take() });
+                threads.push(FrozenThread { task, signal: thread.signals.held.take() });
             }
         }
         Some(FrozenProcess { pid: outer_pid, threads, waits: Waits::default() })
@@ -182,10 +200,10 @@ impl Guest {
     /// Takes back the threads that [`Guest::take_threads`] handed out.
     pub fn return_threads(&mut self, frozen: FrozenProcess) {
         for FrozenThread { task, signal } in frozen.threads {
-            let Some(tid) = self.tid_by_outer_tid.get(&task.tid()) else { continue };
-            if let Some(thread) = self.threads.get_mut(tid) {
+            let Some(tid) = self.bodies.tid_by_outer_tid.get(&task.tid()) else { continue };
+            if let Some(thread) = self.bodies.threads.get_mut(tid) {
                 thread.state = ThreadState::Frozen(task);
-                thread.held_signal = signal;
+                thread.signals.held = signal;
             }
         }
     }
@@ -193,54 +211,42 @@ impl Guest {
     /// Adds the state that only the guest knows to a process image. Signals that arrive from now on belong to the next
     /// guest.
     pub fn complete_image(&mut self, pid: u32, image: &mut ProcessImage) {
-        self.captured = true;
+        self.freeze.is_captured = true;
         image.pid = pid;
-        self.add_ignored_trap(image);
-        self.restore_original_siginfo(&mut image.pending);
-        self.complete_account(pid, &mut image.account);
+        add_ignored_trap(&self.bodies, image);
+        self.signals.restore_original_siginfo(&mut image.pending);
+        complete_account(&self.bodies, pid, &mut image.account);
         image.threads.iter_mut().for_each(|thread_image| self.complete_thread(thread_image));
     }
 
     /// Adds a thread's TID at home and its call progress to its image. A call in flight is reissued with its current
     /// sequence number.
     fn complete_thread(&self, thread_image: &mut ThreadImage) {
-        let Some(&tid) = self.tid_by_outer_tid.get(&thread_image.tid) else { return };
-        let Some(thread) = self.threads.get(&tid) else { return };
+        let Some(&tid) = self.bodies.tid_by_outer_tid.get(&thread_image.tid) else { return };
+        let Some(thread) = self.bodies.threads.get(&tid) else { return };
         thread_image.tid = tid;
         thread_image.calls = thread.seq - u64::from(thread.in_flight.is_some());
-        thread_image.signals = thread.signals;
-        self.restore_original_siginfo(&mut thread_image.pending);
-        self.add_crash(thread.pid, thread_image);
+        thread_image.signals = thread.signals.last_number;
+        self.signals.restore_original_siginfo(&mut thread_image.pending);
+        self.crashes.add_crash(thread.pid, thread_image);
         if let Some(interrupted) = thread.interrupted_call {
             (thread_image.remaining_timeout, thread_image.bytes_transferred) =
                 (interrupted.remaining_timeout, interrupted.transferred);
         }
     }
 
-    /// Replaces queued signals with the original `siginfo_t` from home. The lookup table is kept, because the migration
-    /// may still be aborted.
-    fn restore_original_siginfo(&self, pending: &mut [Vec<u8>]) {
-        for queued in pending {
-            if let Some(from_home) = SigInfo::from_bytes(queued)
-                .and_then(|info| original_siginfo(&self.original_siginfos, &info).copied())
-            {
-                *queued = from_home.0.to_vec();
-            }
-        }
-    }
-
     /// Resumes a frozen family here after an aborted migration. Calls in flight are reissued with their sequence
     /// numbers.
     pub fn thaw(&mut self) {
-        self.freezing = false;
+        self.freeze.is_active = false;
         self.pressure.thawed();
-        let was_captured = std::mem::take(&mut self.captured);
-        self.has_requested_home = false;
+        let was_captured = std::mem::take(&mut self.freeze.is_captured);
+        self.bodies.outbox.has_requested_home = false;
         self.kill_crashed();
-        for thread in self.threads.values_mut() {
+        for thread in self.bodies.threads.values_mut() {
             if was_captured {
                 // Home may have adopted the mask in the image, which can be that of a signal handler.
-                (thread.sent_mask, thread.blocked_at_home) = (None, 0);
+                (thread.signals.sent_mask, thread.signals.blocked_at_home) = (None, 0);
             }
             thread.early_reply = None;
             if thread.in_flight.take().is_some() {
@@ -254,7 +260,7 @@ impl Guest {
             }
         }
         // Home has already sent these signals and is waiting for their acknowledgment.
-        for (tid, number, info) in std::mem::take(&mut self.late_signals) {
+        for (tid, number, info) in std::mem::take(&mut self.signals.late) {
             self.on_signal(tid, number, &info);
         }
         // Resume into another stop, so that the kernel reports again which threads are stopped by job control.
@@ -298,7 +304,7 @@ pub enum SplitCalls {
 fn prepare_for_capture(
     task: Stopped,
     event: Event,
-    signals: &mut std::collections::HashMap<i32, SigInfo>,
+    signals: &mut QueuedSignals,
 ) -> Result<(Stopped, Option<SigInfo>), TraceError> {
     match event {
         Event::Seccomp => {
@@ -307,11 +313,7 @@ fn prepare_for_capture(
         }
         Event::Signal(_) => {
             let info = task.signal_info()?;
-            let from_home = original_siginfo(signals, &info).copied();
-            if from_home.is_some() {
-                signals.remove(&info.value());
-            }
-            Ok((task, Some(from_home.unwrap_or(info))))
+            Ok((task, Some(signals.take_original(&info).unwrap_or(info))))
         }
         _ => Ok((task, None)),
     }

@@ -11,9 +11,11 @@ use machine::sys::{Errno, kernel, procvm, uffd};
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use super::Guest;
-use super::effect::Effect;
+use super::bodies::Bodies;
+use super::outbox::Effect;
+use super::process::BodyProcess;
 use super::protection::{self, Access};
-use super::state::{BodyProcess, PendingKind, ThreadState, TrapWait};
+use super::state::{PendingKind, ThreadState, TrapWait};
 use crate::syscall::marshal::{Fault, Memory};
 
 /// An accessor for a body's memory that records the first page that must be fetched.
@@ -32,11 +34,11 @@ impl<'a> MemoryView<'a> {
     pub(super) fn new(process: &'a BodyProcess) -> MemoryView<'a> {
         MemoryView {
             outer_pid: process.outer_pid,
-            file: &process.memory,
+            file: &process.files.memory,
             maps: process.maps(),
             pagemap: process.pagemap(),
             uffd: process.uffd_events.uffd(),
-            from_home: &process.from_home,
+            from_home: &process.mappings.from_home,
             missing_page: Cell::new(None),
         }
     }
@@ -162,7 +164,7 @@ impl Memory for MemoryView<'_> {
 impl Guest {
     /// Handles the pending userfaultfd events of a process, in order.
     pub fn handle_uffd_events(&mut self, pid: u32) {
-        while let Some(process) = self.processes.get_mut(&pid) {
+        while let Some(process) = self.bodies.processes.get_mut(&pid) {
             match process.uffd_events.next() {
                 Ok(Some(uffd::Event::Missing(addr))) => self.on_page_fault(pid, addr),
                 Ok(Some(uffd::Event::Fork(raw))) => process.forked_uffd = Some(uffd::adopt(raw)),
@@ -177,42 +179,22 @@ impl Guest {
         }
     }
 
-    /// Requests a missing page from home for a body thread or one of its calls.
-    pub(super) fn request_page(&mut self, pid: u32, addr: u64) {
-        let Some(process) = self.processes.get_mut(&pid) else { return };
-        let page = addr & !(PAGE - 1);
-        let Some(range) = process.from_home.iter().find(|range| range.contains(&page)) else {
-            // Another thread has replaced the mapping since the fault.
-            let _ = uffd::wake(process.uffd_events.uffd(), page, PAGE);
-            return;
-        };
-        // Fetch the surrounding pages too. They are likely to be needed soon, and a round trip costs more than 15 extra
-        // pages.
-        let start = (page & !(FAULT_AROUND_BYTES - 1)).max(range.start);
-        let end = ((page & !(FAULT_AROUND_BYTES - 1)) + FAULT_AROUND_BYTES).min(range.end);
-        if !process.fetches.begin(start..end) {
-            return;
-        }
-        let pages = u32::try_from((end - start) / PAGE).unwrap_or(1);
-        self.effects.push_back(Effect::Fetch { pid, start, pages });
-    }
-
     /// Installs pages that home has sent, and retries the calls that were waiting for them.
     pub fn on_pages_fetched(&mut self, pid: u32, start: u64, data: &[u8]) {
-        let Some(process) = self.processes.get_mut(&pid) else { return };
+        let Some(process) = self.bodies.processes.get_mut(&pid) else { return };
         let Some(end) = start.checked_add(data.len() as u64) else { return };
-        let fetch = process.fetches.finish(start);
+        let fetch = process.mappings.fetches.finish(start);
         let outdated = fetch.is_none_or(|fetch| fetch.is_outdated);
         let awaited_end = fetch.map_or(end, |fetch| fetch.end.max(end));
         let mut pages = data.chunks_exact(PAGE_BYTES).zip((start..).step_by(PAGE_BYTES)).peekable();
         while let Some(&(page, addr)) = pages.peek() {
-            let Some(process) = self.processes.get(&pid) else { return };
+            let Some(process) = self.bodies.processes.get(&pid) else { return };
             // Skip a page that is already present, is unmapped, or belonged to an earlier mapping at this address.
             // Waiting threads are woken and fault again if necessary.
             let mut copied = Ok(());
             let supplied = !outdated
                 && process.write_history.install_page(addr..addr + PAGE, || {
-                    if !lacks_page(&process.memory, addr) {
+                    if !lacks_page(&process.files.memory, addr) {
                         return false;
                     }
                     copied = uffd::copy(process.uffd_events.uffd(), addr, page, true);
@@ -228,7 +210,7 @@ impl Guest {
             }
             pages.next();
         }
-        if let Some(process) = self.processes.get(&pid).filter(|_| end < awaited_end) {
+        if let Some(process) = self.bodies.processes.get(&pid).filter(|_| end < awaited_end) {
             let _ = uffd::wake(process.uffd_events.uffd(), end, awaited_end - end);
         }
         self.count_fetched(pid, end - start);
@@ -238,12 +220,13 @@ impl Guest {
     /// Retries the calls whose arguments are on one of these pages.
     fn retry_calls_in_range(&mut self, pid: u32, start: u64, end: u64) {
         let waiting: Vec<u32> = self
+            .bodies
             .threads
             .iter()
             .filter(|(_, thread)| thread.pid == pid)
             .filter(|(_, thread)| match &thread.state {
                 ThreadState::Waiting(_, call) => {
-                    matches!(call.kind, PendingKind::Gathering(page) if (start..end).contains(&page))
+                    matches!(call.kind, PendingKind::AwaitingPage(page) if (start..end).contains(&page))
                 }
                 ThreadState::Trapped(_, TrapWait::ExecStrings(page) | TrapWait::OutputPage(_, page)) => {
                     (start..end).contains(page)
@@ -258,10 +241,31 @@ impl Guest {
     }
 }
 
+/// Requests a missing page from home for a body thread or one of its calls.
+pub(super) fn request_page(bodies: &mut Bodies, pid: u32, addr: u64) {
+    let Some(process) = bodies.processes.get_mut(&pid) else { return };
+    let page = addr & !(PAGE - 1);
+    let Some(range) = process.mappings.from_home.iter().find(|range| range.contains(&page)) else {
+        // Another thread has replaced the mapping since the fault.
+        let _ = uffd::wake(process.uffd_events.uffd(), page, PAGE);
+        return;
+    };
+    // Fetch the surrounding pages too. They are likely to be needed soon, and a round trip costs more than 15 extra
+    // pages.
+    let start = (page & !(FAULT_AROUND_BYTES - 1)).max(range.start);
+    let end = ((page & !(FAULT_AROUND_BYTES - 1)) + FAULT_AROUND_BYTES).min(range.end);
+    if !process.mappings.fetches.begin(start..end) {
+        return;
+    }
+    let pages = u32::try_from((end - start) / PAGE).unwrap_or(1);
+    bodies.outbox.push(Effect::Fetch { pid, start, pages });
+}
+
 /// Returns whether the kernel would report this page as missing, or has nothing mapped there.
 ///
-/// `UFFDIO_COPY` alone does not tell: it also fills untouched anonymous memory that a migration has registered to track writes,
-/// and such memory may have replaced a file mapping. Through `/proc/PID/mem` it reads as zeros, whereas a missing page fails.
+/// `UFFDIO_COPY` alone does not tell: it also fills untouched anonymous memory that a migration has registered to track
+/// writes, and such memory may have replaced a file mapping. Through `/proc/PID/mem` it reads as zeros, whereas a
+/// missing page fails.
 fn lacks_page(memory: &File, page: u64) -> bool {
     memory.read_exact_at(&mut [0], page).is_err()
 }

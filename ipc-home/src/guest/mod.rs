@@ -1,4 +1,5 @@
-//! The bodies of a family on a guest. Their trapped system calls are forwarded home, and replies and signals come back.
+//! The bodies of a family on a guest. Their trapped system calls are answered by `handlers` or forwarded home, and
+//! replies and signals come back.
 //!
 //! ```text
 //!                 notification                   Return
@@ -13,26 +14,23 @@
 
 mod accounts;
 mod arguments;
+mod bodies;
 mod calls;
-mod clocks;
 mod clone;
 mod come_home;
-mod cpu_time;
 mod crashes;
-mod direct;
-mod effect;
 mod events;
 mod fetches;
 mod freeze;
+mod handlers;
 mod ignored_trap;
-mod limits;
 mod mapping;
 mod masks;
 mod memory;
 mod open_calls;
+mod outbox;
 mod pressure;
-mod proc_files;
-mod process_vm;
+mod process;
 mod protection;
 mod read_only;
 mod replies;
@@ -44,13 +42,12 @@ mod thread;
 mod unmapping;
 
 pub use come_home::Terms;
-pub use effect::Effect;
 pub use freeze::SplitCalls;
+pub use outbox::Effect;
+pub use process::BodyProcess;
 pub use read_only::ReadOnly;
-pub use state::BodyProcess;
 
-use std::cell::OnceCell;
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -59,59 +56,37 @@ use bytes::Bytes;
 use machine::sys::ptrace::Resume;
 use machine::sys::{pidfd, signal};
 use migration::arrive::body::Body;
-use migration::process::limits::Limits;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Stopped, Waiter};
-use migration::travel::image::{Backing, ProcessImage};
+use migration::travel::image::ProcessImage;
 use migration::travel::tracking::SharedWriteHistory;
-use migration::travel::usage::CpuAccount;
 use transport::KeyHash;
 
+use self::accounts::Accounts;
+use self::bodies::Bodies;
+use self::crashes::Crashes;
+use self::freeze::Freeze;
+use self::handlers::{FamilyEvent, Handlers};
+use self::outbox::Outbox;
+use self::pressure::Pressure;
+use self::process::{HomeMappings, MemoryFiles};
+use self::signals::QueuedSignals;
+use self::spawn::Clones;
+use self::state::{InterruptedCall, ThreadState};
+use self::thread::Thread;
 use crate::protocol::{FromBody, ToBody};
-use fetches::Fetches;
-use state::{InterruptedCall, ThreadState, TrapWait};
-use thread::Thread;
 
-/// All bodies of one family at this node.
+/// All bodies of one family at this node. It connects the parts, each of which owns its state.
 #[derive(Debug)]
 pub struct Guest {
-    reserved_region: ReservedRegion,
-    waiter: Rc<Waiter>,
-    processes: BTreeMap<u32, BodyProcess>,
-    threads: HashMap<u32, Thread>,
-    /// Maps a TID in the warden's PID namespace to the TID at home.
-    tid_by_outer_tid: HashMap<u32, u32>,
-    /// New tasks whose first stop was reported before their parent's clone event.
-    early_stops: HashSet<u32>,
-    effects: VecDeque<Effect>,
-    refused: BTreeMap<&'static str, u64>,
-    calls: u64,
-    call_bytes: u64,
-    clone_count: u64,
-    last_signal_cookie: i32,
-    /// Processes whose deputy exited before home's reply to their clone arrived.
-    exited_during_clone: HashSet<u32>,
-    /// A freeze is in progress: every thread that stops is kept stopped.
-    freezing: bool,
-    /// The family's image has been captured, so new signals belong to the next guest.
-    captured: bool,
-    /// Signals from home that arrived after the capture: TID, sequence number and `siginfo_t`.
-    late_signals: Vec<(u32, u64, Vec<u8>)>,
-    /// The current freeze is for a migration home.
-    going_home: bool,
-    /// CPU accounts of bodies that have exited here, kept until their parent has waited for them at home.
-    closed_accounts: HashMap<u32, CpuAccount>,
-    cpu_time: cpu_time::CpuTime,
-    /// Fatal signals awaiting delivery, by PID.
-    crashes: HashMap<u32, crashes::Crash>,
-    /// Memory limits by PID. They are kept across an exec.
-    limits: HashMap<u32, Limits>,
-    terms: Terms,
-    direct: direct::DirectState,
-    pressure: pressure::Pressure,
-    /// A request to come home has been sent since the family last started running.
-    has_requested_home: bool,
-    original_siginfos: HashMap<i32, machine::sys::ptrace::SigInfo>,
+    bodies: Bodies,
+    handlers: Handlers,
+    freeze: Freeze,
+    signals: QueuedSignals,
+    crashes: Crashes,
+    clones: Clones,
+    accounts: Accounts,
+    pressure: Pressure,
 }
 
 impl Guest {
@@ -119,73 +94,63 @@ impl Guest {
     #[must_use]
     pub fn new(reserved_region: ReservedRegion, waiter: Rc<Waiter>, terms: Terms, key: KeyHash) -> Guest {
         Guest {
-            reserved_region,
-            waiter,
-            processes: BTreeMap::new(),
-            threads: HashMap::new(),
-            tid_by_outer_tid: HashMap::new(),
-            early_stops: HashSet::new(),
-            exited_during_clone: HashSet::new(),
-            effects: VecDeque::new(),
-            refused: BTreeMap::new(),
-            calls: 0,
-            call_bytes: 0,
-            clone_count: 0,
-            last_signal_cookie: 0,
-            freezing: false,
-            captured: false,
-            late_signals: Vec::new(),
-            going_home: false,
-            closed_accounts: HashMap::new(),
-            cpu_time: cpu_time::CpuTime::default(),
-            crashes: HashMap::new(),
-            limits: HashMap::new(),
-            terms,
-            direct: direct::DirectState::new(key),
-            pressure: pressure::Pressure::default(),
-            has_requested_home: false,
-            original_siginfos: HashMap::new(),
+            bodies: Bodies {
+                processes: BTreeMap::new(),
+                threads: HashMap::new(),
+                tid_by_outer_tid: HashMap::new(),
+                reserved_region,
+                waiter,
+                terms,
+                outbox: Outbox::default(),
+            },
+            handlers: Handlers::new(key),
+            freeze: Freeze::default(),
+            signals: QueuedSignals::default(),
+            crashes: Crashes::default(),
+            clones: Clones::default(),
+            accounts: Accounts::default(),
+            pressure: Pressure::default(),
         }
+    }
+
+    /// Returns the next message for home or request to the warden. Order is preserved for each thread.
+    pub fn next_effect(&mut self) -> Option<Effect> {
+        self.bodies.outbox.pop()
     }
 
     /// Adds a restored process. It stays stopped until [`Guest::start`].
     pub fn adopt(&mut self, body: Body, image: &ProcessImage) {
         let pid = body.process.pid;
-        let home = image.layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
-        let shared = image.layout.vmas.iter().filter(|vma| matches!(vma.backing, Backing::Shared { .. }));
-        let mut account = self.open_account(image);
+        let mut mappings = HomeMappings { read_only: ReadOnly::of(image), ..HomeMappings::default() };
+        mappings.set_ranges(&image.layout.vmas);
+        let mut account = self.accounts.open_account(image);
         let cpu_times: HashMap<_, _> = account.threads.drain(..).collect();
         let process = BodyProcess {
             outer_pid: body.process.outer_pid,
             pidfd: Rc::new(body.process.pidfd),
-            memory: Rc::new(body.process.memory),
-            maps: OnceCell::new(),
-            pagemap: OnceCell::new(),
+            files: MemoryFiles::new(body.process.memory),
+            mappings,
             uffd_events: Arc::new(body.process.reports),
             vdso: body.process.vdso,
             special: image.layout.special.clone(),
             shared: body.process.shared,
             listener: Rc::new(body.listener),
-            from_home: home.map(|vma| vma.start..vma.end).collect(),
-            shared_ranges: shared.map(|vma| vma.start..vma.end).collect(),
-            read_only: ReadOnly::of(image),
             ignored_trap: ignored_trap::of(image),
             shares_parent_memory: false,
             account,
             write_history: SharedWriteHistory::default(),
-            fetches: Fetches::default(),
             forked_uffd: None,
             is_exiting: false,
         };
-        self.effects.push_back(Effect::Listen { pid, listener: Rc::clone(&process.listener) });
-        self.effects.push_back(Effect::Serve { pid, uffd_events: Arc::clone(&process.uffd_events) });
-        self.processes.insert(pid, process);
+        self.bodies.outbox.push(Effect::Listen { pid, listener: Rc::clone(&process.listener) });
+        self.bodies.outbox.push(Effect::Serve { pid, uffd_events: Arc::clone(&process.uffd_events) });
+        self.bodies.processes.insert(pid, process);
         for thread in body.threads {
             let tid = thread.tid;
             let (outer_tid, thread_image) =
                 (thread.task.tid(), image.threads.iter().find(|thread_image| thread_image.tid == tid));
-            self.tid_by_outer_tid.insert(outer_tid, tid);
-            self.effects.push_back(Effect::Attach { pid, tid });
+            self.bodies.tid_by_outer_tid.insert(outer_tid, tid);
+            self.bodies.outbox.push(Effect::Attach { pid, tid });
             let seq = thread_image.map_or(0, |thread_image| thread_image.calls);
             let mut adopted = Thread::new(pid, outer_tid, seq, ThreadState::Frozen(thread.task));
             adopted.earlier_cpu_time = cpu_times.get(&tid).copied().unwrap_or_default();
@@ -196,10 +161,10 @@ impl Guest {
                     thread_image.remaining_timeout,
                     thread_image.bytes_transferred,
                 );
-                adopted.signals = thread_image.signals;
-                adopted.backlog = thread_image.pending.len() + image.pending.len();
+                adopted.signals.last_number = thread_image.signals;
+                adopted.signals.backlog = thread_image.pending.len() + image.pending.len();
             }
-            self.threads.insert(tid, adopted);
+            self.bodies.threads.insert(tid, adopted);
         }
     }
 
@@ -209,13 +174,13 @@ impl Guest {
     }
 
     fn start_with(&mut self, resume: impl Fn(Stopped) -> ThreadState) {
-        let tids: Vec<u32> = self.threads.keys().copied().collect();
+        let tids: Vec<u32> = self.bodies.threads.keys().copied().collect();
         for tid in tids {
-            let Some(thread) = self.threads.get_mut(&tid) else { continue };
+            let Some(thread) = self.bodies.threads.get_mut(&tid) else { continue };
             if matches!(thread.state, ThreadState::Frozen(_))
                 && let ThreadState::Frozen(task) = std::mem::replace(&mut thread.state, ThreadState::Lost)
             {
-                let state = match thread.held_signal.take().filter(|info| !info.is_fault()) {
+                let state = match thread.signals.held.take().filter(|info| !info.is_fault()) {
                     Some(info) => {
                         // The thread may be in a different stop by now, which does not carry the signal's information.
                         let _ = task.set_signal_info(&info);
@@ -223,7 +188,7 @@ impl Guest {
                     }
                     None => resume(task),
                 };
-                self.set_state(tid, state);
+                self.bodies.set_state(tid, state);
             }
         }
     }
@@ -231,62 +196,63 @@ impl Guest {
     /// Returns the processes by their PID at home.
     #[must_use]
     pub fn processes(&self) -> &BTreeMap<u32, BodyProcess> {
-        &self.processes
+        &self.bodies.processes
     }
 
     /// Returns the number of threads of all processes.
     #[must_use]
     pub fn threads(&self) -> usize {
-        self.threads.len()
+        self.bodies.threads.len()
     }
 
     /// Returns the number of threads in one process.
     #[must_use]
     pub fn thread_count(&self, pid: u32) -> usize {
-        self.threads.values().filter(|thread| thread.pid == pid).count()
+        self.bodies.thread_count(pid)
     }
 
     /// Returns, by name, the number of calls that failed because they needed home and the program could not come home.
     #[must_use]
     pub fn refused(&self) -> &BTreeMap<&'static str, u64> {
-        &self.refused
+        &self.bodies.outbox.refused
     }
 
     /// Returns the number of forwarded calls and their payload bytes in both directions.
     #[must_use]
     pub fn traffic(&self) -> (u64, u64) {
-        (self.calls, self.call_bytes)
+        (self.bodies.outbox.calls, self.bodies.outbox.call_bytes)
     }
 
     /// Kills a body, because its deputy has exited or has called exec.
     pub fn kill_process(&mut self, pid: u32) {
-        self.close_account(pid);
-        if let Some(process) = self.processes.get_mut(&pid) {
+        self.accounts.close_account(&self.bodies, pid);
+        if let Some(process) = self.bodies.processes.get_mut(&pid) {
             process.is_exiting = true;
             // This fails only if the body is already dead.
             let _ = pidfd::send_signal(process.pidfd.as_fd(), libc::SIGKILL);
-        } else if self.has_clone_in_progress() {
+        } else if self.bodies.has_clone_in_progress() {
             // Home's reply to the clone uses another stream and may arrive later.
-            self.exited_during_clone.insert(pid);
+            self.clones.exited_early.insert(pid);
         }
     }
 
     /// Returns whether any process is exiting.
     #[must_use]
     pub fn has_exiting_process(&self) -> bool {
-        self.processes.values().any(|process| process.is_exiting)
+        self.bodies.processes.values().any(|process| process.is_exiting)
     }
 
     /// Handles a message from a shadow thread.
     pub fn home_message(&mut self, tid: u32, home_message: ToBody, tail: &Bytes) {
-        let Some(thread) = self.threads.get(&tid) else { return };
-        let outer_pid = self.processes.get(&thread.pid).map(|process| process.outer_pid);
+        let Some(thread) = self.bodies.threads.get(&tid) else { return };
+        let outer_pid = self.bodies.processes.get(&thread.pid).map(|process| process.outer_pid);
+        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::Received(&home_message));
         match home_message {
             ToBody::Return { seq, result, file } => self.on_reply(tid, seq, result, file, tail),
             ToBody::ComeHome { seq } => self.on_come_home_reply(tid, seq),
             ToBody::Signal { number, info } => self.on_signal(tid, number, &info),
-            ToBody::FallBack(channel) => self.channels().fall_back(channel),
-            ToBody::Reopened(channel) => self.close_gates_of(thread.pid, channel),
+            // These concern only handlers.
+            ToBody::FallBack(_) | ToBody::Reopened(_) => {}
             ToBody::Stop => {
                 let _ = outer_pid.map(|outer_pid| signal::kill(outer_pid, libc::SIGSTOP));
             }
@@ -296,10 +262,10 @@ impl Guest {
         }
     }
 
-    fn send(&mut self, tid: u32, message: FromBody, tail: Bytes) {
-        self.call_bytes += tail.len() as u64;
-        self.close_gate_for(tid, &message);
-        self.effects.push_back(Effect::Send { tid, message, tail });
+    /// Sends a message that creates, replaces or ends a thread or process. The handlers see it first.
+    fn send_task_change(&mut self, tid: u32, message: FromBody, tail: Bytes) {
+        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::TaskChange(&message));
+        self.bodies.outbox.send(tid, message, tail);
     }
 }
 
@@ -314,9 +280,4 @@ fn low_i32(word: u64) -> i32 {
 
 fn low_u32(word: u64) -> u32 {
     u32::try_from(word & 0xffff_ffff).unwrap_or(0)
-}
-
-/// Returns the state of a thread that waits for home in a seccomp stop.
-fn trapped_state(task: Stopped, awaited: TrapWait) -> ThreadState {
-    ThreadState::Trapped(task, awaited)
 }

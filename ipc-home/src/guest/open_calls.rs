@@ -8,10 +8,11 @@ use machine::sys::ptrace::{NO_CALL, RESTART_ALWAYS, Registers, Resume};
 use machine::sys::signal::{IGNORED_BY_DEFAULT, is_in};
 use migration::process::tracee::{Stopped, TraceError};
 
+use super::bodies::Bodies;
 use super::calls::SYSCALL_BYTES;
-use super::memory::MemoryView;
+use super::memory::{MemoryView, request_page};
 use super::state::{InFlight, InterruptedCall, ThreadState, TrapWait};
-use super::{Guest, state_after_resume, trapped_state};
+use super::{Guest, state_after_resume};
 use crate::protocol::FromBody;
 use crate::syscall::classify::{classify, is_forwardable};
 use crate::syscall::marshal::{Memory, Plan, gather_piece};
@@ -27,18 +28,18 @@ impl Guest {
     /// Resolves the thread's open call, if any, and then delivers the signal. Otherwise the handler's first call would
     /// reuse the open call's sequence number and get its reply.
     pub(super) fn resolve_then_deliver(&mut self, tid: u32, task: Stopped, number: i32) -> ThreadState {
-        let Ok(task) = self.reenter_open_call(tid, task) else { return ThreadState::Lost };
-        let open_call = self.in_flight_at_home(tid, &task);
+        let Ok(task) = reenter_open_call(&self.bodies, tid, task) else { return ThreadState::Lost };
+        let open_call = in_flight_at_home(&self.bodies, tid, &task);
         // Without a handler the call goes on at home. Ending it would restart its timeout.
         if open_call.is_some()
-            && self.threads.get(&tid).is_some_and(|thread| thread.saved_mask.is_none())
+            && self.bodies.threads.get(&tid).is_some_and(|thread| thread.signals.saved_mask.is_none())
             && let Some(number) = without_handler(&task, number)
         {
             return state_after_resume(task.resume(Resume::Cont, number));
         }
-        match open_call.and_then(|interrupted| self.resolve_call(tid, interrupted)) {
-            Some(Awaited::Reply) => trapped_state(task, TrapWait::CallOutcome(number)),
-            Some(Awaited::Page(page)) => trapped_state(task, TrapWait::OutputPage(number, page)),
+        match open_call.and_then(|interrupted| resolve_call(&mut self.bodies, tid, interrupted)) {
+            Some(Awaited::Reply) => ThreadState::Trapped(task, TrapWait::CallOutcome(number)),
+            Some(Awaited::Page(page)) => ThreadState::Trapped(task, TrapWait::OutputPage(number, page)),
             None => self.enter_handler(tid, task, number),
         }
     }
@@ -47,92 +48,85 @@ impl Guest {
     /// second time. A thread may not have run at all since the last migration. Returns true once home has replied to
     /// all of them and to the calls in flight at this freeze.
     pub fn resolve_open_calls(&mut self) -> bool {
-        let open = self.threads.iter().filter_map(|(tid, thread)| match &thread.state {
+        let open = self.bodies.threads.iter().filter_map(|(tid, thread)| match &thread.state {
             ThreadState::Frozen(task) if thread.in_flight.is_none() => Some((
                 *tid,
-                self.in_flight_at_home(*tid, task).filter(|interrupted| interrupted.is_unresolved)?,
+                in_flight_at_home(&self.bodies, *tid, task)
+                    .filter(|interrupted| interrupted.is_unresolved)?,
             )),
             _ => None,
         });
-        let mut all_resolved = self.threads.values().all(|thread| thread.in_flight.is_none());
+        let mut all_resolved = self.bodies.threads.values().all(|thread| thread.in_flight.is_none());
         for (tid, interrupted) in open.collect::<Vec<_>>() {
-            all_resolved &= self.resolve_call(tid, interrupted).is_none();
+            all_resolved &= resolve_call(&mut self.bodies, tid, interrupted).is_none();
         }
         all_resolved
     }
+}
 
-    /// Requests the outcome of an open call. Returns `None` if its arguments cannot be read, in which case it was never
-    /// sent.
-    fn resolve_call(
-        &mut self,
-        tid: u32,
-        InterruptedCall { nr, args, transferred, .. }: InterruptedCall,
-    ) -> Option<Awaited> {
-        let view = MemoryView::new(self.process_of(tid)?);
-        let (gathered, missing) = (gather_piece(nr, &args, transferred, &view), view.missing_page());
-        let thread = self.threads.get_mut(&tid)?;
-        let Ok(Plan { scatter, split, .. }) = gathered else {
-            let pid = thread.pid;
-            self.request_page(pid, missing?);
-            return missing.map(Awaited::Page);
-        };
-        thread.in_flight = Some(InFlight { scatter, split });
-        self.request_call_outcome(tid);
-        Some(Awaited::Reply)
-    }
+/// Requests the outcome of an open call. Returns `None` if its arguments cannot be read, in which case it was never
+/// sent.
+fn resolve_call(
+    bodies: &mut Bodies,
+    tid: u32,
+    InterruptedCall { nr, args, transferred, .. }: InterruptedCall,
+) -> Option<Awaited> {
+    let view = MemoryView::new(bodies.process_of(tid)?);
+    let (gathered, missing) = (gather_piece(nr, &args, transferred, &view), view.missing_page());
+    let thread = bodies.threads.get_mut(&tid)?;
+    let Ok(Plan { scatter, split, .. }) = gathered else {
+        let pid = thread.pid;
+        request_page(bodies, pid, missing?);
+        return missing.map(Awaited::Page);
+    };
+    thread.in_flight = Some(InFlight { scatter, split });
+    request_call_outcome(bodies, tid);
+    Some(Awaited::Reply)
+}
 
-    pub(super) fn request_call_outcome(&mut self, tid: u32) {
-        let Some(thread) = self.threads.get_mut(&tid) else { return };
-        thread.seq += 1;
-        let seq = thread.seq;
-        self.send(tid, FromBody::FinishPending { seq }, Bytes::new());
-    }
+pub(super) fn request_call_outcome(bodies: &mut Bodies, tid: u32) {
+    let Some(seq) = bodies.next_seq(tid) else { return };
+    bodies.outbox.send(tid, FromBody::FinishPending { seq }, Bytes::new());
+}
 
-    /// Puts a thread that stopped before the `syscall` instruction of an open call back into the call. Only then can
-    /// its registers take a result and show the call to the next guest.
-    pub(super) fn reenter_open_call(&self, tid: u32, task: Stopped) -> Result<Stopped, TraceError> {
-        let Some(interrupted) = self
-            .in_flight_at_home(tid, &task)
-            .filter(|interrupted| is_forwardable(classify(interrupted.nr, &interrupted.args)))
-        else {
-            return Ok(task);
-        };
-        let registers = task.registers()?;
-        if registers.orig_rax == NO_CALL {
-            let (rax, orig_rax) = (RESTART_ALWAYS.cast_unsigned(), u64::from(interrupted.nr));
-            task.set_registers(&Registers {
-                rax,
-                orig_rax,
-                rip: registers.rip + SYSCALL_BYTES,
-                ..registers
-            })?;
-        }
-        Ok(task)
+/// Puts a thread that stopped before the `syscall` instruction of an open call back into the call. Only then can
+/// its registers take a result and show the call to the next guest.
+pub(super) fn reenter_open_call(bodies: &Bodies, tid: u32, task: Stopped) -> Result<Stopped, TraceError> {
+    let Some(interrupted) = in_flight_at_home(bodies, tid, &task)
+        .filter(|interrupted| is_forwardable(classify(interrupted.nr, &interrupted.args)))
+    else {
+        return Ok(task);
+    };
+    let registers = task.registers()?;
+    if registers.orig_rax == NO_CALL {
+        let (rax, orig_rax) = (RESTART_ALWAYS.cast_unsigned(), u64::from(interrupted.nr));
+        task.set_registers(&Registers { rax, orig_rax, rip: registers.rip + SYSCALL_BYTES, ..registers })?;
     }
+    Ok(task)
+}
 
-    /// Returns the call that the thread will reissue, if it was in progress at home when a migration stopped the
-    /// thread.
-    fn in_flight_at_home(&self, tid: u32, task: &Stopped) -> Option<InterruptedCall> {
-        let interrupted = self.threads.get(&tid)?.interrupted_call?;
-        let registers = task.registers().ok()?;
-        let nr = u64::from(interrupted.nr);
-        let was_in_call = registers.orig_rax == nr && registers.rax.cast_signed() == RESTART_ALWAYS;
-        // The kernel rewound the thread to its `syscall` instruction, and the signal arrived there.
-        let is_before_call =
-            registers.orig_rax == NO_CALL && registers.rax == nr && self.is_at_syscall(tid, registers.rip);
-        let is_same_call = (was_in_call || is_before_call) && registers.arguments() == interrupted.args;
-        is_same_call.then_some(interrupted)
-    }
+/// Returns the call that the thread will reissue, if it was in progress at home when a migration stopped the
+/// thread.
+fn in_flight_at_home(bodies: &Bodies, tid: u32, task: &Stopped) -> Option<InterruptedCall> {
+    let interrupted = bodies.threads.get(&tid)?.interrupted_call?;
+    let registers = task.registers().ok()?;
+    let nr = u64::from(interrupted.nr);
+    let was_in_call = registers.orig_rax == nr && registers.rax.cast_signed() == RESTART_ALWAYS;
+    // The kernel rewound the thread to its `syscall` instruction, and the signal arrived there.
+    let is_before_call =
+        registers.orig_rax == NO_CALL && registers.rax == nr && is_at_syscall(bodies, tid, registers.rip);
+    let is_same_call = (was_in_call || is_before_call) && registers.arguments() == interrupted.args;
+    is_same_call.then_some(interrupted)
+}
 
-    /// Returns whether `rip` points to a `syscall` instruction. The registers alone are ambiguous, because earlier
-    /// instructions can have the same values.
-    fn is_at_syscall(&self, tid: u32, rip: u64) -> bool {
-        let mut code = [0; 2];
-        // If the page has not been fetched yet, the thread cannot have executed anything since it was rewound.
-        self.process_of(tid).is_some_and(|process| {
-            MemoryView::new(process).read(rip, &mut code).is_err() || code == [0x0f, 0x05]
-        })
-    }
+/// Returns whether `rip` points to a `syscall` instruction. The registers alone are ambiguous, because earlier
+/// instructions can have the same values.
+fn is_at_syscall(bodies: &Bodies, tid: u32, rip: u64) -> bool {
+    let mut code = [0; 2];
+    // If the page has not been fetched yet, the thread cannot have executed anything since it was rewound.
+    bodies
+        .process_of(tid)
+        .is_some_and(|process| MemoryView::new(process).read(rip, &mut code).is_err() || code == [0x0f, 0x05])
 }
 
 /// Returns the signal to resume with if this one only stops the program or is ignored. An ignored signal is replaced by 0,

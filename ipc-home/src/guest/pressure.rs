@@ -11,6 +11,9 @@ use migration::travel::clean;
 use migration::travel::pages::PAGE;
 
 use super::Guest;
+use super::bodies::Bodies;
+use super::come_home::try_come_home;
+use super::memory::request_page;
 use super::state::ThreadState;
 use super::thread::Thread;
 
@@ -26,7 +29,7 @@ pub(super) struct Pressure {
     is_high: bool,
     /// Page faults (PID and address) that are deferred until then, because serving them would exhaust memory before the
     /// migration completes.
-    held: Vec<(u32, u64)>,
+    deferred_faults: Vec<(u32, u64)>,
     dropping: Dropping,
 }
 
@@ -49,6 +52,14 @@ impl Pressure {
     }
 }
 
+impl Pressure {
+    fn come_home_for_memory(&mut self, bodies: &mut Bodies, pid: u32) {
+        if bodies.can_come_home(pid) {
+            self.is_high = try_come_home(bodies, pid, "mapped files that its guest has no memory for");
+        }
+    }
+}
+
 impl Guest {
     /// Sets how much memory the family may have here.
     pub fn limit_memory(&mut self, bytes: u64) {
@@ -64,14 +75,14 @@ impl Guest {
             return;
         }
         self.pressure.next_check = fetched + limit / 64;
-        let resident = self.resident_bytes();
+        let resident = family_resident_bytes(&self.bodies);
         if resident < limit / 4 * 3 || self.is_dropping_pages() {
             return;
         }
         // A family cannot be stopped while it has a direct channel, or during an mmap or a fork.
         let is_late = self.pressure.dropping != Dropping::No && resident >= limit / 8 * 7;
-        if is_late || self.direct.is_busy() || self.has_requested_home {
-            self.come_home_for_memory(pid);
+        if is_late || !self.handlers.are_drained() || self.bodies.outbox.has_requested_home {
+            self.pressure.come_home_for_memory(&mut self.bodies, pid);
         }
         self.pressure.dropping = Dropping::Due(pid);
     }
@@ -87,7 +98,7 @@ impl Guest {
     /// All threads are stopped for it, since a page that is written between the scan and the drop would be lost.
     pub fn drop_clean_pages(&mut self) {
         if let Dropping::Due(pid) = self.pressure.dropping
-            && !(self.freezing || self.has_requested_home || self.is_busy())
+            && !(self.freeze.is_active || self.bodies.outbox.has_requested_home || self.is_busy())
         {
             self.pressure.dropping = Dropping::Stopping(pid, Instant::now() + STOP_TIMEOUT);
             if let Err(error) = self.freeze(false) {
@@ -105,70 +116,75 @@ impl Guest {
                 tracing::warn!("cannot drop clean pages: a thread did not stop within {STOP_TIMEOUT:?}");
                 self.thaw();
                 self.pressure.next_check = fetched + limit / 8;
-                self.come_home_for_memory(pid);
+                self.pressure.come_home_for_memory(&mut self.bodies, pid);
             }
             return;
         }
-        let pids: Vec<u32> = self.processes.keys().copied().collect();
-        pids.into_iter().for_each(|pid| self.drop_pages_of(pid));
-        let resident = self.resident_bytes();
+        let pids: Vec<u32> = self.bodies.processes.keys().copied().collect();
+        pids.into_iter().for_each(|pid| drop_pages_of(&mut self.bodies, pid));
+        let resident = family_resident_bytes(&self.bodies);
         self.thaw();
         self.pressure.next_check =
             fetched + (limit.saturating_sub(resident) / 2).clamp(limit / 64, limit / 8);
         // With so little free memory, the family would fetch the same pages repeatedly.
         if resident >= limit / 8 * 5 {
-            self.come_home_for_memory(pid);
+            self.pressure.come_home_for_memory(&mut self.bodies, pid);
         }
-    }
-
-    fn drop_pages_of(&mut self, pid: u32) {
-        let Some(process) = self.processes.get(&pid) else { return };
-        let is_stopped =
-            |thread: &&mut Thread| thread.pid == pid && matches!(thread.state, ThreadState::Frozen(_));
-        let Some(thread) = self.threads.values_mut().find(is_stopped) else { return };
-        // The exit of a process is reported separately.
-        let Ok(pages) =
-            clean::find(process.outer_pid, &process.side(self.reserved_region), &process.write_history)
-        else {
-            return;
-        };
-        if let ThreadState::Frozen(task) = std::mem::replace(&mut thread.state, ThreadState::Lost) {
-            let task =
-                clean::discard(&self.waiter, task, (&process.memory, self.reserved_region.code()), &pages);
-            thread.state = task.map_or(ThreadState::Lost, ThreadState::Frozen);
-        }
-    }
-
-    fn come_home_for_memory(&mut self, pid: u32) {
-        if self.can_come_home(pid) {
-            self.pressure.is_high = self.try_come_home(pid, "mapped files that its guest has no memory for");
-        }
-    }
-
-    fn resident_bytes(&self) -> u64 {
-        let own_memory = self.processes.values().filter(|process| !process.shares_parent_memory);
-        own_memory.map(|process| resident_bytes(process.outer_pid)).sum()
     }
 
     /// Handles a fault on a missing page, or defers it under memory pressure.
     pub(super) fn on_page_fault(&mut self, pid: u32, addr: u64) {
-        if self.defers_faults() { self.pressure.held.push((pid, addr)) } else { self.request_page(pid, addr) }
+        if self.defers_faults() {
+            self.pressure.deferred_faults.push((pid, addr))
+        } else {
+            request_page(&mut self.bodies, pid, addr)
+        }
     }
 
     /// Serves the deferred faults if they would now block the migration home.
     pub fn serve_held_faults(&mut self) {
-        if !self.pressure.held.is_empty() && !self.defers_faults() {
-            std::mem::take(&mut self.pressure.held)
+        if !self.pressure.deferred_faults.is_empty() && !self.defers_faults() {
+            std::mem::take(&mut self.pressure.deferred_faults)
                 .into_iter()
-                .for_each(|(pid, addr)| self.request_page(pid, addr));
+                .for_each(|(pid, addr)| request_page(&mut self.bodies, pid, addr));
         }
     }
 
     /// Returns whether faults are deferred. They are not during a freeze or an unfinished operation, because a thread
     /// that faults inside the kernel can neither stop nor finish its call without its page.
     fn defers_faults(&self) -> bool {
-        self.pressure.is_high && self.has_requested_home && !self.freezing && !self.is_busy()
+        self.pressure.is_high
+            && self.bodies.outbox.has_requested_home
+            && !self.freeze.is_active
+            && !self.is_busy()
     }
+}
+
+fn drop_pages_of(bodies: &mut Bodies, pid: u32) {
+    let Some(process) = bodies.processes.get(&pid) else { return };
+    let is_stopped =
+        |thread: &&mut Thread| thread.pid == pid && matches!(thread.state, ThreadState::Frozen(_));
+    let Some(thread) = bodies.threads.values_mut().find(is_stopped) else { return };
+    // The exit of a process is reported separately.
+    let Ok(pages) =
+        clean::find(process.outer_pid, &process.side(bodies.reserved_region), &process.write_history)
+    else {
+        return;
+    };
+    if let ThreadState::Frozen(task) = std::mem::replace(&mut thread.state, ThreadState::Lost) {
+        let task = clean::discard(
+            &bodies.waiter,
+            task,
+            (&process.files.memory, bodies.reserved_region.code()),
+            &pages,
+        );
+        thread.state = task.map_or(ThreadState::Lost, ThreadState::Frozen);
+    }
+}
+
+fn family_resident_bytes(bodies: &Bodies) -> u64 {
+    let own_memory = bodies.processes.values().filter(|process| !process.shares_parent_memory);
+    own_memory.map(|process| resident_bytes(process.outer_pid)).sum()
 }
 
 /// Returns the resident memory of a process, or zero if it has exited.

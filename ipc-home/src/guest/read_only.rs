@@ -1,7 +1,8 @@
 //! Shared mappings of files that were opened for reading, which `mprotect` must not make writable.
 //!
-//! At a guest they are anonymous memory, so its kernel would allow that. It would refuse for a read-only descriptor, but userfaultfd
-//! does not serve such mappings. So the filter traces `mprotect(PROT_WRITE)` near them, and home's kernel answers the call.
+//! At a guest they are anonymous memory, so its kernel would allow that. It would refuse for a read-only descriptor,
+//! but userfaultfd does not serve such mappings. So the filter traces `mprotect(PROT_WRITE)` near them, and home's
+//! kernel answers the call.
 
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -14,8 +15,11 @@ use migration::travel::image::{Backing, ProcessImage};
 use migration::travel::pages::PAGE;
 use rangemap::RangeSet;
 
+use super::bodies::Bodies;
+use super::come_home::come_home_for_trap;
+use super::mapping::touches_home;
 use super::state::ThreadState;
-use super::{Guest, state_after_resume};
+use super::state_after_resume;
 use crate::syscall::filter::{Instruction, filter_for, read_only_filter};
 
 /// The read-only mappings of one process.
@@ -54,66 +58,69 @@ impl ReadOnly {
     }
 }
 
-impl Guest {
-    /// Records a new file mapping, and adds a filter for it if it needs one. Returns false if that fails.
-    pub(super) fn note_file_mapping(
-        &mut self,
-        tid: u32,
-        remote: &mut Remote<'_>,
-        range: Range<u64>,
-        is_read_only: bool,
-    ) -> bool {
-        let (is_forking, scratch) = (self.is_forking(tid), self.reserved_region.scratch());
-        let Some(process) = self.threads.get(&tid).and_then(|thread| self.processes.get_mut(&thread.pid))
-        else {
-            return false;
-        };
-        let known = &mut process.read_only;
-        if !is_read_only {
-            known.forget(range);
-            return true;
-        }
-        known.mapped.insert(range.clone());
-        if known.traced.gaps(&range).next().is_none() {
-            return true;
-        }
-        let traced = if known.filters < FILTERS_MAX { range } else { 0..u64::MAX };
-        let code = read_only_filter(std::slice::from_ref(&traced));
-        // `struct sock_fprog`, followed by its instructions.
-        let mut program = [code.len() as u64, scratch + 16].map(u64::to_le_bytes).concat();
-        program.extend(code.into_iter().flat_map(Instruction::to_bytes));
-        let args = [seccomp::SET_MODE_FILTER, seccomp::ALL_THREADS_FLAGS.into(), scratch, 0, 0, 0];
-        let is_added = process.memory.write_all_at(&program, scratch).is_ok()
-            && matches!(remote.call(libc::SYS_seccomp, args), Ok(Ok(_)));
-        known.filters += u32::from(is_added);
-        // A child that the kernel has already created lacks this filter, and has yet to inherit the range sets.
-        if is_added && !is_forking {
-            known.traced.insert(traced);
-        }
-        is_added
+/// Records a new file mapping, and adds a filter for it if it needs one. Returns false if that fails.
+pub(super) fn note_file_mapping(
+    bodies: &mut Bodies,
+    tid: u32,
+    remote: &mut Remote<'_>,
+    range: Range<u64>,
+    is_read_only: bool,
+) -> bool {
+    let (is_forking, scratch) = (bodies.is_forking(tid), bodies.reserved_region.scratch());
+    let Some(process) = bodies.process_of_mut(tid) else {
+        return false;
+    };
+    let known = &mut process.mappings.read_only;
+    if !is_read_only {
+        known.forget(range);
+        return true;
     }
+    known.mapped.insert(range.clone());
+    if known.traced.gaps(&range).next().is_none() {
+        return true;
+    }
+    let traced = if known.filters < FILTERS_MAX { range } else { 0..u64::MAX };
+    let code = read_only_filter(std::slice::from_ref(&traced));
+    // `struct sock_fprog`, followed by its instructions.
+    let mut program = [code.len() as u64, scratch + 16].map(u64::to_le_bytes).concat();
+    program.extend(code.into_iter().flat_map(Instruction::to_bytes));
+    let args = [seccomp::SET_MODE_FILTER, seccomp::ALL_THREADS_FLAGS.into(), scratch, 0, 0, 0];
+    let is_added = process.files.memory.write_all_at(&program, scratch).is_ok()
+        && matches!(remote.call(libc::SYS_seccomp, args), Ok(Ok(_)));
+    known.filters += u32::from(is_added);
+    // A child that the kernel has already created lacks this filter, and has yet to inherit the range sets.
+    if is_added && !is_forking {
+        known.traced.insert(traced);
+    }
+    is_added
+}
 
-    /// Handles a thread that is stopped on entry to an `mprotect(PROT_WRITE)` near a read-only mapping.
-    pub(super) fn make_writable(&mut self, tid: u32, task: Stopped, registers: &Registers) -> ThreadState {
-        let Some(process) = self.process_of(tid) else { return ThreadState::Lost };
-        let (start, length) = (registers.rdi, registers.rsi);
-        // The kernel refuses an invalid range before it looks at any mapping.
-        let end = start.checked_add(length).filter(|_| start.is_multiple_of(PAGE)).unwrap_or(start);
-        let parts = process.read_only.mapped.overlapping(start..end);
-        let parts: Vec<_> = parts.map(|part| part.start.max(start)..part.end.min(end)).collect();
-        if parts
-            .iter()
-            .any(|part| !part.is_empty() && self.touches_home(tid, part.start, part.end - part.start))
-        {
-            return self.come_home_for_trap(
-                tid,
-                task,
-                registers,
-                ("mprotect of a shared file mapping", libc::EACCES),
-            );
-        }
-        state_after_resume(task.resume(Resume::Cont, 0))
+/// Handles a thread that is stopped on entry to an `mprotect(PROT_WRITE)` near a read-only mapping.
+pub(super) fn make_writable(
+    bodies: &mut Bodies,
+    tid: u32,
+    task: Stopped,
+    registers: &Registers,
+) -> ThreadState {
+    let Some(process) = bodies.process_of(tid) else { return ThreadState::Lost };
+    let (start, length) = (registers.rdi, registers.rsi);
+    // The kernel refuses an invalid range before it looks at any mapping.
+    let end = start.checked_add(length).filter(|_| start.is_multiple_of(PAGE)).unwrap_or(start);
+    let parts = process.mappings.read_only.mapped.overlapping(start..end);
+    let parts: Vec<_> = parts.map(|part| part.start.max(start)..part.end.min(end)).collect();
+    if parts
+        .iter()
+        .any(|part| !part.is_empty() && touches_home(bodies, tid, part.start, part.end - part.start))
+    {
+        return come_home_for_trap(
+            bodies,
+            tid,
+            task,
+            registers,
+            ("mprotect of a shared file mapping", libc::EACCES),
+        );
     }
+    state_after_resume(task.resume(Resume::Cont, 0))
 }
 
 /// Limit on added filters, each of which slows every trapped call a little. The next filter covers all addresses.

@@ -1,22 +1,21 @@
 //! Delivers home's replies to the threads that wait for them, in whatever state those threads are by now.
 
-use std::os::fd::AsFd;
-use std::thread;
-use std::time::{Duration, Instant};
-
 use bytes::Bytes;
-use machine::procfs;
 use machine::sys::ptrace::{
     NO_CALL, RESTART_ALWAYS, RESTART_BLOCK, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers, Resume,
 };
-use machine::sys::seccomp::{self, NotificationReply};
+use machine::sys::seccomp::NotificationReply;
 use migration::process::tracee::{Running, Stopped};
 use migration::travel::image::RemainingTimeout;
 
 use super::calls::{rewind_to_syscall, skip_call};
+use super::handlers::FamilyEvent;
+use super::mapping::on_map_reply;
+use super::masks::request_pending_signals;
 use super::memory::MemoryView;
 use super::state::{InFlight, InterruptedCall, PendingCall, PendingKind, ThreadState, TrapWait};
-use super::{Guest, low_u32, state_after_resume, trapped_state};
+use super::unmapping::unmap_at_home;
+use super::{Guest, low_u32, state_after_resume};
 use crate::protocol::{FileClass, SharedMapping};
 use crate::syscall::marshal::{FileKind, NextStep, Scatter};
 use crate::syscall::rest;
@@ -24,15 +23,12 @@ use crate::syscall::rest;
 impl Guest {
     /// Handles home's reply to call `seq` of a thread.
     pub(super) fn on_reply(&mut self, tid: u32, seq: u64, result: i64, file: FileClass, tail: &Bytes) {
-        self.call_bytes += tail.len() as u64;
-        if self.threads.get(&tid).is_none_or(|thread| thread.seq != seq) {
+        self.bodies.outbox.call_bytes += tail.len() as u64;
+        if self.bodies.threads.get(&tid).is_none_or(|thread| thread.seq != seq) {
             return tracing::debug!(tid, seq, "ignoring a reply with a stale sequence number");
         }
-        if self.handle_query_reply(tid, result, tail) {
-            return;
-        }
-        self.channels().on_home_message();
-        let Some(thread) = self.threads.get_mut(&tid) else { return };
+        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::ReplyArrived);
+        let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
         let next = match std::mem::replace(&mut thread.state, ThreadState::Lost) {
             ThreadState::Waiting(task, call) => self.complete_call(tid, task, call, result, file, tail),
             ThreadState::Trapped(task, TrapWait::CallOutcome(signal)) => {
@@ -46,7 +42,7 @@ impl Guest {
             }
             ThreadState::Trapped(task, awaited) => self.complete_trap(tid, task, awaited, (result, tail)),
             ThreadState::Frozen(task) => {
-                self.complete_frozen_call(tid, task, self.going_home, (result, file, tail))
+                self.complete_frozen_call(tid, task, self.freeze.is_going_home, (result, file, tail))
             }
             ThreadState::Running(task) if thread.in_flight.is_some() => {
                 thread.early_reply = Some((result, file, tail.clone()));
@@ -54,7 +50,7 @@ impl Guest {
             }
             other => other,
         };
-        self.set_state(tid, next);
+        self.bodies.set_state(tid, next);
     }
 
     pub(super) fn complete_call(
@@ -66,22 +62,22 @@ impl Guest {
         file: FileClass,
         tail: &Bytes,
     ) -> ThreadState {
-        if self.must_reroute(tid, &mut call, result) {
-            return self.route(tid, task, call);
+        if let Some(verdict) = self
+            .handlers
+            .first_verdict(|handler| handler.on_reply(&mut self.bodies, tid, &mut call, result, tail))
+        {
+            return self.apply_verdict(tid, task, call, verdict);
         }
         let id = call.notification;
         match &call.kind {
-            PendingKind::Gathering(_) | PendingKind::ComingHome | PendingKind::Direct(_) => {
-                ThreadState::Waiting(task, call)
+            PendingKind::New
+            | PendingKind::AwaitingPage(_)
+            | PendingKind::ComingHome
+            | PendingKind::Held(_) => ThreadState::Waiting(task, call),
+            PendingKind::Mirrored if result >= 0 => {
+                self.bodies.respond(tid, task, id, NotificationReply::Continue)
             }
-            PendingKind::Mirrored if result >= 0 => self.reply(tid, task, id, NotificationReply::Continue),
-            PendingKind::Mirrored => self.reply(tid, task, id, NotificationReply::Return(result)),
-            // A signal interrupted the check. It is queued now, but there may be more, so check again.
-            PendingKind::AwaitingSignals if is_restart(result) => {
-                self.wait_for_pending_signals(tid, task, call)
-            }
-
-            PendingKind::AwaitingSignals => self.reply(tid, task, id, NotificationReply::Continue),
+            PendingKind::Mirrored => self.bodies.respond(tid, task, id, NotificationReply::Return(result)),
             PendingKind::Forwarded { .. }
                 if call.is_unresolved && (is_restart(result) || result == -i64::from(libc::EINTR)) =>
             {
@@ -106,7 +102,7 @@ impl Guest {
                     }
                     NextStep::Done(result) => {
                         self.on_call_completed(tid, call.nr, &call.args, result);
-                        self.reply(tid, task, id, NotificationReply::Return(result))
+                        self.bodies.respond(tid, task, id, NotificationReply::Return(result))
                     }
                 }
             }
@@ -115,26 +111,29 @@ impl Guest {
 
     /// Applies the local effects of a call that home has completed: resource limits and CPU accounting.
     fn on_call_completed(&mut self, tid: u32, nr: u32, args: &[u64; 6], result: i64) {
-        if result == 0 {
-            self.mirror_rlimit(tid, nr, args);
-        }
-        self.adjust_forwarded_usage(tid, nr, args, result);
+        self.handlers.observe(&mut self.bodies, tid, FamilyEvent::Completed { nr, args, result });
+        self.accounts.adjust_forwarded_usage(&mut self.bodies, tid, nr, args, result);
     }
 
     /// Writes the outputs of a call into the body, and returns the result for the program; `None` if the body is gone.
     fn write_outputs(
-        &self,
+        &mut self,
         tid: u32,
         scatter: &Scatter,
         (nr, args): (u32, &[u64; 6]),
         (result, file, tail): (i64, FileClass, &Bytes),
     ) -> Option<i64> {
-        let corrected = self.with_counters(nr, args, file, tail);
+        let corrected = self
+            .handlers
+            .all()
+            .find_map(|handler| handler.replace_outputs(&self.bodies, (nr, args), file, tail));
         let (result, tail) = corrected.as_ref().map_or((result, tail), |(result, tail)| (*result, tail));
-        Some(scatter.apply(result, tail, &MemoryView::new(self.process_of(tid)?)).unwrap_or_else(|error| {
-            tracing::error!(tid, %error, "home's reply does not match the call's output buffers");
-            -i64::from(libc::EIO)
-        }))
+        Some(scatter.apply(result, tail, &MemoryView::new(self.bodies.process_of(tid)?)).unwrap_or_else(
+            |error| {
+                tracing::error!(tid, %error, "home's reply does not match the call's output buffers");
+                -i64::from(libc::EIO)
+            },
+        ))
     }
 
     /// Completes the call of a thread that has been frozen since, by writing the result to its registers. If
@@ -146,7 +145,7 @@ impl Guest {
         end_split_call: bool,
         (result, file, tail): (i64, FileClass, &Bytes),
     ) -> ThreadState {
-        let Some(thread) = self.threads.get_mut(&tid) else { return ThreadState::Lost };
+        let Some(thread) = self.bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
         let Some(InFlight { scatter, split }) = thread.in_flight.take() else {
             return ThreadState::Frozen(task);
         };
@@ -165,10 +164,10 @@ impl Guest {
             };
         self.on_call_completed(tid, nr, &args, result);
         // The restart block is usable only at home.
-        let going_home = self.going_home;
+        let going_home = self.freeze.is_going_home;
         let result = if result == RESTART_BLOCK && !going_home { RESTART_WITHOUT_HANDLER } else { result };
         let after = registers_after_call(&before, before.orig_rax, result);
-        if let Some(thread) = self.threads.get_mut(&tid) {
+        if let Some(thread) = self.bodies.threads.get_mut(&tid) {
             thread.interrupted_call = InterruptedCall::from_registers(&after, RemainingTimeout::Whole, moved)
                 .map(|interrupted| InterruptedCall { is_unresolved: moved > 0, ..interrupted });
         }
@@ -176,37 +175,6 @@ impl Guest {
             Ok(()) => ThreadState::Frozen(task),
             Err(_) => ThreadState::Lost,
         }
-    }
-
-    /// Responds to a seccomp notification. For a restart code the thread is also interrupted, because the kernel
-    /// handles restarts only on the way through a stop or signal.
-    pub(super) fn reply(
-        &mut self,
-        tid: u32,
-        task: Running,
-        id: u64,
-        reply: NotificationReply,
-    ) -> ThreadState {
-        let reply = match reply {
-            NotificationReply::Return(RESTART_BLOCK) => NotificationReply::Return(RESTART_WITHOUT_HANDLER),
-            other => other,
-        };
-        let Some(thread) = self.threads.get_mut(&tid) else { return ThreadState::Lost };
-        let restarts = matches!(reply, NotificationReply::Return(result) if is_restart(result));
-        // A call that home never started does not count as interrupted.
-        thread.interrupted_at_home = restarts && reply != NotificationReply::Return(RESTART_ALWAYS);
-        let interrupts = restarts || thread.delivery_mask.is_some();
-        let is_awake = std::mem::take(&mut thread.was_woken) || interrupts;
-        if interrupts && task.interrupt().is_err() {
-            return ThreadState::Lost;
-        }
-        let Some(process) = self.processes.get(&thread.pid) else { return ThreadState::Lost };
-        if is_awake {
-            wait_until_asleep(task.tid());
-        }
-        // ENOENT means that the caller was killed. Its exit is reported separately.
-        let _ = seccomp::reply(process.listener.as_fd(), id, reply);
-        ThreadState::Running(task)
     }
 
     pub(super) fn complete_trap(
@@ -234,13 +202,15 @@ impl Guest {
                 self.enter_handler(tid, task, signal)
             }
             TrapWait::CoreLimit(signal) => self.on_core_limit(tid, task, signal, (result, tail)),
-            TrapWait::ComingHome => trapped_state(task, awaited),
+            TrapWait::ComingHome => ThreadState::Trapped(task, awaited),
             TrapWait::SigReturn if is_restart(result) => {
-                self.request_pending_signals(tid);
-                trapped_state(task, awaited)
+                request_pending_signals(&mut self.bodies, tid);
+                ThreadState::Trapped(task, awaited)
             }
             TrapWait::FailedClone | TrapWait::SigReturn => state_after_resume(task.resume(Resume::Cont, 0)),
-            TrapWait::Clone(pending_clone) => self.on_clone_reply(tid, task, *pending_clone, result),
+            TrapWait::Clone(pending_clone) => {
+                self.clones.on_clone_reply(&mut self.bodies, tid, task, *pending_clone, result)
+            }
             TrapWait::FailedMap(_) if result == -i64::from(libc::EBADF) => {
                 skip_call(task, &registers, result)
             }
@@ -248,21 +218,16 @@ impl Guest {
             TrapWait::Unmap(mut parts) => {
                 // If a signal interrupted the request, keep the range and send it again.
                 parts.pop_if(|_| !is_restart(result));
-                self.unmap_at_home(tid, task, parts)
+                unmap_at_home(&mut self.bodies, tid, task, parts)
             }
-            TrapWait::Map { addr, length, at_exit } => {
-                self.on_map_reply(tid, task, (addr, length, at_exit), (result, SharedMapping::decode(tail)))
-            }
+            TrapWait::Map { addr, length, at_exit } => on_map_reply(
+                &mut self.bodies,
+                tid,
+                task,
+                (addr, length, at_exit),
+                (result, SharedMapping::decode(tail)),
+            ),
         }
-    }
-}
-
-/// Waits until a thread that a signal or stop woke during a forwarded call is asleep again, now uninterruptibly.
-/// Kernels before 6.12.53 and 6.17.3 lose a response that arrives in between, and the call would be executed twice.
-pub(super) fn wait_until_asleep(outer_tid: u32) {
-    let started_at = Instant::now();
-    while procfs::is_runnable(outer_tid) && started_at.elapsed() < SLEEP_TIMEOUT {
-        thread::yield_now();
     }
 }
 
@@ -296,6 +261,3 @@ pub(super) fn is_interrupted(registers: &Registers) -> bool {
 pub(super) fn is_restart(result: i64) -> bool {
     (RESTART_BLOCK..=-512).contains(&result)
 }
-
-/// Timeout for a woken thread to sleep again. It takes only microseconds if a CPU is free.
-const SLEEP_TIMEOUT: Duration = Duration::from_secs(1);

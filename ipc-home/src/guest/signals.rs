@@ -5,60 +5,100 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use machine::procfs;
 use machine::sys::ptrace::{Registers, Resume, SigInfo};
-use machine::sys::wait::Event;
 use machine::sys::{procvm, signal};
 use migration::process::tracee::Stopped;
 
-use super::effect::Effect;
+use super::bodies::Bodies;
+use super::crashes::dumps_core;
+use super::handlers::FamilyEvent;
+use super::masks::{mirror_mask, on_signal_delivered, on_signal_queued, request_pending_signals};
 use super::memory::MemoryView;
 use super::state::{ThreadState, TrapWait};
 use super::{Guest, state_after_resume};
 use crate::protocol::FromBody;
 use crate::syscall::marshal::Memory;
 
-impl Guest {
-    /// Handles a signal that home has forwarded for this thread.
-    pub(super) fn on_signal(&mut self, tid: u32, number: u64, raw: &[u8]) {
-        // If the family resumes elsewhere, home resends the signal there.
-        if self.captured {
-            if self.late_signals.len() < LATE_SIGNALS_MAX {
-                self.late_signals.push((tid, number, raw.to_vec()));
-            }
-            return;
-        }
-        let Some(info) = SigInfo::from_bytes(raw) else { return };
-        let Some(thread) = self.threads.get_mut(&tid) else { return };
-        let Some(process) = self.processes.get(&thread.pid) else { return };
-        tracing::debug!(tid, number, heard = thread.signals, "received a signal from home");
-        let is_new = number > thread.signals;
-        thread.signals = thread.signals.max(number);
-        self.effects.push_back(Effect::Send {
-            tid,
-            message: FromBody::SignalAck(thread.signals),
-            tail: Bytes::new(),
-        });
+/// The signals from home that have not been delivered yet.
+#[derive(Debug, Default)]
+pub(super) struct QueuedSignals {
+    /// The `siginfo_t` from home, by the cookie that the signal was queued with here.
+    originals: HashMap<i32, SigInfo>,
+    last_cookie: i32,
+    /// Signals that arrived after the family was captured: TID, sequence number and `siginfo_t`.
+    pub(super) late: Vec<(u32, u64, Vec<u8>)>,
+}
+
+impl QueuedSignals {
+    /// Acknowledges a signal from home and queues it for the thread. Returns false if it is invalid or a duplicate.
+    fn queue_signal(&mut self, bodies: &mut Bodies, tid: u32, number: u64, raw: &[u8]) -> bool {
+        let Some(info) = SigInfo::from_bytes(raw) else { return false };
+        let Some(thread) = bodies.threads.get_mut(&tid) else { return false };
+        let Some(process) = bodies.processes.get(&thread.pid) else { return false };
+        tracing::debug!(tid, number, heard = thread.signals.last_number, "received a signal from home");
+        let is_new = number > thread.signals.last_number;
+        thread.signals.last_number = thread.signals.last_number.max(number);
+        bodies.outbox.send(tid, FromBody::SignalAck(thread.signals.last_number), Bytes::new());
         if !is_new {
-            return;
+            return false;
         }
         if matches!(thread.state, ThreadState::Waiting(..)) {
             // A signal that the call's mask blocks must have arrived before or after the call, under the program's own
             // mask.
             let is_unblocked = |mask: &u64| !signal::is_in(*mask, info.signo());
-            thread.delivery_mask = thread.mask_in_call.filter(is_unblocked).or(thread.delivery_mask);
-            thread.was_woken = true;
+            thread.signals.delivery_mask =
+                thread.signals.mask_in_call.filter(is_unblocked).or(thread.signals.delivery_mask);
+            thread.signals.was_woken = true;
         } else {
-            thread.was_signalled = true;
+            thread.signals.was_signalled = true;
         }
-        self.last_signal_cookie = self.last_signal_cookie.wrapping_add(1);
+        self.last_cookie = self.last_cookie.wrapping_add(1);
         // Home has chosen the thread. In a single-threaded process the signal can use the same queue as at home.
         let (pid, outer_tid) = (thread.pid, thread.outer_tid);
-        let target_thread = (!info.is_for_process() || self.thread_count(pid) > 1).then_some(outer_tid);
+        let target_thread = (!info.is_for_process() || bodies.thread_count(pid) > 1).then_some(outer_tid);
         // If the thread has died, its exit is reported separately.
-        if signal::queue(process.outer_pid, target_thread, info.signo(), self.last_signal_cookie).is_ok() {
-            self.original_siginfos.insert(self.last_signal_cookie, info);
-            self.on_signal_queued(tid, info.signo());
+        if signal::queue(process.outer_pid, target_thread, info.signo(), self.last_cookie).is_ok() {
+            self.originals.insert(self.last_cookie, info);
+            on_signal_queued(bodies, tid, info.signo());
         }
-        self.channels().on_home_message();
+        true
+    }
+
+    /// Returns the original `siginfo_t` from home if the warden queued this signal. Such signals have sender 0, because
+    /// the warden is outside the bodies' PID namespace.
+    fn original_of(&self, queued: &SigInfo) -> Option<SigInfo> {
+        let is_ours = queued.code() == libc::SI_QUEUE && queued.sender() == 0;
+        let from_home = is_ours.then(|| self.originals.get(&queued.value())).flatten()?;
+        (from_home.signo() == queued.signo()).then_some(*from_home)
+    }
+
+    /// Removes and returns the original `siginfo_t` of a signal that has left the kernel's queue.
+    pub(super) fn take_original(&mut self, queued: &SigInfo) -> Option<SigInfo> {
+        self.original_of(queued)?;
+        self.originals.remove(&queued.value())
+    }
+
+    /// Replaces queued signals with the original `siginfo_t` from home. The lookup table is kept, because the migration
+    /// may still be aborted.
+    pub(super) fn restore_original_siginfo(&self, pending: &mut [Vec<u8>]) {
+        for queued in pending {
+            if let Some(from_home) = SigInfo::from_bytes(queued).and_then(|info| self.original_of(&info)) {
+                *queued = from_home.0.to_vec();
+            }
+        }
+    }
+}
+
+impl Guest {
+    /// Handles a signal that home has forwarded for this thread.
+    pub(super) fn on_signal(&mut self, tid: u32, number: u64, raw: &[u8]) {
+        // If the family resumes elsewhere, home resends the signal there.
+        if self.freeze.is_captured {
+            if self.signals.late.len() < LATE_SIGNALS_MAX {
+                self.signals.late.push((tid, number, raw.to_vec()));
+            }
+        } else if self.signals.queue_signal(&mut self.bodies, tid, number, raw) {
+            self.handlers.observe(&mut self.bodies, tid, FamilyEvent::SignalArrived);
+        }
     }
 
     /// Handles a signal-delivery-stop of a body thread.
@@ -69,25 +109,23 @@ impl Guest {
             tracing::debug!(tid, number, "fault at instruction {rip:#x}, address {:#x}", info.address());
         }
         if let Ok(info) = info
-            && let Some(original) = original_siginfo(&self.original_siginfos, &info).copied()
+            && let Some(original) = self.signals.take_original(&info)
+            && task.set_signal_info(&original).is_err()
         {
-            self.original_siginfos.remove(&info.value());
-            if task.set_signal_info(&original).is_err() {
-                return ThreadState::Lost;
-            }
+            return ThreadState::Lost;
         }
-        self.on_signal_delivered(tid, number);
+        on_signal_delivered(&mut self.bodies, tid, number);
         self.resolve_then_deliver(tid, task, number)
     }
 
     /// Resumes a thread from its signal-delivery-stop, so that the kernel delivers the signal.
     pub(super) fn enter_handler(&mut self, tid: u32, task: Stopped, number: i32) -> ThreadState {
-        if Guest::dumps_core(&task, number) {
+        if dumps_core(&task, number) {
             return self.on_fatal_signal(tid, task, number);
         }
-        let Some(thread) = self.threads.get_mut(&tid) else { return ThreadState::Lost };
+        let Some(thread) = self.bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
         thread.interrupted_at_home = false;
-        if thread.saved_mask.is_none() && thread.interrupted_call.is_none() {
+        if thread.signals.saved_mask.is_none() && thread.interrupted_call.is_none() {
             return state_after_resume(task.resume(Resume::Cont, number));
         }
         // Check the local disposition: home does not learn of `SA_RESETHAND` resets, and job control sends signals that
@@ -97,7 +135,7 @@ impl Guest {
             // The call that a migration interrupted now fails or restarts from scratch. A later identical call is a new
             // one.
             thread.interrupted_call = None;
-            let Some(program_mask) = thread.saved_mask.take() else {
+            let Some(program_mask) = thread.signals.saved_mask.take() else {
                 return state_after_resume(task.resume(Resume::Cont, number));
             };
             // The call's temporary mask is in effect, but the signal frame must store the program's own mask.
@@ -106,67 +144,61 @@ impl Guest {
                 .map_or(ThreadState::Lost, |task| ThreadState::EnteringHandler(task, program_mask));
         }
         let is_ignored = signal::is_in(signal::IGNORED_BY_DEFAULT | local.ignored, number);
-        match thread.saved_mask.take_if(|_| is_ignored && !local.has_deliverable()) {
+        match thread.signals.saved_mask.take_if(|_| is_ignored && !local.has_deliverable()) {
             Some(program_mask) => {
                 state_after_resume(task.set_mask(program_mask).and_then(|()| task.resume(Resume::Cont, 0)))
             }
             None => state_after_resume(task.resume(Resume::Cont, number)),
         }
     }
-
-    /// Handles the stop that was requested along with a restart code, or to deliver a signal under a call's temporary
-    /// mask.
-    pub(super) fn after_interrupt(&mut self, tid: u32, task: Stopped) -> ThreadState {
-        let Some(thread) = self.threads.get_mut(&tid) else { return ThreadState::Lost };
-        if let Some(temporary) = thread.delivery_mask.take() {
-            let Ok(program_mask) = task.mask() else { return ThreadState::Lost };
-            thread.saved_mask.get_or_insert(program_mask);
-            if task.set_mask(temporary).is_err() {
-                return ThreadState::Lost;
-            }
-        }
-        state_after_resume(task.resume(Resume::Cont, 0))
-    }
-
-    /// Handles the stop at a handler's first instruction, by writing the mask to restore into the signal frame.
-    pub(super) fn on_handler_entry(&mut self, task: Stopped, mask: u64, _event: Event) -> ThreadState {
-        if let Ok(registers) = task.registers() {
-            let mask_address = registers.rsp + FRAME_MASK_OFFSET;
-            if procvm::write(task.tid(), mask_address, &mask.to_le_bytes()).is_err() {
-                tracing::warn!(tid = task.tid(), "cannot write the signal mask into the signal frame");
-            }
-        }
-        state_after_resume(task.resume(Resume::Cont, 0))
-    }
-
-    /// Handles `rt_sigreturn`, by mirroring the mask that the kernel will restore from the signal frame.
-    pub(super) fn on_sigreturn(&mut self, tid: u32, task: Stopped, registers: &Registers) -> ThreadState {
-        let Some(process) = self.process_of(tid) else { return ThreadState::Lost };
-        let mut raw = [0; 8];
-        // The return address has already been popped off the stack.
-        let mask_address = registers.rsp.wrapping_add(FRAME_MASK_OFFSET - 8);
-        // A frame that the kernel wrote cannot be on a missing page, so a read error can be ignored.
-        if MemoryView::new(process).read(mask_address, &mut raw).is_ok() {
-            // Home may have held signals back, for example if a migration happened during the handler. They must be
-            // delivered before the program continues or exits.
-            if self.mirror_mask(tid, u64::from_le_bytes(raw)) {
-                self.request_pending_signals(tid);
-                return ThreadState::Trapped(task, TrapWait::SigReturn);
-            }
-        }
-        state_after_resume(task.resume(Resume::Cont, 0))
-    }
 }
 
-/// Returns the original `siginfo_t` from home if the warden queued this signal. Such signals have sender 0, because the
-/// warden is outside the bodies' PID namespace.
-pub(super) fn original_siginfo<'a>(
-    signals: &'a HashMap<i32, SigInfo>,
-    queued: &SigInfo,
-) -> Option<&'a SigInfo> {
-    let is_ours = queued.code() == libc::SI_QUEUE && queued.sender() == 0;
-    let from_home = is_ours.then(|| signals.get(&queued.value())).flatten()?;
-    (from_home.signo() == queued.signo()).then_some(from_home)
+/// Handles the stop that was requested along with a restart code, or to deliver a signal under a call's temporary
+/// mask.
+pub(super) fn after_interrupt(bodies: &mut Bodies, tid: u32, task: Stopped) -> ThreadState {
+    let Some(thread) = bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
+    if let Some(temporary) = thread.signals.delivery_mask.take() {
+        let Ok(program_mask) = task.mask() else { return ThreadState::Lost };
+        thread.signals.saved_mask.get_or_insert(program_mask);
+        if task.set_mask(temporary).is_err() {
+            return ThreadState::Lost;
+        }
+    }
+    state_after_resume(task.resume(Resume::Cont, 0))
+}
+
+/// Handles the stop at a handler's first instruction, by writing the mask to restore into the signal frame.
+pub(super) fn on_handler_entry(task: Stopped, mask: u64) -> ThreadState {
+    if let Ok(registers) = task.registers() {
+        let mask_address = registers.rsp + FRAME_MASK_OFFSET;
+        if procvm::write(task.tid(), mask_address, &mask.to_le_bytes()).is_err() {
+            tracing::warn!(tid = task.tid(), "cannot write the signal mask into the signal frame");
+        }
+    }
+    state_after_resume(task.resume(Resume::Cont, 0))
+}
+
+/// Handles `rt_sigreturn`, by mirroring the mask that the kernel will restore from the signal frame.
+pub(super) fn on_sigreturn(
+    bodies: &mut Bodies,
+    tid: u32,
+    task: Stopped,
+    registers: &Registers,
+) -> ThreadState {
+    let Some(process) = bodies.process_of(tid) else { return ThreadState::Lost };
+    let mut raw = [0; 8];
+    // The return address has already been popped off the stack.
+    let mask_address = registers.rsp.wrapping_add(FRAME_MASK_OFFSET - 8);
+    // A frame that the kernel wrote cannot be on a missing page, so a read error can be ignored.
+    if MemoryView::new(process).read(mask_address, &mut raw).is_ok() {
+        // Home may have held signals back, for example if a migration happened during the handler. They must be
+        // delivered before the program continues or exits.
+        if mirror_mask(bodies, tid, u64::from_le_bytes(raw)) {
+            request_pending_signals(bodies, tid);
+            return ThreadState::Trapped(task, TrapWait::SigReturn);
+        }
+    }
+    state_after_resume(task.resume(Resume::Cont, 0))
 }
 
 /// Maximum number of signals kept between a family's capture and the decision where it resumes.

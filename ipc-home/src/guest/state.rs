@@ -1,102 +1,19 @@
-//! The data types of bodies: the state of each process, thread and call in progress.
+//! The states of a body thread and of its call in progress.
 
-use std::cell::OnceCell;
-use std::fs::File;
+use std::any::Any;
+use std::fmt::Debug;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
-use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Instant;
 
 use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
-use migration::arrive::sharing::SharedMemory;
-use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{Running, Stopped};
-use migration::travel::image::{RemainingTimeout, SignalAction, SpecialVma};
-use migration::travel::layout::Side;
-use migration::travel::tracking::SharedWriteHistory;
-use migration::travel::uffd_events::UffdEvents;
-use migration::travel::usage::CpuAccount;
-use migration::vdso::Vdso;
+use migration::travel::image::RemainingTimeout;
 
-use super::direct::Progress;
-use super::fetches::Fetches;
-use super::read_only::ReadOnly;
 use super::replies::is_restart;
 use super::stepping::Stepping;
 use crate::protocol::FileClass;
 use crate::syscall::marshal::{Scatter, Split};
-
-/// The guest's state for one process of the family.
-#[derive(Debug)]
-pub struct BodyProcess {
-    /// PID in the warden's PID namespace.
-    pub outer_pid: u32,
-    /// A pidfd, which refers to the process without the risk of PID reuse.
-    pub pidfd: Rc<OwnedFd>,
-    /// The open `/proc/PID/mem`.
-    pub memory: Rc<File>,
-    /// The open `/proc/PID/maps`, opened on first use.
-    pub(super) maps: OnceCell<Option<File>>,
-    /// `/proc/OUTER/pagemap`, opened on first use.
-    pub(super) pagemap: OnceCell<Option<File>>,
-    /// The process's userfaultfd events.
-    pub uffd_events: Arc<UffdEvents>,
-    /// Location of the vDSO, inside which threads must not be frozen.
-    pub vdso: Vdso,
-    /// The kernel's special mappings at home.
-    pub special: Vec<SpecialVma>,
-    /// The family's shared memory on this guest.
-    pub shared: SharedMemory,
-    /// The seccomp listener on which the process's calls are received and answered.
-    pub listener: Rc<OwnedFd>,
-    /// Ranges whose missing pages are fetched from home. Some may be stale, after an `mremap` over them or if home does
-    /// not mirror unmapping.
-    pub from_home: Vec<Range<u64>>,
-    /// Ranges of shared memory. Some may have been unmapped since.
-    pub shared_ranges: Vec<Range<u64>>,
-    /// File mappings that must not become writable.
-    pub(super) read_only: ReadOnly,
-    /// The process's SIGTRAP action, if it ignores the signal.
-    pub(super) ignored_trap: Option<SignalAction>,
-    /// The process shares its parent's address space, as after `vfork`.
-    pub shares_parent_memory: bool,
-    /// CPU time that the local kernel does not count for the process. Per-thread times are stored with the threads.
-    pub(super) account: CpuAccount,
-    /// The pages of file mappings that have been written, for dirty page tracking.
-    pub write_history: SharedWriteHistory,
-    /// Page requests that are pending at home.
-    pub(super) fetches: Fetches,
-    /// The child's userfaultfd, kept between the userfaultfd fork event and the ptrace fork event.
-    pub(super) forked_uffd: Option<OwnedFd>,
-    /// The process's exit is expected, so it is not reported to home.
-    pub(super) is_exiting: bool,
-}
-
-impl BodyProcess {
-    /// Returns the open maps file, for `PROCMAP_QUERY`.
-    pub(super) fn maps(&self) -> Option<&File> {
-        self.maps.get_or_init(|| File::open(format!("/proc/{}/maps", self.outer_pid)).ok()).as_ref()
-    }
-
-    /// Returns the file that shows guard pages, or `None` if the kernel does not report them.
-    pub(super) fn pagemap(&self) -> Option<&File> {
-        let open = || File::open(format!("/proc/{}/pagemap", self.outer_pid)).ok();
-        self.pagemap
-            .get_or_init(|| (machine::sys::pagemap::guard_category() != 0).then(open).flatten())
-            .as_ref()
-    }
-
-    /// Returns the context for reading this body's memory layout.
-    #[must_use]
-    pub fn side(&self, reserved_region: ReservedRegion) -> Side {
-        Side::Guest {
-            reserved: reserved_region.range(),
-            special: self.special.clone(),
-            shared: self.shared.clone(),
-        }
-    }
-}
+use crate::syscall::vocabulary::Class;
 
 /// The state of a body thread.
 #[derive(Debug)]
@@ -129,6 +46,7 @@ pub(super) struct PendingCall {
     pub(super) notification: u64,
     pub(super) nr: u32,
     pub(super) args: [u64; 6],
+    pub(super) class: Class,
     pub(super) kind: PendingKind,
     pub(super) started_at: Instant,
     /// The class of the call's descriptor, known once home has replied to one piece.
@@ -144,6 +62,22 @@ pub(super) struct PendingCall {
     /// Bytes transferred by the earlier pieces of a split call.
     pub(super) transferred: u64,
 }
+
+impl PendingCall {
+    /// Returns whether a handler holds the call with a state of type `T`.
+    pub(super) fn is_held_with<T: Any>(&self) -> bool {
+        matches!(&self.kind, PendingKind::Held(state) if (&**state as &dyn Any).is::<T>())
+    }
+
+    /// Returns the state with which a handler holds the call, if it is of type `T`.
+    pub(super) fn held_state<T: Any>(&mut self) -> Option<&mut T> {
+        let PendingKind::Held(state) = &mut self.kind else { return None };
+        (&mut **state as &mut dyn Any).downcast_mut()
+    }
+}
+
+/// A handler's state for one waiting call. It is dropped with the call, and its type identifies the handler.
+pub(super) trait HeldState: Any + Debug {}
 
 /// A call that a migration has interrupted, with its progress.
 #[derive(Clone, Copy, Debug)]
@@ -192,17 +126,16 @@ pub(super) struct InFlight {
 /// The event that a pending call is waiting for, and what happens afterwards.
 #[derive(Debug)]
 pub(super) enum PendingKind {
+    /// The call is being offered to the handlers.
+    New,
     /// This page must be fetched before the arguments can be read.
-    Gathering(u64),
+    AwaitingPage(u64),
     /// Home executes the call. Its outputs are then written to the body and the result is returned.
     Forwarded { scatter: Scatter, split: Option<Split> },
     /// Home executes the call first. If it succeeds, the guest's kernel executes it too.
     Mirrored,
-    /// Home is forwarding any pending signals. The guest's kernel then executes the call.
-    AwaitingSignals,
-    /// The call is waiting for a direct channel.
-    Direct(Box<Progress>),
-
+    /// A handler keeps the call waiting, with this state of its own.
+    Held(Box<dyn HeldState>),
     /// No reply will come. The call is restarted once the family is home.
     ComingHome,
 }

@@ -9,6 +9,7 @@ use machine::sys::wait::Event;
 use migration::process::tracee::{Running, Stopped, TraceError};
 
 use super::Guest;
+use super::bodies::Bodies;
 use super::state::ThreadState;
 
 /// The state of a thread that is being stepped out of the vDSO.
@@ -29,27 +30,19 @@ pub(super) struct Stepping {
 }
 
 impl Guest {
-    /// Returns whether a thread is inside the vDSO, which it must leave before it is frozen or enters a handler.
-    fn is_in_vdso(&self, tid: u32, task: &Stopped) -> bool {
-        let process = self.process_of(tid);
-        process.is_some_and(|process| {
-            task.registers().is_ok_and(|registers| process.vdso.contains_thread(&registers))
-        })
-    }
-
     /// Handles a stop of a running thread, first stepping it out of the vDSO if necessary.
     pub(super) fn on_stop_while_running(&mut self, tid: u32, task: Stopped, event: Event) -> ThreadState {
         let may_need_stepping = match event {
             // Do not defer SIGSTOP, because a SIGCONT cancels it only while the kernel has it pending. A freeze still
             // steps the thread out.
-            Event::Signal(libc::SIGSTOP) => self.freezing,
+            Event::Signal(libc::SIGSTOP) => self.freeze.is_active,
             // A fault would only recur if the thread were stepped.
             Event::Signal(_) => !task.signal_info().is_ok_and(|info| info.is_fault()),
             Event::Stop(libc::SIGTRAP) => true,
-            Event::Stop(_) => self.freezing,
+            Event::Stop(_) => self.freeze.is_active,
             _ => false,
         };
-        if !may_need_stepping || !self.is_in_vdso(tid, &task) {
+        if !may_need_stepping || !is_in_vdso(&self.bodies, tid, &task) {
             return self.on_stop(tid, task, event);
         }
         let start_stepping = || -> Result<Stepping, TraceError> {
@@ -75,7 +68,7 @@ impl Guest {
         event: Event,
         stepping: Stepping,
     ) -> ThreadState {
-        match self.next_step_action(tid, &task, event, stepping) {
+        match next_step_action(&self.bodies, tid, &task, event, stepping) {
             StepAction::Step(stepping, signal) => self.step(tid, task, stepping, signal),
             StepAction::Finish(stepping, deferred_signal) => {
                 self.finish_stepping(tid, task, stepping, deferred_signal)
@@ -87,67 +80,21 @@ impl Guest {
     /// event.
     fn step(&mut self, tid: u32, mut task: Stopped, mut stepping: Stepping, mut signal: i32) -> ThreadState {
         loop {
-            let Ok(running) = self.resume_stepping(tid, task, &mut stepping, signal) else {
+            let Ok(running) = resume_stepping(&self.bodies, tid, task, &mut stepping, signal) else {
                 return ThreadState::Lost;
             };
-            let event = match self.waiter.spin_for_event(&running, STEP_WAIT) {
+            let event = match self.bodies.waiter.spin_for_event(&running, STEP_WAIT) {
                 Ok(Some(event)) => event,
                 Ok(None) => return ThreadState::Stepping(running, Box::new(stepping)),
                 Err(_) => return ThreadState::Lost,
             };
             task = running.stopped();
-            (stepping, signal) = match self.next_step_action(tid, &task, event, stepping) {
+            (stepping, signal) = match next_step_action(&self.bodies, tid, &task, event, stepping) {
                 StepAction::Step(stepping, signal) => (stepping, signal),
                 StepAction::Finish(stepping, deferred_signal) => {
                     return self.finish_stepping(tid, task, stepping, deferred_signal);
                 }
             };
-        }
-    }
-
-    /// Runs the thread to a breakpoint at the vDSO exit if that address is certain, or else for one step. The kernel
-    /// may update its clocks between steps, which makes the vDSO retry, on a slow machine indefinitely.
-    fn resume_stepping(
-        &self,
-        tid: u32,
-        task: Stopped,
-        stepping: &mut Stepping,
-        signal: i32,
-    ) -> Result<Running, TraceError> {
-        let registers = task.registers()?;
-        let exit_address = self.process_of(tid).and_then(|process| process.vdso.return_address(&registers));
-        if exit_address.is_some() || stepping.has_breakpoint {
-            // If breakpoints are unavailable, single-step all the way.
-            stepping.has_breakpoint = task.set_breakpoint(exit_address).is_ok() && exit_address.is_some();
-        }
-        task.resume(if stepping.has_breakpoint { Resume::Cont } else { Resume::Step }, signal)
-    }
-
-    fn next_step_action(&self, tid: u32, task: &Stopped, event: Event, mut stepping: Stepping) -> StepAction {
-        match event {
-            Event::Signal(libc::SIGTRAP) if task.signal_info().is_ok_and(|info| info.is_step()) => {}
-            Event::Signal(libc::SIGSTOP) => return StepAction::Step(stepping, libc::SIGSTOP),
-            // A fault or the program's own SIGTRAP is handled first.
-            Event::Signal(_) => {
-                let deferred_signal = stepping.signal.take();
-                return StepAction::Finish(Stepping { event, ..stepping }, deferred_signal);
-            }
-            // The step may already be done, with its trap queued. The trap is then reported next, and nothing more is
-            // executed.
-            Event::Stop(number) => {
-                stepping.was_stopped |= number != libc::SIGTRAP;
-                return StepAction::Step(stepping, 0);
-            }
-            _ => return StepAction::Step(stepping, 0),
-        }
-        stepping.steps += 1;
-        let may_stay = self.process_of(tid).is_none_or(|process| process.vdso.is_unbridged());
-        let has_timed_out =
-            may_stay && stepping.steps >= STEPS_MIN && stepping.started_at.elapsed() >= STEPPING_TIMEOUT;
-        if has_timed_out || !self.is_in_vdso(tid, task) {
-            StepAction::Finish(stepping, None)
-        } else {
-            StepAction::Step(stepping, 0)
         }
     }
 
@@ -168,7 +115,7 @@ impl Guest {
         }
         let outer_tid = task.tid();
         if let Some(info) = deferred_signal {
-            let process = self.process_of(tid).map_or(outer_tid, |process| process.outer_pid);
+            let process = self.bodies.process_of(tid).map_or(outer_tid, |process| process.outer_pid);
             // This fails only if the thread is dead.
             let _ = if info.code() == libc::SI_QUEUE {
                 signal::queue(process, Some(outer_tid), info.signo(), info.value())
@@ -176,11 +123,71 @@ impl Guest {
                 signal::tkill(outer_tid, info.signo())
             };
         }
-        if stepping.was_stopped && !self.freezing {
+        if stepping.was_stopped && !self.freeze.is_active {
             // Make the kernel report again whether the thread is stopped by job control.
             let _ = ptrace::interrupt(outer_tid);
         }
         self.on_stop(tid, task, stepping.event)
+    }
+}
+
+/// Returns whether a thread is inside the vDSO, which it must leave before it is frozen or enters a handler.
+fn is_in_vdso(bodies: &Bodies, tid: u32, task: &Stopped) -> bool {
+    let process = bodies.process_of(tid);
+    process.is_some_and(|process| {
+        task.registers().is_ok_and(|registers| process.vdso.contains_thread(&registers))
+    })
+}
+
+/// Runs the thread to a breakpoint at the vDSO exit if that address is certain, or else for one step. The kernel
+/// may update its clocks between steps, which makes the vDSO retry, on a slow machine indefinitely.
+fn resume_stepping(
+    bodies: &Bodies,
+    tid: u32,
+    task: Stopped,
+    stepping: &mut Stepping,
+    signal: i32,
+) -> Result<Running, TraceError> {
+    let registers = task.registers()?;
+    let exit_address = bodies.process_of(tid).and_then(|process| process.vdso.return_address(&registers));
+    if exit_address.is_some() || stepping.has_breakpoint {
+        // If breakpoints are unavailable, single-step all the way.
+        stepping.has_breakpoint = task.set_breakpoint(exit_address).is_ok() && exit_address.is_some();
+    }
+    task.resume(if stepping.has_breakpoint { Resume::Cont } else { Resume::Step }, signal)
+}
+
+fn next_step_action(
+    bodies: &Bodies,
+    tid: u32,
+    task: &Stopped,
+    event: Event,
+    mut stepping: Stepping,
+) -> StepAction {
+    match event {
+        Event::Signal(libc::SIGTRAP) if task.signal_info().is_ok_and(|info| info.is_step()) => {}
+        Event::Signal(libc::SIGSTOP) => return StepAction::Step(stepping, libc::SIGSTOP),
+        // A fault or the program's own SIGTRAP is handled first.
+        Event::Signal(_) => {
+            let deferred_signal = stepping.signal.take();
+            return StepAction::Finish(Stepping { event, ..stepping }, deferred_signal);
+        }
+        // The step may already be done, with its trap queued. The trap is then reported next, and nothing more is
+        // executed.
+        Event::Stop(number) => {
+            stepping.was_stopped |= number != libc::SIGTRAP;
+            return StepAction::Step(stepping, 0);
+        }
+        _ => return StepAction::Step(stepping, 0),
+    }
+    stepping.steps += 1;
+    let may_stay = bodies.process_of(tid).is_none_or(|process| process.vdso.is_unbridged());
+    let has_timed_out =
+        may_stay && stepping.steps >= STEPS_MIN && stepping.started_at.elapsed() >= STEPPING_TIMEOUT;
+    if has_timed_out || !is_in_vdso(bodies, tid, task) {
+        StepAction::Finish(stepping, None)
+    } else {
+        StepAction::Step(stepping, 0)
     }
 }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use machine::sys::ptrace::SigInfo;
 use migration::travel::usage::CpuUsage;
 
-use super::direct::PollCache;
+use super::masks::has_deliverable_signal;
 use super::state::{InFlight, InterruptedCall, PendingClone, ThreadState};
 use crate::protocol::FileClass;
 
@@ -16,15 +16,30 @@ pub(super) struct Thread {
     /// Sequence number of the thread's last call.
     pub(super) seq: u64,
     pub(super) state: ThreadState,
+    pub(super) signals: ThreadSignals,
     pub(super) pending_clone: Option<PendingClone>,
     /// Address and length of a `munmap` that home has already mirrored and that the thread is about to restart.
     pub(super) unmapped_at_home: Option<(u64, u64)>,
-    pub(super) poll_cache: PollCache,
     /// CPU time that the thread used on earlier nodes.
     pub(super) earlier_cpu_time: CpuUsage,
     /// The `vfork` child that uses this thread's memory. No signal or stop reaches the thread until the child calls
     /// exec or exits.
     pub(super) vfork_child: Option<u32>,
+    /// A signal interrupted the thread's call at home, and the thread has not handled that yet.
+    pub(super) interrupted_at_home: bool,
+    /// The forwarded call during which the thread was frozen.
+    pub(super) in_flight: Option<InFlight>,
+    /// The reply to that call, if it arrived before the thread had stopped.
+    pub(super) early_reply: Option<(i64, FileClass, Bytes)>,
+    /// The call that the thread will restart after a migration.
+    pub(super) interrupted_call: Option<InterruptedCall>,
+    /// The values of `rdi` and `rsi` to restore at the first stop of a new task.
+    pub(super) first_registers: Option<(u64, u64)>,
+}
+
+/// The signal state of a thread that its kernel does not hold.
+#[derive(Debug, Default)]
+pub(super) struct ThreadSignals {
     /// The temporary signal mask of the call in progress.
     pub(super) mask_in_call: Option<u64>,
     /// The temporary mask to apply for delivering a signal that arrived while it was in effect.
@@ -41,22 +56,12 @@ pub(super) struct Thread {
     pub(super) blocked_at_home: u64,
     /// Approximate number of real-time signals pending for the thread.
     pub(super) backlog: usize,
-    /// A signal interrupted the thread's call at home, and the thread has not handled that yet.
-    pub(super) interrupted_at_home: bool,
-    /// The forwarded call during which the thread was frozen.
-    pub(super) in_flight: Option<InFlight>,
-    /// The reply to that call, if it arrived before the thread had stopped.
-    pub(super) early_reply: Option<(i64, FileClass, Bytes)>,
-    /// The call that the thread will restart after a migration.
-    pub(super) interrupted_call: Option<InterruptedCall>,
     /// Sequence number of the last signal received from home.
-    pub(super) signals: u64,
+    pub(super) last_number: u64,
     /// The signal that was about to be delivered when the thread was frozen.
-    pub(super) held_signal: Option<SigInfo>,
+    pub(super) held: Option<SigInfo>,
     /// Address at which the thread's `rt_sigaction` stores the old action of an ignored SIGTRAP.
     pub(super) former_trap_at: Option<u64>,
-    /// The values of `rdi` and `rsi` to restore at the first stop of a new task.
-    pub(super) first_registers: Option<(u64, u64)>,
 }
 
 impl Thread {
@@ -66,27 +71,21 @@ impl Thread {
             outer_tid,
             seq,
             state,
+            signals: ThreadSignals::default(),
             pending_clone: None,
             unmapped_at_home: None,
-            poll_cache: PollCache::default(),
             earlier_cpu_time: CpuUsage::default(),
             vfork_child: None,
-            mask_in_call: None,
-            delivery_mask: None,
-            saved_mask: None,
-            was_woken: false,
-            was_signalled: false,
-            sent_mask: None,
-            blocked_at_home: 0,
-            backlog: 0,
             interrupted_at_home: false,
             in_flight: None,
             early_reply: None,
             interrupted_call: None,
-            signals: 0,
-            held_signal: None,
-            former_trap_at: None,
             first_registers: None,
         }
+    }
+
+    /// Returns whether a signal arrived during the thread's call and can be delivered now.
+    pub(super) fn is_woken_by_signal(&self) -> bool {
+        self.signals.was_woken && has_deliverable_signal(self.outer_tid)
     }
 }

@@ -32,6 +32,7 @@ mod value;
 pub(crate) mod vector;
 
 pub use contained::ContainedCall;
+pub(crate) use gather::gather_classified;
 pub use gather::{GatherError, Inexact, Plan, gather, gather_piece};
 pub use home::{PlacedCall, Refusal, place};
 pub use memory::{Fault, Memory};

@@ -125,7 +125,18 @@ pub fn gather(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Result<Plan, Ga
 /// # Errors
 /// Fails in the same cases as [`gather`].
 pub fn gather_piece(nr: u32, args: &[u64; 6], from: u64, memory: &impl Memory) -> Result<Plan, GatherError> {
-    match classify(nr, args) {
+    gather_classified(classify(nr, args), nr, args, from, memory)
+}
+
+/// Like [`gather_piece`], for a call whose class is already known.
+pub(crate) fn gather_classified(
+    class: Class,
+    nr: u32,
+    args: &[u64; 6],
+    from: u64,
+    memory: &impl Memory,
+) -> Result<Plan, GatherError> {
+    match class {
         Class::ComesHome(errno) | Class::Refuse(errno) => return Err(GatherError::Refused(errno)),
         class if !is_forwardable(class) => return Err(GatherError::NotForwarded),
         _ => {}
@@ -141,7 +152,7 @@ pub fn gather_piece(nr: u32, args: &[u64; 6], from: u64, memory: &impl Memory) -
             inexact = inexact.or(error.is_forwarding_limit().then_some(Inexact::TooLarge(i)));
             gather.layout.roll_back(before.0);
             (gather.args, gather.handled, gather.split) = (before.1, before.2, before.3);
-            gather.omit_argument(i, classify(nr, args), error)?;
+            gather.omit_argument(i, class, error)?;
         }
         inexact = inexact.or(memory.had_partial_access().then_some(Inexact::PartlyAccessible(i)));
     }

@@ -62,7 +62,9 @@ fn conflicting_channels(
     let [first, second, third, ..] = args.map(low_i32);
     let has_control =
         || read_words::<6>(memory, args[1]).is_none_or(|[.., control_bytes]| control_bytes != 0);
-    let signals_another = matches!(at_home(nr).map(|call| call.reach), Some(Reach::Signal(target_arg)) if low_u32(args[target_arg]) != pid);
+    let reach = at_home(nr).map(|call| call.reach);
+    let signals_another =
+        matches!(reach, Some(Reach::Signal(target_arg)) if low_u32(args[target_arg]) != pid);
     match i64::from(nr) {
         // Bytes that are written after a signal must not arrive before it.
         nr if signals_another || nr == libc::SYS_pidfd_send_signal => {

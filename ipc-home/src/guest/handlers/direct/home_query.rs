@@ -8,10 +8,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::polling::{Poll, PollKind};
-use super::{Outcome, Progress};
-use crate::guest::Guest;
+use super::{DirectCalls, Outcome, Progress};
+use crate::guest::bodies::Bodies;
 use crate::guest::memory::MemoryView;
-use crate::guest::state::{PendingCall, PendingKind, ThreadState};
 use crate::protocol::{Attempt, FromBody};
 use crate::syscall::marshal::{
     Fixup, Output, OutputCondition, OutputLength, PointerSite, Request, Scatter, gather,
@@ -59,7 +58,7 @@ pub(super) struct QueryReply {
 
 /// State that a thread keeps between polls.
 #[derive(Debug, Default)]
-pub(in crate::guest) struct PollCache {
+pub(super) struct PollCache {
     /// Entries that were not ready at home, with the activity counter at that time and the expiry of this result.
     not_ready: Option<(Vec<PollEntry>, u64, Instant)>,
     /// Something was ready at home recently, so home is queried on every call until this time.
@@ -87,11 +86,12 @@ impl Progress {
     }
 }
 
-impl Guest {
+impl DirectCalls {
     /// Returns home's part of the result, or the outcome for the call while it waits for that. `should_return` is set
     /// if a channel `is_ready` or the timeout has expired.
     pub(super) fn query_home(
         &mut self,
+        bodies: &mut Bodies,
         tid: u32,
         poll: &Poll,
         (is_ready, should_return): (bool, bool),
@@ -118,11 +118,9 @@ impl Guest {
         {
             return Err(waiting_outcome(None));
         }
-        self.cancel_query(tid, progress);
-        let (home_activity, poll_cache) = (
-            self.direct.channels.home_clock_version(),
-            &mut self.threads.get_mut(&tid).ok_or(Outcome::Pending)?.poll_cache,
-        );
+        self.cancel_query(bodies, tid, progress);
+        let (home_activity, poll_cache) =
+            (self.channels.home_clock_version(), self.poll_caches.entry(tid).or_default());
         poll_cache.not_ready.take_if(|(entries, cached_activity, until)| {
             *entries != poll.at_home || *cached_activity != home_activity || *until <= Instant::now()
         });
@@ -144,7 +142,7 @@ impl Guest {
                 if share == 0 {
                     return Ok(QueryReply::default());
                 }
-                let view = MemoryView::new(self.process_of(tid).ok_or(Outcome::Pending)?);
+                let view = MemoryView::new(bodies.process_of(tid).ok_or(Outcome::Pending)?);
                 let call = Request::plain(
                     libc::SYS_epoll_wait,
                     [epoll.fd.unsigned_abs().into(), poll.addr, share as u64, 0, 0, 0],
@@ -161,7 +159,7 @@ impl Guest {
                 None,
             ),
         };
-        self.send_call(tid, request, image.into(), Attempt::First);
+        bodies.send_call(tid, request, image.into(), Attempt::First);
         progress.query = Some(HomeQuery {
             entries: poll.at_home.clone(),
             blocks,
@@ -173,26 +171,25 @@ impl Guest {
     }
 
     /// Cancels a query without waiting. Its reply is ignored, because its sequence number will be stale.
-    pub(super) fn cancel_query(&mut self, tid: u32, progress: &mut Progress) {
+    pub(super) fn cancel_query(&mut self, bodies: &mut Bodies, tid: u32, progress: &mut Progress) {
         progress.reply = None;
-        if let (Some(_), Some(thread)) = (progress.query.take(), self.threads.get_mut(&tid)) {
+        if let (Some(_), Some(thread)) = (progress.query.take(), bodies.threads.get_mut(&tid)) {
             let seq = thread.seq;
             thread.seq += 1;
-            self.send(tid, FromBody::Interrupt { seq }, Bytes::new());
+            bodies.outbox.send(tid, FromBody::Interrupt { seq }, Bytes::new());
         }
     }
 
-    /// Handles a reply from home if it belongs to a query, and returns whether it did.
-    pub(in crate::guest) fn handle_query_reply(&mut self, tid: u32, result: i64, tail: &[u8]) -> bool {
-        let Some(thread) = self.threads.get_mut(&tid) else { return false };
-        let ThreadState::Waiting(_, PendingCall { kind: PendingKind::Direct(progress), .. }) =
-            &mut thread.state
-        else {
-            return false;
-        };
-        let (Some(query), Some(process)) = (progress.query.take(), self.processes.get(&thread.pid)) else {
-            return true;
-        };
+    /// Handles home's reply for a call that waits for a channel.
+    pub(super) fn on_query_reply(
+        &mut self,
+        bodies: &Bodies,
+        tid: u32,
+        progress: &mut Progress,
+        result: i64,
+        tail: &[u8],
+    ) {
+        let (Some(query), Some(process)) = (progress.query.take(), bodies.process_of(tid)) else { return };
         let (result, events) = match &query.scatter {
             Some(scatter) => (
                 scatter.apply(result, tail, &MemoryView::new(process)).unwrap_or(-i64::from(libc::EIO)),
@@ -203,10 +200,10 @@ impl Guest {
                 (result, entries.iter().map(|[.., low, high]| u16::from_le_bytes([*low, *high])).collect())
             }
         };
-        let (poll_cache, now) = (&mut thread.poll_cache, Instant::now());
+        let (poll_cache, now) = (self.poll_caches.entry(tid).or_default(), Instant::now());
         if result > 0 {
             poll_cache.busy_until = Some(now + BUSY_PERIOD);
-            self.direct.channels.on_home_message();
+            self.channels.on_home_message();
         } else if result == 0 && poll_cache.busy_until.is_none_or(|until| until <= now) {
             poll_cache.not_ready = Some((
                 query.entries.clone(),
@@ -221,8 +218,7 @@ impl Guest {
             has_failed: result < 0,
         };
         progress.reply = Some(reply).filter(|_| !super::recall::was_interrupted(result));
-        self.direct.waiters.insert(tid, Some(now));
-        true
+        self.waiters.insert(tid, Some(now));
     }
 }
 

@@ -1,14 +1,14 @@
 //! Emulates process_vm_readv(2) and process_vm_writev(2) between processes of the family, as used by MPI and similar
 //! libraries.
 
-use machine::sys::seccomp::NotificationReply;
-use migration::process::tracee::Running;
-
-use super::memory::MemoryView;
-use super::state::{PendingCall, ThreadState};
-use super::{Guest, low_u32};
+use super::{Handler, Verdict};
+use crate::guest::bodies::Bodies;
+use crate::guest::low_u32;
+use crate::guest::memory::MemoryView;
+use crate::guest::state::PendingCall;
 use crate::syscall::marshal::Memory;
 use crate::syscall::name;
+use crate::syscall::vocabulary::{Class, Special};
 
 /// A range of memory, decoded from a `struct iovec`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,23 +17,24 @@ struct IoRange {
     bytes: u64,
 }
 
-impl Guest {
-    /// Handles either call. A target process that is not on this guest, or a missing page, brings the family home.
-    pub(super) fn copy_between(&mut self, tid: u32, task: Running, call: PendingCall) -> ThreadState {
-        let [pid, ..] = call.args;
-        let other = self.processes.get(&low_u32(pid)).filter(|_| self.terms.allows_process_vm);
-        let (Some(own), Some(other)) = (self.process_of(tid), other) else {
-            let reason = name(call.nr);
-            return self.come_home_for_call(tid, task, call, (reason, libc::ENOSYS));
-        };
-        let (own, other) = (MemoryView::new(own), MemoryView::new(other));
-        let result = copy(&own, &other, &call);
-        if own.missing_page().or(other.missing_page()).is_some() {
-            let reason = name(call.nr);
-            return self.come_home_for_call(tid, task, call, (reason, libc::ENOSYS));
+/// Copies the bytes. A target process that is not on this guest, or a missing page, brings the family home.
+#[derive(Debug, Default)]
+pub(in crate::guest) struct ProcessVm;
+
+impl Handler for ProcessVm {
+    fn on_call(&mut self, bodies: &mut Bodies, tid: u32, call: &mut PendingCall) -> Option<Verdict> {
+        if call.class != Class::Special(Special::ProcessVm) {
+            return None;
         }
-        let result = result.map_or_else(|errno| -i64::from(errno), u64::cast_signed);
-        self.reply(tid, task, call.notification, NotificationReply::Return(result))
+        let come_home = Some(Verdict::ComeHome(name(call.nr), libc::ENOSYS));
+        let other = bodies.processes.get(&low_u32(call.args[0])).filter(|_| bodies.terms.allows_process_vm);
+        let (Some(own), Some(other)) = (bodies.process_of(tid), other) else { return come_home };
+        let (own, other) = (MemoryView::new(own), MemoryView::new(other));
+        let result = copy(&own, &other, call);
+        if own.missing_page().or(other.missing_page()).is_some() {
+            return come_home;
+        }
+        Some(Verdict::Return(result.map_or_else(|errno| -i64::from(errno), u64::cast_signed)))
     }
 }
 

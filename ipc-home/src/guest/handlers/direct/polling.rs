@@ -5,11 +5,12 @@ use std::time::Instant;
 
 use super::home_query::{PollEntry, QueryReply};
 use super::usage::{ChannelUse, channels_of, descriptor};
-use super::{Outcome, Progress};
+use super::{DirectCalls, Outcome, Progress};
 use crate::channels::protocol::{ChannelId, Descriptor, Watch};
 use crate::channels::{Channels, DirectChannel, Phase};
+use crate::guest::bodies::Bodies;
 use crate::guest::memory::MemoryView;
-use crate::guest::{Guest, low_i32, low_u32};
+use crate::guest::{low_i32, low_u32};
 use crate::syscall::marshal::Memory;
 
 pub(super) struct Poll {
@@ -92,15 +93,16 @@ fn watches(channels: &Channels, epoll: Descriptor) -> impl Iterator<Item = (&Dir
     })
 }
 
-impl Guest {
+impl DirectCalls {
     pub(super) fn poll(
         &mut self,
+        bodies: &mut Bodies,
         tid: u32,
         poll: &Poll,
         deadline: Option<Instant>,
         progress: &mut Progress,
     ) -> Outcome {
-        let channels = &mut self.direct.channels;
+        let channels = &mut self.channels;
         let wanted = poll.wanted(channels);
         let is_ready = wanted.iter().any(|(channel, events)| channel.ready(*events) != 0);
         let full: Vec<_> = wanted
@@ -120,22 +122,21 @@ impl Guest {
             channels.are_acknowledged(probes)
         };
         if !is_state_current && progress.consumed_events().is_none() {
-            self.cancel_query(tid, progress);
+            self.cancel_query(bodies, tid, progress);
             return Outcome::Pending;
         }
         let should_return = is_ready || deadline.is_some_and(|deadline| deadline <= Instant::now());
-        match self.query_home(tid, poll, (is_ready, should_return), progress) {
-            Ok(reply) => self.complete_poll(tid, poll, &reply),
+        match self.query_home(bodies, tid, poll, (is_ready, should_return), progress) {
+            Ok(reply) => self.complete_poll(bodies, tid, poll, &reply),
             Err(Outcome::Sleeps(due)) => Outcome::Sleeps(due.into_iter().chain(deadline).min()),
             Err(outcome) => outcome,
         }
     }
 
     /// Writes the events of the channels and of home to the program's buffer.
-    fn complete_poll(&mut self, tid: u32, poll: &Poll, home: &QueryReply) -> Outcome {
-        let (channels, mut count, mut bytes) = (&self.direct.channels, home.count, Vec::new());
-        let Some(thread) = self.threads.get_mut(&tid) else { return Outcome::Pending };
-        let Some(view) = self.processes.get(&thread.pid).map(MemoryView::new) else {
+    fn complete_poll(&mut self, bodies: &Bodies, tid: u32, poll: &Poll, home: &QueryReply) -> Outcome {
+        let (channels, mut count, mut bytes) = (&self.channels, home.count, Vec::new());
+        let Some(view) = bodies.process_of(tid).map(MemoryView::new) else {
             return Outcome::Pending;
         };
         let mut addr = poll.addr;
@@ -153,12 +154,13 @@ impl Guest {
                 let all =
                     watches(channels, *epoll).map(|(channel, watch)| (watch, channel.ready(watch.events)));
                 let mut ready: Vec<_> = all.filter(|(_, events)| *events != 0).collect();
+                let last_fd = &mut self.poll_caches.entry(tid).or_default().last_fd;
                 // Round-robin, as the kernel does when not all events fit.
-                ready.sort_by_key(|(watch, _)| (watch.fd <= thread.poll_cache.last_fd, watch.fd));
+                ready.sort_by_key(|(watch, _)| (watch.fd <= *last_fd, watch.fd));
                 addr += (count * EVENT_BYTES) as u64;
                 for (watch, events) in ready.into_iter().take(max_events.saturating_sub(count)) {
                     bytes.extend(u32::from(events).to_le_bytes().into_iter().chain(watch.data.to_le_bytes()));
-                    (thread.poll_cache.last_fd, count) = (watch.fd, count + 1);
+                    (*last_fd, count) = (watch.fd, count + 1);
                 }
             }
         }

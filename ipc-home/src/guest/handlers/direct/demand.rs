@@ -48,6 +48,7 @@ mod tests {
             notification: 0,
             nr: libc::SYS_read.try_into().unwrap(),
             args: [3, 0, 0, 0, 0, 0],
+            class: crate::syscall::vocabulary::Class::Home,
             kind: PendingKind::Mirrored,
             started_at: start + Duration::from_millis(ms),
             file: None,

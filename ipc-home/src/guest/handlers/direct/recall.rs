@@ -5,58 +5,60 @@ use bytes::Bytes;
 use machine::sys::ptrace::RESTART_ALWAYS;
 use migration::travel::image::RemainingTimeout;
 
-use super::Progress;
 use super::transfer::{Buffers, Direction, direction};
 use super::usage::{ChannelUse, channels_of};
+use super::{DirectCalls, Progress};
 use crate::channels::Phase;
 use crate::channels::protocol::ChannelId;
-use crate::guest::Guest;
+use crate::guest::bodies::Bodies;
 use crate::guest::memory::MemoryView;
 use crate::guest::replies::is_restart;
 use crate::guest::state::{PendingCall, PendingKind, ThreadState, TrapWait};
 use crate::guest::thread::Thread;
 use crate::protocol::FromBody;
 
-impl Guest {
-    pub(super) fn recall_calls(&mut self) {
-        self.direct.recalled.retain(|tid| self.threads.contains_key(tid));
-        let recalling = self.direct.channels.iter().filter(|(_, channel)| channel.phase == Phase::Recalling);
+impl DirectCalls {
+    pub(super) fn recall_calls(&mut self, bodies: &mut Bodies, is_freezing: bool) {
+        self.recalled.retain(|tid| bodies.threads.contains_key(tid));
+        let recalling = self.channels.iter().filter(|(_, channel)| channel.phase == Phase::Recalling);
         let recalling: Vec<ChannelId> = recalling.map(|(id, _)| id).collect();
         if recalling.is_empty() {
             return;
         }
         let mut awaited = Vec::new();
-        let calls: Vec<_> = self
+        let calls: Vec<_> = bodies
             .threads
             .iter()
-            .filter_map(|(tid, thread)| Some((*tid, thread.seq, self.usage_at_home(thread)?)))
+            .filter_map(|(tid, thread)| {
+                Some((*tid, thread.seq, self.usage_at_home(bodies, thread, is_freezing)?))
+            })
             .collect();
         for (tid, seq, usage) in calls {
             let can_continue_locally = !matches!(usage, ChannelUse::Other(_));
             for id in usage.channels().into_iter().filter(|id| recalling.contains(id)) {
                 awaited.push(id);
                 if !can_continue_locally {
-                    self.direct.channels.fall_back(id);
-                } else if self.direct.recalled.insert(tid) {
-                    self.send(tid, FromBody::Interrupt { seq }, Bytes::new());
+                    self.channels.fall_back(id);
+                } else if self.recalled.insert(tid) {
+                    bodies.outbox.send(tid, FromBody::Interrupt { seq }, Bytes::new());
                 }
             }
         }
         recalling
             .into_iter()
             .filter(|id| !awaited.contains(id))
-            .for_each(|id| self.direct.channels.on_calls_recalled(id));
+            .for_each(|id| self.channels.on_calls_recalled(id));
     }
 
     /// Returns how the call that home may be executing for this thread uses the channels.
-    fn usage_at_home(&self, thread: &Thread) -> Option<ChannelUse> {
-        let (channels, process) = (&self.direct.channels, self.processes.get(&thread.pid)?);
+    fn usage_at_home(&self, bodies: &Bodies, thread: &Thread, is_freezing: bool) -> Option<ChannelUse> {
+        let (channels, process) = (&self.channels, bodies.processes.get(&thread.pid)?);
         let usage =
             |nr, args| ChannelUse::classify(channels, thread.pid, (nr, args), &MemoryView::new(process));
         let copies_or_closes =
             matches!(thread.state, ThreadState::Trapped(_, TrapWait::Clone(_) | TrapWait::Exec));
         match &thread.state {
-            _ if copies_or_closes || process.is_exiting || self.freezing => {
+            _ if copies_or_closes || process.is_exiting || is_freezing => {
                 Some(ChannelUse::Other(channels_of(channels, thread.pid, |_| true)))
             }
             // Only home knows the progress of these calls.
@@ -77,11 +79,17 @@ impl Guest {
 
     /// Returns whether the result comes from our own interruption of the call. The call must then be routed again
     /// instead of returning to the program.
-    pub(in crate::guest) fn must_reroute(&mut self, tid: u32, call: &mut PendingCall, result: i64) -> bool {
-        if !self.direct.recalled.remove(&tid) {
+    pub(super) fn must_reroute(
+        &mut self,
+        bodies: &Bodies,
+        tid: u32,
+        call: &mut PendingCall,
+        result: i64,
+    ) -> bool {
+        if !self.recalled.remove(&tid) {
             return false;
         }
-        let buffers = self
+        let buffers = bodies
             .process_of(tid)
             .and_then(|process| Buffers::from_args((call.nr, &call.args), &MemoryView::new(process)));
         let moved = call.transferred + result.max(0).cast_unsigned();
@@ -91,9 +99,9 @@ impl Guest {
         if is_short_write || was_interrupted(result) {
             let has_slept = call.is_restarted || result != RESTART_ALWAYS;
             (call.transferred, call.kind) =
-                (moved, PendingKind::Direct(Box::new(Progress { has_slept, ..Progress::default() })));
+                (moved, PendingKind::Held(Box::new(Progress { has_slept, ..Progress::default() })));
         }
-        matches!(call.kind, PendingKind::Direct(_))
+        call.is_held_with::<Progress>()
     }
 }
 

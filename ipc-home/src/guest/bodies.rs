@@ -1,0 +1,137 @@
+//! The table of a family's processes and threads on this guest.
+
+use std::collections::{BTreeMap, HashMap};
+use std::os::fd::AsFd;
+use std::rc::Rc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use machine::procfs;
+use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER};
+use machine::sys::seccomp::{self, NotificationReply};
+use migration::process::reserved_region::ReservedRegion;
+use migration::process::tracee::{Running, Waiter};
+
+use super::come_home::Terms;
+use super::outbox::Outbox;
+use super::process::BodyProcess;
+use super::replies::is_restart;
+use super::state::{ThreadState, TrapWait};
+use super::thread::Thread;
+use crate::protocol::{Attempt, FromBody};
+use crate::syscall::marshal::Request;
+
+/// The processes and threads of a family, with the means to control them and to reach their deputies. This is the
+/// context that handlers and the other parts of a [`Guest`](super::Guest) work on.
+#[derive(Debug)]
+pub(super) struct Bodies {
+    /// The processes by their PID at home.
+    pub(super) processes: BTreeMap<u32, BodyProcess>,
+    /// The threads by their TID at home.
+    pub(super) threads: HashMap<u32, Thread>,
+    /// Maps a TID in the warden's PID namespace to the TID at home.
+    pub(super) tid_by_outer_tid: HashMap<u32, u32>,
+    pub(super) reserved_region: ReservedRegion,
+    pub(super) waiter: Rc<Waiter>,
+    pub(super) terms: Terms,
+    pub(super) outbox: Outbox,
+}
+
+impl Bodies {
+    pub(super) fn process_of(&self, tid: u32) -> Option<&BodyProcess> {
+        self.processes.get(&self.threads.get(&tid)?.pid)
+    }
+
+    pub(super) fn process_of_mut(&mut self, tid: u32) -> Option<&mut BodyProcess> {
+        self.processes.get_mut(&self.threads.get(&tid)?.pid)
+    }
+
+    pub(super) fn thread_count(&self, pid: u32) -> usize {
+        self.threads.values().filter(|thread| thread.pid == pid).count()
+    }
+
+    pub(super) fn set_state(&mut self, tid: u32, state: ThreadState) {
+        if let Some(thread) = self.threads.get_mut(&tid) {
+            thread.state = state;
+        }
+    }
+
+    /// Returns whether any thread has a clone in progress.
+    pub(super) fn has_clone_in_progress(&self) -> bool {
+        self.threads.values().any(|thread| {
+            thread.pending_clone.is_some()
+                || matches!(thread.state, ThreadState::Trapped(_, TrapWait::Clone(_)))
+        })
+    }
+
+    /// Returns whether a thread of the same process is in a local clone.
+    pub(super) fn is_forking(&self, tid: u32) -> bool {
+        let pid = self.threads.get(&tid).map(|thread| thread.pid);
+        self.threads.values().any(|thread| Some(thread.pid) == pid && thread.pending_clone.is_some())
+    }
+
+    /// Returns whether this thread may bring the family home. A `vfork` child may not, because its parent is blocked
+    /// until the exec and could not migrate.
+    pub(super) fn can_come_home(&self, tid: u32) -> bool {
+        self.terms.allows_coming_home
+            && self.process_of(tid).is_some_and(|process| !process.shares_parent_memory)
+    }
+
+    /// Assigns the sequence number of the thread's next call.
+    pub(super) fn next_seq(&mut self, tid: u32) -> Option<u64> {
+        let thread = self.threads.get_mut(&tid)?;
+        thread.seq += 1;
+        Some(thread.seq)
+    }
+
+    /// Has the thread's shadow thread execute a call.
+    pub(super) fn send_call(&mut self, tid: u32, request: Request, image: Bytes, attempt: Attempt) {
+        self.outbox.calls += 1;
+        let Some(seq) = self.next_seq(tid) else { return };
+        self.outbox.send(tid, FromBody::Call { seq, request, attempt }, image);
+    }
+
+    /// Responds to a seccomp notification. For a restart code the thread is also interrupted, because the kernel
+    /// handles restarts only on the way through a stop or signal.
+    pub(super) fn respond(
+        &mut self,
+        tid: u32,
+        task: Running,
+        id: u64,
+        reply: NotificationReply,
+    ) -> ThreadState {
+        let reply = match reply {
+            NotificationReply::Return(RESTART_BLOCK) => NotificationReply::Return(RESTART_WITHOUT_HANDLER),
+            other => other,
+        };
+        let Some(thread) = self.threads.get_mut(&tid) else { return ThreadState::Lost };
+        let restarts = matches!(reply, NotificationReply::Return(result) if is_restart(result));
+        // A call that home never started does not count as interrupted.
+        thread.interrupted_at_home = restarts && reply != NotificationReply::Return(RESTART_ALWAYS);
+        let interrupts = restarts || thread.signals.delivery_mask.is_some();
+        let is_awake = std::mem::take(&mut thread.signals.was_woken) || interrupts;
+        if interrupts && task.interrupt().is_err() {
+            return ThreadState::Lost;
+        }
+        let Some(process) = self.processes.get(&thread.pid) else { return ThreadState::Lost };
+        if is_awake {
+            wait_until_asleep(task.tid());
+        }
+        // ENOENT means that the caller was killed. Its exit is reported separately.
+        let _ = seccomp::reply(process.listener.as_fd(), id, reply);
+        ThreadState::Running(task)
+    }
+}
+
+/// Waits until a thread that a signal or stop woke during a forwarded call is asleep again, now uninterruptibly.
+/// Kernels before 6.12.53 and 6.17.3 lose a response that arrives in between, and the call would be executed twice.
+pub(super) fn wait_until_asleep(outer_tid: u32) {
+    let started_at = Instant::now();
+    while procfs::is_runnable(outer_tid) && started_at.elapsed() < SLEEP_TIMEOUT {
+        thread::yield_now();
+    }
+}
+
+/// Timeout for a woken thread to sleep again. It takes only microseconds if a CPU is free.
+const SLEEP_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,0 +1,281 @@
+//! Serves calls on [direct channels](crate::channels) on the guest. The body has no descriptor for a channel: its thread
+//! waits in the seccomp notification, as it does for a forwarded call.
+
+mod demand;
+mod gate;
+mod home_query;
+mod polling;
+mod recall;
+mod transfer;
+mod usage;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER};
+use migration::travel::image::RemainingTimeout;
+use transport::KeyHash;
+
+use self::home_query::{HomeQuery, PollCache, QueryReply};
+use self::usage::ChannelUse;
+use super::{FamilyEvent, Handler, Verdict};
+use crate::channels::protocol::ChannelId;
+use crate::channels::{Channels, Probe};
+use crate::guest::Guest;
+use crate::guest::bodies::Bodies;
+use crate::guest::memory::MemoryView;
+use crate::guest::outbox::Effect;
+use crate::guest::state::{HeldState, PendingCall, PendingKind, ThreadState};
+use crate::guest::thread::Thread;
+use crate::protocol::ToBody;
+use crate::syscall::rest::timeout_ms;
+
+/// The direct channels of one family, and the calls that wait for them.
+#[derive(Debug)]
+pub(in crate::guest) struct DirectCalls {
+    channels: Channels,
+    demand: demand::Demand,
+    /// Threads that wait for a channel, each with an optional time at which to retry regardless.
+    waiters: BTreeMap<u32, Option<Instant>>,
+    gates: BTreeMap<u32, gate::Gate>,
+    /// Threads whose forwarded calls home was asked to interrupt, so that they can continue on a channel.
+    recalled: BTreeSet<u32>,
+    /// By TID, for the threads that have polled a channel.
+    poll_caches: HashMap<u32, PollCache>,
+    last_tick: Instant,
+    /// Seccomp listener of the thread whose call was last completed on a channel.
+    listener: Option<Rc<OwnedFd>>,
+}
+
+/// The progress of a call that is waiting on the guest.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The call would have blocked in the kernel too, so a signal interrupts it.
+    has_slept: bool,
+    /// Probes that confirm delivery of everything the family had written when the call started.
+    barrier: Option<Vec<Probe>>,
+    /// Probes that fetch the current free space of channels that appeared full.
+    probes: Option<Vec<Probe>>,
+    /// The call has changed the epoll watches of a stalled channel. It completes when home has recorded the change, or
+    /// runs at home if the change came too late.
+    has_changed_watches: bool,
+    query: Option<HomeQuery>,
+    reply: Option<QueryReply>,
+}
+
+impl HeldState for Progress {}
+
+/// The result of one attempt to serve a call.
+enum Outcome {
+    Done(i64),
+    /// The call blocks waiting for the peer program, at most until this time.
+    Sleeps(Option<Instant>),
+    /// The call waits for a reply from a warden.
+    Pending,
+    /// The call waits for this page to be fetched.
+    Missing(u64),
+    /// The call must run at home, once these channels have fallen back.
+    Home(Vec<ChannelId>),
+}
+
+impl DirectCalls {
+    pub(super) fn new(key: KeyHash) -> DirectCalls {
+        DirectCalls {
+            channels: Channels::new(key),
+            demand: demand::Demand::default(),
+            waiters: BTreeMap::new(),
+            gates: BTreeMap::new(),
+            recalled: BTreeSet::new(),
+            poll_caches: HashMap::new(),
+            last_tick: Instant::now(),
+            listener: None,
+        }
+    }
+
+    fn attempt(
+        &mut self,
+        bodies: &mut Bodies,
+        (pid, tid): (u32, u32),
+        call: &mut PendingCall,
+        progress: &mut Progress,
+    ) -> Outcome {
+        if progress.is_consuming_events() {
+            return Outcome::Pending;
+        }
+        let Some(process) = bodies.processes.get(&pid) else { return Outcome::Pending };
+        let (view, channels) = (MemoryView::new(process), &mut self.channels);
+        let outcome = match ChannelUse::classify(channels, pid, (call.nr, &call.args), &view) {
+            // Home may have executed the call before the last migration.
+            usage if call.is_unresolved => Outcome::Home(usage.channels()),
+            ChannelUse::Transfer(transfer) => {
+                transfer.attempt(channels, &view, &mut call.transferred, progress)
+            }
+            ChannelUse::Control(control) => control.attempt(channels, progress),
+            ChannelUse::Poll(poll) => return self.poll(bodies, tid, &poll, deadline(call), progress),
+            ChannelUse::Other(channels) => {
+                progress.consumed_events().map_or(Outcome::Home(channels), Outcome::Done)
+            }
+        };
+        view.missing_page().map_or(outcome, Outcome::Missing)
+    }
+}
+
+impl Handler for DirectCalls {
+    /// Serves a call on a direct channel, or prepares the channels for its execution at home and passes it on.
+    fn on_call(&mut self, bodies: &mut Bodies, tid: u32, call: &mut PendingCall) -> Option<Verdict> {
+        let Some(pid) = bodies.threads.get(&tid).map(|thread| thread.pid) else {
+            return Some(Verdict::ThreadLost);
+        };
+        let (mut progress, has_waited) = match call.held_state::<Progress>() {
+            Some(progress) => (std::mem::take(progress), true),
+            None => (Progress { has_slept: call.is_restarted, ..Progress::default() }, false),
+        };
+        call.kind = PendingKind::New;
+        let mut outcome = self.attempt(bodies, (pid, tid), call, &mut progress);
+        progress.has_slept |= matches!(outcome, Outcome::Sleeps(_));
+        let is_interruptible = match outcome {
+            Outcome::Done(_) => false,
+            Outcome::Home(_) | Outcome::Missing(_) => has_waited,
+            Outcome::Sleeps(_) | Outcome::Pending => {
+                !progress.is_consuming_events() && !progress.has_changed_watches
+            }
+        };
+        if is_interruptible && bodies.threads.get(&tid).is_some_and(Thread::is_woken_by_signal) {
+            outcome = Outcome::Done(interrupted_result(call, progress.has_slept));
+        }
+        if !matches!(outcome, Outcome::Sleeps(_) | Outcome::Pending) {
+            self.waiters.remove(&tid);
+            self.cancel_query(bodies, tid, &mut progress);
+        }
+        let due = match outcome {
+            Outcome::Sleeps(due) => due,
+            Outcome::Pending => None,
+            Outcome::Missing(page) => return Some(Verdict::FetchPage(page)),
+            Outcome::Done(result) => {
+                self.listener = bodies.processes.get(&pid).map(|process| Rc::clone(&process.listener));
+                return Some(Verdict::Return(result));
+            }
+            Outcome::Home(channels) => {
+                if has_waited && let Some(deadline) = deadline(call) {
+                    call.started_at = Instant::now();
+                    call.remaining_timeout = RemainingTimeout::Left(
+                        u64::try_from((deadline - call.started_at).as_nanos()).unwrap_or(u64::MAX),
+                    );
+                }
+                if let Some(descriptor) = self.demand.count(pid, call) {
+                    bodies.outbox.push(Effect::RequestChannel(descriptor));
+                }
+                self.close_gate(bodies, tid, channels, usage::is_visible_to_others(call.nr));
+                call.is_restarted = progress.has_slept;
+                return None;
+            }
+        };
+        self.waiters.insert(tid, due);
+        call.kind = PendingKind::Held(Box::new(progress));
+        Some(Verdict::Wait)
+    }
+
+    fn on_reply(
+        &mut self,
+        bodies: &mut Bodies,
+        tid: u32,
+        call: &mut PendingCall,
+        result: i64,
+        outputs: &[u8],
+    ) -> Option<Verdict> {
+        if let Some(progress) = call.held_state() {
+            self.on_query_reply(bodies, tid, progress, result, outputs);
+            return Some(Verdict::Wait);
+        }
+        self.must_reroute(bodies, tid, call, result).then_some(Verdict::Offer)
+    }
+
+    fn observe(&mut self, bodies: &mut Bodies, tid: u32, event: FamilyEvent<'_>) {
+        match event {
+            FamilyEvent::Received(ToBody::FallBack(channel)) => self.channels.fall_back(*channel),
+            FamilyEvent::Received(ToBody::Reopened(channel))
+                if let Some(thread) = bodies.threads.get(&tid) =>
+            {
+                self.close_gates_of(bodies, thread.pid, *channel);
+            }
+            FamilyEvent::Received(ToBody::ComeHome { .. }) => _ = self.recalled.remove(&tid),
+            // The reply to a query counts only if it reports events.
+            FamilyEvent::ReplyArrived if waits_for_channel(bodies, tid) => {}
+            FamilyEvent::ReplyArrived | FamilyEvent::SignalArrived => self.channels.on_home_message(),
+            FamilyEvent::TaskChange(message) => self.close_gate_for(bodies, tid, message),
+            FamilyEvent::ThreadExited => _ = self.poll_caches.remove(&tid),
+            _ => {}
+        }
+    }
+
+    /// Channels cannot migrate. Home makes them fall back before it moves the family.
+    fn is_drained(&self) -> bool {
+        self.channels.is_empty() && self.gates.is_empty() && self.waiters.is_empty()
+    }
+}
+
+impl Guest {
+    /// Returns the family's direct channels. Call [`Guest::poll_channels`] after changing them.
+    pub fn channels(&mut self) -> &mut Channels {
+        &mut self.handlers.direct.channels
+    }
+
+    /// Takes the seccomp listener of the thread whose call a channel has just completed. That thread's next call will
+    /// arrive there.
+    pub fn take_last_listener(&mut self) -> Option<Rc<OwnedFd>> {
+        self.handlers.direct.listener.take()
+    }
+
+    /// Retries everything that is waiting for a channel. Returns when to call again if nothing else happens.
+    pub fn poll_channels(&mut self, now: Instant) -> Option<Instant> {
+        let direct = &mut self.handlers.direct;
+        if direct.channels.is_idle() && direct.is_drained() {
+            return None;
+        }
+        if now >= direct.last_tick + TICK_INTERVAL {
+            direct.last_tick = now;
+            direct.channels.tick(now);
+        }
+        let mut is_due = direct.waiters.values().flatten().any(|due| *due <= now);
+        while self.handlers.direct.channels.take_change() | std::mem::take(&mut is_due) {
+            for tid in std::mem::take(&mut self.handlers.direct.waiters).into_keys() {
+                if waits_for_channel(&self.bodies, tid) {
+                    self.offer_again(tid);
+                }
+            }
+            self.handlers.direct.recall_calls(&mut self.bodies, self.freeze.is_active);
+            self.handlers.direct.open_gates(&mut self.bodies.outbox);
+        }
+        let direct = &self.handlers.direct;
+        direct.waiters.values().flatten().copied().chain([direct.last_tick + TICK_INTERVAL]).min()
+    }
+}
+
+fn waits_for_channel(bodies: &Bodies, tid: u32) -> bool {
+    let state = bodies.threads.get(&tid).map(|thread| &thread.state);
+    matches!(state, Some(ThreadState::Waiting(_, call)) if call.is_held_with::<Progress>())
+}
+
+/// Returns when the call's timeout expires.
+fn deadline(call: &PendingCall) -> Option<Instant> {
+    let full_timeout = Duration::from_millis(timeout_ms(call.nr.into(), &call.args)?);
+    call.started_at.checked_add(if let RemainingTimeout::Left(ns) = call.remaining_timeout {
+        Duration::from_nanos(ns)
+    } else {
+        full_timeout
+    })
+}
+
+/// Returns the result of a call that a signal handler interrupts.
+fn interrupted_result(call: &PendingCall, has_slept: bool) -> i64 {
+    match () {
+        () if call.transferred > 0 => call.transferred.cast_signed(),
+        () if !has_slept => RESTART_ALWAYS,
+        () if transfer::direction(call.nr).is_some() => RESTART_IF_WANTED,
+        () => RESTART_WITHOUT_HANDLER,
+    }
+}
+
+const TICK_INTERVAL: Duration = Duration::from_millis(250);

@@ -1,0 +1,165 @@
+//! The handlers, to which each trapped call is offered in turn. A call that none of them takes is forwarded home.
+//!
+//! To add a handler, implement [`Handler`] in a new module here and add its line to `register!`.
+
+mod clocks;
+mod direct;
+mod limits;
+mod proc_files;
+mod process_vm;
+mod remap;
+mod signal_calls;
+
+pub(super) use clocks::read_clock_in_vdso;
+
+use bytes::Bytes;
+use transport::KeyHash;
+
+use super::bodies::Bodies;
+use super::state::PendingCall;
+use crate::protocol::{FileClass, FromBody, ToBody};
+
+/// Defines [`Handlers`] with a field for each listed handler.
+macro_rules! register {
+    ($($name:ident: $handler:ty,)*) => {
+        /// The handlers of one family.
+        #[derive(Debug)]
+        pub(super) struct Handlers {
+            $($name: $handler,)*
+            /// Always last, because it prepares the channels for the forwarding of each call that it passes on.
+            direct: direct::DirectCalls,
+        }
+
+        impl Handlers {
+            pub(super) fn new(key: KeyHash) -> Handlers {
+                Handlers { $($name: Default::default(),)* direct: direct::DirectCalls::new(key) }
+            }
+
+            /// Returns the handlers in the order in which they are offered a call.
+            pub(super) fn all(&mut self) -> impl Iterator<Item = &mut dyn Handler> {
+                [$(&mut self.$name as &mut dyn Handler,)* &mut self.direct].into_iter()
+            }
+
+            pub(super) fn are_drained(&self) -> bool {
+                $(self.$name.is_drained() &&)* self.direct.is_drained()
+            }
+        }
+    };
+}
+
+register! {
+    clocks: clocks::Clocks,
+    signal_calls: signal_calls::SignalCalls,
+    limits: limits::MemoryLimits,
+    process_vm: process_vm::ProcessVm,
+    remap: remap::Remap,
+    proc_files: proc_files::ProcFiles,
+}
+
+impl Handlers {
+    /// Asks the handlers in turn until one returns a verdict.
+    pub(super) fn first_verdict(
+        &mut self,
+        ask: impl FnMut(&mut dyn Handler) -> Option<Verdict>,
+    ) -> Option<Verdict> {
+        self.all().find_map(ask)
+    }
+
+    /// Reports an event of thread `tid` to all handlers.
+    pub(super) fn observe(&mut self, bodies: &mut Bodies, tid: u32, event: FamilyEvent<'_>) {
+        self.all().for_each(|handler| handler.observe(bodies, tid, event));
+    }
+}
+
+/// Serves one kind of system call on the guest, and owns the state for that.
+///
+/// The methods are listed in the order in which a call reaches them. `None` passes the call on. While a method has the
+/// call, the `state` of its thread in `bodies` is a placeholder.
+#[expect(unused_variables, reason = "the default methods name their parameters for the reader")]
+pub(super) trait Handler {
+    /// Offers a call of thread `tid`. The same call is offered again after a page that it needs has arrived.
+    fn on_call(&mut self, bodies: &mut Bodies, tid: u32, call: &mut PendingCall) -> Option<Verdict> {
+        None
+    }
+
+    /// Offers a call that is about to be sent home, with the `image` of its input buffers.
+    fn before_forward(
+        &mut self,
+        bodies: &mut Bodies,
+        tid: u32,
+        call: &PendingCall,
+        image: &[u8],
+    ) -> Option<Verdict> {
+        None
+    }
+
+    /// Offers home's reply for a waiting call: to the call itself, or to a request that its handler has sent.
+    fn on_reply(
+        &mut self,
+        bodies: &mut Bodies,
+        tid: u32,
+        call: &mut PendingCall,
+        result: i64,
+        outputs: &[u8],
+    ) -> Option<Verdict> {
+        None
+    }
+
+    /// Returns the result and outputs that the program gets instead of home's. The thread may be frozen by now.
+    fn replace_outputs(
+        &mut self,
+        bodies: &Bodies,
+        call: (u32, &[u64; 6]),
+        file: FileClass,
+        outputs: &[u8],
+    ) -> Option<(i64, Bytes)> {
+        None
+    }
+
+    /// Reports an event of thread `tid`.
+    fn observe(&mut self, bodies: &mut Bodies, tid: u32, event: FamilyEvent<'_>) {}
+
+    /// The drain step: returns whether the handler has no state left that a migration would lose. A migration waits for
+    /// this, and for all held calls, before it freezes the family.
+    fn is_drained(&self) -> bool {
+        true
+    }
+}
+
+/// What a handler has decided for a call.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Verdict {
+    /// The call returns this result or restart code.
+    Return(i64),
+    /// The guest's kernel executes the call.
+    RunLocally,
+    /// The thread keeps waiting. The handler has set the call's `kind` to `Held`.
+    Wait,
+    /// This page is fetched from home, and the call is then offered again.
+    FetchPage(u64),
+    /// The family comes home for this reason. If it may not, the call fails with this errno.
+    ComeHome(&'static str, i32),
+    /// The call is offered to the handlers from the start.
+    Offer,
+    /// The thread has died. Its exit is reported separately.
+    ThreadLost,
+}
+
+/// An event of a thread that handlers can observe.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum FamilyEvent<'a> {
+    /// This message has arrived from home and has not been checked or handled yet.
+    Received(&'a ToBody),
+    /// The reply to the thread's current call is about to be handled.
+    ReplyArrived,
+    /// A new signal from home has been queued.
+    SignalArrived,
+    /// A forwarded call has completed, and its outputs are in the program's memory.
+    Completed { nr: u32, args: &'a [u64; 6], result: i64 },
+    /// This message, which creates, replaces or ends a thread or process, is about to be sent home.
+    TaskChange(&'a FromBody),
+    /// The thread has created a process with this PID.
+    Forked { child: u32 },
+    /// The thread has been removed from the table.
+    ThreadExited,
+}

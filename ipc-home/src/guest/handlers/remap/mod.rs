@@ -1,0 +1,42 @@
+//! Handles `mremap`. The guest's kernel runs it for anonymous memory. A mapping that the deputy has too can be remapped
+//! only at home.
+
+use std::ops::Range;
+
+use machine::procfs;
+
+use super::{Handler, Verdict};
+use crate::guest::bodies::Bodies;
+use crate::guest::mapping::touches_home;
+use crate::guest::state::PendingCall;
+use crate::syscall::vocabulary::{Class, Special};
+
+#[derive(Debug, Default)]
+pub(in crate::guest) struct Remap;
+
+impl Handler for Remap {
+    fn on_call(&mut self, bodies: &mut Bodies, tid: u32, call: &mut PendingCall) -> Option<Verdict> {
+        if call.class != Class::Special(Special::Mremap) {
+            return None;
+        }
+        let [start, length, new_length, ..] = call.args;
+        if touches_home(bodies, tid, start, length) {
+            return Some(Verdict::ComeHome("mremap of a file mapping", libc::ENOMEM));
+        }
+        let growth = start.saturating_add(length)..start.saturating_add(new_length);
+        // Tracked memory that grows in place stays registered, so it would accept the pages of a file that was unmapped
+        // there.
+        if let Some(process) = bodies.process_of_mut(tid)
+            && process.mappings.fetches.overlap(&growth)
+            && is_unmapped(process.outer_pid, &growth)
+        {
+            process.mappings.fetches.invalidate(growth);
+        }
+        Some(Verdict::RunLocally)
+    }
+}
+
+fn is_unmapped(outer_pid: u32, range: &Range<u64>) -> bool {
+    let maps = procfs::maps(outer_pid).unwrap_or_default();
+    !maps.iter().any(|map| map.start < range.end && range.start < map.end)
+}

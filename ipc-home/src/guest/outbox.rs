@@ -1,0 +1,130 @@
+//! The queue of messages for home and of requests to the guest warden.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use migration::travel::uffd_events::UffdEvents;
+
+use crate::channels::protocol::Descriptor;
+use crate::protocol::FromBody;
+
+/// A message for home, or a request to the guest warden.
+#[derive(Debug)]
+pub enum Effect {
+    /// Open a stream for this thread.
+    Attach {
+        /// PID of the thread's process.
+        pid: u32,
+        /// The thread.
+        tid: u32,
+    },
+    /// Send a message to the shadow thread with the same TID.
+    Send {
+        /// The sending body thread.
+        tid: u32,
+        /// The message.
+        message: FromBody,
+        /// Raw payload that follows the message in the frame.
+        tail: Bytes,
+    },
+    /// Start reading seccomp notifications from this listener.
+    Listen {
+        /// The process that the listener was created for. Its descendants use it too.
+        pid: u32,
+        /// The seccomp listener.
+        listener: Rc<OwnedFd>,
+    },
+    /// Start reading the userfaultfd events of a process.
+    Serve {
+        /// The process.
+        pid: u32,
+        /// The event source.
+        uffd_events: Arc<UffdEvents>,
+    },
+    /// Ask home for pages of a mapping.
+    Fetch {
+        /// The process.
+        pid: u32,
+        /// First byte.
+        start: u64,
+        /// The number of pages.
+        pages: u32,
+    },
+    /// Request a direct channel for this descriptor from home.
+    RequestChannel(Descriptor),
+    /// Ask home to take the family back.
+    ComeHome {
+        /// The call, or the use of a call, that requires the program to be at home.
+        reason: String,
+    },
+    /// A thread has exited here. Close its stream after its last messages.
+    ThreadExited {
+        /// The thread that has exited.
+        tid: u32,
+    },
+    /// A process has exited here.
+    ProcessExited {
+        /// The process that has exited.
+        pid: u32,
+    },
+}
+
+/// The effects that the warden has yet to carry out, and the counters that it reports.
+#[derive(Debug, Default)]
+pub(super) struct Outbox {
+    effects: VecDeque<Effect>,
+    /// The effects of threads whose messages are held back, by TID.
+    held: BTreeMap<u32, Vec<Effect>>,
+    pub(super) calls: u64,
+    pub(super) call_bytes: u64,
+    /// The number of calls that failed because the program could not come home, by reason.
+    pub(super) refused: BTreeMap<&'static str, u64>,
+    /// A request to come home has been sent since the family last started running.
+    pub(super) has_requested_home: bool,
+}
+
+impl Outbox {
+    pub(super) fn push(&mut self, effect: Effect) {
+        self.effects.push_back(effect);
+    }
+
+    /// Queues a message for the thread's shadow thread.
+    pub(super) fn send(&mut self, tid: u32, message: FromBody, tail: Bytes) {
+        self.call_bytes += tail.len() as u64;
+        self.push(Effect::Send { tid, message, tail });
+    }
+
+    /// Sends the request to come home, unless one was already sent. Only the first reason is reported.
+    pub(super) fn request_come_home(&mut self, reason: String) {
+        if !std::mem::replace(&mut self.has_requested_home, true) {
+            self.push(Effect::ComeHome { reason });
+        }
+    }
+
+    /// Holds back the thread's messages, including those already queued, until [`Outbox::release`].
+    pub(super) fn hold(&mut self, tid: u32) {
+        self.held.entry(tid).or_default();
+    }
+
+    /// Puts the thread's held messages at the front of the queue.
+    pub(super) fn release(&mut self, tid: u32) {
+        self.held.remove(&tid).into_iter().flatten().rev().for_each(|effect| self.effects.push_front(effect));
+    }
+
+    /// Returns the next effect that is not held back.
+    pub(super) fn pop(&mut self) -> Option<Effect> {
+        loop {
+            let effect = self.effects.pop_front()?;
+            let (Effect::Attach { tid, .. } | Effect::Send { tid, .. } | Effect::ThreadExited { tid }) =
+                effect
+            else {
+                return Some(effect);
+            };
+            let Some(held) = self.held.get_mut(&tid) else { return Some(effect) };
+            held.push(effect);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The guest's per-process data.
+
+use std::cell::OnceCell;
+use std::fs::File;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use migration::arrive::sharing::SharedMemory;
+use migration::process::reserved_region::ReservedRegion;
+use migration::travel::image::{Backing, SignalAction, SpecialVma, Vma};
+use migration::travel::layout::Side;
+use migration::travel::tracking::SharedWriteHistory;
+use migration::travel::uffd_events::UffdEvents;
+use migration::travel::usage::CpuAccount;
+use migration::vdso::Vdso;
+
+use super::fetches::Fetches;
+use super::read_only::ReadOnly;
+
+/// The guest's state for one process of the family.
+#[derive(Debug)]
+pub struct BodyProcess {
+    /// PID in the warden's PID namespace.
+    pub outer_pid: u32,
+    /// A pidfd, which refers to the process without the risk of PID reuse.
+    pub pidfd: Rc<OwnedFd>,
+    pub(super) files: MemoryFiles,
+    pub(super) mappings: HomeMappings,
+    /// The process's userfaultfd events.
+    pub uffd_events: Arc<UffdEvents>,
+    /// Location of the vDSO, inside which threads must not be frozen.
+    pub vdso: Vdso,
+    /// The kernel's special mappings at home.
+    pub special: Vec<SpecialVma>,
+    /// The family's shared memory on this guest.
+    pub shared: SharedMemory,
+    /// The seccomp listener on which the process's calls are received and answered.
+    pub listener: Rc<OwnedFd>,
+    /// The process's SIGTRAP action, if it ignores the signal.
+    pub(super) ignored_trap: Option<SignalAction>,
+    /// The process shares its parent's address space, as after `vfork`.
+    pub shares_parent_memory: bool,
+    /// CPU time that the local kernel does not count for the process. Per-thread times are stored with the threads.
+    pub(super) account: CpuAccount,
+    /// The pages of file mappings that have been written, for dirty page tracking.
+    pub write_history: SharedWriteHistory,
+    /// The child's userfaultfd, kept between the userfaultfd fork event and the ptrace fork event.
+    pub(super) forked_uffd: Option<OwnedFd>,
+    /// The process's exit is expected, so it is not reported to home.
+    pub(super) is_exiting: bool,
+}
+
+impl BodyProcess {
+    /// Returns the open maps file, for `PROCMAP_QUERY`.
+    pub(super) fn maps(&self) -> Option<&File> {
+        self.files.maps.get_or_init(|| File::open(format!("/proc/{}/maps", self.outer_pid)).ok()).as_ref()
+    }
+
+    /// Returns the file that shows guard pages, or `None` if the kernel does not report them.
+    pub(super) fn pagemap(&self) -> Option<&File> {
+        let open = || File::open(format!("/proc/{}/pagemap", self.outer_pid)).ok();
+        self.files
+            .pagemap
+            .get_or_init(|| (machine::sys::pagemap::guard_category() != 0).then(open).flatten())
+            .as_ref()
+    }
+
+    /// Returns the context for reading this body's memory layout.
+    #[must_use]
+    pub fn side(&self, reserved_region: ReservedRegion) -> Side {
+        Side::Guest {
+            reserved: reserved_region.range(),
+            special: self.special.clone(),
+            shared: self.shared.clone(),
+        }
+    }
+}
+
+/// The open files in `/proc/PID` that give access to a process's memory.
+#[derive(Debug)]
+pub(super) struct MemoryFiles {
+    pub(super) memory: File,
+    maps: OnceCell<Option<File>>,
+    pagemap: OnceCell<Option<File>>,
+}
+
+impl MemoryFiles {
+    /// Takes the open `mem` file. The others are opened on first use.
+    pub(super) fn new(memory: File) -> MemoryFiles {
+        MemoryFiles { memory, maps: OnceCell::new(), pagemap: OnceCell::new() }
+    }
+}
+
+/// The mappings of a process that its deputy has too: files and shared memory.
+#[derive(Debug, Default)]
+pub(super) struct HomeMappings {
+    /// Ranges whose missing pages are fetched from home. Some may be stale, after an `mremap` over them or if home does
+    /// not mirror unmapping.
+    pub(super) from_home: Vec<Range<u64>>,
+    /// Ranges of shared memory. Some may have been unmapped since.
+    pub(super) shared_ranges: Vec<Range<u64>>,
+    /// File mappings that must not become writable.
+    pub(super) read_only: ReadOnly,
+    /// Page requests that are pending at home.
+    pub(super) fetches: Fetches,
+}
+
+impl HomeMappings {
+    /// Replaces the ranges with those of a current layout.
+    pub(super) fn set_ranges(&mut self, vmas: &[Vma]) {
+        let home = vmas.iter().filter(|vma| vma.backing == Backing::Home);
+        self.from_home = home.map(|vma| vma.start..vma.end).collect();
+        let shared = vmas.iter().filter(|vma| matches!(vma.backing, Backing::Shared { .. }));
+        self.shared_ranges = shared.map(|vma| vma.start..vma.end).collect();
+    }
+
+    /// Returns the mappings that a child inherits.
+    pub(super) fn forked(&self) -> HomeMappings {
+        HomeMappings {
+            from_home: self.from_home.clone(),
+            shared_ranges: self.shared_ranges.clone(),
+            read_only: self.read_only.clone(),
+            fetches: Fetches::default(),
+        }
+    }
+
+    /// Records that home no longer has a mapping in this range.
+    pub(super) fn forget(&mut self, unmapped: &Range<u64>) {
+        for ranges in [&mut self.from_home, &mut self.shared_ranges] {
+            let overlapping: Vec<_> = ranges
+                .extract_if(.., |range| range.start < unmapped.end && unmapped.start < range.end)
+                .collect();
+            let remainders = overlapping
+                .into_iter()
+                .flat_map(|range| [range.start..unmapped.start, unmapped.end..range.end]);
+            ranges.extend(remainders.filter(|remainder| !remainder.is_empty()));
+        }
+    }
+}
