@@ -14,3 +14,4 @@ pub mod migrator;
 pub mod programs;
 pub mod simulator;
 pub mod support;
+pub mod upgrade;

@@ -37,9 +37,11 @@ fn main() -> ExitCode {
         tests.on(new, &name, move |_| round_trip::migrate_between(home, guest, programs))
     });
     let tests = match std::env::var_os(ANOTHER_VERSION_VARIABLE) {
-        Some(program) => tests.on(Backend::Namespaces, "programs_migrate_with_another_version", move |_| {
-            round_trip::with_another_version(program.as_ref());
-        }),
+        Some(program) => {
+            tests.on(Backend::Namespaces, "migrations_to_and_from_another_version_are_refused", move |_| {
+                round_trip::with_another_version(program.as_ref());
+            })
+        }
         None => tests,
     };
     if !is_full() {

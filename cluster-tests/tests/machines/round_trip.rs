@@ -1,13 +1,13 @@
 //! Migrates programs between two kinds of machine.
 
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cluster_tests::check::Difference;
-use cluster_tests::lab::{self, Backend, Lab, LabNode, Program, RunningProgram, User};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User};
 use cluster_tests::programs::LinesProgram;
-use cluster_tests::support::{migrate, repetitions, wait_for};
+use cluster_tests::support::{repetitions, wait_for};
+use cluster_tests::upgrade::{Installation, assert_refused_for_version};
 use tempfile::TempDir;
 
 /// Migrates each program from `home` to `guest`, then to a node with the host's kernel, and back home.
@@ -17,23 +17,29 @@ pub(crate) fn migrate_between(home: Backend, guest: Backend, programs: &[LinesPr
     run_round_trips(&lab, programs);
 }
 
-/// Migrates programs in a cluster in which first the home, then the guest runs another version of homing.
-pub(crate) fn with_another_version(program: &Path) {
-    let shared = lab::programs_dir().unwrap().join("lab-another-version");
-    fs::copy(program, &shared).unwrap();
-    for number in [1, 2] {
-        let lab = Lab::new(Backend::Namespaces, 3).unwrap();
-        lab.node(number).set_homing_binary(shared.clone());
+/// In a cluster in which first the home, then one guest runs another version of homing, a migration between the versions
+/// is refused and does not harm the program.
+pub(crate) fn with_another_version(release: &Path) {
+    for (other_node, refused, allowed) in [(1, &["n2", "n3"][..], &[][..]), (2, &["n2"], &["n3", "home"])] {
+        let (lab, directory) = (Lab::new(Backend::Namespaces, 3).unwrap(), TempDir::new().unwrap());
+        let _installation = Installation::new(&lab, other_node, release);
         lab.start_cluster().unwrap();
-        run_round_trips(&lab, &[LinesProgram::Clock, LinesProgram::Threads, LinesProgram::Pipes]);
-        // One version executes these system calls at home, the other at the guest.
-        let script = "import os, resource; print(flush=True); input(); \
-                      os.sched_getaffinity(0), os.sched_getscheduler(0), os.times(), resource.getrusage(-1)";
-        let mut caller = lab.node(1).exec(&Program::new("python3").args(&["-c", script])).unwrap();
-        caller.wait_for_output(TIMEOUT, |output| !output.is_empty()).unwrap();
-        migrate(&lab, caller.pid(), "n2");
-        caller.feed(b"\n".to_vec(), Duration::ZERO);
-        assert_eq!(caller.finish(TIMEOUT).unwrap().code, 0);
+        for program in [LinesProgram::Clock, LinesProgram::Threads] {
+            let migrated = MigratedProgram::start(&lab, program, directory.path());
+            let assert_refused = || {
+                refused
+                    .iter()
+                    .for_each(|to| assert_refused_for_version(lab.node(1), migrated.running.pid(), to));
+                assert!(lab.node(2).guest_wardens().is_empty());
+                migrated.wait_for_progress("after a refusal");
+            };
+            assert_refused();
+            for to in allowed {
+                migrated.migrate_to(to);
+                assert_refused();
+            }
+            migrated.finish_and_verify();
+        }
     }
 }
 

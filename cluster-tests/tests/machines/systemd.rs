@@ -11,6 +11,7 @@ use cluster_tests::lab::{
 };
 use cluster_tests::programs::HostileProgram;
 use cluster_tests::support::{WAIT_TIMEOUT, migrate, try_to_migrate, wait_for};
+use cluster_tests::upgrade::Installation;
 
 /// `n2` has systemd and is the guest: first with an agent that was started by hand, then with the units.
 pub(crate) fn delegation(ground: Backend) {
@@ -74,6 +75,7 @@ pub(crate) fn upgrade(ground: Backend, released: &Path) {
     let shared = programs_dir().unwrap().join("lab-another-version");
     fs::copy(released, &shared).unwrap();
     node.set_homing_binary(shared);
+    let home = Installation::new(&lab, 1, released);
     lab.start_cluster().unwrap();
     let mut guest = Guest::start(&lab, "1");
     guest.go_away(&lab);
@@ -82,6 +84,7 @@ pub(crate) fn upgrade(ground: Backend, released: &Path) {
     assert_eq!(guest.ask("check"), "ok");
     println!("after the upgrade: {}", shell(node, FAMILIES));
     migrate(&lab, guest.running.pid(), "home");
+    home.upgrade(&lab);
     let dry_run = ["move", "--dry-run", &guest.running.pid().to_string(), "n2"];
     wait_for("the new agent", || lab.node(1).homing(&dry_run).unwrap().code == 0);
     guest.go_away(&lab);
@@ -140,7 +143,11 @@ impl Guest {
     fn start(lab: &Lab, arguments: &str) -> Guest {
         // The machines have different CPUs.
         let script = format!("exec \"$0\" run --cpu-baseline x86-64-v2 -- {PROGRAM} heap {arguments}");
-        let program = Program::new("sh").args(&["-c", &script, &homing().unwrap().display().to_string()]);
+        let program = Program::new("sh").args(&[
+            "-c",
+            &script,
+            &lab.node(1).homing_path().unwrap().display().to_string(),
+        ]);
         let mut running = lab.node(1).exec(&program.user(User::Worker)).unwrap();
         running.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
         Guest { input: running.stdin().unwrap(), running }

@@ -15,11 +15,11 @@ use crate::helpers::{await_output, await_port, finish, lab, move_to, output, out
 
 /// `python3 | tr | sha256sum` on three guests. The source sends single lines until it gets a command, and checksums all
 /// that it sends.
-struct Pipeline {
+pub(crate) struct Pipeline {
     shell: RunningProgram,
     commands: ChildStdin,
     /// Home PIDs of the stages.
-    stages: [u32; 3],
+    pub(crate) stages: [u32; 3],
 }
 
 impl Pipeline {
@@ -29,19 +29,24 @@ impl Pipeline {
 
     /// Starts the pipeline with `last` as its final stage.
     fn ending_in(lab: &Lab, last: &str, arguments: &str) -> Pipeline {
+        let pipeline = Pipeline::on_guests(lab, ["n2", "n3", "n4"], last, arguments);
+        await_channels(lab, 2);
+        pipeline
+    }
+
+    /// Like [`Pipeline::ending_in`], but on the given guests and without waiting for direct channels.
+    pub(crate) fn on_guests(lab: &Lab, guests: [&str; 3], last: &str, arguments: &str) -> Pipeline {
         let script =
             format!("python3 -S /tmp/source.py | tr a b | {last} {arguments}; echo ${{PIPESTATUS[@]}}");
         let mut shell = start(lab.node(1), &script);
         await_output(&shell, "ready");
         let stages = ["python3", "tr", last].map(|name| shell.child(name, WAIT_TIMEOUT).unwrap().pid);
-        stages.into_iter().zip(["n2", "n3", "n4"]).for_each(|(pid, to)| migrate(lab, pid, to));
-        let pipeline = Pipeline { commands: shell.stdin().unwrap(), shell, stages };
-        await_channels(lab, 2);
-        pipeline
+        stages.into_iter().zip(guests).for_each(|(pid, to)| migrate(lab, pid, to));
+        Pipeline { commands: shell.stdin().unwrap(), shell, stages }
     }
 
     /// Sends a command to the source and waits until it has been executed.
-    fn send_command(&mut self, line: &str) {
+    pub(crate) fn send_command(&mut self, line: &str) {
         let done = || output_text(&self.shell).matches("did ").count();
         let before = done();
         writeln!(self.commands, "{line}").unwrap();
@@ -55,7 +60,7 @@ impl Pipeline {
 
     /// Asserts that the final checksum equals the last one that the source reported, and that the stages exit with
     /// `statuses`.
-    fn finish_with_statuses(self, statuses: &str) {
+    pub(crate) fn finish_with_statuses(self, statuses: &str) {
         drop(self.commands);
         let (_, text) = finish(self.shell);
         let sum = text.lines().filter_map(|line| line.strip_prefix("sum ")).next_back().unwrap();
@@ -65,7 +70,7 @@ impl Pipeline {
 
 /// Waits until `count` pipes and connections of n1 use direct channels.
 #[track_caller]
-fn await_channels(lab: &Lab, count: usize) {
+pub(crate) fn await_channels(lab: &Lab, count: usize) {
     wait_for("direct channels to be set up", || pidfds(lab) == 4 * count);
 }
 

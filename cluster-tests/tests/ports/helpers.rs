@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, thread};
 
-use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User, homing};
+use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, repetitions, wait_for};
 
 thread_local!(static USER: Cell<User> = const { Cell::new(User::Worker) });
@@ -44,7 +44,7 @@ pub(crate) fn with_clients(lab: Lab) -> Lab {
             node.write_file(&format!("/tmp/{}", file.file_name().display()), &fs::read(file.path()).unwrap())
                 .unwrap();
         }
-        node.run(&["ln", "-s", &homing().unwrap().to_string_lossy(), "/tmp/homing"]).unwrap();
+        node.run(&["ln", "-s", &node.homing_path().unwrap().to_string_lossy(), "/tmp/homing"]).unwrap();
     }
     lab
 }

@@ -17,10 +17,10 @@ mod helpers;
 mod names;
 mod quotas;
 mod stalls;
+mod upgrade;
 mod users;
 
-use std::ffi::OsString;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::support::is_full;
@@ -146,11 +146,14 @@ fn main() -> ExitCode {
         .on_namespaces("curl_gets_a_full_reply_or_an_error", || {
             clients::assert_full_reply_or_error(&clients::CURL)
         });
-    // Release 8a4a5a0 has no ports.
-    let has_ports = |program: &OsString| {
-        Command::new(program).args(["port", "--help"]).output().unwrap().status.success()
+    let release = std::env::var_os("HOMING_ANOTHER_VERSION");
+    let tests = match release.clone() {
+        Some(release) => tests.on_namespaces("an_upgrade_from_another_version_loses_nothing", move || {
+            upgrade::node_by_node(release.as_ref())
+        }),
+        None => tests,
     };
-    let tests = match std::env::var_os("HOMING_ANOTHER_VERSION").filter(has_ports) {
+    let tests = match release.filter(|release| upgrade::has_ports(release.as_ref())) {
         Some(program) => tests.on_namespaces("ports_work_with_another_version", move || {
             names::with_another_version(program.as_ref())
         }),

@@ -81,7 +81,7 @@ fn variants_keep_their_names_and_order() {
     );
     assert_variants::<peer::Refusal>(
         "NotHome Root CpuFlags CpuState CpuStateSize Memory Families Threads Unreachable Version Warden \
-         Closed PidMax Rseq ImageSize",
+         Closed PidMax Rseq",
     );
     assert_variants::<peer::EndId>("Pipe Unix Tcp");
     assert_variants::<view::EventKind>(

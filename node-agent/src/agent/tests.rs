@@ -213,7 +213,11 @@ impl TestAgent {
 }
 
 fn needs() -> Needs {
-    Needs { memory_bytes: 1 << 20, processes: 1, threads: 1, uid: 0, nice: 0, cpu: CpuFeatures::default() }
+    let cpu = CpuFeatures {
+        flags: vec![transport::version::FAMILY_PROTOCOL_FLAG.into()],
+        ..CpuFeatures::default()
+    };
+    Needs { memory_bytes: 1 << 20, processes: 1, threads: 1, uid: 0, nice: 0, cpu }
 }
 
 #[tokio::test]

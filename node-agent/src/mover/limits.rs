@@ -4,6 +4,7 @@
 use machine::procfs;
 use protocol::control::{Needs, Requirements};
 use transport::Capabilities;
+use transport::version::{FAMILY_PROTOCOL, FAMILY_PROTOCOL_FLAG};
 
 use super::Refusal;
 
@@ -14,8 +15,8 @@ pub struct Limits {
     pub pid_max: Option<u32>,
     /// Whether the kernel accepts only rseq areas of the original 32 bytes, as before Linux 6.3.
     pub has_fixed_rseq: bool,
-    /// Whether the node accepts a family's image only as a single message.
-    pub has_small_images: bool,
+    /// The version of the protocol between its wardens. The first releases do not advertise it.
+    pub family_protocol: Option<u16>,
 }
 
 impl Limits {
@@ -34,7 +35,7 @@ impl Limits {
         let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
         let pid_max =
             pid_max.trim().parse().ok().filter(|max| version < PID_MAX_PER_NAMESPACE && *max < PID_MAX_LIMIT);
-        Limits { pid_max, has_fixed_rseq: version < EXTENSIBLE_RSEQ, has_small_images: false }
+        Limits { pid_max, has_fixed_rseq: version < EXTENSIBLE_RSEQ, family_protocol: Some(FAMILY_PROTOCOL) }
     }
 
     /// Reads the limits that another node has advertised in its capabilities.
@@ -43,7 +44,7 @@ impl Limits {
         Limits {
             pid_max: capabilities.get(PID_MAX).flatten(),
             has_fixed_rseq: capabilities.get(FIXED_RSEQ) == Some(true),
-            has_small_images: capabilities.get(LARGE_IMAGES) != Some(true),
+            family_protocol: capabilities.get(FAMILY_PROTOCOL_NAME).flatten(),
         }
     }
 
@@ -53,7 +54,7 @@ impl Limits {
         capabilities
             .with(PID_MAX, &self.pid_max)
             .with(FIXED_RSEQ, &self.has_fixed_rseq)
-            .with(LARGE_IMAGES, &!self.has_small_images)
+            .with(FAMILY_PROTOCOL_NAME, &self.family_protocol)
     }
 
     /// Returns whether [`Limits::check`] needs the family's kernel requirements.
@@ -72,12 +73,23 @@ impl Limits {
         if self.has_fixed_rseq && rseq_bytes > ORIGINAL_RSEQ_BYTES {
             refusals.push(Refusal::Rseq { bytes: rseq_bytes });
         }
-        let image_bytes = u64::from(needs.threads) * (u64::from(needs.cpu.xsave_bytes) + THREAD_BYTES);
-        if self.has_small_images && image_bytes > transport::wire::MESSAGE_BYTES_MAX as u64 {
-            refusals.push(Refusal::ImageSize { threads: needs.threads });
+        // A node that advertises its protocol checks the offer itself.
+        if self.family_protocol.is_none() && has_current_wardens(needs) {
+            refusals.insert(
+                0,
+                Refusal::Version {
+                    reason: "it runs an older version of homing than the program's wardens".into(),
+                },
+            );
         }
         refusals
     }
+}
+
+/// Returns whether the home warden that made an offer can work with a guest warden of this build.
+#[must_use]
+pub fn has_current_wardens(needs: &Needs) -> bool {
+    needs.cpu.flags.iter().any(|flag| flag == FAMILY_PROTOCOL_FLAG)
 }
 
 /// Returns whether a C library on this kernel may register a larger rseq area than the original one.
@@ -94,7 +106,7 @@ pub fn has_large_rseq() -> bool {
 
 const PID_MAX: &str = "pid-max";
 const FIXED_RSEQ: &str = "fixed-rseq";
-const LARGE_IMAGES: &str = "large-images";
+const FAMILY_PROTOCOL_NAME: &str = "family-protocol";
 
 /// The highest possible `kernel.pid_max`. Since Linux 6.14, each new PID namespace has this limit, regardless of the
 /// machine's.
@@ -105,10 +117,6 @@ const EXTENSIBLE_RSEQ: (u32, u32) = (6, 3);
 const ORIGINAL_RSEQ_BYTES: u32 = 32;
 const AT_RSEQ_FEATURE_SIZE: u64 = 27;
 
-/// Bytes that each thread adds to an image besides its XSAVE area: its registers, and the mappings of its stack and
-/// guard page.
-const THREAD_BYTES: u64 = 400;
-
 #[cfg(test)]
 mod tests {
     use migration::cpu::CpuFeatures;
@@ -116,7 +124,7 @@ mod tests {
     use super::*;
 
     fn check(limits: Limits, threads: u32, highest_id: u32, rseq_bytes: u32) -> Vec<Refusal> {
-        let cpu = CpuFeatures { xsave_bytes: 2440, ..CpuFeatures::default() };
+        let cpu = CpuFeatures { flags: vec![FAMILY_PROTOCOL_FLAG.into()], ..CpuFeatures::default() };
         let needs = Needs { memory_bytes: 0, processes: 1, threads, uid: 1000, nice: 0, cpu };
         limits.check(&needs, Requirements { highest_id, rseq_bytes })
     }
@@ -135,8 +143,20 @@ mod tests {
         assert!(
             !node("6.12.9", "4194304").has_kernel_limits() && !node("6.14.0", "32768").has_kernel_limits()
         );
-        let previous_release = Limits::from_capabilities(&Capabilities::default());
-        assert_eq!(check(previous_release, 351, 100_002, 33), []);
-        assert_eq!(check(previous_release, 381, 7, 32), [Refusal::ImageSize { threads: 381 }]);
+    }
+
+    #[test]
+    fn an_older_node_accepts_only_older_wardens() {
+        let older = Limits::from_capabilities(&Capabilities::default());
+        assert!(matches!(check(older, 1, 100_002, 33)[..], [Refusal::Version { .. }]));
+        let needs = Needs {
+            memory_bytes: 0,
+            processes: 1,
+            threads: 1,
+            uid: 1000,
+            nice: 0,
+            cpu: CpuFeatures::default(),
+        };
+        assert_eq!(older.check(&needs, Requirements { highest_id: 100_002, rseq_bytes: 33 }), []);
     }
 }

@@ -76,7 +76,7 @@ pub enum Refusal {
     /// The node is closed to guest processes, by the cluster or by its owner.
     #[error("the node is closed to guest processes")]
     Closed,
-    /// A process or thread ID is too high for the node. Home derives this variant and the next two from the node's
+    /// A process or thread ID is too high for the node. Home derives this variant and the next from the node's
     /// advertised limits; no node sends them.
     #[error("the node's kernel.pid_max is {pid_max}, and the program has the process or thread ID {id}")]
     PidMax {
@@ -90,12 +90,6 @@ pub enum Refusal {
     Rseq {
         /// The size of the program's rseq area.
         bytes: u32,
-    },
-    /// The node's version accepts an image only as a single message, and this one is too large.
-    #[error("the node's version of homing cannot accept {threads} threads")]
-    ImageSize {
-        /// The number of threads in the family.
-        threads: u32,
     },
 }
 
@@ -125,13 +119,14 @@ impl Refusal {
             }
             Refusal::NotHome | Refusal::Threads { .. } => None,
             Refusal::Unreachable { .. } => Some("check that the node's agent is running: homing nodes"),
-            Refusal::Version { .. } => Some("install the same version on both nodes"),
+            Refusal::Version { .. } => Some(
+                "install the same version on both nodes; a program that left home before the upgrade must come home first",
+            ),
             Refusal::Warden { .. } => Some("run `homing doctor` on that node"),
             Refusal::PidMax { .. } => Some("run on that node: sysctl -w kernel.pid_max=4194304"),
             Refusal::Rseq { .. } => Some(
                 "choose a node with Linux 6.3 or newer, or start the program with GLIBC_TUNABLES=glibc.pthread.rseq=0",
             ),
-            Refusal::ImageSize { .. } => Some("upgrade homing on that node"),
             Refusal::Closed => Some("choose another node, or reopen this one: homing undrain"),
         };
         Reason { text: Text::from(self.to_string()).into(), fix: fix.map(Into::into) }

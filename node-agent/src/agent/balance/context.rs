@@ -36,8 +36,17 @@ impl Context<'_> {
         let pid = self.programs.representative_pid(process).unwrap_or(process.pid);
         match self.peers.name_of_number(node) {
             name if name == self.me.name => self.programs.confinement_of(process.pid).is_none(),
+            // A family that is away may have older wardens, so only a refusal shows which nodes it cannot use.
+            _ if !self.is_away(process) && self.runs_another_version(node) => false,
             name => self.programs.may_run_at(self.cluster_state, pid, &name),
         }
+    }
+
+    /// Returns whether a node is known to refuse the programs that leave this home now, because of its version.
+    pub(super) fn runs_another_version(&self, node: NodeNumber) -> bool {
+        self.peers
+            .id_of_number(node)
+            .is_some_and(|id| crate::agent::moves::limits::runs_another_version(self.peers, id))
     }
 
     /// Returns whether `node` hosts the body of a process of this home.

@@ -58,7 +58,8 @@ impl Balancer {
         let tunables = self.tunables;
         self.cancel_departure(process, now);
         let tracked = self.tracked_family(process);
-        let is_unmovable = failure.code == ExitCode::Refused || failure.code == ExitCode::NotAllowed;
+        let is_unmovable =
+            matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed | ExitCode::Version);
         if let Some(node) = refused_by {
             tracked.migration_history.record_refusal(node, now);
         } else if is_unmovable {

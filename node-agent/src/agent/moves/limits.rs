@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use protocol::control::{Needs, Requirements};
-use transport::NodeId;
 use transport::endpoint::Connection;
+use transport::version::FAMILY_PROTOCOL;
+use transport::{Capabilities, NodeId};
 
 use crate::agent::peers::{Peers, capabilities};
 use crate::agent::supervisor;
@@ -14,6 +15,13 @@ use crate::mover::limits::{Limits, has_large_rseq};
 /// Returns the limits that a node published when it connected.
 pub(in crate::agent) fn cached_limits(peers: &Peers, id: NodeId) -> Limits {
     peers.get(id).map_or_else(Limits::default, |peer| Limits::from_capabilities(&peer.capabilities))
+}
+
+/// Returns whether a node is known to refuse the wardens that this node starts. One whose capabilities have not arrived
+/// yet is worth asking.
+pub(in crate::agent) fn runs_another_version(peers: &Peers, id: NodeId) -> bool {
+    peers.get(id).is_some_and(|peer| peer.capabilities != Capabilities::default())
+        && cached_limits(peers, id).family_protocol != Some(FAMILY_PROTOCOL)
 }
 
 /// Asks the home warden on `socket` for its family's requirements, unless none of `nodes` restricts them.

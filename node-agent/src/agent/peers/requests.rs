@@ -137,6 +137,11 @@ impl Agent {
         if offer.process.home != from {
             return vec![Refusal::NotHome];
         }
+        if !crate::mover::limits::has_current_wardens(&offer.needs) {
+            return vec![Refusal::Version {
+                reason: "it runs another version of homing than the program's wardens".into(),
+            }];
+        }
         if self.with_balancer(|balancer, context| balancer.closed_reason(context)).is_some() {
             return vec![Refusal::Closed];
         }
