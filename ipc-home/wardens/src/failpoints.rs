@@ -14,7 +14,7 @@
 //!
 //! - `guest.STEP`, before a guest performs a step, and `home.STEP`, after home receives a guest's message, with the
 //!   message names of [`handoff`](super::messages);
-//! - `home.to STEP`, before home sends a [`handoff::Ask`] to a location;
+//! - `home.to STEP`, before home sends a [`handoff::HandoffRequest`] to a location;
 //! - `home.recorded` and `home.committed`, after an epoch has been recorded and committed.
 
 use std::env;
@@ -113,8 +113,8 @@ fn parse(text: &str) -> Option<Fault> {
     is_failpoint.then(|| Fault::Signal { failpoint: format!("{side}.{step}"), occurrence, signal })
 }
 
-/// Step names of the first release, mapped to the current ones.
-const FORMER_NAMES: [(&str, &str); 8] = [
+/// Step names of earlier releases, mapped to the current ones.
+const FORMER_NAMES: [(&str, &str); 13] = [
     ("context", "accept"),
     ("freeze", "stop"),
     ("send rest", "take"),
@@ -123,6 +123,11 @@ const FORMER_NAMES: [(&str, &str); 8] = [
     ("running", "runs"),
     ("still", "stopped"),
     ("captured", "taken"),
+    ("end", "kill body"),
+    ("here", "pong"),
+    ("way", "direct channel"),
+    ("wish", "request channel"),
+    ("are you there", "ping"),
 ];
 
 /// The fault that [`arm`] has enabled.

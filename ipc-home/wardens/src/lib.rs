@@ -17,7 +17,10 @@ mod backlog;
 mod bulk;
 mod clocks;
 mod common;
+mod control_socket;
+mod endpoints;
 mod failpoints;
+mod files;
 mod freezing;
 #[cfg(test)]
 mod fuzz;
@@ -28,6 +31,7 @@ mod memory;
 mod messages;
 mod parts;
 mod privileges;
+mod readiness;
 mod settings;
 mod streams;
 
@@ -76,4 +80,9 @@ pub fn run(side: Side, settings: Settings) -> Result<(), RunError> {
     // Do not wait for blocking tasks: a process inspection may hang on an unresponsive file server.
     runtime.shutdown_background();
     result
+}
+
+/// Formats an error with its chain of causes.
+pub(crate) fn describe(error: impl std::error::Error) -> String {
+    migration::causes::error_chain(&error)
 }

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use transport::frame::{FrameError, FrameReceiver, FrameSender};
 
 use super::backlog::{BacklogCharge, StreamBacklog};
-use super::common::describe;
+use crate::describe;
 
 /// Sends frames of one type in order, without blocking. Dropping it finishes the stream after the queued frames.
 ///

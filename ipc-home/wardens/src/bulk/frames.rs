@@ -8,8 +8,7 @@ use transport::channel::Channel;
 use transport::endpoint::Connection;
 use transport::frame::{FrameReceiver, FrameSender};
 
-use super::{TransferError, is_valid_batch};
-use crate::common::timeout_unless_progressing;
+use super::{TransferError, is_valid_batch, timeout_unless_progressing};
 use crate::memory::{MarkAck, MemoryMessage};
 
 /// A stream of page frames, interleaved with marks that the receiver acknowledges.

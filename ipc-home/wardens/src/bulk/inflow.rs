@@ -23,7 +23,7 @@ use super::place::{unpacked, write_pages};
 use super::protected::Tracer;
 use super::transfers::Transfers;
 use super::{MappingRequest, Progress, TransferError, is_valid_batch};
-use crate::common::describe;
+use crate::describe;
 use crate::memory::{MarkAck, MemoryMessage};
 
 /// The receiving side of the pages thread, with the state of all incoming transfers.

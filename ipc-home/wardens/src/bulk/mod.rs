@@ -15,6 +15,7 @@ mod recipient;
 mod shared;
 mod source;
 mod transfers;
+mod waiting;
 
 use std::fs::File;
 use std::io;
@@ -42,9 +43,10 @@ use outflow::{Job, Outflow};
 pub(super) use progress::Progress;
 use protected::Tracer;
 pub(super) use source::{FinalPass, Source, TransferStats};
+pub(super) use waiting::{await_reply, timeout_unless_progressing};
 
-use super::common::{call_connection_options, follow_address};
 use super::memory::LayoutPlan;
+use crate::endpoints::{call_connection_options, follow_address};
 
 /// A request to set up the mappings that a process needs before more of its pages can be written. Only the main thread
 /// may change mappings.

@@ -14,7 +14,7 @@ use transport::endpoint::WardenEndpoint;
 use super::inflow::{Inflow, serve};
 use super::recipient::Recipient;
 use super::{DIALLED_BY_HOME, FinalPass, Progress, Source, TransferError, TransferStats};
-use crate::common::describe;
+use crate::describe;
 
 type ReplySender<T> = oneshot::Sender<Result<T, TransferError>>;
 

@@ -13,8 +13,7 @@ use super::error::StepError;
 use super::family::Stage;
 use super::progress::with_progress_reports;
 use super::{Event, EventSender};
-use crate::bulk::{MappingRequest, TransferError};
-use crate::common::await_reply;
+use crate::bulk::{MappingRequest, TransferError, await_reply};
 
 /// The image that an incoming transfer's memory belongs to. `digest` is the expected digest of both.
 pub(super) enum Arrival {

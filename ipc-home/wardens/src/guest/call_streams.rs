@@ -20,9 +20,9 @@ use transport::frame::FrameError;
 use super::home_link::HomeLink;
 use super::{Event, EventSender};
 use crate::backlog::Backlog;
-use crate::common::{InputState, Readiness, poll_input, watch, watch_with_backpressure};
 use crate::memory::{FetchReply, FetchRequest};
 use crate::messages::ToHome;
+use crate::readiness::{InputState, Readiness, poll_input, watch, watch_with_backpressure};
 use crate::streams::{Outbox, spawn_reader};
 
 /// The streams to home that the bodies use: one for the calls of each thread, and one to fetch pages.

@@ -23,7 +23,7 @@ use super::home_link::HomeLink;
 use super::identity::Identity;
 use super::{Event, EventSender};
 use crate::backlog::Backlog;
-use crate::common::call_connection_options;
+use crate::endpoints::call_connection_options;
 use crate::messages::ToHome;
 use crate::streams::{Frame, Outbox, spawn_reader};
 

@@ -23,7 +23,7 @@ use transport::endpoint::{Connection, WardenEndpoint};
 use super::{Event, EventSender};
 use crate::backlog::Backlog;
 use crate::bulk::Bulk;
-use crate::common::follow_address;
+use crate::endpoints::follow_address;
 use crate::link::LinkMonitor;
 use crate::messages::{ToGuest, ToHome};
 use crate::parts::Reassembler;

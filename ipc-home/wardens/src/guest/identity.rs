@@ -8,8 +8,8 @@ use transport::identity::WardenKey;
 use transport::{Epoch, wire};
 
 use super::reports::refused_calls;
-use crate::common::write_atomically;
 use crate::control::{CpuTime, Offer, ProcessStatus, WardenRole, WardenStatus};
+use crate::files::write_atomically;
 use crate::settings::Settings;
 
 /// The data that is fixed for the life of the warden.

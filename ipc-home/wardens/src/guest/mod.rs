@@ -59,10 +59,12 @@ use self::preparation::Preparation;
 use self::reports::Reports;
 use crate::backlog::BacklogCharge;
 use crate::bulk::{FinalPass, MappingRequest, TransferError, TransferStats};
-use crate::common::{AgentRequest, Readiness, describe, watch};
 use crate::control::{FromWarden, ToWarden};
+use crate::control_socket::AgentRequest;
+use crate::describe;
 use crate::memory::FetchReply;
 use crate::messages::{ToGuest, ToHome};
+use crate::readiness::{Readiness, watch};
 use crate::streams::Frame;
 
 enum Event {

@@ -14,7 +14,8 @@ use super::family::Stage;
 use super::preparation::PrepareRequest;
 use super::{GuestWarden, clocks};
 use crate::bulk::TransferError;
-use crate::common::{describe, reachable_address};
+use crate::describe;
+use crate::endpoints::reachable_address;
 use crate::failpoints;
 use crate::messages::{ToGuest, ToHome};
 

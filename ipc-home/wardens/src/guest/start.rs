@@ -18,8 +18,9 @@ use super::{
     Arrivals, CallStreams, Departure, Event, GuestError, GuestWarden, HomeLink, Identity, PartnerLinks,
     Preparation, Reports, Stage,
 };
-use crate::common::{call_connection_options, listen};
 use crate::control::{Accept, Offer};
+use crate::control_socket::listen;
+use crate::endpoints::call_connection_options;
 use crate::settings::Settings;
 
 /// Runs the guest warden until its family has exited or migrated away.

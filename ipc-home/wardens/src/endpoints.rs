@@ -1,0 +1,39 @@
+//! Options and addresses of a warden's QUIC endpoints.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use handoff::lease::keep_alive;
+use machine::address;
+use transport::endpoint::{Connection, Executor, Liveness, Options, WardenEndpoint};
+use transport::version::Versions;
+
+use crate::describe;
+
+/// Returns the options for a warden's system call connection. Its idle timeout is the lease of the family's home.
+#[must_use]
+pub(super) fn call_connection_options(lease: Duration) -> Options {
+    let liveness = Liveness { keep_alive: keep_alive(lease), idle_timeout: lease };
+    Options { tasks: Executor::Local, liveness, versions: Versions::for_family(), ..Options::default() }
+}
+
+/// Rebinds the endpoint if this node's address has changed. Returns whether it did.
+pub(super) fn follow_address(endpoint: &WardenEndpoint) -> bool {
+    let moved = endpoint.handle_address_change();
+    match &moved {
+        Ok(true) => tracing::warn!("this node's IP address has changed"),
+        Ok(false) => {}
+        Err(error) => tracing::warn!(error = describe(error), "this node has lost its IP address"),
+    }
+    moved.unwrap_or(false)
+}
+
+/// Returns the address at which the connection's peer can reach a local socket, resolving a wildcard IP.
+pub(super) fn reachable_address(connection: &Connection, mut bound: SocketAddr) -> SocketAddr {
+    if bound.ip().is_unspecified()
+        && let Some(ip) = address::source_address_for(connection.remote_address().ip())
+    {
+        bound.set_ip(ip);
+    }
+    bound
+}

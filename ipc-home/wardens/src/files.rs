@@ -1,0 +1,14 @@
+//! Files in which a warden leaves state for its agent or for a later warden.
+
+use std::io;
+use std::path::Path;
+
+/// Writes a small file atomically, so that readers see either the old or the new content.
+///
+/// # Errors
+/// Fails if the file cannot be written or renamed.
+pub(super) fn write_atomically(path: &Path, text: impl AsRef<[u8]>) -> io::Result<()> {
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".new");
+    std::fs::write(&temp_path, text).and_then(|()| std::fs::rename(&temp_path, path))
+}

@@ -1,0 +1,77 @@
+//! Waits and polls for input on file descriptors.
+
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+
+use rustix::event::{PollFd, PollFlags};
+use tokio::task::JoinHandle;
+
+/// Calls `ready` whenever the descriptor is readable, until it returns `Closed`. The task watches a duplicate of the
+/// descriptor.
+///
+/// # Errors
+/// Fails if the descriptor cannot be duplicated or registered.
+pub(super) fn watch(
+    descriptor: &OwnedFd,
+    ready: impl FnMut(&OwnedFd) -> Readiness + 'static,
+) -> io::Result<JoinHandle<()>> {
+    watch_with_backpressure(descriptor, async || {}, ready)
+}
+
+/// Like [`watch`], with backpressure: waits for `wait_for_space` before each call of `ready`, which may leave data
+/// unread.
+///
+/// # Errors
+/// Fails in the same cases as [`watch`].
+pub(super) fn watch_with_backpressure(
+    descriptor: &OwnedFd,
+    wait_for_space: impl AsyncFn() + 'static,
+    mut ready: impl FnMut(&OwnedFd) -> Readiness + 'static,
+) -> io::Result<JoinHandle<()>> {
+    let watched = machine::sys::readiness::readable(descriptor.try_clone()?)?;
+    Ok(tokio::task::spawn_local(async move {
+        while let Ok(mut guard) = watched.readable().await {
+            wait_for_space().await;
+            match ready(guard.get_inner()) {
+                Readiness::Drained => guard.clear_ready(),
+                Readiness::DataLeft => {}
+                Readiness::Closed => return,
+            }
+        }
+    }))
+}
+
+/// The state of a descriptor after it has been read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Readiness {
+    /// No data is left.
+    Drained,
+    /// Data is left, but there is no space for it yet.
+    DataLeft,
+    /// The descriptor will never be readable again.
+    Closed,
+}
+
+/// The result of polling a descriptor for input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum InputState {
+    /// Data is available.
+    Readable,
+    /// The peer has closed, and no data is left.
+    Closed,
+    /// No data is available yet.
+    Empty,
+}
+
+/// Polls a descriptor without blocking.
+#[must_use]
+pub(super) fn poll_input(fd: BorrowedFd<'_>) -> InputState {
+    let mut polled = [PollFd::from_borrowed_fd(fd, PollFlags::IN)];
+    let polls = rustix::event::poll(&mut polled, Some(&rustix::time::Timespec { tv_sec: 0, tv_nsec: 0 }));
+    let revents = if polls.is_ok() { polled[0].revents() } else { PollFlags::empty() };
+    match revents {
+        revents if revents.contains(PollFlags::IN) => InputState::Readable,
+        revents if revents.contains(PollFlags::HUP) => InputState::Closed,
+        _ => InputState::Empty,
+    }
+}
