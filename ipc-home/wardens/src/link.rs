@@ -33,7 +33,7 @@ impl LinkMonitor {
             LinkMonitor { last_acked: Rc::new(Cell::new(Instant::now())), recheck: Rc::default(), lease };
         let LinkMonitor { last_acked, recheck, .. } = link.clone();
         tokio::task::spawn_local(async move {
-            let (mut previous, mut in_doubt) = (Contact::Alive, false);
+            let (mut previous, mut was_suspect) = (Contact::Alive, false);
             let closed = connection.closed();
             tokio::pin!(closed);
             loop {
@@ -46,10 +46,10 @@ impl LinkMonitor {
                 let last = endpoint.check_acks(&connection).unwrap_or(last_acked.get());
                 last_acked.set(last.max(last_acked.get()));
                 let contact = Contact::from_silence(last_acked.get().elapsed(), lease);
-                if contact != Contact::Alive || in_doubt {
+                if contact != Contact::Alive || was_suspect {
                     report(contact);
                 }
-                in_doubt = contact >= Contact::Suspect || in_doubt && contact != Contact::Alive;
+                was_suspect = contact >= Contact::Suspect || was_suspect && contact != Contact::Alive;
                 previous = contact;
             }
         });

@@ -18,19 +18,19 @@ pub(super) struct PageStream {
     acks: FrameReceiver,
     /// Whether the program is still running, so that a slow transfer causes no downtime.
     pub(super) is_precopy: bool,
-    marks: u64,
+    last_mark: u64,
 }
 
 impl PageStream {
     pub(super) async fn open(connection: &Connection) -> Result<PageStream, TransferError> {
         let (sender, acks) = connection.open(Channel::Pages).await?;
-        Ok(PageStream { connection: connection.clone(), sender, acks, is_precopy: false, marks: 0 })
+        Ok(PageStream { connection: connection.clone(), sender, acks, is_precopy: false, last_mark: 0 })
     }
 
     /// Sends a mark after everything sent so far.
     pub(super) async fn mark(&mut self, transfer: u64, is_frozen: bool) -> Result<(), TransferError> {
-        self.marks += 1;
-        let number = self.marks;
+        self.last_mark += 1;
+        let number = self.last_mark;
         let mark = match is_frozen {
             true => MemoryMessage::Complete { transfer, number },
             false => MemoryMessage::Mark { transfer, number },
@@ -49,7 +49,7 @@ impl PageStream {
                 MarkAck { failure: Some(reason), .. } => {
                     return Err(TransferError::ReportedByReceiver(reason));
                 }
-                MarkAck { number, corrupted, .. } if number == self.marks => {
+                MarkAck { number, corrupted, .. } if number == self.last_mark => {
                     let is_valid = corrupted.iter().all(|(_, runs)| is_valid_batch(runs));
                     return is_valid.then_some(corrupted).ok_or(TransferError::InvalidAck);
                 }

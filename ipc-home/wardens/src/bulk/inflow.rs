@@ -19,7 +19,7 @@ use transport::endpoint::{Connection, Peer, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
 
 use super::error::{ReceiveError, StreamError};
-use super::place::{unpacked, write_pages};
+use super::place::{decompress_tail, write_pages};
 use super::protected::Tracer;
 use super::transfers::Transfers;
 use super::{MappingRequest, Progress, TransferError, is_valid_batch};
@@ -82,13 +82,13 @@ impl Inflow {
                     state.forget(transfer);
                     return Err(TransferError::Receive(failure));
                 }
-                if transfer < state.first {
+                if transfer < state.lowest_accepted {
                     return Err(TransferError::Cancelled);
                 }
                 if state.complete.contains(&transfer) {
-                    let sum = state.digests.get(&transfer).copied().unwrap_or_default();
+                    let running_digest = state.digests.get(&transfer).copied().unwrap_or_default();
                     state.forget(transfer);
-                    return Ok(sum);
+                    return Ok(running_digest);
                 }
             }
             waiting.await;
@@ -103,16 +103,16 @@ impl Inflow {
     ) -> Result<(), StreamError> {
         let Some(frame) = self.state.borrow_mut().assemble(frame) else { return Ok(()) };
         let transfer = frame.transfer();
-        if transfer < self.state.borrow().first {
+        if transfer < self.state.borrow().lowest_accepted {
             return Ok(());
         }
-        if self.state.borrow().open_count() > OPEN_MAX {
-            return Err(StreamError::TooManyTransfers(OPEN_MAX));
+        if self.state.borrow().open_count() > OPEN_TRANSFERS_MAX {
+            return Err(StreamError::TooManyTransfers(OPEN_TRANSFERS_MAX));
         }
         match frame {
             MemoryMessage::Layout { .. } | MemoryMessage::Batch { .. } if self.has_failed(transfer) => {}
             MemoryMessage::Layout { pid, plan, .. } => {
-                self.update_digest(transfer, |sum| sum.mapping_update(pid, &plan))?;
+                self.update_digest(transfer, |running_digest| running_digest.mapping_update(pid, &plan))?;
                 let (done, reply) = oneshot::channel();
                 let requested = self.mapping_requests.send(MappingRequest { transfer, pid, plan, done });
                 requested.map_err(|_| StreamError::ShuttingDown)?;
@@ -127,15 +127,15 @@ impl Inflow {
             }
             MemoryMessage::Batch { pid, runs, unpacked_bytes, digest, is_resend, .. } => {
                 if !is_resend {
-                    self.update_digest(transfer, |sum| sum.add_batch(digest));
+                    self.update_digest(transfer, |running_digest| running_digest.add_batch(digest));
                 }
-                let decompressed = unpacked(tail, unpacked_bytes).ok();
+                let decompressed = decompress_tail(tail, unpacked_bytes).ok();
                 let Some(data) = decompressed.filter(|data| digest::batch(pid, &runs, data) == digest) else {
                     self.note_damage(transfer, pid, runs);
                     return Ok(());
                 };
                 self.progress.add(data.len());
-                if let Err(source) = self.place(pid, runs, data).await {
+                if let Err(source) = self.write_batch(pid, runs, data).await {
                     self.fail(transfer, ReceiveError::WritePages { pid, source });
                 }
             }
@@ -160,7 +160,7 @@ impl Inflow {
         self.state.borrow().failures.contains_key(&transfer)
     }
 
-    async fn place(&self, pid: u32, runs: Vec<PageRun>, data: Bytes) -> io::Result<()> {
+    async fn write_batch(&self, pid: u32, runs: Vec<PageRun>, data: Bytes) -> io::Result<()> {
         let target = self.state.borrow().targets.get(&pid).cloned();
         let Some(target) =
             target.ok_or_else(|| io::Error::other("pages arrived before the process's memory layout"))?
@@ -177,10 +177,10 @@ impl Inflow {
         let mut state = self.state.borrow_mut();
         let damaged = state.damaged.entry(transfer).or_default();
         damaged.push((pid, runs));
-        let is_too_much = damaged.len() > DAMAGED_MAX;
+        let is_too_much = damaged.len() > DAMAGED_BATCHES_MAX;
         drop(state);
         if is_too_much {
-            self.fail(transfer, ReceiveError::TooManyCorrupted(DAMAGED_MAX));
+            self.fail(transfer, ReceiveError::TooManyCorrupted(DAMAGED_BATCHES_MAX));
         }
     }
 
@@ -192,8 +192,8 @@ impl Inflow {
         acks: &mut FrameSender,
     ) -> Result<(), StreamError> {
         let corrupted = self.state.borrow_mut().damaged.remove(&transfer).unwrap_or_default();
-        let times = self.times_damaged(transfer, corrupted.len());
-        if times >= DAMAGED_TIMES_MAX {
+        let times = self.count_damaged_acks(transfer, corrupted.len());
+        if times >= DAMAGED_ACKS_MAX {
             self.fail(transfer, ReceiveError::RepeatedlyCorrupted(times));
         }
         let failure = self.state.borrow().failures.get(&transfer).map(|error| describe(error).into());
@@ -203,14 +203,14 @@ impl Inflow {
 
     /// Counts the consecutive acknowledgements that report corrupted batches. A batch that stays in consecutive reports
     /// was corrupted every time it was sent.
-    fn times_damaged(&self, transfer: u64, batches: usize) -> u32 {
+    fn count_damaged_acks(&self, transfer: u64, batches: usize) -> u32 {
         let mut state = self.state.borrow_mut();
         if batches == 0 {
-            state.repairs.remove(&transfer);
+            state.damaged_acks.remove(&transfer);
             return 0;
         }
         tracing::warn!(transfer, batches, "memory pages arrived corrupted");
-        let times = state.repairs.entry(transfer).or_default();
+        let times = state.damaged_acks.entry(transfer).or_default();
         *times += 1;
         *times
     }
@@ -275,17 +275,17 @@ const INCOMING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A transfer fails once a batch has arrived corrupted this many times. Something is broken then, and the program
 /// should stay where it is.
-const DAMAGED_TIMES_MAX: u32 = 3;
+const DAMAGED_ACKS_MAX: u32 = 3;
 
 /// Maximum number of corrupted batches between two marks. An acknowledgement that lists them all stays far below the
 /// frame size limit.
-const DAMAGED_MAX: usize = 4096;
+const DAMAGED_BATCHES_MAX: usize = 4096;
 
 /// Maximum number of failed transfers to remember, since more of their frames may still arrive.
 const FAILURES_MAX: usize = 256;
 
 /// Maximum number of open transfers. A sender normally has one, and occasionally another for an `execve`.
-const OPEN_MAX: usize = 1024;
+const OPEN_TRANSFERS_MAX: usize = 1024;
 
 #[cfg(test)]
 mod fuzz;

@@ -18,26 +18,26 @@ pub(super) fn write_pages(pid: u32, target: &Target, runs: &[PageRun], data: &[u
     match &target.staged {
         None if target.uffd.is_none() => truncated::write_remaining(pid, &target.memory, runs, data),
         None => pages::write(&target.memory, target.uffd.as_ref(), runs, data),
-        Some(pieces) => {
-            let runs = staging_runs(runs, pieces)
+        Some(staged_ranges) => {
+            let runs = staging_runs(runs, staged_ranges)
                 .ok_or_else(|| io::Error::other("no staging mapping covers the pages"))?;
             pages::write(&target.memory, None, &runs, data)
         }
     }
 }
 
-/// Translates page runs to their addresses in the staging mappings. Returns `None` if a page is not covered. `pieces`
-/// must be sorted.
-pub(super) fn staging_runs(runs: &[PageRun], pieces: &[StagedRange]) -> Option<Vec<PageRun>> {
+/// Translates page runs to their addresses in the staging mappings. Returns `None` if a page is not covered.
+/// `staged_ranges` must be sorted.
+pub(super) fn staging_runs(runs: &[PageRun], staged_ranges: &[StagedRange]) -> Option<Vec<PageRun>> {
     let mut placed = Vec::with_capacity(runs.len());
     for run in runs {
         let mut at = run.start;
         while at < run.end() {
-            let next = pieces.get(pieces.partition_point(|piece| piece.end <= at));
-            let piece = next.filter(|piece| (piece.start..piece.end).contains(&at))?;
-            let end = piece.end.min(run.end());
+            let next = staged_ranges.get(staged_ranges.partition_point(|range| range.end <= at));
+            let range = next.filter(|range| (range.start..range.end).contains(&at))?;
+            let end = range.end.min(run.end());
             let pages = u32::try_from((end - at) / pages::PAGE).ok()?;
-            placed.push(PageRun { start: piece.staged_at + (at - piece.start), pages });
+            placed.push(PageRun { start: range.staged_at + (at - range.start), pages });
             at = end;
         }
     }
@@ -48,7 +48,7 @@ pub(super) fn staging_runs(runs: &[PageRun], pieces: &[StagedRange]) -> Option<V
 ///
 /// # Errors
 /// Fails if the tail does not decompress to the declared size.
-pub(super) fn unpacked(tail: &Bytes, unpacked_bytes: u32) -> io::Result<Bytes> {
+pub(super) fn decompress_tail(tail: &Bytes, unpacked_bytes: u32) -> io::Result<Bytes> {
     if unpacked_bytes == 0 {
         return Ok(tail.clone());
     }
@@ -63,16 +63,16 @@ mod tests {
 
     #[test]
     fn run_spanning_two_staging_mappings_is_split_and_uncovered_page_is_rejected() {
-        let pieces = [
+        let staged_ranges = [
             StagedRange { start: 0x1000, end: 0x3000, staged_at: 0x90_0000 },
             StagedRange { start: 0x3000, end: 0x4000, staged_at: 0x50_0000 },
         ];
-        let split = staging_runs(&[PageRun { start: 0x2000, pages: 2 }], &pieces);
+        let split = staging_runs(&[PageRun { start: 0x2000, pages: 2 }], &staged_ranges);
         assert_eq!(
             split,
             Some(vec![PageRun { start: 0x90_1000, pages: 1 }, PageRun { start: 0x50_0000, pages: 1 }])
         );
-        assert_eq!(staging_runs(&[PageRun { start: 0x3000, pages: 2 }], &pieces), None);
+        assert_eq!(staging_runs(&[PageRun { start: 0x3000, pages: 2 }], &staged_ranges), None);
     }
 
     #[test]

@@ -33,7 +33,7 @@ pub(super) struct Recipient {
     running_digest: digest::Transfer,
     processes: HashMap<u32, Process>,
     shared: SharedMemory,
-    packer: Compressor,
+    compressor: Compressor,
 }
 
 /// The circumstances under which pages are sent.
@@ -61,7 +61,7 @@ impl Recipient {
             running_digest: digest::Transfer::default(),
             processes: HashMap::new(),
             shared: SharedMemory::default(),
-            packer: Compressor::default(),
+            compressor: Compressor::default(),
         })
     }
 
@@ -111,7 +111,8 @@ impl Recipient {
             let mut dirty = self.scan_shared(transfer, false).await?;
             for (pid, layout, mut changes) in scanned {
                 changes.holes.truncate(holes_max(&layout));
-                self.announce(transfer, pid, layout, std::mem::take(&mut changes.holes), false).await?;
+                self.send_layout_if_changed(transfer, pid, layout, std::mem::take(&mut changes.holes), false)
+                    .await?;
                 dirty.push((pid, changes));
             }
             let bytes = dirty.iter().map(|(_, changes)| changes.bytes()).sum();
@@ -169,12 +170,12 @@ impl Recipient {
             let mut changes = scanned.map_err(|source| TransferError::ScanPages { pid, source })?;
             // Each hole costs the receiver a system call, while a zero page costs only a little space, so send excess
             // holes as pages.
-            changes.send.extend(changes.discarded.split_off(changes.discarded.len().min(GONE_MAX)));
-            let mut gone = std::mem::take(&mut changes.discarded);
+            changes.send.extend(changes.discarded.split_off(changes.discarded.len().min(DISCARDED_RUNS_MAX)));
+            let mut empty_pages = std::mem::take(&mut changes.discarded);
             changes.guards.truncate(GUARDS_MAX);
             layout.guards = std::mem::take(&mut changes.guards);
-            gone.extend(changes.holes.iter().take(holes_max(&layout)));
-            self.announce(transfer, pid, layout, gone, true).await?;
+            empty_pages.extend(changes.holes.iter().take(holes_max(&layout)));
+            self.send_layout_if_changed(transfer, pid, layout, empty_pages, true).await?;
             sent += self
                 .send_pages(transfer, pid, &changes.send, SendMode { is_frozen: true, is_resend: false })
                 .await?;
@@ -211,7 +212,7 @@ impl Recipient {
     }
 
     /// Sends a process's mappings, unless the receiver already has the same ones.
-    async fn announce(
+    async fn send_layout_if_changed(
         &mut self,
         transfer: u64,
         pid: u32,
@@ -276,7 +277,7 @@ impl Recipient {
             if !is_resend {
                 self.running_digest.add_batch(digest);
             }
-            let (mut tail, unpacked_bytes) = self.packer.compress(data);
+            let (mut tail, unpacked_bytes) = self.compressor.compress(data);
             failpoints::damage(&mut tail);
             sent.wire_bytes += tail.len() as u64;
             let batch = MemoryMessage::Batch { transfer, pid, runs, unpacked_bytes, digest, is_resend };
@@ -324,13 +325,13 @@ fn holes_max(layout: &Layout) -> usize {
     }
     // Upper bounds on the decoded size of one mapping and of one run.
     let (vma_bytes, run_bytes) = (51, 12);
-    let taken =
-        (layout.vmas.len() + layout.special.len()) * vma_bytes + (layout.guards.len() + GONE_MAX) * run_bytes;
-    ((MESSAGE_BYTES_MAX - 4096).saturating_sub(taken) / run_bytes).min(ITEMS_MAX - GONE_MAX)
+    let used_bytes = (layout.vmas.len() + layout.special.len()) * vma_bytes
+        + (layout.guards.len() + DISCARDED_RUNS_MAX) * run_bytes;
+    ((MESSAGE_BYTES_MAX - 4096).saturating_sub(used_bytes) / run_bytes).min(ITEMS_MAX - DISCARDED_RUNS_MAX)
 }
 
 /// Maximum number of memory holes to announce, since each costs the receiver a system call.
-const GONE_MAX: usize = 128;
+const DISCARDED_RUNS_MAX: usize = 128;
 
 /// Maximum number of guard page runs to announce. Each costs the receiver a system call, and a program has a few per
 /// thread. Any beyond the limit become zero pages at the destination.

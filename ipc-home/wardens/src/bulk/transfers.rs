@@ -14,7 +14,7 @@ use crate::parts::Reassembler;
 #[derive(Default)]
 pub(super) struct Transfers {
     /// Lowest transfer ID that is still accepted.
-    pub(super) first: u64,
+    pub(super) lowest_accepted: u64,
     /// Destination of each process's pages, or `None` if the process has exited.
     pub(super) targets: HashMap<u32, Option<Arc<Target>>>,
     /// Running digest of each transfer in progress.
@@ -23,7 +23,7 @@ pub(super) struct Transfers {
     /// Per transfer, the batches (PID and pages) that failed their digest check since the last mark.
     pub(super) damaged: HashMap<u64, Vec<(u32, Vec<PageRun>)>>,
     /// Per transfer, the number of consecutive acknowledgements that reported corrupted batches.
-    pub(super) repairs: HashMap<u64, u32>,
+    pub(super) damaged_acks: HashMap<u64, u32>,
     /// The error of each failed transfer, for callers that wait for it.
     pub(super) failures: BTreeMap<u64, Arc<ReceiveError>>,
     /// The list of mappings that is arriving in parts, and its transfer.
@@ -33,13 +33,13 @@ pub(super) struct Transfers {
 impl Transfers {
     /// Creates an empty state that ignores transfers before `first`.
     pub(super) fn starting_at(first: u64) -> Transfers {
-        Transfers { first, ..Transfers::default() }
+        Transfers { lowest_accepted: first, ..Transfers::default() }
     }
 
     /// Returns a whole frame: this one, or the one that this part completes.
     pub(super) fn assemble(&mut self, frame: MemoryMessage) -> Option<MemoryMessage> {
         let MemoryMessage::Part { transfer, part } = frame else { return Some(frame) };
-        if transfer < self.first {
+        if transfer < self.lowest_accepted {
             return None;
         }
         if self.parts.0 != transfer {
@@ -53,12 +53,12 @@ impl Transfers {
         self.digests.remove(&transfer);
         self.complete.remove(&transfer);
         self.damaged.remove(&transfer);
-        self.repairs.remove(&transfer);
+        self.damaged_acks.remove(&transfer);
     }
 
     /// Returns the number of entries kept for open transfers. It must be limited, because the sender chooses the
     /// transfer IDs.
     pub(super) fn open_count(&self) -> usize {
-        self.digests.len() + self.complete.len() + self.damaged.len() + self.repairs.len()
+        self.digests.len() + self.complete.len() + self.damaged.len() + self.damaged_acks.len()
     }
 }

@@ -43,7 +43,7 @@ fn valid() -> Vec<(&'static str, Vec<u8>)> {
 
 #[test]
 fn fuzz_memory_frames() {
-    let pieces = [
+    let staged_ranges = [
         StagedRange { start: 0x1000, end: 0x3000, staged_at: 0x1400_0000_1000 },
         StagedRange { start: 0x3000, end: 0x10_0000, staged_at: 0x1400_0000_3000 },
     ];
@@ -60,14 +60,14 @@ fn fuzz_memory_frames() {
         if !is_valid_batch(runs) {
             return Outcome::refused(&"more than a batch");
         }
-        let placed = staging_runs(runs, &pieces);
+        let placed = staging_runs(runs, &staged_ranges);
         let pages = |runs: &[PageRun]| runs.iter().map(|run| u64::from(run.pages)).sum::<u64>();
         assert!(
             placed.as_ref().is_none_or(|placed| pages(placed) == pages(runs)),
             "staging must keep the number of pages"
         );
-        let data =
-            unpacked(&Bytes::copy_from_slice(tail), *unpacked_bytes).map_err(|error| error.to_string());
+        let data = decompress_tail(&Bytes::copy_from_slice(tail), *unpacked_bytes)
+            .map_err(|error| error.to_string());
         let digest_matches = data.map(|data| {
             let bytes_max = PAGES_PER_BATCH as usize * pages::PAGE_BYTES;
             assert!(*unpacked_bytes == 0 || data.len() <= bytes_max);
