@@ -215,8 +215,8 @@ impl ConfinementPolicy {
             let dirfd = i.checked_sub(1).filter(|before| row.args[*before] == Arg::Fd);
             let dirfd = dirfd.map_or(libc::AT_FDCWD, |before| low_32_bits(call.args()[before]).cast_signed());
             let absolute = paths::absolute_path(pid, dirfd, text)?;
-            let paths::Place { path: resolved, can_be_renamed } =
-                match paths::resolved(pid, &absolute, follows) {
+            let paths::ResolvedPath { path: resolved, can_be_renamed } =
+                match paths::resolve_as_process(pid, &absolute, follows) {
                     Ok(resolved) => resolved,
                     // Report the real errno only for permitted paths, so as not to reveal which files exist elsewhere.
                     Err(errno)

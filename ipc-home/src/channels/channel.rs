@@ -40,12 +40,12 @@ pub(crate) struct DirectChannel {
     pub(super) round_trips: f64,
     awaits_reply: bool,
     /// Whether bytes written to this end arrived after the other end had fallen back.
-    pub(super) was_missed: bool,
+    pub(super) has_undelivered_writes: bool,
     is_partner_open: bool,
     /// Buffer space freed by reads that have not been acknowledged to the writer yet.
     unacked_charge: usize,
     /// The last observed phase and call count, and the time since which they are unchanged.
-    unchanged: Option<((Phase, u64), Instant)>,
+    unchanged_since: Option<((Phase, u64), Instant)>,
 }
 
 impl DirectChannel {
@@ -61,10 +61,10 @@ impl DirectChannel {
             calls: 0,
             round_trips: 0.0,
             awaits_reply: false,
-            was_missed: false,
+            has_undelivered_writes: false,
             is_partner_open: false,
             unacked_charge: 0,
-            unchanged: None,
+            unchanged_since: None,
         }
     }
 
@@ -130,8 +130,8 @@ impl DirectChannel {
     /// together.
     pub(super) fn is_overdue(&mut self, now: Instant) -> bool {
         let current = (self.phase, self.calls);
-        self.unchanged.take_if(|(former, _)| *former != current);
-        let (_, since) = self.unchanged.get_or_insert((current, now));
+        self.unchanged_since.take_if(|(former, _)| *former != current);
+        let (_, since) = self.unchanged_since.get_or_insert((current, now));
         now - *since >= if self.phase == Phase::Open { IDLE_TIMEOUT } else { PHASE_TIMEOUT }
     }
 

@@ -93,22 +93,22 @@ pub struct Queue {
     pub(super) position: u64,
     bytes: Vec<u8>,
     /// Number of leading bytes in `bytes` that have already been read.
-    skipped: usize,
+    consumed_bytes: usize,
     /// End position of each queued packet.
-    ends: VecDeque<u64>,
+    packet_ends: VecDeque<u64>,
 }
 
 impl Queue {
     /// Creates an empty queue at position 0.
     #[must_use]
     pub fn new(capacity: Capacity) -> Queue {
-        Queue { capacity, position: 0, bytes: Vec::new(), skipped: 0, ends: VecDeque::new() }
+        Queue { capacity, position: 0, bytes: Vec::new(), consumed_bytes: 0, packet_ends: VecDeque::new() }
     }
 
     /// Returns all unread bytes.
     #[must_use]
     pub fn unread(&self) -> &[u8] {
-        &self.bytes[self.skipped..]
+        &self.bytes[self.consumed_bytes..]
     }
 
     pub(super) fn to_chunk(&self) -> StreamChunk {
@@ -121,11 +121,11 @@ impl Queue {
             let mut end = self.position + self.unread().len() as u64;
             for packet in packets(bytes) {
                 end += (LENGTH_BYTES + packet.len()) as u64;
-                self.ends.push_back(end);
+                self.packet_ends.push_back(end);
             }
         }
-        if self.skipped >= self.unread().len() {
-            self.bytes.drain(..std::mem::take(&mut self.skipped));
+        if self.consumed_bytes >= self.unread().len() {
+            self.bytes.drain(..std::mem::take(&mut self.consumed_bytes));
         }
         self.bytes.extend_from_slice(bytes);
     }
@@ -140,22 +140,22 @@ impl Queue {
 
     /// Removes the `bytes` that a read returned. The rest of a partly read packet is dropped.
     pub(super) fn consume(&mut self, bytes: usize) {
-        self.advance(self.ends.front().copied().unwrap_or(self.position + bytes as u64));
+        self.advance(self.packet_ends.front().copied().unwrap_or(self.position + bytes as u64));
     }
 
     /// Marks everything before position `to` as read.
     pub(super) fn advance(&mut self, to: u64) {
         let bytes =
             usize::try_from(to.saturating_sub(self.position)).unwrap_or(usize::MAX).min(self.unread().len());
-        self.skipped += bytes;
+        self.consumed_bytes += bytes;
         self.position += bytes as u64;
-        while self.ends.pop_front_if(|end| *end <= self.position).is_some() {}
+        while self.packet_ends.pop_front_if(|end| *end <= self.position).is_some() {}
     }
 
     /// Returns a lower bound on the buffer space that the kernel would charge, so that a program that never blocks at
     /// home does not block here.
     pub(super) fn charge(&self) -> usize {
-        self.unread().len() + self.ends.len() * PACKET_CHARGE_BYTES
+        self.unread().len() + self.packet_ends.len() * PACKET_CHARGE_BYTES
     }
 
     /// Returns how many of `wanted` bytes a write can queue without blocking.

@@ -44,7 +44,7 @@ fn rewrite_self_paths(pid: u32, path: &Path) -> PathBuf {
 }
 
 /// The result of resolving a path.
-pub(super) struct Place {
+pub(super) struct ResolvedPath {
     /// The resolved path. None of its directories is a symlink.
     pub(super) path: PathBuf,
     /// Whether the file is regular or missing. A renamed symlink could resolve differently, and a directory can contain
@@ -53,26 +53,26 @@ pub(super) struct Place {
 }
 
 /// Resolves an absolute path with the permissions of process `pid`. If `follows`, a final symlink is resolved too.
-pub(super) fn resolved(pid: u32, named: &Path, follows: bool) -> Result<Place, i32> {
+pub(super) fn resolve_as_process(pid: u32, named_path: &Path, follows: bool) -> Result<ResolvedPath, i32> {
     let resolved = Credentials::of_process(pid).and_then(|user| {
-        let named = expand_own_link(pid, named, follows)?;
-        resolve(&user, &named, follows).map_err(|error| {
+        let named_path = expand_own_link(pid, named_path, follows)?;
+        resolve(&user, &named_path, follows).map_err(|error| {
             // Magic links in `/proc` are refused with the same error as a loop.
             let is_loop = |error: &io::Error| error.raw_os_error() == Some(libc::ELOOP);
-            let is_refused =
-                is_loop(&error) && !user.run_as(|| fs::metadata(&named)).is_err_and(|error| is_loop(&error));
+            let is_refused = is_loop(&error)
+                && !user.run_as(|| fs::metadata(&named_path)).is_err_and(|error| is_loop(&error));
             if is_refused { io::ErrorKind::PermissionDenied.into() } else { error }
         })
     });
     resolved.map_err(|error| error.raw_os_error().unwrap_or(libc::EACCES))
 }
 
-fn resolve(user: &Credentials, named: &Path, follows: bool) -> io::Result<Place> {
+fn resolve(user: &Credentials, named_path: &Path, follows: bool) -> io::Result<ResolvedPath> {
     let root = Handle::open_trusted(Path::new("/"))?;
     let mount_namespace =
-        |file: Handle| Ok(Place { path: file.location()?, can_be_renamed: file.metadata().is_file() });
-    let Some((parent, name)) = named.parent().zip(named.file_name().map(Path::new)) else {
-        return mount_namespace(root.resolve_as(user, named)?);
+        |file: Handle| Ok(ResolvedPath { path: file.location()?, can_be_renamed: file.metadata().is_file() });
+    let Some((parent, name)) = named_path.parent().zip(named_path.file_name().map(Path::new)) else {
+        return mount_namespace(root.resolve_as(user, named_path)?);
     };
     let directory = root.resolve_as(user, parent)?;
     let can_be_renamed = match user.run_as(|| directory.open_beneath(name)) {
@@ -84,11 +84,11 @@ fn resolve(user: &Credentials, named: &Path, follows: bool) -> io::Result<Place>
         Err(error) if error.kind() == io::ErrorKind::NotFound => true,
         Err(error) => return Err(error),
     };
-    Ok(Place { path: directory.location()?.join(name), can_be_renamed })
+    Ok(ResolvedPath { path: directory.location()?.join(name), can_be_renamed })
 }
 
 /// Replaces one of the process's own magic links, such as `/proc/PID/fd/1`, by its content, since [`Handle`] follows none.
-fn expand_own_link(pid: u32, named: &Path, follows: bool) -> io::Result<PathBuf> {
+fn expand_own_link(pid: u32, named_path: &Path, follows: bool) -> io::Result<PathBuf> {
     let own = PathBuf::from(format!("/proc/{pid}"));
     let is_link = |path: &&Path| match path.strip_prefix(&own) {
         Ok(name) => {
@@ -97,13 +97,13 @@ fn expand_own_link(pid: u32, named: &Path, follows: bool) -> io::Result<PathBuf>
         }
         Err(_) => false,
     };
-    let Some(link) = named.ancestors().skip(usize::from(!follows)).find(is_link) else {
-        return Ok(named.to_owned());
+    let Some(link) = named_path.ancestors().skip(usize::from(!follows)).find(is_link) else {
+        return Ok(named_path.to_owned());
     };
     // The link target of a pipe or a socket is not a path.
     let mut target =
         Some(link.read_link()?).filter(|target| target.is_absolute()).ok_or(io::ErrorKind::NotFound)?;
-    target.extend(named.components().skip(link.components().count()));
+    target.extend(named_path.components().skip(link.components().count()));
     Ok(target)
 }
 

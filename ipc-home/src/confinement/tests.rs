@@ -166,8 +166,8 @@ fn paths_are_resolved_with_the_permissions_of_the_process() {
     let mut cat = cat.spawn().unwrap();
     let pid = cat.id();
     let place = |path: &str| {
-        let named = paths::absolute_path(pid, libc::AT_FDCWD, path.as_bytes())?;
-        paths::resolved(pid, &named, true).map(|place| place.path)
+        let named_path = paths::absolute_path(pid, libc::AT_FDCWD, path.as_bytes())?;
+        paths::resolve_as_process(pid, &named_path, true).map(|place| place.path)
     };
     for path in ["file", "/dev/stdout", "/proc/self/cwd/file"] {
         assert_eq!(place(path), Ok(file.clone()), "{path}");

@@ -28,13 +28,13 @@ pub(super) trait OpenRule: Send + 'static {
     const OWNER_TIMEOUT: Option<Duration>;
 
     /// Returns whether this open must be blocked.
-    fn should_block(&mut self, opening: &OpenRequest) -> bool;
+    fn should_block(&mut self, request: &OpenRequest) -> bool;
 
     /// Notifies the warden that a process is now blocked.
     fn notify(&mut self);
 
     /// Called when a blocked open has reached its deadline, just before it is allowed.
-    fn on_timeout(&mut self, opening: &OpenRequest);
+    fn on_timeout(&mut self, request: &OpenRequest);
 }
 
 /// A fanotify group and its thread, which block opens of the watched files. Dropping it unblocks all processes.
@@ -101,8 +101,8 @@ impl OpenGuard {
     /// Allows the blocked opens for which `may_continue` returns true.
     pub(super) fn release(&self, may_continue: impl Fn(&OpenRequest) -> bool) {
         let mut queue = self.state.queue();
-        for (opening, _) in queue.waiting.extract_if(.., |(opening, _)| may_continue(opening)) {
-            self.state.allow(&opening);
+        for (request, _) in queue.waiting.extract_if(.., |(request, _)| may_continue(request)) {
+            self.state.allow(&request);
         }
     }
 
@@ -124,21 +124,21 @@ impl State {
                 return;
             }
             // Handle one event per iteration, so that a flood of events cannot delay a deadline.
-            if let Ok(Some(opening)) = fanotify::next_request(self.group.as_fd()) {
-                self.on_open(opening, user, &mut rule);
+            if let Ok(Some(request)) = fanotify::next_request(self.group.as_fd()) {
+                self.on_open(request, user, &mut rule);
             }
         }
     }
 
-    fn on_open<R: OpenRule>(&self, opening: OpenRequest, user: u32, rule: &mut R) {
-        if opening.pid == std::process::id() || !rule.should_block(&opening) {
-            return self.allow(&opening);
+    fn on_open<R: OpenRule>(&self, request: OpenRequest, user: u32, rule: &mut R) {
+        if request.pid == std::process::id() || !rule.should_block(&request) {
+            return self.allow(&request);
         }
-        let is_own = user_of(opening.pid).is_ok_and(|opener| opener == user);
+        let is_own = user_of(request.pid).is_ok_and(|opener| opener == user);
         let mut queue = self.queue();
         let others_wait = if queue.is_overdue { Duration::ZERO } else { OTHER_USERS_TIMEOUT };
         let wait = if is_own { R::OWNER_TIMEOUT } else { Some(others_wait) };
-        queue.waiting.push((opening, wait.map(|wait| Instant::now() + wait)));
+        queue.waiting.push((request, wait.map(|wait| Instant::now() + wait)));
         drop(queue);
         rule.notify();
     }
@@ -155,16 +155,16 @@ impl State {
         }
         let next = queue.waiting.iter().filter_map(|(_, deadline)| *deadline).min();
         drop(queue);
-        for (opening, _) in overdue {
-            rule.on_timeout(&opening);
-            self.allow(&opening);
+        for (request, _) in overdue {
+            rule.on_timeout(&request);
+            self.allow(&request);
         }
         next.map(|due| due - now)
     }
 
-    fn allow(&self, opening: &OpenRequest) {
+    fn allow(&self, request: &OpenRequest) {
         // This fails only if the process has exited, and then it needs no response.
-        let _ = fanotify::allow(self.group.as_fd(), opening);
+        let _ = fanotify::allow(self.group.as_fd(), request);
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
@@ -217,7 +217,7 @@ mod tests {
         File::open(file.path()).unwrap();
         let mut other = Command::new("cat").arg(file.path()).stdout(Stdio::null()).spawn().unwrap();
         notified.recv().unwrap();
-        guard.release(|opening| opening.pid != other.id());
+        guard.release(|request| request.pid != other.id());
         assert!(guard.has_waiters() && other.try_wait().unwrap().is_none());
         drop(guard);
         assert!(other.wait().unwrap().success());

@@ -37,8 +37,8 @@ pub struct SharedMemory {
     openers: Option<Openers>,
     /// Background thread that frees the content at home, which takes about 0.1 ms per MiB.
     freeing: Option<JoinHandle<()>>,
-    /// The [`SharedMemory::weight`] after the guest last released objects.
-    weight_after_sweep: u64,
+    /// The [`SharedMemory::accounted_bytes`] after the guest last released objects.
+    bytes_after_sweep: u64,
 }
 
 #[derive(Debug)]

@@ -9,14 +9,14 @@ use super::Deputy;
 
 impl Deputy {
     /// Sets whether a fork that starts a pool of workers brings the family home.
-    pub fn split_at_forks(&mut self, splits: bool) {
-        self.splits_at_forks = splits;
+    pub fn split_at_forks(&mut self, is_enabled: bool) {
+        self.splits_at_forks = is_enabled;
     }
 
     /// Returns whether a process that has just called `exec` stays at home when the family splits.
     #[must_use]
     pub fn keeps_new_program(&self, pid: u32) -> bool {
-        let exec = Exec {
+        let exec = ProcessAfterExec {
             is_confined: self.is_confined(),
             has_relatives: self.pids().any(|other| other != pid && self.is_alive(other)),
             has_shared_memory_open: self.mappings.shared.has_files() && self.mappings.shared.is_open_in(pid),
@@ -38,7 +38,7 @@ impl Deputy {
 
 /// The properties of a process right after `exec` that decide whether it stays at home.
 #[derive(Clone, Copy, Debug)]
-struct Exec {
+struct ProcessAfterExec {
     is_confined: bool,
     /// The family has another live process.
     has_relatives: bool,
@@ -46,7 +46,7 @@ struct Exec {
     has_shared_memory_open: bool,
 }
 
-impl Exec {
+impl ProcessAfterExec {
     fn stays_at_home(self) -> bool {
         self.has_relatives && !self.is_confined && !self.has_shared_memory_open
     }
@@ -73,11 +73,12 @@ mod tests {
 
     #[test]
     fn a_new_program_stays_at_home_unless_it_is_alone_or_tied_to_its_family() {
-        let exec = Exec { is_confined: false, has_relatives: true, has_shared_memory_open: false };
+        let exec =
+            ProcessAfterExec { is_confined: false, has_relatives: true, has_shared_memory_open: false };
         assert!(exec.stays_at_home());
-        assert!(!Exec { has_relatives: false, ..exec }.stays_at_home());
-        assert!(!Exec { is_confined: true, ..exec }.stays_at_home());
-        assert!(!Exec { has_shared_memory_open: true, ..exec }.stays_at_home());
+        assert!(!ProcessAfterExec { has_relatives: false, ..exec }.stays_at_home());
+        assert!(!ProcessAfterExec { is_confined: true, ..exec }.stays_at_home());
+        assert!(!ProcessAfterExec { has_shared_memory_open: true, ..exec }.stays_at_home());
     }
 
     #[test]

@@ -40,11 +40,11 @@ pub fn filter() -> Vec<Instruction> {
 pub fn filter_for(read_only: &[Range<u64>]) -> Vec<Instruction> {
     let mut code = arch_check().to_vec();
     code.extend(read_only::rule(read_only));
-    let first = range_search(&runs(allowed_by_number), |allowed| {
+    let first = range_search(&equal_value_runs(allowed_by_number), |allowed| {
         if allowed { vec![return_value(RET_ALLOW)] } else { vec![EXIT_TREE] }
     });
     code.extend(resolve_exits(first));
-    code.extend(range_search(&runs(second_stage_rule), |(rule, nr)| compile_rule(rule, nr)));
+    code.extend(range_search(&equal_value_runs(second_stage_rule), |(rule, nr)| compile_rule(rule, nr)));
     code
 }
 
@@ -87,7 +87,7 @@ fn action(trap: Trap, nr: u32) -> Instruction {
 }
 
 /// Groups consecutive call numbers with the same value into runs. The last run extends to the highest possible number.
-fn runs<T: PartialEq>(value: impl Fn(u32) -> T) -> Vec<(u32, T)> {
+fn equal_value_runs<T: PartialEq>(value: impl Fn(u32) -> T) -> Vec<(u32, T)> {
     let mut runs: Vec<(u32, T)> = Vec::new();
     for nr in 0..=NR_END {
         let value = value(nr);

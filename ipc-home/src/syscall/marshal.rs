@@ -1,14 +1,17 @@
 //! Marshals a call's buffers from the body's memory into the deputy's slot, and back.
 //!
 //! [`gather`] reads everything that a call needs up front, so no buffer costs a second round trip. It lays the bytes
-//! out as they will appear in the *slot*, the shadow thread's part of the deputy's arena, and lists the pointers to
-//! adjust. [`place`] validates the request and fills the slot. After the call has run, [`PlacedCall::collect`] extracts
-//! what the kernel wrote, and [`Scatter::apply`] copies it into the program's buffers.
+//! out as they will appear in the *slot*, the shadow thread's buffer in the reserved region, and lists the pointers
+//! to adjust (*fixups*). [`place`] validates the request and fills the slot. After the call has run,
+//! [`PlacedCall::collect`] extracts what the kernel wrote, and [`Scatter::apply`] copies it into the program's buffers.
 //!
 //! ```text
 //! slot:  | image: inputs, length cells, headers with pointers into the slot | outputs |
 //!        0                                                        image.len()         slot_bytes
 //! ```
+//!
+//! The *image* is the initial content of the slot. A *cell* is a pointer or length stored in it. An *anchor* is a part of
+//! the slot that must also appear at the program's own address, and a *sink* is the destination of an output in the body.
 //!
 //! Each output is bounded by the size of the program's buffer, by the length that the kernel reports, and by the
 //! capacity declared in the request. The kernel is never given a buffer size larger than the slot.
@@ -47,7 +50,7 @@ pub const PAYLOAD_BYTES: u32 = 256 * 1024;
 /// Slot space for everything except the payload: paths, addresses, control messages and length fields.
 pub const HEADER_BYTES: u32 = 128 * 1024;
 
-/// Size of the slot that each shadow thread has in the deputy's arena.
+/// Size of the slot that each shadow thread has in the deputy's reserved region.
 pub const SLOT_BYTES: u32 = PAYLOAD_BYTES + HEADER_BYTES;
 
 #[cfg(test)]

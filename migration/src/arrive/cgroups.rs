@@ -58,7 +58,7 @@ impl FamilyCgroups {
             ("pids.max", tasks),
             // CPU time is divided between cgroups by these weights, not by the nice values of their processes.
             ("cpu.weight.nice", nice.to_string()),
-            ("cpu.shares", shares(nice).to_string()),
+            ("cpu.shares", cpu_shares(nice).to_string()),
         ];
         FamilyCgroups { hierarchies: hierarchies(), name, limits, nice }
     }
@@ -201,7 +201,7 @@ fn is_family(group: &Path) -> bool {
 }
 
 /// Converts a nice value to `cpu.shares`. Each step lowers the weight by a fifth, as in the kernel's own table.
-fn shares(nice: u8) -> u64 {
+fn cpu_shares(nice: u8) -> u64 {
     ((0..nice).fold(1_024_000, |thousandths, _| thousandths * 4 / 5) + 500) / 1000
 }
 

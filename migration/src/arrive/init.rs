@@ -54,7 +54,7 @@ pub enum InitError {
 }
 
 impl InitError {
-    fn step<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitError {
+    fn in_step<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitError {
         move |error| InitError::Step { what, source: error.into() }
     }
 }
@@ -85,9 +85,9 @@ impl FamilyInit {
     ) -> Result<FamilyInit, InitError> {
         let map = std::fs::read_to_string("/proc/self/uid_map");
         let shared = SharedMemory::with_limit(shared_bytes_max)
-            .map_err(InitError::step("creating the family's shared memory"))?;
-        let user = family_user(&map.map_err(InitError::step("reading /proc/self/uid_map"))?);
-        let pair = || fds::socket_pair().map_err(InitError::step("creating a socket pair"));
+            .map_err(InitError::in_step("creating the family's shared memory"))?;
+        let user = family_user(&map.map_err(InitError::in_step("reading /proc/self/uid_map"))?);
+        let pair = || fds::socket_pair().map_err(InitError::in_step("creating a socket pair"));
         let ((spawner, spawner_end), (init, init_end)) = (pair()?, pair()?);
         let spawner_pid = namespaces::fork_child(|| {
             let cgroup_exit = groups.enter();

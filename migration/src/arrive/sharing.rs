@@ -23,10 +23,10 @@ use crate::travel::shared;
 
 /// A cloneable handle to a family's shared memory file.
 #[derive(Clone, Debug)]
-pub struct SharedMemory(Arc<Inner>);
+pub struct SharedMemory(Arc<SharedState>);
 
 #[derive(Debug)]
-struct Inner {
+struct SharedState {
     file: File,
     /// The same file opened read-only, for read-only mappings.
     read_only: File,
@@ -58,7 +58,7 @@ impl SharedMemory {
         let file = File::from(memfd?);
         file.set_len(SLOT_BYTES * SLOTS_MAX)?;
         let read_only = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        Ok(SharedMemory(Arc::new(Inner { file, read_only, objects: Mutex::default(), bytes_max })))
+        Ok(SharedMemory(Arc::new(SharedState { file, read_only, objects: Mutex::default(), bytes_max })))
     }
 
     /// Returns the descriptors that every process of the family inherits as [`WRITABLE_FD`] and [`READABLE_FD`].

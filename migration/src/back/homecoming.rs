@@ -1,4 +1,5 @@
-//! The return home: turns a deputy back into the plain program, reusing the file mappings that it kept.
+//! The *homecoming*, the last step of a migration back home: turns a deputy back into the plain program, reusing
+//! the file mappings that it kept.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};

@@ -73,7 +73,7 @@ impl Staging {
         Ok(huge_pages::prevent_at(remote, &holes.iter().filter_map(staged).collect::<Vec<_>>())?)
     }
 
-    /// Fails if the program has mapped something at addresses that were chosen for the stage before. The next attempt avoids them.
+    /// Fails if the program has since mapped something at the addresses of a staging mapping. The next attempt avoids them.
     pub(crate) fn check(&self, layout: &Layout) -> io::Result<()> {
         if layout.vmas.iter().any(|vma| self.occupied.overlaps(&(vma.start..vma.end))) {
             return Err(io::Error::other(
@@ -149,8 +149,8 @@ impl Staging {
             |vma: &&Vma| vma.backing == Backing::Zero && self.staged.overlaps(&(vma.start..vma.end));
         let (staged, new): (Vec<&Vma>, Vec<&Vma>) = vmas.iter().partition(is_staged);
         self.stage(remote, layout, staged.iter().copied())?;
-        let (mut moves, mut rest) = (Batch::default(), Batch::default());
-        new.into_iter().for_each(|vma| map(&mut rest, vma));
+        let (mut moves, mut other_calls) = (Batch::default(), Batch::default());
+        new.into_iter().for_each(|vma| map(&mut other_calls, vma));
         let mut moved = Vec::new();
         for vma in staged {
             let range = vma.start..vma.end;
@@ -161,8 +161,8 @@ impl Staging {
                 moves.push_optional(libc::SYS_mremap, mremap_args(staged_at, part.len(), part.start));
                 moved.push((staged_at, part));
             }
-            self.staged.gaps(&range).for_each(|gap| map(&mut rest, &staging_mapping(vma, gap)));
-            restore(&mut rest, vma);
+            self.staged.gaps(&range).for_each(|gap| map(&mut other_calls, &staging_mapping(vma, gap)));
+            restore(&mut other_calls, vma);
         }
         let mut results = Vec::new();
         moves.run_with(remote, |has_moved| results.push(has_moved))?;
@@ -174,7 +174,7 @@ impl Staging {
             self.staged.remove(part.start..part.end);
             self.occupied.remove(staged_at..staged_at + part.len());
         }
-        rest.run(remote)
+        other_calls.run(remote)
     }
 
     /// Moves a range by halving it until `mremap` succeeds, in the worst case page by page.

@@ -54,9 +54,9 @@ impl SignalFrame {
         // Read page by page until the stack ends.
         while read < stack.len() {
             let address = start + read as u64;
-            let rest =
+            let to_page_end =
                 usize::try_from(address.next_multiple_of(PAGE).max(address + 8) - address).unwrap_or(0);
-            let part = read..stack.len().min(read + rest);
+            let part = read..stack.len().min(read + to_page_end);
             if memory.read_exact_at(&mut stack[part.clone()], address).is_err() {
                 break;
             }

@@ -30,7 +30,7 @@ struct Wait {
     /// Upper bound for the time at which the call times out.
     deadline: Option<Deadline>,
     /// The thread's sleep count when the deadline was measured.
-    sleeps: Option<u64>,
+    sleep_count: Option<u64>,
     /// Whether the call was restarted with its full timeout, so that the kernel would end it after the deadline.
     has_late_timeout: bool,
 }
@@ -76,7 +76,8 @@ impl Waits {
         }
         if let Some(wait) = self.0.get_mut(&tid) {
             // The thread has not run if the ptrace stop is its only sleep since the measurement.
-            let has_not_run = || procfs::sleep_count(pid, tid) == wait.sleeps.map(|sleeps| sleeps + 1);
+            let has_not_run =
+                || procfs::sleep_count(pid, tid) == wait.sleep_count.map(|sleep_count| sleep_count + 1);
             wait.deadline =
                 wait.deadline.filter(|it| is_waiting && it.nr == registers.orig_rax && has_not_run());
         }
@@ -180,12 +181,12 @@ fn inspect_thread(pid: u32, tid: u32) -> Option<Wait> {
         let wchan = fs::read_to_string(format!("/proc/{pid}/task/{tid}/wchan")).unwrap_or_default();
         return Some(Wait { original_nr: call.original_nr(&wchan), rip: call.rip, ..Wait::default() });
     }
-    let mut sleeps = None;
+    let mut sleep_count = None;
     let deadline = Deadline::for_call(pid, (call.nr, &call.args), || {
-        sleeps = procfs::sleep_count(pid, tid);
+        sleep_count = procfs::sleep_count(pid, tid);
         waited_ns(pid, tid).map(Duration::from_nanos)
     })?;
-    Some(Wait { rip: call.rip, deadline: Some(deadline), sleeps, ..Wait::default() })
+    Some(Wait { rip: call.rip, deadline: Some(deadline), sleep_count, ..Wait::default() })
 }
 
 /// A system call in which a thread is blocked.

@@ -49,7 +49,7 @@ pub struct RecoveryArea {
     memory: File,
     addr: u64,
     /// Pages of earlier recovery areas.
-    earlier: Vec<u64>,
+    earlier_areas: Vec<u64>,
 }
 
 impl RecoveryArea {
@@ -79,33 +79,33 @@ impl RecoveryArea {
     ) -> io::Result<RecoveryArea> {
         let pages = File::open(format!("/proc/{pid}/pagemap"))?;
         let mut fresh = None;
-        let (mut earlier, mut armed) = (Vec::new(), Vec::new());
+        let (mut earlier_areas, mut armed) = (Vec::new(), Vec::new());
         for map in procfs::maps(pid)? {
             let executable = map.protection & libc::PROT_EXEC.unsigned_abs() != 0;
             if !executable || map.shared || (map.inode == 0 && map.name != vdso::NAME) {
                 continue;
             }
             let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
-            let area = RecoveryArea { memory, addr: map.end - AREA_BYTES, earlier: Vec::new() };
+            let area = RecoveryArea { memory, addr: map.end - AREA_BYTES, earlier_areas: Vec::new() };
             let copied = is_private_copy(&pages, area.page())?;
             match area.state(pid, &map, copied) {
-                Ok(AreaState::Erased) => earlier.push(area),
+                Ok(AreaState::Erased) => earlier_areas.push(area),
                 Ok(AreaState::Armed) => armed.push(area),
                 Ok(AreaState::Fresh) if fresh.is_none() => fresh = Some(area),
                 // The page holds something else or cannot be read.
                 Ok(_) | Err(_) => {}
             }
         }
-        earlier.extend(unused(armed)?);
-        let pages = earlier.iter().map(RecoveryArea::page).collect();
-        let best = earlier.into_iter().next().or(fresh);
+        earlier_areas.extend(unused(armed)?);
+        let pages = earlier_areas.iter().map(RecoveryArea::page).collect();
+        let best = earlier_areas.into_iter().next().or(fresh);
         let none = || {
             io::Error::new(
                 io::ErrorKind::NotFound,
                 "no executable page of the program has 512 unused bytes for homing's recovery code",
             )
         };
-        Ok(RecoveryArea { earlier: pages, ..best.ok_or_else(none)? })
+        Ok(RecoveryArea { earlier_areas: pages, ..best.ok_or_else(none)? })
     }
 
     /// Returns the call site in this area.
@@ -124,7 +124,8 @@ impl RecoveryArea {
     /// need not be migrated.
     pub fn pages(&self) -> impl Iterator<Item = u64> {
         let own_page = self.page();
-        std::iter::once(own_page).chain(self.earlier.iter().copied().filter(move |page| *page != own_page))
+        std::iter::once(own_page)
+            .chain(self.earlier_areas.iter().copied().filter(move |page| *page != own_page))
     }
 
     /// Returns the address of the recovery code. A thread that resumes there continues with the state passed to `arm`.

@@ -27,7 +27,7 @@ pub struct Remote<'w> {
     /// Address of the recovery code that restores the thread if the tracer dies, if there is any.
     recovery_address: Option<u64>,
     /// Whether the thread's seccomp filter is suspended until it is released.
-    unfiltered: bool,
+    is_seccomp_suspended: bool,
     registers: Registers,
     mask: u64,
     /// Signals that were intercepted during injection and must be resent; bit n-1 stands for signal n.
@@ -58,7 +58,7 @@ impl<'w> Remote<'w> {
             task,
             call_site,
             recovery_address,
-            unfiltered: false,
+            is_seccomp_suspended: false,
             registers,
             mask,
             deferred_signals,
@@ -93,7 +93,7 @@ impl<'w> Remote<'w> {
             errno: error.into(),
         })?;
         task.set_options(OPTIONS | EXIT_KILL | SUSPEND_FILTER)?;
-        Ok(Remote { unfiltered: true, ..Remote::trapping(waiter, task, syscall_at)? })
+        Ok(Remote { is_seccomp_suspended: true, ..Remote::trapping(waiter, task, syscall_at)? })
     }
 
     /// Takes over a thread, using a `syscall` instruction in its own program text.
@@ -117,7 +117,7 @@ impl<'w> Remote<'w> {
             task,
             call_site,
             recovery_address: None,
-            unfiltered: false,
+            is_seccomp_suspended: false,
             registers,
             mask,
             deferred_signals,
@@ -228,7 +228,7 @@ impl<'w> Remote<'w> {
     }
 
     fn reenable_filter(&self, task: &Stopped) -> Result<(), TraceError> {
-        if self.unfiltered { task.set_options(OPTIONS | EXIT_KILL) } else { Ok(()) }
+        if self.is_seccomp_suspended { task.set_options(OPTIONS | EXIT_KILL) } else { Ok(()) }
     }
 
     fn resend_deferred_signals(&self, task: &Stopped) {

@@ -255,9 +255,9 @@ impl Stopped {
 #[derive(Debug)]
 pub struct Waiter {
     sigchld: OwnedFd,
-    saved: RefCell<VecDeque<(u32, Event)>>,
+    saved_events: RefCell<VecDeque<(u32, Event)>>,
     /// Whether a wait for a single task may have consumed SIGCHLD notifications for other tasks.
-    missed: Cell<bool>,
+    has_missed_sigchld: Cell<bool>,
 }
 
 impl Waiter {
@@ -266,7 +266,11 @@ impl Waiter {
     /// # Errors
     /// Fails if the signalfd cannot be created.
     pub fn new() -> Result<Waiter, Errno> {
-        Ok(Waiter { sigchld: signal::sigchld_fd()?, saved: RefCell::default(), missed: Cell::new(false) })
+        Ok(Waiter {
+            sigchld: signal::sigchld_fd()?,
+            saved_events: RefCell::default(),
+            has_missed_sigchld: Cell::new(false),
+        })
     }
 
     /// Returns a descriptor that is readable when a tracee or child has an event. Also check [`Waiter::has_missed`].
@@ -278,7 +282,7 @@ impl Waiter {
     /// Returns whether events may be pending even though the descriptor is not readable.
     #[must_use]
     pub fn has_missed(&self) -> bool {
-        self.missed.get()
+        self.has_missed_sigchld.get()
     }
 
     /// Returns the next event of any tracee or child without blocking.
@@ -286,10 +290,10 @@ impl Waiter {
     /// # Errors
     /// Fails if the wait call fails.
     pub fn poll_any(&self) -> Result<Option<(u32, Event)>, Errno> {
-        let saved = self.saved.borrow_mut().pop_front();
+        let saved = self.saved_events.borrow_mut().pop_front();
         let found = saved.map_or_else(wait::poll_any, |saved| Ok(Some(saved)));
         if matches!(found, Ok(None)) {
-            self.missed.set(false);
+            self.has_missed_sigchld.set(false);
         }
         found
     }
@@ -309,7 +313,7 @@ impl Waiter {
     /// Fails if the task dies or the timeout expires.
     pub fn wait_event(&self, task: &Running) -> Result<Event, TraceError> {
         let tid = task.tid();
-        self.missed.set(true);
+        self.has_missed_sigchld.set(true);
         let event = wait::wait_task_until(tid, self.sigchld.as_fd(), Instant::now() + STEP_TIMEOUT);
         let event = event.map_err(|errno| {
             if errno == Errno(libc::ETIMEDOUT) {
@@ -345,12 +349,12 @@ impl Waiter {
     /// Returns whether an exit or exec event of this task is saved.
     #[must_use]
     pub fn has_saved_event(&self, tid: u32) -> bool {
-        self.saved.borrow().iter().any(|(saved, _)| *saved == tid)
+        self.saved_events.borrow().iter().any(|(saved, _)| *saved == tid)
     }
 
     /// Saves an event that ends a task for [`Waiter::poll_any`], and returns the matching error.
     pub(crate) fn save_event(&self, tid: u32, event: Event) -> TraceError {
-        self.saved.borrow_mut().push_back((tid, event));
+        self.saved_events.borrow_mut().push_back((tid, event));
         TraceError::Died(tid)
     }
 }

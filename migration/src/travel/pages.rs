@@ -102,7 +102,7 @@ pub fn private_pages(
 /// Removes one page from the runs. Used for the page that holds homing's injected code.
 #[must_use]
 pub fn exclude_page(runs: Vec<PageRun>, page: u64) -> Vec<PageRun> {
-    let mut rest = Vec::with_capacity(runs.len() + 1);
+    let mut remaining = Vec::with_capacity(runs.len() + 1);
     for run in runs {
         let parts = [
             (run.start, run.end().min(page.max(run.start))),
@@ -111,17 +111,17 @@ pub fn exclude_page(runs: Vec<PageRun>, page: u64) -> Vec<PageRun> {
         for (start, end) in parts.into_iter().filter(|(start, end)| start < end) {
             // Runs of different mappings stay apart, so they are not joined here.
             let pages = u32::try_from((end - start) / PAGE).unwrap_or(u32::MAX);
-            rest.push(PageRun { start, pages });
+            remaining.push(PageRun { start, pages });
         }
     }
-    rest
+    remaining
 }
 
 /// Splits runs into batches of at most `pages_max` pages. The batches are produced lazily, because a run may have
 /// millions of pages.
 pub fn batches(runs: &[PageRun], pages_max: u32) -> impl Iterator<Item = Vec<PageRun>> {
-    let mut rest = runs.iter().copied().filter(|run| run.pages > 0);
-    let mut next = rest.next();
+    let mut remaining = runs.iter().copied().filter(|run| run.pages > 0);
+    let mut next = remaining.next();
     std::iter::from_fn(move || {
         let mut group = Vec::new();
         let mut capacity = pages_max;
@@ -131,7 +131,7 @@ pub fn batches(runs: &[PageRun], pages_max: u32) -> impl Iterator<Item = Vec<Pag
             capacity -= pages;
             let left = run.pages - pages;
             let tail = PageRun { start: run.start + u64::from(pages) * PAGE, pages: left };
-            next = if left > 0 { Some(tail) } else { rest.next() };
+            next = if left > 0 { Some(tail) } else { remaining.next() };
         }
         (!group.is_empty()).then_some(group)
     })
@@ -170,17 +170,17 @@ fn gather(runs: &[PageRun], read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> 
 /// Fails if the process has exited or the memory is not mapped, and with `InvalidData` if the length of `data` does not
 /// match the runs.
 pub fn write(memory: &File, missing: Option<&OwnedFd>, runs: &[PageRun], data: &[u8]) -> io::Result<()> {
-    let mut rest = data;
+    let mut remaining = data;
     for run in runs {
-        let (part, tail) = rest.split_at_checked(run.bytes()).ok_or(io::ErrorKind::InvalidData)?;
-        rest = tail;
+        let (part, tail) = remaining.split_at_checked(run.bytes()).ok_or(io::ErrorKind::InvalidData)?;
+        remaining = tail;
         if memory.write_all_at(part, run.start).is_err() {
             // A missing page in a userfaultfd range cannot be written directly. It must be installed with UFFDIO_COPY.
             let Some(uffd) = missing else { return Err(io::Error::from_raw_os_error(libc::EFAULT)) };
             install_missing(memory, uffd, run.start, part)?;
         }
     }
-    if rest.is_empty() { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
+    if remaining.is_empty() { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
 fn install_missing(memory: &File, uffd: &OwnedFd, start: u64, data: &[u8]) -> io::Result<()> {
@@ -236,14 +236,14 @@ mod tests {
     #[test]
     fn a_page_is_excluded_at_any_position() {
         let runs = vec![PageRun { start: 0x1000, pages: 4 }];
-        let rest = |page| {
+        let remaining = |page| {
             exclude_page(runs.clone(), page).iter().map(|run| (run.start, run.pages)).collect::<Vec<_>>()
         };
-        assert_eq!(rest(0x1000), [(0x2000, 3)]);
-        assert_eq!(rest(0x2000), [(0x1000, 1), (0x3000, 2)]);
-        assert_eq!(rest(0x4000), [(0x1000, 3)]);
-        assert_eq!(rest(0x5000), [(0x1000, 4)]);
-        assert_eq!(rest(0x0), [(0x1000, 4)]);
+        assert_eq!(remaining(0x1000), [(0x2000, 3)]);
+        assert_eq!(remaining(0x2000), [(0x1000, 1), (0x3000, 2)]);
+        assert_eq!(remaining(0x4000), [(0x1000, 3)]);
+        assert_eq!(remaining(0x5000), [(0x1000, 4)]);
+        assert_eq!(remaining(0x0), [(0x1000, 4)]);
     }
 
     #[test]

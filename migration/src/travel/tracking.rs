@@ -67,9 +67,9 @@ pub struct WriteHistory {
     /// Ranges that were remapped since the last scan.
     remapped: RangeSet<u64>,
     /// Ranges with file mappings that a call in progress replaces with anonymous memory.
-    overmapping: RangeSet<u64>,
+    files_being_replaced: RangeSet<u64>,
     /// Ranges in which anonymous memory has replaced file mappings since the transfer last registered memory.
-    overmapped: RangeSet<u64>,
+    replaced_files: RangeSet<u64>,
 }
 
 /// A write history shared between the code that maps files for a body and the code that scans its pages.
@@ -90,7 +90,7 @@ impl SharedWriteHistory {
     /// Records that anonymous memory is about to be mapped over `range`, which has file mappings.
     pub fn begin_overmapping(&self, range: Range<u64>) {
         if !range.is_empty() {
-            self.lock().overmapping.insert(range);
+            self.lock().files_being_replaced.insert(range);
         }
     }
 
@@ -98,8 +98,8 @@ impl SharedWriteHistory {
     pub fn end_overmapping(&self, range: Range<u64>) {
         if !range.is_empty() {
             let mut history = self.lock();
-            history.overmapping.remove(range.clone());
-            history.overmapped.insert(range);
+            history.files_being_replaced.remove(range.clone());
+            history.replaced_files.insert(range);
         }
     }
 
@@ -167,7 +167,7 @@ impl DirtyTracker {
         excluded_pages: Vec<u64>,
     ) -> DirtyTracker {
         // Every layout of this transfer is newer than these mappings.
-        written.lock().overmapped.clear();
+        written.lock().replaced_files.clear();
         DirtyTracker {
             pagemap,
             criterion,
@@ -207,7 +207,7 @@ impl DirtyTracker {
                     continue;
                 }
             }
-            let (mut content, guards) = self.content(vma)?;
+            let (mut content, guards) = self.pages_to_send(vma)?;
             append_runs(&mut changes.send, content.iter().flat_map(|part| gaps_in(&self.up_to_date, part)));
             if vma.backing != Backing::Home {
                 holes::find(&mut changes.holes, vma, &content, &self.at_receiver);
@@ -283,10 +283,11 @@ impl DirtyTracker {
         // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_page`.
         let mut written = self.written.lock();
         // If the layout is older than such a mapping, registering around the files that it shows would split it.
-        let overmapped =
-            std::mem::take(&mut written.overmapped).into_iter().chain(written.overmapping.iter().cloned());
+        let replaced_files = std::mem::take(&mut written.replaced_files)
+            .into_iter()
+            .chain(written.files_being_replaced.iter().cloned());
         skipped.extend(
-            overmapped.filter(|range| has_files(layout, range)).map(|range| (range.start, range.end)),
+            replaced_files.filter(|range| has_files(layout, range)).map(|range| (range.start, range.end)),
         );
         skipped.sort_unstable();
         for (end, next) in skipped {
@@ -316,7 +317,7 @@ impl DirtyTracker {
     }
 
     /// Returns the pages of a mapping whose content the receiver cannot get elsewhere, and the mapping's guard pages.
-    fn content(&mut self, vma: &Vma) -> Result<(RangeSet<u64>, Vec<Range<u64>>), Errno> {
+    fn pages_to_send(&mut self, vma: &Vma) -> Result<(RangeSet<u64>, Vec<Range<u64>>), Errno> {
         let scan = |query| pagemap::scan(&self.pagemap, vma.start, vma.end, query);
         let in_memory = without_guards(Query { any_of: PRESENT | SWAPPED, ..Query::default() });
         let mut content = RangeSet::new();

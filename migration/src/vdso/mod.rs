@@ -47,7 +47,7 @@ pub struct Vdso {
     /// The address in the bridge to which this kernel's vDSO returns.
     return_address: Option<u64>,
     /// Home's original bytes of each patched function entry point, by address.
-    replaced: Vec<(u64, Vec<u8>)>,
+    original_entries: Vec<(u64, Vec<u8>)>,
     /// The `[vvar]` fields that home's code reads, by address.
     data: Vec<(u64, VvarField)>,
 }
@@ -76,13 +76,13 @@ impl Vdso {
     /// `data`. `own` is the range of this kernel's vDSO, or empty if it has none.
     fn bridged((start, data): (u64, u64), home: &Image, bridge: Bridge, own: Range<u64>) -> Vdso {
         let at = |offset: usize| start + offset as u64;
-        let replaced =
+        let original_entries =
             bridge.entries.into_iter().map(|offset| (at(offset.start), home.bytes()[offset].to_vec()));
         Vdso {
             program_range: start..at(home.bytes().len()),
             bridge_target: Some(own),
             return_address: bridge.return_offset.map(at),
-            replaced: replaced.collect(),
+            original_entries: original_entries.collect(),
             data: home
                 .data()
                 .iter()
@@ -134,7 +134,7 @@ impl Vdso {
     /// # Errors
     /// Fails if the process has exited.
     pub(crate) fn restore_interrupted_entries(&self, memory: &File, interrupted: &[u64]) -> io::Result<()> {
-        for (start, content) in &self.replaced {
+        for (start, content) in &self.original_entries {
             let inside = start + 1..start + content.len() as u64;
             if interrupted.iter().any(|rip| inside.contains(rip)) {
                 memory.write_all_at(content, *start)?;

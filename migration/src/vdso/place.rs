@@ -24,7 +24,7 @@ pub(crate) struct TargetProcess<'a> {
 }
 
 /// Moves this kernel's special mappings to home's addresses if both kernels are the same build. Otherwise moves them
-/// into the reserved region and installs a bridge to them. `home` is `None` if home did not send its vDSO; then only
+/// into the reserved region and installs a bridge to them. `home_image` is `None` if home did not send its vDSO; then only
 /// the sizes are compared.
 ///
 /// # Errors
@@ -33,7 +33,7 @@ pub(crate) fn place(
     remote: &mut Remote<'_>,
     target: &TargetProcess<'_>,
     special: &[SpecialVma],
-    home: Option<&Image>,
+    home_image: Option<&Image>,
 ) -> Result<Vdso, BuildError> {
     let mut local_maps = procfs::maps(target.outer_pid)?;
     local_maps.retain(|map| map.is_special() && map.name != VSYSCALL);
@@ -42,7 +42,7 @@ pub(crate) fn place(
         local_maps.iter().find(|map| map.name == vma.name && map.end - map.start == size(vma))
     };
     let unmatched = special.iter().find(|vma| local_match(vma).is_none());
-    let is_same = home.is_none_or(|home| home.is_same_build(Image::local()));
+    let is_same = home_image.is_none_or(|home_image| home_image.is_same_build(Image::local()));
     if unmatched.is_none() && is_same && local_maps.len() == special.len() {
         let moves = special.iter().filter_map(|vma| local_match(vma).map(|map| (map, vma.start)));
         move_all(remote, moves.collect())?;
@@ -52,20 +52,20 @@ pub(crate) fn place(
     let Some(home_vdso) = special.iter().find(|vma| vma.name == NAME) else {
         return Ok(Vdso { bridge_target: Some(own), ..Vdso::default() });
     };
-    let home = home.filter(|home| home.bytes().len() as u64 == size(home_vdso));
-    let home =
-        home.ok_or_else(|| BuildError::KernelMapping(unmatched.map_or(NAME, |vma| &vma.name).to_owned()))?;
+    let home_image = home_image.filter(|home_image| home_image.bytes().len() as u64 == size(home_vdso));
+    let home_image = home_image
+        .ok_or_else(|| BuildError::KernelMapping(unmatched.map_or(NAME, |vma| &vma.name).to_owned()))?;
     for vma in special {
         let readable = if vma.name == NAME { libc::PROT_READ | libc::PROT_EXEC } else { libc::PROT_READ };
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
         let args = [vma.start, size(vma), readable as u64, flags as u64, u64::MAX, 0];
         remote.call_checked("mapping home's vdso", libc::SYS_mmap, args)?;
     }
-    let bridge = Bridge::new(home, Image::local(), own.start);
+    let bridge = Bridge::new(home_image, Image::local(), own.start);
     target.memory.write_all_at(&bridge.code, home_vdso.start)?;
     // Without a `[vvar]` mapping the data address is never used.
     let data = special.iter().find(|vma| vma.name == DATA_NAME);
-    Ok(Vdso::bridged((home_vdso.start, data.map_or(0, |vma| vma.start)), home, bridge, own))
+    Ok(Vdso::bridged((home_vdso.start, data.map_or(0, |vma| vma.start)), home_image, bridge, own))
 }
 
 /// Moves this kernel's special mappings into the reserved region and returns the range of the vDSO. Their relative

@@ -60,9 +60,10 @@ impl Channels {
                 LinkMessage::Read(id, to) => {
                     self.channel_to(key, id).into_iter().for_each(|channel| channel.outbound.advance(to))
                 }
-                LinkMessage::Missed(id) => {
-                    self.channel_to(key, id).into_iter().for_each(|channel| channel.was_missed = true)
-                }
+                LinkMessage::Missed(id) => self
+                    .channel_to(key, id)
+                    .into_iter()
+                    .for_each(|channel| channel.has_undelivered_writes = true),
                 LinkMessage::Ping(number) => {
                     self.send_read_acks(key, true);
                     self.links.entry(key).and_modify(|link| link.send(LinkMessage::Pong(number)));
@@ -125,7 +126,7 @@ impl Channels {
 
     fn has_missed(&self, key: KeyHash) -> bool {
         self.channels.values().any(|channel| {
-            channel.was_missed && channel.partner.key == key && channel.phase != Phase::Stalled
+            channel.has_undelivered_writes && channel.partner.key == key && channel.phase != Phase::Stalled
         })
     }
 

@@ -82,7 +82,7 @@ impl LeasedFiles {
             self.guard.iter().for_each(|guard| guard.unwatch(file));
         }
         if let Some(guard) = &self.guard {
-            guard.release(|opening| opened_file_id(opening).is_some_and(|id| released.contains_key(&id)));
+            guard.release(|request| opened_file_id(request).is_some_and(|id| released.contains_key(&id)));
         }
         if self.is_empty() {
             self.guard = None;
@@ -120,20 +120,20 @@ impl OpenRule for BlockWriters {
     ///
     /// Deputies of any family are let through to block on the lease. A recall can interrupt them there but not in
     /// fanotify, where two families that open each other's files would deadlock.
-    fn should_block(&mut self, opening: &OpenRequest) -> bool {
+    fn should_block(&mut self, request: &OpenRequest) -> bool {
         let table = self.0.lock();
         let lease =
-            opened_file_id(opening).and_then(|id| table.get(&id)).filter(|lease| !lease.has_timed_out);
-        lease.is_some_and(|lease| lease::take(lease.file.as_fd()).is_err()) && !is_traced_by_root(opening.pid)
+            opened_file_id(request).and_then(|id| table.get(&id)).filter(|lease| !lease.has_timed_out);
+        lease.is_some_and(|lease| lease::take(lease.file.as_fd()).is_err()) && !is_traced_by_root(request.pid)
     }
 
     fn notify(&mut self) {
         notify_warden();
     }
 
-    fn on_timeout(&mut self, opening: &OpenRequest) {
+    fn on_timeout(&mut self, request: &OpenRequest) {
         let mut table = self.0.lock();
-        if let Some(lease) = opened_file_id(opening).and_then(|id| table.get_mut(&id)) {
+        if let Some(lease) = opened_file_id(request).and_then(|id| table.get_mut(&id)) {
             lease::release(lease.file.as_fd());
             lease.has_timed_out = true;
         }
@@ -146,8 +146,8 @@ fn is_traced_by_root(pid: u32) -> bool {
     tracer.is_some_and(|tracer| user_of(tracer).is_ok_and(|user| user == 0))
 }
 
-fn opened_file_id(opening: &OpenRequest) -> Option<FileId> {
-    opening.file().metadata().ok().map(|file| file_id(&file))
+fn opened_file_id(request: &OpenRequest) -> Option<FileId> {
+    request.file().metadata().ok().map(|file| file_id(&file))
 }
 
 #[cfg(test)]

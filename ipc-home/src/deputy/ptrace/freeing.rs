@@ -23,13 +23,13 @@ pub(super) struct Freeing {
     /// When the next step is due.
     due: Instant,
     /// Delay between steps.
-    pause: Duration,
+    delay: Duration,
 }
 
 impl Freeing {
     pub(super) fn new(unused: UnusedMemory) -> Freeing {
         let now = Instant::now();
-        Freeing { unused, started_at: now, due: now + PAUSE_MIN, pause: PAUSE_MIN }
+        Freeing { unused, started_at: now, due: now + DELAY_MIN, delay: DELAY_MIN }
     }
 
     /// Returns whether all unused memory has been freed.
@@ -44,8 +44,8 @@ impl Freeing {
 
     /// Schedules the next step, backing off if this one made no progress.
     fn schedule_next(&mut self, done: bool) {
-        self.pause = if done { PAUSE_MIN } else { (self.pause * 2).min(PAUSE_MAX) };
-        self.due = Instant::now() + self.pause;
+        self.delay = if done { DELAY_MIN } else { (self.delay * 2).min(DELAY_MAX) };
+        self.due = Instant::now() + self.delay;
     }
 }
 
@@ -183,10 +183,10 @@ const BETWEEN_CALLS_BUDGET: Duration = Duration::ZERO;
 const FORCED_BUDGET: Duration = Duration::from_millis(25);
 
 /// Normal delay between two steps.
-const PAUSE_MIN: Duration = Duration::from_millis(4);
+const DELAY_MIN: Duration = Duration::from_millis(4);
 
 /// Maximum delay between attempts that make no progress.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// How long all threads may stay in calls before one is interrupted to free memory.
 const INTERRUPT_AFTER: Duration = Duration::from_millis(40);

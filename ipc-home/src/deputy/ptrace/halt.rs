@@ -25,8 +25,8 @@ impl Deputy {
         // again.
         for _ in 0..ROUNDS_MAX {
             for tid in self.stop_candidates(pid) {
-                let Some((thread, task, call)) = self.take_halted(tid)? else { continue };
-                return self.with_halted_thread(thread, task, call, work);
+                let Some((thread, task, call)) = self.stop_and_take(tid)? else { continue };
+                return self.with_stopped_thread(thread, task, call, work);
             }
         }
         tracing::debug!(pid, states = ?self.states(), "no shadow thread could be stopped");
@@ -42,8 +42,8 @@ impl Deputy {
         tid: u32,
         work: impl FnOnce(Stopped) -> Result<Stopped, TraceError>,
     ) -> Result<bool, TraceError> {
-        let Some((thread, task, call)) = self.take_halted(tid)? else { return Ok(false) };
-        self.with_halted_thread(thread, task, call, work).map(|()| true)
+        let Some((thread, task, call)) = self.stop_and_take(tid)? else { return Ok(false) };
+        self.with_stopped_thread(thread, task, call, work).map(|()| true)
     }
 
     /// Returns the threads of a process that are not exiting, those that are cheapest to stop first.
@@ -56,7 +56,7 @@ impl Deputy {
         candidates.into_iter().map(|(_, tid)| tid).collect()
     }
 
-    fn with_halted_thread<E: From<TraceError>>(
+    fn with_stopped_thread<E: From<TraceError>>(
         &mut self,
         mut thread: Thread,
         task: Stopped,
@@ -88,7 +88,7 @@ impl Deputy {
     ///
     /// # Errors
     /// Fails if the thread does not stop in time. Retrying is pointless, and the warden is blocked while it waits.
-    fn take_halted(&mut self, tid: u32) -> Result<Option<(Thread, Stopped, Option<Call>)>, TraceError> {
+    fn stop_and_take(&mut self, tid: u32) -> Result<Option<(Thread, Stopped, Option<Call>)>, TraceError> {
         let Some(mut thread) = self.threads.remove(&tid) else { return Ok(None) };
         let state = thread.shadow.take_state();
         let (state, timeout_error) = match self.halt(&mut thread, state) {

@@ -1,5 +1,7 @@
 //! Garbage collection of shared memory. Only the guest knows which objects are mapped, and only home knows which are
 //! open or have a name.
+//!
+//! In a *sweep*, home lists the objects that it does not need, and the guest releases the unmapped ones.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -11,7 +13,7 @@ impl SharedMemory {
     /// Returns whether the total size has doubled since the last sweep, so that the cost of another sweep is amortized.
     #[must_use]
     pub fn has_grown(&self) -> bool {
-        self.weight() > self.weight_after_sweep.saturating_mul(2).saturating_add(SWEEP_MIN_BYTES)
+        self.accounted_bytes() > self.bytes_after_sweep.saturating_mul(2).saturating_add(SWEEP_MIN_BYTES)
     }
 
     /// Returns the IDs of the objects that are kept alive only by mappings: they have no name and no open descriptor.
@@ -30,7 +32,7 @@ impl SharedMemory {
     pub fn release(&mut self, ids: &[u64]) {
         ids.iter().for_each(|id| drop(self.objects.remove(id)));
         self.release_unused_guard();
-        self.weight_after_sweep = self.weight();
+        self.bytes_after_sweep = self.accounted_bytes();
     }
 
     /// Returns the ID and size of each object that the family can write and that other processes can still read after
@@ -44,9 +46,9 @@ impl SharedMemory {
         all.map(|(id, memory)| (*id, memory.bytes)).collect()
     }
 
-    /// Returns the total size in bytes. Small objects count as [`WEIGHT_MIN`], because each uses a descriptor.
-    pub(super) fn weight(&self) -> u64 {
-        self.objects.values().map(|memory| memory.bytes.max(WEIGHT_MIN)).fold(0, u64::saturating_add)
+    /// Returns the total size in bytes. Small objects count as [`OBJECT_MIN_BYTES`], because each uses a descriptor.
+    pub(super) fn accounted_bytes(&self) -> u64 {
+        self.objects.values().map(|memory| memory.bytes.max(OBJECT_MIN_BYTES)).fold(0, u64::saturating_add)
     }
 }
 
@@ -58,4 +60,4 @@ impl MemoryObject {
 
 /// Growth below this size does not trigger a sweep.
 const SWEEP_MIN_BYTES: u64 = 256 << 20;
-const WEIGHT_MIN: u64 = 8 << 20;
+const OBJECT_MIN_BYTES: u64 = 8 << 20;

@@ -111,7 +111,7 @@ impl SharedMemory {
     #[must_use]
     pub fn needs_recall(&self, family: &[u32]) -> bool {
         self.openers.as_ref().and_then(|openers| openers.guard.as_ref()).is_some_and(|guard| {
-            guard.release(|opening| family.contains(&opening.pid));
+            guard.release(|request| family.contains(&request.pid));
             guard.has_waiters()
         })
     }

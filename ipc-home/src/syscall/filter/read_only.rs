@@ -36,7 +36,8 @@ pub(super) fn rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
     let ranges = if ranges.len() > RANGES_MAX { std::slice::from_ref(&everywhere) } else { ranges };
     for Range { start, end } in ranges {
         // Address and length were both rounded down, so the call may reach one unit beyond their sum.
-        let (below, above) = (unit(*start).saturating_sub(1), unit(end.saturating_sub(1)) + 1);
+        let (below, above) =
+            (address_unit(*start).saturating_sub(1), address_unit(end.saturating_sub(1)) + 1);
         code.extend([
             recall(FIRST),
             skip_unless_below(above, 3),
@@ -64,7 +65,7 @@ fn in_units(arg: usize) -> [Instruction; 8] {
     ]
 }
 
-fn unit(address: u64) -> u32 {
+fn address_unit(address: u64) -> u32 {
     u32::try_from(address >> UNIT_BITS).map_or(UNITS, |unit| unit.min(UNITS))
 }
 

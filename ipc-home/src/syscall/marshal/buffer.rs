@@ -172,7 +172,7 @@ impl<M: Memory> Gather<'_, M> {
     }
 
     /// Reserves space for the remaining time of an interrupted sleep.
-    pub(super) fn remaining(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
+    pub(super) fn reserve_remaining_time(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
         let to = vec![Segment { addr, len: TIMESPEC_BYTES as u64 }];
         if vector::writable_len(self.memory, &to)? == 0 {
             self.args[i] = invalid_address(addr, TIMESPEC_BYTES as u64);

@@ -147,11 +147,11 @@ pub(crate) fn gather_classified(
     let mut inexact = is_guessed(nr, args).then_some(Inexact::Guessed);
     for (i, kind) in kinds.into_iter().enumerate() {
         memory.is_output.set(matches!(kind, Arg::Out(len) if !matches!(len, Len::Deref(_))));
-        let before = (gather.layout.mark(), gather.args, gather.handled, gather.split);
+        let before = (gather.layout.mark(), gather.args, gather.is_arg_handled, gather.split);
         if let Err(error) = gather.argument(i, kind) {
             inexact = inexact.or(error.is_forwarding_limit().then_some(Inexact::TooLarge(i)));
             gather.layout.roll_back(before.0);
-            (gather.args, gather.handled, gather.split) = (before.1, before.2, before.3);
+            (gather.args, gather.is_arg_handled, gather.split) = (before.1, before.2, before.3);
             gather.omit_argument(i, class, error)?;
         }
         inexact = inexact.or(memory.had_partial_access().then_some(Inexact::PartlyAccessible(i)));
@@ -171,7 +171,7 @@ pub(super) struct Gather<'m, M> {
     /// The arguments that home passes to its kernel.
     pub(super) args: [u64; 6],
     /// Marks length arguments that were already handled together with their buffer.
-    pub(super) handled: [bool; 6],
+    pub(super) is_arg_handled: [bool; 6],
     pub(super) split: Option<Split>,
 }
 
@@ -185,13 +185,13 @@ impl<'m, M: Memory> Gather<'m, M> {
             layout: Layout::default(),
             original_args,
             args,
-            handled: [false; 6],
+            is_arg_handled: [false; 6],
             split: None,
         }
     }
 
     fn argument(&mut self, i: usize, kind: Arg) -> Result<(), GatherError> {
-        if matches!(kind, Arg::Val | Arg::Fd | Arg::Millis | Arg::ByCommand) || self.handled[i] {
+        if matches!(kind, Arg::Val | Arg::Fd | Arg::Millis | Arg::ByCommand) || self.is_arg_handled[i] {
             return Ok(());
         }
         if let Arg::Out(Len::Deref(cell)) | Arg::InOut(Len::Deref(cell)) = kind {
@@ -216,7 +216,7 @@ impl<'m, M: Memory> Gather<'m, M> {
             Arg::InOut(len) => self.in_out(i, addr, len, OutputCondition::Success)?,
             Arg::Always(len) => self.in_out(i, addr, len, OutputCondition::Always)?,
             Arg::Timeout => self.timeout(i, addr)?,
-            Arg::Remaining => self.remaining(i, addr)?,
+            Arg::Remaining => self.reserve_remaining_time(i, addr)?,
             Arg::SigsetPair => self.sigset_pair(i, addr)?,
             Arg::Interfaces => self.interfaces(i, addr)?,
             Arg::Ethtool => self.ethtool(i, addr)?,

@@ -19,7 +19,7 @@ impl RecordKind {
     pub(super) fn gaps(self, data: &[u8]) -> Vec<Range<usize>> {
         let mut gaps = Vec::new();
         let mut start = 0;
-        while let Some((used, end, next)) = self.record(&data[start..]) {
+        while let Some((used, end, next)) = self.parse_record(&data[start..]) {
             gaps.push((start + used).min(data.len())..(start + end).min(data.len()));
             start += next;
             if next == 0 || start >= data.len() {
@@ -32,7 +32,7 @@ impl RecordKind {
 
     /// Parses the first record. Returns the end of its content, the end of its padding, and the start of the next
     /// record.
-    fn record(self, data: &[u8]) -> Option<(usize, usize, usize)> {
+    fn parse_record(self, data: &[u8]) -> Option<(usize, usize, usize)> {
         if self == RecordKind::Control {
             let len = usize::try_from(u64::from_le_bytes(*data.first_chunk()?)).ok()?;
             let next = len.checked_next_multiple_of(WORD)?;

@@ -73,9 +73,12 @@ impl<M: Memory> Gather<'_, M> {
     /// Disables splitting for a partly inaccessible payload, because the kernel must see its full length.
     pub(super) fn unsplit_if_partial(&mut self, part: PayloadAccess) -> PayloadAccess {
         let (Some(split), Some(inaccessible)) = (&mut self.split, part.inaccessible) else { return part };
-        let rest = split.total - split.from - split.piece;
-        split.piece += rest;
-        PayloadAccess { inaccessible: Some(Segment { len: inaccessible.len + rest, ..inaccessible }), ..part }
+        let remainder = split.total - split.from - split.piece;
+        split.piece += remainder;
+        PayloadAccess {
+            inaccessible: Some(Segment { len: inaccessible.len + remainder, ..inaccessible }),
+            ..part
+        }
     }
 
     /// Reserves space for a payload that the kernel writes. If the buffer is partly inaccessible, the whole accessible
@@ -130,8 +133,9 @@ pub(super) struct PayloadAccess {
 impl PayloadAccess {
     /// Splits `segments` after the first `usable` bytes.
     pub(super) fn from_segments(segments: &[Segment], usable: u64) -> PayloadAccess {
-        let rest = vector::slice(segments, usable, u64::MAX);
-        let inaccessible = rest.first().map(|first| Segment { addr: first.addr, len: vector::total(&rest) });
+        let remainder = vector::slice(segments, usable, u64::MAX);
+        let inaccessible =
+            remainder.first().map(|first| Segment { addr: first.addr, len: vector::total(&remainder) });
         PayloadAccess { usable, inaccessible }
     }
 }

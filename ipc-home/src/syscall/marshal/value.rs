@@ -13,7 +13,7 @@ impl<M: Memory> Gather<'_, M> {
     /// The length field is read once and capped to fit the slot, so home's kernel never sees a larger capacity.
     pub(super) fn value_result(&mut self, i: usize, cell: usize, reads: bool) -> Result<(), GatherError> {
         let (addr, cell_addr) = (self.original_args[i], self.original_args[cell]);
-        self.handled[cell] = true;
+        self.is_arg_handled[cell] = true;
         let read = read_u32(self.memory, cell_addr);
         let is_writable = vector::writable_len(self.memory, &[Segment { addr: cell_addr, len: 4 }])? == 4;
         let capacity = match read {

@@ -41,7 +41,7 @@ fn choose(mount: &str, own: &str, delegation: &Delegation) -> Option<Hierarchy> 
 
 /// Returns the subtree of the unit for guests, whose process was started in `groups`.
 pub(super) fn delegated(mount: &str, groups: &str) -> Option<Hierarchy> {
-    let Group { path: parent, controllers, .. } = group(mount, groups)?;
+    let MountedCgroup { path: parent, controllers, .. } = find_own_cgroup(mount, groups)?;
     let controllers = controllers
         .unwrap_or_else(|| relevant_controllers(&read_or_empty(parent.join("cgroup.controllers"))));
     // In a tree of version 1 whose controller is not delegated, the process is in one of systemd's own groups.
@@ -51,11 +51,11 @@ pub(super) fn delegated(mount: &str, groups: &str) -> Option<Hierarchy> {
 /// Returns the cgroups of a process in all hierarchies that have a relevant controller.
 pub(super) fn groups_of(pid: u32) -> Vec<PathBuf> {
     let (mounts, own) = (read_or_empty("/proc/self/mountinfo"), read_or_empty(format!("/proc/{pid}/cgroup")));
-    mounts.lines().filter_map(|line| group(line, &own)).map(|group| group.path).collect()
+    mounts.lines().filter_map(|line| find_own_cgroup(line, &own)).map(|group| group.path).collect()
 }
 
 /// The cgroup of a process in one hierarchy.
-struct Group<'a> {
+struct MountedCgroup<'a> {
     path: PathBuf,
     /// Mount point of the hierarchy.
     mount_point: &'a Path,
@@ -65,7 +65,7 @@ struct Group<'a> {
 
 /// Finds a process's cgroup from a line of `/proc/self/mountinfo` (proc_pid_mountinfo(5)) and the text of its
 /// `/proc/PID/cgroup`.
-fn group<'a>(mount: &'a str, groups: &str) -> Option<Group<'a>> {
+fn find_own_cgroup<'a>(mount: &'a str, groups: &str) -> Option<MountedCgroup<'a>> {
     let tree = CgroupMount::parse(mount)?;
     let v1_controllers = relevant_controllers(tree.options);
     let inside = tree.relative_path(groups, |controller_list| match tree.is_version_2 {
@@ -73,7 +73,7 @@ fn group<'a>(mount: &'a str, groups: &str) -> Option<Group<'a>> {
         false => v1_controllers.iter().any(|name| relevant_controllers(controller_list).contains(name)),
     })?;
     let path = tree.mount_point.join(inside).components().collect();
-    Some(Group {
+    Some(MountedCgroup {
         path,
         mount_point: tree.mount_point,
         controllers: (!tree.is_version_2).then_some(v1_controllers),
@@ -81,7 +81,7 @@ fn group<'a>(mount: &'a str, groups: &str) -> Option<Group<'a>> {
 }
 
 fn hierarchy(mount: &str, groups: &str) -> Option<Hierarchy> {
-    let Group { path: own, mount_point, controllers } = group(mount, groups)?;
+    let MountedCgroup { path: own, mount_point, controllers } = find_own_cgroup(mount, groups)?;
     let (parent, controllers) = if let Some(controllers) = controllers {
         (own.clone(), controllers)
     } else {

@@ -13,7 +13,7 @@ fn oom_kills_are_parsed_for_cgroup_v1_and_v2() {
 #[test]
 fn cpu_shares_match_the_kernel_nice_weights() {
     // The kernel's `sched_prio_to_weight` has 1024, 820, 335, 110 and 15.
-    assert_eq!([0, 1, 5, 10, 19].map(shares), [1024, 819, 336, 110, 15]);
+    assert_eq!([0, 1, 5, 10, 19].map(cpu_shares), [1024, 819, 336, 110, 15]);
 }
 
 #[test]

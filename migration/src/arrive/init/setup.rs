@@ -30,11 +30,11 @@ pub(super) fn set_up_family(
     shared: &SharedMemory,
     left_open: impl Iterator<Item = RawFd>,
 ) -> Result<(), InitError> {
-    set_process_title().map_err(step("setting the process title of the family's helper"))?;
+    set_process_title().map_err(in_step("setting the process title of the family's helper"))?;
     // The warden may run at a raised priority, which its family must not inherit.
     let _ = setpriority_process(None, nice);
     // Do this before entering the family's namespaces, where no file system can be created.
-    let stub = spawn::stub_executable().map_err(step("creating the executable for stub processes"))?;
+    let stub = spawn::stub_executable().map_err(in_step("creating the executable for stub processes"))?;
     let (parent_end, child_end) = socket_pair()?;
     let creator = namespaces::fork_child(|| {
         let created = create_namespaces(offsets, user, child_end.as_fd(), init_socket);
@@ -45,7 +45,7 @@ pub(super) fn set_up_family(
     let line = format!("{user} {user} 1");
     for map in ["gid_map", "uid_map"] {
         fs::write(format!("/proc/{}/{map}", creator.get()), &line)
-            .map_err(step("writing the ID maps of the family's user namespace"))?;
+            .map_err(in_step("writing the ID maps of the family's user namespace"))?;
     }
     send_done(parent_end.as_fd())?;
     wait_for_done(parent_end.as_fd(), creator, "creating the family's other namespaces")?;
@@ -59,21 +59,21 @@ pub(super) fn set_up_family(
     let own_fds = [warden.as_raw_fd(), user_namespace.as_raw_fd(), stub.as_raw_fd()];
     let shared = shared.descriptors();
     spawn::close_others(&left_open.chain(own_fds).chain(shared).collect::<Vec<RawFd>>())
-        .map_err(step("closing inherited descriptors"))?;
+        .map_err(in_step("closing inherited descriptors"))?;
     spawn::dup_inheritable(user_namespace.as_raw_fd(), FAMILY_USERNS_FD)
-        .map_err(step("keeping the user namespace open"))?;
+        .map_err(in_step("keeping the user namespace open"))?;
     for (descriptor, number) in shared.into_iter().zip([WRITABLE_FD, READABLE_FD]) {
-        spawn::dup_inheritable(descriptor, number).map_err(step("keeping the shared memory open"))?;
+        spawn::dup_inheritable(descriptor, number).map_err(in_step("keeping the shared memory open"))?;
     }
     // Let the kernel reap the children; their exit statuses are not needed.
-    signal::ignore_children().map_err(step("ignoring SIGCHLD"))?;
-    confine::set_no_new_privs().map_err(step("setting no_new_privs"))?;
-    confine::set_not_dumpable().map_err(step("clearing the dumpable flag"))?;
-    LIMITS.into_iter().try_for_each(confine::set_limit).map_err(step("lowering the resource limits"))?;
+    signal::ignore_children().map_err(in_step("ignoring SIGCHLD"))?;
+    confine::set_no_new_privs().map_err(in_step("setting no_new_privs"))?;
+    confine::set_not_dumpable().map_err(in_step("clearing the dumpable flag"))?;
+    LIMITS.into_iter().try_for_each(confine::set_limit).map_err(in_step("lowering the resource limits"))?;
     SOFT_LIMITS
         .into_iter()
         .try_for_each(confine::set_soft_limit)
-        .map_err(step("lowering the soft resource limits"))?;
+        .map_err(in_step("lowering the soft resource limits"))?;
     send_done(warden)?;
     run_spawner(warden, stub.as_fd());
     Ok(())
@@ -104,10 +104,10 @@ fn create_namespaces(
     wait_for_spawner(spawner)?;
     let all = Flags::PID | Flags::TIME | Flags::NET | Flags::MOUNT | Flags::IPC | Flags::UTS | Flags::CGROUP;
     namespaces::unshare(all)?;
-    write_offsets(offsets).map_err(step("setting the family's clock offsets"))?;
+    write_offsets(offsets).map_err(in_step("setting the family's clock offsets"))?;
     namespaces::sethostname("homing-family")?;
     // Switch users only now, because the files under /proc that are written above belong to root.
-    confine::become_user(user, user, &[]).map_err(step("switching to the family's user ID"))?;
+    confine::become_user(user, user, &[]).map_err(in_step("switching to the family's user ID"))?;
     let (parent_end, child_end) = socket_pair()?;
     let init = namespaces::fork_child(|| {
         let sealed = keep_only([child_end.as_fd(), init_socket]).and_then(|()| seal());
@@ -123,14 +123,14 @@ fn create_namespaces(
 
 fn keep_only(sockets: [BorrowedFd<'_>; 2]) -> Result<(), InitError> {
     spawn::close_others(&sockets.map(|socket| socket.as_raw_fd()))
-        .map_err(step("closing inherited descriptors"))
+        .map_err(in_step("closing inherited descriptors"))
 }
 
 /// Enters all of the family's namespaces except the user namespace, and returns a descriptor for that one.
 fn join_namespaces(creator: ChildPid) -> Result<File, InitError> {
     let open = |name: &str| {
         File::open(format!("/proc/{}/ns/{name}", creator.get()))
-            .map_err(step("opening the family's namespaces"))
+            .map_err(in_step("opening the family's namespaces"))
     };
     let user = open("user")?;
     // Enter the mount namespace last, because /proc is not visible in it.
@@ -152,21 +152,21 @@ fn join_namespaces(creator: ChildPid) -> Result<File, InitError> {
 /// Runs in the init: replaces the root with an empty 4 KiB file system, which hides the node, and forbids further
 /// namespaces.
 fn seal() -> Result<(), InitError> {
-    confine::set_not_dumpable().map_err(step("clearing the dumpable flag"))?;
-    confine::set_no_new_privs().map_err(step("setting no_new_privs"))?;
+    confine::set_not_dumpable().map_err(in_step("clearing the dumpable flag"))?;
+    confine::set_no_new_privs().map_err(in_step("setting no_new_privs"))?;
     for kind in ["user", "pid", "mnt", "net", "ipc", "uts", "cgroup", "time"] {
         // In a container /proc/sys may be read-only. The seccomp filter stops bodies from creating namespaces anyway.
         let _ = fs::write(format!("/proc/sys/user/max_{kind}_namespaces"), "0");
     }
     namespaces::make_mounts_private()?;
     namespaces::mount("tmpfs", Path::new("/proc"), "size=4k,mode=555")?;
-    fs::create_dir("/proc/old").map_err(step("creating the mount point for the old root"))?;
+    fs::create_dir("/proc/old").map_err(in_step("creating the mount point for the old root"))?;
     let pivoted = namespaces::pivot_root(Path::new("/proc"), Path::new("/proc/old"));
     let old_root = if pivoted.is_ok() { "/old" } else { "/proc/old" };
     if pivoted.is_ok() {
         namespaces::umount(Path::new(old_root))?;
     }
-    fs::remove_dir(old_root).map_err(step("removing the mount point of the old root"))?;
+    fs::remove_dir(old_root).map_err(in_step("removing the mount point of the old root"))?;
     if let Err(pivot_error) = pivoted {
         // `pivot_root` fails on a machine that runs directly from its initramfs, because that root cannot be moved.
         // Mount over it instead.
@@ -184,7 +184,7 @@ fn write_offsets(offsets: ClockOffsets) -> io::Result<()> {
 
 /// Waits for the spawner's go-ahead. Fails if the spawner has exited.
 fn wait_for_spawner(spawner: BorrowedFd<'_>) -> Result<(), InitError> {
-    let step = || step("waiting for the parent process");
+    let step = || in_step("waiting for the parent process");
     match fds::receive(spawner, &mut [0]).map_err(step())? {
         (1, _) => Ok(()),
         _ => Err(step()(Errno(libc::EPIPE))),
@@ -192,11 +192,11 @@ fn wait_for_spawner(spawner: BorrowedFd<'_>) -> Result<(), InitError> {
 }
 
 fn socket_pair() -> Result<(OwnedFd, OwnedFd), InitError> {
-    fds::socket_pair().map_err(step("creating a socket pair"))
+    fds::socket_pair().map_err(in_step("creating a socket pair"))
 }
 
-fn step<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitError {
-    InitError::step(what)
+fn in_step<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> InitError {
+    InitError::in_step(what)
 }
 
 /// Hard resource limits for every process of a family, on every node, even without cgroups. They guard against a
