@@ -55,8 +55,18 @@ impl QueuedSignals {
         // Home has chosen the thread. In a single-threaded process the signal can use the same queue as at home.
         let (pid, outer_tid) = (thread.pid, thread.outer_tid);
         let target_thread = (!info.is_for_process() || bodies.thread_count(pid) > 1).then_some(outer_tid);
+        // The kernel would drop a repeated standard signal, and its entry in `originals` would stay forever.
+        let is_repeated = !signal::is_in(signal::REAL_TIME, info.signo())
+            && !self.originals.is_empty()
+            && procfs::signals(outer_tid).is_ok_and(|sets| {
+                let pending =
+                    if target_thread.is_some() { sets.thread_pending } else { sets.process_pending };
+                signal::is_in(pending, info.signo())
+            });
         // If the thread has died, its exit is reported separately.
-        if signal::queue(process.outer_pid, target_thread, info.signo(), self.last_cookie).is_ok() {
+        if !is_repeated
+            && signal::queue(process.outer_pid, target_thread, info.signo(), self.last_cookie).is_ok()
+        {
             self.originals.insert(self.last_cookie, info);
             on_signal_queued(bodies, tid, info.signo());
         }
