@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use ipc_home::channels::OffloadAction;
 use ipc_home::channels::protocol::{ChannelId, Descriptor};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::survey::{OffloadCandidate, Survey, identify};
@@ -47,25 +48,27 @@ impl Offloads {
 async fn wait_until_closed(candidate: &OffloadCandidate) -> Outsiders {
     let deadline = Instant::now() + WAIT_MAX;
     loop {
-        let outsiders: Vec<_> = match find(candidate).await {
-            Some(found) if found.is_empty() => return Outsiders::Closed,
-            Some(found) if Instant::now() < deadline => {
-                found.into_iter().map(|file| (file, identify(file))).collect()
-            }
-            _ => return Outsiders::StillOpen,
-        };
+        let Some(outsiders) = find(candidate).await else { return Outsiders::StillOpen };
+        let is_open = || outsiders.iter().any(|file| identify(*file) == Some(candidate.opposite));
         // The kernel reports the closing of the last writer only, and the warden is one.
-        while Instant::now() < deadline
-            && outsiders.iter().any(|(file, open)| open.is_some() && identify(*file) == *open)
-        {
+        while is_open() {
+            if Instant::now() >= deadline {
+                return Outsiders::StillOpen;
+            }
             sleep(POLL_INTERVAL).await;
+        }
+        // Otherwise scan again, because an outsider may have passed its descriptor on before closing it.
+        if outsiders.is_empty() || Instant::now() >= deadline {
+            return Outsiders::Closed;
         }
     }
 }
 
 /// Returns the descriptors for the other end that were opened after this end was offloaded. The scan of `/proc` takes as
-/// long as other users make it, so it runs on another thread.
+/// long as other users make it, so it runs on another thread, and for one end at a time.
 async fn find(candidate: &OffloadCandidate) -> Option<Vec<Descriptor>> {
+    static SCAN: Mutex<()> = Mutex::const_new(());
+    let _scanning = SCAN.lock().await;
     let survey = tokio::task::spawn_blocking(Survey::take).await.ok()?;
     let mut holders = survey.holders(candidate.opposite, Some(candidate.warden));
     holders.retain(|holder| !candidate.others.contains(holder));
