@@ -182,7 +182,7 @@ pub(super) const REPORTS_OPEN_ENDS: &str = "tells ends";
 pub(super) const REPORTS_OFFLOADED_ENDS: &str = "tells lent ends";
 
 // These limits keep a reply within one message.
-const ENDS_MAX: usize = 8000;
+const ENDS_MAX: usize = 5000;
 const CONNECTIONS_MAX: usize = 2500;
 const COMMAND_BYTES_MAX: usize = 32;
 
