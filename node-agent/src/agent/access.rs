@@ -8,7 +8,7 @@ use machine::accounts::{is_in_group, user_name};
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
 
-use super::permissions::{Action, CallerRole, GROUP};
+use super::permissions::{Action, CallerRole, HOMING_GROUP};
 
 /// Credentials of the client on the local socket, as reported by the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,14 +28,14 @@ impl Caller {
         let group_matters =
             action.is_allowed(CallerRole::GroupMember) != action.is_allowed(CallerRole::Other);
         action.is_allowed(CallerRole::for_user(self.uid, owner, || {
-            group_matters && is_in_group(self.uid, GROUP)
+            group_matters && is_in_group(self.uid, HOMING_GROUP)
         }))
     }
 
     /// Returns whether the caller may migrate processes of user `uid`.
     #[must_use]
     pub(super) fn may_migrate(&self, uid: u32) -> bool {
-        self.is_allowed(Action::Use, uid)
+        self.is_allowed(Action::Migrate, uid)
     }
 
     /// Requires the caller to be root, as for managing tokens and members. `summary` is the first line of the error.
@@ -74,11 +74,8 @@ pub(super) fn find_process(
         return Err(missing());
     }
     if process.has_no_memory {
-        return Err(Failure::new(
-            ExitCode::Refused,
-            summary(),
-            format!("{} is a kernel thread", process.comm),
-        ));
+        let reason = format!("{} is a kernel thread", process.comm);
+        return Err(Failure::new(ExitCode::Refused, summary(), reason));
     }
     if !process.uids.iter().all(|&owner| caller.may_migrate(owner)) {
         let reason = format!("it belongs to {}", user_name(process.uids[0]));
@@ -118,11 +115,8 @@ pub(super) fn check_not_homing(process: &Process, homing: &Path, node: &str) -> 
     match (file_id(Path::new(&format!("/proc/{}/exe", process.pid))), file_id(homing)) {
         (Ok(process_exe), Ok(own)) if process_exe == own && process.comm != TESTLOAD_COMM => {
             let summary = format!("cannot move {} ({}) from {node}", process.pid, process.comm);
-            Err(Failure::new(
-                ExitCode::Refused,
-                summary,
-                "it is a part of homing itself, which cannot be migrated",
-            ))
+            let reason = "it is a part of homing itself, which cannot be migrated";
+            Err(Failure::new(ExitCode::Refused, summary, reason))
         }
         _ => Ok(()),
     }

@@ -9,7 +9,7 @@ use super::Agent;
 use super::peers::Peers;
 
 /// Capability of a node that enforces memory limits and kills the leftover processes of jobs.
-pub(super) const MANAGES_TREES: &str = "manages process trees";
+pub(super) const MANAGES_PROCESS_TREES: &str = "manages process trees";
 
 impl Peers {
     /// Returns the usage that a peer has reported, unless it is out of date.
@@ -37,7 +37,7 @@ impl Agent {
     }
 
     pub(super) fn on_accounting(&mut self, id: NodeId, mut accounting: Accounting) {
-        self.programs.on_stays(id, &self.peers.name_of(id), &std::mem::take(&mut accounting.stays));
+        self.programs.on_guest_usage(id, &self.peers.name_of(id), &std::mem::take(&mut accounting.stays));
         self.peers.entry(id).accounting = Some((accounting, Instant::now()));
     }
 }

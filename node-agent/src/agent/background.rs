@@ -11,13 +11,13 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 #[derive(Debug)]
 pub(super) struct BackgroundMeasurement<T> {
     running: Option<oneshot::Receiver<(T, Duration)>>,
-    /// When the last measurement was started, and the CPU time that it took.
-    last: (Instant, Duration),
+    last_started: Instant,
+    last_cpu_time: Duration,
 }
 
 impl<T> Default for BackgroundMeasurement<T> {
     fn default() -> BackgroundMeasurement<T> {
-        BackgroundMeasurement { running: None, last: (Instant::now(), Duration::ZERO) }
+        BackgroundMeasurement { running: None, last_started: Instant::now(), last_cpu_time: Duration::ZERO }
     }
 }
 
@@ -30,19 +30,18 @@ impl<T: Send + 'static> BackgroundMeasurement<T> {
         }
         self.running = None;
         let (result, cost) = received.ok()?;
-        self.last.1 = cost;
+        self.last_cpu_time = cost;
         Some(result)
     }
 
-    /// Returns whether another measurement keeps the total within `1/divisor` of a core.
-    pub(super) fn is_ready(&self, divisor: u32) -> bool {
-        self.running.is_none() && self.last.0.elapsed() >= self.last.1 * divisor
+    /// Returns whether another measurement keeps the total within `1/cpu_budget_divisor` of a core.
+    pub(super) fn is_ready(&self, cpu_budget_divisor: u32) -> bool {
+        self.running.is_none() && self.last_started.elapsed() >= self.last_cpu_time * cpu_budget_divisor
     }
 
-    /// Starts a measurement.
     pub(super) fn start(&mut self, measure: impl FnOnce() -> T + Send + 'static) {
         let (sender, receiver) = oneshot::channel();
-        (self.running, self.last.0) = (Some(receiver), Instant::now());
+        (self.running, self.last_started) = (Some(receiver), Instant::now());
         tokio::task::spawn_blocking(move || {
             let before = thread_cpu_time();
             let result = measure();

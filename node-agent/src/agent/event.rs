@@ -62,8 +62,8 @@ pub(super) enum Event {
     WardenExited { socket: PathBuf, pid: u32 },
     /// Bytes that each of these processes shares with others, and that its migration will turn into private copies.
     SharedMemoryMeasured(Vec<(u32, u64)>),
-    /// An event for the mover with this ticket.
-    Move { ticket: u64, event: mover::Event },
+    /// An event for the state machine of one migration.
+    Move { move_id: u64, event: mover::Event },
     /// A message for the load balancer.
     Balance(BalancerMessage),
     /// A SWIM failure detector datagram from a member.
@@ -78,6 +78,13 @@ pub(super) enum Event {
     TaskChanged { task: TaskId },
     /// The agent must shut down.
     Stop,
+}
+
+impl Event {
+    /// Queues the event for the agent. It is dropped if the agent is shutting down.
+    pub(super) async fn send_to(self, events: &mpsc::Sender<Event>) {
+        let _ = events.send(self).await;
+    }
 }
 
 /// Channel for the responses to a client. They are dropped if the client reads too slowly or has disconnected.

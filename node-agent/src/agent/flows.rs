@@ -16,7 +16,7 @@ use transport::text;
 use super::{Agent, peers};
 
 impl Agent {
-    /// Returns the open ends of this home's processes and of all their descendants.
+    /// Returns the pipe and socket ends that this home's processes and all their descendants have open.
     pub(super) fn open_ends(&self) -> impl Future<Output = Vec<OpenEnd>> + use<> {
         static SCAN_LOCK: Mutex<()> = Mutex::const_new(());
         let listed = self.reporter.report.processes.iter().map(|process| process.pid);
@@ -40,12 +40,8 @@ impl Agent {
     pub(super) fn offloaded_ends(&self) -> impl Future<Output = Vec<u64>> + use<> {
         let wardens: Vec<u32> = self.programs.families.homes().map(|family| family.status.pid).collect();
         let scan = || {
-            wardens
-                .into_iter()
-                .flat_map(sockets::fd_targets)
-                .filter_map(|(_, open)| open.inode())
-                .take(ENDS_MAX)
-                .collect()
+            let targets = wardens.into_iter().flat_map(sockets::fd_targets);
+            targets.filter_map(|(_, target)| target.inode()).take(OPEN_ENDS_MAX).collect()
         };
         async move { spawn_blocking(scan).await.unwrap_or_default() }
     }
@@ -54,11 +50,8 @@ impl Agent {
     pub(super) fn all_offloaded_ends(&self) -> impl Future<Output = Vec<(String, Vec<u64>)>> + use<> {
         let extract =
             |response| if let PeerResponse::OffloadedEnds(inodes) = response { Some(inodes) } else { None };
-        self.collect_from_nodes(
-            (REPORTS_OFFLOADED_ENDS, PeerRequest::OffloadedEnds),
-            extract,
-            self.offloaded_ends(),
-        )
+        let request = (REPORTS_OFFLOADED_ENDS, PeerRequest::OffloadedEnds);
+        self.collect_from_nodes(request, extract, self.offloaded_ends())
     }
 
     /// Collects a list from this node and from every peer that has the given capability, each with the node's name.
@@ -75,14 +68,8 @@ impl Agent {
         let me = self.node.me.name.clone();
         async move {
             let requests = others.into_iter().map(|(home, connection, request)| async move {
-                (
-                    home,
-                    peers::send_request(&connection, &request)
-                        .await
-                        .ok()
-                        .and_then(extract)
-                        .unwrap_or_default(),
-                )
+                let response = peers::send_request(&connection, &request).await;
+                (home, response.ok().and_then(extract).unwrap_or_default())
             });
             let (mut homes, own) = tokio::join!(join_all(requests), own);
             homes.push((me, own));
@@ -99,16 +86,11 @@ fn scan_open_ends(mut pids: BTreeSet<u32>) -> Vec<OpenEnd> {
         Some((socket.inode.into(), (EndId::Unix { local: socket.inode, remote: socket.peer? }, None)))
     });
     let tcp = sockets::established_tcp().into_iter().map(|socket| {
-        (
-            socket.inode.into(),
-            (
-                EndId::Tcp { local: socket.local_addr, remote: socket.remote_addr },
-                Some(socket.received_bytes),
-            ),
-        )
+        let end = EndId::Tcp { local: socket.local_addr, remote: socket.remote_addr };
+        (socket.inode.into(), (end, Some(socket.received_bytes)))
     });
-    let (sockets, mut processes, mut open_ends) =
-        (unix.chain(tcp).collect::<HashMap<u64, _>>(), procfs::processes(), Vec::new());
+    let sockets: HashMap<u64, _> = unix.chain(tcp).collect();
+    let (mut processes, mut open_ends) = (procfs::processes(), Vec::new());
     // Sort by start time, so that parents come before their children.
     processes.sort_by_key(|process| (process.start_ticks, process.pid));
     for process in processes {
@@ -133,17 +115,18 @@ fn scan_open_ends(mut pids: BTreeSet<u32>) -> Vec<OpenEnd> {
             received_bytes,
         }));
     }
-    open_ends.truncate(ENDS_MAX);
+    open_ends.truncate(OPEN_ENDS_MAX);
     open_ends
 }
 
 fn pair_ends(homes: &[(String, Vec<OpenEnd>)]) -> Vec<Connection> {
     let mut holders: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (home, holder) in
-        homes.iter().flat_map(|(home, ends)| ends.iter().take(ENDS_MAX).map(move |holder| (home, holder)))
-    {
-        let is_node_local = !matches!(holder.end, EndId::Tcp { remote, .. } if !remote.ip().is_loopback());
-        holders.entry((is_node_local.then_some(home), holder.end)).or_default().push((home, holder));
+    for (home, ends) in homes {
+        for holder in ends.iter().take(OPEN_ENDS_MAX) {
+            let is_node_local =
+                !matches!(holder.end, EndId::Tcp { remote, .. } if !remote.ip().is_loopback());
+            holders.entry((is_node_local.then_some(home), holder.end)).or_default().push((home, holder));
+        }
     }
     let pairs = holders.iter().filter(|((_, end), _)| *end > end.opposite()).flat_map(
         |((home, end), holders_here)| {
@@ -164,25 +147,20 @@ fn pair_ends(homes: &[(String, Vec<OpenEnd>)]) -> Vec<Connection> {
         };
         let bytes =
             from.1.received_bytes.zip(to.1.received_bytes).map(|(one, other)| one.saturating_add(other));
-        Connection {
-            from: endpoint(from),
-            to: endpoint(to),
-            by: kind.into(),
-            inodes: [from.1.inode, to.1.inode],
-            bytes,
-        }
+        let inodes = [from.1.inode, to.1.inode];
+        Connection { from: endpoint(from), to: endpoint(to), by: kind.into(), inodes, bytes }
     };
     pairs.take(CONNECTIONS_MAX).map(connection).collect()
 }
 
-/// Capability of a node that supports the request for its open ends.
+/// Capability of a node that supports the request for the pipe and socket ends of its processes.
 pub(super) const REPORTS_OPEN_ENDS: &str = "tells ends";
 
-/// Capability of a node that supports the request for its offloaded ends.
+/// Capability of a node that supports the request for the ends that it has offloaded to direct channels.
 pub(super) const REPORTS_OFFLOADED_ENDS: &str = "tells lent ends";
 
 // These limits keep a reply within one message.
-const ENDS_MAX: usize = 5000;
+const OPEN_ENDS_MAX: usize = 5000;
 const CONNECTIONS_MAX: usize = 2500;
 const COMMAND_BYTES_MAX: usize = 32;
 

@@ -44,7 +44,7 @@ pub(super) enum IdentityVerdict {
     /// The same machine after a reboot.
     Restarted,
     /// A replacement for the previous machine, possibly on different hardware.
-    Successor,
+    Replacement,
     /// A clone of the machine that is currently running the node.
     Cloned,
     /// The original machine; the one that is currently running the node is the clone.
@@ -54,13 +54,13 @@ pub(super) enum IdentityVerdict {
 /// Classifies a newly connected peer, given the node's `known` machine and any other machine that is `running` with its
 /// identity.
 pub(super) fn classify(
-    newcomer: &MachineIdentity,
+    new_peer: &MachineIdentity,
     known: Option<&MachineIdentity>,
     running: Option<&MachineIdentity>,
 ) -> IdentityVerdict {
-    if let Some(running) = running.filter(|running| running.machine != newcomer.machine) {
+    if let Some(running) = running.filter(|running| running.machine != new_peer.machine) {
         // Compare start times, so that every node reaches the same verdict whichever machine it met first.
-        let came_later = |since: u64| newcomer.since_unix_ms.is_none_or(|own| since <= own);
+        let came_later = |since: u64| new_peer.since_unix_ms.is_none_or(|own| since <= own);
         return if running.since_unix_ms.is_none_or(came_later) {
             IdentityVerdict::Cloned
         } else {
@@ -68,15 +68,15 @@ pub(super) fn classify(
         };
     }
     match known {
-        Some(known) if known.machine == newcomer.machine => IdentityVerdict::Same,
-        Some(known) if is_same_machine(known, newcomer) => IdentityVerdict::Restarted,
-        Some(_) => IdentityVerdict::Successor,
+        Some(known) if known.machine == new_peer.machine => IdentityVerdict::Same,
+        Some(known) if is_same_machine(known, new_peer) => IdentityVerdict::Restarted,
+        Some(_) => IdentityVerdict::Replacement,
         None => IdentityVerdict::Same,
     }
 }
 
 /// Returns whether `later` is a new boot of the same hardware, which proves that `former` is no longer running.
-pub(super) fn supersedes(later: &MachineIdentity, former: &MachineIdentity) -> bool {
+pub(super) fn is_later_boot(later: &MachineIdentity, former: &MachineIdentity) -> bool {
     later.machine.boot_id != former.machine.boot_id
         && later.hardware.is_some()
         && later.hardware == former.hardware
@@ -103,7 +103,7 @@ impl MachineIdentity {
             machine,
             addr,
             hardware: capabilities.get(HARDWARE_KEY),
-            since_unix_ms: capabilities.get(SINCE_KEY),
+            since_unix_ms: capabilities.get(START_TIME_KEY),
         }
     }
 
@@ -118,15 +118,14 @@ impl MachineIdentity {
     }
 
     /// Adds the hardware identifiers and the start time to the capabilities that are sent to peers.
-    pub(super) fn add_to_capabilities(&self, capabilities: Capabilities) -> Capabilities {
-        let capabilities = match &self.hardware {
-            Some(hardware) => capabilities.with(HARDWARE_KEY, hardware),
-            None => capabilities,
-        };
-        match self.since_unix_ms {
-            Some(since) => capabilities.with(SINCE_KEY, &since),
-            None => capabilities,
+    pub(super) fn add_to_capabilities(&self, mut capabilities: Capabilities) -> Capabilities {
+        if let Some(hardware) = &self.hardware {
+            capabilities = capabilities.with(HARDWARE_KEY, hardware);
         }
+        if let Some(since) = &self.since_unix_ms {
+            capabilities = capabilities.with(START_TIME_KEY, since);
+        }
+        capabilities
     }
 
     /// Returns the description of this machine. `file` preserves its start time across agent restarts.
@@ -166,7 +165,7 @@ fn hardware_ids() -> Option<String> {
 
 /// Keys of the attributes that are sent with the capabilities.
 const HARDWARE_KEY: &str = "hardware";
-const SINCE_KEY: &str = "there since, unix ms";
+const START_TIME_KEY: &str = "there since, unix ms";
 
 #[cfg(test)]
 mod tests {
@@ -212,7 +211,7 @@ mod tests {
                 Some(&old),
                 None,
                 machine_identity("b", "", 9, 0),
-                IdentityVerdict::Successor,
+                IdentityVerdict::Replacement,
             ),
             (
                 "an upgrade with a reboot",
@@ -226,14 +225,14 @@ mod tests {
                 Some(&known),
                 None,
                 machine_identity("b", "B", 9, 200),
-                IdentityVerdict::Successor,
+                IdentityVerdict::Replacement,
             ),
             (
                 "a clone with the address of its original, which is off",
                 Some(&known),
                 None,
                 machine_identity("b", "B", 1, 200),
-                IdentityVerdict::Successor,
+                IdentityVerdict::Replacement,
             ),
             (
                 "a clone of a running machine",
@@ -278,25 +277,25 @@ mod tests {
                 IdentityVerdict::Original,
             ),
         ];
-        for (description, known, running, newcomer, verdict) in cases {
-            assert_eq!(classify(&newcomer, known, running), verdict, "{description}");
+        for (description, known, running, new_peer, verdict) in cases {
+            assert_eq!(classify(&new_peer, known, running), verdict, "{description}");
         }
     }
 
     #[test]
     fn only_matching_hardware_proves_a_reboot() {
         let former = machine_identity("a", "A", 1, 100);
-        assert!(supersedes(&machine_identity("b", "A", 9, 200), &former));
+        assert!(is_later_boot(&machine_identity("b", "A", 9, 200), &former));
         assert!(
-            !supersedes(&machine_identity("b", "B", 1, 200), &former),
+            !is_later_boot(&machine_identity("b", "B", 1, 200), &former),
             "a clone with the same address does not prove a reboot"
         );
         assert!(
-            !supersedes(&machine_identity("b", "", 1, 0), &machine_identity("a", "", 1, 0)),
+            !is_later_boot(&machine_identity("b", "", 1, 0), &machine_identity("a", "", 1, 0)),
             "without hardware IDs a reboot cannot be proved"
         );
         assert!(
-            !supersedes(&machine_identity("a", "A", 9, 200), &former),
+            !is_later_boot(&machine_identity("a", "A", 9, 200), &former),
             "another container on the same kernel is not a reboot"
         );
     }

@@ -20,9 +20,8 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use transport::frame::{Reader, Writer};
 
-use super::AgentError;
-use super::Event;
 use super::access::Caller;
+use super::{AgentError, Event};
 
 mod client_process;
 
@@ -36,10 +35,10 @@ pub(super) async fn bind(socket: &Path) -> Result<UnixListener, AgentError> {
     // A killed agent's socket still accepts connections until the kernel has torn the process down.
     let start = Instant::now();
     while UnixStream::connect(socket).await.is_ok() {
-        if start.elapsed() > PREDECESSOR_EXIT_TIMEOUT {
+        if start.elapsed() > PREVIOUS_AGENT_EXIT_TIMEOUT {
             return Err(AgentError::AlreadyRunning { socket: socket.to_owned() });
         }
-        sleep(PREDECESSOR_POLL_INTERVAL).await;
+        sleep(PREVIOUS_AGENT_POLL_INTERVAL).await;
     }
     let failed = |source| AgentError::Socket { socket: socket.to_owned(), source };
     match fs::remove_file(socket) {
@@ -54,20 +53,20 @@ pub(super) async fn bind(socket: &Path) -> Result<UnixListener, AgentError> {
 
 /// Accepts and serves clients until the agent exits.
 pub(super) async fn serve(listener: UnixListener, events: mpsc::Sender<Event>) {
-    let slots = ClientSlots::default();
+    let client_limits = ClientLimits::default();
     loop {
         let Ok((stream, credentials)) = ClientStream::accept(&listener).await else {
             // Most likely out of file descriptors, which resolves when a client disconnects.
-            sleep(ACCEPT_RETRY).await;
+            sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         let Ok(owner) = peer_owner(&stream, &credentials) else { continue };
         let client = ClientProcess::from_stream(&stream, credentials.pid());
-        if let Some(slot) = slots.claim(owner.uid) {
+        if let Some(claim) = client_limits.claim(owner.uid) {
             let events = events.clone();
             tokio::spawn(async move {
                 serve_client(stream, client, owner, events).await;
-                drop(slot);
+                drop(claim);
             });
         }
     }
@@ -107,10 +106,8 @@ async fn serve_client(
             return;
         }
         while let Some(response) = responses.recv().await.map(convert) {
-            if !matches!(
-                timeout(WRITE_TIMEOUT, exchange::send(&mut writer, &response, encoding)).await,
-                Ok(Ok(()))
-            ) {
+            let sent = timeout(WRITE_TIMEOUT, exchange::send(&mut writer, &response, encoding)).await;
+            if !matches!(sent, Ok(Ok(()))) {
                 return;
             }
             if !matches!(response, Response::Progress { .. }) {
@@ -152,30 +149,30 @@ fn peer_owner(stream: &ClientStream, credentials: &UCred) -> Result<Owner, Errno
 
 /// Limits the number of clients per user and in total, so that no user can exhaust the descriptors, even with many
 /// UIDs.
-struct ClientSlots {
+struct ClientLimits {
     root: Shares,
     non_root: Shares,
 }
 
-impl Default for ClientSlots {
-    fn default() -> ClientSlots {
+impl Default for ClientLimits {
+    fn default() -> ClientLimits {
         let shares = || Shares::new(CLIENTS_MAX, CLIENTS_PER_UID_MAX);
-        ClientSlots { root: shares(), non_root: shares() }
+        ClientLimits { root: shares(), non_root: shares() }
     }
 }
 
-impl ClientSlots {
+impl ClientLimits {
     fn claim(&self, uid: u32) -> Option<Claim> {
         if uid == 0 { &self.root } else { &self.non_root }.claim(uid, 1).ok()
     }
 }
 
 /// Time to wait for a killed agent to release its socket, which takes a few milliseconds on a busy machine.
-const PREDECESSOR_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+const PREVIOUS_AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-const PREDECESSOR_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PREVIOUS_AGENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -247,20 +244,20 @@ mod tests {
 
     #[test]
     fn clients_per_user_are_limited() {
-        let slots = ClientSlots::default();
-        let claims: Vec<_> = (0..CLIENTS_PER_UID_MAX).map(|_| slots.claim(7).unwrap()).collect();
-        assert!(slots.claim(7).is_none());
-        assert!(slots.claim(8).is_some());
+        let client_limits = ClientLimits::default();
+        let claims: Vec<_> = (0..CLIENTS_PER_UID_MAX).map(|_| client_limits.claim(7).unwrap()).collect();
+        assert!(client_limits.claim(7).is_none());
+        assert!(client_limits.claim(8).is_some());
         drop(claims);
-        assert!(slots.claim(7).is_some());
+        assert!(client_limits.claim(7).is_some());
     }
 
     /// With a user namespace, one user controls 65,536 UIDs.
     #[test]
     fn total_clients_are_limited_and_root_is_separate() {
-        let slots = ClientSlots::default();
-        let claims: Vec<_> = (1..10_000).filter_map(|uid| slots.claim(uid)).collect();
+        let client_limits = ClientLimits::default();
+        let claims: Vec<_> = (1..10_000).filter_map(|uid| client_limits.claim(uid)).collect();
         assert_eq!(claims.len() as u64, CLIENTS_MAX);
-        assert!(slots.claim(0).is_some());
+        assert!(client_limits.claim(0).is_some());
     }
 }

@@ -6,7 +6,7 @@ use protocol::view::{EventKind, EventLevel, LoggedEvent, ProcessRef};
 use transport::NodeId;
 use transport::text::Text;
 
-use super::report::bounds::bounded;
+use super::report::bounds::truncate_event;
 
 /// The most recent events, each with the sequence number that this agent gave it.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl EventLog {
     ) {
         let EventSubject { process, node, kind } = subject;
         let text = String::from(text.into());
-        let event = bounded(LoggedEvent { at_unix_ms, level, process, node, text, kind });
+        let event = truncate_event(LoggedEvent { at_unix_ms, level, process, node, text, kind });
         tracing::info!(target: "event", "{}", event.text);
         self.last_own_sequence += 1;
         push_bounded(&mut self.own, OWN_EVENTS_MAX, (self.last_own_sequence, event.clone()));
@@ -42,7 +42,7 @@ impl EventLog {
         let (known_incarnation, last) = self.merged_up_to.get(&from).copied().unwrap_or_default();
         let last = if incarnation == known_incarnation { last } else { 0 };
         for (_, event) in events.iter().filter(|(sequence, _)| *sequence > last).take(OWN_EVENTS_MAX) {
-            self.append(bounded(event.clone()));
+            self.append(truncate_event(event.clone()));
         }
         let newest = events.last().map_or(last, |(sequence, _)| (*sequence).max(last));
         self.merged_up_to.insert(from, (incarnation, newest));
@@ -63,7 +63,6 @@ impl EventLog {
         (newer.map(|(_, event)| event.clone()).collect(), self.last_sequence)
     }
 
-    /// Returns the latest `count` events.
     #[must_use]
     pub(super) fn latest(&self, count: usize) -> Vec<LoggedEvent> {
         self.all.iter().skip(self.all.len().saturating_sub(count)).map(|(_, event)| event.clone()).collect()
@@ -81,15 +80,12 @@ pub(super) type Notice = (EventLevel, String);
 /// The process or node that an event concerns, and what has happened to it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EventSubject {
-    /// The process concerned, if any.
     pub(super) process: Option<ProcessRef>,
-    /// The node concerned, if any.
     pub(super) node: Option<String>,
     kind: EventKind,
 }
 
 impl EventSubject {
-    /// Creates the subject for a node.
     #[must_use]
     pub(super) fn node(name: &str) -> EventSubject {
         EventSubject { node: Some(name.into()), ..EventSubject::default() }
@@ -101,7 +97,6 @@ impl EventSubject {
         EventSubject { process: Some(ProcessRef { home: home.into(), pid }), ..EventSubject::default() }
     }
 
-    /// Sets the kind of the event.
     #[must_use]
     pub(super) fn with_kind(self, kind: EventKind) -> EventSubject {
         EventSubject { kind, ..self }

@@ -66,7 +66,7 @@ pub(crate) use access::TESTLOAD_COMM;
 pub use balance::BalancingOptions;
 pub use credentials::JoinInfo;
 pub use error::AgentError;
-pub(crate) use node::cloned::CLONE_HINT as CLONE_FIX_HINT;
+pub(crate) use node::cloned::CLONE_FIX_HINT;
 pub use start::{Options, serve};
 
 /// The agent of one node. Only `Agent::handle` changes it, and each component is changed only by its own methods.
@@ -79,19 +79,15 @@ pub struct Agent {
     credentials: Credentials,
     /// Access to Raft and the replicated state.
     consensus: Consensus,
-    /// The other nodes.
     peers: Peers,
     /// The programs whose home is this node, and the guest families that run here.
     programs: Programs,
     /// Migrations of this home's programs that are in progress.
     moves: Moves,
-    /// The automatic load balancer.
     balancer: Balancer,
-    /// The manager of submitted jobs.
     jobs: Jobs,
-    /// Sockets that have the same path on every node.
+    /// `None` if the directory for ports could not be created.
     ports: Option<ports::Ports>,
-    /// Log of recent events.
     log: EventLog,
     /// Builds the reports that are sent to other nodes.
     reporter: Reporter,
@@ -124,14 +120,14 @@ impl Agent {
                 }
                 event => self.handle(event),
             }
-            if self.peers.has_newcomers() {
+            if self.peers.has_queued_identity_checks() {
                 let hello = self.hello();
-                self.peers.check_newcomers(endpoint, &hello, &self.events);
+                self.peers.start_identity_checks(endpoint, &hello, &self.events);
             }
             if let Some(addr) = self.node.take_address_to_probe() {
                 probe_original(endpoint, addr, self.hello(), self.events.clone());
             }
-            let notice = self.credentials.install_pending(endpoint);
+            let notice = self.credentials.install_pending_identity(endpoint);
             self.log_notices(notice);
             self.peers.dial(endpoint, &self.events);
         }
@@ -160,21 +156,23 @@ impl Agent {
             Event::PeerGreeted { id, hello } => self.on_hello(id, hello),
             Event::PeerCapabilities { id, capabilities } => self.on_capabilities(id, capabilities),
             Event::OneWayReachable { id, advertised, from } => self.on_one_way_link(id, advertised, from),
-            Event::IdentityChecked(examined) => self.on_identity_checked(*examined),
+            Event::IdentityChecked(check) => self.on_identity_checked(*check),
             Event::UnverifiedPeerRequest { request, reply } => self.on_unverified_request(&request, reply),
             Event::PeerRequested { id, request, reply } => self.on_peer_request(id, request, reply),
             Event::JoinHandled { name, is_renewal, from, refusal } => {
                 self.on_join_handled(&name, is_renewal, from, refusal);
             }
             Event::ChannelTraffic { socket, round_trips_per_s } => {
-                self.programs.families.set_partners(&socket, round_trips_per_s)
+                self.programs.families.set_channel_partners(&socket, round_trips_per_s)
             }
             Event::WardenStatusReceived { socket, status } => self.on_warden_status(&socket, status),
             Event::WardenExited { socket, pid } => self.on_warden_exited(&socket, pid),
             Event::SharedMemoryMeasured(copies) => {
-                copies.into_iter().for_each(|(pid, bytes)| self.programs.managed.record_copied(pid, bytes));
+                for (pid, bytes) in copies {
+                    self.programs.managed.record_copied_bytes(pid, bytes);
+                }
             }
-            Event::Move { ticket, event } => self.on_move(ticket, event),
+            Event::Move { move_id, event } => self.on_move(move_id, event),
             Event::Balance(message) => {
                 self.with_balancer(|balancer, context| balancer.handle_message(context, message))
             }
@@ -183,13 +181,11 @@ impl Agent {
                 self.forget_node_loads(dead);
             }
             Event::StateChanged => self.on_state_committed(),
-            Event::CertificateResult(certificate_result) => {
-                let notice = self.credentials.on_certified(certificate_result);
+            Event::CertificateResult(result) => {
+                let notice = self.credentials.on_certificate_result(result);
                 self.log_notices(notice);
             }
-            Event::TaskReconciled { task, attempt, result: reconcile_result } => {
-                self.on_task_reconciled(task, attempt, reconcile_result)
-            }
+            Event::TaskReconciled { task, attempt, result } => self.on_task_reconciled(task, attempt, result),
             Event::TaskChanged { task } => {
                 self.with_jobs(|jobs, context| jobs.on_task_changed(context, task))
             }
@@ -218,7 +214,7 @@ impl Agent {
         self.with_balancer(Balancer::persist_drain);
         confined::remove_stale(&self.programs.supervisor.dir);
         self.poll_wardens();
-        self.update_splitting();
+        self.send_split_permissions();
         self.update_ports();
         let closed = self.with_balancer(|balancer, context| balancer.closed_reason(context));
         let (disk_fails, events) = (self.is_disk_failing(), self.log.own_events());
@@ -227,7 +223,7 @@ impl Agent {
         push_load_sample(&mut self.reporter.load_history, report.sample.cpu_percent);
         self.reporter.report = report;
         self.with_jobs(Jobs::on_second);
-        self.account_jobs();
+        self.update_job_usage();
         self.send_reports();
     }
 
@@ -255,7 +251,7 @@ impl Agent {
     /// Performs the steps of a CA rotation that have been committed.
     fn follow_rotation(&mut self) {
         // Wait until the state is current: a stale one may describe an earlier rotation.
-        if self.jobs.is_current() {
+        if self.jobs.includes_earlier_commits() {
             let (cluster_state, handle) = (self.consensus.state(), self.consensus.participant.handle());
             self.credentials.follow_rotation(&self.peers, &cluster_state, handle);
         }
@@ -267,7 +263,7 @@ impl Agent {
                 let outcome = if is_renewal { "was issued a new certificate, at" } else { "joined from" };
                 let text = format!("{name} {outcome} {}", from.ip());
                 let kind = if is_renewal { EventKind::Other } else { EventKind::NodeJoined };
-                self.log_event(EventLevel::Info, EventSubject::node(name).with_kind(kind), text);
+                self.log_node_event(EventLevel::Info, kind, name, text);
             }
             Some(reason) => {
                 let text = format!("{} asked to join and was refused: {reason}", from.ip());
@@ -294,9 +290,23 @@ impl Agent {
         }
     }
 
+    fn log_node_event(&mut self, level: EventLevel, kind: EventKind, node: &str, text: String) {
+        self.log_event(level, EventSubject::node(node).with_kind(kind), text);
+    }
+
+    /// Logs an event about a process whose home is this node.
+    fn log_process_event(&mut self, level: EventLevel, kind: EventKind, pid: u32, text: String) {
+        self.log_event(level, EventSubject::process(&self.node.me.name, pid).with_kind(kind), text);
+    }
+
     fn log_event(&mut self, level: EventLevel, subject: EventSubject, text: impl Into<Text>) {
         self.log.record(unix_ms(), level, subject, text);
     }
+}
+
+/// Returns whether `time` is set and less than `period` ago.
+fn is_recent(time: Option<Instant>, period: Duration) -> bool {
+    time.is_some_and(|time| time.elapsed() < period)
 }
 
 #[cfg(test)]

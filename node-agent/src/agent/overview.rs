@@ -39,26 +39,15 @@ impl Agent {
         });
         let nodes: Vec<NodeSnapshot<'_>> = std::iter::once(own).chain(others).collect();
         let mut view = view::build(&self.node.cluster, unix_ms(), &nodes, self.log.latest(EVENTS_SHOWN_MAX));
-        let is_listed = |process: &Process| {
-            let owner = self
-                .programs
-                .managed
-                .get(process.pid)
-                .filter(|_| process.home == self.node.me.name)
-                .map(|managed| managed.uid);
-            owner.is_none_or(|owner| caller.is_allowed(Action::List, owner))
-        };
-        view.processes.retain(is_listed);
-        for process in view.processes.iter_mut().filter(|process| process.home == self.node.me.name) {
-            if let Some(managed) = self
-                .programs
-                .managed
-                .get(process.pid)
-                .filter(|managed| caller.is_allowed(Action::ReadCommand, managed.uid))
-            {
+        view.processes.retain_mut(|process| {
+            let managed =
+                self.programs.managed.get(process.pid).filter(|_| process.home == self.node.me.name);
+            let Some(managed) = managed else { return true };
+            if caller.is_allowed(Action::ReadCommand, managed.uid) {
                 process.command = view::shorten(&managed.command_line);
             }
-        }
+            caller.is_allowed(Action::List, managed.uid)
+        });
         self.programs.add_confinement(&mut view);
         self.add_lineage(&mut view, caller);
         if all {

@@ -1,17 +1,15 @@
 //! The permission table: one row for each action that can be requested from an agent.
 //!
-//! A new verb needs a row here and a check: `caller.may(Action::Verb, owner)`.
+//! A new verb needs a row here and a check: `caller.is_allowed(Action::Verb, owner)`.
 
 /// The caller's relationship to the process or job that a request refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallerRole {
-    /// The caller is the owner.
     Owner,
     /// The caller is an unrelated user.
     Other,
-    /// The caller is in the group [`GROUP`], and the owner is another user but not root.
+    /// The caller is in the group [`HOMING_GROUP`], and the owner is another user but not root.
     GroupMember,
-    /// The caller is root.
     Root,
     /// The caller is another node, authenticated by its certificate.
     Node,
@@ -31,53 +29,30 @@ impl CallerRole {
     }
 }
 
-/// One cell of the permission table.
+/// An action that requires permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Permission {
-    Yes,
-    No,
-}
-
-/// Generates the `Action` enum and the permission table.
-macro_rules! rights {
-    ($($(#[$doc:meta])* $action:ident $owner:ident $other:ident $member:ident $root:ident $node:ident;)*) => {
-        /// An action that requires permission.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(super) enum Action {
-            $($(#[$doc])* $action,)*
-        }
-
-        impl Action {
-            /// Returns whether the table allows this action for `role`.
-            #[must_use]
-            pub(super) fn is_allowed(self, standing: CallerRole) -> bool {
-                let [owner, other, member, root, node] = match self {
-                    $(Action::$action => [Permission::$owner, Permission::$other, Permission::$member, Permission::$root, Permission::$node],)*
-                };
-                let cell = match standing {
-                    CallerRole::Owner => owner,
-                    CallerRole::Other => other,
-                    CallerRole::GroupMember => member,
-                    CallerRole::Root => root,
-                    CallerRole::Node => node,
-                };
-                cell == Permission::Yes
-            }
-        }
-    };
-}
-
-rights! {
-    //            owner other member root node
+pub(super) enum Action {
     /// Manage a process, migrate it, or ask why it cannot migrate.
-    Use           Yes   No    Yes    Yes  No;
+    Migrate,
     /// See that a process exists, with its name, load and location.
-    List          Yes   Yes   Yes    Yes  Yes;
+    List,
     /// Read the arguments of a process, which can contain secrets.
-    ReadCommand   Yes   No    No     Yes  No;
+    ReadCommand,
     /// Create, list and revoke tokens, and remove nodes.
-    Administer        No    No    No     Yes  No;
+    Administer,
+}
+
+impl Action {
+    pub(super) fn is_allowed(self, role: CallerRole) -> bool {
+        use CallerRole::{GroupMember, Node, Other, Owner, Root};
+        match self {
+            Action::Migrate => matches!(role, Owner | GroupMember | Root),
+            Action::List => matches!(role, Owner | Other | GroupMember | Root | Node),
+            Action::ReadCommand => matches!(role, Owner | Root),
+            Action::Administer => matches!(role, Root),
+        }
+    }
 }
 
 /// The group whose members may manage and migrate the processes of all users except root.
-pub(super) const GROUP: &str = "homing";
+pub(super) const HOMING_GROUP: &str = "homing";

@@ -1,4 +1,4 @@
-//! The agent carries the listings of ports between the registrars of all nodes.
+//! Sends the list of this node's ports to all other nodes, and tells its registrar who the members are.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -35,10 +35,8 @@ impl Agent {
         let registrar = match Registrar::new(root.clone(), &me.name) {
             Ok(registrar) => registrar,
             Err(error) => {
-                return self.log_notices([(
-                    EventLevel::Warning,
-                    format!("ports are disabled: cannot create {}: {error}", root.display()),
-                )]);
+                let text = format!("ports are disabled: cannot create {}: {error}", root.display());
+                return self.log_notices([(EventLevel::Warning, text)]);
             }
         };
         let settings = Settings {
@@ -66,12 +64,8 @@ impl Agent {
             let link =
                 peer.and_then(Peer::active_connection).filter(|_| peers.state_of(member.id) == NodeState::Ok);
             let distance = link.map(|link| link.rtt().as_millis().max(1).ilog(4));
-            Member {
-                id: member.id,
-                name: member.name.clone(),
-                ip: wardens_ip(peer, Some(advertised_ip)).unwrap_or(advertised_ip),
-                distance,
-            }
+            let ip = wardens_ip(peer, Some(advertised_ip)).unwrap_or(advertised_ip);
+            Member { id: member.id, name: member.name.clone(), ip, distance }
         });
         let own = Member { id: me.id, name: me.name.clone(), ip: me.addr.ip(), distance: Some(0) };
         ports.registrar.set_members(others.chain([own]).collect());

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::{Request, Response};
 
@@ -21,152 +22,132 @@ impl Agent {
         ) {
             self.programs.find_descendants();
         }
+        if let Err(failure) = self.start_local_request(caller, request, reply.clone()) {
+            send_response(&reply, Response::Failed(failure));
+        }
+    }
+
+    /// Replies to a request, now or from a background task. If it returns an error, nothing has been sent.
+    fn start_local_request(&mut self, caller: Caller, request: Request, reply: Reply) -> Result<(), Failure> {
         let response = match request {
-            Request::Move(request) => return self.handle_move_request(caller, &request, reply),
-            Request::Job(request) => {
-                return self.with_jobs(|jobs, context| jobs.handle_request(context, caller, request, reply));
+            Request::Move(request) => {
+                self.handle_move_request(caller, &request, reply);
+                return Ok(());
             }
-            Request::Why { pid, node } => match self.prepare_why_query(caller, pid, node.as_deref()) {
-                Ok(question) => {
-                    let supervisor = Arc::clone(&self.programs.supervisor);
-                    tokio::spawn(
-                        async move { send_response(&reply, why::explain(&supervisor, question).await) },
-                    );
-                    return;
-                }
-                Err(failure) => Err(failure),
-            },
-            Request::View { all } => Ok(Response::View(Box::new(self.view(caller, all)))),
-            Request::Register { alone } => self.register(caller, alone),
+            Request::Job(request) => {
+                self.with_jobs(|jobs, context| jobs.handle_request(context, caller, request, reply));
+                return Ok(());
+            }
+            Request::Why { pid, node } => {
+                let query = self.prepare_why_query(caller, pid, node.as_deref())?;
+                let supervisor = Arc::clone(&self.programs.supervisor);
+                return reply_later(reply, async move { Ok(why::explain(&supervisor, query).await) });
+            }
+            Request::View { all } => Response::View(Box::new(self.view(caller, all))),
+            Request::Register { alone } => self.register(caller, alone)?,
             Request::Confine(profile) => {
-                let process = self.find_process(caller.pid.unwrap_or_default(), caller);
-                let confined = process.and_then(|process| self.programs.confine(&process, profile));
-                confined.map(|()| Response::Ack)
+                let process = self.find_process(caller.pid.unwrap_or_default(), caller)?;
+                self.programs.confine(&process, profile)?;
+                Response::Ack
             }
             Request::Events { after } => {
                 let (events, next) = self.log.events_after(after);
-                Ok(Response::Events { events, next })
+                Response::Events { events, next }
             }
             Request::TokenCreate { ttl, server } => {
+                caller.require_root("cannot create a token")?;
                 let admitter = self.credentials.admitter.clone();
-                let operation = async move { admitter.create_token(ttl, server).await };
-                return spawn_as_root(caller, "cannot create a token", reply, operation);
+                return reply_later(reply, async move { admitter.create_token(ttl, server).await });
             }
-            Request::TokenList => caller
-                .require_root("cannot list tokens")
-                .and_then(|()| self.credentials.admitter.list_tokens()),
+            Request::TokenList => {
+                caller.require_root("cannot list tokens")?;
+                self.credentials.admitter.list_tokens()?
+            }
             Request::TokenRevoke { id } => {
+                caller.require_root("cannot revoke a token")?;
                 let admitter = self.credentials.admitter.clone();
-                let operation = async move { admitter.revoke_token(&id).await };
-                return spawn_as_root(caller, "cannot revoke a token", reply, operation);
-            }
-            Request::NodeRevoke { name, .. } if name == self.node.me.name => {
-                caller.require_root("cannot revoke a node").and_then(|()| {
-                    let summary = format!("cannot revoke {name} at {name}");
-                    let failure = Failure::new(ExitCode::Refused, summary, "a node cannot revoke itself");
-                    Err(failure.next("homing leave"))
-                })
+                return reply_later(reply, async move { admitter.revoke_token(&id).await });
             }
             Request::NodeRevoke { name, now } => {
-                match caller
-                    .require_root("cannot revoke a node")
-                    .and_then(|()| self.with_leave_check(|check| check.check_revoke(&name, now)))
-                {
-                    Ok(()) => {
-                        let member_id = self.peers.members.by_name(&name).map(|member| member.id);
-                        let consensus_handle = self.consensus.participant.clone();
-                        let operation =
-                            async move { consensus::revoke(&consensus_handle, &name, member_id).await };
-                        return spawn_as_root(caller, "cannot revoke a node", reply, operation);
-                    }
-                    Err(failure) => Err(failure),
+                caller.require_root("cannot revoke a node")?;
+                if name == self.node.me.name {
+                    let summary = format!("cannot revoke {name} at {name}");
+                    let failure = Failure::new(ExitCode::Refused, summary, "a node cannot revoke itself");
+                    return Err(failure.next("homing leave"));
                 }
+                self.with_leave_check(|check| check.check_revoke(&name, now))?;
+                let id = self.peers.members.by_name(&name).map(|member| member.id);
+                let participant = self.consensus.participant.clone();
+                return reply_later(reply, async move { consensus::revoke(&participant, &name, id).await });
             }
-            Request::Leave => {
-                match caller
-                    .require_root("cannot leave")
-                    .and_then(|()| self.with_leave_check(|check| check.check_leave()))
-                {
-                    Ok(()) => {
-                        let (consensus_handle, me, events) =
-                            (self.consensus.participant.clone(), self.node.me.clone(), self.events.clone());
-                        let dirs = self.node.dirs.clone();
-                        tokio::spawn(async move {
-                            let result = consensus::leave(&consensus_handle, &me).await;
-                            let stop = result.is_ok();
-                            // Delete this agent's own state, whichever directory the client was configured with.
-                            let result = result.and_then(|response| {
-                                let summary =
-                                    "the node has left the cluster, but its local state could not be deleted";
-                                let deleted = dirs.remove_node_files();
-                                deleted.map_err(|error| {
-                                    Failure::from_error(ExitCode::Failed, summary, &error)
-                                })?;
-                                Ok(response)
-                            });
-                            send_response(&reply, result.unwrap_or_else(Response::Failed));
-                            // Let the client receive the reply before the agent exits.
-                            reply.closed().await;
-                            if stop {
-                                let _ = events.send(Event::Stop).await;
-                            }
-                        });
-                        return;
-                    }
-                    Err(failure) => Err(failure),
-                }
-            }
-            Request::Drain { node, drains: draining } => {
+            Request::Leave => return self.leave_cluster(caller, reply),
+            Request::Drain { node, drains } => {
+                caller.require_root("cannot drain or undrain a node")?;
                 let handle = self.consensus.participant.handle().clone();
-                let operation = async move { consensus::drain(&handle, &node, draining).await };
-                return spawn_as_root(caller, "cannot drain or undrain a node", reply, operation);
+                return reply_later(reply, async move { consensus::drain(&handle, &node, drains).await });
             }
-            Request::Reclaim => caller.require_root("cannot reclaim this machine").map(|()| {
+            Request::Reclaim => {
+                caller.require_root("cannot reclaim this machine")?;
                 self.with_balancer(Balancer::reclaim);
                 Response::Ack
-            }),
-            Request::Block { blocks: blocked } => caller
-                .require_root("cannot block or unblock guest processes")
-                .and_then(|()| self.with_balancer(|balancer, context| balancer.set_blocked(context, blocked)))
-                .map(|()| Response::Ack),
-            Request::BestNodes { memory_bytes } => {
-                let nodes =
-                    self.with_balancer(|balancer, context| balancer.best_nodes(context, memory_bytes));
-                Ok(Response::BestNodes { nodes })
             }
-            Request::Pin { pid, pinned } => self.pin(caller, pid, pinned),
-            Request::CaStatus => Ok(self.credentials.ca_report(&self.consensus.state())),
+            Request::Block { blocks } => {
+                caller.require_root("cannot block or unblock guest processes")?;
+                self.with_balancer(|balancer, context| balancer.set_blocked(context, blocks))?;
+                Response::Ack
+            }
+            Request::BestNodes { memory_bytes } => Response::BestNodes {
+                nodes: self.with_balancer(|balancer, context| balancer.best_nodes(context, memory_bytes)),
+            },
+            Request::Pin { pid, pinned } => self.pin(caller, pid, pinned)?,
+            Request::CaStatus => self.credentials.ca_report(&self.consensus.state()),
             Request::RotateCa => {
+                caller.require_root("cannot rotate the cluster's CA")?;
                 let admitter = self.credentials.admitter.clone();
-                let operation = async move { admitter.rotate().await };
-                return spawn_as_root(caller, "cannot rotate the cluster's CA", reply, operation);
+                return reply_later(reply, async move { admitter.rotate().await });
             }
             Request::Connections => {
-                let lookup = self.connections();
-                tokio::spawn(async move { send_response(&reply, Response::Connections(lookup.await)) });
-                return;
+                return reply_later(reply, self.connections().map(Response::Connections).map(Ok));
             }
             Request::OffloadedEnds => {
-                let lookup = self.all_offloaded_ends();
-                tokio::spawn(async move { send_response(&reply, Response::OffloadedEnds(lookup.await)) });
-                return;
+                return reply_later(reply, self.all_offloaded_ends().map(Response::OffloadedEnds).map(Ok));
             }
             Request::Connectivity => {
-                let (advertised_addr, others) = (self.node.me.addr, self.node.addresses.alternatives());
-                let probes = self.peers.probe_all(&self.programs.supervisor, advertised_addr, others);
-                tokio::spawn(async move { send_response(&reply, probes.await) });
-                return;
+                let (advertised, others) = (self.node.me.addr, self.node.addresses.alternatives());
+                let probes = self.peers.probe_all(&self.programs.supervisor, advertised, others);
+                return reply_later(reply, probes.map(Ok));
             }
             Request::RaftStatus => {
-                let consensus_handle = self.consensus.participant.clone();
-                tokio::spawn(async move {
-                    let status = consensus::raft_status(&consensus_handle).await;
-                    send_response(&reply, status.unwrap_or_else(Response::Failed));
-                });
-                return;
+                let participant = self.consensus.participant.clone();
+                return reply_later(reply, async move { consensus::raft_status(&participant).await });
             }
         };
-        send_response(&reply, response.unwrap_or_else(Response::Failed));
+        send_response(&reply, response);
+        Ok(())
+    }
+
+    /// Removes this node from the cluster, deletes its state and stops the agent.
+    fn leave_cluster(&self, caller: Caller, reply: Reply) -> Result<(), Failure> {
+        caller.require_root("cannot leave")?;
+        self.with_leave_check(|check| check.check_leave())?;
+        let (participant, events) = (self.consensus.participant.clone(), self.events.clone());
+        let (me, dirs) = (self.node.me.clone(), self.node.dirs.clone());
+        tokio::spawn(async move {
+            let mut result = consensus::leave(&participant, &me).await;
+            let has_left = result.is_ok();
+            // Delete this agent's own state, whichever directory the client was configured with.
+            if has_left && let Err(error) = dirs.remove_node_files() {
+                let summary = "the node has left the cluster, but its local state could not be deleted";
+                result = Err(Failure::from_error(ExitCode::Failed, summary, &error));
+            }
+            send_response(&reply, result.unwrap_or_else(Response::Failed));
+            // Let the client receive the reply before the agent exits.
+            reply.closed().await;
+            if has_left {
+                Event::Stop.send_to(&events).await;
+            }
+        });
+        Ok(())
     }
 
     /// Runs a check of what would be lost if a node left the cluster.
@@ -198,9 +179,8 @@ impl Agent {
         let Some(pid) = caller.pid else {
             let reason = "your process is in a PID namespace that this agent cannot see, or is not the one that \
              opened the connection";
-            return Err(
-                Failure::new(ExitCode::NotStarted, summary, reason).next("start an agent in that namespace")
-            );
+            let hint = "start an agent in that namespace";
+            return Err(Failure::new(ExitCode::NotStarted, summary, reason).next(hint));
         };
         let process = self.find_process(pid, caller)?;
         self.balancer.expect_workers(self.started.elapsed());
@@ -227,21 +207,16 @@ impl Agent {
             return Err(Failure::new(ExitCode::Refused, summary, limit).next(hint));
         }
         self.programs.pin_run(&family, pinned);
-        self.update_splitting();
+        self.send_split_permissions();
         Ok(Response::Pinned { at: self.programs.current_node(pid) })
     }
 }
 
-/// Checks that the caller is root, then runs a request that needs a Raft commit in the background and replies when it
-/// completes.
-fn spawn_as_root(
-    caller: Caller,
-    summary: &str,
+/// Replies from a background task once `operation` has completed. Starting it cannot fail.
+fn reply_later(
     reply: Reply,
     operation: impl Future<Output = Result<Response, Failure>> + Send + 'static,
-) {
-    if let Err(failure) = caller.require_root(summary) {
-        return send_response(&reply, Response::Failed(failure));
-    }
+) -> Result<(), Failure> {
     tokio::spawn(async move { send_response(&reply, operation.await.unwrap_or_else(Response::Failed)) });
+    Ok(())
 }

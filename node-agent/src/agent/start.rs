@@ -108,8 +108,8 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
     tokio::spawn(local::serve(socket, events.clone()));
     tokio::spawn(accept_peers(Arc::clone(&endpoint), events.clone()));
     tokio::spawn(admission::serve(Arc::clone(&endpoint), agent.credentials.admitter.clone(), events.clone()));
-    let mut stop_signals = [signal(SignalKind::terminate()), signal(SignalKind::interrupt())].into_iter();
-    while let Some(mut stop) = stop_signals.next().transpose().map_err(AgentError::Signals)? {
+    for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
+        let mut stop = signal(kind).map_err(AgentError::Signals)?;
         let events = events.clone();
         tokio::spawn(async move {
             stop.recv().await;

@@ -53,9 +53,7 @@ pub(super) struct WardenSupervisor {
     pub(super) ports: UdpPortRange,
     /// Each user's share of the wardens' UDP ports.
     pub(super) port_shares: UdpPorts,
-    /// Name of this node.
     pub(super) node_name: String,
-    /// ID of this node.
     pub(super) node_id: NodeId,
     /// Whether processes of UID 0 may migrate.
     pub(super) allow_root: bool,
@@ -106,7 +104,8 @@ impl WardenSupervisor {
     fn guest_socket(&self, process: ProcessId, epoch: u64) -> PathBuf {
         let ProcessId { home, pid, start_ticks } = process;
         let name = format!("guest-{home}-{pid}-{start_ticks}-{epoch}");
-        let sockets = (1..=ATTEMPTS_MAX).map(|attempt| self.dir.join(format!("{name}.{attempt}.sock")));
+        let sockets =
+            (1..=GUEST_WARDENS_PER_EPOCH_MAX).map(|attempt| self.dir.join(format!("{name}.{attempt}.sock")));
         let is_free = |socket: &PathBuf| {
             remove_stale_files(socket);
             !socket.exists()
@@ -165,7 +164,7 @@ impl WardenSupervisor {
                 kill_unused_warden(child, &socket).await;
                 return Err(WardenError::Timeout);
             }
-            sleep(CONNECT_RETRY).await;
+            sleep(CONNECT_RETRY_DELAY).await;
         }
     }
 
@@ -212,8 +211,8 @@ impl WardenSupervisor {
         }
     }
 
-    /// Removes the files of a dead warden, unless any warden is starting. In that case the next periodic sweep does it.
-    pub(super) fn sweep(&self, socket: &Path) {
+    /// Removes the files of a dead warden, unless any warden is starting. In that case the next poll does it.
+    pub(super) fn remove_dead_warden_files(&self, socket: &Path) {
         if let Ok(_no_spawn_guard) = self.spawn_lock.try_write() {
             remove_stale_files(socket);
         }
@@ -305,9 +304,9 @@ async fn kill_unused_warden(mut child: Child, socket: &Path) {
 }
 
 /// Maximum number of guest wardens that can exist at once for one family and epoch.
-const ATTEMPTS_MAX: u32 = 16;
+const GUEST_WARDENS_PER_EPOCH_MAX: u32 = 16;
 
-const CONNECT_RETRY: Duration = Duration::from_millis(5);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Maximum number of characters of a warden's last log line that are included in an error.
 const LOG_LINE_CHARS_MAX: usize = 400;

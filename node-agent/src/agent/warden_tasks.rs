@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use machine::exit::error_chain;
 use protocol::control::{Accept, Offer, ToWarden, WardenRole, WardenStatus};
 use protocol::peer::PeerResponse;
 use tokio::sync::mpsc;
@@ -20,17 +21,16 @@ pub(super) async fn relay_home_warden(
     supervisor: Arc<WardenSupervisor>,
     (pid, start_ticks): (u32, u64),
     mut commands: mpsc::Receiver<ToWarden>,
-    ticket: u64,
+    move_id: u64,
     events: mpsc::Sender<Event>,
 ) {
     let notify_mover = async |event| {
-        // Sending fails only if the agent is shutting down.
-        let _ = events.send(Event::Move { ticket, event }).await;
+        Event::Move { move_id, event }.send_to(&events).await;
     };
     let deadline = Instant::now() + PREPARE_TIMEOUT;
     let mut connection = match supervisor.connect_home_warden(pid, start_ticks, deadline).await {
         Ok(connection) => connection,
-        Err(error) => return notify_mover(mover::Event::WardenLost(error.with_causes())).await,
+        Err(error) => return notify_mover(mover::Event::WardenLost(error_chain(&error))).await,
     };
     notify_mover(mover::Event::WardenFound).await;
     // An idle warden whose family is at home exits, possibly just as we connect. In that case reconnect once.
@@ -64,10 +64,10 @@ pub(super) async fn relay_home_warden(
                     }
                 };
                 if let Err(error) = reconnect.await {
-                    return notify_mover(mover::Event::WardenLost(error.with_causes())).await;
+                    return notify_mover(mover::Event::WardenLost(error_chain(&error))).await;
                 }
             }
-            Err(error) => return notify_mover(mover::Event::WardenLost(error.with_causes())).await,
+            Err(error) => return notify_mover(mover::Event::WardenLost(error_chain(&error))).await,
         }
     }
 }
@@ -94,11 +94,10 @@ pub(super) async fn start_guest_warden(
             accept.addr.set_ip(supervisor.ip_for_peer(home_ip));
             // Register the warden now, so that its exit is noticed even before it reports its first status.
             let status = initial_status(&supervisor, &offer, accept, pid);
-            // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::WardenStatusReceived { socket, status: Ok(status) }).await;
+            Event::WardenStatusReceived { socket, status: Ok(status) }.send_to(&events).await;
             PeerResponse::Accepted(accept)
         }
-        Err(error) => PeerResponse::Refused(vec![Refusal::Warden { reason: error.with_causes().into() }]),
+        Err(error) => PeerResponse::Refused(vec![Refusal::Warden { reason: error_chain(&error).into() }]),
     }
 }
 

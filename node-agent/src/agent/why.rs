@@ -1,7 +1,7 @@
 //! `homing why`: asks the home warden and every node whether a process could migrate. It changes nothing.
 
 use futures::future::join_all;
-use machine::exit::{ExitCode, Failure};
+use machine::exit::{ExitCode, Failure, error_chain};
 use machine::procfs::{self, Process};
 use protocol::api::{Gain, NodeVerdict, Reachability, Reason, Response, WhyReport};
 use protocol::control::{FromWarden, Offer, Requirements, ToWarden};
@@ -21,7 +21,6 @@ use super::supervisor::{WardenError, WardenSupervisor};
 use crate::mover::limits::Limits;
 use crate::mover::{PREPARE_TIMEOUT, Refusal};
 
-/// The input of a `homing why` query.
 #[derive(Debug)]
 pub(super) struct WhyQuery {
     report: WhyReport,
@@ -59,7 +58,7 @@ impl WhyQuery {
             id: member.id,
             name: member.name.clone(),
             connection: peers.connection(member.id),
-            supports_echo: peers.supports_echo(member.id),
+            supports_echo: peers.supports(member.id, probe::SUPPORTS_ECHO),
             limits: limits::cached_limits(peers, member.id),
         });
         let nodes = nodes.collect();
@@ -77,7 +76,7 @@ impl WhyQuery {
             holds: obstacles,
             pinned: programs.is_process_pinned(pid),
             nodes: Vec::new(),
-            confined: programs.confinement_of(pid).map(|bounds| bounds.to_string()),
+            confined: programs.confinement_of(pid).map(|policy| policy.to_string()),
             refused_calls: Vec::new(),
             at,
         };
@@ -104,7 +103,7 @@ pub(super) async fn explain(supervisor: &WardenSupervisor, query: WhyQuery) -> R
             report.holds.extend(reasons.into_iter().map(|text| Reason { text: text.into(), fix: None }));
             return Response::Why(report);
         }
-        Err(error) => return failed(&report, &error.with_causes()),
+        Err(error) => return inspection_failure(&report, &error_chain(&error)),
     };
     offer.needs.memory_bytes = offer.needs.memory_bytes.max(body_bytes);
     let answers = nodes.into_iter().map(
@@ -138,9 +137,7 @@ async fn check(connection: &Connection, offer: &Offer) -> Vec<Refusal> {
     match peers::send_request(connection, &PeerRequest::Check(Box::new(offer.clone()))).await {
         // Bound the list: a well-behaved node never sends more.
         Ok(PeerResponse::Refused(refusals)) => refusals.into_iter().take(REFUSALS_MAX).collect(),
-        Ok(_) => {
-            vec![Refusal::Unreachable { reason: "the node sent an unexpected reply".into() }]
-        }
+        Ok(_) => vec![Refusal::Unreachable { reason: "the node sent an unexpected reply".into() }],
         Err(refusal) => vec![refusal],
     }
 }
@@ -174,7 +171,7 @@ async fn prepare(
     Ok(Ok((offer, limits::requirements(&supervisor.home_socket(pid, start_ticks), nodes).await)))
 }
 
-fn failed(report: &WhyReport, reason: &str) -> Response {
+fn inspection_failure(report: &WhyReport, reason: &str) -> Response {
     let what = format!("cannot inspect {} ({}) at {}", report.pid, report.command, report.home);
     if procfs::has_exited(report.pid) {
         return Response::Failed(Failure::new(ExitCode::NotFound, what, "the process has ended"));

@@ -33,7 +33,7 @@ impl Agent {
             sample: self.reporter.report.sample,
         };
         let result = operation(&mut self.balancer, &context);
-        for action in self.balancer.take_actions() {
+        for action in std::mem::take(&mut self.balancer.pending_actions) {
             self.execute_balancer_action(action);
         }
         result
@@ -46,9 +46,7 @@ impl Agent {
                 connections.for_each(|(_, connection)| connection.send_datagram(bytes.clone()));
             }
             Action::RequestRebalance(request) => self.send_rebalance_request(request),
-            Action::RequestCapacity { node, request: capacity_request } => {
-                self.send_capacity_request(node, capacity_request)
-            }
+            Action::RequestCapacity { node, request } => self.send_capacity_request(node, request),
             Action::Move { negotiation, decision } => {
                 let reason = decision.describe(|number| self.peers.name_of_number(number));
                 let started = self.start_balancing_move(negotiation.process(), decision.target.node, reason);
@@ -73,17 +71,12 @@ impl Agent {
         let process = request.usage.process;
         let (connection, events) = (self.peers.connection(process.home), self.events.clone());
         tokio::spawn(async move {
-            let reply = match connection {
-                Ok(connection) => peers::send_request(&connection, &PeerRequest::ProposeMove(request)).await,
-                Err(refusal) => Err(refusal),
-            };
-            let to = match reply {
+            let to = match peers::send_if_connected(connection, &PeerRequest::ProposeMove(request)).await {
                 Ok(PeerResponse::Decided(to)) => to,
                 // This includes older agents, which do not know rebalance requests.
                 _ => None,
             };
-            // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::Balance(BalancerMessage::Decided { process, to })).await;
+            Event::Balance(BalancerMessage::Decided { process, to }).send_to(&events).await;
         });
     }
 
@@ -91,16 +84,11 @@ impl Agent {
         let process = request.usage.process;
         let (connection, events) = (self.peers.connection(node), self.events.clone());
         tokio::spawn(async move {
-            let reply = match connection {
-                Ok(connection) => peers::send_request(&connection, &PeerRequest::Capacity(request)).await,
-                Err(refusal) => Err(refusal),
-            };
-            let reply = match reply {
+            let reply = match peers::send_if_connected(connection, &PeerRequest::Capacity(request)).await {
                 Ok(PeerResponse::Capacity(reply)) => Some(*reply),
                 _ => None,
             };
-            // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::Balance(BalancerMessage::CapacityReplied { process, reply })).await;
+            Event::Balance(BalancerMessage::CapacityReplied { process, reply }).send_to(&events).await;
         });
     }
 
@@ -151,10 +139,9 @@ impl Agent {
     ) {
         let is_unmovable =
             refused_by.is_none() && matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed);
-        if let Some(observed) = self.programs.managed.last_reading(process.pid).filter(|_| is_unmovable) {
-            self.programs
-                .inspector
-                .record_refusal(observed.process.clone(), failure.why.first().cloned().unwrap_or_default());
+        if let Some(reading) = self.programs.managed.last_reading(process.pid).filter(|_| is_unmovable) {
+            let reason = failure.why.first().cloned().unwrap_or_default();
+            self.programs.inspector.record_refusal(reading.process.clone(), reason);
         }
         self.with_balancer(|balancer, context| {
             balancer.on_move_failed(process, failure, refused_by, context.now)

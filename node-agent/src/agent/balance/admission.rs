@@ -10,7 +10,7 @@ impl Balancer {
     /// Returns whether this node accepts incoming processes, and if not, why.
     pub(super) fn admission_state(&self, context: &Context<'_>) -> AdmissionState {
         let is_draining = context.cluster_state.drains.get(context.me.id).is_some();
-        self.gate.admission_state(is_draining, context.jobs.is_current())
+        self.gate.admission_state(is_draining, context.jobs.includes_earlier_commits())
     }
 
     /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.
@@ -27,7 +27,7 @@ impl Balancer {
     /// Persists whether this node is being drained, according to the replicated state.
     pub(in crate::agent) fn persist_drain(&mut self, context: &Context<'_>) {
         let is_draining = context.cluster_state.drains.get(context.me.id).is_some();
-        if is_draining || context.jobs.is_current() {
+        if is_draining || context.jobs.includes_earlier_commits() {
             self.gate.persist_drain(is_draining);
         }
     }
@@ -48,7 +48,7 @@ impl Balancer {
         context: &Context<'_>,
         blocked: bool,
     ) -> Result<(), Failure> {
-        self.gate.set_blocked(blocked).map_err(|error| {
+        self.gate.blocked.set(blocked).map_err(|error| {
             let summary =
                 if blocked { "cannot block guest processes" } else { "cannot unblock guest processes" };
             Failure::new(ExitCode::Failed, summary, error)

@@ -9,19 +9,16 @@ use super::{Action, Balancer, Context};
 impl Balancer {
     /// Returns this node's load entry for gossip, including reservations.
     pub(super) fn own_load_entry(&self, context: &Context<'_>) -> Option<LoadEntry> {
-        let now = context.now;
-        let Balancer { reservations, brake, gossip, tunables, .. } = self;
-        let load = LoadEntry::from_load(&reservations.load(&self.load(context)?, now));
-        Some(gossip.stamp_own_entry(LoadEntry { moves_30s: brake.recent_count(now, tunables), ..load }))
+        let load = LoadEntry::from_load(&self.load_with_reservations(context)?);
+        let moves_30s = self.brake.recent_count(context.now, &self.tunables);
+        Some(self.gossip.stamp_own_entry(LoadEntry { moves_30s, ..load }))
     }
 
     /// Sends a gossip round if one is due.
     pub(super) fn gossip_if_due(&mut self, context: &Context<'_>) {
-        let now = context.now;
         let Some(own) = self.own_load_entry(context) else { return };
         let members: Vec<NodeNumber> = context.peers.connections().map(|(id, _)| node_number(id)).collect();
-        let tick = gossip::Event::Tick { now, own, members: &members };
-        let actions = self.gossip.step(tick);
+        let actions = self.gossip.step(gossip::Event::Tick { now: context.now, own, members: &members });
         self.send_gossip(actions);
     }
 

@@ -15,20 +15,21 @@ use rustix::thread::sched_getaffinity;
 /// Returns the number of cores in the CPU affinity of PID 1, or its cgroup CPU quota if that is lower.
 #[must_use]
 pub(super) fn cores() -> f64 {
-    let groups = fs::read_to_string("/proc/1/cgroup").unwrap_or_default();
+    let cgroup_list = fs::read_to_string("/proc/1/cgroup").unwrap_or_default();
     // The mask in /proc/1/status would also count CPUs that are offline or absent.
     let usable = sched_getaffinity(Some(Pid::INIT)).map(|cpus| cpus.count());
     // The call fails if there are more CPUs than fit in a CPU set.
     let usable = usable
         .or_else(|_| available_parallelism().map(|count| u32::try_from(count.get()).unwrap_or(u32::MAX)));
     let usable = f64::from(usable.unwrap_or(1).max(1));
-    quota(Path::new(CGROUP_ROOT), &groups).map_or(usable, |quota| quota.min(usable))
+    cpu_quota(Path::new(CGROUP_ROOT), &cgroup_list).map_or(usable, |cpu_quota| cpu_quota.min(usable))
 }
 
-/// Returns the lowest CPU quota, in cores, of the cgroups in `groups` (the text of /proc/PID/cgroup) and their
+/// Returns the lowest CPU quota, in cores, of the cgroups in `cgroup_list` (the text of /proc/PID/cgroup) and their
 /// ancestors.
-fn quota(root: &Path, groups: &str) -> Option<f64> {
-    let (v2_groups, v1_groups) = (cgroup_ancestors(root, groups, ""), cgroup_ancestors(root, groups, "cpu"));
+fn cpu_quota(root: &Path, cgroup_list: &str) -> Option<f64> {
+    let (v2_groups, v1_groups) =
+        (cgroup_ancestors(root, cgroup_list, ""), cgroup_ancestors(root, cgroup_list, "cpu"));
     let quotas = v2_groups.iter().filter_map(|group| v2_quota(group));
     quotas.chain(v1_groups.iter().filter_map(|group| v1_quota(group))).min_by(f64::total_cmp)
 }
@@ -38,7 +39,7 @@ pub(super) fn memory() -> Option<(u64, u64)> {
     read_memory_limit(Path::new(CGROUP_ROOT), &fs::read_to_string("/proc/1/cgroup").ok()?)
 }
 
-fn read_memory_limit(root: &Path, groups: &str) -> Option<(u64, u64)> {
+fn read_memory_limit(root: &Path, cgroup_list: &str) -> Option<(u64, u64)> {
     let number =
         |group: &Path, file: &str| fs::read_to_string(group.join(file)).ok()?.trim().parse::<u64>().ok();
     let cached = |group: &Path, name: &str| {
@@ -50,7 +51,7 @@ fn read_memory_limit(root: &Path, groups: &str) -> Option<(u64, u64)> {
         ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file "),
     ];
     let limits = versions.iter().flat_map(|(controller, limit, usage, file_pages)| {
-        let limited = cgroup_ancestors(root, groups, controller).into_iter();
+        let limited = cgroup_ancestors(root, cgroup_list, controller).into_iter();
         limited.filter_map(move |group| {
             // Inactive file pages are reclaimable, so they do not count as used.
             let used = number(&group, usage)?.saturating_sub(cached(&group, file_pages).unwrap_or(0));
@@ -64,8 +65,8 @@ fn read_memory_limit(root: &Path, groups: &str) -> Option<(u64, u64)> {
 
 /// Returns the directories of a process's cgroup for `controller` (empty for cgroup v2) and of its ancestors. In a
 /// container the path may be that of the host; the container's own cgroup is then the root.
-fn cgroup_ancestors(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
-    let line = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+fn cgroup_ancestors(root: &Path, cgroup_list: &str, controller: &str) -> Vec<PathBuf> {
+    let line = cgroup_list.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let mut matching = line.filter(|(names, _)| names.split(',').any(|name| name == controller));
     let base = root.join(controller);
     let ancestors_of = |(_, path): (&str, &str)| {
@@ -78,8 +79,8 @@ fn cgroup_ancestors(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf>
 /// Reads a cgroup v2 CPU quota from `cpu.max`, which contains `QUOTA PERIOD` or `max PERIOD`.
 fn v2_quota(group: &Path) -> Option<f64> {
     let text = fs::read_to_string(group.join("cpu.max")).ok()?;
-    let (quota, period) = text.trim().split_once(' ')?;
-    quota_to_cores(quota, period)
+    let (cpu_quota, period) = text.trim().split_once(' ')?;
+    quota_to_cores(cpu_quota, period)
 }
 
 /// Reads a cgroup v1 CPU quota, where -1 means unlimited.
@@ -88,9 +89,9 @@ fn v1_quota(group: &Path) -> Option<f64> {
     quota_to_cores(read("cpu.cfs_quota_us")?.trim(), read("cpu.cfs_period_us")?.trim())
 }
 
-fn quota_to_cores(quota: &str, period: &str) -> Option<f64> {
-    let (quota, period) = (quota.parse::<u32>().ok()?, period.parse::<u32>().ok()?);
-    (quota > 0 && period > 0).then(|| f64::from(quota) / f64::from(period))
+fn quota_to_cores(cpu_quota: &str, period: &str) -> Option<f64> {
+    let (cpu_quota, period) = (cpu_quota.parse::<u32>().ok()?, period.parse::<u32>().ok()?);
+    (cpu_quota > 0 && period > 0).then(|| f64::from(cpu_quota) / f64::from(period))
 }
 
 /// Returns the number of runnable threads on this machine, excluding the caller. Returns `None` outside the initial PID
@@ -154,11 +155,11 @@ mod tests {
         write("cpu/n1/cpu.cfs_period_us", "100000\n");
         write("cpu/cpu.cfs_quota_us", "-1\n");
         write("cpu/cpu.cfs_period_us", "100000\n");
-        let quota = |groups: &str| quota(root.path(), groups);
-        assert_eq!(quota("0::/a/b/c\n"), Some(2.5));
-        assert_eq!(quota("0::/a\n"), None);
-        assert_eq!(quota("3:memory:/n1\n2:cpuacct,cpu:/n1/x\n0::/a/b\n"), Some(0.5));
-        assert_eq!(quota("2:cpu:/elsewhere\n"), None);
+        let cpu_quota = |cgroup_list: &str| cpu_quota(root.path(), cgroup_list);
+        assert_eq!(cpu_quota("0::/a/b/c\n"), Some(2.5));
+        assert_eq!(cpu_quota("0::/a\n"), None);
+        assert_eq!(cpu_quota("3:memory:/n1\n2:cpuacct,cpu:/n1/x\n0::/a/b\n"), Some(0.5));
+        assert_eq!(cpu_quota("2:cpu:/elsewhere\n"), None);
         write("memory/n1/memory.limit_in_bytes", "1000\n");
         write("memory/n1/memory.usage_in_bytes", "900\n");
         write("memory/n1/memory.stat", "cache 1\ntotal_inactive_file 200\n");

@@ -8,7 +8,7 @@ use protocol::peer::NodeSample;
 use transport::{NodeId, ProcessId};
 
 use crate::agent::jobs::Jobs;
-use crate::agent::moves::Moves;
+use crate::agent::moves::{Moves, limits};
 use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
 use crate::members::Member;
@@ -44,27 +44,21 @@ impl Context<'_> {
 
     /// Returns whether a node is known to refuse the programs that leave this home now, because of its version.
     pub(super) fn runs_another_version(&self, node: NodeNumber) -> bool {
-        self.peers
-            .id_of_number(node)
-            .is_some_and(|id| crate::agent::moves::limits::runs_another_version(self.peers, id))
+        self.peers.id_of_number(node).is_some_and(|id| limits::runs_another_version(self.peers, id))
     }
 
     /// Returns whether `node` hosts the body of a process of this home.
     pub(super) fn is_hosted_by(&self, node: NodeId, process: &ProcessId) -> bool {
-        let location = self
-            .programs
-            .families
-            .by_first_process(process)
-            .map_or(&self.me.name, |family| &family.status.at);
-        process.home == self.me.id && self.peers.id_of(location).is_ok_and(|id| id == node)
+        process.home == self.me.id && self.peers.id_of(self.location(process)).is_ok_and(|id| id == node)
     }
 
     /// Returns whether the body of a process of this home is on another node.
     pub(super) fn is_away(&self, process: &ProcessId) -> bool {
-        self.programs
-            .families
-            .by_first_process(process)
-            .is_some_and(|family| family.status.at != self.me.name)
+        self.location(process) != self.me.name
+    }
+
+    fn location(&self, process: &ProcessId) -> &str {
+        self.programs.families.by_first_process(process).map_or(&self.me.name, |family| &family.status.at)
     }
 
     /// Returns whether a process of this home is currently migrating.

@@ -38,7 +38,7 @@ impl SchedStats {
         if self.is_runnable && self.sleeps <= SLEEPS_MAX + self.run_ns / BURST_NS_MIN {
             return 1.0;
         }
-        let (ran_s, waited_s) = (seconds(self.run_ns), seconds(self.wait_ns));
+        let (ran_s, waited_s) = (ns_to_seconds(self.run_ns), ns_to_seconds(self.wait_ns));
         let sleep_s = (elapsed_s - ran_s - waited_s).max(0.0);
         if ran_s > 0.0 { ran_s / (ran_s + sleep_s) } else { (waited_s / elapsed_s).min(1.0) }
     }
@@ -73,7 +73,7 @@ impl FamilyCounters {
         for (thread, stats) in &self.threads {
             let is_whole_process = thread & WHOLE_PROCESS_FLAG != 0;
             let since = stats.since(before(*thread, *stats));
-            let ran_since_s = seconds(since.run_ns);
+            let ran_since_s = ns_to_seconds(since.run_ns);
             // Cap a thread's run time: if it was previously counted as part of its whole process, its total is not all
             // from this interval.
             ran_s += if is_whole_process { ran_since_s } else { ran_since_s.min(elapsed_s) };
@@ -83,18 +83,15 @@ impl FamilyCounters {
         // A thread that gives up its core before its time slice ends is blocking, usually in a call that is counted as
         // neither a read nor a write.
         let blocking_calls = (to_f64(timeslices) - ran_s * TIMESLICES_PER_CPU_S).max(0.0);
-        Activity {
-            ran_s,
-            demand,
-            calls_per_s: (to_f64(self.calls.saturating_sub(calls)) + blocking_calls) / elapsed_s,
-        }
+        let calls_per_s = (to_f64(self.calls.saturating_sub(calls)) + blocking_calls) / elapsed_s;
+        Activity { ran_s, demand, calls_per_s }
     }
 }
 
 /// Reads the counters of a family. `last` holds its threads' statistics from the previous measurement.
-pub(super) fn read_counters(subject: &MeteredFamily, last: &BTreeMap<u32, SchedStats>) -> FamilyCounters {
+pub(super) fn read_counters(family: &MeteredFamily, last: &BTreeMap<u32, SchedStats>) -> FamilyCounters {
     let mut counters = FamilyCounters { threads: BTreeMap::new(), calls: 0, mem_mib: 0.0 };
-    for pid in &subject.pids {
+    for pid in &family.pids {
         let mut tids =
             if has_one_thread(*pid) { vec![*pid] } else { procfs::threads(*pid).unwrap_or_default() };
         if tids.len() > THREADS_MAX {
@@ -108,12 +105,11 @@ pub(super) fn read_counters(subject: &MeteredFamily, last: &BTreeMap<u32, SchedS
             // process.
             let ticks = procfs::process(*pid).map_or(0, |process| process.cpu_ticks);
             let run_ns = ticks.saturating_mul(1_000_000_000 / TICKS_PER_S);
-            counters
-                .threads
-                .insert(*pid | WHOLE_PROCESS_FLAG, SchedStats { run_ns, ..SchedStats::default() });
+            let stats = SchedStats { run_ns, ..SchedStats::default() };
+            counters.threads.insert(*pid | WHOLE_PROCESS_FLAG, stats);
         }
         counters.mem_mib += resident_mib(*pid).unwrap_or(0.0);
-        if subject.calls_per_s.is_none() {
+        if family.calls_per_s.is_none() {
             counters.calls += reads_and_writes(*pid).unwrap_or(0);
         }
     }
@@ -129,23 +125,15 @@ fn has_one_thread(pid: u32) -> bool {
 fn read_sched_stats(pid: u32, tid: u32, last: Option<&SchedStats>) -> Option<SchedStats> {
     let text = read_small_file(&format!("/proc/{pid}/task/{tid}/schedstat"))?;
     let mut numbers = text.split_whitespace().map_while(|number| number.parse().ok());
-    let times = SchedStats {
-        run_ns: numbers.next()?,
-        wait_ns: numbers.next()?,
-        timeslices: numbers.next()?,
-        ..SchedStats::default()
-    };
+    let (run_ns, wait_ns, timeslices) = (numbers.next()?, numbers.next()?, numbers.next()?);
     // `status` is slow to read, and cannot have changed for a thread that slept throughout.
-    if let Some(last) = last.filter(|last| !last.is_runnable && last.timeslices == times.timeslices) {
+    if let Some(last) = last.filter(|last| !last.is_runnable && last.timeslices == timeslices) {
         return Some(*last);
     }
     let status = procfs::read_text(format!("/proc/{pid}/task/{tid}/status")).ok()?;
     let sleeps = procfs::parse_status(&status, "voluntary_ctxt_switches")?.parse().ok()?;
-    Some(SchedStats {
-        sleeps,
-        is_runnable: procfs::parse_status(&status, "State")?.starts_with('R'),
-        ..times
-    })
+    let is_runnable = procfs::parse_status(&status, "State")?.starts_with('R');
+    Some(SchedStats { run_ns, wait_ns, timeslices, sleeps, is_runnable })
 }
 
 fn resident_mib(pid: u32) -> Option<f64> {
@@ -161,7 +149,7 @@ fn reads_and_writes(pid: u32) -> Option<u64> {
     Some(number("syscr:")? + number("syscw:")?)
 }
 
-pub(super) fn seconds(nanoseconds: u64) -> f64 {
+pub(super) fn ns_to_seconds(nanoseconds: u64) -> f64 {
     to_f64(nanoseconds) / 1e9
 }
 

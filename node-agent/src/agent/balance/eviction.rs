@@ -76,12 +76,9 @@ impl Balancer {
                         |node: &&NodeLoad| !is_own || context.may_run_on(&usage.process, node.node);
                     let targets =
                         eviction_targets(nodes.iter().filter(is_allowed_target), to, tunables.max_attempts);
-                    let (local_load, benefit_min_s) =
-                        (LoadEntry::from_load(&local_load), tunables.benefit_min_s);
-                    self.submit_request(
-                        context,
-                        RebalanceRequest { usage, cause, source: local_load, benefit_min_s, targets },
-                    );
+                    let (source, benefit_min_s) = (LoadEntry::from_load(&local_load), tunables.benefit_min_s);
+                    let request = RebalanceRequest { usage, cause, source, benefit_min_s, targets };
+                    self.submit_request(context, request);
                 }
                 // The eviction does not see guest processes that have just arrived or are backing off.
                 evict::Action::Empty if has_guests => {}
@@ -102,10 +99,8 @@ impl Balancer {
 
 /// Gives all guest processes almost no CPU time, or restores their normal share.
 fn set_guests_throttled(families: &Families, throttle: bool) {
-    let bodies = || {
-        let guests = families.guests().flat_map(|family| &family.status.processes);
-        guests.map(|body| body.local_pid)
-    };
+    let guests = || families.guests().flat_map(|family| &family.status.processes);
+    let bodies = || guests().map(|body| body.local_pid);
     if let Err(error) = cgroups::throttle_cpu(bodies(), throttle) {
         tracing::warn!(%error, "cannot change the CPU weight of guest processes; they may get more CPU time than intended");
     }

@@ -17,17 +17,15 @@ impl Balancer {
         context: &Context<'_>,
         process: &ProcessId,
     ) -> Vec<(String, Gain)> {
-        let residents = &self.tracked_families;
-        let (Some(usage), Some(resident)) = (self.usage_of(process), residents.get(process)) else {
-            return Vec::new();
-        };
+        let Some(usage) = self.usage_of(process) else { return Vec::new() };
+        let Some(tracked) = self.tracked_families.get(process) else { return Vec::new() };
         let location = context.peers.id_of(&context.programs.current_node(process.pid)).map(node_number);
         let Some(source) = location.ok().and_then(|location| self.load_of(context, location)) else {
             return Vec::new();
         };
         let distance = self.distances(context);
         let tunables = &self.tunables;
-        let family = usage.as_process(0, &resident.migration_history, true);
+        let family = usage.as_process(0, &tracked.migration_history, true);
         let members =
             context.peers.members.iter().map(|member| member.id).chain([context.me.id]).map(node_number);
         let others = members.filter(|node| *node != source.node);
@@ -35,10 +33,8 @@ impl Balancer {
             let target = self.load_of(context, node)?.snap_speed_to(&source);
             let estimate =
                 migration::estimate(&family, &source, &target, &distance, tunables.benefit_min_s, tunables);
-            Some((
-                context.peers.name_of_number(node),
-                Gain { saves_s: estimate.benefit_s, needed_s: estimate.threshold_s },
-            ))
+            let gain = Gain { saves_s: estimate.benefit_s, needed_s: estimate.threshold_s };
+            Some((context.peers.name_of_number(node), gain))
         };
         others.filter_map(gain).collect()
     }
@@ -65,12 +61,8 @@ impl Balancer {
         let offers = placement::rank(&program, &home, &others, &distance, &mut self.random, &tunables);
         let fits = home.plus_load(0.0, mem_mib).memory_share() <= tunables.memory_hard;
         let home = (fits && !home.admission.draining).then_some(me);
-        offers
-            .iter()
-            .map(|offer| offer.node.node)
-            .chain(home)
-            .map(|node| context.peers.name_of_number(node))
-            .collect()
+        let nodes = offers.iter().map(|offer| offer.node.node).chain(home);
+        nodes.map(|node| context.peers.name_of_number(node)).collect()
     }
 
     /// Returns a family's usage as measured here, or else as its guest reported at its last migration.
@@ -81,10 +73,9 @@ impl Balancer {
 
     /// Returns this node's current load, or another node's load from gossip.
     fn load_of(&self, context: &Context<'_>, node: NodeNumber) -> Option<NodeLoad> {
-        let now = context.now;
         if node == node_number(context.me.id) {
-            return Some(self.reservations.load(&self.load(context)?, now));
+            return self.load_with_reservations(context);
         }
-        self.gossip.table().get(node, now)?.load().ok()
+        self.gossip.table().get(node, context.now)?.load().ok()
     }
 }

@@ -1,6 +1,5 @@
 //! Tracks whether this node is closed to guest processes, by its administrator, its owner or a drain.
 
-use std::io;
 use std::time::Duration;
 
 use machine::config::Dirs;
@@ -16,12 +15,12 @@ use super::owner_activity::ActivityMonitor;
 #[derive(Debug)]
 pub(super) struct AdmissionGate {
     /// Whether automatic load balancing is enabled on this node.
-    balancing_enabled: bool,
+    pub(super) balancing_enabled: bool,
     owner: OwnerDetector,
     owner_active: bool,
     activity_monitor: ActivityMonitor,
     /// Set while guest processes are blocked.
-    blocked: PersistentFlag,
+    pub(super) blocked: PersistentFlag,
     /// Set when the owner has reclaimed this node.
     reclaim: PersistentFlag,
     /// Set if the node was draining in the last known replicated state.
@@ -33,10 +32,8 @@ impl AdmissionGate {
     pub(super) fn new(options: BalancingOptions, dirs: &Dirs) -> AdmissionGate {
         let mut owner = OwnerDetector::default();
         let reclaim = PersistentFlag::load(dirs.flag_file("reclaimed"));
-        let activity = OwnerActivity {
-            reclaim: reclaim.was_set_within(owner::EVICTION_TIMEOUT),
-            ..OwnerActivity::default()
-        };
+        let is_reclaimed = reclaim.was_set_within(owner::EVICTION_TIMEOUT);
+        let activity = OwnerActivity { reclaim: is_reclaimed, ..OwnerActivity::default() };
         let owner_active = owner.step(activity, Duration::ZERO);
         AdmissionGate {
             balancing_enabled: options.enabled,
@@ -47,11 +44,6 @@ impl AdmissionGate {
             reclaim,
             drain: PersistentFlag::load(dirs.flag_file("drained")),
         }
-    }
-
-    /// Returns whether automatic load balancing is enabled on this node.
-    pub(super) fn balancing_enabled(&self) -> bool {
-        self.balancing_enabled
     }
 
     /// Persists whether this node is being drained.
@@ -79,14 +71,6 @@ impl AdmissionGate {
             admission if admission.owner_active => Some(Closed::Reclaimed),
             _ => self.blocked.is_set().then_some(Closed::Blocked),
         }
-    }
-
-    /// Blocks or unblocks new guest processes.
-    ///
-    /// # Errors
-    /// Fails if the setting cannot be saved to disk, since it would be lost on restart.
-    pub(super) fn set_blocked(&mut self, blocked: bool) -> io::Result<()> {
-        self.blocked.set(blocked)
     }
 
     /// Marks this machine as reclaimed by its owner.
@@ -128,7 +112,7 @@ mod tests {
             (closed_reason(&first, false), closed_reason(&first, true)),
             (None, Some(Closed::Drained))
         );
-        first.set_blocked(true).unwrap();
+        first.blocked.set(true).unwrap();
         assert_eq!(closed_reason(&gate(), false), Some(Closed::Blocked));
         first.reclaim(Duration::ZERO);
         assert_eq!(closed_reason(&gate(), false), Some(Closed::Reclaimed));

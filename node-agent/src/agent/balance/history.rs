@@ -22,11 +22,10 @@ pub(super) struct ProfileStore {
 impl ProfileStore {
     /// Loads the profiles that the previous agent saved.
     pub(super) fn load(file: PathBuf) -> ProfileStore {
-        let profiles = read_json(&file).unwrap_or_else(|error| {
-            tracing::warn!("cannot load the program profiles, starting without them: {error}");
-            None
+        let profiles = read_json(&file).inspect_err(|error| {
+            tracing::warn!("cannot load the program profiles, starting without them: {error}")
         });
-        let profiles = profiles.unwrap_or_default();
+        let profiles = profiles.ok().flatten().unwrap_or_default();
         ProfileStore { profiles, file, is_dirty: false, last_write: Duration::ZERO }
     }
 

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use transport::ProcessId;
 
-use super::counters::{Activity, FamilyCounters, SchedStats, WHOLE_PROCESS_FLAG, read_counters, seconds};
+use super::counters::{
+    Activity, FamilyCounters, SchedStats, WHOLE_PROCESS_FLAG, ns_to_seconds, read_counters,
+};
 
 /// Measured resource usage of one family.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -20,7 +22,6 @@ pub(super) struct Measurement {
     pub(super) age_s: f64,
     /// CPU-seconds demanded on this node, whether the family ran or waited for a core.
     pub(super) demanded_s: f64,
-    /// Resident memory, in MiB.
     pub(super) mem_mib: f64,
     /// CPU actually used, in CPU-seconds per second.
     cpu_use: f64,
@@ -69,9 +70,9 @@ pub(super) struct Meter(BTreeMap<ProcessId, LastSample>);
 #[derive(Debug, Default)]
 struct LastSample {
     sampled_at: Duration,
-    counted_at: Duration,
+    counters_read_at: Duration,
     /// When the family was first measured here.
-    arrived: Duration,
+    first_sampled_at: Duration,
     threads: BTreeMap<u32, SchedStats>,
     calls: u64,
     /// Whether there is an earlier sample or a reported usage to smooth against.
@@ -98,12 +99,10 @@ impl Meter {
         self.0.remove(process);
     }
 
-    /// Returns the measured usage of a family.
     pub(super) fn get(&self, process: &ProcessId) -> Option<&Measurement> {
         self.0.get(process).map(|sample| &sample.measurement)
     }
 
-    /// Returns the measured usage of every family.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&ProcessId, &Measurement)> {
         self.0.iter().map(|(process, sample)| (process, &sample.measurement))
     }
@@ -135,12 +134,12 @@ impl LastSample {
             None => reported,
         };
         let FamilyCounters { threads, calls, mem_mib } = counters;
-        let age_s = reported.age_s + threads.values().map(|times| seconds(times.run_ns)).sum::<f64>();
+        let age_s = reported.age_s + threads.values().map(|times| ns_to_seconds(times.run_ns)).sum::<f64>();
         let measurement = Measurement { age_s, mem_mib, ..measurement };
         LastSample {
             sampled_at: now,
-            counted_at: now,
-            arrived: now,
+            counters_read_at: now,
+            first_sampled_at: now,
             threads,
             calls,
             has_baseline: family.reported.is_some(),
@@ -158,11 +157,12 @@ impl LastSample {
             threads.values_mut().for_each(|times| times.is_runnable = false);
             (self.sampled_at, FamilyCounters { threads, calls: self.calls, mem_mib })
         } else {
-            let since = family.idle_until.map_or(self.counted_at, |until| until.max(self.counted_at));
-            self.counted_at = now;
+            let since =
+                family.idle_until.map_or(self.counters_read_at, |until| until.max(self.counters_read_at));
+            self.counters_read_at = now;
             (since, read_counters(family, &self.threads))
         };
-        let elapsed_s = now.saturating_sub(since).as_secs_f64().max(ELAPSED_MIN_S);
+        let elapsed_s = now.saturating_sub(since).as_secs_f64().max(SAMPLE_INTERVAL_MIN_S);
         let before = |thread: u32, times: SchedStats| {
             // When a process is first counted as a whole, its total CPU time is not all from this interval.
             let baseline = if thread & WHOLE_PROCESS_FLAG != 0 { times } else { SchedStats::default() };
@@ -176,7 +176,7 @@ impl LastSample {
             demand = demand.max(self.reported_demand.min(demand + calls_per_s * CALL_WAIT_MAX_S));
             // A home that is still sending its other workers replies slowly, and this node would accept too many of
             // them.
-            if now < self.arrived + ARRIVAL_GRACE_PERIOD {
+            if now < self.first_sampled_at + ARRIVAL_GRACE_PERIOD {
                 demand = demand.max(self.reported_demand);
             }
         }
@@ -200,7 +200,7 @@ impl LastSample {
 }
 
 /// Lower bound on the time between two samples, in seconds.
-const ELAPSED_MIN_S: f64 = 0.001;
+const SAMPLE_INTERVAL_MIN_S: f64 = 0.001;
 
 /// Minimum lifetime, in seconds, before a process's counters are used to estimate its demand.
 const LIFETIME_MIN_S: f64 = 0.1;

@@ -141,7 +141,7 @@ pub(super) struct Balancer {
     arrivals: BTreeMap<ProcessId, Arrival>,
     /// Direct-channel peers of each guest family, busiest first. All other traffic goes through its home and counts as
     /// calls.
-    peers: BTreeMap<ProcessId, Vec<policy::balance::Peer>>,
+    channel_peers: BTreeMap<ProcessId, Vec<policy::balance::Peer>>,
     negotiations: BTreeMap<ProcessId, Negotiation>,
     eviction: Option<(Cause, Eviction)>,
     /// Whether guest processes are throttled; `None` until this agent has first set that.
@@ -211,7 +211,7 @@ impl Balancer {
             brake: ChurnBrake::default(),
             reservations: Reservations::default(),
             arrivals: BTreeMap::new(),
-            peers: BTreeMap::new(),
+            channel_peers: BTreeMap::new(),
             negotiations: BTreeMap::new(),
             eviction: None,
             guests_throttled: None,
@@ -246,12 +246,7 @@ impl Balancer {
 
     /// Returns whether automatic load balancing is enabled on this node.
     pub(super) fn is_enabled(&self) -> bool {
-        self.gate.balancing_enabled()
-    }
-
-    /// Takes the actions queued since the last call.
-    pub(super) fn take_actions(&mut self) -> Vec<Action> {
-        std::mem::take(&mut self.pending_actions)
+        self.gate.balancing_enabled
     }
 
     fn log_event(&mut self, pid: Option<u32>, text: String) {
@@ -260,14 +255,12 @@ impl Balancer {
 
     /// Returns the usage of a new program, with the values predicted from its earlier runs.
     fn predicted_usage(&self, usage: FamilyUsage) -> FamilyUsage {
-        match self
-            .tracked_families
-            .get(&usage.process)
-            .and_then(|tracked_family| tracked_family.program.as_deref())
-        {
-            Some(program) => self.profiles.predict_usage(program, usage),
-            None => usage,
-        }
+        let Some(program) = self.program_key_of(&usage.process) else { return usage };
+        self.profiles.predict_usage(program, usage)
+    }
+
+    fn program_key_of(&self, process: &ProcessId) -> Option<&str> {
+        self.tracked_families.get(process)?.program.as_deref()
     }
 
     fn tracked_family(&mut self, process: ProcessId) -> &mut TrackedFamily {

@@ -29,7 +29,6 @@ pub(in crate::agent) struct Negotiation {
 }
 
 impl Negotiation {
-    /// Returns the family that is being negotiated for.
     pub(super) fn process(&self) -> ProcessId {
         self.request.usage.process
     }
@@ -63,21 +62,21 @@ impl Balancer {
         request.targets.truncate(tunables.max_attempts);
         request.targets.retain(|(target, _)| context.may_run_on(&process, NodeNumber(target.node)));
         let is_own = from == context.me.id;
-        let resident = self.tracked_family(process);
-        request.usage.dirty_mib_s = resident.dirty_mib_s;
+        let tracked = self.tracked_family(process);
+        request.usage.dirty_mib_s = tracked.dirty_mib_s;
         if !is_own {
             // Only for a remote family: a local one has measurements, which are better than the request's predicted
             // usage.
-            resident.last_usage = Some(request.usage.clone());
+            tracked.last_usage = Some(request.usage.clone());
         }
-        let migration_history = &resident.migration_history;
+        let migration_history = &tracked.migration_history;
         if !migration_history.may_leave(request.cause, now, &tunables) {
             request.targets.clear();
         }
         request.targets.retain(|(target, _)| {
             migration_history.may_go_to(NodeNumber(target.node), request.cause, now, &tunables)
         });
-        if resident.was_refused && request.cause != Cause::Benefit && !request.targets.is_empty() {
+        if tracked.was_refused && request.cause != Cause::Benefit && !request.targets.is_empty() {
             // Ask a random target first, because the best one may be the very one that always refuses this family.
             let other = self.random.below(request.targets.len());
             request.targets.swap(0, other);
@@ -159,12 +158,8 @@ impl Balancer {
         if let (Cause::Start, Ok(source), Ok(target)) =
             (request.cause, request.source.load(), actual_load.load())
         {
-            let cost = placement::cost(
-                &request.usage.as_program(),
-                &target.snap_speed_to(&source),
-                &distance,
-                tunables,
-            );
+            let target = target.snap_speed_to(&source);
+            let cost = placement::cost(&request.usage.as_program(), &target, &distance, tunables);
             let sent_query = TargetQuery { node: *actual_load, ..*sent_query };
             search.record_refusal(sent_query, placement::estimate(sent_query.source_estimate.here_s, cost));
         }

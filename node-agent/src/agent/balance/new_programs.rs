@@ -15,26 +15,23 @@ impl Balancer {
     pub(super) fn request_for_new_program(&mut self, context: &Context<'_>) -> Option<RebalanceRequest> {
         let now = context.now;
         let local_load = self.load_without_leaving(context)?;
-        let new_programs: Vec<FamilyUsage> = self
-            .family_usages()
-            .into_iter()
-            .filter(|usage| self.is_placement_candidate(context, usage))
-            .collect();
+        let mut new_programs = self.family_usages();
+        new_programs.retain(|usage| self.is_placement_candidate(context, usage));
         if new_programs.is_empty() {
             return None;
         }
-        let window = self.window(&local_load, now);
+        let candidates = self.candidate_loads(&local_load, now);
         new_programs
             .into_iter()
-            .find_map(|usage| self.placement_request(context, &local_load, &window, usage))
+            .find_map(|usage| self.placement_request(context, &local_load, &candidates, usage))
     }
 
-    /// Returns a rebalance request for a new program if it would run faster on any node in `window` than here.
+    /// Returns a rebalance request for a new program if it would run faster on any node in `candidates` than here.
     pub(in crate::agent) fn placement_request(
         &mut self,
         context: &Context<'_>,
         local_load: &NodeLoad,
-        window: &[NodeLoad],
+        candidates: &[NodeLoad],
         usage: FamilyUsage,
     ) -> Option<RebalanceRequest> {
         // Subtract the program's current usage from the local load; its predicted usage is added later. The target
@@ -43,28 +40,16 @@ impl Balancer {
         let rounded_load = home.load().ok()?;
         let usage = self.predicted_usage(usage);
         let (distance, tunables) = (self.distances(context), self.tunables);
-        let offers = placement::rank(
-            &usage.as_program(),
-            &rounded_load,
-            window,
-            &distance,
-            &mut self.random,
-            &tunables,
-        );
-        let targets: Vec<_> = offers
-            .iter()
-            .map(|offer| {
-                (LoadEntry::from_load(&offer.node), placement::estimate(offer.home_cost, offer.cost))
-            })
-            .collect();
-        let benefit_min_s = tunables.benefit_min_s;
-        (!targets.is_empty()).then_some(RebalanceRequest {
-            usage,
-            cause: Cause::Start,
-            source: home,
-            benefit_min_s,
-            targets,
-        })
+        let program = usage.as_program();
+        let offers =
+            placement::rank(&program, &rounded_load, candidates, &distance, &mut self.random, &tunables);
+        let mut targets = Vec::new();
+        for offer in &offers {
+            let estimate = placement::estimate(offer.home_cost, offer.cost);
+            targets.push((LoadEntry::from_load(&offer.node), estimate));
+        }
+        let (cause, source, benefit_min_s) = (Cause::Start, home, tunables.benefit_min_s);
+        (!targets.is_empty()).then_some(RebalanceRequest { usage, cause, source, benefit_min_s, targets })
     }
 
     /// Returns whether a family started on this node, is CPU-bound, is too young for a regular migration, and may be
@@ -72,12 +57,11 @@ impl Balancer {
     fn is_placement_candidate(&self, context: &Context<'_>, usage: &FamilyUsage) -> bool {
         let now = context.now;
         let tunables = &self.tunables;
-        let resident = self.tracked_families.get(&usage.process);
+        let tracked = self.tracked_families.get(&usage.process);
         usage.process.home == context.me.id
             && usage.age_s < tunables.age_min_s
             && usage.demand >= DEMAND_MIN
-            && resident
-                .is_some_and(|resident| resident.migration_history.may_leave(Cause::Start, now, tunables))
+            && tracked.is_some_and(|tracked| tracked.migration_history.may_leave(Cause::Start, now, tunables))
             && self.repays_migration(context, usage)
             && self.may_request_migration(context, &usage.process, Cause::Start)
             && self.has_execed(context, usage.process.pid)

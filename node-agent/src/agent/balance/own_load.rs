@@ -21,13 +21,13 @@ pub(super) struct OwnLoad {
     shares_machine: bool,
     cores: f64,
     /// CPU demand of unmanaged processes, in cores.
-    background: f64,
-    /// Cores spent on executing forwarded calls. They are included in `background` where that can be measured.
+    background_demand: f64,
+    /// Cores spent on executing forwarded calls. They are included in `background_demand` where that can be measured.
     forwarded_call_cores: f64,
     /// Memory limit and usage of the node's cgroup, in bytes.
     memory: Option<(u64, u64)>,
     measured_at: Option<Duration>,
-    gauge: PressureGauge,
+    pressure_gauge: PressureGauge,
     pressure: MemoryPressure,
 }
 
@@ -50,16 +50,15 @@ impl OwnLoad {
             configured_cores: options.cores,
             shares_machine: options.shares_machine,
             cores: options.cores.unwrap_or_else(capacity::cores),
-            background: 0.0,
+            background_demand: 0.0,
             forwarded_call_cores: 0.0,
             memory: capacity::memory(),
             measured_at: None,
-            gauge: PressureGauge::default(),
+            pressure_gauge: PressureGauge::default(),
             pressure: MemoryPressure::default(),
         }
     }
 
-    /// Returns whether the next measurement is due.
     pub(super) fn is_due(&self, now: Duration) -> bool {
         self.measured_at.is_none_or(|last| now.saturating_sub(last) >= MEASURE_INTERVAL)
     }
@@ -70,9 +69,9 @@ impl OwnLoad {
         self.forwarded_call_cores = forwarded_call_cores;
         if !self.shares_machine {
             let others = capacity::runnable_threads().map_or(0.0, |all| (all - demand).max(0.0));
-            self.background += BACKGROUND_WEIGHT * (others - self.background);
+            self.background_demand += BACKGROUND_WEIGHT * (others - self.background_demand);
             if capacity::is_whole_machine() {
-                self.pressure = self.gauge.read_pressure(now);
+                self.pressure = self.pressure_gauge.read_pressure(now);
             }
         }
         self.memory = capacity::memory();
@@ -86,7 +85,7 @@ impl OwnLoad {
         let (total_bytes, used_bytes) =
             self.memory.unwrap_or((sample.mem_total_bytes, sample.mem_used_bytes));
         let load = NodeLoad::new(node, self.cores, *self.speed.get()?, mib(total_bytes)).ok()?;
-        load.with_load(demand + self.background.max(self.forwarded_call_cores), mib(used_bytes)).ok()
+        load.with_load(demand + self.background_demand.max(self.forwarded_call_cores), mib(used_bytes)).ok()
     }
 
     /// Replaces the machine's cores and memory by what this node may use of them.
@@ -112,7 +111,6 @@ impl OwnLoad {
         self.speed.get().copied().unwrap_or(1.0)
     }
 
-    /// Returns the latest memory pressure indicators.
     pub(super) fn pressure(&self) -> MemoryPressure {
         self.pressure
     }

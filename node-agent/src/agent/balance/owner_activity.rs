@@ -50,17 +50,15 @@ fn owner_cpu_ticks(
     owners: &[u32],
     is_excluded: impl Fn(u32) -> bool,
 ) -> HashMap<u32, u64> {
-    let parents: HashMap<u32, u32> =
-        processes.iter().map(|process_info| (process_info.pid, process_info.parent)).collect();
+    let parents: HashMap<u32, u32> = processes.iter().map(|process| (process.pid, process.parent)).collect();
     let ancestors =
-        |pid: u32| std::iter::successors(Some(pid), |pid| parents.get(pid).copied()).take(DEPTH_MAX);
-    let own =
-        processes.iter().find(|process_info| process_info.pid == std::process::id()).map(|own| &own.comm);
-    let owned = processes.iter().filter(|process_info| {
-        owners.contains(&process_info.uids[0])
-            && !process_info.has_no_memory
-            && own != Some(&process_info.comm)
-            && !ancestors(process_info.pid).any(&is_excluded)
+        |pid: u32| std::iter::successors(Some(pid), |pid| parents.get(pid).copied()).take(ANCESTORS_MAX);
+    let own = processes.iter().find(|process| process.pid == std::process::id()).map(|own| &own.comm);
+    let owned = processes.iter().filter(|process| {
+        owners.contains(&process.uids[0])
+            && !process.has_no_memory
+            && own != Some(&process.comm)
+            && !ancestors(process.pid).any(&is_excluded)
     });
     owned.map(|process| (process.pid, process.cpu_ticks)).collect()
 }
@@ -83,7 +81,7 @@ fn terminal_idle_time(owners: &[u32]) -> Option<Duration> {
 }
 
 /// Maximum number of ancestors that are checked for an excluded process.
-const DEPTH_MAX: usize = 64;
+const ANCESTORS_MAX: usize = 64;
 
 /// Interval between polls. Each scans all processes, at about 1 ms per 20 processes.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -15,8 +15,7 @@ impl Balancer {
         let Some(measurement) = self.meter.get(&usage.process).filter(|_| usage.demand >= DEMAND_MIN) else {
             return false;
         };
-        let program =
-            self.tracked_families.get(&usage.process).and_then(|tracked| tracked.program.as_deref());
+        let program = self.program_key_of(&usage.process);
         let earlier_s = program.map(|program| self.profiles.recent_cpu_s(program)).unwrap_or_default();
         let candidate = Candidate {
             age_s: measurement.age_s,

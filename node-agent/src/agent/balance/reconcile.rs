@@ -66,8 +66,7 @@ impl Balancer {
         let Balancer { tracked_families, meter, profiles, sharers, .. } = self;
         for usage in present.into_iter().filter(|usage| usage.process.home == me) {
             let Some(tracked) = tracked_families.get_mut(&usage.process) else { continue };
-            let command =
-                managed.last_reading(usage.process.pid).map_or("", |observed| &observed.process.comm);
+            let command = managed.last_reading(usage.process.pid).map_or("", |reading| &reading.process.comm);
             if tracked.program.is_none() || tracked.command != command {
                 (tracked.program, tracked.command) =
                     (history::program_key(usage.process.pid, homing), command.to_owned());

@@ -37,18 +37,14 @@ impl Balancer {
     /// Returns the memory size of a family that is here or is leaving, in MiB.
     fn mem_mib_of(&self, process: &ProcessId) -> f64 {
         let reported_mib = || Some(self.tracked_families.get(process)?.last_usage.as_ref()?.mem_mib);
-        self.meter
-            .get(process)
-            .map(|measurement| measurement.mem_mib)
-            .or_else(reported_mib)
-            .unwrap_or(f64::INFINITY)
+        let measured_mib = self.meter.get(process).map(|measurement| measurement.mem_mib);
+        measured_mib.or_else(reported_mib).unwrap_or(f64::INFINITY)
     }
 
     /// Sends a rebalance request to the family's home, or handles it directly if that is this node.
     pub(super) fn submit_request(&mut self, context: &Context<'_>, request: RebalanceRequest) {
-        let now = context.now;
         let process = request.usage.process;
-        self.leaving.insert(process, now);
+        self.leaving.insert(process, context.now);
         if process.home == context.me.id {
             return self.start_negotiation(context, context.me.id, request, None);
         }
@@ -116,19 +112,15 @@ impl Balancer {
         proposals.extend(migration::rank(&local_load, &repaying.copied().collect::<Vec<_>>(), &rank_context));
         let best = proposals.first()?;
         let matching = proposals.iter().filter(|one| one.process == best.process && one.cause == best.cause);
-        Some(RebalanceRequest {
-            usage: usage.get(usize::try_from(best.process).ok()?)?.clone(),
-            cause: best.cause,
-            source: LoadEntry::from_load(&local_load),
-            benefit_min_s,
-            targets: matching
-                .map(|proposal| (LoadEntry::from_load(&proposal.target), proposal.estimate))
-                .collect(),
-        })
+        let targets =
+            matching.map(|proposal| (LoadEntry::from_load(&proposal.target), proposal.estimate)).collect();
+        let usage = usage.get(usize::try_from(best.process).ok()?)?.clone();
+        let source = LoadEntry::from_load(&local_load);
+        Some(RebalanceRequest { usage, cause: best.cause, source, benefit_min_s, targets })
     }
 
     /// Returns the loads of the other nodes that a decision considers, adjusted for comparison with this node.
-    pub(super) fn window(&self, local_load: &NodeLoad, now: Duration) -> Vec<NodeLoad> {
+    pub(super) fn candidate_loads(&self, local_load: &NodeLoad, now: Duration) -> Vec<NodeLoad> {
         let entries = self.gossip.table().freshest(now, self.tunables.window);
         entries.iter().filter_map(|entry| self.adjusted_load(local_load, entry, now)).collect()
     }
@@ -139,19 +131,14 @@ impl Balancer {
         let load = self.sent_load.add_unreported(&entry.load().ok()?, entry.age(), now);
         let requested =
             self.negotiations.values().filter_map(|negotiation| negotiation.usage_if_querying(load.node));
-        Some(
-            requested
-                .fold(load, |load, usage| load.plus_load(usage.demand, usage.mem_mib))
-                .snap_speed_to(local_load),
-        )
+        let load = requested.fold(load, |load, usage| load.plus_load(usage.demand, usage.mem_mib));
+        Some(load.snap_speed_to(local_load))
     }
 
     /// Returns this node's load including reservations, but excluding the families that are leaving.
     pub(super) fn load_without_leaving(&self, context: &Context<'_>) -> Option<NodeLoad> {
-        let now = context.now;
-        let Balancer { reservations, leaving, meter, .. } = self;
-        let leaving = leaving.keys().filter_map(|process| meter.get(process));
-        let all = reservations.load(&self.load(context)?, now);
+        let leaving = self.leaving.keys().filter_map(|process| self.meter.get(process));
+        let all = self.load_with_reservations(context)?;
         Some(leaving.fold(all, |load, family| load.plus_load(-family.demand, -family.mem_mib)))
     }
 
@@ -173,7 +160,7 @@ impl Balancer {
                 mem_mib: measurement.mem_mib,
                 dirty_mib_s: tracked_families.get(process).map_or(0.0, |tracked| tracked.dirty_mib_s),
                 calls_per_cpu_s: measurement.calls_per_cpu_s(),
-                peers: self.peers.get(process).cloned().unwrap_or_default(),
+                peers: self.channel_peers.get(process).cloned().unwrap_or_default(),
             })
             .collect()
     }
@@ -186,15 +173,14 @@ impl Balancer {
         process: &ProcessId,
         cause: Cause,
     ) -> bool {
-        let now = context.now;
-        let Balancer { tracked_families, leaving, .. } = self;
-        let is_backing_off = tracked_families.get(process).is_none_or(|tracked| now < tracked.retry_after);
-        if is_backing_off || leaving.contains_key(process) {
+        let is_backing_off =
+            self.tracked_families.get(process).is_none_or(|tracked| context.now < tracked.retry_after);
+        if is_backing_off || self.leaving.contains_key(process) {
             return false;
         }
         if process.home == context.me.id {
             return self.may_migrate(context, process, cause)
-                && context.programs.inspector.is_settled(process.pid);
+                && context.programs.inspector.is_sharing_known(process.pid);
         }
         let mut guests =
             context.programs.families.guests().filter(|family| family.status.process == *process);

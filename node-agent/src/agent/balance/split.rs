@@ -40,13 +40,11 @@ impl Balancer {
         let fair_percent = 100.0 / load_per_core(&guest, 0.0).max(1.0);
         let busy_count =
             bodies.iter().filter(|body| f64::from(body.cpu_percent) >= BUSY_SHARE_MIN * fair_percent).count();
-        let home = self.reservations.load(&self.load(context)?, now);
+        let home = self.load_with_reservations(context)?;
         let memory_mib = mib(bodies.iter().fold(0, |sum, body| body.rss_bytes.saturating_add(sum)));
         let has_memory = home.plus_load(0.0, memory_mib).memory_share() <= tunables.memory_soft;
-        let others = self
-            .window(&home, now)
-            .into_iter()
-            .filter(|node| node.admission.is_open() && node.node != guest.node);
+        let others = self.candidate_loads(&home, now).into_iter();
+        let others = others.filter(|node| node.admission.is_open() && node.node != guest.node);
         let mut targets = others.chain([home]).filter(|node| context.may_run_on(&process, node.node));
         let is_worth_it = busy_count > 1
             && load_per_core(&guest, 0.0) >= OVERLOAD_RATIO

@@ -20,10 +20,10 @@ impl Balancer {
         &mut self,
         context: &Context<'_>,
         from: NodeId,
-        capacity_request: &CapacityRequest,
+        request: &CapacityRequest,
     ) -> Option<CapacityReply> {
-        let result = if capacity_request.usage.process.home == from {
-            self.reserve_capacity(context, capacity_request)
+        let result = if request.usage.process.home == from {
+            self.reserve_capacity(context, request)
         } else {
             Err(Refusal::InvalidRequest)
         };
@@ -33,10 +33,10 @@ impl Balancer {
     fn reserve_capacity(
         &mut self,
         context: &Context<'_>,
-        capacity_request: &CapacityRequest,
+        request: &CapacityRequest,
     ) -> Result<Estimate, Refusal> {
         let now = context.now;
-        let CapacityRequest { usage, cause, source, benefit_min_s, previous_nodes } = capacity_request;
+        let CapacityRequest { usage, cause, source, benefit_min_s, previous_nodes } = request;
         if !usage.is_valid() {
             return Err(Refusal::InvalidRequest);
         }
@@ -101,16 +101,9 @@ impl Balancer {
         };
         // Convert the age to this node's CPU speed.
         let reported = Measurement::from_report(demand, usage.age_s / measured.speed());
-        arrivals.insert(
-            usage.process,
-            Arrival {
-                reported,
-                dirty_mib_s: usage.dirty_mib_s,
-                migration_history,
-                since: now,
-                in_transfer: false,
-            },
-        );
+        let dirty_mib_s = usage.dirty_mib_s;
+        let arrival = Arrival { reported, dirty_mib_s, migration_history, since: now, in_transfer: false };
+        arrivals.insert(usage.process, arrival);
         Ok(estimate)
     }
 

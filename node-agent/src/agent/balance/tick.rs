@@ -10,6 +10,7 @@ use transport::ProcessId;
 
 use super::meter::{Measurement, MeteredFamily};
 use super::{Balancer, BalancerMessage, Context, FAST_POLL_INTERVAL};
+use crate::agent::programs::families::Family;
 
 impl Balancer {
     /// Does the periodic work that is due: measures and gossips this node's load, and searches for better nodes for its
@@ -29,8 +30,6 @@ impl Balancer {
         if is_poll_due {
             // A drain or reclaim evicts processes regardless of load.
             self.run_eviction(context);
-        }
-        if is_poll_due {
             self.request_migrations(context);
             self.split_overloaded_family(context);
         }
@@ -39,7 +38,6 @@ impl Balancer {
         self.next_wakeup = round.map_or(self.next_poll, |round| round.min(self.next_poll));
     }
 
-    /// Handles a message from another node.
     pub(in crate::agent) fn handle_message(&mut self, context: &Context<'_>, update: BalancerMessage) {
         let now = context.now;
         match update {
@@ -66,22 +64,19 @@ impl Balancer {
 
     fn measure(&mut self, context: &Context<'_>) {
         let now = context.now;
-        self.sharers =
-            context.programs.inspector.groups().into_iter().map(|group| (group[0], group)).collect();
-        let subjects = self.families_to_measure(context);
+        let groups = context.programs.inspector.memory_sharing_groups();
+        self.sharers = groups.into_iter().map(|group| (group[0], group)).collect();
+        let families = self.families_to_measure(context);
         let connections = context.peers.connections();
         self.round_trips
             .update(connections.map(|(id, connection)| (node_number(id), connection.rtt().as_secs_f64())));
-        self.meter.measure(now, &subjects);
+        self.meter.measure(now, &families);
         let guests = context.programs.families.guests();
-        self.peers = guests
-            .filter_map(|family| {
-                Some((
-                    family.status.process,
-                    communication_peers(context, &family.partners, self.meter.get(&family.status.process)?),
-                ))
-            })
-            .collect();
+        let peers_of = |family: &Family| {
+            let process = family.status.process;
+            Some((process, communication_peers(context, &family.partners, self.meter.get(&process)?)))
+        };
+        self.channel_peers = guests.filter_map(peers_of).collect();
         if self.own_load.is_due(now) {
             let calls_per_s: f32 = context.programs.families.homes().map(|family| family.calls_per_s).sum();
             self.own_load.measure(now, self.meter.demand(), f64::from(calls_per_s) * payback::CALL_COST_S);
@@ -94,8 +89,10 @@ impl Balancer {
     /// families.
     fn families_to_measure(&self, context: &Context<'_>) -> Vec<MeteredFamily> {
         let reported = |process: &ProcessId| self.arrivals.get(process).map(|arrival| arrival.reported);
-        let followers: HashSet<u32> = self.sharers.values().flat_map(|group| &group[1..]).copied().collect();
-        let at_home = context.programs.pids_at_home().into_iter().filter(|pid| !followers.contains(pid));
+        let non_leading_sharers: HashSet<u32> =
+            self.sharers.values().flat_map(|group| &group[1..]).copied().collect();
+        let at_home =
+            context.programs.pids_at_home().into_iter().filter(|pid| !non_leading_sharers.contains(pid));
         let local_families = at_home.filter_map(|pid| {
             let start_ticks = context.programs.managed.get(pid)?.start_ticks;
             let process = ProcessId { home: context.me.id, pid, start_ticks };
@@ -104,8 +101,8 @@ impl Balancer {
             let lifetime = procfs::age(start_ticks).filter(|_| reported.is_none());
             let pids = self.sharers.get(&pid).cloned().unwrap_or_else(|| vec![pid]);
             let readings = || pids.iter().map(|pid| context.programs.managed.last_reading(*pid));
-            let is_idle = readings().all(|observed| observed.is_some_and(|observed| !observed.has_changed()));
-            let idle_until = readings().map(|observed| observed?.idle_until).min().flatten();
+            let is_idle = readings().all(|reading| reading.is_some_and(|reading| !reading.has_changed()));
+            let idle_until = readings().map(|reading| reading?.idle_until).min().flatten();
             let idle_until = idle_until.map(|until| until.saturating_duration_since(context.started));
             Some(MeteredFamily { process, pids, calls_per_s: None, reported, lifetime, is_idle, idle_until })
         });
@@ -127,6 +124,11 @@ impl Balancer {
         let load = self.own_load.load(node_number(context.me.id), self.meter.demand(), context.sample)?;
         Some(load.with_admission(self.admission_state(context)))
     }
+
+    /// Returns this node's current load, plus the capacity that is reserved for incoming families.
+    pub(super) fn load_with_reservations(&self, context: &Context<'_>) -> Option<NodeLoad> {
+        Some(self.reservations.load(&self.load(context)?, context.now))
+    }
 }
 
 fn communication_peers(
@@ -135,7 +137,7 @@ fn communication_peers(
     measurement: &Measurement,
 ) -> Vec<Peer> {
     let peer = |(name, per_s): &(String, f64)| {
-        let id = if *name == context.me.name { context.me.id } else { context.peers.id_of(name).ok()? };
+        let id = context.peers.id_of(name).ok()?;
         Some(Peer { node: node_number(id), messages_per_cpu_s: measurement.per_cpu_s(*per_s) })
     };
     let mut peers: Vec<Peer> = partners.iter().filter_map(peer).collect();

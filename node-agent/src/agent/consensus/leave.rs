@@ -3,6 +3,7 @@
 use cluster::State;
 use machine::exit::{ExitCode, Failure};
 use protocol::view::Process;
+use transport::NodeId;
 
 use crate::agent::credentials::admission::Admitter;
 use crate::agent::node::Node;
@@ -26,12 +27,7 @@ impl LeaveCheck<'_> {
         let guests = self.programs.families.guests().count();
         let away =
             self.programs.families.homes().filter(|family| family.status.at != self.node.me.name).count();
-        let tasks = self
-            .cluster_state
-            .queue
-            .active()
-            .filter(|(_, _, task)| task.state.node() == Some(self.node.me.id))
-            .count();
+        let tasks = self.active_tasks_at(self.node.me.id);
         let (reason, hint) = if self.peers.members.iter().next().is_none() {
             let hint = format!("stop the agent and remove {}", self.node.dirs.state.display());
             ("it is the only node, so the cluster would cease to exist".to_owned(), hint)
@@ -44,13 +40,10 @@ impl LeaveCheck<'_> {
         } else if tasks > 0 {
             let hint = "wait for them, or cancel them: homing jobs".into();
             (format!("{tasks} tasks of submitted jobs run here, and their results would be lost"), hint)
-        } else if self.admitter.has_ca_key() && !self.has_signer_besides(&self.node.me.name) {
+        } else if self.admitter.has_ca_key() && !self.has_ca_holder_besides(&self.node.me.name) {
             (ONLY_CA_HOLDER_MESSAGE.into(), self.copy_ca_hint())
         } else if self.admitter.has_ca_key() && self.is_rotating() {
-            (
-                ROTATION_IN_PROGRESS_MESSAGE.into(),
-                "wait until the rotation has finished: homing ca show".into(),
-            )
+            (ROTATION_IN_PROGRESS_MESSAGE.into(), ROTATION_HINT.into())
         } else {
             return Ok(());
         };
@@ -70,14 +63,11 @@ impl LeaveCheck<'_> {
         }
         // An unreachable node's copy of the CA key is already lost, so it does not prevent revocation.
         let has_ca_key = peer.is_some_and(|peer| peer.has_ca_key && peer.is_connected());
-        if has_ca_key && !self.admitter.has_ca_key() && !self.has_signer_besides(name) {
+        if has_ca_key && !self.admitter.has_ca_key() && !self.has_ca_holder_besides(name) {
             return refused(ONLY_CA_HOLDER_MESSAGE.into(), self.copy_ca_hint());
         }
         if has_ca_key && self.is_rotating() {
-            return refused(
-                ROTATION_IN_PROGRESS_MESSAGE.into(),
-                "wait until the rotation has finished: homing ca show".into(),
-            );
+            return refused(ROTATION_IN_PROGRESS_MESSAGE.into(), ROTATION_HINT.into());
         }
         let reports =
             self.peers.members.iter().filter_map(|member| self.peers.get(member.id)?.report.as_ref());
@@ -88,12 +78,7 @@ impl LeaveCheck<'_> {
         let own = self.programs.families.homes().filter(|family| family.status.at == name).count();
         let guests = own + moved.iter().filter(|process| process.at == name).count();
         let away = moved.iter().filter(|process| process.home == name).count();
-        let tasks = self
-            .cluster_state
-            .queue
-            .active()
-            .filter(|(_, _, task)| task.state.node() == id && id.is_some())
-            .count();
+        let tasks = id.map_or(0, |id| self.active_tasks_at(id));
         if guests + away + tasks == 0 {
             return Ok(());
         }
@@ -101,17 +86,19 @@ impl LeaveCheck<'_> {
             "{guests} programs of other nodes run there, {away} of its own run elsewhere, and it runs \
              {tasks} tasks of submitted jobs: they would be killed or their results lost"
         );
-        refused(
-            reason,
-            format!("homing drain {name}, or to accept the loss: homing node revoke --now {name}"),
-        )
+        let hint = format!("homing drain {name}, or to accept the loss: homing node revoke --now {name}");
+        refused(reason, hint)
     }
 
     /// Returns whether a connected Raft server other than `name` also has the CA key.
-    fn has_signer_besides(&self, name: &str) -> bool {
+    fn has_ca_holder_besides(&self, name: &str) -> bool {
         let others = self.cluster_state.membership.servers().filter(|(_, node)| node.name != name);
         let mut others = others.filter_map(|(id, _)| self.peers.get(id));
         others.any(|peer| peer.has_ca_key && peer.is_connected())
+    }
+
+    fn active_tasks_at(&self, node: NodeId) -> usize {
+        self.cluster_state.queue.active().filter(|(_, _, task)| task.state.node() == Some(node)).count()
     }
 
     fn is_rotating(&self) -> bool {
@@ -127,5 +114,6 @@ impl LeaveCheck<'_> {
 const ROTATION_IN_PROGRESS_MESSAGE: &str =
     "a CA rotation is in progress, and this may be the only node with the new CA key";
 
+const ROTATION_HINT: &str = "wait until the rotation has finished: homing ca show";
 const ONLY_CA_HOLDER_MESSAGE: &str = "it is the only node with the cluster's CA key: no node could join any more, and within a year all \
  node certificates would expire";

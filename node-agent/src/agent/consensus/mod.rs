@@ -15,7 +15,7 @@ mod leave;
 mod propose;
 
 pub(super) use leave::LeaveCheck;
-pub(super) use propose::{drain, leave, proposal_failure, raft_status, revoke, token_role};
+pub(super) use propose::{commit, drain, leave, raft_status, revoke};
 
 /// Sends the agent an event whenever the replicated state changes.
 pub(super) async fn watch_state(mut state: watch::Receiver<Arc<State>>, events: mpsc::Sender<Event>) {
@@ -74,9 +74,8 @@ impl Consensus {
 
 /// Proposes this node's address, and retries until there is a quorum.
 async fn publish_address(handle: &Handle, me: &Member, events: &mpsc::Sender<Event>) {
-    let listen = membership::Command::SetAddress { id: me.id, addr: me.addr };
     while !events.is_closed() {
-        match handle.propose(Command::Membership(listen.clone())).await {
+        match handle.propose(set_address_command(me)).await {
             Ok(_) => return,
             Err(ProposeError::NoQuorum { .. }) => {}
             Err(error) => {
@@ -84,4 +83,9 @@ async fn publish_address(handle: &Handle, me: &Member, events: &mpsc::Sender<Eve
             }
         }
     }
+}
+
+/// Returns the command that publishes this node's address. It is harmless to repeat, so it also serves as a barrier.
+pub(super) fn set_address_command(me: &Member) -> Command {
+    Command::Membership(membership::Command::SetAddress { id: me.id, addr: me.addr })
 }

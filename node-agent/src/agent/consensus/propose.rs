@@ -34,7 +34,7 @@ pub(in crate::agent) async fn revoke(
     let (summary, handle) = (format!("cannot revoke {name}"), participant.handle());
     let id = node_id_by_name(handle, name, &summary).or_else(|failure| known_id.ok_or(failure))?;
     if handle.state().borrow().membership.nodes().contains_key(&id) {
-        retire(handle, id, &summary).await?;
+        commit(handle, membership::Command::Retire { id }, &summary).await?;
     }
     if !participant.wait_until_removed(id, HANDOVER_TIMEOUT).await {
         let reason = "it has retired as a server, but no other server has replaced it yet";
@@ -61,14 +61,11 @@ pub(in crate::agent) async fn drain(
     Ok(Response::Ack)
 }
 
-/// Looks up a node's ID by name.
 fn node_id_by_name(handle: &Handle, name: &str, summary: &str) -> Result<NodeId, Failure> {
     let state = handle.state().borrow().clone();
     let found = state.membership.by_name(name).map(|(id, _)| id);
-    found.ok_or_else(|| {
-        let failure = Failure::new(ExitCode::NotFound, summary, "no node of the cluster has this name");
-        failure.next("homing nodes")
-    })
+    let reason = "no node of the cluster has this name";
+    found.ok_or_else(|| Failure::new(ExitCode::NotFound, summary, reason).next("homing nodes"))
 }
 
 /// Removes this node from the cluster. A server first hands over to another server.
@@ -84,7 +81,7 @@ pub(in crate::agent) async fn leave(participant: &Participant, me: &Member) -> R
             let reason = "it is the Raft leader, and no other reachable server has the complete log";
             return Err(Failure::new(ExitCode::Refused, summary, reason).next("homing raft status"));
         }
-        retire(participant.handle(), me.id, summary).await?;
+        commit(participant.handle(), membership::Command::Retire { id: me.id }, summary).await?;
     }
     let command = Command::Membership(membership::Command::Remove { id: me.id });
     // With the maximum base index, the proposal is never too old, however stale this node's state is. Retries are
@@ -104,8 +101,7 @@ pub(in crate::agent) async fn leave(participant: &Participant, me: &Member) -> R
 /// new commit.
 async fn wait_for_successor(participant: &Participant, me: &Member) {
     loop {
-        let listen = membership::Command::SetAddress { id: me.id, addr: me.addr };
-        let is_committed = participant.handle().propose(Command::Membership(listen)).await.is_ok();
+        let is_committed = participant.handle().propose(super::set_address_command(me)).await.is_ok();
         let state = participant.handle().state().borrow().clone();
         let others = || state.membership.servers().filter(|(id, _)| *id != me.id);
         sleep(REPLICATION_POLL_INTERVAL).await;
@@ -113,29 +109,29 @@ async fn wait_for_successor(participant: &Participant, me: &Member) {
         let is_caught_up =
             |id| status.matched.get(&raft_id(id)).is_some_and(|index| *index >= state.applied());
         // If this is the only server, the removal itself is rejected later.
-        if is_committed
-            && (status.leader != status.id
-                || others().next().is_none()
-                || others().any(|(id, _)| is_caught_up(id)))
-        {
+        let has_successor = others().next().is_none() || others().any(|(id, _)| is_caught_up(id));
+        if is_committed && (status.leader != status.id || has_successor) {
             return;
         }
     }
 }
 
-async fn retire(handle: &Handle, id: NodeId, summary: &str) -> Result<(), Failure> {
-    let command = Command::Membership(membership::Command::Retire { id });
-    handle.propose(command).await.map(drop).map_err(|error| proposal_failure(summary, &error))
+/// Proposes a membership command and waits for its commit. `summary` is the first line of the error.
+pub(in crate::agent) async fn commit(
+    handle: &Handle,
+    command: membership::Command,
+    summary: &str,
+) -> Result<(), Failure> {
+    let committed = handle.propose(Command::Membership(command)).await;
+    committed.map(drop).map_err(|error| proposal_failure(summary, &error))
 }
 
 async fn remove(handle: &Handle, id: NodeId, summary: &str) -> Result<Response, Failure> {
-    let command = Command::Membership(membership::Command::Remove { id });
-    handle.propose(command).await.map_err(|error| proposal_failure(summary, &error))?;
-    Ok(Response::Revoked)
+    commit(handle, membership::Command::Remove { id }, summary).await.map(|()| Response::Revoked)
 }
 
 /// Converts the error of a failed proposal into a user-facing failure with a hint.
-pub(in crate::agent) fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
+fn proposal_failure(summary: &str, error: &ProposeError) -> Failure {
     use membership::Refused as Why;
     let (code, hint) = match error {
         ProposeError::Refused(Refused::Membership(Why::UnknownToken)) => {
@@ -159,8 +155,3 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Time allowed for a commit to reach another server before checking its progress.
 const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Returns the role that a join token grants.
-pub(in crate::agent) fn token_role(server: bool) -> Role {
-    if server { Role::Server } else { Role::Node }
-}

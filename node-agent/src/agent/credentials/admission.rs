@@ -16,12 +16,11 @@ use transport::identity::{CertificateAuthority, IdentityError, NodeIdentity, Tok
 use transport::join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest, serve_request};
 use transport::text::Text;
 
-use crate::agent::AgentError;
-use crate::agent::Event;
-use crate::agent::consensus::{proposal_failure, token_role};
+use crate::agent::consensus::commit;
 use crate::agent::credentials::ca::Signer;
 use crate::agent::credentials::error::SigningError;
 use crate::agent::credentials::join_info::JoinInfo;
+use crate::agent::{AgentError, Event};
 use crate::members::Member;
 
 /// Issues join tokens and certificates, and decides which nodes may join.
@@ -57,10 +56,9 @@ impl Admitter {
         let token = store.create(ca.pin(), ttl, now);
         let token = token.map_err(|error| Failure::from_error(ExitCode::Failed, summary, &error))?;
         for record in store.records().cloned() {
-            let token = Token { record, role: token_role(server) };
-            self.propose(membership::Command::AddToken { now_s: unix_s(now), token })
-                .await
-                .map_err(|error| proposal_failure(summary, &error))?;
+            let token = Token { record, role: if server { Role::Server } else { Role::Node } };
+            commit(&self.handle, membership::Command::AddToken { now_s: unix_s(now), token }, summary)
+                .await?;
         }
         Ok(Response::Token { token: token.to_string(), addr: self.me.addr.to_string() })
     }
@@ -70,26 +68,22 @@ impl Admitter {
         let (state, now) = (self.state(), unix_s(SystemTime::now()));
         let tokens = state.membership.tokens().values().map(|token| &token.record);
         let usable = tokens.filter(|record| !record.used && record.expires_s > now);
-        let info = usable.map(|record| TokenInfo { id: hex(record.id), expires_unix_s: record.expires_s });
+        let info = usable
+            .map(|record| TokenInfo { id: token_id_to_hex(record.id), expires_unix_s: record.expires_s });
         Ok(Response::Tokens(info.collect()))
     }
 
     pub(in crate::agent) async fn revoke_token(&self, id: &str) -> Result<Response, Failure> {
         let summary = format!("cannot revoke token {id}");
         self.signing_ca(&summary)?;
-        let token_id = self.state().membership.tokens().keys().copied().find(|token_id| hex(*token_id) == id);
+        let state = self.state();
+        let token_id = state.membership.tokens().keys().copied().find(|known| token_id_to_hex(*known) == id);
         let Some(id) = token_id else {
             let reason = "there is no such token";
             return Err(Failure::new(ExitCode::NotFound, summary, reason).next("homing token list"));
         };
-        self.propose(membership::Command::RevokeToken { id })
-            .await
-            .map_err(|error| proposal_failure(&summary, &error))?;
+        commit(&self.handle, membership::Command::RevokeToken { id }, &summary).await?;
         Ok(Response::Revoked)
-    }
-
-    async fn propose(&self, command: membership::Command) -> Result<(), ProposeError> {
-        self.handle.propose(Command::Membership(command)).await.map(drop)
     }
 
     fn state(&self) -> Arc<State> {
@@ -134,9 +128,8 @@ impl Admitter {
         self.signing_ca(summary)?;
         let new_ca = self.require_signer(summary)?.create_successor(&self.cluster);
         let new_ca = new_ca.map_err(|error| Failure::from_error(ExitCode::Failed, summary, &error))?;
-        self.propose(membership::Command::Rotate { authority_pem: new_ca.certificate_pem().to_owned() })
-            .await
-            .map_err(|error| proposal_failure(summary, &error))?;
+        let authority_pem = new_ca.certificate_pem().to_owned();
+        commit(&self.handle, membership::Command::Rotate { authority_pem }, summary).await?;
         Ok(Response::Ack)
     }
 
@@ -165,9 +158,8 @@ impl Admitter {
             ca.sign(&request.request_der, &request.name, now).map_err(signing_refusal)
         };
         let id = NodeIdentity::id_from_certificate(&sign()?).map_err(signing_refusal)?;
-        let name = request.name.clone();
-        let token = request.token.id();
-        self.propose(membership::Command::Admit { token, id, name }).await.map_err(join_refusal)?;
+        let admit = membership::Command::Admit { token: request.token.id(), id, name: request.name.clone() };
+        self.handle.propose(Command::Membership(admit)).await.map_err(join_refusal)?;
         let server = self.state().membership.nodes().get(&id).is_some_and(|node| node.role == Role::Server);
         let peers = self.join_info(server).to_lines();
         // Sign again: the CA may have been rotated before the commit. Any later rotation step waits for the new node.
@@ -190,8 +182,7 @@ impl Admitter {
 
     /// Returns whether this node has the key of the current CA.
     pub(in crate::agent) fn has_ca_key(&self) -> bool {
-        let state = self.state();
-        self.signer.as_ref().is_some_and(|signer| signer.current_ca(state.membership.rotation()).is_ok())
+        self.signer.as_ref().is_some_and(|signer| self.current_ca(signer).is_ok())
     }
 
     /// Issues a new certificate to an authenticated member, for the same key and the name in the replicated state.
@@ -199,7 +190,7 @@ impl Admitter {
     /// # Errors
     /// Fails if this node does not have the CA key, `id` is not a member, or the request is for another key.
     pub(in crate::agent) fn renew(&self, id: NodeId, request_der: &[u8]) -> Result<String, SigningError> {
-        let signer = self.signer.as_ref().ok_or(SigningError::NotCaNode)?;
+        let signer = self.signer.as_ref().ok_or(SigningError::NoCaKey)?;
         let state = self.state();
         let node = state.membership.nodes().get(&id).ok_or(SigningError::NotMember)?;
         let ca = signer.current_ca(state.membership.rotation())?;
@@ -230,16 +221,11 @@ fn signing_refusal(error: impl std::error::Error) -> JoinRefusal {
 }
 
 fn join_refusal(error: ProposeError) -> JoinRefusal {
+    use membership::Refused::{NameTaken, TokenUsed, UnknownToken};
     match error {
-        ProposeError::Refused(Refused::Membership(membership::Refused::NameTaken(name))) => {
-            JoinRefusal::NameTaken(name)
-        }
-        ProposeError::Refused(Refused::Membership(membership::Refused::TokenUsed)) => {
-            JoinRefusal::Token(TokenError::Used)
-        }
-        ProposeError::Refused(Refused::Membership(membership::Refused::UnknownToken)) => {
-            JoinRefusal::Token(TokenError::Unknown)
-        }
+        ProposeError::Refused(Refused::Membership(NameTaken(name))) => JoinRefusal::NameTaken(name),
+        ProposeError::Refused(Refused::Membership(TokenUsed)) => JoinRefusal::Token(TokenError::Used),
+        ProposeError::Refused(Refused::Membership(UnknownToken)) => JoinRefusal::Token(TokenError::Unknown),
         ProposeError::NoQuorum { .. } => JoinRefusal::NoQuorum(error.to_string()),
         other => JoinRefusal::Signing(other.to_string()),
     }
@@ -274,18 +260,16 @@ pub(in crate::agent) async fn serve(
             };
             // A node that was granted a certificate is a member, even if the exchange failed afterwards.
             let refusal = reason.filter(|_| !granted).map(Text::from);
-            // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::JoinHandled { name, is_renewal, from, refusal }).await;
+            Event::JoinHandled { name, is_renewal, from, refusal }.send_to(&events).await;
         });
     }
 }
 
-fn unix_s(time: SystemTime) -> u64 {
+pub(super) fn unix_s(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-/// Formats a token ID in hexadecimal.
-fn hex(id: [u8; 4]) -> String {
+fn token_id_to_hex(id: [u8; 4]) -> String {
     id.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

@@ -89,8 +89,7 @@ impl Signer {
     pub(in crate::agent) fn delete_replaced(&self, rotation: &Rotation) -> Result<(), IdentityError> {
         let mut stored = self.lock_authorities();
         let replaced = stored.iter().position(|stored| self.is_same_ca(stored, rotation.former_pem.as_ref()));
-        let replaced = replaced.filter(|_| rotation.is_complete());
-        let Some(replaced) = replaced else { return Ok(()) };
+        let Some(replaced) = replaced.filter(|_| rotation.is_complete()) else { return Ok(()) };
         CertificateAuthority::remove(&stored[replaced].dir)?;
         stored.remove(replaced);
         Ok(())

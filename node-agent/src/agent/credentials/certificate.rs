@@ -9,16 +9,15 @@ use cluster::membership::RotationStep;
 use machine::exit::error_chain;
 use protocol::peer::{PeerRequest, PeerResponse};
 use protocol::view::EventLevel;
-use transport::NodeId;
 use transport::endpoint::{AgentEndpoint, Connection};
 use transport::identity::NodeIdentity;
 use transport::join::{self, JoinError, JoinGrant};
 
 use super::Credentials;
 use super::error::RenewalError;
-use crate::agent::Event;
 use crate::agent::log::Notice;
 use crate::agent::peers::{self, Peers};
+use crate::agent::{Event, is_recent};
 
 /// The node's current certificate and the state of its renewal.
 #[derive(Debug)]
@@ -37,7 +36,7 @@ pub(in crate::agent) struct CertificateState {
     /// When saving the certificate last failed, if it is still unsaved.
     unsaved_since: Option<Instant>,
     /// New identity that has yet to be installed in the endpoint.
-    pub(in crate::agent) pending: Option<NodeIdentity>,
+    pub(in crate::agent) pending_identity: Option<NodeIdentity>,
 }
 
 impl CertificateState {
@@ -50,23 +49,16 @@ impl CertificateState {
             last_warning: None,
             rejected_at: None,
             unsaved_since: None,
-            pending: None,
+            pending_identity: None,
         }
     }
 }
 
-/// A certificate issued to this node.
 #[derive(Debug)]
 pub(in crate::agent) struct IssuedCertificate {
     certificate_pem: String,
     /// The trusted CA certificates, if they may have changed while this node was out of contact.
     authorities_pem: Option<String>,
-}
-
-impl From<String> for IssuedCertificate {
-    fn from(certificate_pem: String) -> IssuedCertificate {
-        IssuedCertificate { certificate_pem, authorities_pem: None }
-    }
 }
 
 impl Credentials {
@@ -99,12 +91,11 @@ impl Credentials {
         peers: &Peers,
         cluster_state: &State,
     ) {
-        if self.certificate.last_request.is_some_and(|last_request| last_request.elapsed() < retry_interval) {
+        if is_recent(self.certificate.last_request, retry_interval) {
             return;
         }
-        let servers: Vec<NodeId> = cluster_state.membership.servers().map(|(id, _)| id).collect();
-        let connections: Vec<Connection> =
-            servers.into_iter().filter_map(|id| peers.connection(id).ok()).collect();
+        let servers = cluster_state.membership.servers();
+        let connections: Vec<Connection> = servers.filter_map(|(id, _)| peers.connection(id).ok()).collect();
         if connections.is_empty()
             && !self.admitter.has_ca_key()
             && self.started.elapsed() < STARTUP_GRACE_PERIOD
@@ -128,8 +119,8 @@ impl Credentials {
                 Ok(certificate_pem) => Ok(certificate_pem),
                 Err(_) => request_signature(connections, request_der).await,
             };
-            // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::CertificateResult(result.map(IssuedCertificate::from))).await;
+            let issued = |certificate_pem| IssuedCertificate { certificate_pem, authorities_pem: None };
+            Event::CertificateResult(result.map(issued)).send_to(&events).await;
         });
     }
 
@@ -137,7 +128,7 @@ impl Credentials {
     /// certificate, but the CA node recognizes this node's key.
     fn request_with_key_only(&mut self, peers: &Peers) {
         let backoff = EXPIRED_RETRY_INTERVAL * 2u32.pow(self.certificate.key_only_attempts.min(4));
-        if self.certificate.last_request.is_some_and(|last_request| last_request.elapsed() < backoff) {
+        if is_recent(self.certificate.last_request, backoff) {
             return;
         }
         self.certificate.last_request = Some(Instant::now());
@@ -163,27 +154,23 @@ impl Credentials {
                     break;
                 }
             }
-            // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::CertificateResult(result)).await;
+            Event::CertificateResult(result).send_to(&events).await;
         });
     }
 
-    /// Handles the result of a certificate request.
-    pub(in crate::agent) fn on_certified(
+    pub(in crate::agent) fn on_certificate_result(
         &mut self,
         result: Result<IssuedCertificate, RenewalError>,
     ) -> Option<Notice> {
         let renewed = result.and_then(|IssuedCertificate { certificate_pem, authorities_pem }| {
             let identity = &self.certificate.identity;
-            let trusting =
+            let with_cas =
                 authorities_pem.map_or(Ok(identity.clone()), |pem| identity.with_trusted_cas(&pem));
-            trusting
-                .and_then(|identity| identity.with_certificate(certificate_pem))
-                .map_err(RenewalError::Identity)
+            Ok(with_cas?.with_certificate(certificate_pem)?)
         });
         match renewed.map_err(|error| error_chain(&error)) {
             Ok(identity) => {
-                self.certificate.pending = Some(identity);
+                self.certificate.pending_identity = Some(identity);
                 None
             }
             Err(reason) if SystemTime::now() >= self.certificate.identity.renewal_time() => {
@@ -199,8 +186,8 @@ impl Credentials {
     }
 
     /// Installs a pending new identity in the endpoint, and saves it.
-    pub(in crate::agent) fn install_pending(&mut self, endpoint: &AgentEndpoint) -> Option<Notice> {
-        let identity = self.certificate.pending.take()?;
+    pub(in crate::agent) fn install_pending_identity(&mut self, endpoint: &AgentEndpoint) -> Option<Notice> {
+        let identity = self.certificate.pending_identity.take()?;
         if let Err(error) = endpoint.renew(&identity) {
             self.certificate.rejected_at = Some(Instant::now());
             return self.warn_of_expiry(&error_chain(&error));
@@ -208,23 +195,18 @@ impl Credentials {
         let previous = std::mem::replace(&mut self.certificate.identity, identity);
         self.save_certificate();
         let (identity, name) = (&self.certificate.identity, self.name.clone());
-        if identity.expires_at() != previous.expires_at() {
-            let text = format!("{name} has a new certificate, valid for {} days", self.days_left());
-            Some((EventLevel::Info, text))
+        let text = if identity.expires_at() != previous.expires_at() {
+            format!("{name} has a new certificate, valid for {} days", self.days_left())
         } else if identity.trusted_cas().len() < previous.trusted_cas().len() {
-            let text = format!("{name} now accepts only certificates from the new CA");
-            Some((EventLevel::Info, text))
+            format!("{name} now accepts only certificates from the new CA")
         } else {
-            None
-        }
+            return None;
+        };
+        Some((EventLevel::Info, text))
     }
 
     fn warn_of_expiry(&mut self, reason: &str) -> Option<Notice> {
-        if self
-            .certificate
-            .last_warning
-            .is_some_and(|last_warning| last_warning.elapsed() < RENEWAL_RETRY_INTERVAL)
-        {
+        if is_recent(self.certificate.last_warning, RENEWAL_RETRY_INTERVAL) {
             return None;
         }
         self.certificate.last_warning = Some(Instant::now());
@@ -240,7 +222,7 @@ impl Credentials {
     fn days_left(&self) -> u64 {
         let left =
             self.certificate.identity.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
-        left.as_secs().div_ceil(DAY_S)
+        left.as_secs().div_ceil(SECONDS_PER_DAY)
     }
 }
 
@@ -268,4 +250,4 @@ const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 /// too.
 const EXPIRED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-const DAY_S: u64 = 24 * 3600;
+const SECONDS_PER_DAY: u64 = 24 * 3600;

@@ -13,7 +13,7 @@ use crate::mover::Refusal;
 #[derive(Debug, thiserror::Error)]
 pub(in crate::agent) enum SigningError {
     #[error("the node with the cluster's CA key is not connected")]
-    NotCaNode,
+    NoCaKey,
     #[error("the cluster's CA key is not in {}", .0.display())]
     KeyMissing(PathBuf),
     #[error("it does not belong to the cluster")]

@@ -1,6 +1,6 @@
 //! Each node's part in a CA rotation, and the report for `homing ca show`.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use cluster::membership::{self, Rotation, RotationStep};
 use cluster::{Command, Handle, State};
@@ -9,6 +9,8 @@ use protocol::api::{CaReport, Response, RotationReport};
 use transport::endpoint::{CODE_DONE, Connection};
 
 use super::Credentials;
+use super::admission::unix_s;
+use crate::agent::is_recent;
 use crate::agent::peers::Peers;
 
 impl Credentials {
@@ -22,17 +24,18 @@ impl Credentials {
     ) {
         let Some(rotation) = cluster_state.membership.rotation() else { return };
         let (identity, new_ca_pem) = (&self.certificate.identity, rotation.authority_pem.as_str());
-        let (current_pem, is_from_new) = (identity.trusted_cas_pem(), identity.is_issued_by(new_ca_pem));
+        let (current_pem, is_issued_by_new_ca) =
+            (identity.trusted_cas_pem(), identity.is_issued_by(new_ca_pem));
         let trusted = match rotation.step {
             // This node was restored from a backup, and must trust the old CA until it has a new certificate.
-            RotationStep::Forget if !is_from_new => current_pem.replace(new_ca_pem, "") + new_ca_pem,
+            RotationStep::Forget if !is_issued_by_new_ca => current_pem.replace(new_ca_pem, "") + new_ca_pem,
             _ => rotation.trusted_pem(&current_pem.replace(new_ca_pem, "")),
         };
         if current_pem != trusted {
             return self.set_trusted_cas(&trusted, peers);
         }
         match rotation.step {
-            RotationStep::Show | RotationStep::Forget if !is_from_new => {
+            RotationStep::Show | RotationStep::Forget if !is_issued_by_new_ca => {
                 self.request_certificate(CERTIFICATE_RETRY_INTERVAL, peers, cluster_state)
             }
             RotationStep::Trust | RotationStep::Show => self.confirm_step(rotation, handle),
@@ -49,11 +52,11 @@ impl Credentials {
     /// Closes connections authenticated by any other CA, which would otherwise stay open indefinitely. Members
     /// reconnect.
     fn set_trusted_cas(&mut self, authorities_pem: &str, peers: &Peers) {
-        if self.certificate.rejected_at.is_some_and(|refused| refused.elapsed() < TRUST_RETRY_DELAY) {
+        if is_recent(self.certificate.rejected_at, TRUST_RETRY_DELAY) {
             return;
         }
         match self.certificate.identity.with_trusted_cas(authorities_pem) {
-            Ok(identity) => self.certificate.pending = Some(identity),
+            Ok(identity) => self.certificate.pending_identity = Some(identity),
             Err(error) => {
                 return tracing::error!(
                     "cannot parse the cluster's new CA certificate: {}",
@@ -61,10 +64,10 @@ impl Credentials {
                 );
             }
         }
-        for (_, connection) in
-            peers.connections().filter(|(_, connection)| !connection.is_issued_by(authorities_pem))
-        {
-            connection.close(CODE_DONE, REPLACED_CA_REASON);
+        for (_, connection) in peers.connections() {
+            if !connection.is_issued_by(authorities_pem) {
+                connection.close(CODE_DONE, REPLACED_CA_REASON);
+            }
         }
     }
 
@@ -76,9 +79,7 @@ impl Credentials {
 
     fn confirm_step(&mut self, rotation: &Rotation, handle: &Handle) {
         let confirmed = self.certificate.confirmed_step.filter(|(step, _)| *step == rotation.step);
-        let recently_confirmed =
-            confirmed.is_some_and(|(_, confirmed)| confirmed.elapsed() < CONFIRM_RETRY_INTERVAL);
-        if rotation.has_confirmed(self.me) || recently_confirmed {
+        if rotation.has_confirmed(self.me) || is_recent(confirmed.map(|(_, at)| at), CONFIRM_RETRY_INTERVAL) {
             return;
         }
         // Save first: a node that forgot the new CA on restart could not connect to any peer.
@@ -87,9 +88,10 @@ impl Credentials {
         }
         self.certificate.confirmed_step = Some((rotation.step, Instant::now()));
         let (handle, step) = (handle.clone(), rotation.step);
-        let follow = membership::Command::ConfirmRotationStep { id: self.me, number: rotation.number, step };
+        let confirmation =
+            membership::Command::ConfirmRotationStep { id: self.me, number: rotation.number, step };
         tokio::spawn(async move {
-            if let Err(error) = handle.propose(Command::Membership(follow)).await {
+            if let Err(error) = handle.propose(Command::Membership(confirmation)).await {
                 tracing::info!("cannot confirm the CA rotation step to the cluster, will retry: {error}");
             }
         });
@@ -99,15 +101,13 @@ impl Credentials {
     pub(in crate::agent) fn ca_report(&self, cluster_state: &State) -> Response {
         let membership = &cluster_state.membership;
         let authorities = self.certificate.identity.trusted_cas().into_iter();
-        let unix_s =
-            |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let waits_for = |rotation: &Rotation| {
             let nodes = membership.nodes().iter().filter(|(id, _)| !rotation.has_confirmed(**id));
             nodes.map(|(_, node)| node.name.clone()).collect()
         };
         let in_progress = membership.rotation().filter(|rotation| !rotation.is_complete());
         Response::CaStatus(CaReport {
-            authorities: authorities.map(|(pin, ends)| (pin.to_string(), unix_s(ends))).collect(),
+            authorities: authorities.map(|(pin, expiry)| (pin.to_string(), unix_s(expiry))).collect(),
             signs_here: self.admitter.has_ca_key(),
             rotation: in_progress.map(|rotation| RotationReport {
                 shows: rotation.step == RotationStep::Show,

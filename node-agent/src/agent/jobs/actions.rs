@@ -2,11 +2,10 @@
 
 use cluster::queue::TaskId;
 use protocol::peer::NodeSample;
-use protocol::view::EventLevel;
+use protocol::view::{EventKind, EventLevel};
 
 use super::{Context, Jobs, ReconcileResult};
 use crate::agent::Agent;
-use crate::agent::log::EventSubject;
 use crate::agent::programs::runs::Attempt;
 
 impl Agent {
@@ -35,30 +34,23 @@ impl Agent {
         let leftovers = result.leftovers.take();
         let newly_started = self.with_jobs(|jobs, context| jobs.on_reconciled(context, task, result));
         let is_over = leftovers.is_some();
-        let (Some(started), Some(job)) =
-            (leftovers.or(newly_started), self.jobs.cluster_state().queue.job(task.job).cloned())
-        else {
-            return;
-        };
+        let Some(started) = leftovers.or(newly_started) else { return };
+        let Some(job) = self.jobs.cluster_state().queue.job(task.job).cloned() else { return };
         let (is_new, label) = (self.programs.attempt_of(started.pid).is_none(), job.label(task.index));
         if is_new && !is_over {
             let text = format!("job {label} runs as {}", started.pid);
-            self.log_event(
-                EventLevel::Info,
-                EventSubject::process(&self.node.me.name.clone(), started.pid),
-                text,
-            );
+            self.log_process_event(EventLevel::Info, EventKind::Other, started.pid, text);
         }
         let attempt = Attempt { task, number, label, subreaper: started.subreaper, is_over };
         self.programs.start_job_run(&started, job.owner.uid, attempt);
     }
 
     /// Sums the resource usage of this home's tasks, and kills those that exceed their memory limit.
-    pub(in crate::agent) fn account_jobs(&mut self) {
+    pub(in crate::agent) fn update_job_usage(&mut self) {
         let (state, balancing_enabled) = (self.jobs.cluster_state(), self.balancer.is_enabled());
         self.jobs.usage.update(&self.programs, &self.peers, &state, balancing_enabled);
         for (pid, text) in self.jobs.enforce_memory_limits(&self.programs, &state) {
-            self.log_event(EventLevel::Warning, EventSubject::process(&self.node.me.name.clone(), pid), text);
+            self.log_process_event(EventLevel::Warning, EventKind::Other, pid, text);
         }
     }
 }

@@ -40,11 +40,7 @@ impl Jobs {
         let mut claimed = 0;
         for (job, count) in ready {
             for (task, attempt) in job.waiting().take(usize::try_from(count).unwrap_or(usize::MAX)) {
-                if let Some(local) = self
-                    .local_tasks
-                    .get_mut(&task)
-                    .filter(|local| local.is_reconciling || local.error.is_some())
-                {
+                if let Some(local) = self.local_tasks.get_mut(&task).filter(|local| local.is_unfinished()) {
                     // The previous attempt may still be finishing; reconcile this one afterwards.
                     local.is_dirty = true;
                     continue;
@@ -96,10 +92,8 @@ impl Jobs {
             NodeCapacity::new(member.id, &member.name, is_up, resources)
         });
         let mut capacities: Vec<NodeCapacity> = std::iter::once(local).chain(others).collect();
-        capacities
-            .iter_mut()
-            .for_each(|capacity| capacity.is_drained = cluster_state.drains.get(capacity.id).is_some());
         for capacity in &mut capacities {
+            capacity.is_drained = cluster_state.drains.get(capacity.id).is_some();
             let reported =
                 context.peers.accounting(capacity.id).into_iter().flat_map(|accounting| &accounting.immobile);
             let local = self.usage.immobile.keys().filter(|_| capacity.id == self.me.id);

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
-use cluster::{Command, Handle, membership};
+use cluster::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::agent::consensus::set_address_command;
 use crate::members::Member;
 
 /// How up to date this node's replicated state is.
@@ -25,11 +26,11 @@ pub(super) enum Freshness {
 pub(super) fn watch_freshness(handle: Handle, me: Member) -> watch::Receiver<Freshness> {
     let (sender, receiver) = watch::channel(Freshness::MaybeStale);
     tokio::spawn(async move {
-        // Use this harmless command as a read barrier: it is committed after everything that was committed earlier.
-        let listen = Command::Membership(membership::Command::SetAddress { id: me.id, addr: me.addr });
+        // A read barrier: this command is committed after everything that was committed earlier.
+        let barrier = set_address_command(&me);
         while !sender.is_closed() {
             if let Ok(request) = handle.new_request_id().await
-                && handle.propose_and_wait_applied(request, listen.clone()).await.is_ok()
+                && handle.propose_and_wait_applied(request, barrier.clone()).await.is_ok()
             {
                 sender.send_replace(Freshness::Current);
                 return;

@@ -5,15 +5,15 @@ use cluster::{
     Command as ClusterCommand, Handle, ProposalId, ProposeError, Refused as ClusterRefused,
     Reply as ClusterReply,
 };
+use jobs::share::PendingSubmissions;
+use jobs::{capacity, launch};
+use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
 use protocol::api::jobs::NewJob;
 
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
-use crate::agent::accounting::MANAGES_TREES;
-use jobs::share::PendingSubmissions;
-use jobs::{capacity, launch};
-use machine::clock::unix_ms;
+use crate::agent::accounting::MANAGES_PROCESS_TREES;
 
 impl Jobs {
     /// Validates a new job and completes it into a submission, resolving its dependencies and its home.
@@ -63,7 +63,7 @@ impl Jobs {
         }
         let homes = nodes.iter().filter(|node| node.id != self.me.id && spec.allows_home(&node.name));
         let mut homes = homes.filter(|node| memory_limit_bytes.is_some() && node.is_reachable);
-        if let Some(outdated) = homes.find(|node| !context.peers.supports(node.id, MANAGES_TREES)) {
+        if let Some(outdated) = homes.find(|node| !context.peers.supports(node.id, MANAGES_PROCESS_TREES)) {
             let reason = format!(
                 "{} could become its home, but runs a version that does not enforce --mem-limit",
                 outdated.name
@@ -99,11 +99,9 @@ pub(super) async fn submit(
     let command = ClusterCommand::Queue(Command::Submit(Box::new(submission)));
     match handle.propose_and_wait_applied(proposal_id, command).await {
         Ok(ClusterReply::Queue(Reply::Submitted { job })) => Ok(job),
-        Ok(other) => Err(Failure::new(
-            ExitCode::Failed,
-            summary,
-            format!("unexpected reply from the cluster: {other:?}"),
-        )),
+        Ok(other) => {
+            Err(cannot_submit(ExitCode::Failed, format!("unexpected reply from the cluster: {other:?}")))
+        }
         Err(error) => Err(queue_failure(summary, &error)),
     }
 }

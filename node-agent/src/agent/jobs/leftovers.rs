@@ -11,7 +11,7 @@ use jobs::{propose, reconcile, tree};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::JobResponse;
-use protocol::peer::{PeerRequest, PeerResponse};
+use protocol::peer::{PeerRequest, PeerResponse, TaskUsage};
 use transport::NodeId;
 use transport::endpoint::Connection;
 
@@ -19,7 +19,7 @@ use super::error::TaskError;
 use super::requests::respond;
 use super::{Context, Jobs, intake, peers};
 use crate::agent::Reply;
-use crate::agent::accounting::MANAGES_TREES;
+use crate::agent::accounting::MANAGES_PROCESS_TREES;
 
 impl Jobs {
     /// Cancels a job or one task on behalf of user `uid`, whose permission has been checked.
@@ -31,20 +31,18 @@ impl Jobs {
         reply: Reply,
     ) {
         let summary = format!("cannot cancel {}", index.map_or(job.id.to_string(), |index| job.label(index)));
-        let usage = self
-            .all_usage(context)
-            .filter(|(_, usage)| usage.is_over && matches_task(job.id, index, usage.task));
+        let is_leftover = |usage: &TaskUsage| usage.is_over && matches_task(job.id, index, usage.task);
+        let usage = self.all_usage(context).filter(|(_, usage)| is_leftover(usage));
         let homes_with_leftovers: BTreeMap<NodeId, String> =
             usage.map(|(home, _)| (home, context.peers.name_of(home))).collect();
         let capable =
-            context.peers.connections().filter(|(id, _)| context.peers.supports(*id, MANAGES_TREES));
+            context.peers.connections().filter(|(id, _)| context.peers.supports(*id, MANAGES_PROCESS_TREES));
         let connections: BTreeMap<NodeId, Connection> =
             capable.map(|(id, peer_connection)| (id, peer_connection.clone())).collect();
         let (handle, me, dir) = (self.handle.clone(), self.me.id, self.dir.clone());
         tokio::spawn(async move {
-            let cancelled =
-                propose(&handle, Command::Cancel { job: job.id, index, by: uid, at_unix_ms: unix_ms() })
-                    .await;
+            let command = Command::Cancel { job: job.id, index, by: uid, at_unix_ms: unix_ms() };
+            let cancelled = propose(&handle, command).await;
             let was_over = matches!(
                 cancelled,
                 Err(ProposeError::Refused(ClusterRefused::Queue(Refused::AlreadyFinished { .. })))
@@ -59,17 +57,12 @@ impl Jobs {
                 index.is_none_or(|index| index == *task_index) && task.state.end().is_some()
             });
             let homes: BTreeSet<NodeId> = tasks.filter_map(|(_, task)| task.state.last_node()).collect();
+            let request = PeerRequest::KillLeftovers { job: job.id, index, uid };
             let mut failures = Vec::new();
             for home in homes {
                 let killed = match connections.get(&home) {
                     _ if home == me => Ok(kill_local_leftovers(dir.clone(), Arc::clone(&job), index).await),
-                    Some(connection) => {
-                        kill_remote_leftovers(
-                            connection,
-                            &PeerRequest::KillLeftovers { job: job.id, index, uid },
-                        )
-                        .await
-                    }
+                    Some(connection) => kill_remote_leftovers(connection, &request).await,
                     None => Err(TaskError::NotConnected),
                 };
                 match (killed, homes_with_leftovers.get(&home)) {
@@ -98,7 +91,7 @@ impl Jobs {
         uid: u32,
     ) -> impl Future<Output = Result<bool, TaskError>> + use<> {
         let task = TaskId { job, index: index.unwrap_or(0) };
-        let allowed = self.check_peer(from, task).and_then(|()| self.check_owner(task, uid));
+        let allowed = self.check_peer_may_act(from, task).and_then(|()| self.check_owner(task, uid));
         let (job, dir) = (self.cluster_state().queue.job(job).cloned(), self.dir.clone());
         async move {
             allowed?;

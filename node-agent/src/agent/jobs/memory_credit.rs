@@ -9,11 +9,12 @@ use crate::agent::{Agent, Event};
 impl Agent {
     /// Credits the memory that a job's process, and those that migrate with it, share with other processes before they
     /// leave home.
-    pub(in crate::agent) fn credit_departure(&self, pid: u32) {
+    pub(in crate::agent) fn credit_shared_memory(&self, pid: u32) {
         if self.programs.attempt_of(pid).is_none() {
             return;
         }
-        let group = self.programs.inspector.groups().into_iter().find(|group| group.contains(&pid));
+        let group =
+            self.programs.inspector.memory_sharing_groups().into_iter().find(|group| group.contains(&pid));
         self.measure_and_credit(group.unwrap_or_else(|| vec![pid]), |pid| {
             // Shared memory segments are not copied, so they earn no credit.
             let shmem_bytes = procfs::process(pid)?.shmem_bytes;
@@ -23,7 +24,7 @@ impl Agent {
 
     /// Credits the memory of the children that a job's family forked on guest `from`, after the family has left that
     /// guest.
-    pub(in crate::agent) fn credit_forks(&mut self, members: &[u32], from: &str) {
+    pub(in crate::agent) fn credit_forked_memory(&mut self, members: &[u32], from: &str) {
         if !members.iter().any(|pid| self.programs.attempt_of(*pid).is_some()) {
             return;
         }
@@ -31,12 +32,8 @@ impl Agent {
         self.programs.find_descendants();
         let parent = |pid| Some(self.programs.managed.last_reading(pid)?.process.parent);
         let is_member = |pid: &u32| members.contains(pid);
-        let children = self
-            .programs
-            .managed
-            .iter()
-            .map(|(pid, _)| pid)
-            .filter(|pid| parent(*pid).is_some_and(|pid| is_member(&pid)));
+        let pids = self.programs.managed.pids().into_iter();
+        let children = pids.filter(|pid| parent(*pid).is_some_and(|pid| is_member(&pid)));
         let forked: Vec<u32> = children.filter(|pid| procfs::is_forked_worker(*pid)).collect();
         if members.iter().all(|pid| self.programs.families.by_home_pid(*pid).is_none()) {
             return self.measure_and_credit(forked, |pid| {
@@ -53,7 +50,7 @@ impl Agent {
         };
         let credit = |pid| Some((pid, size(parent(pid)?)?.min(size(pid).unwrap_or(u64::MAX))));
         for (pid, bytes) in forked.into_iter().filter(is_member).filter_map(credit).collect::<Vec<_>>() {
-            self.programs.managed.record_copied(pid, bytes);
+            self.programs.managed.record_copied_bytes(pid, bytes);
         }
     }
 

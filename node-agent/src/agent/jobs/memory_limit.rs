@@ -20,13 +20,13 @@ use crate::agent::programs::Programs;
 /// limit.
 #[derive(Debug, Default)]
 pub(super) struct MemoryEnforcer {
-    by_user: HashMap<u32, BackgroundMeasurement<Vec<(LimitedAttempt, u64)>>>,
+    by_user: HashMap<u32, BackgroundMeasurement<Vec<(MemoryLimitedAttempt, u64)>>>,
     over_limit: HashSet<RunMark>,
 }
 
 /// A running attempt with a memory limit.
 #[derive(Clone, Debug)]
-struct LimitedAttempt {
+struct MemoryLimitedAttempt {
     task: TaskId,
     attempt: u32,
     started: StartedProcess,
@@ -40,7 +40,7 @@ impl Jobs {
         programs: &Programs,
         state: &ClusterState,
     ) -> Vec<(u32, String)> {
-        let mut running: HashMap<u32, Vec<LimitedAttempt>> = HashMap::new();
+        let mut running: HashMap<u32, Vec<MemoryLimitedAttempt>> = HashMap::new();
         for (task, local_task) in &self.local_tasks {
             let Some(job) = state.queue.job(task.job) else { continue };
             let (Some(limit_bytes), Some(started)) = (job.spec.memory_limit_bytes(), &local_task.program)
@@ -48,16 +48,12 @@ impl Jobs {
                 continue;
             };
             if let Some(attempt) = programs.attempt_of(started.pid).filter(|attempt| attempt.task == *task) {
-                let limited = LimitedAttempt {
-                    task: *task,
-                    attempt: attempt.number,
-                    started: started.clone(),
-                    limit_bytes,
-                };
+                let (attempt, started) = (attempt.number, started.clone());
+                let limited = MemoryLimitedAttempt { task: *task, attempt, started, limit_bytes };
                 running.entry(job.owner.uid).or_default().push(limited);
             }
         }
-        let MemoryEnforcer { by_user, over_limit } = &mut self.enforcer;
+        let MemoryEnforcer { by_user, over_limit } = &mut self.memory_enforcer;
         let marks: HashSet<RunMark> =
             running.values().flatten().map(|limited| limited.started.mark()).collect();
         over_limit.retain(|mark| marks.contains(mark));
@@ -72,11 +68,8 @@ impl Jobs {
                 let end = AttemptEnd::out_of_memory(used_bytes, limited.limit_bytes);
                 let label = state.queue.job(limited.task.job).map(|job| job.label(limited.task.index));
                 killed.push((limited.started.pid, format!("job {}: {end}", label.unwrap_or_default())));
-                tokio::spawn(kill(
-                    Record::for_attempt(&self.dir, limited.task, limited.attempt),
-                    limited.started,
-                    end,
-                ));
+                let record = Record::for_attempt(&self.dir, limited.task, limited.attempt);
+                tokio::spawn(kill(record, limited.started, end));
             }
         }
         by_user
@@ -84,7 +77,7 @@ impl Jobs {
         for (uid, tasks) in running {
             let background = by_user.entry(uid).or_default();
             if background.is_ready(CPU_BUDGET_DIVISOR) {
-                let away = |limited: &LimitedAttempt| {
+                let away = |limited: &MemoryLimitedAttempt| {
                     self.usage.away.get(&limited.started.mark()).cloned().unwrap_or_default()
                 };
                 let trees: Vec<_> = tasks.into_iter().map(|limited| (away(&limited), limited)).collect();
@@ -97,21 +90,18 @@ impl Jobs {
     }
 }
 
-fn measure(limited: LimitedAttempt, away: &AwayUsage) -> (LimitedAttempt, u64) {
+fn measure(limited: MemoryLimitedAttempt, away: &AwayUsage) -> (MemoryLimitedAttempt, u64) {
     // Walk the process tree instead of using the managed processes, which a task could escape with `run --alone`.
     let mut at_home = tree::processes(&limited.started, Instant::now());
     at_home.retain(|process| !away.pids.contains(&process.pid));
     // Try resident sizes first: they are cheap to read and an upper bound.
     let resident_bytes = at_home.iter().map(Process::own_bytes).sum();
-    let home_bytes = match away.total_with(resident_bytes) <= limited.limit_bytes {
-        true => resident_bytes,
-        false => at_home
-            .iter()
-            .filter_map(|process| ProcessMemory::measure(process.pid))
-            .map(|memory| memory.proportional_bytes)
-            .sum(),
-    };
-    (limited, away.total_with(home_bytes))
+    let mut total_bytes = away.total_bytes_with_home(resident_bytes);
+    if total_bytes > limited.limit_bytes {
+        let measured = at_home.iter().filter_map(|process| ProcessMemory::measure(process.pid));
+        total_bytes = away.total_bytes_with_home(measured.map(|memory| memory.proportional_bytes).sum());
+    }
+    (limited, total_bytes)
 }
 
 async fn kill(record: Record, started: StartedProcess, end: AttemptEnd) {

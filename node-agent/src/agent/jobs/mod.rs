@@ -56,14 +56,13 @@ use memory_limit::MemoryEnforcer;
 pub(super) use output::OutputPosition;
 use usage::JobUsage;
 
-/// The agent's job manager.
 #[derive(Debug)]
 pub(super) struct Jobs {
     /// Directory of the task records.
     dir: PathBuf,
-    program: PathBuf,
-    socket: PathBuf,
-    wardens: PathBuf,
+    homing_binary: PathBuf,
+    agent_socket: PathBuf,
+    wardens_dir: PathBuf,
     /// Whether jobs submitted on other nodes may run as root.
     allow_root: bool,
     me: Member,
@@ -78,7 +77,7 @@ pub(super) struct Jobs {
     queue_head: Option<QueueHead>,
     pending_submissions: PendingSubmissions,
     pub(super) usage: JobUsage,
-    enforcer: MemoryEnforcer,
+    memory_enforcer: MemoryEnforcer,
     quota: Arc<Mutex<Quota>>,
 }
 
@@ -105,9 +104,16 @@ struct LocalTask {
     error: Option<ReconcileError>,
 }
 
+impl LocalTask {
+    /// Returns whether a reconciliation is running, or has failed and will be retried.
+    fn is_unfinished(&self) -> bool {
+        self.is_reconciling || self.error.is_some()
+    }
+}
+
 impl Jobs {
     /// Returns whether this node's replicated state includes everything committed before its agent started.
-    pub(super) fn is_current(&self) -> bool {
+    pub(super) fn includes_earlier_commits(&self) -> bool {
         *self.freshness.borrow() == Freshness::Current
     }
 
@@ -117,13 +123,13 @@ impl Jobs {
         self.local_tasks.values().any(|local| matches!(local.error, Some(ReconcileError::Disk(_))))
     }
 
-    /// Creates the job manager. Must be called within a tokio runtime.
+    /// Must be called within a tokio runtime.
     pub(super) fn new(options: &Options, handle: &Handle, me: &Member, events: mpsc::Sender<Event>) -> Jobs {
         Jobs {
             dir: options.dirs.jobs(),
-            program: options.program.clone(),
-            socket: options.socket.clone(),
-            wardens: options.dirs.wardens(),
+            homing_binary: options.program.clone(),
+            agent_socket: options.socket.clone(),
+            wardens_dir: options.dirs.wardens(),
             allow_root: options.allow_root,
             me: me.clone(),
             handle: handle.clone(),
@@ -134,14 +140,11 @@ impl Jobs {
             queue_head: None,
             pending_submissions: PendingSubmissions::default(),
             usage: JobUsage::default(),
-            enforcer: MemoryEnforcer::default(),
+            memory_enforcer: MemoryEnforcer::default(),
             quota: Arc::new(Mutex::new(Quota::new(options.dirs.jobs()))),
         }
     }
-}
 
-impl Jobs {
-    /// Returns this node's copy of the replicated state.
     fn cluster_state(&self) -> Arc<ClusterState> {
         self.handle.state().borrow().clone()
     }
@@ -152,8 +155,7 @@ impl Jobs {
         let assigned =
             cluster_state.queue.active().filter(|(_, _, task)| task.state.node() == Some(self.me.id));
         let assigned: BTreeMap<TaskId, _> = assigned.map(|(id, job, task)| (id, (job, task))).collect();
-        self.local_tasks
-            .retain(|id, local| assigned.contains_key(id) || local.is_reconciling || local.error.is_some());
+        self.local_tasks.retain(|id, local| assigned.contains_key(id) || local.is_unfinished());
         for (id, (job, task)) in assigned {
             self.reconcile_task(job, id, task.attempt, Some(DesiredState::from_task(task)));
         }
@@ -182,10 +184,10 @@ impl Jobs {
         }
         self.recheck_unchanged(unchanged);
         self.reconcile(context);
-        cgroup::remove_empty(&self.wardens);
+        cgroup::remove_empty(&self.wardens_dir);
         self.enforce_quota(turn == 0);
         if turn == 0 {
-            losses::remove_stale(&self.wardens);
+            losses::remove_stale(&self.wardens_dir);
             self.delete_stale_records();
         }
     }
@@ -199,10 +201,10 @@ impl Jobs {
         let events = self.events.clone();
         tokio::task::spawn_blocking(move || {
             for (task, record, desired) in tasks {
-                let needs_no_action = record.inspect().is_ok_and(|record_state| {
-                    next_action(desired, record_state.phase()) == AttemptAction::Wait
-                });
-                if !needs_no_action && events.blocking_send(Event::TaskChanged { task }).is_err() {
+                let action = record.inspect().map(|state| next_action(desired, state.phase()));
+                if !matches!(action, Ok(AttemptAction::Wait))
+                    && events.blocking_send(Event::TaskChanged { task }).is_err()
+                {
                     return;
                 }
             }
@@ -229,20 +231,19 @@ impl Jobs {
             desired,
             record: Record::for_attempt(&self.dir, task, attempt),
             node: self.me.id,
-            program: self.program.clone(),
-            socket: self.socket.clone(),
-            wardens: self.wardens.clone(),
+            program: self.homing_binary.clone(),
+            socket: self.agent_socket.clone(),
+            wardens: self.wardens_dir.clone(),
             handle: self.handle.clone(),
             is_remote_submission: job.origin != self.me.id && !self.allow_root,
         };
         let events = self.events.clone();
         tokio::spawn(async move {
             let (result, parent) = reconciler.run().await;
-            // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::TaskReconciled { task, attempt, result }).await;
+            Event::TaskReconciled { task, attempt, result }.send_to(&events).await;
             if let Some(parent) = parent {
                 parent.wait().await;
-                let _ = events.send(Event::TaskChanged { task }).await;
+                Event::TaskChanged { task }.send_to(&events).await;
             }
         });
     }

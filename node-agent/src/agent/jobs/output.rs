@@ -24,7 +24,7 @@ struct OutputAttempt {
     /// Home node of the attempt, which has its output; `None` if it has not started.
     home: Option<NodeId>,
     is_over: bool,
-    has_successor: bool,
+    has_next_attempt: bool,
 }
 
 impl OutputAttempt {
@@ -32,18 +32,19 @@ impl OutputAttempt {
     fn select(job: &Job, index: u32, requested: Option<u32>) -> OutputAttempt {
         let Some(task) = job.stored_task(index) else {
             let is_over = job.end_of(index).is_some();
-            return OutputAttempt { number: 0, home: None, is_over, has_successor: false };
+            return OutputAttempt { number: 0, home: None, is_over, has_next_attempt: false };
         };
         let (current, home) = (task.attempt, task.state.last_node());
         let last_started = if home.is_none() { current.saturating_sub(1) } else { current };
         let number = requested.unwrap_or(last_started).min(current);
         if number == current {
-            return OutputAttempt { number, home, is_over: task.state.end().is_some(), has_successor: false };
+            let is_over = task.state.end().is_some();
+            return OutputAttempt { number, home, is_over, has_next_attempt: false };
         }
         // A task can be cancelled before its next attempt starts.
-        let has_successor = number + 1 < current || home.is_some() || task.state.end().is_none();
+        let has_next_attempt = number + 1 < current || home.is_some() || task.state.end().is_none();
         // Only the previous attempt's home is recorded. If an earlier attempt ran elsewhere, its output is not found.
-        OutputAttempt { number, home: task.node_before, is_over: true, has_successor }
+        OutputAttempt { number, home: task.node_before, is_over: true, has_next_attempt }
     }
 }
 
@@ -65,7 +66,7 @@ impl Jobs {
         reply: Reply,
     ) {
         let summary = format!("cannot read the output of {}", job.label(id.index));
-        let OutputAttempt { number: attempt, home, is_over: is_finished, has_successor } =
+        let OutputAttempt { number: attempt, home, is_over: is_finished, has_next_attempt } =
             OutputAttempt::select(job, id.index, attempt);
         let missing =
             Failure::new(ExitCode::NotFound, format!("{summary}, attempt {attempt}"), PeerError::OutputGone)
@@ -79,7 +80,7 @@ impl Jobs {
             piece: OutputChunk::default(),
             attempt,
             is_finished,
-            will_retry: is_finished && has_successor,
+            will_retry: is_finished && has_next_attempt,
             file: path.clone(),
             dropped_bytes: 0,
         };
@@ -102,13 +103,8 @@ impl Jobs {
             });
             return;
         }
-        let request = PeerRequest::Output {
-            task: id,
-            attempt,
-            stream: position.stream,
-            offset: position.offset,
-            uid: caller.uid,
-        };
+        let OutputPosition { stream, offset } = position;
+        let request = PeerRequest::Output { task: id, attempt, stream, offset, uid: caller.uid };
         let (connection, name) = (context.peers.connection(home), context.peers.name_of(home));
         tokio::spawn(async move {
             let unreachable = |reason: TaskError| {
@@ -116,15 +112,12 @@ impl Jobs {
                     Failure::new(ExitCode::NoAgent, summary.clone(), format!("its home {name}: {reason}"));
                 failure.next("retry when the node is reachable again: homing nodes")
             };
-            let read = match connection {
+            let read = match peers::send_if_connected(connection, &request).await {
+                Ok(PeerResponse::Output(Ok(read))) => Ok(to_response(read)),
+                Ok(PeerResponse::Output(Err(PeerError::OutputGone))) => Err(missing),
+                Ok(PeerResponse::Output(Err(reason))) => Err(unreachable(TaskError::FromPeer(reason))),
+                Ok(_) => Err(unreachable(TaskError::UnexpectedReply)),
                 Err(refusal) => Err(unreachable(refusal.into())),
-                Ok(connection) => match peers::send_request(&connection, &request).await {
-                    Ok(PeerResponse::Output(Ok(read))) => Ok(to_response(read)),
-                    Ok(PeerResponse::Output(Err(PeerError::OutputGone))) => Err(missing),
-                    Ok(PeerResponse::Output(Err(reason))) => Err(unreachable(TaskError::FromPeer(reason))),
-                    Ok(_) => Err(unreachable(TaskError::UnexpectedReply)),
-                    Err(refusal) => Err(unreachable(refusal.into())),
-                },
             };
             respond(&reply, read);
         });
@@ -138,7 +131,7 @@ impl Jobs {
         uid: u32,
         reply: oneshot::Sender<PeerResponse>,
     ) {
-        let allowed = self.check_peer(from, task).and_then(|()| self.check_owner(task, uid));
+        let allowed = self.check_peer_may_act(from, task).and_then(|()| self.check_owner(task, uid));
         let record = Record::for_attempt(&self.dir, task, attempt);
         tokio::task::spawn_blocking(move || {
             let read = allowed.and_then(|()| read_output(&record, position));
@@ -169,10 +162,9 @@ impl Jobs {
             .collect();
         if running.is_empty() {
             let (reason, hint) = if job.is_finished() {
-                (
-                    "it has already finished",
-                    "see homing jobs --all; homing cancel kills any processes that it has left running",
-                )
+                let hint =
+                    "see homing jobs --all; homing cancel kills any processes that it has left running";
+                ("it has already finished", hint)
             } else {
                 ("none of its tasks is running", "to cancel waiting tasks: homing cancel")
             };
@@ -193,25 +185,17 @@ impl Jobs {
                 failures.extend(signalled.await.err().map(|error| error.to_string()));
             }
             for (connection, name, request) in remote {
-                let result = match connection {
+                let result = match peers::send_if_connected(connection, &request).await {
+                    Ok(PeerResponse::Signalled(result)) => result.map_err(TaskError::FromPeer),
+                    Ok(_) => Err(TaskError::UnexpectedReply),
                     Err(refusal) => Err(refusal.into()),
-                    Ok(connection) => match peers::send_request(&connection, &request).await {
-                        Ok(PeerResponse::Signalled(result)) => result.map_err(TaskError::FromPeer),
-                        Ok(_) => Err(TaskError::UnexpectedReply),
-                        Err(refusal) => Err(refusal.into()),
-                    },
                 };
                 failures.extend(result.err().map(|reason| format!("{name}: {reason}")));
             }
-            let failure = Failure::new(ExitCode::Failed, summary, "");
-            respond(
-                &reply,
-                if failures.is_empty() {
-                    Ok(JobResponse::Done)
-                } else {
-                    Err(Failure { why: failures, ..failure })
-                },
-            );
+            if failures.is_empty() {
+                return respond(&reply, Ok(JobResponse::Done));
+            }
+            respond(&reply, Err(Failure { why: failures, ..Failure::new(ExitCode::Failed, summary, "") }));
         });
     }
 
@@ -237,7 +221,7 @@ impl Jobs {
 
     /// Checks that a peer may act for a user on a task: it must be the node where the job was submitted, or a Raft
     /// server.
-    pub(in crate::agent) fn check_peer(&self, from: NodeId, task: TaskId) -> Result<(), TaskError> {
+    pub(in crate::agent) fn check_peer_may_act(&self, from: NodeId, task: TaskId) -> Result<(), TaskError> {
         let cluster_state = self.cluster_state();
         let is_origin = cluster_state.queue.job(task.job).is_some_and(|job| job.origin == from);
         if is_origin || cluster_state.membership.servers().any(|(server, _)| server == from) {

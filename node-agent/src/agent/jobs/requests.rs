@@ -29,84 +29,83 @@ impl Jobs {
             tokio::spawn(async move {
                 // If the agent is shutting down, the request is dropped.
                 if freshness.wait_for(|state| *state != Freshness::MaybeStale).await.is_ok() {
-                    let _ = events
-                        .send(Event::ClientRequest { caller, request: Request::Job(request), reply })
+                    Event::ClientRequest { caller, request: Request::Job(request), reply }
+                        .send_to(&events)
                         .await;
                 }
             });
             return;
         }
-        if !self.is_current() && self.cluster_state().applied() == 0 {
+        if !self.includes_earlier_commits() && self.cluster_state().applied() == 0 {
             let summary = "cannot access the job queue";
             let reason = "no server has been reachable since this agent started";
             let failure = Failure::new(ExitCode::NoAgent, summary, reason);
             return respond(&reply, Err(failure.next("retry when a server is back: homing raft status")));
         }
-        let response = match request {
+        if let Err(failure) = self.start_request(context, caller, request, reply.clone()) {
+            respond(&reply, Err(failure));
+        }
+    }
+
+    /// Replies to a request, now or from a background task. If it returns an error, nothing has been sent.
+    fn start_request(
+        &mut self,
+        context: &Context<'_>,
+        caller: Caller,
+        request: JobRequest,
+        reply: Reply,
+    ) -> Result<(), Failure> {
+        let handle = self.handle.clone();
+        match request {
             JobRequest::SubmissionId => {
-                let handle = self.handle.clone();
                 tokio::spawn(async move {
                     let proposal_id = handle.new_request_id().await;
                     let proposal_id =
                         proposal_id.map_err(|error| intake::queue_failure("cannot submit", &error));
                     respond(&reply, proposal_id.map(JobResponse::SubmissionId));
                 });
-                return;
             }
-            JobRequest::Submit { submission_id: proposal_id, job } => {
-                match self.prepare_submission(context, caller, *job) {
-                    Ok(submission) => {
-                        let (handle, pending_submissions) =
-                            (self.handle.clone(), self.pending_submissions.clone());
-                        tokio::spawn(async move {
-                            let submitted =
-                                intake::submit(&handle, &pending_submissions, proposal_id, submission).await;
-                            respond(&reply, submitted.map(|job| JobResponse::Submitted { job }));
-                        });
-                        return;
-                    }
-                    Err(failure) => Err(failure),
-                }
+            JobRequest::Submit { submission_id, job } => {
+                let submission = self.prepare_submission(context, caller, *job)?;
+                let pending = self.pending_submissions.clone();
+                tokio::spawn(async move {
+                    let submitted = intake::submit(&handle, &pending, submission_id, submission).await;
+                    respond(&reply, submitted.map(|job| JobResponse::Submitted { job }));
+                });
             }
-            JobRequest::List { job, all } => self.rows(context, caller, job.as_deref(), all),
+            JobRequest::List { job, all } => respond(&reply, self.rows(context, caller, job.as_deref(), all)),
             JobRequest::Find { job } => {
-                self.find_job(caller, &job).map(|(job, index)| self.one_row(context, caller, &job, index))
+                let (job, index) = self.find_job(caller, &job)?;
+                respond(&reply, Ok(self.single_row_response(context, caller, &job, index)));
             }
-            JobRequest::Output { job, attempt, stream, offset } => match self.find_task(caller, &job) {
-                Ok((job, id)) => {
-                    let position = OutputPosition { stream, offset };
-                    return self.reply_with_output(context, caller, &job, (id, attempt), position, reply);
-                }
-                Err(failure) => Err(failure),
-            },
-            JobRequest::Kill { job, signal } => match self.find_own_job(caller, &job) {
-                Ok((job, index)) => return self.kill(context, caller, &job, index, signal, reply),
-                Err(failure) => Err(failure),
-            },
+            JobRequest::Output { job, attempt, stream, offset } => {
+                let (job, id) = self.find_task(caller, &job)?;
+                let position = OutputPosition { stream, offset };
+                self.reply_with_output(context, caller, &job, (id, attempt), position, reply);
+            }
+            JobRequest::Kill { job, signal } => {
+                let (job, index) = self.find_accessible_job(caller, &job)?;
+                self.kill(context, caller, &job, index, signal, reply);
+            }
             JobRequest::Hold { job } => {
-                let command = |job: &Job, index: Option<u32>| {
-                    index.is_none().then_some(Command::Hold { job: job.id, by: caller.uid })
-                };
-                return self.propose_job_command(caller, &job, "cannot hold", command, reply);
+                let command = |job| Command::Hold { job, by: caller.uid };
+                self.propose_job_command(caller, &job, "cannot hold", command, reply)?;
             }
             JobRequest::Resume { job } => {
-                let command = |job: &Job, index: Option<u32>| {
-                    index.is_none().then_some(Command::Resume { job: job.id, by: caller.uid })
-                };
-                return self.propose_job_command(caller, &job, "cannot resume", command, reply);
+                let command = |job| Command::Resume { job, by: caller.uid };
+                self.propose_job_command(caller, &job, "cannot resume", command, reply)?;
             }
-            JobRequest::Cancel { job } => match self.find_own_job(caller, &job) {
-                Ok(found) => return self.cancel(context, caller.uid, found, reply),
-                Err(failure) => Err(failure),
-            },
+            JobRequest::Cancel { job } => {
+                self.cancel(context, caller.uid, self.find_accessible_job(caller, &job)?, reply)
+            }
             JobRequest::TaskChanged { task } => {
                 if caller.uid == 0 {
                     self.on_task_changed(context, task);
                 }
-                Ok(JobResponse::Done)
+                respond(&reply, Ok(JobResponse::Done));
             }
-        };
-        respond(&reply, response);
+        }
+        Ok(())
     }
 
     /// Resolves a job ID, task ID or name to the job and, for a task, its index. Names refer to the caller's own jobs.
@@ -141,7 +140,7 @@ impl Jobs {
     }
 
     /// Like `find_job`, but fails unless the caller may access the job.
-    pub(super) fn find_own_job(
+    pub(super) fn find_accessible_job(
         &self,
         caller: Caller,
         text: &str,
@@ -158,52 +157,39 @@ impl Jobs {
 
     /// Resolves `text` to a single task of a job that the caller may access.
     fn find_task(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, TaskId), Failure> {
-        let (job, index) = self.find_own_job(caller, text)?;
+        let (job, index) = self.find_accessible_job(caller, text)?;
         if let (Some(array), None) = (job.spec.array, index) {
             let reason = format!("it is a job array with the indices {array}");
             let hint = format!("name one task, such as {}", job.label(array.first()));
-            return Err(Failure::new(
-                ExitCode::Usage,
-                format!("cannot determine which task of {text} is meant"),
-                reason,
-            )
-            .next(hint));
+            let summary = format!("cannot determine which task of {text} is meant");
+            return Err(Failure::new(ExitCode::Usage, summary, reason).next(hint));
         }
         let id = TaskId { job: job.id, index: index.unwrap_or(0) };
         Ok((job, id))
     }
 
-    /// Proposes a command for a job that the caller may access. `command` returns `None` if it does not apply to a
-    /// single task.
+    /// Proposes the command that `command` builds from the ID of a whole job, which the caller must be allowed to access.
     fn propose_job_command(
         &self,
         caller: Caller,
         text: &str,
-        summary: &'static str,
-        command: impl FnOnce(&Job, Option<u32>) -> Option<Command>,
+        summary: &str,
+        command: impl FnOnce(u64) -> Command,
         reply: Reply,
-    ) {
+    ) -> Result<(), Failure> {
         let summary = format!("{summary} {text}");
-        let command = match self.find_own_job(caller, text) {
-            Ok((job, index)) => command(&job, index).ok_or_else(|| {
-                let reason = "it is a single task, and this applies only to whole jobs";
-                Failure::new(ExitCode::Usage, summary.clone(), reason)
-                    .next(format!("name the job: {}", job.id))
-            }),
-            Err(failure) => Err(failure),
-        };
-        let command = match command {
-            Ok(command) => command,
-            Err(failure) => return respond(&reply, Err(failure)),
-        };
-        let handle = self.handle.clone();
+        let (job, index) = self.find_accessible_job(caller, text)?;
+        if index.is_some() {
+            let reason = "it is a single task, and this applies only to whole jobs";
+            let hint = format!("name the job: {}", job.id);
+            return Err(Failure::new(ExitCode::Usage, summary, reason).next(hint));
+        }
+        let (handle, command) = (self.handle.clone(), command(job.id));
         tokio::spawn(async move {
-            let result = propose(&handle, command).await;
-            respond(
-                &reply,
-                result.map(|()| JobResponse::Done).map_err(|error| intake::queue_failure(&summary, &error)),
-            );
+            let result = propose(&handle, command).await.map(|()| JobResponse::Done);
+            respond(&reply, result.map_err(|error| intake::queue_failure(&summary, &error)));
         });
+        Ok(())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Builds the rows that `homing jobs` displays.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::Arc;
+use std::ops::RangeInclusive;
 
 use cluster::State as ClusterState;
 use cluster::queue::{AttemptEnd, Job, ProgramSpec, State, Task, TaskId};
@@ -33,13 +33,10 @@ impl Jobs {
         let row = |job: &Job, index| self.row(context, caller, (job, index), &nodes, &usage);
         let (mut rows, count) = match job {
             None => {
-                let shown: Vec<&Arc<Job>> = cluster_state
-                    .queue
-                    .jobs()
-                    .filter(|job| {
-                        all || !job.is_finished() || usage_of_job(&usage, job, None).next().is_some()
-                    })
-                    .collect();
+                let has_processes = |job: &Job| usage_of_job(&usage, job, None).next().is_some();
+                let jobs = cluster_state.queue.jobs();
+                let shown: Vec<_> =
+                    jobs.filter(|job| all || !job.is_finished() || has_processes(job)).collect();
                 let skipped = shown.len().saturating_sub(ROWS_MAX);
                 // If there are too many jobs, show the newest.
                 let rows: Vec<JobRow> = shown.iter().skip(skipped).map(|job| row(job, None)).collect();
@@ -62,7 +59,7 @@ impl Jobs {
         Ok(JobResponse::Rows { rows, more })
     }
 
-    pub(super) fn one_row(
+    pub(super) fn single_row_response(
         &self,
         context: &Context<'_>,
         caller: Caller,
@@ -111,11 +108,8 @@ impl Jobs {
             usage.iter().filter_map(|usage| part(usage)).reduce(u64::saturating_add)
         };
         let mut seen = HashSet::new();
-        let nodes = usage
-            .iter()
-            .flat_map(|usage| &usage.nodes)
-            .filter(|node| seen.insert(**node))
-            .take(NODES_NAMED_MAX);
+        let nodes = usage.iter().flat_map(|usage| &usage.nodes);
+        let nodes = nodes.filter(|node| seen.insert(**node)).take(NODES_NAMED_MAX);
         let nodes: Vec<String> = nodes.map(|node| context.peers.name_of_number(*node)).collect();
         let may_read = caller.is_allowed(Action::ReadCommand, job.owner.uid);
         let note = Some(self.status_note(context, job, task_index, task, end, capacities))
@@ -162,11 +156,9 @@ impl Jobs {
     /// Returns why a job's tasks cannot migrate from their home, if a home has reported a reason.
     fn migration_obstacle(&self, context: &Context<'_>, job: &Job) -> Option<String> {
         let reported = context.peers.members.iter().filter_map(|member| context.peers.accounting(member.id));
-        let mut reported = reported
-            .flat_map(|accounting| &accounting.immobile)
-            .filter(|(id, _)| *id == job.id)
-            .map(|(_, reason)| reason);
-        let reason = self.usage.immobile.get(&job.id).or_else(|| reported.next())?;
+        let mut reported = reported.flat_map(|accounting| &accounting.immobile);
+        let find_reported = || reported.find(|(id, _)| *id == job.id).map(|(_, reason)| reason);
+        let reason = self.usage.immobile.get(&job.id).or_else(find_reported)?;
         Some(format!("cannot migrate: {}", view::shorten(reason)))
     }
 
@@ -183,15 +175,12 @@ impl Jobs {
         if let Some(end) = end {
             return if end.is_success() { String::new() } else { end.to_string() };
         }
-        let task_at = |index| TaskId { job: job.id, index };
-        let tasks =
-            task_index.map_or(task_at(0)..=task_at(u32::MAX), |index| task_at(index)..=task_at(index));
         // A local startup error no longer applies once another node has claimed the task.
         let is_here = |id: &TaskId| {
             let state = job.stored_task(id.index).map(|task| &task.state);
             state.is_none_or(|state| *state == State::Waiting || state.node() == Some(self.me.id))
         };
-        let mut local = self.local_tasks.range(tasks).filter(|(id, _)| is_here(id));
+        let mut local = self.local_tasks.range(task_range(job, task_index)).filter(|(id, _)| is_here(id));
         let obstacle = local.find_map(|(_, local)| local.error.as_ref()).map(ToString::to_string);
         if let Some(home) = task.and_then(|task| task.state.node()) {
             let is_unreachable =
@@ -206,10 +195,7 @@ impl Jobs {
         let previous_attempt = task.and_then(|task| task.last_end.as_ref());
         let previous_attempt =
             previous_attempt.map(|end| format!("; the last attempt: {end}")).unwrap_or_default();
-        format!(
-            "{}{previous_attempt}",
-            obstacle.unwrap_or_else(|| self.waiting_reason(context, job, capacities))
-        )
+        obstacle.unwrap_or_else(|| self.waiting_reason(context, job, capacities)) + &previous_attempt
     }
 
     fn waiting_reason(&self, context: &Context<'_>, job: &Job, capacities: &[NodeCapacity]) -> String {
@@ -227,7 +213,7 @@ impl Jobs {
         if job.startable_count() == 0 {
             return format!("limited to {} tasks at a time", job.active_count());
         }
-        let first = self.queue_head.and_then(|line| line.blocking_job(job));
+        let first = self.queue_head.and_then(|head| head.blocking_job(job));
         match (capacity::find_home(&job.spec, capacities), first) {
             (Err(reason), _) => reason.to_string(),
             (Ok(_), Some(first)) => format!("the next free cores are reserved for job {first}"),
@@ -254,8 +240,13 @@ fn usage_of_job<'a>(
     job: &Job,
     task_index: Option<u32>,
 ) -> impl Iterator<Item = &'a TaskUsage> {
+    usage.range(task_range(job, task_index)).map(|(_, usage)| *usage)
+}
+
+/// Returns the IDs of all tasks of a job, or of only the one with this index.
+fn task_range(job: &Job, task_index: Option<u32>) -> RangeInclusive<TaskId> {
     let task = |index| TaskId { job: job.id, index };
-    usage.range(task(task_index.unwrap_or(0))..=task(task_index.unwrap_or(u32::MAX))).map(|(_, usage)| *usage)
+    task(task_index.unwrap_or(0))..=task(task_index.unwrap_or(u32::MAX))
 }
 
 fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = String> {

@@ -25,10 +25,10 @@ pub(in crate::agent) struct JobUsage {
     pub(in crate::agent) immobile: BTreeMap<u64, String>,
     /// For each job's run: its process count, and the CPU time of the orphans that its parent process has reaped, in
     /// ticks.
-    reaped: HashMap<RunMark, (usize, u64)>,
+    reaped_by_run: HashMap<RunMark, (usize, u64)>,
     /// The part of each job's run that is away from home.
     pub(super) away: HashMap<RunMark, AwayUsage>,
-    updates: u32,
+    update_count: u32,
 }
 
 impl JobUsage {
@@ -41,39 +41,37 @@ impl JobUsage {
         state: &ClusterState,
         balancing_enabled: bool,
     ) {
-        self.updates = self.updates.wrapping_add(1);
+        self.update_count = self.update_count.wrapping_add(1);
         let mut trees: BTreeMap<RunMark, (&Attempt, Vec<u32>)> = BTreeMap::new();
         for (pid, managed) in programs.managed.iter() {
             if let Some((mark, attempt)) = managed.run.and_then(|run| programs.runs.attempt(run)) {
                 trees.entry(mark).or_insert((attempt, Vec::new())).1.push(pid);
             }
         }
-        self.reaped.retain(|mark, _| trees.contains_key(mark));
+        self.reaped_by_run.retain(|mark, _| trees.contains_key(mark));
         self.tasks.clear();
         self.away.clear();
         let (mut immobile_jobs, mut mobile_jobs) = (BTreeMap::new(), HashSet::new());
         for (mark, (attempt, pids)) in &trees {
-            let readings = || {
-                pids.iter()
-                    .filter_map(|pid| programs.managed.last_reading(*pid))
-                    .map(|reading| &reading.process)
-            };
+            let readings = || pids.iter().filter_map(|pid| programs.managed.last_reading(*pid));
+            let processes = || readings().map(|reading| &reading.process);
             let home_ticks: u64 =
-                readings().map(|process| process.cpu_ticks + process.children_cpu_ticks).sum();
-            let is_active =
-                pids.iter().any(|pid| programs.managed.last_reading(*pid).is_some_and(Reading::has_changed));
+                processes().map(|process| process.cpu_ticks + process.children_cpu_ticks).sum();
+            let is_active = readings().any(Reading::has_changed);
             let home_ms = (home_ticks + self.reaped_ticks(*mark, attempt, pids.len(), is_active))
                 * (1000 / procfs::TICKS_PER_S);
             let away = AwayUsage::measure(programs, pids);
-            let at_home = readings().filter(|process| !away.pids.contains(&process.pid));
-            let home_bytes: Option<u64> = at_home.map(|process| share_bytes(programs, process)).sum();
+            let at_home = processes().filter(|process| !away.pids.contains(&process.pid));
+            let home_bytes: Option<u64> = at_home.map(|process| proportional_bytes(programs, process)).sum();
             self.tasks.push(TaskUsage {
                 task: attempt.task,
                 attempt: attempt.number,
                 is_over: attempt.is_over,
                 processes: u32::try_from(pids.len()).unwrap_or(u32::MAX),
                 cpu_ms: home_ms.saturating_add(programs.runs.get(*mark).map_or(0, |run| run.away_cpu_ms)),
-                memory_bytes: home_bytes.filter(|_| !away.is_partial).map(|bytes| away.total_with(bytes)),
+                memory_bytes: home_bytes
+                    .filter(|_| !away.is_incomplete)
+                    .map(|bytes| away.total_bytes_with_home(bytes)),
                 nodes: busiest_nodes(programs, peers, pids),
             });
             match mobility(programs, pids, balancing_enabled).filter(|_| !attempt.is_over) {
@@ -94,8 +92,8 @@ impl JobUsage {
     /// while the tree is active, periodically to catch orphans that no scan has seen.
     fn reaped_ticks(&mut self, mark: RunMark, attempt: &Attempt, processes: usize, is_active: bool) -> u64 {
         let Some((pid, start_ticks)) = attempt.subreaper else { return 0 };
-        let (count, ticks) = self.reaped.entry(mark).or_default();
-        let is_due = is_active && self.updates.wrapping_add(pid).is_multiple_of(PARENT_READ_INTERVAL);
+        let (count, ticks) = self.reaped_by_run.entry(mark).or_default();
+        let is_due = is_active && self.update_count.wrapping_add(pid).is_multiple_of(PARENT_READ_INTERVAL);
         if std::mem::replace(count, processes) != processes || is_due {
             let parent = procfs::process(pid).filter(|parent| parent.start_ticks == start_ticks);
             *ticks = parent.map_or(*ticks, |parent| parent.children_cpu_ticks);
@@ -106,11 +104,9 @@ impl JobUsage {
 
 /// Returns a process's share of the memory at home, or `None` for a large forked process whose sharing with its parent
 /// has not been measured.
-fn share_bytes(programs: &Programs, process: &procfs::Process) -> Option<u64> {
-    let is_fork = programs
-        .managed
-        .last_reading(process.parent)
-        .is_some_and(|parent| parent.process.comm == process.comm);
+fn proportional_bytes(programs: &Programs, process: &procfs::Process) -> Option<u64> {
+    let parent = programs.managed.last_reading(process.parent);
+    let is_fork = parent.is_some_and(|parent| parent.process.comm == process.comm);
     match programs.inspector.overcount_bytes(process.pid) {
         None if is_fork && process.own_bytes() >= UNMEASURED_BYTES_MAX => None,
         overcount => Some(process.own_bytes().saturating_sub(overcount.unwrap_or(0))),
@@ -123,7 +119,7 @@ pub(super) struct AwayUsage {
     pub(super) pids: HashSet<u32>,
     bytes: u64,
     /// Whether a guest has not reported its part yet.
-    is_partial: bool,
+    is_incomplete: bool,
     /// Memory that the processes that have come home would still share if they had never left.
     copied_bytes: u64,
 }
@@ -143,24 +139,22 @@ impl AwayUsage {
             }
             away.pids.extend(all());
             let reported = programs.away.memory_bytes(&status.process, &status.at);
-            away.is_partial |= reported.is_none();
+            away.is_incomplete |= reported.is_none();
             let bytes_per_process =
                 reported.unwrap_or(0).saturating_sub(all().map(copied).sum()) / all().count() as u64;
             away.bytes = away.bytes.saturating_add(
                 bytes_per_process * all().filter(|pid| !is_in_other_task(pid)).count() as u64,
             );
         }
-        let at_home = pids
-            .iter()
-            .filter(|pid| !away.pids.contains(pid))
-            .filter_map(|pid| programs.managed.last_reading(*pid));
+        let at_home = pids.iter().filter(|pid| !away.pids.contains(pid));
+        let at_home = at_home.filter_map(|pid| programs.managed.last_reading(*pid));
         away.copied_bytes =
             at_home.map(|reading| copied(reading.process.pid).min(reading.process.anon_bytes)).sum();
         away
     }
 
     /// Returns the memory of the whole tree, given that of its processes at home.
-    pub(super) fn total_with(&self, home_bytes: u64) -> u64 {
+    pub(super) fn total_bytes_with_home(&self, home_bytes: u64) -> u64 {
         home_bytes.saturating_add(self.bytes).saturating_sub(self.copied_bytes)
     }
 }
@@ -185,9 +179,7 @@ fn mobility(programs: &Programs, pids: &[u32], balancing_enabled: bool) -> Optio
         match programs.migration_obstacle(process.pid).or_else(pinned).or_else(balancing_off) {
             Some(obstacle) => reason = Some(format!("{}: {obstacle}", process.comm)),
             None => {
-                return procfs::age(process.start_ticks)
-                    .filter(|age| *age >= MOBILITY_AGE_MIN)
-                    .map(|_| Mobility::Mobile);
+                return (procfs::age(process.start_ticks)? >= MOBILITY_AGE_MIN).then_some(Mobility::Mobile);
             }
         }
     }
@@ -223,11 +215,8 @@ impl Jobs {
         &'a self,
         context: &'a Context<'_>,
     ) -> impl Iterator<Item = (NodeId, &'a TaskUsage)> {
-        let others = context
-            .peers
-            .members
-            .iter()
-            .filter_map(|member| Some((member.id, &context.peers.accounting(member.id)?.tasks)));
+        let ids = context.peers.members.iter().map(|member| member.id);
+        let others = ids.filter_map(|id| Some((id, &context.peers.accounting(id)?.tasks)));
         let homes = std::iter::once((self.me.id, &self.usage.tasks)).chain(others);
         homes.flat_map(|(home, tasks)| tasks.iter().map(move |usage| (home, usage)))
     }

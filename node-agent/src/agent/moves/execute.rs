@@ -12,7 +12,6 @@ use protocol::view::{EventKind, EventLevel};
 
 use super::{ActiveMove, MoveOrigin, failure_line, limits, send_response};
 use crate::agent::access::Caller;
-use crate::agent::log::EventSubject;
 use crate::agent::programs::warden_events::fetch_first_status;
 use crate::agent::warden_tasks::relay_home_warden;
 use crate::agent::{Agent, Event, Reply, peers};
@@ -33,10 +32,10 @@ impl Agent {
             }
             Ok(None) => {
                 // Like any manual move, this pins the process where the user wants it.
-                if let Some(observed) =
+                if let Some(reading) =
                     self.programs.managed.last_reading(request.pid).filter(|_| !request.dry_run)
                 {
-                    let first = self.programs.process_id(self.programs.family_leader(&observed.process));
+                    let first = self.programs.process_id(self.programs.family_leader(&reading.process));
                     self.programs.pin(&first, true);
                 }
                 let location = self.programs.current_node(request.pid);
@@ -60,34 +59,34 @@ impl Agent {
     }
 
     /// Passes an event to a mover, and executes the resulting actions.
-    pub(in crate::agent) fn on_move(&mut self, ticket: u64, event: mover::Event) {
+    pub(in crate::agent) fn on_move(&mut self, move_id: u64, event: mover::Event) {
         if matches!(event, mover::Event::WardenFound)
-            && let Some(active) = self.moves.active.get(&ticket)
+            && let Some(active) = self.moves.active.get(&move_id)
         {
             let (pid, start_ticks) = active.origin.first;
             let is_dry_run = active.mover.command().dry_run;
             let socket = self.programs.supervisor.home_socket(pid, start_ticks);
             tokio::spawn(fetch_first_status(socket, self.events.clone()));
             if !is_dry_run {
-                self.update_splitting_of(self.programs.process_id((pid, start_ticks)));
+                self.send_split_permission(self.programs.process_id((pid, start_ticks)));
             }
         }
         let is_failure = matches!(
             event,
             mover::Event::WardenLost(_) | mover::Event::WardenMessage(FromWarden::Refused(_))
         );
-        let active = self.moves.active.get(&ticket).filter(|_| is_failure);
+        let active = self.moves.active.get(&move_id).filter(|_| is_failure);
         let has_exited = active.is_some_and(|active| procfs::has_exited(active.mover.command().pid));
         let event = if has_exited { mover::Event::ProcessExited } else { event };
         let allow_root = self.programs.supervisor.allow_root;
-        let actions = self.moves.step(ticket, self.started.elapsed(), event, allow_root);
-        self.execute_mover_actions(ticket, actions);
+        let actions = self.moves.step(move_id, self.started.elapsed(), event, allow_root);
+        self.execute_mover_actions(move_id, actions);
     }
 
     /// Sends a tick to every mover, so that those past their deadline time out.
     pub(in crate::agent) fn tick_moves(&mut self) {
-        for ticket in self.moves.tickets() {
-            self.on_move(ticket, mover::Event::Tick);
+        for move_id in self.moves.active.keys().copied().collect::<Vec<_>>() {
+            self.on_move(move_id, mover::Event::Tick);
         }
     }
 
@@ -105,17 +104,13 @@ impl Agent {
                 self.programs.managed.manage(process);
             }
             if order.from == order.home {
-                self.credit_departure(process.pid);
+                self.credit_shared_memory(process.pid);
             }
             if let Some(reply) = &reply {
                 let (from, to) = (order.from.clone(), order.to.clone());
                 let text = format!("{} {}: moving {from} -> {to}", order.pid, process.comm);
                 let kind = EventKind::MigrationStarted { from: from.clone(), to: to.clone() };
-                self.log_event(
-                    EventLevel::Info,
-                    EventSubject::process(&order.home, order.pid).with_kind(kind),
-                    text,
-                );
+                self.log_process_event(EventLevel::Info, kind, order.pid, text);
                 if !wait {
                     send_response(reply, Response::Started { from, to });
                 }
@@ -129,72 +124,62 @@ impl Agent {
             self.programs.pin(&id, true);
         }
         let origin = MoveOrigin { command, first, uid: process.uids[0], reply, wait, reason, was_pinned };
-        let (ticket, actions) = self.moves.begin(order, origin, self.started.elapsed());
-        self.execute_mover_actions(ticket, actions);
+        let (move_id, actions) = self.moves.begin(order, origin, self.started.elapsed());
+        self.execute_mover_actions(move_id, actions);
     }
 
-    fn execute_mover_actions(&mut self, ticket: u64, actions: Vec<Action>) {
+    fn execute_mover_actions(&mut self, move_id: u64, actions: Vec<Action>) {
         for mut action in actions {
             if let Action::Place { offer, .. } | Action::Check { offer, .. } = &mut action {
-                let order = self.moves.active.get(&ticket).map(|active| active.mover.command());
+                let order = self.moves.active.get(&move_id).map(|active| active.mover.command());
                 let away_bytes = order.map_or(0, |order| self.programs.body_bytes(order.pid, &self.peers));
                 offer.needs.memory_bytes = offer.needs.memory_bytes.max(away_bytes);
             }
-            let Some(active) = self.moves.active.get_mut(&ticket) else { return };
+            let Some(active) = self.moves.active.get_mut(&move_id) else { return };
             match action {
                 Action::FindWarden => {
                     let (supervisor, events) = (Arc::clone(&self.programs.supervisor), self.events.clone());
-                    tokio::spawn(relay_home_warden(
-                        supervisor,
-                        active.origin.first,
-                        active.open_warden_channel(),
-                        ticket,
-                        events,
-                    ));
+                    let (first, commands) = (active.origin.first, active.open_warden_channel());
+                    tokio::spawn(relay_home_warden(supervisor, first, commands, move_id, events));
                 }
                 Action::SendToWarden(message) => active.send_to_warden(message),
                 Action::Place { node, offer } => {
                     active.progress.bytes_total = Some(offer.needs.memory_bytes);
-                    self.send_offer_to_target(ticket, &node, offer, PeerRequest::Place);
+                    self.send_offer_to_target(move_id, &node, offer, PeerRequest::Place);
                 }
                 Action::Check { node, offer } => {
-                    self.send_offer_to_target(ticket, &node, offer, PeerRequest::Check)
+                    self.send_offer_to_target(move_id, &node, offer, PeerRequest::Check)
                 }
                 Action::Progress { round, bytes_sent } => active.report_progress(round, bytes_sent),
-                Action::Finish(outcome) => self.finish_move(ticket, outcome),
+                Action::Finish(outcome) => self.finish_move(move_id, outcome),
             }
         }
     }
 
     fn send_offer_to_target(
         &self,
-        ticket: u64,
+        move_id: u64,
         node: &str,
         offer: Box<Offer>,
         request: fn(Box<Offer>) -> PeerRequest,
     ) {
-        let id = self
-            .peers
-            .id_of(node)
-            .map_err(|failure| Refusal::Unreachable { reason: failure.to_string().into() });
+        let id = self.peers.id_of(node);
+        let id = id.map_err(|failure| Refusal::Unreachable { reason: failure.to_string().into() });
         let cached_limits = id.as_ref().map(|id| limits::cached_limits(&self.peers, *id)).unwrap_or_default();
         let connection = id.and_then(|id| self.peers.connection(id));
         let socket = self.programs.supervisor.home_socket(offer.process.pid, offer.process.start_ticks);
         let events = self.events.clone();
         tokio::spawn(async move {
-            let response = match connection {
-                Ok(connection) => {
-                    let requirements = limits::requirements(&socket, &[cached_limits]).await;
-                    match limits::check(&connection, cached_limits, &offer.needs, requirements).await {
-                        refusals if refusals.is_empty() => {
-                            peers::send_request(&connection, &request(offer)).await
-                        }
-                        refusals => Ok(PeerResponse::Refused(refusals)),
-                    }
+            let response = async {
+                let connection = connection?;
+                let requirements = limits::requirements(&socket, &[cached_limits]).await;
+                let refusals = limits::check(&connection, cached_limits, &offer.needs, requirements).await;
+                if !refusals.is_empty() {
+                    return Ok(PeerResponse::Refused(refusals));
                 }
-                Err(refusal) => Err(refusal),
+                peers::send_request(&connection, &request(offer)).await
             };
-            let event = match response {
+            let event = match response.await {
                 Ok(PeerResponse::Accepted(accept)) => mover::Event::Placed(accept),
                 Ok(PeerResponse::Refused(refusals)) => mover::Event::Checked(refusals),
                 Ok(_) => {
@@ -203,22 +188,20 @@ impl Agent {
                 }
                 Err(refusal) => mover::Event::Checked(vec![refusal]),
             };
-            // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::Move { ticket, event }).await;
+            Event::Move { move_id, event }.send_to(&events).await;
         });
     }
 
-    fn finish_move(&mut self, ticket: u64, outcome: Outcome) {
-        let Some(ActiveMove { mover, origin, .. }) = self.moves.active.remove(&ticket) else { return };
+    fn finish_move(&mut self, move_id: u64, outcome: Outcome) {
+        let Some(ActiveMove { mover, origin, .. }) = self.moves.active.remove(&move_id) else { return };
         let order = mover.command();
-        let subject = EventSubject::process(&order.home, order.pid);
         let process = self.programs.process_id(origin.first);
         let response = match outcome {
             Outcome::Moved(report) => {
                 let members = self.programs.families.members_of(origin.first.0);
                 self.programs.record_migration(order.pid, origin.first, &origin.command, &report);
                 if order.from != order.home {
-                    self.credit_forks(&members, &order.from);
+                    self.credit_forked_memory(&members, &order.from);
                 }
                 self.on_move_completed(process, &order.from, &report, origin.reason.is_none());
                 let text = move_event_text(order, &origin.command, &report, origin.reason.as_deref());
@@ -229,7 +212,7 @@ impl Agent {
                     pause_us: report.pause_us,
                     reason: origin.reason.as_deref().map(Into::into),
                 };
-                self.log_event(EventLevel::Info, subject.with_kind(kind), text);
+                self.log_process_event(EventLevel::Info, kind, order.pid, text);
                 Response::Moved { from: order.from.clone(), report }
             }
             Outcome::Possible(plan) => Response::Plan(plan),
@@ -247,7 +230,7 @@ impl Agent {
                 } else if !order.dry_run {
                     let text = format!("{} {}: {}", order.pid, origin.command, failure_line(&failure));
                     let kind = EventKind::MigrationFailed { from: order.from.clone(), to: order.to.clone() };
-                    self.log_event(EventLevel::Warning, subject.with_kind(kind), text);
+                    self.log_process_event(EventLevel::Warning, kind, order.pid, text);
                 }
                 Response::Failed(failure)
             }

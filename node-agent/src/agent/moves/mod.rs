@@ -18,14 +18,13 @@ mod check;
 mod execute;
 pub(super) mod limits;
 
-/// All moves in progress, keyed by a ticket that identifies each for its duration.
+/// All moves in progress, keyed by an ID that is never reused.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
     active: BTreeMap<u64, ActiveMove>,
-    last_ticket: u64,
+    last_move_id: u64,
 }
 
-/// One move in progress.
 #[derive(Debug)]
 struct ActiveMove {
     mover: Mover,
@@ -51,7 +50,6 @@ struct MoveOrigin {
 }
 
 impl Moves {
-    /// Returns whether no move is in progress.
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         self.active.is_empty()
@@ -67,7 +65,6 @@ impl Moves {
         self.active.values().any(|active_move| active_move.progress.process.pid == pid)
     }
 
-    /// Returns the progress of every move.
     pub(super) fn progress(&self) -> Vec<MoveInProgress> {
         self.active.values().map(|active_move| active_move.progress.clone()).collect()
     }
@@ -77,12 +74,8 @@ impl Moves {
         self.active.values().map(|active_move| active_move.mover.deadline()).min()
     }
 
-    fn tickets(&self) -> Vec<u64> {
-        self.active.keys().copied().collect()
-    }
-
     fn begin(&mut self, order: MoveCommand, origin: MoveOrigin, now: Duration) -> (u64, Vec<Action>) {
-        self.last_ticket += 1;
+        self.last_move_id += 1;
         let progress = MoveInProgress {
             process: ProcessRef { home: order.home.clone(), pid: order.pid },
             from: order.from.clone(),
@@ -93,13 +86,13 @@ impl Moves {
             started_unix_ms: unix_ms(),
         };
         let (mover, actions) = Mover::start(order, now);
-        self.active.insert(self.last_ticket, ActiveMove { mover, origin, to_warden: None, progress });
-        (self.last_ticket, actions)
+        self.active.insert(self.last_move_id, ActiveMove { mover, origin, to_warden: None, progress });
+        (self.last_move_id, actions)
     }
 
     /// Passes an event to a mover, and returns the actions that it requests.
-    fn step(&mut self, ticket: u64, now: Duration, event: mover::Event, allow_root: bool) -> Vec<Action> {
-        let Some(active_move) = self.active.get_mut(&ticket) else { return Vec::new() };
+    fn step(&mut self, move_id: u64, now: Duration, event: mover::Event, allow_root: bool) -> Vec<Action> {
+        let Some(active_move) = self.active.get_mut(&move_id) else { return Vec::new() };
         let event = if allow_root { event } else { refuse_if_uid_changed(event, active_move.origin.uid) };
         active_move.mover.step(now, event)
     }
@@ -169,12 +162,12 @@ mod tests {
             reason: None,
             was_pinned: None,
         };
-        let (ticket, actions) = moves.begin(order, origin, Duration::ZERO);
+        let (move_id, actions) = moves.begin(order, origin, Duration::ZERO);
         assert!(matches!(actions.as_slice(), [Action::FindWarden]));
         assert!(moves.is_moving((7, 1)) && moves.is_requested_for(8) && !moves.is_requested_for(7));
         let deadline = moves.next_deadline().unwrap();
-        assert!(moves.step(ticket, deadline / 2, mover::Event::Tick, false).is_empty());
-        let timed_out = moves.step(ticket, deadline, mover::Event::Tick, false);
+        assert!(moves.step(move_id, deadline / 2, mover::Event::Tick, false).is_empty());
+        let timed_out = moves.step(move_id, deadline, mover::Event::Tick, false);
         assert!(matches!(timed_out.as_slice(), [Action::Finish(_)]));
     }
 }

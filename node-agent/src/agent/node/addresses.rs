@@ -36,11 +36,8 @@ impl AddressState {
         let (advertised, port) = (self.node.advertised(), self.node.listen.port());
         let all =
             if self.node.everywhere { address::external_addresses() } else { vec![self.node.listen.ip()] };
-        all.into_iter()
-            .map(|ip| (ip, port).into())
-            .filter(|addr| *addr != advertised)
-            .take(ALTERNATIVES_MAX)
-            .collect()
+        let addrs = all.into_iter().map(|ip| SocketAddr::new(ip, port));
+        addrs.filter(|addr| *addr != advertised).take(ALTERNATIVE_ADDRESSES_MAX).collect()
     }
 }
 
@@ -49,7 +46,7 @@ pub(in crate::agent) fn update_config(
     node: &mut NodeFile,
     listen: Option<SocketAddr>,
     announce: Option<SocketAddr>,
-    towards: Option<IpAddr>,
+    peer_ip: Option<IpAddr>,
 ) {
     if let Some(listen) = listen {
         (node.listen, node.announce, node.everywhere) = (listen, None, false);
@@ -57,7 +54,7 @@ pub(in crate::agent) fn update_config(
     node.announce = announce.or(node.announce);
     if node.everywhere
         && !is_local(node.listen.ip())
-        && let Ok(ip) = address::best_local_address(towards)
+        && let Ok(ip) = address::best_local_address(peer_ip)
     {
         node.listen.set_ip(ip);
     }
@@ -103,11 +100,11 @@ pub(in crate::agent) async fn bind_listeners(
 }
 
 impl Node {
-    /// Detects that the machine has lost or changed its advertised address. `towards` returns the address of a peer, to
+    /// Detects that the machine has lost or changed its advertised address. `peer_ip` returns the address of a peer, to
     /// choose the route. Returns a notice for the event log, and the node's new address if it has changed.
     pub(in crate::agent) fn check_address(
         &mut self,
-        towards: impl FnOnce() -> Option<IpAddr>,
+        peer_ip: impl FnOnce() -> Option<IpAddr>,
     ) -> Option<(Notice, Option<IpAddr>)> {
         if self.addresses.last_check.elapsed() < ADDRESS_POLL_INTERVAL {
             return None;
@@ -117,7 +114,7 @@ impl Node {
         let is_lost = !is_local(ip);
         if is_lost
             && self.addresses.node.everywhere
-            && let Ok(new_ip) = address::best_local_address(towards())
+            && let Ok(new_ip) = address::best_local_address(peer_ip())
         {
             let text = format!("{name} has a new address: {new_ip}");
             self.switch_address(new_ip);
@@ -126,17 +123,14 @@ impl Node {
         if is_lost == std::mem::replace(&mut self.addresses.is_lost, is_lost) {
             return None;
         }
-        let notice = match is_lost {
-            true => (
-                EventLevel::Error,
-                format!(
-                    "{name} has lost its address {ip}, and other nodes cannot reach it; if the \
-                     address has changed, restart its agent with --listen IP"
-                ),
-            ),
-            false => (EventLevel::Info, format!("{name} has its address {ip} again")),
-        };
-        Some((notice, None))
+        if !is_lost {
+            return Some(((EventLevel::Info, format!("{name} has its address {ip} again")), None));
+        }
+        let text = format!(
+            "{name} has lost its address {ip}, and other nodes cannot reach it; if the address has changed, restart \
+             its agent with --listen IP"
+        );
+        Some(((EventLevel::Error, text), None))
     }
 
     fn switch_address(&mut self, ip: IpAddr) {
@@ -158,4 +152,4 @@ const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of additional addresses that are advertised.
-const ALTERNATIVES_MAX: usize = 4;
+const ALTERNATIVE_ADDRESSES_MAX: usize = 4;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use cluster::Participant;
 use machine::address::is_local;
 use machine::exit::{ExitCode, Failure};
-use protocol::peer::{Hello, Machine, PeerRequest, PeerResponse};
+use protocol::peer::{Hello, PeerRequest, PeerResponse};
 use protocol::view::EventLevel;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -17,13 +17,12 @@ use transport::endpoint::{AgentEndpoint, Connection};
 
 use super::Node;
 use crate::agent::log::Notice;
-use crate::agent::peers::newcomers::CLOSE_COPY_PREFIX;
+use crate::agent::peers::newcomers::CLONE_CLOSE_REASON_PREFIX;
 use crate::agent::{AgentError, Event, peers};
 
 /// Whether peers report that this node is running on another machine, and at which address.
 #[derive(Debug, Default)]
 pub(in crate::agent) enum CloneSuspicion {
-    /// No peer has reported a clone.
     #[default]
     NotReported,
     /// A peer has reported the original at this address, which has yet to be probed.
@@ -35,12 +34,12 @@ pub(in crate::agent) enum CloneSuspicion {
 impl Node {
     /// Checks whether the reason with which member `peer_name` closed a connection reports this machine as a clone.
     pub(in crate::agent) fn on_clone_report(&mut self, peer_name: &str, reason: &str) -> Option<Notice> {
-        let addr = reason.strip_prefix(CLOSE_COPY_PREFIX)?.parse().ok()?;
+        let addr = reason.strip_prefix(CLONE_CLOSE_REASON_PREFIX)?.parse().ok()?;
         let is_first_report = matches!(self.clone_suspicion, CloneSuspicion::NotReported);
         self.clone_suspicion = CloneSuspicion::Reported(addr);
         is_first_report.then(|| {
             let text = format!(
-                "{peer_name} reports that {} is running at {addr}, and that this machine is a copy of it: {CLONE_HINT}",
+                "{peer_name} reports that {} is running at {addr}, and that this machine is a copy of it: {CLONE_FIX_HINT}",
                 self.me.name
             );
             (EventLevel::Error, text)
@@ -56,16 +55,13 @@ impl Node {
     }
 
     /// Fails if this machine may be a clone, because leaving under the shared identity would expel the original.
-    ///
-    /// # Errors
-    /// `Refused` if this machine may be a clone.
     pub(in crate::agent) fn check_not_clone(&self, summary: &str) -> Result<(), Failure> {
         let (CloneSuspicion::Reported(addr) | CloneSuspicion::Unconfirmed(addr)) = self.clone_suspicion
         else {
             return Ok(());
         };
         let reason = format!("{} is running at {addr}, and this machine is a copy of it", self.me.name);
-        Err(Failure::new(ExitCode::Refused, summary, reason).next(CLONE_HINT))
+        Err(Failure::new(ExitCode::Refused, summary, reason).next(CLONE_FIX_HINT))
     }
 }
 
@@ -98,8 +94,7 @@ pub(in crate::agent) fn probe_original(
     let endpoint = Arc::clone(endpoint);
     tokio::spawn(async move {
         if is_running_at(&endpoint, addr, &me).await {
-            // Sending fails only if the agent is shutting down.
-            let _ = events.send(Event::CloneConfirmed(addr)).await;
+            Event::CloneConfirmed(addr).send_to(&events).await;
         }
     });
 }
@@ -120,20 +115,16 @@ pub(in crate::agent) fn serve_own_identity(
 async fn is_running_at(endpoint: &AgentEndpoint, addr: SocketAddr, me: &Hello) -> bool {
     let Ok(connection) = endpoint.connect(addr, Some(me.member.id)).await else { return false };
     match peers::send_request(&connection, &PeerRequest::Hello(me.clone())).await {
-        Ok(PeerResponse::Hello(other)) => is_other_machine(&me.machine, &other.machine),
+        // A router may have forwarded the probe back to this machine.
+        Ok(PeerResponse::Hello(other)) => me.machine != other.machine,
         // Agents of older versions close a connection that presents their own key. This agent does not, so it is
         // another machine.
         _ => connection.close_reason().is_some(),
     }
 }
 
-/// Returns whether the reply came from another machine; a router may have forwarded the probe back to this one.
-fn is_other_machine(own: &Machine, other: &Machine) -> bool {
-    own != other
-}
-
 /// Advice for the user of a machine with a cloned disk.
-pub(crate) const CLONE_HINT: &str =
+pub(crate) const CLONE_FIX_HINT: &str =
     "to make this machine a separate node: homing leave --force, then join again";
 
 /// Timeout for probing the previous address; a running agent replies sooner.

@@ -14,11 +14,9 @@ pub(super) mod cloned;
 /// The local node's description of itself.
 #[derive(Debug)]
 pub(super) struct Node {
-    /// Name of the cluster.
     pub(super) cluster: String,
     /// This node's ID, name and address, as other members know them.
     pub(super) me: Member,
-    /// The node's state and runtime directories.
     pub(super) dirs: Dirs,
     /// Boot and network namespace in which the agent runs.
     pub(super) machine: Machine,

@@ -6,8 +6,8 @@ use protocol::view::{EventKind, EventLevel};
 use transport::NodeId;
 use transport::endpoint::{CODE_DONE, Closed, Connection, Peer};
 
-use super::newcomers::{IdentityCheck, Newcomer};
-use super::{CLOSE_DUPLICATE, CLOSE_REMOVED, DialError};
+use super::newcomers::{IdentityCheck, UnverifiedPeer};
+use super::{DUPLICATE_CLOSE_REASON, DialError, REMOVED_CLOSE_REASON};
 use crate::agent::Agent;
 use crate::agent::credentials::rotation::REPLACED_CA_REASON;
 use crate::agent::identity::{IdentityVerdict, MachineIdentity, classify};
@@ -36,7 +36,7 @@ impl Agent {
     /// Returns the reason for rejecting a peer despite its valid member certificate, if there is one.
     fn rejection_reason(&self, id: NodeId, connection: &Connection) -> Option<&'static str> {
         if self.consensus.participant.handle().state().borrow().membership.removed().contains(&id) {
-            return Some(CLOSE_REMOVED);
+            return Some(REMOVED_CLOSE_REASON);
         }
         self.credentials.uses_replaced_ca(connection).then_some(REPLACED_CA_REASON)
     }
@@ -45,29 +45,29 @@ impl Agent {
     /// otherwise it is queued for an identity check.
     fn admit_or_check(&mut self, member: (NodeId, String), connection: &Connection, dialled: bool) {
         let (consensus, events) = (self.consensus.participant.clone(), self.events.clone());
-        let newcomer = Newcomer::new(member, connection, dialled, consensus, events);
-        if let Some(newcomer) = self.peers.queue_newcomer(newcomer) {
-            self.admit(newcomer);
+        let new_peer = UnverifiedPeer::new(member, connection, dialled, consensus, events);
+        if let Some(new_peer) = self.peers.queue_identity_check(new_peer) {
+            self.admit(new_peer);
         }
     }
 
     pub(in crate::agent) fn on_identity_checked(
         &mut self,
-        IdentityCheck { newcomer, introduction, incumbent, previous_serial }: IdentityCheck,
+        IdentityCheck { new_peer, introduction, previous_machine, previous_serial }: IdentityCheck,
     ) {
-        let (id, name) = (newcomer.id, newcomer.name.clone());
+        let (id, name) = (new_peer.id, new_peer.name.clone());
         let Some((hello, capabilities)) = introduction else {
             let peer = self.peers.entry(id);
             peer.pending_checks = peer.pending_checks.saturating_sub(1);
-            let reason = match newcomer.connection.close_reason() {
+            let reason = match new_peer.connection.close_reason() {
                 Some(Closed::Peer { reason, .. }) => reason,
                 _ => "the peer did not identify its machine".to_owned(),
             };
-            newcomer.connection.close(CODE_DONE, "no machine identification received");
-            self.check_copy_rejection(id, &reason);
-            match newcomer.dialled {
+            new_peer.connection.close(CODE_DONE, "no machine identification received");
+            self.check_clone_rejection(id, &reason);
+            match new_peer.dialled {
                 // Both sides dialled at the same time, and the other connection is used.
-                true if reason == CLOSE_DUPLICATE || self.peers.serial(id).is_some() => {
+                true if reason == DUPLICATE_CLOSE_REASON || self.peers.serial(id).is_some() => {
                     self.peers.abandon_dial(id)
                 }
                 true => self.on_unreachable(id, DialError::Other(reason)),
@@ -75,47 +75,43 @@ impl Agent {
             }
             return;
         };
-        if let Some(reason) = self.rejection_reason(id, &newcomer.connection) {
+        if let Some(reason) = self.rejection_reason(id, &new_peer.connection) {
             // The node was removed, or its CA was retired, during the identity check.
-            newcomer.connection.close(CODE_DONE, reason);
+            new_peer.connection.close(CODE_DONE, reason);
             return self.peers.abandon_dial(id);
         }
-        let presence = MachineIdentity::from_report(hello.machine.clone(), hello.member.addr, &capabilities);
+        let identity = MachineIdentity::from_report(hello.machine.clone(), hello.member.addr, &capabilities);
         let known = self.peers.members.presence(id).cloned();
         if self.peers.serial(id) != previous_serial
-            && known.as_ref().is_some_and(|known| known.machine != presence.machine)
+            && known.as_ref().is_some_and(|known| known.machine != identity.machine)
         {
             // Another machine connected under this identity during the check, so the check must be repeated.
-            return self.peers.requeue_newcomer(newcomer);
+            return self.peers.unverified.push(new_peer);
         }
         let peer = self.peers.entry(id);
         peer.pending_checks = peer.pending_checks.saturating_sub(1);
-        let (incumbent, incumbent_connection) = incumbent
-            .map_or((None, None), |(incumbent, incumbent_connection)| {
-                (Some(incumbent), incumbent_connection)
-            });
-        let verdict = classify(&presence, known.as_ref(), incumbent.as_ref());
-        tracing::debug!("identity check of {name} at {}: {verdict:?}", presence.addr);
+        let (previous_machine, previous_connection) = previous_machine.unzip();
+        let previous_connection = previous_connection.flatten();
+        let verdict = classify(&identity, known.as_ref(), previous_machine.as_ref());
+        tracing::debug!("identity check of {name} at {}: {verdict:?}", identity.addr);
         match verdict {
             IdentityVerdict::Cloned => {
-                let at = incumbent.as_ref().map_or(presence.addr, |incumbent| incumbent.addr);
-                self.refuse_copy(&newcomer.connection, &name, at, &presence);
-                if newcomer.dialled {
-                    self.on_unreachable(
-                        id,
-                        DialError::Other(format!("a copy of {name} answers at its address")),
-                    );
+                let at = previous_machine.as_ref().map_or(identity.addr, |previous| previous.addr);
+                self.refuse_clone(&new_peer.connection, &name, at, &identity);
+                if new_peer.dialled {
+                    let reason = format!("a copy of {name} answers at its address");
+                    self.on_unreachable(id, DialError::Other(reason));
                 }
-                if let Some(connection) = incumbent_connection {
+                if let Some(connection) = previous_connection {
                     self.admit_or_check((id, name), &connection, true);
                 }
                 return;
             }
             IdentityVerdict::Original => {
                 if let (Some(copy), Some(connection)) =
-                    (&incumbent, incumbent_connection.or_else(|| self.peers.connection(id).ok()))
+                    (&previous_machine, previous_connection.or_else(|| self.peers.connection(id).ok()))
                 {
-                    self.refuse_copy(&connection, &name, presence.addr, copy);
+                    self.refuse_clone(&connection, &name, identity.addr, copy);
                 }
             }
             // Skip this if the previous boot is known only from disk: that record may be older than the state of the
@@ -123,40 +119,37 @@ impl Agent {
             IdentityVerdict::Restarted if self.peers.entry(id).machine.is_some() => {
                 self.on_node_restarted(&name)
             }
-            IdentityVerdict::Successor => {
+            IdentityVerdict::Replacement => {
                 let text = format!(
                     "{name} is back at {}, perhaps on another machine: its earlier families either \
                      reconnect or end when their leases expire",
-                    presence.addr
+                    identity.addr
                 );
                 self.log_event(EventLevel::Warning, EventSubject::node(&name), text);
             }
             IdentityVerdict::Same | IdentityVerdict::Restarted => {}
         }
-        self.peers.entry(id).machine = Some(presence.machine);
+        self.peers.entry(id).machine = Some(identity.machine);
         self.peers.set_capabilities(id, capabilities);
-        self.admit(newcomer);
+        self.admit(new_peer);
         self.on_hello(id, hello);
     }
 
-    /// Starts using the newcomer's connection as the connection to that member.
-    fn admit(&mut self, newcomer: Newcomer) {
-        let (id, name, connection) = (newcomer.id, newcomer.name.clone(), newcomer.connection.clone());
-        if !self.peers.admit(newcomer, &self.events) {
+    /// Starts using the new peer's connection as the connection to that member.
+    fn admit(&mut self, new_peer: UnverifiedPeer) {
+        let (id, name, connection) = (new_peer.id, new_peer.name.clone(), new_peer.connection.clone());
+        if !self.peers.admit(new_peer, &self.events) {
             return;
         }
         self.consensus.participant.connections().set(id, connection.clone());
         self.notify_node_address(&name, connection.remote_address().ip());
         self.send_hello(id, connection);
-        self.log_event(
-            EventLevel::Info,
-            EventSubject::node(&name).with_kind(EventKind::NodeConnected),
-            format!("{name} is connected"),
-        );
+        let text = format!("{name} is connected");
+        self.log_node_event(EventLevel::Info, EventKind::NodeConnected, &name, text);
     }
 
-    fn refuse_copy(&mut self, connection: &Connection, name: &str, at: SocketAddr, copy: &MachineIdentity) {
-        if let Some(text) = self.peers.refuse_copy(connection, name, at, copy) {
+    fn refuse_clone(&mut self, connection: &Connection, name: &str, at: SocketAddr, copy: &MachineIdentity) {
+        if let Some(text) = self.peers.refuse_clone(connection, name, at, copy) {
             self.log_event(EventLevel::Warning, EventSubject::node(name), text);
         }
     }

@@ -1,6 +1,5 @@
 //! Dials other nodes, and closes the duplicate connection when both sides have dialled.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +12,14 @@ use transport::endpoint::{AgentEndpoint, CODE_DONE, Connection, EndpointError};
 use super::rpc::REQUEST_TIMEOUT;
 
 /// Why a member could not be reached.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(in crate::agent) enum DialError {
     /// The member supports none of this node's protocol versions.
+    #[error("{0}")]
     Version(String),
     /// Any other failure, with its description.
+    #[error("{0}")]
     Other(String),
-}
-
-impl fmt::Display for DialError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (DialError::Version(reason) | DialError::Other(reason)) = self;
-        f.write_str(reason)
-    }
 }
 
 impl From<EndpointError> for DialError {
@@ -41,17 +35,17 @@ impl From<EndpointError> for DialError {
 pub(super) fn close_duplicate(connection: Connection, duplicates: Arc<()>) {
     // Two references are not waiting duplicates: the one in `Peer` and this one.
     if Arc::strong_count(&duplicates) > DUPLICATES_MAX + 2 {
-        return connection.close(CODE_DONE, CLOSE_DUPLICATE);
+        return connection.close(CODE_DONE, DUPLICATE_CLOSE_REASON);
     }
     tokio::spawn(async move {
         sleep(REQUEST_TIMEOUT).await;
-        connection.close(CODE_DONE, CLOSE_DUPLICATE);
+        connection.close(CODE_DONE, DUPLICATE_CLOSE_REASON);
         drop(duplicates);
     });
 }
 
 /// Dials a node's candidate addresses in order. Only the last one gets the full connection timeout.
-pub(super) async fn dial_any(
+pub(super) async fn dial_candidates(
     endpoint: &AgentEndpoint,
     mut addrs: Vec<SocketAddr>,
     id: NodeId,
@@ -70,7 +64,7 @@ pub(super) async fn dial_any(
 }
 
 /// Close reason for a duplicate connection. Peers compare this text, so it must not change.
-pub(in crate::agent) const CLOSE_DUPLICATE: &str = "there is another connection of this pair";
+pub(in crate::agent) const DUPLICATE_CLOSE_REASON: &str = "there is another connection of this pair";
 
 /// Maximum number of duplicate connections per peer that wait to be closed. Without it, a member could open any number.
 const DUPLICATES_MAX: usize = 4;

@@ -11,8 +11,8 @@ use transport::endpoint::{CODE_DONE, Connection};
 use transport::{Capabilities, NodeId};
 
 use super::probe::SUPPORTS_ECHO;
-use super::{CLOSE_REMOVED, DialError, Peer, capabilities, send_request};
-use crate::agent::accounting::MANAGES_TREES;
+use super::{DialError, Peer, REMOVED_CLOSE_REASON, capabilities, send_request};
+use crate::agent::accounting::MANAGES_PROCESS_TREES;
 use crate::agent::flows::{REPORTS_OFFLOADED_ENDS, REPORTS_OPEN_ENDS};
 use crate::agent::identity::MachineIdentity;
 use crate::agent::jobs::Jobs;
@@ -30,11 +30,8 @@ impl Agent {
             && let Some(member) = self.peers.members.get(id)
         {
             let name = member.name.clone();
-            self.log_event(
-                EventLevel::Warning,
-                EventSubject::node(&name).with_kind(EventKind::NodeUnreachable),
-                format!("cannot reach {name}: {reason}"),
-            );
+            let text = format!("cannot reach {name}: {reason}");
+            self.log_node_event(EventLevel::Warning, EventKind::NodeUnreachable, &name, text);
         }
     }
 
@@ -42,11 +39,11 @@ impl Agent {
         let Some(reason) = self.peers.on_closed(id, serial) else { return };
         self.consensus.participant.connections().remove(id);
         self.balancer.forget_node(node_number(id));
-        self.check_copy_rejection(id, &reason);
+        self.check_clone_rejection(id, &reason);
         if let Some(member) = self.peers.members.get(id) {
             let name = member.name.clone();
             let text = match reason.as_str() {
-                CLOSE_REMOVED => {
+                REMOVED_CLOSE_REASON => {
                     let me = &self.node.me.name;
                     format!(
                         "{name} reports that {me} was removed from the cluster; to join again, first \
@@ -58,11 +55,7 @@ impl Agent {
                     format!("{name} is no longer connected ({reason}); wardens on both nodes keep running")
                 }
             };
-            self.log_event(
-                EventLevel::Warning,
-                EventSubject::node(&name).with_kind(EventKind::NodeDisconnected),
-                text,
-            );
+            self.log_node_event(EventLevel::Warning, EventKind::NodeDisconnected, &name, text);
         }
     }
 
@@ -74,11 +67,10 @@ impl Agent {
             if let Ok(PeerResponse::Hello(hello)) =
                 send_request(&connection, &PeerRequest::Hello(hello)).await
             {
-                // Sending fails only if the agent is shutting down.
-                let _ = events.send(Event::PeerGreeted { id, hello }).await;
+                Event::PeerGreeted { id, hello }.send_to(&events).await;
             }
             let capabilities = capabilities::fetch(&connection).await;
-            let _ = events.send(Event::PeerCapabilities { id, capabilities }).await;
+            Event::PeerCapabilities { id, capabilities }.send_to(&events).await;
             // Send the report now, so that the peer need not wait for the next periodic one.
             let _ = send_request(&connection, &report).await;
         });
@@ -95,12 +87,12 @@ impl Agent {
         let capabilities =
             self.node.machine_identity.add_to_capabilities(Limits::local().publish(Capabilities::default()));
         capabilities
-            .with(ADDRESSES, &self.node.addresses.alternatives())
+            .with(OTHER_ADDRESSES_KEY, &self.node.addresses.alternatives())
             .with(SUPPORTS_ECHO, &true)
             .with(HAS_PORTS, &true)
             .with(REPORTS_OPEN_ENDS, &true)
             .with(REPORTS_OFFLOADED_ENDS, &true)
-            .with(MANAGES_TREES, &true)
+            .with(MANAGES_PROCESS_TREES, &true)
     }
 
     pub(in crate::agent) fn on_hello(&mut self, id: NodeId, hello: Hello) {
@@ -124,8 +116,8 @@ impl Agent {
         let peer = self.peers.entry(id);
         peer.has_ca_key = hello.has_ca_key && may_sign;
         peer.machine = Some(hello.machine.clone());
-        let presence = MachineIdentity::from_report(hello.machine, hello.member.addr, &peer.capabilities);
-        self.peers.remember_presence(id, presence);
+        let identity = MachineIdentity::from_report(hello.machine, hello.member.addr, &peer.capabilities);
+        self.peers.record_machine_identity(id, identity);
         // A node's address comes from the node itself or from the replicated state. Addresses from third parties may be
         // older or newer, so they are only candidates.
         let members = hello.members.into_iter().take(MEMBERS_MAX);
@@ -142,10 +134,10 @@ impl Agent {
         if let (Some(machine), Some(member)) =
             (self.peers.get(id).and_then(|peer| peer.machine.clone()), self.peers.members.get(id))
         {
-            let presence = MachineIdentity::from_report(machine, member.addr, &capabilities);
-            self.peers.remember_presence(id, presence);
+            let identity = MachineIdentity::from_report(machine, member.addr, &capabilities);
+            self.peers.record_machine_identity(id, identity);
         }
-        for addr in capabilities.get::<Vec<SocketAddr>>(ADDRESSES).into_iter().flatten() {
+        for addr in capabilities.get::<Vec<SocketAddr>>(OTHER_ADDRESSES_KEY).into_iter().flatten() {
             self.peers.members.add_alternative_addr(id, addr);
         }
         self.peers.set_capabilities(id, capabilities);
@@ -197,11 +189,7 @@ impl Agent {
                 let name = name.unwrap_or_default();
                 self.notify_node_gone(&name);
                 let text = format!("{name} was removed from the cluster");
-                self.log_event(
-                    EventLevel::Warning,
-                    EventSubject::node(&name).with_kind(EventKind::NodeRemoved),
-                    text,
-                );
+                self.log_node_event(EventLevel::Warning, EventKind::NodeRemoved, &name, text);
             }
         }
         if removed_any {
@@ -213,7 +201,7 @@ impl Agent {
     }
 
     /// Checks whether a member closed the connection because it considers this node a copy, and logs that.
-    pub(super) fn check_copy_rejection(&mut self, from: NodeId, reason: &str) {
+    pub(super) fn check_clone_rejection(&mut self, from: NodeId, reason: &str) {
         let peer_name = self.peers.members.get(from).map_or("a node", |member| &member.name);
         let notice = self.node.on_clone_report(peer_name, reason);
         self.log_notices(notice);
@@ -229,13 +217,11 @@ impl Agent {
         self.programs.supervisor.set_ip(ip);
         // Peers that dialled this node know only the old address. Close their connections, so that this node redials
         // them from the new one.
-        let (dialled, others): (Vec<_>, Vec<_>) =
-            self.peers.connections_with_direction().partition(|(_, _, dialled)| *dialled);
-        others
-            .into_iter()
-            .for_each(|(_, connection, _)| connection.close(CODE_DONE, "the node's address has changed"));
-        for (id, connection, _) in dialled {
-            self.send_hello(id, connection);
+        for (id, connection, dialled) in self.peers.connections_with_direction() {
+            match dialled {
+                true => self.send_hello(id, connection),
+                false => connection.close(CODE_DONE, "the node's address has changed"),
+            }
         }
         self.consensus.publish_address(&self.node.me, &self.events);
     }
@@ -279,4 +265,4 @@ fn validate_member(membership: &Membership, reported: Member) -> Option<Member> 
 }
 
 /// Name of the capability that lists a node's other addresses.
-const ADDRESSES: &str = "other addresses";
+const OTHER_ADDRESSES_KEY: &str = "other addresses";

@@ -28,12 +28,12 @@ pub(super) mod probe;
 mod requests;
 mod rpc;
 
-pub(super) use dialling::{CLOSE_DUPLICATE, DialError};
-use dialling::{close_duplicate, dial_any};
-use newcomers::Newcomer;
-use peer::{BACKOFF_MIN, DIAL_STAGGER, Link};
+pub(super) use dialling::{DUPLICATE_CLOSE_REASON, DialError};
+use dialling::{close_duplicate, dial_candidates};
+use newcomers::UnverifiedPeer;
+use peer::{ActiveConnection, BACKOFF_MIN, DIAL_STAGGER};
 pub(super) use peer::{Peer, push_load_sample};
-pub(super) use rpc::{send_request, serve};
+pub(super) use rpc::{send_if_connected, send_request, serve};
 
 /// The other members of the cluster and the state of the connections to them.
 #[derive(Debug)]
@@ -50,9 +50,9 @@ pub(super) struct Peers {
     /// SWIM failure detector, which tracks the members that are alive.
     swim: Swim,
     /// Connections that are queued for an identity check.
-    newcomers: Vec<Newcomer>,
+    unverified: Vec<UnverifiedPeer>,
     /// The machines that were refused as copies of others.
-    copies: Vec<Machine>,
+    refused_clones: Vec<Machine>,
 }
 
 impl Peers {
@@ -66,12 +66,11 @@ impl Peers {
             me: me.id,
             own_name: me.name.clone(),
             swim,
-            newcomers: Vec::new(),
-            copies: Vec::new(),
+            unverified: Vec::new(),
+            refused_clones: Vec::new(),
         }
     }
 
-    /// Returns the state of a peer.
     pub(super) fn get(&self, id: NodeId) -> Option<&Peer> {
         self.by_id.get(&id)
     }
@@ -93,7 +92,7 @@ impl Peers {
         connection: &Connection,
         dialled: bool,
     ) -> (u64, bool) {
-        let ours_wins = self.me < id;
+        let own_dial_wins = self.me < id;
         self.last_serial += 1;
         let serial = self.last_serial;
         let peer = self.entry(id);
@@ -101,7 +100,7 @@ impl Peers {
         peer.name = Some(name.to_owned());
         if let Some(old) = &peer.connection {
             let is_simultaneous = old.since.elapsed() < SIMULTANEOUS_DIAL_WINDOW;
-            let keep_old = is_simultaneous && old.dialled == ours_wins && dialled != ours_wins;
+            let keep_old = is_simultaneous && old.dialled == own_dial_wins && dialled != own_dial_wins;
             let loser = if keep_old { connection } else { &old.connection };
             close_duplicate(loser.clone(), Arc::clone(&peer.duplicates));
             if keep_old {
@@ -109,7 +108,7 @@ impl Peers {
             }
         }
         peer.connection =
-            Some(Link { connection: connection.clone(), serial, dialled, since: Instant::now() });
+            Some(ActiveConnection { connection: connection.clone(), serial, dialled, since: Instant::now() });
         peer.error = None;
         (serial, true)
     }
@@ -170,7 +169,7 @@ impl Peers {
             // Delay the close: a node that asked to leave is still waiting for the reply.
             tokio::spawn(async move {
                 sleep(REMOVAL_GRACE).await;
-                link.connection.close(CODE_DONE, CLOSE_REMOVED);
+                link.connection.close(CODE_DONE, REMOVED_CLOSE_REASON);
             });
         }
         self.members.remove(id)
@@ -193,8 +192,7 @@ impl Peers {
         let events = events.clone();
         tokio::spawn(async move {
             if !join::is_reachable(advertised).await {
-                // Sending fails only if the agent is shutting down.
-                let _ = events.send(Event::OneWayReachable { id, advertised, from }).await;
+                Event::OneWayReachable { id, advertised, from }.send_to(&events).await;
             }
         });
     }
@@ -218,12 +216,11 @@ impl Peers {
             let addrs = self.members.dial_addrs(id);
             let (endpoint, events) = (Arc::clone(endpoint), events.clone());
             tokio::spawn(async move {
-                let event = match dial_any(&endpoint, addrs, id).await {
+                let event = match dial_candidates(&endpoint, addrs, id).await {
                     Ok(connection) => Event::PeerConnected { connection, dialled: true },
                     Err(error) => Event::PeerUnreachable { id, error: error.into() },
                 };
-                // Sending fails only if the agent is shutting down.
-                let _ = events.send(event).await;
+                event.send_to(&events).await;
             });
         }
     }
@@ -252,7 +249,6 @@ impl Peers {
         self.by_id.get(&id)?.connection.as_ref().map(|link| link.serial)
     }
 
-    /// Iterates over the active connections.
     pub(super) fn connections(&self) -> impl Iterator<Item = (NodeId, &Connection)> {
         self.by_id.iter().filter_map(|(id, peer)| Some((*id, &peer.connection.as_ref()?.connection)))
     }
@@ -291,7 +287,7 @@ fn next_batch(ids: &[NodeId], last: Option<NodeId>) -> Vec<NodeId> {
 const REMOVAL_GRACE: Duration = Duration::from_millis(500);
 
 /// Close reason that is sent to a removed node. Peers compare this text, so it must not change.
-pub(super) const CLOSE_REMOVED: &str = "this node was removed from the cluster";
+pub(super) const REMOVED_CLOSE_REASON: &str = "this node was removed from the cluster";
 
 /// Maximum number of peers that are sent a report per second. It keeps the cost per node the same with a thousand nodes
 /// as with two dozen.

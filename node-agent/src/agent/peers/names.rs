@@ -33,10 +33,8 @@ impl Peers {
         self.members.get(id).map_or_else(|| id.to_string(), |member| member.name.clone())
     }
 
-    /// Returns the ID of the node with this number.
     pub(in crate::agent) fn id_of_number(&self, number: NodeNumber) -> Option<NodeId> {
-        let ids = self.members.iter().map(|member| member.id).chain([self.me]);
-        ids.into_iter().find(|id| node_number(*id) == number)
+        self.members.iter().map(|member| member.id).chain([self.me]).find(|id| node_number(*id) == number)
     }
 
     /// Returns the name of the node with this number, or the number if it is not a member.

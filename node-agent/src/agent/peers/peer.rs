@@ -13,7 +13,7 @@ use super::dialling::DialError;
 /// This node's state for one other node.
 #[derive(Debug)]
 pub(in crate::agent) struct Peer {
-    pub(super) connection: Option<Link>,
+    pub(super) connection: Option<ActiveConnection>,
     /// Reference count of the duplicate connections to this peer that wait to be closed.
     pub(super) duplicates: Arc<()>,
     pub(super) dialling: bool,
@@ -40,7 +40,7 @@ pub(in crate::agent) struct Peer {
 }
 
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct ActiveConnection {
     pub(super) connection: Connection,
     pub(super) serial: u64,
     pub(super) dialled: bool,
@@ -73,7 +73,6 @@ impl Peer {
         }
     }
 
-    /// Stores a report from the peer.
     pub(in crate::agent) fn record_report(&mut self, report: Report, unix_ms: u64) {
         self.last_report_at = Some(Instant::now());
         self.last_report_unix_ms = Some(unix_ms);
@@ -81,7 +80,6 @@ impl Peer {
         self.report = Some(report);
     }
 
-    /// Returns the connection to the peer.
     pub(in crate::agent) fn active_connection(&self) -> Option<Connection> {
         self.connection.as_ref().map(|link| link.connection.clone())
     }
@@ -91,7 +89,6 @@ impl Peer {
         self.is_connected() && self.machine.is_some()
     }
 
-    /// Returns whether the peer is connected.
     pub(in crate::agent) fn is_connected(&self) -> bool {
         self.connection.is_some()
     }
@@ -101,7 +98,6 @@ impl Peer {
         self.last_report_at.map(|at| at.elapsed())
     }
 
-    /// Returns the round-trip time to the peer, in milliseconds.
     pub(in crate::agent) fn rtt_ms(&self) -> Option<f32> {
         self.connection.as_ref().map(|link| link.connection.rtt().as_secs_f32() * 1000.0)
     }

@@ -28,13 +28,8 @@ impl Peers {
         advertised: SocketAddr,
         others: Vec<SocketAddr>,
     ) -> impl Future<Output = Response> + Send + 'static {
-        let nodes: Vec<_> = self
-            .members
-            .iter()
-            .map(|member| {
-                (member.id, member.name.clone(), self.supports_echo(member.id), self.connection(member.id))
-            })
-            .collect();
+        let target = |id| (id, self.name_of(id), self.supports(id, SUPPORTS_ECHO), self.connection(id));
+        let nodes: Vec<_> = self.members.iter().map(|member| target(member.id)).collect();
         let supervisor = Arc::clone(supervisor);
         async move {
             let mut probes = tokio::task::JoinSet::new();
@@ -58,18 +53,9 @@ impl Peers {
                 Some((name.clone(), foreign_addr.ip()))
             });
             let nodes = results.into_iter().map(|(name, (reachability, _))| (name, reachability)).collect();
-            Response::Connectivity(ConnectivityReport {
-                advertised,
-                seen_at,
-                ports: supervisor.ports.to_string(),
-                nodes,
-            })
+            let ports = supervisor.ports.to_string();
+            Response::Connectivity(ConnectivityReport { advertised, seen_at, ports, nodes })
         }
-    }
-
-    /// Returns whether a node supports the `Echo` request.
-    pub(in crate::agent) fn supports_echo(&self, id: NodeId) -> bool {
-        self.supports(id, SUPPORTS_ECHO)
     }
 
     /// Opens a warden UDP port on which another agent's probe is echoed.
@@ -80,7 +66,7 @@ impl Peers {
         nonce: u64,
     ) -> Option<Echo> {
         let observed_addr = self.connection(id).ok()?.remote_address();
-        let permit = ECHO_SLOTS.try_acquire().ok()?;
+        let permit = ECHO_SOCKET_PERMITS.try_acquire().ok()?;
         let socket = bind_warden_port(supervisor.bind_ip(), &supervisor.ports, nonce)?;
         let mut echo_addr = socket.local_addr().ok()?;
         echo_addr.set_ip(supervisor.ip_for_peer(Some(observed_addr.ip())));
@@ -113,12 +99,8 @@ pub(in crate::agent) async fn probe_node(
     let Some(socket) = bind_warden_port(supervisor.bind_ip(), &supervisor.ports, nonce) else {
         return (Reachability::Unreachable("this node has no free UDP port for a warden".into()), None);
     };
-    let reachability = if is_echoed(&socket, echo.echo_addr, nonce).await {
-        Reachability::Open
-    } else {
-        Reachability::WardenPortsBlocked
-    };
-    (reachability, Some(echo.observed_addr))
+    let is_open = is_echoed(&socket, echo.echo_addr, nonce).await;
+    (if is_open { Reachability::Open } else { Reachability::WardenPortsBlocked }, Some(echo.observed_addr))
 }
 
 /// Returns the reason and the fix to show when a node's warden UDP ports are blocked.
@@ -129,10 +111,10 @@ pub(in crate::agent) fn blocked_reason(ports: &UdpPortRange) -> Reason {
     }
 }
 
-/// Sends the nonce until it is echoed, at most `TRIES` times. Returns whether it was echoed.
+/// Sends the nonce until it is echoed, at most `ECHO_ATTEMPTS` times. Returns whether it was echoed.
 async fn is_echoed(socket: &UdpSocket, at: SocketAddr, nonce: u64) -> bool {
     let nonce = nonce.to_le_bytes();
-    for _ in 0..TRIES {
+    for _ in 0..ECHO_ATTEMPTS {
         // A send error counts as a lost probe.
         let _ = socket.send_to(&nonce, at).await;
         let echoed = timeout(ECHO_TIMEOUT, async {
@@ -174,11 +156,11 @@ fn bind_warden_port(ip: IpAddr, ports: &UdpPortRange, nonce: u64) -> Option<UdpS
 pub(in crate::agent) const SUPPORTS_ECHO: &str = "sends back";
 
 /// Limits the number of echo sockets that are open at a time. Further requests get none.
-static ECHO_SLOTS: Semaphore = Semaphore::const_new(32);
+static ECHO_SOCKET_PERMITS: Semaphore = Semaphore::const_new(32);
 
 const ECHO_LIFETIME: Duration = Duration::from_secs(5);
 const ECHO_TIMEOUT: Duration = Duration::from_millis(400);
-const TRIES: usize = 5;
+const ECHO_ATTEMPTS: usize = 5;
 
 /// Maximum number of datagrams that one echo socket reads.
 const DATAGRAMS_MAX: usize = 64;

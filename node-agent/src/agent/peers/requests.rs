@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures::FutureExt;
 use machine::clock::unix_ms;
 use machine::exit::error_chain;
 use machine::procfs;
@@ -15,7 +16,7 @@ use transport::NodeId;
 
 use crate::agent::Agent;
 use crate::agent::jobs::OutputPosition;
-use crate::agent::report::bounds::bounded_report;
+use crate::agent::report::bounds::truncate_report;
 use crate::agent::warden_tasks::{start_guest_warden, wardens_ip};
 use crate::mover::Refusal;
 use crate::mover::place::{Capacity, check};
@@ -39,20 +40,16 @@ impl Agent {
             PeerRequest::Capabilities => PeerResponse::Capabilities(self.own_capabilities()),
             PeerRequest::Report(report) => {
                 self.log.merge(id, report.incarnation, &report.events);
-                let mut report = bounded_report(*report);
+                let mut report = truncate_report(*report);
                 let accounting = report.accounting.take();
                 self.peers.entry(id).record_report(report, unix_ms());
                 accounting.into_iter().for_each(|accounting| self.on_accounting(id, accounting));
                 PeerResponse::Ack
             }
             PeerRequest::KillLeftovers { job, index, uid } => {
-                let ended = self.jobs.kill_leftovers_for_peer(id, job, index, uid);
-                tokio::spawn(async move {
-                    reply.send(PeerResponse::LeftoversKilled(
-                        ended.await.map_err(|error| error.to_string().into()),
-                    ))
-                });
-                return;
+                let killed = self.jobs.kill_leftovers_for_peer(id, job, index, uid);
+                let killed = async move { killed.await.map_err(|error| error.to_string().into()) };
+                return reply_later(reply, killed.map(PeerResponse::LeftoversKilled));
             }
             PeerRequest::Ports(listing) => {
                 if let Some(ports) = &self.ports {
@@ -60,15 +57,9 @@ impl Agent {
                 }
                 PeerResponse::Ack
             }
-            PeerRequest::OpenEnds => {
-                let ends = self.open_ends();
-                tokio::spawn(async move { reply.send(PeerResponse::OpenEnds(ends.await)) });
-                return;
-            }
+            PeerRequest::OpenEnds => return reply_later(reply, self.open_ends().map(PeerResponse::OpenEnds)),
             PeerRequest::OffloadedEnds => {
-                let inodes = self.offloaded_ends();
-                tokio::spawn(async move { reply.send(PeerResponse::OffloadedEnds(inodes.await)) });
-                return;
+                return reply_later(reply, self.offloaded_ends().map(PeerResponse::OffloadedEnds));
             }
             PeerRequest::WardenGone { process, key } => {
                 self.on_peer_warden_gone(id, process, key);
@@ -90,10 +81,7 @@ impl Agent {
                     let (supervisor, events) = (Arc::clone(&self.programs.supervisor), self.events.clone());
                     let advertised_ip = self.peers.members.get(id).map(|member| member.addr.ip());
                     let home = wardens_ip(self.peers.get(id), advertised_ip);
-                    tokio::spawn(async move {
-                        reply.send(start_guest_warden(supervisor, offer, home, events).await)
-                    });
-                    return;
+                    return reply_later(reply, start_guest_warden(supervisor, offer, home, events));
                 }
                 PeerResponse::Refused(refusals)
             }
@@ -106,7 +94,7 @@ impl Agent {
                 match self.with_balancer(|balancer, context| {
                     balancer.on_capacity_request(context, id, &capacity_request)
                 }) {
-                    Some(own_hello) => PeerResponse::Capacity(Box::new(own_hello)),
+                    Some(capacity) => PeerResponse::Capacity(Box::new(capacity)),
                     None => return,
                 }
             }
@@ -115,18 +103,12 @@ impl Agent {
                 return self.jobs.on_peer_output(id, (task, attempt), wanted, uid, reply);
             }
             PeerRequest::Signal { task, attempt, signal, uid } => {
-                let allowed = self.jobs.check_peer(id, task);
+                let allowed = self.jobs.check_peer_may_act(id, task);
                 let signalled = self.jobs.signal_local_task((task, attempt), signal, uid, Instant::now());
-                let signalled = async move {
-                    allowed?;
-                    signalled.await
-                };
-                tokio::spawn(async move {
-                    reply.send(PeerResponse::Signalled(
-                        signalled.await.map_err(|error| error.to_string().into()),
-                    ))
+                return reply_later(reply, async move {
+                    let result = if allowed.is_ok() { signalled.await } else { allowed };
+                    PeerResponse::Signalled(result.map_err(|error| error.to_string().into()))
                 });
-                return;
             }
         };
         // Sending fails only if the peer has disconnected and no longer waits for the reply.
@@ -165,4 +147,11 @@ impl Agent {
             self.reporter.report.bodies.iter().filter(is_here).map(|body| body.rss_bytes).sum();
         check(&offer.needs, &self.programs.supervisor.reserve.offered(node_capacity, guests_bytes))
     }
+}
+
+fn reply_later(
+    reply: oneshot::Sender<PeerResponse>,
+    response: impl Future<Output = PeerResponse> + Send + 'static,
+) {
+    tokio::spawn(async move { reply.send(response.await) });
 }

@@ -45,37 +45,46 @@ pub(in crate::agent) async fn send_request(
     Err(Refusal::Unreachable { reason })
 }
 
-/// Serves the other agent's requests until the connection closes. Until `gate` opens, only `Hello` and `Capabilities`
-/// requests are answered; all others wait.
+/// Like [`send_request`], for the result of [`Peers::connection`](super::Peers::connection).
+pub(in crate::agent) async fn send_if_connected(
+    connection: Result<Connection, Refusal>,
+    request: &PeerRequest,
+) -> Result<PeerResponse, Refusal> {
+    send_request(&connection?, request).await
+}
+
+/// Serves the other agent's requests until the connection closes. Until `admitted_serial` is set, only `Hello` and
+/// `Capabilities` requests are answered; all others wait.
 pub(in crate::agent) async fn serve(
     connection: Connection,
     id: NodeId,
-    mut gate: watch::Receiver<Option<u64>>,
+    mut admitted_serial: watch::Receiver<Option<u64>>,
     consensus: Participant,
     events: mpsc::Sender<Event>,
 ) {
-    let read_slots = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
+    let read_permits = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
     while let Some((channel, mut sender, mut receiver)) = connection.accept().await {
-        let (consensus, events, mut gate) = (consensus.clone(), events.clone(), gate.clone());
-        let read_slots = Arc::clone(&read_slots);
+        let (consensus, events, mut admitted_serial) =
+            (consensus.clone(), events.clone(), admitted_serial.clone());
+        let read_permits = Arc::clone(&read_permits);
         tokio::spawn(async move {
-            if channel == Channel::Cluster && gate.wait_for(Option::is_some).await.is_ok() {
+            if channel == Channel::Cluster && admitted_serial.wait_for(Option::is_some).await.is_ok() {
                 return consensus.serve_stream(id, sender, receiver).await;
             }
             if channel != Channel::Agent {
                 return sender.reset(CODE_DONE);
             }
             let read_request = async {
-                let _permit = read_slots.acquire().await.ok()?;
+                let _permit = read_permits.acquire().await.ok()?;
                 timeout(REQUEST_TIMEOUT, exchange::recv_request(&mut receiver, &mut sender)).await.ok()?
             };
             // Finish the stream, because a reset could discard the reply "unsupported".
             let Some((request, encoding)) = read_request.await else { return sender.finish() };
             let (reply, response) = oneshot::channel();
             let is_introduction = matches!(request, PeerRequest::Hello(_) | PeerRequest::Capabilities);
-            let event = if is_introduction && gate.borrow().is_none() {
+            let event = if is_introduction && admitted_serial.borrow().is_none() {
                 Event::UnverifiedPeerRequest { request, reply }
-            } else if gate.wait_for(Option::is_some).await.is_ok() {
+            } else if admitted_serial.wait_for(Option::is_some).await.is_ok() {
                 Event::PeerRequested { id, request, reply }
             } else {
                 return sender.reset(CODE_DONE);
@@ -89,10 +98,9 @@ pub(in crate::agent) async fn serve(
         });
     }
     // The connection can close before it is admitted, so wait for the admission: nothing else would report the close.
-    let serial = gate.wait_for(Option::is_some).await.ok().and_then(|serial| *serial);
+    let serial = admitted_serial.wait_for(Option::is_some).await.ok().and_then(|serial| *serial);
     if let Some(serial) = serial {
-        // Sending fails only if the agent is shutting down.
-        let _ = events.send(Event::PeerClosed { id, serial }).await;
+        Event::PeerClosed { id, serial }.send_to(&events).await;
     }
 }
 

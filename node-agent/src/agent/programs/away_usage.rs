@@ -36,10 +36,8 @@ impl GuestMeter {
             let CpuTime { family, warden, .. } = time;
             cpu_ms.insert(warden, time.cpu_ms);
             if is_final {
-                self.ended.push((
-                    GuestUsage { family, warden, cpu_ms: time.cpu_ms, memory_bytes: None },
-                    Instant::now(),
-                ));
+                let usage = GuestUsage { family, warden, cpu_ms: time.cpu_ms, memory_bytes: None };
+                self.ended.push((usage, Instant::now()));
             }
         }
         self.measure_memory(families);
@@ -74,18 +72,13 @@ impl GuestMeter {
             }
         }
         self.by_home
-            .retain(|home, background| due.contains_key(home) || !background.is_ready(MEMORY_DIVISOR));
+            .retain(|home, background| due.contains_key(home) || !background.is_ready(CPU_BUDGET_DIVISOR));
         for (home, stays) in due {
             let background = self.by_home.entry(home).or_default();
-            if background.is_ready(MEMORY_DIVISOR) {
+            if background.is_ready(CPU_BUDGET_DIVISOR) {
                 let measure = |(warden, resident_bytes, pids): (u32, u64, Vec<u32>)| {
-                    (
-                        warden,
-                        MemorySample {
-                            resident_bytes,
-                            bytes: pids.into_iter().filter_map(ProcessMemory::body_pss_bytes).sum(),
-                        },
-                    )
+                    let bytes = pids.into_iter().filter_map(ProcessMemory::body_pss_bytes).sum();
+                    (warden, MemorySample { resident_bytes, bytes })
                 };
                 background.start(move || stays.into_iter().map(measure).collect());
             }
@@ -118,17 +111,13 @@ impl AwayAccounts {
     /// Opens the account of a family that is away, or keeps it open.
     pub(in crate::agent) fn open(&mut self, family: ProcessId, run: Option<RunMark>) {
         let now = Instant::now();
-        let account = self.0.entry(family).or_insert(Account {
-            run,
-            stays: HashMap::new(),
-            memory: None,
-            last_away: now,
-        });
+        let new = Account { run, stays: HashMap::new(), memory: None, last_away: now };
+        let account = self.0.entry(family).or_insert(new);
         (account.run, account.last_away) = (account.run.or(run), now);
     }
 
     /// Closes the accounts of families that have not been away for so long that their final figures must have arrived.
-    pub(in crate::agent) fn close_old(&mut self) {
+    pub(in crate::agent) fn close_expired(&mut self) {
         self.0.retain(|_, account| account.last_away.elapsed() < ACCOUNT_TTL);
     }
 
@@ -146,7 +135,7 @@ impl AwayAccounts {
 
 impl Programs {
     /// Adds a guest's figures to the accounts of this home's families.
-    pub(in crate::agent) fn on_stays(&mut self, guest: NodeId, name: &str, stays: &[GuestUsage]) {
+    pub(in crate::agent) fn on_guest_usage(&mut self, guest: NodeId, name: &str, stays: &[GuestUsage]) {
         for stay in stays {
             let Some(account) = self.away.0.get_mut(&stay.family) else { continue };
             let is_at_guest =
@@ -168,7 +157,7 @@ impl Programs {
 }
 
 /// Measuring the guest processes of one home takes at most 2 % of a core.
-const MEMORY_DIVISOR: u32 = 50;
+const CPU_BUDGET_DIVISOR: u32 = 50;
 
 const ACCOUNT_TTL: Duration = Duration::from_secs(60);
 

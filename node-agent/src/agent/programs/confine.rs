@@ -40,17 +40,11 @@ impl Programs {
     /// Returns the confinement that applies to a process of this node while it is away.
     pub(in crate::agent) fn confinement_of(&self, pid: u32) -> Option<ConfinementPolicy> {
         // An error, such as for an exited process, is reported as no confinement. Wardens do not rely on this result.
-        confined::bounds(
-            &self.supervisor.dir,
-            self.families.by_home_pid(pid).map_or(pid, |family| family.status.process.pid),
-        )
-        .unwrap_or_default()
+        let first_pid = self.families.by_home_pid(pid).map_or(pid, |family| family.status.process.pid);
+        confined::bounds(&self.supervisor.dir, first_pid).unwrap_or_default()
     }
 
     /// Checks that a process may come home. A confined one may not, because it would run unrestricted there.
-    ///
-    /// # Errors
-    /// `Refused` if the process is confined.
     pub(in crate::agent) fn check_may_return_home(&self, process: &Process) -> Result<(), Failure> {
         let Some(policy) = self.confinement_of(process.pid) else { return Ok(()) };
         let what =

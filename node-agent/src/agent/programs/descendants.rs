@@ -15,27 +15,28 @@ use machine::procfs::{self, Process};
 use wardens::confined;
 
 use super::Programs;
-use super::managed::Limit;
+use super::managed::ManagementLimit;
 use super::runs::{Attempt, Run};
+use crate::agent::is_recent;
 
 /// Cache of the node's processes from earlier scans of `/proc`.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Scanner {
     last_pid: Option<String>,
-    entries: HashMap<u32, Entry>,
+    entries: HashMap<u32, ProcEntry>,
     found_at: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct ProcEntry {
     /// A new process gets a new inode in `/proc`, even if it reuses a PID.
     inode: u64,
     /// `None` once the process is known not to belong to any run.
-    lineage: Option<Lineage>,
+    ancestry: Option<Ancestry>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Lineage {
+struct Ancestry {
     start_ticks: u64,
     parent: u32,
     mark: Option<RunMark>,
@@ -44,7 +45,7 @@ struct Lineage {
 impl Scanner {
     /// Returns whether a process was found so recently that its load is not known yet.
     pub(in crate::agent) fn has_new_processes(&self) -> bool {
-        self.found_at.is_some_and(|at| at.elapsed() < NEW_PROCESS_PERIOD)
+        is_recent(self.found_at, NEW_PROCESS_PERIOD)
     }
 
     fn refresh(&mut self) {
@@ -58,18 +59,16 @@ impl Scanner {
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
             let same = previous.remove(&pid).filter(|previous| previous.inode == entry.ino());
-            self.entries.insert(
-                pid,
-                same.unwrap_or_else(|| Entry { inode: entry.ino(), lineage: Lineage::read(pid) }),
-            );
+            let read = || ProcEntry { inode: entry.ino(), ancestry: Ancestry::read(pid) };
+            self.entries.insert(pid, same.unwrap_or_else(read));
         }
     }
 }
 
-impl Lineage {
-    fn read(pid: u32) -> Option<Lineage> {
+impl Ancestry {
+    fn read(pid: u32) -> Option<Ancestry> {
         let (parent, start_ticks) = procfs::parent_and_start(pid)?;
-        Some(Lineage { start_ticks, parent, mark: RunMark::read(pid) })
+        Some(Ancestry { start_ticks, parent, mark: RunMark::read(pid) })
     }
 }
 
@@ -83,14 +82,14 @@ impl Programs {
         &mut self,
         process: &Process,
         is_alone: bool,
-    ) -> io::Result<(RunMark, Option<Limit>)> {
+    ) -> io::Result<(RunMark, Option<ManagementLimit>)> {
         let (mark, uid) = (RunMark::new(process.pid, process.start_ticks), process.uids[0]);
         let outer =
             RunMark::read(process.pid).or_else(|| self.run_of(process.parent)).filter(|outer| *outer != mark);
         let own_outer = outer.filter(|outer| self.runs.get(*outer).is_some_and(|run| run.uid == uid));
         own_outer.map_or(Ok(()), |outer| self.inherit_confinement(process, outer))?;
         let limit = self.managed.reached_limit(uid).filter(|_| self.managed.get(process.pid).is_none());
-        let limit = limit.or_else(|| (!self.runs.has_capacity_for(uid)).then_some(Limit::Runs));
+        let limit = limit.or_else(|| (!self.runs.has_capacity_for(uid)).then_some(ManagementLimit::Runs));
         if limit.is_none() {
             self.runs.get_or_insert(mark, Run::new(uid, procfs::now_ticks()));
             self.runs.update(mark, |run| (run.is_alone, run.outer) = (is_alone, run.outer.or(outer)));
@@ -139,37 +138,35 @@ impl Programs {
             return;
         }
         self.scanner.refresh();
-        let subreapers: HashMap<u32, RunMark> = self
-            .runs
-            .iter()
-            .filter_map(|(mark, run)| Some((run.attempt.as_ref()?.subreaper?.0, mark)))
-            .collect();
+        let subreaper = |(mark, run): (RunMark, &Run)| Some((run.attempt.as_ref()?.subreaper?.0, mark));
+        let subreapers: HashMap<u32, RunMark> = self.runs.iter().filter_map(subreaper).collect();
         let entries = self.scanner.entries.iter().filter(|(pid, _)| self.run_of(**pid).is_none());
-        let mut unclaimed: Vec<(u32, Lineage)> =
-            entries.filter_map(|(pid, entry)| Some((*pid, entry.lineage?))).collect();
+        let mut unclaimed: Vec<(u32, Ancestry)> =
+            entries.filter_map(|(pid, entry)| Some((*pid, entry.ancestry?))).collect();
         // Parents first: a child without the mark is found through its parent.
-        unclaimed.sort_unstable_by_key(|(pid, lineage)| (lineage.start_ticks, *pid));
-        for (pid, lineage) in unclaimed {
-            let by_mark = lineage.mark.and_then(|mark| Some((mark, self.runs.get(mark)?)));
-            let by_parent = self.run_of(lineage.parent).or_else(|| subreapers.get(&lineage.parent).copied());
+        unclaimed.sort_unstable_by_key(|(pid, ancestry)| (ancestry.start_ticks, *pid));
+        for (pid, ancestry) in unclaimed {
+            let by_mark = ancestry.mark.and_then(|mark| Some((mark, self.runs.get(mark)?)));
+            let by_parent =
+                self.run_of(ancestry.parent).or_else(|| subreapers.get(&ancestry.parent).copied());
             let by_parent = by_parent.and_then(|mark| Some((mark, self.runs.get(mark)?)));
             if by_mark.or(by_parent).is_none_or(|(_, run)| !self.managed.has_capacity_for(run.uid)) {
                 continue;
             }
             let process = procfs::process(pid)
-                .filter(|process| !process.zombie && process.start_ticks == lineage.start_ticks);
+                .filter(|process| !process.zombie && process.start_ticks == ancestry.start_ticks);
             let run = process.as_ref().and_then(|process| {
                 let by_mark = by_mark.filter(|(_, run)| run.uid == process.uids[0]);
                 // Ancestry cannot be forged, so root's runs may contain the processes that they start as other users.
                 let by_parent = by_parent.filter(|(_, run)| {
-                    [0, process.uids[0]].contains(&run.uid) && self.is_parent(lineage.parent, process, run)
+                    [0, process.uids[0]].contains(&run.uid) && self.is_parent(ancestry.parent, process, run)
                 });
                 let (mark, run) = by_mark.or(by_parent)?;
                 (!run.is_alone && process.start_ticks >= run.since_ticks).then_some(mark)
             });
             let is_managed = process.zip(run).is_some_and(|(process, run)| self.manage(&process, run));
             if let Some(entry) = self.scanner.entries.get_mut(&pid).filter(|_| !is_managed) {
-                entry.lineage = None;
+                entry.ancestry = None;
             }
         }
     }
@@ -186,9 +183,8 @@ impl Programs {
     /// Applies the confinement of `run` to a process. Wardens look it up along the chain of parents, which is broken
     /// once a process is orphaned.
     fn inherit_confinement(&self, process: &Process, run: RunMark) -> io::Result<()> {
-        self.runs
-            .confinement_policy(run)
-            .map_or(Ok(()), |policy| confined::save(&self.supervisor.dir, process.pid, &policy))
+        let Some(policy) = self.runs.confinement_policy(run) else { return Ok(()) };
+        confined::save(&self.supervisor.dir, process.pid, &policy)
     }
 
     fn manage(&mut self, process: &Process, run: RunMark) -> bool {

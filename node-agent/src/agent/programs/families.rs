@@ -23,7 +23,7 @@ pub(in crate::agent) struct Family {
     /// At a guest: the nodes at the other ends of the family's direct channels, each with its round trips per second.
     pub(in crate::agent) partners: Vec<(String, f64)>,
     /// At home: the last value of `ToWarden::Split` that was sent to the warden.
-    splits: Option<bool>,
+    may_split: Option<bool>,
     sampled_at: Instant,
 }
 
@@ -37,7 +37,7 @@ impl Families {
                 calls_per_s: 0.0,
                 call_bytes_per_s: 0.0,
                 partners: Vec::new(),
-                splits: None,
+                may_split: None,
                 sampled_at: now,
             };
             self.0.insert(socket.to_owned(), family);
@@ -48,7 +48,7 @@ impl Families {
             return false;
         }
         let elapsed = now.duration_since(family.sampled_at).as_secs_f32();
-        if elapsed >= ELAPSED_MIN_S {
+        if elapsed >= RATE_INTERVAL_MIN_S {
             family.calls_per_s = rate(family.status.calls, status.calls, elapsed);
             family.call_bytes_per_s = rate(family.status.call_bytes, status.call_bytes, elapsed);
             family.sampled_at = now;
@@ -91,15 +91,15 @@ impl Families {
         }
     }
 
-    pub(in crate::agent) fn set_partners(&mut self, socket: &Path, partners: Vec<(String, f64)>) {
+    pub(in crate::agent) fn set_channel_partners(&mut self, socket: &Path, partners: Vec<(String, f64)>) {
         if let Some(family) = self.0.get_mut(socket) {
             family.partners = partners;
         }
     }
 
     /// Records whether the family at this socket may split. Returns whether its warden still has to be sent this value.
-    pub(in crate::agent) fn set_splits(&mut self, socket: &Path, splits: bool) -> bool {
-        self.0.get_mut(socket).is_none_or(|family| family.splits.replace(splits) != Some(splits))
+    pub(in crate::agent) fn set_may_split(&mut self, socket: &Path, may_split: bool) -> bool {
+        self.0.get_mut(socket).is_none_or(|family| family.may_split.replace(may_split) != Some(may_split))
     }
 
     /// Adds a process to the family whose home warden traces it. The warden itself lists a new child only in its next
@@ -111,12 +111,8 @@ impl Families {
             statuses.find(|status| status.role == WardenRole::Home && tracer != 0 && status.pid == tracer);
         if let Some(status) = status.filter(|status| status.processes.iter().all(|cached| cached.pid != pid))
         {
-            status.processes.push(ProcessStatus {
-                pid,
-                local_pid: pid,
-                command: process.comm.clone(),
-                threads,
-            });
+            let command = process.comm.clone();
+            status.processes.push(ProcessStatus { pid, local_pid: pid, command, threads });
         }
     }
 
@@ -126,16 +122,14 @@ impl Families {
     }
 
     /// Removes the family of a warden that has exited.
-    pub(in crate::agent) fn remove(&mut self, socket: &Path) -> Option<Family> {
-        self.0.remove(socket)
+    pub(in crate::agent) fn remove(&mut self, socket: &Path) {
+        self.0.remove(socket);
     }
 
     /// Removes the families whose warden's socket is not in `sockets`, and returns their socket paths. A warden that
     /// exits cleanly deletes its socket.
     pub(in crate::agent) fn retain_sockets(&mut self, sockets: &[PathBuf]) -> Vec<PathBuf> {
-        let gone: Vec<PathBuf> = self.0.keys().filter(|socket| !sockets.contains(socket)).cloned().collect();
-        gone.iter().for_each(|socket| drop(self.0.remove(socket)));
-        gone
+        self.0.extract_if(.., |socket, _| !sockets.contains(socket)).map(|(socket, _)| socket).collect()
     }
 
     /// Returns the family that contains the process with this PID, among those whose home is this node.
@@ -182,7 +176,7 @@ fn rate(before: u64, after: u64, elapsed_s: f32) -> f32 {
 }
 
 /// Minimum interval for computing a rate. Shorter ones are dominated by noise.
-const ELAPSED_MIN_S: f32 = 0.5;
+const RATE_INTERVAL_MIN_S: f32 = 0.5;
 
 #[cfg(test)]
 mod tests {

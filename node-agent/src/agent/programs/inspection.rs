@@ -14,16 +14,16 @@ use crate::agent::background::BackgroundMeasurement;
 /// The latest inspection results, and the inspections in progress.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Inspector {
-    by_user: HashMap<u32, BackgroundMeasurement<Vec<Findings>>>,
-    findings: HashMap<u32, Findings>,
+    by_user: HashMap<u32, BackgroundMeasurement<Vec<Inspection>>>,
+    inspections: HashMap<u32, Inspection>,
     /// Why the home warden refused the last migration. The warden checks more than an inspection does.
     refusals: HashMap<u32, Refusal>,
     /// Processes that may have started or stopped sharing memory since their last inspection.
-    unsettled: HashSet<u32>,
+    sharing_unknown: HashSet<u32>,
 }
 
 #[derive(Debug)]
-struct Findings {
+struct Inspection {
     /// The process as it was when the inspection was started.
     process: Process,
     at: Instant,
@@ -45,44 +45,45 @@ impl Inspector {
     /// home.
     pub(in crate::agent) fn tick(&mut self, at_home: &HashMap<u32, &Process>) {
         let finished = self.by_user.values_mut().filter_map(BackgroundMeasurement::take_result).flatten();
-        self.findings.extend(finished.map(|findings| (findings.process.pid, findings)));
+        self.inspections.extend(finished.map(|inspection| (inspection.process.pid, inspection)));
         let is_same = |known: &Process| {
-            at_home
-                .get(&known.pid)
-                .is_some_and(|now| (now.start_ticks, &now.comm) == (known.start_ticks, &known.comm))
+            let now = at_home.get(&known.pid);
+            now.is_some_and(|now| (now.start_ticks, &now.comm) == (known.start_ticks, &known.comm))
         };
-        let gone = self.findings.extract_if(|_, findings| !is_same(&findings.process));
-        let gone = gone.filter(|(_, findings)| findings.memory.shared_bytes >= SHARED_BYTES_MIN);
-        let users: HashSet<u32> = gone.map(|(_, findings)| findings.process.uids[0]).collect();
+        let gone = self.inspections.extract_if(|_, inspection| !is_same(&inspection.process));
+        let gone = gone.filter(|(_, inspection)| inspection.memory.shared_bytes >= SHARED_BYTES_MIN);
+        let users: HashSet<u32> = gone.map(|(_, inspection)| inspection.process.uids[0]).collect();
         // When a process exits, the remaining processes' proportional share of its shared pages grows.
-        for findings in
-            self.findings.values_mut().filter(|findings| users.contains(&findings.process.uids[0]))
+        for inspection in
+            self.inspections.values_mut().filter(|inspection| users.contains(&inspection.process.uids[0]))
         {
-            findings.is_outdated |= findings.memory.shared_bytes >= SHARED_BYTES_MIN;
+            inspection.is_outdated |= inspection.memory.shared_bytes >= SHARED_BYTES_MIN;
         }
         self.refusals.retain(|_, refusal| is_same(&refusal.process) && refusal.at.elapsed() < REFUSAL_TTL);
 
         // A forked child has not touched the shared pages yet, but its parent has.
         let has_shmem = |pid: u32| at_home.get(&pid).is_some_and(|process| process.shmem_bytes > 0);
-        let is_unsettled = |process: &Process| match self.findings.get(&process.pid) {
+        let is_sharing_unknown = |process: &Process| match self.inspections.get(&process.pid) {
             None => has_shmem(process.pid) || has_shmem(process.parent),
-            Some(findings) => has_shmem(process.pid) != (findings.process.shmem_bytes > 0),
+            Some(inspection) => has_shmem(process.pid) != (inspection.process.shmem_bytes > 0),
         };
-        self.unsettled =
-            at_home.values().filter(|process| is_unsettled(process)).map(|process| process.pid).collect();
+        let unknown = at_home.values().filter(|process| is_sharing_unknown(process));
+        self.sharing_unknown = unknown.map(|process| process.pid).collect();
 
         let mut due: HashMap<u32, Vec<&Process>> = HashMap::new();
         for process in at_home.values().filter(|process| self.is_due(process)) {
             due.entry(process.uids[0]).or_default().push(process);
         }
-        self.by_user.retain(|uid, background| due.contains_key(uid) || !background.is_ready(ROUTINE_DIVISOR));
+        self.by_user
+            .retain(|uid, background| due.contains_key(uid) || !background.is_ready(CPU_BUDGET_DIVISOR));
         for (uid, mut batch) in due {
-            let is_urgent = |process: &Process| self.unsettled.contains(&process.pid);
+            let is_urgent = |process: &Process| self.sharing_unknown.contains(&process.pid);
             batch.sort_by_key(|process| {
-                (!is_urgent(process), self.findings.get(&process.pid).map(|known| known.at))
+                (!is_urgent(process), self.inspections.get(&process.pid).map(|known| known.at))
             });
             let background = self.by_user.entry(uid).or_default();
-            if background.is_ready(if is_urgent(batch[0]) { URGENT_DIVISOR } else { ROUTINE_DIVISOR }) {
+            let divisor = if is_urgent(batch[0]) { URGENT_CPU_BUDGET_DIVISOR } else { CPU_BUDGET_DIVISOR };
+            if background.is_ready(divisor) {
                 let batch: Vec<Process> = batch.into_iter().take(BATCH_MAX).cloned().collect();
                 background.start(move || batch.into_iter().map(inspect).collect());
             }
@@ -96,52 +97,50 @@ impl Inspector {
 
     /// Returns why a process cannot leave home, if that is known.
     pub(in crate::agent) fn obstacle(&self, pid: u32) -> Option<&str> {
-        let inspected = self.findings.get(&pid).and_then(|findings| findings.obstacle.as_deref());
+        let inspected = self.inspections.get(&pid).and_then(|inspection| inspection.obstacle.as_deref());
         inspected.or_else(|| Some(&self.refusals.get(&pid)?.reason))
     }
 
     /// Returns whether it is known with which processes this one would migrate.
-    pub(in crate::agent) fn is_settled(&self, pid: u32) -> bool {
-        !self.unsettled.contains(&pid)
+    pub(in crate::agent) fn is_sharing_known(&self, pid: u32) -> bool {
+        !self.sharing_unknown.contains(&pid)
     }
 
     /// Returns by how much [`Process::own_bytes`] overstates a process's share of the memory, once it has been inspected.
     pub(in crate::agent) fn overcount_bytes(&self, pid: u32) -> Option<u64> {
-        let overcount = |findings: &Findings| {
-            findings.process.own_bytes().saturating_sub(findings.memory.proportional_bytes)
+        let overcount = |inspection: &Inspection| {
+            inspection.process.own_bytes().saturating_sub(inspection.memory.proportional_bytes)
         };
-        self.findings.get(&pid).map(overcount)
+        self.inspections.get(&pid).map(overcount)
     }
 
     /// Returns the groups of two or more processes that share memory, each with its oldest process first.
-    pub(in crate::agent) fn groups(&self) -> Vec<Vec<u32>> {
-        let sharing = self.findings.values().filter(|findings| !findings.memory_ids.is_empty());
+    pub(in crate::agent) fn memory_sharing_groups(&self) -> Vec<Vec<u32>> {
+        let sharing = self.inspections.values().filter(|inspection| !inspection.memory_ids.is_empty());
         let by_age: BTreeMap<_, _> =
             sharing.map(|entry| ((entry.process.start_ticks, entry.process.pid), entry)).collect();
         // Processes of different users never migrate together.
-        let keyed = by_age.into_values().map(|findings| {
-            (
-                findings.process.pid,
-                findings.memory_ids.iter().map(|id| (findings.process.uids[0], *id)).collect(),
-            )
+        let keyed = by_age.into_values().map(|inspection| {
+            let Process { pid, uids, .. } = &inspection.process;
+            (*pid, inspection.memory_ids.iter().map(|id| (uids[0], *id)).collect())
         });
         connected_components(&keyed.collect::<Vec<_>>())
     }
 
     fn is_due(&self, process: &Process) -> bool {
-        match self.findings.get(&process.pid) {
-            _ if self.unsettled.contains(&process.pid) => true,
+        match self.inspections.get(&process.pid) {
+            _ if self.sharing_unknown.contains(&process.pid) => true,
             None => procfs::age(process.start_ticks).is_some_and(|age| age >= FIRST_INSPECTION_AGE),
-            Some(findings) if findings.is_outdated => true,
-            Some(findings) => {
-                findings.at.elapsed() >= REINSPECTION_INTERVAL
-                    && (findings.obstacle.is_some() || findings.process != *process)
+            Some(inspection) if inspection.is_outdated => true,
+            Some(inspection) => {
+                inspection.at.elapsed() >= REINSPECTION_INTERVAL
+                    && (inspection.obstacle.is_some() || inspection.process != *process)
             }
         }
     }
 }
 
-fn inspect(process: Process) -> Findings {
+fn inspect(process: Process) -> Inspection {
     let pid = process.pid;
     let traced = (process.tracer != 0).then(|| format!("it is traced by process {}", process.tracer));
     // `obstacles::measure` would compare the process with every other one of the node.
@@ -149,7 +148,7 @@ fn inspect(process: Process) -> Findings {
     let obstacle = traced
         .or_else(first_obstacle)
         .or_else(|| Some(layout::read(pid, &Side::Home).ok()?.1.first()?.to_string()));
-    Findings {
+    Inspection {
         process,
         at: Instant::now(),
         obstacle: obstacle.map(|obstacle| Text::from(obstacle).into()),
@@ -161,10 +160,10 @@ fn inspect(process: Process) -> Findings {
 
 /// Groups the processes that are connected through common keys, keeping their order. Groups of one are omitted.
 pub(in crate::agent) fn connected_components(processes: &[(u32, Vec<(u32, u64)>)]) -> Vec<Vec<u32>> {
-    let mut leaders: Vec<usize> = (0..processes.len()).collect();
-    let leader = |leaders: &[usize], mut index: usize| {
-        while leaders[index] != index {
-            index = leaders[index];
+    let mut parents: Vec<usize> = (0..processes.len()).collect();
+    let root_of = |parents: &[usize], mut index: usize| {
+        while parents[index] != index {
+            index = parents[index];
         }
         index
     };
@@ -172,13 +171,13 @@ pub(in crate::agent) fn connected_components(processes: &[(u32, Vec<(u32, u64)>)
     for (index, (_, keys)) in processes.iter().enumerate() {
         for key in keys {
             let (one, other) =
-                (leader(&leaders, *first_with.entry(key).or_insert(index)), leader(&leaders, index));
-            leaders[one.max(other)] = one.min(other);
+                (root_of(&parents, *first_with.entry(key).or_insert(index)), root_of(&parents, index));
+            parents[one.max(other)] = one.min(other);
         }
     }
     let mut groups: BTreeMap<usize, Vec<u32>> = BTreeMap::new();
     for (index, (pid, _)) in processes.iter().enumerate() {
-        groups.entry(leader(&leaders, index)).or_default().push(*pid);
+        groups.entry(root_of(&parents, index)).or_default().push(*pid);
     }
     groups.into_values().filter(|group| group.len() > 1).collect()
 }
@@ -197,10 +196,10 @@ const SHARED_BYTES_MIN: u64 = 4 << 20;
 const BATCH_MAX: usize = 64;
 
 /// The inspections of one user take at most 1 % of a core.
-const ROUTINE_DIVISOR: u32 = 100;
+const CPU_BUDGET_DIVISOR: u32 = 100;
 
 /// Urgent inspections, which the balancer is waiting for, take at most 5 % of a core per user.
-const URGENT_DIVISOR: u32 = 20;
+const URGENT_CPU_BUDGET_DIVISOR: u32 = 20;
 
 #[cfg(test)]
 mod tests {

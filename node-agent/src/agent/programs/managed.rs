@@ -14,15 +14,14 @@ use serde::{Deserialize, Serialize};
 pub(in crate::agent) struct ManagedProcesses {
     file: PathBuf,
     processes: BTreeMap<u32, ManagedProcess>,
-    /// Number of processes by user.
-    counts: HashMap<u32, usize>,
+    count_by_user: HashMap<u32, usize>,
     poll_count: u32,
     is_unsaved: bool,
 }
 
 /// A limit that keeps a process from being managed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(in crate::agent) enum Limit {
+pub(in crate::agent) enum ManagementLimit {
     #[error("its user has reached the limit of {PER_USER_MAX} managed processes")]
     User,
     #[error("the node has reached the limit of {PER_NODE_MAX} managed processes")]
@@ -31,12 +30,10 @@ pub(in crate::agent) enum Limit {
     Runs,
 }
 
-/// One managed process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::agent) struct ManagedProcess {
     /// Start time, which distinguishes the process from a later one with the same PID.
     pub(in crate::agent) start_ticks: u64,
-    /// User ID of the owner.
     pub(in crate::agent) uid: u32,
     /// Full command line. It is never saved, because arguments can contain secrets.
     #[serde(skip)]
@@ -58,7 +55,7 @@ pub(in crate::agent) struct ManagedProcess {
     pub(in crate::agent) copied_bytes: u64,
     /// Whether the process was found by a scan. The next agent would find it again, so it is not saved.
     #[serde(skip)]
-    is_transient: bool,
+    is_found_by_scan: bool,
     #[serde(skip)]
     reading: Option<Reading>,
 }
@@ -92,8 +89,9 @@ impl ManagedProcesses {
     /// If the file exists but cannot be read or parsed.
     pub(in crate::agent) fn load(file: PathBuf) -> Result<ManagedProcesses, ConfigError> {
         let processes: BTreeMap<u32, ManagedProcess> = config::read_json(&file)?.unwrap_or_default();
+        let count_by_user = HashMap::new();
         let mut managed =
-            ManagedProcesses { file, processes, counts: HashMap::new(), poll_count: 0, is_unsaved: false };
+            ManagedProcesses { file, processes, count_by_user, poll_count: 0, is_unsaved: false };
         managed.poll();
         for (pid, entry) in &mut managed.processes {
             entry.command_line =
@@ -111,7 +109,7 @@ impl ManagedProcesses {
     /// Like [`ManagedProcesses::manage`], and adds the process to `run` if one is given.
     pub(in crate::agent) fn manage_in_run(&mut self, process: &Process, run: Option<RunMark>) {
         if let Some(entry) = self.get_or_insert(process) {
-            (entry.run, entry.is_transient) = (run.or(entry.run), false);
+            (entry.run, entry.is_found_by_scan) = (run.or(entry.run), false);
             if let Some(reading) = entry.reading.as_mut() {
                 // The process may be about to exec, so poll it at the full rate even if it has been idle.
                 reading.idle_polls = 0;
@@ -144,11 +142,9 @@ impl ManagedProcesses {
             if !self.has_capacity_for(uid) {
                 return None;
             }
-            *self.counts.entry(uid).or_default() += 1;
-            self.processes.insert(
-                process.pid,
-                ManagedProcess { start_ticks, is_transient: true, ..ManagedProcess::default() },
-            );
+            *self.count_by_user.entry(uid).or_default() += 1;
+            let entry = ManagedProcess { start_ticks, is_found_by_scan: true, ..ManagedProcess::default() };
+            self.processes.insert(process.pid, entry);
         }
         let entry = self.processes.get_mut(&process.pid)?;
         (entry.uid, entry.command_line) = (uid, procfs::command_line(process));
@@ -161,17 +157,16 @@ impl ManagedProcesses {
         let command_line = procfs::command_line(process);
         if entry.command_line != command_line || entry.uid != process.uids[0] {
             (entry.command_line, entry.uid) = (command_line, process.uids[0]);
-            self.is_unsaved |= !entry.is_transient;
+            self.is_unsaved |= !entry.is_found_by_scan;
         }
     }
 
-    /// Records a completed migration.
     pub(in crate::agent) fn record_migration(&mut self, pid: u32, pause_us: u64) {
         if let Some(entry) = self.processes.get_mut(&pid) {
             entry.last_pause_us = Some(pause_us);
             entry.moves += 1;
             // Defer the save for scanned processes: workers migrate in bursts, and each save waits for the disk.
-            match std::mem::take(&mut entry.is_transient) {
+            match std::mem::take(&mut entry.is_found_by_scan) {
                 true => self.is_unsaved = true,
                 false => self.save(),
             }
@@ -179,16 +174,15 @@ impl ManagedProcesses {
     }
 
     /// Records how much memory a process shared with others when it left home.
-    pub(in crate::agent) fn record_copied(&mut self, pid: u32, bytes: u64) {
+    pub(in crate::agent) fn record_copied_bytes(&mut self, pid: u32, bytes: u64) {
         if let Some(entry) = self.processes.get_mut(&pid).filter(|entry| entry.copied_bytes < bytes) {
-            (entry.copied_bytes, entry.is_transient, self.is_unsaved) = (bytes, false, true);
+            (entry.copied_bytes, entry.is_found_by_scan, self.is_unsaved) = (bytes, false, true);
         }
     }
 
-    /// Pins or unpins a process.
     pub(in crate::agent) fn pin(&mut self, pid: u32, pinned: bool) {
         if let Some(entry) = self.processes.get_mut(&pid).filter(|entry| entry.pinned != pinned) {
-            (entry.pinned, entry.pinned_ticks, entry.is_transient) = (pinned, procfs::now_ticks(), false);
+            (entry.pinned, entry.pinned_ticks, entry.is_found_by_scan) = (pinned, procfs::now_ticks(), false);
             self.save();
         }
     }
@@ -200,7 +194,7 @@ impl ManagedProcesses {
         self.processes.retain(|pid, entry| {
             let is_alive = entry.poll(*pid, self.poll_count.wrapping_add(*pid));
             if !is_alive {
-                self.is_unsaved |= !entry.is_transient;
+                self.is_unsaved |= !entry.is_found_by_scan;
                 parents.extend(entry.reading.as_ref().map(|reading| reading.process.parent));
             }
             is_alive
@@ -211,32 +205,28 @@ impl ManagedProcesses {
                 parent.poll(pid, 0);
             }
         }
-        self.counts.clear();
-        self.processes.values().for_each(|entry| *self.counts.entry(entry.uid).or_default() += 1);
+        self.count_by_user.clear();
+        self.processes.values().for_each(|entry| *self.count_by_user.entry(entry.uid).or_default() += 1);
         if self.is_unsaved {
             self.save();
         }
     }
 
-    /// Returns the last reading of a process.
     #[must_use]
     pub(in crate::agent) fn last_reading(&self, pid: u32) -> Option<&Reading> {
         self.processes.get(&pid)?.reading.as_ref()
     }
 
-    /// Returns the managed process with this PID.
     #[must_use]
     pub(in crate::agent) fn get(&self, pid: u32) -> Option<&ManagedProcess> {
         self.processes.get(&pid)
     }
 
-    /// Returns the PIDs of all managed processes.
     #[must_use]
     pub(in crate::agent) fn pids(&self) -> Vec<u32> {
         self.processes.keys().copied().collect()
     }
 
-    /// Iterates over all managed processes.
     pub(in crate::agent) fn iter(&self) -> impl Iterator<Item = (u32, &ManagedProcess)> {
         self.processes.iter().map(|(pid, entry)| (*pid, entry))
     }
@@ -247,22 +237,22 @@ impl ManagedProcesses {
     }
 
     /// Returns the limit that keeps another process of this user from being managed, if any.
-    pub(in crate::agent) fn reached_limit(&self, uid: u32) -> Option<Limit> {
-        if self.counts.get(&uid).is_some_and(|count| *count >= PER_USER_MAX) {
-            return Some(Limit::User);
+    pub(in crate::agent) fn reached_limit(&self, uid: u32) -> Option<ManagementLimit> {
+        if self.count_by_user.get(&uid).is_some_and(|count| *count >= PER_USER_MAX) {
+            return Some(ManagementLimit::User);
         }
-        (self.processes.len() >= PER_NODE_MAX).then_some(Limit::Node)
+        (self.processes.len() >= PER_NODE_MAX).then_some(ManagementLimit::Node)
     }
 
     /// Iterates over the users for whom no further process can be managed.
     pub(in crate::agent) fn users_at_limit(&self) -> impl Iterator<Item = u32> {
-        self.counts.keys().copied().filter(|uid| !self.has_capacity_for(*uid))
+        self.count_by_user.keys().copied().filter(|uid| !self.has_capacity_for(*uid))
     }
 
     fn save(&mut self) {
         self.is_unsaved = false;
         let saved: BTreeMap<u32, &ManagedProcess> =
-            self.iter().filter(|(_, entry)| !entry.is_transient).collect();
+            self.iter().filter(|(_, entry)| !entry.is_found_by_scan).collect();
         if let Err(error) = config::write_json(&self.file, &saved) {
             tracing::warn!(
                 "cannot save the list of managed processes, so it will be lost on restart: {error}"

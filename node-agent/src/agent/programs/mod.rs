@@ -34,7 +34,6 @@ pub(super) mod warden_events;
 /// The agent's state about all local and guest programs.
 #[derive(Debug)]
 pub(super) struct Programs {
-    /// The managed processes.
     pub(super) managed: ManagedProcesses,
     pub(super) runs: Runs,
     pub(super) scanner: Scanner,
@@ -73,7 +72,7 @@ impl Programs {
             let run = status.processes.iter().find_map(|process| self.managed.get(process.pid)?.run);
             self.away.open(status.process, run);
         }
-        self.away.close_old();
+        self.away.close_expired();
         let previous = std::mem::replace(&mut self.users_at_limit, self.managed.users_at_limit().collect());
         self.users_at_limit.difference(&previous).copied().collect()
     }
@@ -81,11 +80,9 @@ impl Programs {
     /// Finds new descendants and inspects the processes at home.
     pub(super) fn scan(&mut self) {
         self.find_descendants();
-        let at_home = self
-            .pids_at_home()
-            .into_iter()
-            .filter_map(|pid| Some((pid, &self.managed.last_reading(pid)?.process)));
-        self.inspector.tick(&at_home.collect::<HashMap<_, _>>());
+        let process = |pid| Some((pid, &self.managed.last_reading(pid)?.process));
+        let at_home: HashMap<_, _> = self.pids_at_home().into_iter().filter_map(process).collect();
+        self.inspector.tick(&at_home);
     }
 
     /// Returns the managed processes that run at home and are not about to leave.
@@ -98,11 +95,7 @@ impl Programs {
         let is_deputy = |pid: u32| {
             self.managed.last_reading(pid).is_some_and(|reading| wardens.contains(&reading.process.tracer))
         };
-        self.managed
-            .iter()
-            .map(|(pid, _)| pid)
-            .filter(|pid| !members.contains(pid) && !is_deputy(*pid))
-            .collect()
+        self.managed.pids().into_iter().filter(|pid| !members.contains(pid) && !is_deputy(*pid)).collect()
     }
 
     /// Returns why a managed process cannot leave its home, if that is known.

@@ -74,14 +74,10 @@ impl Runs {
     pub(in crate::agent) fn load(dir: PathBuf) -> Result<Runs, ConfigError> {
         let entries = fs::create_dir_all(&dir).and_then(|()| fs::read_dir(&dir));
         let entries = entries.map_err(|source| ConfigError::Read { path: dir.clone(), source })?;
-        let files = entries
-            .flatten()
-            .map(|entry| entry.path())
-            .filter(|path| path.extension().is_some_and(|kind| kind == "json"));
-        let runs = files
-            .filter_map(|file| config::read_json::<(RunMark, Run)>(&file).transpose())
-            .collect::<Result<_, _>>()?;
-        Ok(Runs { dir, runs })
+        let paths = entries.flatten().map(|entry| entry.path());
+        let files = paths.filter(|path| path.extension().is_some_and(|extension| extension == "json"));
+        let runs = files.filter_map(|file| config::read_json::<(RunMark, Run)>(&file).transpose());
+        Ok(Runs { runs: runs.collect::<Result<_, _>>()?, dir })
     }
 
     /// Returns whether a user may start another run.

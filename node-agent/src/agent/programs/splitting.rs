@@ -1,4 +1,4 @@
-//! Keeps each home warden informed of whether its family may split.
+//! Keeps each home warden informed of whether its family may split into processes that migrate separately.
 
 use protocol::control::ToWarden;
 use transport::ProcessId;
@@ -8,27 +8,25 @@ use crate::agent::supervisor::{self, WardenError};
 
 impl Agent {
     /// Updates the wardens of all families that are away.
-    pub(in crate::agent) fn update_splitting(&mut self) {
+    pub(in crate::agent) fn send_split_permissions(&mut self) {
         let families: Vec<ProcessId> =
             self.programs.families.homes().map(|family| family.status.process).collect();
-        families.into_iter().for_each(|first| self.update_splitting_of(first));
+        families.into_iter().for_each(|first| self.send_split_permission(first));
     }
 
-    pub(in crate::agent) fn update_splitting_of(&mut self, first: ProcessId) {
+    pub(in crate::agent) fn send_split_permission(&mut self, first: ProcessId) {
         // Splitting goes through home, so home must be allowed to send the processes out again.
         let may_send = self.with_balancer(|balancer, context| balancer.can_rebalance(context));
-        let splits = may_send && self.programs.may_split(&first);
+        let may_split = may_send && self.programs.may_split(&first);
         let socket = self.programs.supervisor.home_socket(first.pid, first.start_ticks);
-        if !self.programs.families.set_splits(&socket, splits) {
+        if !self.programs.families.set_may_split(&socket, may_split) {
             return;
         }
         tokio::spawn(async move {
             for _ in 0..ATTEMPTS_MAX {
+                let sent = supervisor::notify(&socket, &ToWarden::Split(may_split)).await;
                 // Wardens of earlier releases close the connection, and never split.
-                if !matches!(
-                    supervisor::notify(&socket, &ToWarden::Split(splits)).await,
-                    Err(WardenError::Timeout)
-                ) {
+                if !matches!(sent, Err(WardenError::Timeout)) {
                     return;
                 }
             }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use machine::config::HOME_UNREACHABLE_FILE;
-use machine::exit::JOB_LOST_STATUS;
+use machine::exit::{JOB_LOST_STATUS, error_chain};
 use machine::procfs;
 use machine::sys::{pidfd, readiness};
 use protocol::control::{Homecoming, ToWarden, WardenRole, WardenStatus};
@@ -30,8 +30,7 @@ pub(in crate::agent) async fn fetch_first_status(socket: PathBuf, events: mpsc::
             // A guest warden replies only once the home warden has connected.
             Err(_) => {}
             Ok(status) => {
-                // Sending fails only if the agent is shutting down.
-                let _ = events.send(Event::WardenStatusReceived { socket, status: Ok(status) }).await;
+                Event::WardenStatusReceived { socket, status: Ok(status) }.send_to(&events).await;
                 return;
             }
         }
@@ -42,31 +41,24 @@ impl Agent {
     /// Requests the status of every warden that has a socket, including those that a previous agent started.
     pub(in crate::agent) fn poll_wardens(&mut self) {
         for (pid, reason) in self.programs.supervisor.take_losses() {
-            let about = EventSubject::process(&self.node.me.name.clone(), pid);
-            self.log_event(
-                EventLevel::Error,
-                about.with_kind(EventKind::ProcessLost),
-                format!("{pid}: {reason}"),
-            );
+            let text = format!("{pid}: {reason}");
+            self.log_process_event(EventLevel::Error, EventKind::ProcessLost, pid, text);
         }
 
         self.process_homecomings();
         let sockets = self.programs.supervisor.sockets();
-        self.programs
-            .families
-            .retain_sockets(&sockets)
-            .iter()
-            .for_each(|socket| self.programs.supervisor.sweep(socket));
+        for socket in self.programs.families.retain_sockets(&sockets) {
+            self.programs.supervisor.remove_dead_warden_files(&socket);
+        }
         for socket in sockets {
             let events = self.events.clone();
             tokio::spawn(async move {
                 let status = supervisor::status(&socket).await;
                 let is_guest = status.as_ref().is_ok_and(|status| status.role == WardenRole::Guest);
-                // Sending fails only if the agent is shutting down.
-                let _ = events.send(Event::WardenStatusReceived { socket: socket.clone(), status }).await;
+                Event::WardenStatusReceived { socket: socket.clone(), status }.send_to(&events).await;
                 if is_guest {
                     let round_trips_per_s = supervisor::partners(&socket).await;
-                    let _ = events.send(Event::ChannelTraffic { socket, round_trips_per_s }).await;
+                    Event::ChannelTraffic { socket, round_trips_per_s }.send_to(&events).await;
                 }
             });
         }
@@ -77,10 +69,9 @@ impl Agent {
         for (pid, Homecoming { command, cause }) in self.programs.supervisor.take_homecomings() {
             let (members, from) = (self.programs.families.members_of(pid), self.programs.current_node(pid));
             self.programs.families.record_homecoming(pid);
-            self.credit_forks(&members, &from);
-            let about = EventSubject::process(&self.node.me.name.clone(), pid);
+            self.credit_forked_memory(&members, &from);
             let text = format!("{pid} {command}: {}", came_home_text(&cause));
-            self.log_event(EventLevel::Info, about.with_kind(EventKind::CameHome { cause }), text);
+            self.log_process_event(EventLevel::Info, EventKind::CameHome { cause }, pid, text);
         }
     }
 
@@ -111,14 +102,13 @@ impl Agent {
                 }
                 // The warden is exiting.
                 Some(_) => {}
-                None => self.programs.supervisor.sweep(socket),
+                None => self.programs.supervisor.remove_dead_warden_files(socket),
             },
             // The warden is busy or about to exit; the next poll will show which.
-            Err(error) => tracing::debug!(
-                "cannot get the status of warden {}: {}",
-                socket.display(),
-                error.with_causes()
-            ),
+            Err(error) => {
+                let reason = error_chain(&error);
+                tracing::debug!("cannot get the status of warden {}: {reason}", socket.display());
+            }
         }
     }
 
@@ -134,8 +124,7 @@ impl Agent {
                 Ok(Err(_)) => false,
             };
             if is_gone {
-                // Sending fails only if the agent is shutting down.
-                let _ = events.send(Event::WardenExited { socket, pid }).await;
+                Event::WardenExited { socket, pid }.send_to(&events).await;
             }
         });
     }
@@ -152,7 +141,7 @@ impl Agent {
             return;
         }
         let lease_expired = fs::remove_file(socket.with_extension(HOME_UNREACHABLE_FILE)).is_ok();
-        self.programs.supervisor.sweep(socket);
+        self.programs.supervisor.remove_dead_warden_files(socket);
         let WardenStatus { role, process, key, home_name, at, .. } = status;
         let text = match role {
             WardenRole::Home if at == home_name => {
@@ -170,11 +159,8 @@ impl Agent {
             }
             WardenRole::Guest => format!("{} of {home_name}: its guest warden was killed", process.pid),
         };
-        self.log_event(
-            EventLevel::Warning,
-            EventSubject::process(&home_name, process.pid).with_kind(EventKind::WardenDied),
-            text,
-        );
+        let subject = EventSubject::process(&home_name, process.pid).with_kind(EventKind::WardenDied);
+        self.log_event(EventLevel::Warning, subject, text);
         let affected_peers =
             self.peers.connections().filter(|(id, _)| role == WardenRole::Home || *id == process.home);
         for (_, connection) in affected_peers {
@@ -198,29 +184,13 @@ impl Agent {
         }
         if process.home == self.node.me.id {
             let node = self.peers.members.get(from).map_or("a node", |member| &member.name).to_owned();
-            let away = self
-                .programs
-                .families
-                .by_home_pid(process.pid)
-                .is_some_and(|family| family.status.at == node);
-            let text = if away {
-                format!(
-                    "{}: its guest warden at {node} is gone; the process was running there, so it \
-                     exits with status {JOB_LOST_STATUS}",
-                    process.pid
-                )
-            } else {
-                format!(
-                    "{}: its guest warden at {node} is gone; the process had not migrated there yet",
-                    process.pid
-                )
+            let family = self.programs.families.by_home_pid(process.pid);
+            let outcome = match family.is_some_and(|family| family.status.at == node) {
+                true => format!("was running there, so it exits with status {JOB_LOST_STATUS}"),
+                false => "had not migrated there yet".to_owned(),
             };
-            self.log_event(
-                EventLevel::Warning,
-                EventSubject::process(&self.node.me.name.clone(), process.pid)
-                    .with_kind(EventKind::WardenDied),
-                text,
-            );
+            let text = format!("{}: its guest warden at {node} is gone; the process {outcome}", process.pid);
+            self.log_process_event(EventLevel::Warning, EventKind::WardenDied, process.pid, text);
         }
         for socket in self.programs.supervisor.sockets_of(process) {
             spawn_notify(socket, ToWarden::PeerGone { key });
@@ -231,11 +201,7 @@ impl Agent {
     /// survived, and its wardens could not notify their peers.
     pub(in crate::agent) fn on_node_restarted(&mut self, name: &str) {
         let text = format!("{name} has restarted: its own programs and the guest processes there are lost");
-        self.log_event(
-            EventLevel::Warning,
-            EventSubject::node(name).with_kind(EventKind::NodeRestarted),
-            text,
-        );
+        self.log_node_event(EventLevel::Warning, EventKind::NodeRestarted, name, text);
         self.notify_node_gone(name);
     }
 
@@ -259,7 +225,7 @@ impl Agent {
 fn spawn_notify(socket: PathBuf, message: ToWarden) {
     tokio::spawn(async move {
         if let Err(error) = supervisor::notify(&socket, &message).await {
-            tracing::debug!("cannot notify warden {}: {}", socket.display(), error.with_causes());
+            tracing::debug!("cannot notify warden {}: {}", socket.display(), error_chain(&error));
         }
     });
 }

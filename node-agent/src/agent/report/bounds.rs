@@ -11,7 +11,7 @@ use crate::view::PROCESSES_MAX;
 
 /// Returns the request that sends a report. If a report is near several limits at once, it loses rows until it fits.
 pub(in crate::agent) fn report_request(report: Report) -> PeerRequest {
-    let mut request = PeerRequest::Report(Box::new(bounded_report(report)));
+    let mut request = PeerRequest::Report(Box::new(truncate_report(report)));
     while may_be_too_long(&request) && !request.fits() {
         let PeerRequest::Report(report) = &mut request else { break };
         report.processes.truncate(report.processes.len() * 3 / 4);
@@ -29,7 +29,7 @@ fn may_be_too_long(request: &PeerRequest) -> bool {
 
 /// Truncates all lists and names in the report to their limits.
 #[must_use]
-pub(in crate::agent) fn bounded_report(mut report: Report) -> Report {
+pub(in crate::agent) fn truncate_report(mut report: Report) -> Report {
     report.processes.truncate(PROCESSES_MAX);
     report.bodies.truncate(BODIES_MAX);
     report.flows.truncate(FLOWS_MAX);
@@ -58,12 +58,13 @@ pub(in crate::agent) fn bounded_report(mut report: Report) -> Report {
         immobile.iter_mut().for_each(|(_, reason)| truncate(reason, REASON_BYTES_MAX));
         stays.truncate(STAYS_MAX);
     }
-    report.events = report.events.into_iter().map(|(number, event)| (number, bounded(event))).collect();
+    report.events =
+        report.events.into_iter().map(|(number, event)| (number, truncate_event(event))).collect();
     report
 }
 
 /// Truncates the text and the names in an event to their limits.
-pub(in crate::agent) fn bounded(mut event: LoggedEvent) -> LoggedEvent {
+pub(in crate::agent) fn truncate_event(mut event: LoggedEvent) -> LoggedEvent {
     if let EventKind::MigrationStarted { from, to }
     | EventKind::Migrated { from, to, .. }
     | EventKind::MigrationFailed { from, to } = &mut event.kind
@@ -204,10 +205,10 @@ mod tests {
             events: (0..100).map(event).collect(),
             accounting: Some(accounting),
         };
-        let bounded = bounded_report(report);
-        assert_eq!(bounded.events.last().map(|(number, _)| *number), Some(99));
-        wire::check(&PeerRequest::Report(Box::new(bounded.clone()))).unwrap();
-        let request = report_request(bounded);
+        let truncated = truncate_report(report);
+        assert_eq!(truncated.events.last().map(|(number, _)| *number), Some(99));
+        wire::check(&PeerRequest::Report(Box::new(truncated.clone()))).unwrap();
+        let request = report_request(truncated);
         assert!(may_be_too_long(&request), "a report with `ROWS_THAT_FIT` rows must fit");
         extensible::decode::<PeerRequest>(&extensible::encode(&request).unwrap()).unwrap();
     }

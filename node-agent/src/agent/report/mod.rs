@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use machine::accounts::user_name;
 use machine::procfs;
-use protocol::control::{ProcessStatus, WardenStatus};
 use protocol::peer::{BodySample, NodeSample, Report};
 use protocol::view::{Closed, Flow, FlowKind, LoggedEvent, Process, ProcessState};
 
@@ -58,14 +57,11 @@ impl Reporter {
     ) -> Report {
         let now = Instant::now();
         let sample = NodeSample { closed, disk_fails, ..self.sampler.node() };
-        let mut processes: Vec<Process> = own_pids(programs)
-            .into_iter()
-            .filter_map(|pid| self.home_row(programs, moves, pid, now))
-            .collect();
-        processes.truncate(view::PROCESSES_MAX);
+        let pids = own_pids(programs).into_iter();
+        let processes = pids.filter_map(|pid| self.own_process_row(programs, moves, pid, now)).collect();
         let flows =
             programs.families.homes().filter(|family| family.status.at != programs.supervisor.node_name);
-        let flows = view::sum_flows(flows.map(|family| flow(programs, family)));
+        let flows = view::sum_flows(flows.map(|family| forwarded_call_flow(programs, family)));
         Report {
             incarnation: self.report.incarnation,
             sample,
@@ -95,23 +91,21 @@ impl Reporter {
         let (now, old) =
             (Instant::now(), report.processes.iter().map(|process| process.pid).collect::<HashSet<_>>());
         let new = own_pids(programs).into_iter().filter(|pid| !old.contains(pid));
-        report.processes.extend(new.filter_map(|pid| self.home_row(programs, moves, pid, now)));
+        report.processes.extend(new.filter_map(|pid| self.own_process_row(programs, moves, pid, now)));
         report.processes.truncate(view::PROCESSES_MAX);
         report
     }
 
     /// Builds the row for a process whose home is this node.
-    fn home_row(
+    fn own_process_row(
         &mut self,
         programs: &mut Programs,
         moves: &Moves,
         pid: u32,
         now: Instant,
     ) -> Option<Process> {
-        let reading = programs
-            .managed
-            .last_reading(pid)
-            .map(|reading| (reading.process.clone(), reading.read_at, reading.has_changed()));
+        let reading = programs.managed.last_reading(pid);
+        let reading = reading.map(|last| (last.process.clone(), last.read_at, last.has_changed()));
         let (process, read_at, has_changed) = reading.or_else(|| Some((procfs::process(pid)?, now, true)))?;
         let ProcessLocation { at, state, epoch } = locate(programs, moves, pid);
         let family = programs.families.by_home_pid(pid).filter(|family| family.status.process.pid == pid);
@@ -146,39 +140,31 @@ impl Reporter {
     }
 
     fn bodies(&mut self, programs: &Programs, now: Instant) -> Vec<BodySample> {
-        let all = programs.families.guests().flat_map(|family| {
-            let process = family.status.process;
-            family
-                .status
-                .processes
-                .iter()
-                .map(move |ProcessStatus { pid, local_pid, .. }| (process, *pid, *local_pid))
-        });
-        let all: Vec<_> = all.collect();
-        let sample = |(family, pid, local_pid)| {
-            let process = procfs::process(local_pid)?;
-            let cpu_percent = self.sampler.cpu_percent(&process, now);
-            let (rss_bytes, threads) = (process.rss_bytes, process.threads);
-            Some(BodySample { family, pid, cpu_percent, rss_bytes, threads })
-        };
-        all.into_iter().filter_map(sample).collect()
+        let mut samples = Vec::new();
+        for status in programs.families.guests().map(|family| &family.status) {
+            for body in &status.processes {
+                let Some(process) = procfs::process(body.local_pid) else { continue };
+                let cpu_percent = self.sampler.cpu_percent(&process, now);
+                let (family, rss_bytes, threads) = (status.process, process.rss_bytes, process.threads);
+                samples.push(BodySample { family, pid: body.pid, cpu_percent, rss_bytes, threads });
+            }
+        }
+        samples
     }
 }
 
 /// Returns the PIDs of the managed processes, and of the children in families that are away, which count as managed
-/// while their warden lists them.
+/// while their warden lists them. Returns at most [`view::PROCESSES_MAX`].
 fn own_pids(programs: &Programs) -> Vec<u32> {
-    let families = programs.families.homes().flat_map(|family| pids(&family.status));
-    let others = families.filter(|pid| programs.managed.get(*pid).is_none());
+    let members = programs.families.homes().flat_map(|family| &family.status.processes);
+    let others = members.map(|member| member.pid).filter(|pid| programs.managed.get(*pid).is_none());
     let mut pids: Vec<u32> = programs.managed.pids().into_iter().chain(others).collect();
     if pids.len() > view::PROCESSES_MAX {
         // The list will be truncated, so interleave the users to give each a fair share.
         let mut counts = HashMap::new();
         let mut next_rank = |pid| {
-            *counts
-                .entry(programs.managed.get(pid).map(|managed| managed.uid))
-                .and_modify(|n| *n += 1)
-                .or_insert(0_u32)
+            let user = programs.managed.get(pid).map(|managed| managed.uid);
+            *counts.entry(user).and_modify(|count| *count += 1).or_insert(0_u32)
         };
         let mut ranked: Vec<(u32, u32)> = pids.iter().map(|pid| (next_rank(*pid), *pid)).collect();
         ranked.sort_unstable();
@@ -201,7 +187,7 @@ fn locate(programs: &Programs, moves: &Moves, pid: u32) -> ProcessLocation {
     ProcessLocation { at, state, epoch: family.map_or(0, |family| family.status.epoch.0) }
 }
 
-fn flow(programs: &Programs, family: &Family) -> Flow {
+fn forwarded_call_flow(programs: &Programs, family: &Family) -> Flow {
     Flow {
         from: family.status.at.clone(),
         to: programs.supervisor.node_name.clone(),
@@ -217,8 +203,4 @@ struct ProcessLocation {
     state: ProcessState,
     /// The family's epoch, or 0 if the process is at home.
     epoch: u64,
-}
-
-fn pids(status: &WardenStatus) -> Vec<u32> {
-    status.processes.iter().map(|process| process.pid).collect()
 }

@@ -11,7 +11,7 @@ use sysinfo::{MemoryRefreshKind, System};
 #[derive(Debug)]
 pub(in crate::agent) struct Sampler {
     system: System,
-    ticks: HashMap<(u32, u64), LastSample>,
+    last_samples: HashMap<(u32, u64), LastSample>,
     round: u64,
 }
 
@@ -31,7 +31,7 @@ impl Sampler {
     pub(in crate::agent) fn new() -> Result<Sampler, sysinfo::Error> {
         let mut system = System::new()?;
         system.refresh_cpu_usage();
-        Ok(Sampler { system, ticks: HashMap::new(), round: 0 })
+        Ok(Sampler { system, last_samples: HashMap::new(), round: 0 })
     }
 
     /// Samples the whole node. Called once a second.
@@ -40,7 +40,7 @@ impl Sampler {
         self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
         self.round += 1;
         // A process that was not sampled in the last few rounds has exited.
-        self.ticks.retain(|_, last| last.round + ROUNDS_KEPT > self.round);
+        self.last_samples.retain(|_, last| last.round + ROUNDS_KEPT > self.round);
         let total = self.system.total_memory();
         NodeSample {
             cpu_percent: self.system.global_cpu_usage(),
@@ -56,26 +56,22 @@ impl Sampler {
     pub(in crate::agent) fn cpu_percent(&mut self, process: &procfs::Process, now: Instant) -> f32 {
         let round = self.round;
         let first = LastSample { at: now, cpu_ticks: process.cpu_ticks, cpu_percent: 0.0, round };
-        let last = self.ticks.entry((process.pid, process.start_ticks)).or_insert(first);
+        let last = self.last_samples.entry((process.pid, process.start_ticks)).or_insert(first);
         last.round = round;
         let elapsed = now.duration_since(last.at).as_secs_f32();
-        if elapsed >= ELAPSED_MIN_S {
+        if elapsed >= SAMPLE_INTERVAL_MIN_S {
             let ticks = process.cpu_ticks.saturating_sub(last.cpu_ticks);
             #[expect(clippy::cast_precision_loss, reason = "a percentage needs no more than 24 bits")]
-            let busy = ticks as f32 / TICKS_PER_S as f32;
-            *last = LastSample {
-                at: now,
-                cpu_ticks: process.cpu_ticks,
-                cpu_percent: 100.0 * busy / elapsed,
-                round,
-            };
+            let cpu_s = ticks as f32 / TICKS_PER_S as f32;
+            let cpu_percent = 100.0 * cpu_s / elapsed;
+            *last = LastSample { at: now, cpu_ticks: process.cpu_ticks, cpu_percent, round };
         }
         last.cpu_percent
     }
 }
 
 /// Minimum interval between samples. Below it, a single clock tick would distort the result.
-const ELAPSED_MIN_S: f32 = 0.5;
+const SAMPLE_INTERVAL_MIN_S: f32 = 0.5;
 
 /// Number of rounds for which the sample of a process is kept without being refreshed.
 const ROUNDS_KEPT: u64 = 3;

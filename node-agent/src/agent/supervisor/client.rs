@@ -4,7 +4,6 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use machine::exit::error_chain;
 use protocol::control::{FromWarden, Requirements, ToWarden, WardenStatus};
 use protocol::exchange;
 use thiserror::Error;
@@ -13,7 +12,6 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::{Instant, timeout_at};
 use transport::frame::{FrameError, Reader, Writer};
 
-/// A connection to a warden.
 #[derive(Debug)]
 pub(in crate::agent) struct WardenConnection {
     reader: Reader<OwnedReadHalf>,
@@ -21,27 +19,15 @@ pub(in crate::agent) struct WardenConnection {
 }
 
 impl WardenConnection {
-    /// Connects to a warden's control socket.
-    ///
-    /// # Errors
-    /// If no warden is listening on the socket.
     pub(in crate::agent) async fn connect(socket: &Path) -> io::Result<WardenConnection> {
         let (reader, writer) = UnixStream::connect(socket).await?.into_split();
         Ok(WardenConnection { reader: Reader::new(reader), writer: Writer::new(writer) })
     }
 
-    /// Sends a request to the warden.
-    ///
-    /// # Errors
-    /// If the warden has closed the connection.
     pub(in crate::agent) async fn send(&mut self, message: &ToWarden) -> Result<(), WardenError> {
         exchange::send_to_warden(&mut self.writer, message).await.map_err(WardenError::Transport)
     }
 
-    /// Receives the next message from the warden.
-    ///
-    /// # Errors
-    /// If the warden has closed the connection or its message cannot be decoded.
     pub(in crate::agent) async fn recv(&mut self) -> Result<FromWarden, WardenError> {
         let message = exchange::recv_reply(&mut self.reader).await.map_err(WardenError::Transport)?;
         message.ok_or(WardenError::Closed)
@@ -109,12 +95,10 @@ pub(in crate::agent) async fn notify(socket: &Path, message: &ToWarden) -> Resul
 
 async fn send_request(socket: &Path, request: &ToWarden) -> Result<FromWarden, WardenError> {
     let exchange = async {
-        let mut connection = match WardenConnection::connect(socket).await {
-            Ok(connection) => connection,
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => return Err(WardenError::Gone),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(WardenError::Gone),
-            Err(error) => return Err(WardenError::Connect(error)),
-        };
+        let mut connection = WardenConnection::connect(socket).await.map_err(|error| match error.kind() {
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => WardenError::Gone,
+            _ => WardenError::Connect(error),
+        })?;
         connection.send(request).await?;
         connection.recv().await
     };
@@ -124,7 +108,6 @@ async fn send_request(socket: &Path, request: &ToWarden) -> Result<FromWarden, W
 /// A failure to start a warden or to communicate with it.
 #[derive(Debug, Error)]
 pub(in crate::agent) enum WardenError {
-    /// The warden process could not be spawned.
     #[error("cannot start the warden")]
     Start(#[source] io::Error),
     /// The warden was not started because the user's share of UDP ports is used up.
@@ -133,7 +116,6 @@ pub(in crate::agent) enum WardenError {
     /// The warden exited prematurely, with this message.
     #[error("the warden exited: {0}")]
     Exited(String),
-    /// The warden did not start or reply before the deadline.
     #[error("the warden did not reply in time")]
     Timeout,
     /// No process is listening on the warden's socket.
@@ -142,23 +124,12 @@ pub(in crate::agent) enum WardenError {
     /// Connecting to the warden's socket failed for another reason.
     #[error("cannot connect to the warden")]
     Connect(#[source] io::Error),
-    /// Sending or receiving a message failed.
     #[error("cannot communicate with the warden")]
     Transport(#[source] FrameError),
-    /// The warden closed the connection.
     #[error("the warden closed the connection")]
     Closed,
-    /// The reply does not match the request.
     #[error("the warden sent an unexpected reply")]
     UnexpectedReply,
-}
-
-impl WardenError {
-    /// Formats the error and its causes on one line.
-    #[must_use]
-    pub(in crate::agent) fn with_causes(&self) -> String {
-        error_chain(self)
-    }
 }
 
 /// Timeout for a request to a warden. It is shorter than the interval at which the agent polls the status.

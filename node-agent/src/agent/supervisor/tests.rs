@@ -7,6 +7,7 @@ use protocol::control::Needs;
 use transport::{Epoch, KeyHash};
 
 use super::*;
+use machine::exit::error_chain;
 
 /// Returns a supervisor that runs `script` in place of a warden.
 fn supervisor_with_script(dir: &Path, script: &str) -> WardenSupervisor {
@@ -50,9 +51,9 @@ async fn error_includes_last_log_line_of_exited_warden() {
     let dir = tempfile::tempdir().unwrap();
     let supervisor = supervisor_with_script(dir.path(), "echo first >&2; echo no memory >&2; exit 1");
     let error = supervisor.connect_home_warden(7, 5, deadline()).await.unwrap_err();
-    assert_eq!(error.with_causes(), "the warden exited: no memory");
+    assert_eq!(error_chain(&error), "the warden exited: no memory");
     let error = supervisor.start_guest_warden(&offer(), deadline()).await.unwrap_err();
-    assert_eq!(error.with_causes(), "the warden exited: no memory");
+    assert_eq!(error_chain(&error), "the warden exited: no memory");
     assert_eq!(
         fs::read_dir(dir.path()).unwrap().count(),
         1,
@@ -96,7 +97,7 @@ async fn warden_that_exits_as_idle_is_restarted() {
     let script = "[ -e $0.once ] && { echo again >&2; exit 1; }; touch $0.once; exit 0";
     let error =
         supervisor_with_script(dir.path(), script).connect_home_warden(7, 5, deadline()).await.unwrap_err();
-    assert_eq!(error.with_causes(), "the warden exited: again");
+    assert_eq!(error_chain(&error), "the warden exited: again");
 }
 
 #[tokio::test]
@@ -106,10 +107,10 @@ async fn stale_socket_is_kept_while_a_warden_is_starting() {
     let socket = supervisor.home_socket(7, 5);
     drop(tokio::net::UnixListener::bind(&socket).unwrap());
     let spawn_guard = supervisor.spawn_lock.read().await;
-    supervisor.sweep(&socket);
+    supervisor.remove_dead_warden_files(&socket);
     assert!(socket.exists(), "the socket may already belong to the new warden");
     drop(spawn_guard);
-    supervisor.sweep(&socket);
+    supervisor.remove_dead_warden_files(&socket);
     assert!(!socket.exists());
 }
 

@@ -25,11 +25,11 @@ async fn every_request_follows_the_permission_table() {
         let caller = Caller { uid, pid: Some(pid) };
         let to = Target::Node("bravo".into());
         let requests = [
-            (Action::Use, Request::Move(MoveRequest { pid, to, dry_run: true, wait: true })),
-            (Action::Use, Request::Why { pid, node: None }),
-            (Action::Use, Request::Register { alone: false }),
-            (Action::Use, Request::Confine(ipc_home::confinement::Profile::Compute)),
-            (Action::Use, Request::Pin { pid, pinned: true }),
+            (Action::Migrate, Request::Move(MoveRequest { pid, to, dry_run: true, wait: true })),
+            (Action::Migrate, Request::Why { pid, node: None }),
+            (Action::Migrate, Request::Register { alone: false }),
+            (Action::Migrate, Request::Confine(ipc_home::confinement::Profile::Compute)),
+            (Action::Migrate, Request::Pin { pid, pinned: true }),
             (Action::Administer, Request::Leave),
             (Action::Administer, Request::TokenList),
             (Action::Administer, Request::TokenCreate { ttl: Duration::from_secs(60), server: true }),
@@ -77,7 +77,7 @@ fn group_members_may_use_all_processes_except_roots() {
     );
     assert_eq!(CallerRole::for_user(OTHER, OWNER, || false), CallerRole::Other);
     let allowed = |action: Action| action.is_allowed(CallerRole::GroupMember);
-    assert!(allowed(Action::Use) && allowed(Action::List));
+    assert!(allowed(Action::Migrate) && allowed(Action::List));
     assert!(!allowed(Action::ReadCommand) && !allowed(Action::Administer));
 }
 

@@ -83,5 +83,5 @@ fn a_node_manages_at_most_16384_processes() {
         managed.manage_descendant(&process, RunMark::new(1, 1))
     };
     assert_eq!((0..16_385).filter(manage).count(), 16_384);
-    assert!(matches!(managed.reached_limit(2000), Some(Limit::Node)));
+    assert!(matches!(managed.reached_limit(2000), Some(ManagementLimit::Node)));
 }
