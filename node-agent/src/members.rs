@@ -1,7 +1,6 @@
 //! This node's list of cluster members, which grows as members exchange their lists.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -18,7 +17,7 @@ use crate::agent::identity::MachineIdentity;
 pub struct Members {
     by_id: BTreeMap<NodeId, Member>,
     /// The machine that each member last identified itself as.
-    presences: BTreeMap<NodeId, MachineIdentity>,
+    machine_identities: BTreeMap<NodeId, MachineIdentity>,
     /// Alternative addresses that each member reported itself or was seen at, newest last.
     alternative_addrs: BTreeMap<NodeId, Vec<SocketAddr>>,
     /// Alternative addresses that other nodes reported. They are kept separately so that they cannot displace a
@@ -40,7 +39,7 @@ impl Members {
         for row in rows.into_iter().take(MEMBERS_MAX) {
             let Some(id) = node_id_from_hex(&row.id) else { continue };
             members.by_id.insert(id, Member { id, name: row.name, addr: row.addr });
-            members.presences.extend(row.seen.map(|seen| (id, seen)));
+            members.machine_identities.extend(row.seen.map(|seen| (id, seen)));
             row.also.into_iter().for_each(|addr| members.add_alternative_addr(id, addr));
         }
         members
@@ -55,7 +54,7 @@ impl Members {
             id: node_id_to_hex(member.id),
             name: member.name.clone(),
             addr: member.addr,
-            seen: self.presences.get(&member.id).cloned(),
+            seen: self.machine_identities.get(&member.id).cloned(),
             also: self.alternatives(member.id).rev().collect(),
         };
         config::write_json(path, &self.by_id.values().map(row).collect::<Vec<_>>())
@@ -65,25 +64,19 @@ impl Members {
     ///
     /// The name of a known node changes only through its certificate; its address follows the latest report.
     pub fn upsert(&mut self, member: Member) -> bool {
-        let has_capacity = self.by_id.len() < MEMBERS_MAX;
-        match self.by_id.entry(member.id) {
-            Entry::Occupied(entry) if entry.get().addr == member.addr => false,
-            Entry::Occupied(mut entry) => {
-                entry.get_mut().addr = member.addr;
-                true
-            }
-            Entry::Vacant(slot) => {
-                if has_capacity {
-                    slot.insert(member);
-                }
-                has_capacity
-            }
+        if let Some(known) = self.by_id.get_mut(&member.id) {
+            return std::mem::replace(&mut known.addr, member.addr) != member.addr;
         }
+        let has_capacity = self.by_id.len() < MEMBERS_MAX;
+        if has_capacity {
+            self.by_id.insert(member.id, member);
+        }
+        has_capacity
     }
 
     /// Removes a node from the list. Returns whether it was a member.
     pub fn remove(&mut self, id: NodeId) -> bool {
-        self.presences.remove(&id);
+        self.machine_identities.remove(&id);
         self.alternative_addrs.remove(&id);
         self.third_party_addrs.remove(&id);
         self.by_id.remove(&id).is_some()
@@ -120,16 +113,16 @@ impl Members {
 
     /// Records which machine a member runs on. Returns whether that changed.
     pub(crate) fn set_presence(&mut self, id: NodeId, presence: MachineIdentity) -> bool {
-        let has_changed = self.by_id.contains_key(&id) && self.presences.get(&id) != Some(&presence);
+        let has_changed = self.by_id.contains_key(&id) && self.machine_identities.get(&id) != Some(&presence);
         if has_changed {
-            self.presences.insert(id, presence);
+            self.machine_identities.insert(id, presence);
         }
         has_changed
     }
 
     /// Returns the machine that a member last identified itself as.
     pub(crate) fn presence(&self, id: NodeId) -> Option<&MachineIdentity> {
-        self.presences.get(&id)
+        self.machine_identities.get(&id)
     }
 
     /// Sets a member's name to the one in its certificate.

@@ -1,4 +1,4 @@
-//! System calls that a user can make block. They run on other threads, of which each user has a share.
+//! Runs system calls that a user could block indefinitely on separate threads, with a per-user limit on those threads.
 
 use std::io;
 use std::sync::LazyLock;
@@ -36,10 +36,9 @@ pub(crate) async fn run<T: Send + 'static>(
 pub(crate) async fn wait_for_pending_closes(uid: u32) -> io::Result<()> {
     while let Some(since) = congested_since(uid) {
         if since.elapsed() >= PENDING_CLOSES_TIMEOUT {
-            return Err(io::Error::other(format!(
-                "{} has sent {CONGESTED_THREADS} or more files whose close blocks",
-                user_name(uid)
-            )));
+            let why =
+                format!("{} has sent {CONGESTED_THREADS} or more files whose close blocks", user_name(uid));
+            return Err(io::Error::other(why));
         }
         sleep(PENDING_CLOSES_POLL_INTERVAL).await;
     }

@@ -112,7 +112,7 @@ impl Name {
     }
 }
 
-/// A text that is not a valid [`Name`].
+/// The error for a string that is not a valid [`Name`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a port name must be a relative path of at most {COMPONENTS_MAX} components and {PATH_BYTES_MAX} bytes, \

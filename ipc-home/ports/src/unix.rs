@@ -16,12 +16,8 @@ use rustix::net::{
 use crate::names::SocketKind;
 
 pub(crate) fn socket(kind: SocketKind) -> io::Result<OwnedFd> {
-    Ok(net::socket_with(
-        AddressFamily::UNIX,
-        kind.into(),
-        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
-        None,
-    )?)
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    Ok(net::socket_with(AddressFamily::UNIX, kind.into(), flags, None)?)
 }
 
 /// Creates a socket pair. Both ends are blocking, as a program's would be.
@@ -51,11 +47,8 @@ pub(crate) fn send(
         [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(homing_port::RIGHTS_MAX), ScmCredentials(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let fd_message = (!fds.is_empty()).then_some(SendAncillaryMessage::ScmRights(&fds));
-    if !fd_message
-        .into_iter()
-        .chain(sender.map(SendAncillaryMessage::ScmCredentials))
-        .all(|part| control.push(part))
-    {
+    let mut parts = fd_message.into_iter().chain(sender.map(SendAncillaryMessage::ScmCredentials));
+    if !parts.all(|part| control.push(part)) {
         return Err(Errno::TOOMANYREFS);
     }
     let (body, flags) = ([IoSlice::new(bytes)], SendFlags::DONTWAIT | SendFlags::NOSIGNAL);

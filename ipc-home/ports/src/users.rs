@@ -1,4 +1,4 @@
-//! Identities of clients, and the rules for which users a remote node is trusted.
+//! Identities of clients, and the rules that say on behalf of which users a remote node may connect.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -64,11 +64,8 @@ impl PeerProcess {
     pub(crate) fn from_socket_peer(socket: &impl AsFd, node: &str) -> io::Result<PeerProcess> {
         let peer = getsockopt(socket, sockopt::PeerCredentials)?;
         let groups = machine::sys::peer::groups(socket.as_fd())?.to_vec();
-        Ok(PeerProcess::new(
-            node,
-            peer.pid().unsigned_abs(),
-            User { uid: peer.uid(), gid: peer.gid(), groups },
-        ))
+        let user = User { uid: peer.uid(), gid: peer.gid(), groups };
+        Ok(PeerProcess::new(node, peer.pid().unsigned_abs(), user))
     }
 }
 

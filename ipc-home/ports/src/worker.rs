@@ -113,17 +113,15 @@ impl Worker {
         let _ = kill_process(self.credentials.pid, Signal::KILL);
         let _ = net::shutdown(&self.socket, net::Shutdown::Both);
         let user = machine::accounts::user_name(self.credentials.uid.as_raw());
-        let text = format!(
-            "the homing-port process of {user} gave no answer for {} s and was killed",
-            REPLY_TIMEOUT.as_secs()
-        );
+        let seconds = REPLY_TIMEOUT.as_secs();
+        let text = format!("the homing-port process of {user} gave no answer for {seconds} s and was killed");
         io::Error::new(io::ErrorKind::TimedOut, text)
     }
 
     /// Connects `socket` to `file`, waiting while the server's backlog is full. The kernel has no event for free
     /// backlog space, so the first connection in the server's queue polls.
     pub(crate) async fn connect(&self, socket: &OwnedFd, file: &OwnedFd) -> io::Result<()> {
-        let queue = self.queue(unix::attributes(file)?.id);
+        let queue = self.connect_lock(unix::attributes(file)?.id);
         let _first = queue.lock().await;
         let mut pause = Duration::from_millis(1);
         loop {
@@ -135,7 +133,7 @@ impl Worker {
         }
     }
 
-    fn queue(&self, server: FileId) -> Rc<Mutex<()>> {
+    fn connect_lock(&self, server: FileId) -> Rc<Mutex<()>> {
         let mut queues = self.connecting.borrow_mut();
         queues.retain(|_, queue| queue.strong_count() > 0);
         let queue = queues.get(&server).and_then(Weak::upgrade).unwrap_or_default();

@@ -7,7 +7,7 @@ use protocol::api::client::unexpected;
 use protocol::api::{CaReport, Request, Response, RotationReport};
 
 use super::args::{Common, RotateArgs};
-use super::{connect, print, print_json, print_status, table};
+use super::{print, print_json, print_status, request_ack, request_agent, table};
 use machine::clock::unix_ms;
 
 pub(super) async fn show(common: &Common, json: bool) -> Result<(), Failure> {
@@ -20,35 +20,29 @@ pub(super) async fn show(common: &Common, json: bool) -> Result<(), Failure> {
 }
 
 pub(super) async fn rotate(common: &Common, args: &RotateArgs) -> Result<(), Failure> {
-    match connect(common).await?.request(&Request::RotateCa, |_, _| {}).await? {
-        Response::Ack => print_status(
-            common,
-            "CA rotation started; unused join tokens become invalid as soon as every node trusts the \
-             new CA",
-        ),
-        other => return Err(unexpected(&other)),
-    }
+    request_ack(common, &Request::RotateCa).await?;
+    let message =
+        "CA rotation started; unused join tokens become invalid as soon as every node trusts the new CA";
+    print_status(common, message);
     if args.no_wait {
         return Ok(());
     }
     let mut last_progress = None;
     while let Some(rotation) = fetch_report(common).await?.rotation {
-        let progress = progress(&rotation);
+        let progress = format_progress(&rotation);
         if last_progress.as_ref() != Some(&progress) {
             print_status(common, &progress);
             last_progress = Some(progress);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    print_status(
-        common,
-        "done: every node has a certificate from the new CA and no longer trusts the old one",
-    );
+    let message = "done: every node has a certificate from the new CA and no longer trusts the old one";
+    print_status(common, message);
     Ok(())
 }
 
 async fn fetch_report(common: &Common) -> Result<CaReport, Failure> {
-    match connect(common).await?.request(&Request::CaStatus, |_, _| {}).await? {
+    match request_agent(common, &Request::CaStatus).await? {
         Response::CaStatus(report) => Ok(report),
         other => Err(unexpected(&other)),
     }
@@ -66,12 +60,12 @@ fn format_report(report: &CaReport) -> String {
         false => "its key is on another node\n",
     });
     if let Some(rotation) = &report.rotation {
-        text.push_str(&format!("rotation in progress: {}\n", progress(rotation)));
+        text.push_str(&format!("rotation in progress: {}\n", format_progress(rotation)));
     }
     text
 }
 
-fn progress(rotation: &RotationReport) -> String {
+fn format_progress(rotation: &RotationReport) -> String {
     let step =
         if rotation.shows { "to present a certificate from the new CA" } else { "to trust the new CA" };
     match rotation.waits_for.as_slice() {

@@ -15,8 +15,8 @@ use transport::identity::{CertificateAuthority, JoinToken, TokenStore};
 use transport::join::{JoinError, JoinOutcome, JoinRefusal};
 
 use super::args::{Common, InitArgs, JoinArgs, NodeVerb, TokenRole, TokenVerb};
-use super::table::{self, Align, Column, Table};
-use super::{connect, doctor, node_file, print, print_json, print_status, token, use_colour};
+use super::table::{self, Align, Column};
+use super::{connect, doctor, node_file, print, print_json, print_status, request_agent, token, use_colour};
 use crate::agent::JoinInfo;
 use crate::doctor::run_checks;
 use crate::members::Members;
@@ -24,11 +24,11 @@ use machine::clock::unix_ms;
 
 pub(super) fn init(common: &Common, args: InitArgs) -> Result<(), Failure> {
     let what = "cannot create a cluster";
-    require_new(common, what)?;
-    let name = own_name(args.name, what)?;
-    let reach = NodeAddresses::choose(args.listen, args.announce, None)
+    require_no_membership(common, what)?;
+    let name = own_node_name(args.name, what)?;
+    let addresses = NodeAddresses::choose(args.listen, args.announce, None)
         .map_err(|error| address_failure(what, &error))?;
-    let advertised = reach.advertised();
+    let advertised = addresses.advertised();
     let dirs = common.dirs();
     let now = SystemTime::now();
     let ca = CertificateAuthority::create(&args.cluster, now).map_err(|error| failed(what, &error))?;
@@ -44,55 +44,55 @@ pub(super) fn init(common: &Common, args: InitArgs) -> Result<(), Failure> {
     member::bootstrap_log(&dirs.cluster_log(), identity.id(), &state)
         .map_err(|error| failed(what, &error))?;
     // Write this file last, since it marks the machine as a node.
-    let node = reach.to_node_file(args.cluster, name, true);
+    let node = addresses.to_node_file(args.cluster, name, true);
     write_json(&dirs.node_file(), &node).map_err(|error| failed(what, &error))?;
 
     print_status(
         common,
         &format!("created cluster {}; this node: {} ({advertised})", node.cluster, node.name),
     );
-    reach.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
+    addresses.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
     print_status(common, &doctor::summary(&run_checks(&doctor::installation(common)?)));
     print_status(common, "start this node's agent:");
     print_status(common, "  homing agent");
     let ttl = table::duration(args.ttl);
     print_status(common, &format!("to add a machine, run this on it (single use, valid for {ttl}):"));
-    print(&join_line(&advertised.to_string(), &token.to_string()))
+    print(&join_command(&advertised.to_string(), &token.to_string()))
 }
 
 pub(super) async fn join(common: &Common, args: JoinArgs) -> Result<(), Failure> {
     let what = format!("cannot join the cluster at {}", args.addr);
-    require_new(common, &what)?;
+    require_no_membership(common, &what)?;
     let token = token::read(args.token, args.token_file.as_deref(), &what)?;
     let token: JoinToken = token.parse().map_err(|error| failed(&what, &error).next(TOKEN_HINT))?;
     // Do all local checks before the single-use token is spent.
-    let name = own_name(args.name, &what)?;
+    let name = own_node_name(args.name, &what)?;
     let addrs = args.addr.resolve().map_err(|error| address_failure(&what, &error))?;
     let peer_ip = addrs.first().map(SocketAddr::ip);
-    let reach = NodeAddresses::choose(args.listen, args.announce, peer_ip)
+    let addresses = NodeAddresses::choose(args.listen, args.announce, peer_ip)
         .map_err(|error| address_failure(&what, &error))?;
     let dirs = common.dirs();
     dirs.create_state_dirs().map_err(|error| failed(&what, &error))?;
     let (joined, addr) =
-        join_any(&addrs, &token, &name).await.map_err(|error| join_failure(&what, &error))?;
-    let welcome = JoinInfo::parse(&joined.peers);
-    let reach = reach.match_ip_family(welcome.members.first().map(|member| member.addr));
-    let advertised = reach.advertised();
+        join_at_any_address(&addrs, &token, &name).await.map_err(|error| join_failure(&what, &error))?;
+    let join_info = JoinInfo::parse(&joined.peers);
+    let addresses = addresses.match_ip_family(join_info.members.first().map(|member| member.addr));
+    let advertised = addresses.advertised();
     joined.identity.save(&dirs.identity()).map_err(|error| failed(&what, &error))?;
     let mut members = Members::default();
     // The node that replied lists itself first.
-    let host = welcome.members.first().map(|member| member.id);
-    let nodes = 1 + welcome.members.into_iter().filter(|member| members.upsert(member.clone())).count();
+    let host = join_info.members.first().map(|member| member.id);
+    let nodes = 1 + join_info.members.into_iter().filter(|member| members.upsert(member.clone())).count();
     host.into_iter().for_each(|id| members.add_alternative_addr(id, addr));
     members.save(&dirs.members_file()).map_err(|error| failed(&what, &error))?;
-    if welcome.server {
+    if join_info.server {
         member::create_empty_log(&dirs.cluster_log()).map_err(|error| failed(&what, &error))?;
     }
-    let node = reach.to_node_file(welcome.cluster, name, welcome.server);
+    let node = addresses.to_node_file(join_info.cluster, name, join_info.server);
     write_json(&dirs.node_file(), &node).map_err(|error| failed(&what, &error))?;
 
     print_status(common, &format!("joined {} as {} ({advertised}); {nodes} nodes", node.cluster, node.name));
-    reach.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
+    addresses.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
     print_status(common, "start this node's agent:");
     print_status(common, "  homing agent");
     Ok(())
@@ -116,60 +116,47 @@ pub(super) async fn leave(common: &Common, force: bool) -> Result<(), Failure> {
         print_status(common, &format!("this machine has deleted its membership in {}; {next}", node.cluster));
         return Ok(());
     }
-    match connect(common).await?.request(&Request::Leave, |_, _| {}).await? {
-        Response::Revoked => {}
-        other => return Err(unexpected(&other)),
-    }
-    print_status(
-        common,
-        &format!("{} has left {}; it can join again with a new token", node.name, node.cluster),
-    );
+    request_revocation(common, &Request::Leave).await?;
+    let message = format!("{} has left {}; it can join again with a new token", node.name, node.cluster);
+    print_status(common, &message);
     Ok(())
 }
 
 pub(super) async fn token(common: &Common, verb: TokenVerb) -> Result<(), Failure> {
-    let mut client = connect(common).await?;
     match verb {
         TokenVerb::Create { ttl, role } => {
             let request = Request::TokenCreate { ttl, server: role == TokenRole::Server };
-            match client.request(&request, |_, _| {}).await? {
-                Response::Token { token, addr } => {
-                    print_status(
-                        common,
-                        &format!(
-                            "run this on the new machine (single use, valid for {}):",
-                            table::duration(ttl)
-                        ),
-                    );
-                    print(&join_line(&addr, &token))
-                }
-                other => Err(unexpected(&other)),
-            }
+            let response = request_agent(common, &request).await?;
+            let Response::Token { token, addr } = response else { return Err(unexpected(&response)) };
+            let ttl = table::duration(ttl);
+            print_status(common, &format!("run this on the new machine (single use, valid for {ttl}):"));
+            print(&join_command(&addr, &token))
         }
-        TokenVerb::List(args) => match client.request(&Request::TokenList, |_, _| {}).await? {
+        TokenVerb::List(args) => match request_agent(common, &Request::TokenList).await? {
             Response::Tokens(tokens) if args.json => {
                 print_json(&serde_json::json!({ "v": 1, "tokens": tokens }))
             }
             Response::Tokens(tokens) => print(&token_table(&tokens, use_colour(common.color))),
             other => Err(unexpected(&other)),
         },
-        TokenVerb::Revoke { id } => match client.request(&Request::TokenRevoke { id }, |_, _| {}).await? {
-            Response::Revoked => Ok(()),
-            other => Err(unexpected(&other)),
-        },
+        TokenVerb::Revoke { id } => request_revocation(common, &Request::TokenRevoke { id }).await,
     }
 }
 
 pub(super) async fn node(common: &Common, verb: NodeVerb) -> Result<(), Failure> {
     let NodeVerb::Revoke { name, now } = verb;
-    match connect(common).await?.request(&Request::NodeRevoke { name, now }, |_, _| {}).await? {
+    request_revocation(common, &Request::NodeRevoke { name, now }).await
+}
+
+async fn request_revocation(common: &Common, request: &Request) -> Result<(), Failure> {
+    match request_agent(common, request).await? {
         Response::Revoked => Ok(()),
         other => Err(unexpected(&other)),
     }
 }
 
 pub(super) async fn raft_status(common: &Common, json: bool) -> Result<(), Failure> {
-    match connect(common).await?.request(&Request::RaftStatus, |_, _| {}).await? {
+    match request_agent(common, &Request::RaftStatus).await? {
         Response::RaftStatus(report) if json => print_json(&serde_json::json!({ "v": 1, "raft": report })),
         Response::RaftStatus(report) => print(&raft_table(&report, use_colour(common.color))),
         other => Err(unexpected(&other)),
@@ -188,17 +175,15 @@ fn raft_table(report: &RaftReport, colourful: bool) -> table::RenderedTable {
     let name = |id: &u64| report.servers.get(id).cloned().unwrap_or_else(|| format!("{id:016x}"));
     let leader = if status.leader == 0 { "nobody".into() } else { name(&status.leader) };
     let heading = format!("term {}, led by {leader}, committed up to entry {}", status.term, status.commit);
-    let mut table = Table::new(RAFT_COLUMNS);
-    for id in status.conf.voters.iter().chain(&status.conf.learners) {
+    let rows = status.conf.voters.iter().chain(&status.conf.learners).map(|id| {
         let votes = if status.conf.voters.contains(id) { "votes" } else { "follows" };
         let is_alive = if status.alive.contains(id) { "yes" } else { "no" };
-        let entry = status.matched.get(id).map_or("-".into(), u64::to_string);
-        table.row(vec![name(id), votes.into(), is_alive.into(), entry]);
-    }
-    table.render(colourful).with_heading(&heading)
+        vec![name(id), votes.into(), is_alive.into(), table::cell(status.matched.get(id))]
+    });
+    table::render(RAFT_COLUMNS, rows, colourful).with_heading(&heading)
 }
 
-fn require_new(common: &Common, what: &str) -> Result<(), Failure> {
+fn require_no_membership(common: &Common, what: &str) -> Result<(), Failure> {
     let dirs = common.dirs();
     let Some(node) = node_file(common)? else {
         // Never overwrite an existing CA key or Raft log without an explicit deletion.
@@ -217,15 +202,14 @@ fn require_new(common: &Common, what: &str) -> Result<(), Failure> {
     Err(Failure::new(ExitCode::Failed, what, why).next(next))
 }
 
-fn own_name(given: Option<String>, what: &str) -> Result<String, Failure> {
-    given
-        .map_or_else(default_node_name, Ok)
-        .map_err(|why| Failure::new(ExitCode::Failed, what, why).next("choose another name with --name"))
+fn own_node_name(given: Option<String>, what: &str) -> Result<String, Failure> {
+    let name = given.map_or_else(default_node_name, Ok);
+    name.map_err(|why| Failure::new(ExitCode::Failed, what, why).next("choose another name with --name"))
 }
 
 /// Tries to join at each address in turn, since not all addresses of a host name may be reachable. Also returns the
 /// address that replied.
-async fn join_any(
+async fn join_at_any_address(
     addrs: &[SocketAddr],
     token: &JoinToken,
     name: &str,
@@ -282,18 +266,15 @@ fn join_failure(what: &str, error: &JoinError) -> Failure {
     Failure::from_error(code, what, error).next(next)
 }
 
-fn join_line(addr: &str, token: &str) -> String {
+fn join_command(addr: &str, token: &str) -> String {
     format!("homing join {addr} {token}\n")
 }
 
 fn token_table(tokens: &[TokenInfo], colourful: bool) -> table::RenderedTable {
     let now = unix_ms() / 1000;
-    let mut table = Table::new(TOKEN_COLUMNS);
-    for token in tokens {
-        let remaining = Duration::from_secs(token.expires_unix_s.saturating_sub(now));
-        table.row(vec![token.id.clone(), table::duration(remaining)]);
-    }
-    table.render(colourful)
+    let remaining = |token: &TokenInfo| Duration::from_secs(token.expires_unix_s.saturating_sub(now));
+    let rows = tokens.iter().map(|token| vec![token.id.clone(), table::duration(remaining(token))]);
+    table::render(TOKEN_COLUMNS, rows, colourful)
 }
 
 const TOKEN_COLUMNS: &[Column] = &[("TOKEN", Align::Left), ("HOLDS FOR", Align::Right)];

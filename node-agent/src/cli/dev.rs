@@ -1,4 +1,4 @@
-//! `homing dev`: has the daemon process start nodes, shows their events, and shuts them down.
+//! `homing dev`: starts several nodes on this machine, shows their events, and shuts them down.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::args::{Common, DevArgs};
 use super::show::event_line;
-use super::{block_on, print, table, top};
+use super::{OrFail, block_on, print, table, top};
 use crate::dev::daemon::protocol::FromDaemon;
 use crate::dev::daemon_client::{DaemonClient, daemon_died};
 use crate::dev::demo::{self, Progress, Summary};
@@ -24,15 +24,13 @@ use crate::dev::paths::{DevPaths, node_name};
 pub(super) fn dev(common: &Common, args: &DevArgs) -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
         let why = "creating namespaces and network interfaces requires root";
-        let failure = Failure::new(ExitCode::NotAllowed, "cannot create nodes on this machine", why);
-        return Err(failure.next("sudo homing dev"));
+        return Err(Failure::new(ExitCode::NotAllowed, CREATE_FAILED, why).next("sudo homing dev"));
     }
     if args.demo && args.nodes < 2 {
         let why = "a single node has no destination to migrate to";
         return Err(Failure::new(ExitCode::Usage, "cannot run the demo", why).next("use --nodes 2 or more"));
     }
-    let program = std::env::current_exe()
-        .map_err(|error| Failure::new(ExitCode::Failed, "cannot find the homing program", error))?;
+    let program = std::env::current_exe().or_fail("cannot find the homing program")?;
     // The local UTC offset can be read only while the process is single-threaded.
     let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
     let session =
@@ -62,11 +60,10 @@ impl DevSession {
         let started = Instant::now();
         let balance = self.args.balance || self.args.demo;
         let mut daemon = DaemonClient::start(&self.program, &self.paths, self.args.nodes, balance)?;
-        let what = "cannot create nodes on this machine";
         match daemon.recv().await {
             Some(FromDaemon::Ready) => print(&self.welcome_text(started.elapsed()))?,
             Some(FromDaemon::Failed(failure)) => return Err(failure),
-            _ => return Err(daemon_died(what)),
+            _ => return Err(daemon_died(CREATE_FAILED)),
         }
         if let Some(limit) = self.args.limit.or(self.args.demo.then_some(demo::DEFAULT_DURATION)) {
             let stop = stop.clone();
@@ -103,10 +100,9 @@ impl DevSession {
             return daemon.stop(|message| self.log(message)).await;
         }
         if !self.paths.root().exists() && Client::connect(self.paths.socket()).await.is_ok() {
-            let what = "cannot create nodes on this machine";
             let why = format!("an agent is already running at {}", self.paths.socket().display());
             let next = "use that cluster, stop its agent, or choose another directory with --run-dir";
-            return Err(Failure::new(ExitCode::Failed, what, why).next(next));
+            return Err(Failure::new(ExitCode::Failed, CREATE_FAILED, why).next(next));
         }
         Ok(())
     }
@@ -126,7 +122,7 @@ impl DevSession {
             match (self.has_dashboard(), self.args.demo) {
                 (true, _) => self.dashboard(stop).await,
                 (false, true) => Ok(()),
-                (false, false) => self.events(stop).await,
+                (false, false) => self.print_events(stop).await,
             }
         };
         let (demo, output) = tokio::join!(demo, output);
@@ -145,9 +141,7 @@ impl DevSession {
                 let _ = stopped.wait_for(|&stop| stop).await;
             })
         });
-        let result = task
-            .await
-            .unwrap_or_else(|error| Err(Failure::new(ExitCode::Failed, "cannot show the dashboard", error)));
+        let result = task.await.or_fail("cannot show the dashboard").flatten();
         stop.send_replace(true);
         result
     }
@@ -173,7 +167,7 @@ impl DevSession {
     }
 
     /// Prints the events of n1's agent as they arrive.
-    async fn events(&self, stop: &watch::Sender<bool>) -> Result<(), Failure> {
+    async fn print_events(&self, stop: &watch::Sender<bool>) -> Result<(), Failure> {
         let mut stopped = stop.subscribe();
         let mut after = 0;
         loop {
@@ -196,16 +190,14 @@ impl DevSession {
     }
 
     fn welcome_text(&self, took: Duration) -> String {
-        let others: Vec<String> = (2..=self.args.nodes).map(node_name).collect();
-        let names =
-            std::iter::once("n1 (this machine)".to_owned()).chain(others).collect::<Vec<_>>().join(", ");
+        let others: String = (2..=self.args.nodes).map(|number| format!(", {}", node_name(number))).collect();
         let homing = std::env::args().next().unwrap_or_else(|| "homing".into());
         let socket = match self.paths.socket() == Path::new(RUN_DIR).join("agent.sock") {
             true => String::new(),
             false => format!(" --socket {}", self.paths.socket().display()),
         };
         format!(
-            "{} nodes ready in {:.2} s: {names}; from another terminal:\n\x20 {homing}{socket} run -- \
+            "{} nodes ready in {:.2} s: n1 (this machine){others}; from another terminal:\n\x20 {homing}{socket} run -- \
              CMD     start a program, or find a running one with: ps --all\n\x20 {homing}{socket} \
              move PID n2    migrate the program to n2; `home` brings it back\n\x20 {homing}{socket} \
              top            show the dashboard\nCtrl-C brings every process home and stops the \
@@ -217,7 +209,8 @@ impl DevSession {
 
     fn log(&self, message: &str) {
         // Ignore a closed standard output: the nodes must still be shut down.
-        let _ = print(&format!("{}  {message}\n", table::clock(OffsetDateTime::now_utc(), self.offset)));
+        let time = table::time_of_day(OffsetDateTime::now_utc(), self.offset);
+        let _ = print(&format!("{time}  {message}\n"));
     }
 }
 
@@ -233,8 +226,7 @@ async fn forward_messages(daemon: &mut DaemonClient, mut on_message: impl FnMut(
 pub(super) fn stop_on_signals() -> Result<watch::Sender<bool>, Failure> {
     let (stop, _) = watch::channel(false);
     for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
-        let mut signals =
-            signal(kind).map_err(|error| Failure::new(ExitCode::Failed, "cannot wait for signals", error))?;
+        let mut signals = signal(kind).or_fail("cannot wait for signals")?;
         let stop = stop.clone();
         tokio::spawn(async move {
             signals.recv().await;
@@ -246,11 +238,9 @@ pub(super) fn stop_on_signals() -> Result<watch::Sender<bool>, Failure> {
 
 fn demo_line(progress: &Progress) -> String {
     match progress {
-        Progress::Started { workers } => {
-            format!(
-                "a shell script starts {workers} workers at n1; each has a TCP connection and writes to a pipe"
-            )
-        }
+        Progress::Started { workers } => format!(
+            "a shell script starts {workers} workers at n1; each has a TCP connection and writes to a pipe"
+        ),
         Progress::Event(event) => tui::escape::line(&event.text),
         Progress::Status { placement, results } => {
             let nodes: Vec<String> =
@@ -261,4 +251,5 @@ fn demo_line(progress: &Progress) -> String {
     }
 }
 
+const CREATE_FAILED: &str = "cannot create nodes on this machine";
 const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -9,7 +9,7 @@ use protocol::api::{ConnectivityReport, Request, Response};
 use tokio::time::timeout;
 
 use super::args::Common;
-use super::table::{Align, Column, Table};
+use super::table::{self, Align, Column};
 use super::{block_on, node_file, print, print_json, print_status, use_colour};
 use crate::doctor::{Check, Installation, State, connectivity_checks, run_checks};
 use crate::self_test;
@@ -23,21 +23,20 @@ pub(super) fn doctor(common: &Common, json: bool) -> Result<(), Failure> {
     }
     let mut checks = run_checks(&installation);
     checks.extend(std::env::current_exe().map(|program| self_test::checks(&program)).unwrap_or_default());
-    checks.extend(connectivity_checks(&connectivity));
+    checks.extend(connectivity.iter().flat_map(connectivity_checks));
     if json {
         print_json(&serde_json::json!({ "v": 1, "checks": checks }))?;
     } else {
-        let mut table = Table::new(COLUMNS);
-        for check in &checks {
-            table.row(vec![check.name.into(), check.state.label().into(), check.detail.clone()]);
-            if let Some(fix) = &check.fix {
-                table.row(vec![String::new(), String::new(), format!("fix: {fix}")]);
-            }
-        }
-        print(&table.render(use_colour(common.color)))?;
+        let rows = checks.iter().flat_map(|check| {
+            let result = vec![check.name.into(), check.state.label().into(), check.detail.clone()];
+            let fix = check.fix.as_ref().map(|fix| vec![String::new(), String::new(), format!("fix: {fix}")]);
+            std::iter::once(result).chain(fix)
+        });
+        print(&table::render(COLUMNS, rows, use_colour(common.color)))?;
         print_status(common, &summary(&checks));
     }
-    let failing: Vec<String> = checks.iter().filter(|check| check.state == State::Fail).map(reason).collect();
+    let failing: Vec<String> =
+        checks.iter().filter(|check| check.state == State::Fail).map(describe_failure).collect();
     if failing.is_empty() {
         return Ok(());
     }
@@ -86,7 +85,7 @@ pub(super) fn installation(common: &Common) -> Result<Installation, Failure> {
     })
 }
 
-fn reason(check: &Check) -> String {
+fn describe_failure(check: &Check) -> String {
     let fix = check.fix.as_deref().unwrap_or("unknown");
     format!("{}: {}; fix: {fix}", check.name, check.detail)
 }

@@ -8,24 +8,19 @@ use protocol::api::{MoveRequest, Request, Response, Target};
 use protocol::view::{Closed, NodeState, View};
 
 use super::args::{Common, DrainArgs};
-use super::{connect, print, print_status, show};
+use super::{connect, fetch_view, print, print_status, request_ack, request_agent, show};
 
 pub(super) async fn drain(common: &Common, args: &DrainArgs) -> Result<(), Failure> {
-    set_draining(common, &args.node, true).await?;
-    print_status(
-        common,
-        &format!(
-            "{} is draining: it accepts no new guest processes, and the current ones are leaving",
-            args.node
-        ),
-    );
+    request_ack(common, &Request::Drain { node: args.node.clone(), drains: true }).await?;
+    let effect = "it accepts no new guest processes, and the current ones are leaving";
+    print_status(common, &format!("{} is draining: {effect}", args.node));
     if args.no_wait {
         return Ok(());
     }
     let mut was_drained = false;
     let mut empty_since = None;
     loop {
-        let view = show::view(&mut connect(common).await?, false).await?;
+        let view = fetch_view(common).await?;
         let Some(node) = view.nodes.iter().find(|one| one.name == args.node) else {
             let what = format!("cannot determine whether {} is empty", args.node);
             return Err(Failure::new(ExitCode::NotFound, what, "the node has left the cluster"));
@@ -40,7 +35,7 @@ pub(super) async fn drain(common: &Common, args: &DrainArgs) -> Result<(), Failu
         }
         empty_since = (is_confirmed && count_guests(&view, &args.node) == 0)
             .then(|| empty_since.unwrap_or_else(Instant::now));
-        if empty_since.is_some_and(|since| since.elapsed() > settle_time(&view)) {
+        if empty_since.is_some_and(|since| since.elapsed() > max_report_age(&view)) {
             drained_message(&view, &args.node).lines().for_each(|line| print_status(common, line));
             return Ok(());
         }
@@ -49,58 +44,42 @@ pub(super) async fn drain(common: &Common, args: &DrainArgs) -> Result<(), Failu
 }
 
 pub(super) async fn undrain(common: &Common, node: &str) -> Result<(), Failure> {
-    set_draining(common, node, false).await?;
+    request_ack(common, &Request::Drain { node: node.to_owned(), drains: false }).await?;
     print_status(common, &format!("{node} accepts programs again"));
     Ok(())
 }
 
 pub(super) async fn reclaim(common: &Common) -> Result<(), Failure> {
-    match connect(common).await?.request(&Request::Reclaim, |_, _| {}).await? {
-        Response::Ack => print_status(
-            common,
-            "evicting the guest processes; they get almost no CPU time until they have left",
-        ),
-        other => return Err(unexpected(&other)),
-    }
+    request_ack(common, &Request::Reclaim).await?;
+    print_status(common, "evicting the guest processes; they get almost no CPU time until they have left");
     Ok(())
 }
 
 pub(super) async fn block(common: &Common, blocks: bool) -> Result<(), Failure> {
-    match connect(common).await?.request(&Request::Block { blocks }, |_, _| {}).await? {
-        Response::Ack if blocks => {
-            print_status(common, "this node accepts no new guest processes; the current ones stay")
-        }
-        Response::Ack => print_status(common, "this node accepts guest processes again"),
-        other => return Err(unexpected(&other)),
+    request_ack(common, &Request::Block { blocks }).await?;
+    match blocks {
+        true => print_status(common, "this node accepts no new guest processes; the current ones stay"),
+        false => print_status(common, "this node accepts guest processes again"),
     }
     Ok(())
 }
 
 pub(super) async fn best(common: &Common, memory_bytes: Option<u64>) -> Result<(), Failure> {
-    match connect(common).await?.request(&Request::BestNodes { memory_bytes }, |_, _| {}).await? {
-        Response::BestNodes { nodes } => match nodes.first() {
-            Some(node) => print(&format!("{node}\n")),
-            None => {
-                let failure = Failure::new(
-                    ExitCode::Refused,
-                    "cannot recommend a node",
-                    "no node has capacity for the program",
-                );
-                Err(failure.next("homing nodes"))
-            }
-        },
-        other => Err(unexpected(&other)),
-    }
+    let response = request_agent(common, &Request::BestNodes { memory_bytes }).await?;
+    let Response::BestNodes { nodes } = response else { return Err(unexpected(&response)) };
+    let Some(node) = nodes.first() else {
+        let why = "no node has capacity for the program";
+        return Err(Failure::new(ExitCode::Refused, "cannot recommend a node", why).next("homing nodes"));
+    };
+    print(&format!("{node}\n"))
 }
 
-/// Migrates this node's processes home one at a time, and reports a failure only after trying them all.
+/// Migrates this node's processes home one at a time, and reports the first failure only after trying them all.
 pub(super) async fn bring(common: &Common) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let view = show::view(&mut client, false).await?;
-    let mut failures = Vec::new();
-    for process in
-        view.processes.iter().filter(|process| process.home == view.node && process.at != view.node)
-    {
+    let mut result = Ok(());
+    for process in view.processes.iter().filter(|one| one.home == view.node && one.at != view.node) {
         let request = MoveRequest { pid: process.pid, to: Target::Home, dry_run: false, wait: true };
         match client.request(&Request::Move(request), |_, _| {}).await {
             Ok(Response::Moved { from, .. }) => {
@@ -108,19 +87,10 @@ pub(super) async fn bring(common: &Common) -> Result<(), Failure> {
             }
             Ok(Response::AlreadyThere { .. }) => {}
             Ok(other) => return Err(unexpected(&other)),
-            Err(failure) => failures.push(failure),
+            Err(failure) => result = result.and(Err(failure)),
         }
     }
-    // All processes have been tried; report the first failure.
-    failures.into_iter().next().map_or(Ok(()), Err)
-}
-
-async fn set_draining(common: &Common, node: &str, drains: bool) -> Result<(), Failure> {
-    let request = Request::Drain { node: node.to_owned(), drains };
-    match connect(common).await?.request(&request, |_, _| {}).await? {
-        Response::Ack => Ok(()),
-        other => Err(unexpected(&other)),
-    }
+    result
 }
 
 /// Counts the processes of other homes that are on `node` or migrating to it, according to their homes or the node
@@ -133,37 +103,27 @@ fn count_guests(view: &View, node: &str) -> usize {
     let is_incoming = |process: &&protocol::view::Process| {
         view.moves.iter().any(|one| one.process == process.id() && one.to == node)
     };
-    let reported_by_homes = view
-        .processes
-        .iter()
-        .filter(|process| process.home != node && !is_lost(&process.home))
-        .filter(|process| process.at == node || is_incoming(process))
-        .count();
+    let foreign = view.processes.iter().filter(|process| process.home != node && !is_lost(&process.home));
+    let reported_by_homes = foreign.filter(|process| process.at == node || is_incoming(process)).count();
     reported_by_homes.max(reported_by_node.saturating_sub(orphans))
 }
 
 /// Returns the message for a drained node, which lists the programs that would end if it were switched off.
 fn drained_message(view: &View, node: &str) -> String {
-    let own: Vec<String> = view
-        .processes
-        .iter()
-        .filter(|process| process.home == node)
-        .map(|process| format!("\n  {} {}", process.pid, tui::escape::line(&process.command)))
-        .collect();
-    match own.len() {
-        0 => format!("{node} is empty"),
-        _ => format!(
-            "{node} has no guest processes left; these programs have their home there and end with it:{}",
-            own.concat()
-        ),
+    let own = view.processes.iter().filter(|process| process.home == node);
+    let list: String =
+        own.map(|process| format!("\n  {} {}", process.pid, tui::escape::line(&process.command))).collect();
+    if list.is_empty() {
+        return format!("{node} is empty");
     }
+    format!("{node} has no guest processes left; these programs have their home there and end with it:{list}")
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the maximum age of any node's report: each node reports to 24 others per second. A restarted agent has also
 /// found its wardens within this time.
-fn settle_time(view: &View) -> Duration {
+fn max_report_age(view: &View) -> Duration {
     Duration::from_secs(3 + view.nodes.len() as u64 / 24)
 }
 

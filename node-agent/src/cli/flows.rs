@@ -13,7 +13,7 @@ use protocol::view::{Conversation, ConversationEnd, Process};
 use serde_json::json;
 
 use super::args::Common;
-use super::table::{self, Align, Column, Table};
+use super::table::{self, Align, Column};
 use super::{connect, print, print_json, show, use_colour};
 
 pub(super) async fn flows(common: &Common, is_json: bool) -> Result<(), Failure> {
@@ -24,16 +24,14 @@ pub(super) async fn flows(common: &Common, is_json: bool) -> Result<(), Failure>
     if is_json {
         return print_json(&json!({ "v": 1, "flows": flows }));
     }
-    let mut table = Table::new(COLUMNS);
-    for flow in flows {
-        let (by, Conversation { from, to, connections, crosses_nodes, bytes_per_s, .. }) =
-            (flow.kind_label(), flow);
+    let rows = flows.iter().map(|flow| {
         #[allow(clippy::cast_possible_truncation, reason = "fractions of a byte are not shown")]
-        let rate = bytes_per_s.map_or("unknown".into(), |rate| table::bytes(rate as u64));
-        let crosses = if crosses_nodes { "yes" } else { "no" };
-        table.row(vec![from.to_string(), to.to_string(), by, connections.to_string(), crosses.into(), rate]);
-    }
-    print(&table.render(use_colour(common.color)))
+        let rate = flow.bytes_per_s.map_or("unknown".into(), |rate| table::bytes(rate as u64));
+        let crosses = if flow.crosses_nodes { "yes" } else { "no" };
+        let (from, to) = (flow.from.to_string(), flow.to.to_string());
+        vec![from, to, flow.kind_label(), flow.connections.to_string(), crosses.into(), rate]
+    });
+    print(&table::render(COLUMNS, rows, use_colour(common.color)))
 }
 
 /// Computes transfer rates from the byte counters of consecutive samples.
@@ -52,13 +50,8 @@ impl FlowMeter {
             other => return Err(unexpected(&other)),
         };
         // An error means that the relay has just exited, so there are no port connections.
-        for port in control::list(&common.dirs().ports())
-            .await
-            .unwrap_or_default()
-            .into_iter()
-            .filter_map(port_connections)
-            .flatten()
-        {
+        let ports = control::list(&common.dirs().ports()).await.unwrap_or_default();
+        for port in ports.into_iter().filter_map(port_connections).flatten() {
             connections
                 .retain(|other| other.to.home != port.to.home || !other.inodes.contains(&port.inodes[0]));
             connections.push(port);
@@ -69,12 +62,8 @@ impl FlowMeter {
             _ => Vec::new(),
         };
         let mut flows = self.aggregate(connections, &processes, &offloaded);
-        flows.extend(
-            processes
-                .iter()
-                .filter(|process| process.at != process.home && process.calls_per_s > 0.0)
-                .map(forwarded_calls_flow),
-        );
+        let away = processes.iter().filter(|process| process.at != process.home);
+        flows.extend(away.filter(|process| process.calls_per_s > 0.0).map(forwarded_calls_flow));
         let rate = |conversation: &Conversation| conversation.bytes_per_s.unwrap_or(0.0);
         flows.sort_by(|one, other| {
             rate(other).total_cmp(&rate(one)).then(other.crosses_nodes.cmp(&one.crosses_nodes))
@@ -91,10 +80,10 @@ impl FlowMeter {
         let (before, now, mut flows) =
             (std::mem::take(&mut self.last_counters), Instant::now(), BTreeMap::new());
         for Connection { mut from, mut to, by, inodes, bytes } in connections {
-            for talker in [&mut from, &mut to] {
-                let process_row =
-                    processes.iter().find(|process| process.pid == talker.pid && process.home == talker.home);
-                process_row.into_iter().for_each(|process| talker.at.clone_from(&process.at));
+            for end in [&mut from, &mut to] {
+                let process =
+                    processes.iter().find(|process| process.pid == end.pid && process.home == end.home);
+                process.inspect(|process| end.at.clone_from(&process.at));
             }
             let is_direct =
                 offloaded.iter().any(|(home, offloaded)| *home == to.home && offloaded.contains(&inodes[1]));
@@ -123,16 +112,16 @@ impl FlowMeter {
 }
 
 fn port_connections(PortRow { home, port, usage }: PortRow) -> Option<impl Iterator<Item = Connection>> {
-    let talker = |PeerProcess { node, pid, program, .. }| ConversationEnd {
+    let to_end = |PeerProcess { node, pid, program, .. }| ConversationEnd {
         home: node.to_string(),
         pid,
         command: program.into(),
         at: node.into(),
     };
     let (usage, by) = (usage?, format!("{home}/{}", port.name));
-    let to = talker(usage.server.clone()?);
+    let to = to_end(usage.server.clone()?);
     Some(usage.visible_clients().map(move |client| Connection {
-        from: talker(client.process),
+        from: to_end(client.process),
         to: to.clone(),
         by: by.clone(),
         inodes: [client.inode; 2],

@@ -10,7 +10,9 @@ use clap::Parser;
 use machine::config::{NodeFile, read_json};
 use machine::exit::{ExitCode, Failure};
 use machine::{address, cgroup, priority};
-use protocol::api::client::Client;
+use protocol::api::client::{Client, unexpected};
+use protocol::api::{Request, Response};
+use protocol::view::View;
 use transport::version::Versions;
 use wardens::Side;
 
@@ -60,13 +62,10 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> process::ExitCode {
         }
         _ => {}
     }
-    match dispatch(cli) {
-        Ok(()) => ExitCode::Done.into(),
-        Err(failure) => {
-            output::print_failure(&failure);
-            failure.code.into()
-        }
-    }
+    dispatch(cli)
+        .inspect_err(output::print_failure)
+        .map_or_else(|failure| failure.code, |()| ExitCode::Done)
+        .into()
 }
 
 fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
@@ -74,7 +73,7 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
         Verb::Init(args) => cluster::init(&common, args),
         Verb::Join(args) => run_verb(&common, cluster::join(&common, args)),
         Verb::Leave(args) => run_verb(&common, cluster::leave(&common, args.force)),
-        Verb::Agent(args) => serve(&common, args),
+        Verb::Agent(args) => run_agent(&common, args),
         Verb::Run(args) => {
             let registered = run_verb(&common, run::register(&common, &args));
             registered.map_err(|failure| Failure { code: ExitCode::NotStarted, ..failure })?;
@@ -105,9 +104,7 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
         Verb::JobParent { record } => {
             start_logging(false, true);
             priority::reset();
-            rustix::process::setsid().map_err(|error| {
-                Failure::new(ExitCode::Failed, "cannot create a new session (setsid)", error)
-            })?;
+            rustix::process::setsid().or_fail("cannot create a new session (setsid)")?;
             ::jobs::parent::main(&record, run::notify_task_changed)
         }
         Verb::Doctor(args) => doctor::doctor(&common, args.json),
@@ -123,35 +120,27 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
         Verb::Raft(RaftVerb::Status(args)) => run_verb(&common, cluster::raft_status(&common, args.json)),
         Verb::Port(verb) => port::port(&common, verb),
         Verb::Relay { settings } => port::relay(&settings),
-        Verb::PortWorker => ports::worker::main()
-            .map_err(|error| Failure::new(ExitCode::Failed, "the relay's port worker failed", error)),
+        Verb::PortWorker => ports::worker::main().or_fail("the relay's port worker failed"),
         Verb::Warden(args) => run_warden(&args),
-        Verb::EndWaits { waits } => migration::back::timeouts::enforce_deadlines(&waits).map_err(|error| {
-            Failure::new(ExitCode::Failed, "cannot enforce the timeouts of pending system calls", error)
-        }),
-        Verb::GuestCgroup => crate::service::hold_guest_cgroup().map_err(|error| {
-            Failure::new(ExitCode::Failed, "cannot hold the control group for guests", error)
-        }),
+        Verb::EndWaits { waits } => migration::back::timeouts::enforce_deadlines(&waits)
+            .or_fail("cannot enforce the timeouts of pending system calls"),
+        Verb::GuestCgroup => {
+            crate::service::hold_guest_cgroup().or_fail("cannot hold the control group for guests")
+        }
         Verb::Trial => crate::self_test::main(),
         Verb::NodeInit { .. } | Verb::DevDaemon { .. } | Verb::JobProgram { .. } => Ok(()),
     }
 }
 
-fn serve(common: &Common, args: AgentArgs) -> Result<(), Failure> {
-    hardening::close_inherited().map_err(|error| {
-        Failure::new(ExitCode::Failed, "the agent cannot close inherited descriptors", error)
-    })?;
+fn run_agent(common: &Common, args: AgentArgs) -> Result<(), Failure> {
+    hardening::close_inherited().or_fail("the agent cannot close inherited descriptors")?;
     start_logging(common.verbose, common.quiet);
     priority::raise();
-    hardening::harden_agent().map_err(|error| {
-        Failure::new(ExitCode::Failed, "the agent cannot protect its memory by becoming non-dumpable", error)
-    })?;
-    let (listen, announce) = (args.listen, args.announce);
+    hardening::harden_agent().or_fail("the agent cannot protect its memory by becoming non-dumpable")?;
+
     let saved_listen = node_file(common)?.map(|node| node.listen);
     // Check only a new address. The agent waits for its saved address to come up.
-    if let Some(listen) =
-        listen.filter(|listen| saved_listen.is_some_and(|saved_listen| saved_listen != *listen))
-    {
+    if let Some(listen) = args.listen.filter(|listen| saved_listen.is_some_and(|saved| saved != *listen)) {
         address::check_listen(listen, None).map_err(|error| {
             Failure::from_error(ExitCode::Failed, "the agent cannot listen on this address", &error)
                 .next(error.advice())
@@ -161,8 +150,8 @@ fn serve(common: &Common, args: AgentArgs) -> Result<(), Failure> {
     let options = agent::Options {
         dirs: common.dirs(),
         socket: common.agent_socket(),
-        listen,
-        announce,
+        listen: args.listen,
+        announce: args.announce,
         ports: args.ports,
         allow_root: args.allow_root,
         port_users: args.port_users,
@@ -195,7 +184,7 @@ fn serve(common: &Common, args: AgentArgs) -> Result<(), Failure> {
     })
 }
 
-/// Runs as a warden, in a separate session and cgroup so that it survives whatever terminates its agent.
+/// Runs this process as a warden, in a separate session and cgroup so that it survives whatever terminates its agent.
 fn run_warden(args: &WardenArgs) -> Result<(), Failure> {
     let (side, settings) = args.settings();
     let what = match side {
@@ -203,11 +192,10 @@ fn run_warden(args: &WardenArgs) -> Result<(), Failure> {
         Side::Guest => "the guest warden failed".to_owned(),
     };
     start_logging(false, true);
-    rustix::process::setsid().map_err(|error| Failure::new(ExitCode::Failed, what.as_str(), error))?;
-    hardening::harden_warden().map_err(|error| Failure::new(ExitCode::Failed, what.as_str(), error))?;
+    rustix::process::setsid().or_fail(&what)?;
+    hardening::harden_warden().or_fail(&what)?;
     let _cgroup_guard = cgroup::leave_agent_cgroup(settings.control.parent().unwrap_or(Path::new("/")));
-    wardens::run(side, settings)
-        .map_err(|error| Failure::new(ExitCode::Failed, what, machine::exit::error_chain(&error)))
+    wardens::run(side, settings).map_err(|error| Failure::from_error(ExitCode::Failed, what, &error))
 }
 
 /// Runs a verb until it completes or `--timeout` expires.
@@ -253,9 +241,7 @@ fn repeat<F: Future<Output = Result<(), Failure>>>(
 fn block_on<F: Future>(future: F) -> Result<F::Output, Failure> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().max_blocking_threads(DISK_THREADS_MAX).build();
-    let runtime =
-        runtime.map_err(|error| Failure::new(ExitCode::Failed, "cannot start the event loop", error))?;
-    Ok(runtime.block_on(future))
+    Ok(runtime.or_fail("cannot start the event loop")?.block_on(future))
 }
 
 /// Maximum number of threads for blocking disk I/O. An agent may have hundreds of records to read, but its cgroup may
@@ -264,6 +250,35 @@ const DISK_THREADS_MAX: usize = 16;
 
 async fn connect(common: &Common) -> Result<Client, Failure> {
     Client::connect(&common.agent_socket()).await
+}
+
+/// Sends one request to the agent, on a new connection.
+async fn request_agent(common: &Common, request: &Request) -> Result<Response, Failure> {
+    connect(common).await?.request(request, |_, _| {}).await
+}
+
+/// Sends a request whose only valid reply is `Ack`.
+async fn request_ack(common: &Common, request: &Request) -> Result<(), Failure> {
+    match request_agent(common, request).await? {
+        Response::Ack => Ok(()),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Fetches the nodes and managed processes of the cluster, on a new connection.
+async fn fetch_view(common: &Common) -> Result<View, Failure> {
+    show::view(&mut connect(common).await?, false).await
+}
+
+trait OrFail<T> {
+    /// Converts an error into a failure with exit code 1. `what` names the operation, and the error is the reason.
+    fn or_fail(self, what: &str) -> Result<T, Failure>;
+}
+
+impl<T, E: std::fmt::Display> OrFail<T> for Result<T, E> {
+    fn or_fail(self, what: &str) -> Result<T, Failure> {
+        self.map_err(|error| Failure::new(ExitCode::Failed, what, error))
+    }
 }
 
 /// Reads the node's configuration file. Returns `None` if this machine is not a node.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::Client;
 use protocol::api::{MoveRequest, Request, Target};
-use protocol::view::{ProcessState, View};
+use protocol::view::{Process, ProcessState, View};
 use tokio::time::sleep;
 
 use super::args::{Common, MoveArgs};
@@ -17,11 +17,11 @@ use super::{connect, jobs, show, values};
 pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let Ok(job) = values::job(&args.what);
-    let tasks = jobs::running_here(common, &mut client, &job).await?;
+    let tasks = jobs::running_tasks_with_home_here(common, &mut client, &job).await?;
     let (mut result, mut handled) = (Ok(()), HashSet::new());
     // Migrate each task's main process first, so that its next children are forked at the target.
     let mut pids: Vec<u32> = tasks.iter().map(|(_, pid)| *pid).collect();
-    for pass in 1..=PASSES {
+    for pass in 1..=MIGRATION_PASSES {
         for pid in pids {
             handled.insert(pid);
             // Request the migration even for a descendant that is already at the target, because that pins it.
@@ -41,14 +41,9 @@ pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), 
 /// Returns the processes of these tasks, highest CPU usage first.
 fn descendants(view: &View, tasks: &[(String, u32)]) -> Vec<u32> {
     let labels: HashSet<&String> = tasks.iter().map(|(label, _)| label).collect();
+    let is_in_job = |process: &Process| Some(labels.contains(process.lineage.as_ref()?.job.as_ref()?));
     let mut processes: Vec<_> = view.processes.iter().filter(|process| process.home == view.node).collect();
-    processes.retain(|process| {
-        process
-            .lineage
-            .as_ref()
-            .and_then(|lineage| lineage.job.as_ref())
-            .is_some_and(|job| labels.contains(job))
-    });
+    processes.retain(|process| is_in_job(process) == Some(true));
     processes
         .sort_by(|one, other| other.cpu_percent.unwrap_or(0.0).total_cmp(&one.cpu_percent.unwrap_or(0.0)));
     processes.into_iter().map(|process| process.pid).collect()
@@ -60,11 +55,8 @@ async fn is_at_target(client: &mut Client, pid: u32, args: &MoveArgs) -> Result<
     loop {
         let view = show::view(client, false).await?;
         let target = if Target::parse(&args.to) == Target::Home { &view.node } else { &args.to };
-        let Some(process) =
-            view.processes.iter().find(|process| process.home == view.node && process.pid == pid)
-        else {
-            return Ok(false);
-        };
+        let process = view.processes.iter().find(|process| process.home == view.node && process.pid == pid);
+        let Some(process) = process else { return Ok(false) };
         if process.state != ProcessState::Moving || args.dry_run || started.elapsed() > MIGRATION_WAIT_TIMEOUT
         {
             return Ok(process.at == *target);
@@ -83,7 +75,7 @@ async fn has_ended(client: &mut Client, pid: u32) -> bool {
 }
 
 /// One pass each for the main processes, their descendants, and the children that were started in the meantime.
-const PASSES: usize = 3;
+const MIGRATION_PASSES: usize = 3;
 
 const MIGRATION_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 

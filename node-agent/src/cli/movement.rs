@@ -10,7 +10,7 @@ use protocol::control::MoveReport;
 use tui::escape;
 
 use super::args::{Common, MoveArgs, WhyArgs};
-use super::{connect, move_job, print, print_json, print_status, table};
+use super::{connect, move_job, print, print_json, print_status, request_agent, table};
 
 pub(super) async fn migrate(common: &Common, args: &MoveArgs) -> Result<(), Failure> {
     if args.job {
@@ -31,10 +31,9 @@ pub(super) async fn migrate_one(
     args: &MoveArgs,
 ) -> Result<(), Failure> {
     let to = Target::parse(&args.to);
-    let request = MoveRequest { pid, to, dry_run: args.dry_run, wait: !args.no_wait };
+    let request = Request::Move(MoveRequest { pid, to, dry_run: args.dry_run, wait: !args.no_wait });
     let shows_progress = !common.quiet && std::io::stderr().is_terminal();
     let mut progress_shown = false;
-    let request = Request::Move(request);
     let response = client.request(&request, |round, bytes_sent| {
         if shows_progress {
             progress_shown = true;
@@ -48,22 +47,17 @@ pub(super) async fn migrate_one(
         let _ = write!(std::io::stderr(), "\r\x1b[K");
     }
     match response? {
-        Response::Moved { from, report } => print(&format_move_report(pid, &from, &report)),
-        Response::AlreadyThere { at } => {
-            print_status(common, &format!("{pid} is at {at} already"));
-            Ok(())
-        }
-        Response::Plan(plan) => print(&format_plan(pid, &plan)),
-        Response::Started { from, to } => {
-            print_status(common, &format!("{pid} is moving {from} -> {to}"));
-            Ok(())
-        }
-        other => Err(unexpected(&other)),
+        Response::Moved { from, report } => print(&format_move_report(pid, &from, &report))?,
+        Response::AlreadyThere { at } => print_status(common, &format!("{pid} is at {at} already")),
+        Response::Plan(plan) => print(&format_plan(pid, &plan))?,
+        Response::Started { from, to } => print_status(common, &format!("{pid} is moving {from} -> {to}")),
+        other => return Err(unexpected(&other)),
     }
+    Ok(())
 }
 
 pub(super) async fn pin(common: &Common, pid: u32, pinned: bool) -> Result<(), Failure> {
-    match connect(common).await?.request(&Request::Pin { pid, pinned }, |_, _| {}).await? {
+    match request_agent(common, &Request::Pin { pid, pinned }).await? {
         Response::Pinned { at } if pinned => print_status(common, &format!("{pid} stays at {at}")),
         Response::Pinned { at } => {
             print_status(common, &format!("{pid} is at {at} and is load-balanced again"))
@@ -75,7 +69,7 @@ pub(super) async fn pin(common: &Common, pid: u32, pinned: bool) -> Result<(), F
 
 pub(super) async fn why(common: &Common, args: &WhyArgs) -> Result<(), Failure> {
     let request = Request::Why { pid: args.pid, node: args.node.clone() };
-    match connect(common).await?.request(&request, |_, _| {}).await? {
+    match request_agent(common, &request).await? {
         Response::Why(report) if args.json => print_json(&serde_json::json!({
             "v": 1,
             "pid": report.pid,
@@ -106,9 +100,9 @@ pub(super) fn format_why_report(report: &WhyReport) -> String {
     }
     let width = report.nodes.iter().map(|node| node.node.len()).max().unwrap_or(0);
     for node in &report.nodes {
-        let can = if node.reasons.is_empty() && report.holds.is_empty() { "yes" } else { "no" };
-        let home_label = if &node.node == home { "  (home)" } else { "" };
-        let can = if &node.node == home && node.reasons.is_empty() { "yes" } else { can };
+        let is_home = &node.node == home;
+        let can = if node.reasons.is_empty() && (is_home || report.holds.is_empty()) { "yes" } else { "no" };
+        let home_label = if is_home { "  (home)" } else { "" };
         let gain = node.gain.map_or(String::new(), |Gain { saves_s, needed_s }| {
             let direction = if saves_s < 0.0 { "lose" } else { "save" };
             format!("  migrating would {direction} {:.1} s; the load balancer requires a saving of {needed_s:.1} s", saves_s.abs())
@@ -129,10 +123,7 @@ pub(super) fn format_why_report(report: &WhyReport) -> String {
 
 fn reason_line(reason: &Reason) -> String {
     let text = escape::line(&reason.text);
-    match &reason.fix {
-        Some(fix) => format!("{text}; fix: {}", escape::line(fix)),
-        None => text,
-    }
+    reason.fix.as_ref().map(|fix| format!("{text}; fix: {}", escape::line(fix))).unwrap_or(text)
 }
 
 fn format_move_report(pid: u32, from: &str, report: &MoveReport) -> String {
@@ -151,12 +142,9 @@ fn format_plan(pid: u32, plan: &Plan) -> String {
     let mut text = format!("would move {pid} {} -> {}", plan.from, plan.to);
     if let (Some(memory), Some(processes), Some(threads)) = (plan.memory_bytes, plan.processes, plan.threads)
     {
-        let memory = table::bytes(memory);
-        text.push_str(&format!(
-            "  {memory} of memory, {}, {}",
-            table::count(processes, "process", "es"),
-            table::count(threads, "thread", "s")
-        ));
+        let (processes, threads) =
+            (table::count(processes, "process", "es"), table::count(threads, "thread", "s"));
+        text.push_str(&format!("  {} of memory, {processes}, {threads}", table::bytes(memory)));
     }
     text + "\n"
 }

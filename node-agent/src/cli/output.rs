@@ -4,7 +4,7 @@
 use std::fmt;
 use std::io::{IsTerminal, Write};
 
-use machine::exit::{ExitCode, Failure};
+use machine::exit::Failure;
 use tracing_subscriber::Layer;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
@@ -13,6 +13,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tui::escape;
 
+use super::OrFail;
 use super::args::{Color, Common};
 
 /// Text that [`print()`] accepts.
@@ -36,7 +37,7 @@ pub(super) fn print(text: &impl Printable) -> Result<(), Failure> {
 /// Prints data that must arrive unchanged, such as the body of a message or a name that the caller has chosen.
 pub(super) fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
     let written = std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush());
-    written.map_err(|error| Failure::new(ExitCode::Failed, "cannot write to standard output", error))
+    written.or_fail("cannot write to standard output")
 }
 
 /// Prints a table. With `--watch`, it replaces the previous one on the screen.
@@ -49,8 +50,7 @@ pub(super) fn print_table(common: &Common, is_watched: bool, table: &impl Printa
 }
 
 pub(super) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
-    let text = serde_json::to_string(value)
-        .map_err(|error| Failure::new(ExitCode::Failed, "cannot print JSON", error))?;
+    let text = serde_json::to_string(value).or_fail("cannot print JSON")?;
     print_bytes((escape::json(&text) + "\n").as_bytes())
 }
 
@@ -92,15 +92,9 @@ pub(super) fn confirm(question: &str) -> bool {
 
 /// Returns whether to use colours on standard output.
 pub(super) fn use_colour(color: Color) -> bool {
-    let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    match color {
-        Color::Always => true,
-        Color::Never => false,
-        Color::Auto => {
-            let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-            std::io::stdout().is_terminal() && !set("NO_COLOR") && !dumb
-        }
-    }
+    let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
+        || std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+    color == Color::Always || color == Color::Auto && std::io::stdout().is_terminal() && !is_disabled
 }
 
 pub(super) fn start_logging(verbose: bool, quiet: bool) {

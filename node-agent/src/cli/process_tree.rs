@@ -5,13 +5,13 @@ use std::collections::{HashMap, HashSet};
 use protocol::view::{Process, ProcessRef, View};
 
 /// A process and its depth in the tree.
-pub(super) struct Row<'a> {
+pub(super) struct TreeRow<'a> {
     pub(super) process: &'a Process,
     pub(super) depth: usize,
 }
 
 /// Returns every process once, each followed by its descendants. Siblings keep their order.
-pub(super) fn rows(view: &View) -> Vec<Row<'_>> {
+pub(super) fn rows(view: &View) -> Vec<TreeRow<'_>> {
     let listed: HashSet<ProcessRef> = view.processes.iter().map(Process::id).collect();
     let mut children: HashMap<Option<ProcessRef>, Vec<&Process>> = HashMap::new();
     for process in &view.processes {
@@ -25,7 +25,7 @@ pub(super) fn rows(view: &View) -> Vec<Row<'_>> {
     let (mut rows, mut shown) = (Vec::new(), HashSet::new());
     while let Some((process, depth)) = stack.pop() {
         if shown.insert(process.id()) {
-            rows.push(Row { process, depth });
+            rows.push(TreeRow { process, depth });
             let below = children.remove(&Some(process.id())).unwrap_or_default();
             stack.extend(below.into_iter().rev().map(|child| (child, depth + 1)));
         }

@@ -14,34 +14,21 @@ use super::args::{Common, RunArgs};
 use super::output::warn;
 
 /// Starts a run with this process, and confines it if `--confine` is given.
-///
-/// # Errors
-/// `NotStarted`, with the reason, if the agent cannot register or confine the process.
 pub(super) async fn register(common: &Common, args: &RunArgs) -> Result<(), Failure> {
-    let registered = async {
-        let mut client = Client::connect(&common.agent_socket()).await?;
-        let (mark, unmanaged) =
-            match client.request(&Request::Register { alone: args.alone }, |_, _| {}).await? {
-                Response::Registered { mark, unmanaged } => (mark, unmanaged),
-                other => return Err(unexpected(&other)),
-            };
-        if let Some(why) = unmanaged {
-            let failure = Failure::new(
-                ExitCode::Done,
-                "the program starts, but its processes will not be load-balanced",
-                why,
-            );
-            warn(common, &failure.next("list the managed processes: homing ps"));
-        }
-        // Without the mark, descendants are still found through their parents.
-        let _ = mark.map(RunMark::apply);
-        let Some(profile) = args.confine else { return Ok(()) };
-        match client.request(&Request::Confine(profile), |_, _| {}).await? {
-            Response::Ack => Ok(()),
-            other => Err(unexpected(&other)),
-        }
-    };
-    registered.await.map_err(|failure| Failure { code: ExitCode::NotStarted, ..failure })
+    let mut client = super::connect(common).await?;
+    let response = client.request(&Request::Register { alone: args.alone }, |_, _| {}).await?;
+    let Response::Registered { mark, unmanaged } = response else { return Err(unexpected(&response)) };
+    if let Some(why) = unmanaged {
+        let what = "the program starts, but its processes will not be load-balanced";
+        warn(common, &Failure::new(ExitCode::Done, what, why).next("list the managed processes: homing ps"));
+    }
+    // Without the mark, descendants are still found through their parents.
+    let _ = mark.map(RunMark::apply);
+    let Some(profile) = args.confine else { return Ok(()) };
+    match client.request(&Request::Confine(profile), |_, _| {}).await? {
+        Response::Ack => Ok(()),
+        other => Err(unexpected(&other)),
+    }
 }
 
 /// Notifies the agent at `socket`, if there is one, that a task's state has changed.

@@ -11,9 +11,12 @@ use time::{OffsetDateTime, UtcOffset};
 use tui::escape;
 
 use super::args::{Common, EventsArgs, PsArgs};
-use super::process_tree::{self, Row};
-use super::table::{self, Align, Column, Table};
-use super::{WATCH_INTERVAL, connect, print, print_json, print_table, repeat, run_verb, use_colour};
+use super::process_tree::{self, TreeRow};
+use super::table::{self, Align, Column};
+use super::{
+    WATCH_INTERVAL, connect, fetch_view, print, print_json, print_table, repeat, request_agent, run_verb,
+    use_colour,
+};
 
 pub(super) fn ps(common: &Common, args: &PsArgs) -> Result<(), Failure> {
     let print_once = || async {
@@ -21,26 +24,24 @@ pub(super) fn ps(common: &Common, args: &PsArgs) -> Result<(), Failure> {
         if args.json {
             return print_json(&view.as_json());
         }
-        print_table(common, args.watch, &processes(&view, use_colour(common.color)))
+        let rows = process_tree::rows(&view).into_iter().map(|row| process_row(&view, &row));
+        print_table(common, args.watch, &table::render(PROCESS_COLUMNS, rows, use_colour(common.color)))
     };
     if args.watch { repeat(common, WATCH_INTERVAL, print_once) } else { run_verb(common, print_once()) }
 }
 
 pub(super) async fn nodes(common: &Common, json: bool) -> Result<(), Failure> {
-    let view = view(&mut connect(common).await?, false).await?;
+    let view = fetch_view(common).await?;
     if json {
         return print_json(&view.as_json());
     }
-    let mut table = Table::new(NODE_COLUMNS);
-    view.nodes.iter().for_each(|node| table.row(node_row(node)));
-    print(&table.render(use_colour(common.color)))
+    print(&table::render(NODE_COLUMNS, view.nodes.iter().map(node_row), use_colour(common.color)))
 }
 
 pub(super) fn events(common: &Common, args: &EventsArgs) -> Result<(), Failure> {
     let last = Cell::new(0);
     let print_once = || async {
-        let mut client = connect(common).await?;
-        let response = client.request(&Request::Events { after: last.get() }, |_, _| {}).await?;
+        let response = request_agent(common, &Request::Events { after: last.get() }).await?;
         let Response::Events { events, next } = response else { return Err(unexpected(&response)) };
         last.set(next);
         // Fall back to UTC if the local offset cannot be determined.
@@ -61,18 +62,9 @@ pub(super) async fn view(client: &mut Client, all: bool) -> Result<View, Failure
     }
 }
 
-fn processes(view: &View, colourful: bool) -> table::RenderedTable {
-    let mut table = Table::new(PROCESS_COLUMNS);
-    process_tree::rows(view).iter().for_each(|row| table.row(process_row(view, row)));
-    table.render(colourful)
-}
-
-fn process_row(view: &View, &Row { process, depth }: &Row<'_>) -> Vec<String> {
+fn process_row(view: &View, &TreeRow { process, depth }: &TreeRow<'_>) -> Vec<String> {
     let active_move = view.moves.iter().find(|moving| moving.process == process.id());
-    let at = match active_move {
-        Some(moving) => format!(">{}", moving.to),
-        None => process.at.clone(),
-    };
+    let at = active_move.map_or_else(|| process.at.clone(), |moving| format!(">{}", moving.to));
     let pause = process.last_pause_us.map(|micros| table::duration(Duration::from_micros(micros)));
     let last_move = match (active_move, pause) {
         (Some(moving), _) => Some(format!("round {}, {}", moving.round, table::bytes(moving.bytes_sent))),
@@ -97,11 +89,11 @@ fn process_row(view: &View, &Row { process, depth }: &Row<'_>) -> Vec<String> {
         lineage.and_then(|lineage| Some(format!("cannot migrate: {}", lineage.obstacle.as_ref()?)));
     let notes: Vec<String> =
         last_move.into_iter().chain(returned).chain(confined).chain(pinned).chain(obstacle).collect();
-    let indent = "  ".repeat(depth.min(DEPTH_SHOWN));
+    let indent = "  ".repeat(depth.min(TREE_DEPTH_MAX));
     let away = process.state != ProcessState::Home;
     vec![
         process.pid.to_string(),
-        indent.chars().chain(process.command.chars()).take(COMMAND_CHARS).collect(),
+        indent.chars().chain(process.command.chars()).take(COMMAND_CHARS_MAX).collect(),
         process.user.clone(),
         process.home.clone(),
         at,
@@ -111,7 +103,7 @@ fn process_row(view: &View, &Row { process, depth }: &Row<'_>) -> Vec<String> {
         process.rss_bytes.map_or("-".into(), table::bytes),
         if away { format!("{:.0}", process.calls_per_s) } else { "-".into() },
         if away { process.effects.to_string() } else { "-".into() },
-        lineage.and_then(|lineage| lineage.job.clone()).unwrap_or_else(|| "-".into()),
+        table::cell(lineage.and_then(|lineage| lineage.job.as_ref())),
         notes.join("; "),
     ]
 }
@@ -133,7 +125,7 @@ fn node_row(node: &Node) -> Vec<String> {
 
 pub(super) fn event_line(event: &LoggedEvent, offset: UtcOffset) -> String {
     let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(event.at_unix_ms) * 1_000_000);
-    let clock = time.map_or("--:--:--".into(), |time| table::clock(time, offset));
+    let clock = time.map_or("--:--:--".into(), |time| table::time_of_day(time, offset));
     format!("{clock}  {}\n", escape::line(&event.text))
 }
 
@@ -165,10 +157,10 @@ const NODE_COLUMNS: &[Column] = &[
 ];
 
 /// Maximum number of characters of a command in the table.
-const COMMAND_CHARS: usize = 40;
+const COMMAND_CHARS_MAX: usize = 40;
 
 /// Maximum indentation depth in the process tree.
-const DEPTH_SHOWN: usize = 8;
+const TREE_DEPTH_MAX: usize = 8;
 
 /// Poll interval of `homing events -f`.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);

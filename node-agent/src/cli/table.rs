@@ -7,13 +7,6 @@ use tui::escape;
 
 use super::output::Printable;
 
-/// A table with left- and right-aligned columns, as wide as its content.
-#[derive(Debug)]
-pub(super) struct Table {
-    columns: &'static [Column],
-    rows: Vec<Vec<String>>,
-}
-
 /// A table as text. Its cells are already escaped, and its only escape sequences are those of the column titles.
 #[derive(Debug, Default)]
 pub(super) struct RenderedTable(String);
@@ -34,50 +27,37 @@ impl Printable for RenderedTable {
 /// A column's title and alignment.
 pub(super) type Column = (&'static str, Align);
 
-/// Alignment of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Align {
-    /// Left-aligned, for text.
     Left,
-    /// Right-aligned, for numbers.
     Right,
 }
 
-impl Table {
-    pub(super) fn new(columns: &'static [Column]) -> Table {
-        Table { columns, rows: Vec::new() }
-    }
+/// Renders a table that is as wide as its content, with bold titles if `is_bold`. The cells are escaped, since users
+/// choose the names of their programs.
+pub(super) fn render(
+    columns: &[Column],
+    rows: impl IntoIterator<Item = Vec<String>>,
+    is_bold: bool,
+) -> RenderedTable {
+    let mut lines: Vec<Vec<String>> = vec![columns.iter().map(|(title, _)| (*title).to_owned()).collect()];
+    lines.extend(rows.into_iter().map(|row| row.iter().map(|cell| escape::line(cell)).collect()));
+    let width = |index: usize| lines.iter().map(|line| line[index].chars().count()).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..columns.len()).map(width).collect();
+    let format_line = |(number, cells): (usize, &Vec<String>)| {
+        let padded = columns.iter().zip(cells).zip(&widths).map(|(((_, align), cell), &width)| match align {
+            Align::Left => format!("{cell:<width$}"),
+            Align::Right => format!("{cell:>width$}"),
+        });
+        let line = padded.collect::<Vec<_>>().join("  ").trim_end().to_owned();
+        if is_bold && number == 0 { format!("\x1b[1m{line}\x1b[0m\n") } else { line + "\n" }
+    };
+    RenderedTable(lines.iter().enumerate().map(format_line).collect())
+}
 
-    /// Adds a row. Its cells are escaped, since users choose the names of their programs.
-    pub(super) fn row(&mut self, cells: Vec<String>) {
-        self.rows.push(cells.iter().map(|cell| escape::line(cell)).collect());
-    }
-
-    /// Renders the table as text, with bold titles if `colourful`.
-    pub(super) fn render(&self, colourful: bool) -> RenderedTable {
-        let width = |index: usize| {
-            let cells = self.rows.iter().map(|row| row[index].chars().count());
-            cells.chain([self.columns[index].0.chars().count()]).max().unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..self.columns.len()).map(width).collect();
-        let titles: Vec<String> = self.columns.iter().map(|(title, _)| (*title).to_owned()).collect();
-        let title = self.line(&titles, &widths);
-        let mut text = if colourful { format!("\x1b[1m{title}\x1b[0m\n") } else { format!("{title}\n") };
-        for row in &self.rows {
-            text.push_str(&self.line(row, &widths));
-            text.push('\n');
-        }
-        RenderedTable(text)
-    }
-
-    fn line(&self, cells: &[String], widths: &[usize]) -> String {
-        let padded =
-            self.columns.iter().zip(cells).zip(widths).map(|(((_, align), cell), &width)| match align {
-                Align::Left => format!("{cell:<width$}"),
-                Align::Right => format!("{cell:>width$}"),
-            });
-        padded.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-    }
+/// Formats an optional value as a table cell, which is `-` for `None`.
+pub(super) fn cell(value: Option<impl ToString>) -> String {
+    value.map_or("-".into(), |value| value.to_string())
 }
 
 /// Formats a size, such as `212 MiB`.
@@ -95,7 +75,7 @@ pub(super) fn bytes(bytes: u64) -> String {
 }
 
 /// Formats a time of day in the time zone with this UTC offset.
-pub(super) fn clock(time: OffsetDateTime, offset: UtcOffset) -> String {
+pub(super) fn time_of_day(time: OffsetDateTime, offset: UtcOffset) -> String {
     let (hour, minute, second) = time.to_offset(offset).to_hms();
     format!("{hour:02}:{minute:02}:{second:02}")
 }
@@ -124,11 +104,10 @@ mod tests {
 
     #[test]
     fn columns_are_as_wide_as_their_content() {
-        let mut table = Table::new(&[("PID", Align::Right), ("COMMAND", Align::Left)]);
-        table.row(vec!["7".into(), "ls".into()]);
-        table.row(vec!["12345".into(), "evil\x1b[2J".into()]);
-        assert_eq!(table.render(false).0, "  PID  COMMAND\n    7  ls\n12345  evil?[2J\n");
-        assert!(table.render(true).0.starts_with("\x1b[1m  PID"));
+        let columns = [("PID", Align::Right), ("COMMAND", Align::Left)];
+        let rows = [vec!["7".into(), "ls".into()], vec!["12345".into(), "evil\x1b[2J".into()]];
+        assert_eq!(render(&columns, rows.clone(), false).0, "  PID  COMMAND\n    7  ls\n12345  evil?[2J\n");
+        assert!(render(&columns, rows, true).0.starts_with("\x1b[1m  PID"));
     }
 
     #[test]

@@ -14,31 +14,31 @@ use machine::exit::{ExitCode, Failure};
 use rustix::thread::set_name;
 
 use super::args::TestloadArgs;
-use super::{print, table};
+use super::{OrFail, print, table};
 use crate::agent::TESTLOAD_COMM;
 
 pub(super) fn testload(args: &TestloadArgs) -> Result<(), Failure> {
     // The process name lets `homing move` distinguish it from agents and wardens, which run the same binary.
     let name = std::ffi::CString::new(TESTLOAD_COMM).unwrap_or_default();
-    set_name(&name).map_err(|error| failed("cannot set its process name", error))?;
+    set_name(&name).or_fail("the test workload cannot set its process name")?;
     let mut memory = TestMemory::new(args.mem);
-    let mut file = Scratch::new().map_err(|error| failed("cannot create its scratch file", error))?;
+    let mut file = ScratchFile::new().or_fail("the test workload cannot create its scratch file")?;
     let (started, mut changed, mut read, mut written) = (Instant::now(), 0, 0, 0);
     // The kernel restarts a process's CPU time at each node, so count the work here.
-    let (slice, mut computed) = (measure_slice(), Duration::ZERO);
+    let (slice, mut computed) = (measure_compute_time(), Duration::ZERO);
     loop {
         let elapsed = started.elapsed();
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let due = |per_s: u64| per_s.saturating_mul(elapsed_ms) / 1000;
         while changed < due(args.dirty) {
-            memory.change_next().map_err(|page| memory.corruption_failure(page))?;
-            changed += PAGE as u64;
+            memory.change_next()?;
+            changed += PAGE_BYTES as u64;
         }
         while written < due(args.write) {
-            written += file.write().map_err(|error| failed("cannot write to its scratch file", error))?;
+            written += file.write().or_fail("the test workload cannot write to its scratch file")?;
         }
         while read < due(args.read) {
-            read += file.read().map_err(|error| failed("cannot read from its scratch file", error))?;
+            read += file.read().or_fail("the test workload cannot read from its scratch file")?;
         }
         if args.cpu.is_some_and(|cpu| computed >= cpu) || args.limit.is_some_and(|limit| elapsed >= limit) {
             break;
@@ -50,11 +50,9 @@ pub(super) fn testload(args: &TestloadArgs) -> Result<(), Failure> {
             }
             None => sleep(IDLE_SLEEP),
         }
-        memory.check_next_pages().map_err(|page| memory.corruption_failure(page))?;
+        memory.check_next_pages()?;
     }
-    (0..memory.pages())
-        .try_for_each(|page| memory.check(page))
-        .map_err(|page| memory.corruption_failure(page))?;
+    (0..memory.pages()).try_for_each(|page| memory.check_page(page))?;
     print(&format!(
         "work of {} in {}; changed {} of memory, read {}, wrote {}; all {} of memory verified\n",
         table::duration(computed),
@@ -76,8 +74,8 @@ struct TestMemory {
 
 impl TestMemory {
     fn new(bytes: u64) -> TestMemory {
-        let pages = usize::try_from(bytes).unwrap_or(usize::MAX).div_ceil(PAGE);
-        let words = (0..pages).flat_map(|page| [pattern(page, 0); WORDS]).collect();
+        let pages = usize::try_from(bytes).unwrap_or(usize::MAX).div_ceil(PAGE_BYTES);
+        let words = (0..pages).flat_map(|page| [pattern(page, 0); WORDS_PER_PAGE]).collect();
         TestMemory { words, changes: vec![0; pages], next_change: 0, next_check: 0 }
     }
 
@@ -85,40 +83,33 @@ impl TestMemory {
         self.changes.len()
     }
 
-    /// Verifies the contents of a page.
-    ///
-    /// # Errors
-    /// The page number, if the page is corrupted.
-    fn check(&self, page: usize) -> Result<(), usize> {
+    fn check_page(&self, page: usize) -> Result<(), Failure> {
         let expected = pattern(page, self.changes[page]);
-        let is_intact = self.words[page * WORDS..][..WORDS].iter().all(|word| *word == expected);
-        if is_intact { Ok(()) } else { Err(page) }
+        if self.words[page * WORDS_PER_PAGE..][..WORDS_PER_PAGE].iter().all(|word| *word == expected) {
+            return Ok(());
+        }
+        let why = format!("page {page} of {} does not contain the expected pattern", self.pages());
+        Err(Failure::new(ExitCode::Failed, "the memory of this testload is corrupted", why))
     }
 
-    fn change_next(&mut self) -> Result<(), usize> {
+    fn change_next(&mut self) -> Result<(), Failure> {
         let page = self.next_change;
         if self.pages() == 0 {
             return Ok(());
         }
-        self.check(page)?;
+        self.check_page(page)?;
         self.changes[page] = self.changes[page].wrapping_add(1);
-        self.words[page * WORDS..][..WORDS].fill(pattern(page, self.changes[page]));
+        self.words[page * WORDS_PER_PAGE..][..WORDS_PER_PAGE].fill(pattern(page, self.changes[page]));
         self.next_change = (page + 1) % self.pages();
         Ok(())
     }
 
-    /// Verifies the next few pages.
-    fn check_next_pages(&mut self) -> Result<(), usize> {
+    fn check_next_pages(&mut self) -> Result<(), Failure> {
         for _ in 0..self.pages().min(PAGES_PER_CHECK) {
-            self.check(self.next_check)?;
+            self.check_page(self.next_check)?;
             self.next_check = (self.next_check + 1) % self.pages();
         }
         Ok(())
-    }
-
-    fn corruption_failure(&self, page: usize) -> Failure {
-        let why = format!("page {page} of {} does not contain the expected pattern", self.pages());
-        Failure::new(ExitCode::Failed, "the memory of this testload is corrupted", why)
     }
 }
 
@@ -127,32 +118,32 @@ fn pattern(page: usize, changes: u32) -> u64 {
 }
 
 /// An unlinked temporary file, which disappears with the process.
-struct Scratch {
+struct ScratchFile {
     file: File,
     block: Vec<u8>,
 }
 
-impl Scratch {
-    fn new() -> io::Result<Scratch> {
+impl ScratchFile {
+    fn new() -> io::Result<ScratchFile> {
         let path = std::env::temp_dir().join(format!("homing-{TESTLOAD_COMM}-{}", std::process::id()));
         let file = File::options().read(true).write(true).create_new(true).open(&path)?;
         std::fs::remove_file(&path)?;
-        let scratch = Scratch { file, block: vec![1; BLOCK] };
+        let scratch = ScratchFile { file, block: vec![1; BLOCK_BYTES] };
         scratch.file.write_all_at(&scratch.block, 0)?;
         Ok(scratch)
     }
 
     fn write(&mut self) -> io::Result<u64> {
-        self.file.write_all_at(&self.block, 0).map(|()| BLOCK as u64)
+        self.file.write_all_at(&self.block, 0).map(|()| BLOCK_BYTES as u64)
     }
 
     fn read(&mut self) -> io::Result<u64> {
-        self.file.read_exact_at(&mut self.block, 0).map(|()| BLOCK as u64)
+        self.file.read_exact_at(&mut self.block, 0).map(|()| BLOCK_BYTES as u64)
     }
 }
 
 /// Measures the CPU time that one call of [`compute`] takes on this machine.
-fn measure_slice() -> Duration {
+fn measure_compute_time() -> Duration {
     let slice = |_| {
         let before = thread_cpu_time();
         compute();
@@ -167,25 +158,21 @@ fn measure_slice() -> Duration {
 /// Burns about a millisecond of CPU time.
 fn compute() {
     let mut value = 1_u64;
-    for step in 0..STEPS {
+    for step in 0..STEPS_PER_SLICE {
         value = black_box(value.rotate_left(7) ^ step).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }
     black_box(value);
 }
 
-fn failed(why: &str, error: impl std::fmt::Display) -> Failure {
-    Failure::new(ExitCode::Failed, format!("the test workload {why}"), error)
-}
-
-const PAGE: usize = 4096;
-const WORDS: usize = PAGE / size_of::<u64>();
+const PAGE_BYTES: usize = 4096;
+const WORDS_PER_PAGE: usize = PAGE_BYTES / size_of::<u64>();
 const PAGES_PER_CHECK: usize = 16;
 
 /// Bytes that one call reads or writes.
-const BLOCK: usize = 64 << 10;
+const BLOCK_BYTES: usize = 64 << 10;
 
 /// Arithmetic steps between two reads of the clock.
-const STEPS: u64 = 500_000;
+const STEPS_PER_SLICE: u64 = 500_000;
 
 const CALIBRATION_SLICES: usize = 9;
 
@@ -198,16 +185,16 @@ mod tests {
 
     #[test]
     fn corrupted_memory_is_detected() {
-        let mut memory = TestMemory::new(10 * PAGE as u64);
+        let mut memory = TestMemory::new(10 * PAGE_BYTES as u64);
         for _ in 0..25 {
             memory.change_next().unwrap();
         }
         assert_eq!((memory.changes[0], memory.changes[9]), (3, 2));
         memory.check_next_pages().unwrap();
-        memory.words[7 * WORDS + 3] ^= 1;
-        assert_eq!(memory.check_next_pages(), Err(7));
-        memory.words[7 * WORDS + 3] ^= 1;
-        assert!((0..10).all(|page| memory.check(page).is_ok()));
+        memory.words[7 * WORDS_PER_PAGE + 3] ^= 1;
+        assert!(memory.check_next_pages().unwrap_err().why[0].starts_with("page 7 of 10 "));
+        memory.words[7 * WORDS_PER_PAGE + 3] ^= 1;
+        assert!((0..10).all(|page| memory.check_page(page).is_ok()));
         TestMemory::new(0).check_next_pages().unwrap();
     }
 }

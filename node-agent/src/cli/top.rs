@@ -19,7 +19,7 @@ use super::args::{Color, Common};
 use super::flows::FlowMeter;
 use super::movement::format_why_report;
 use super::show::view;
-use super::{block_on, connect};
+use super::{block_on, connect, fetch_view, request_agent};
 
 pub(super) fn top(common: &Common) -> Result<(), Failure> {
     // The local UTC offset can be read only while the process is single-threaded.
@@ -40,16 +40,13 @@ pub(super) fn show(
 ) -> Result<(), Failure> {
     // Fetch the first view before switching the terminal's mode, so that a missing agent gives an ordinary error
     // message.
-    let first = block_on(async { view(&mut connect(common).await?, false).await })??;
+    let first = block_on(fetch_view(common))??;
     let node = first.node.clone();
     let (events, received) = mpsc::channel();
     // This cannot fail, because the receiver is still in scope.
     let _ = events.send(Event::View(first));
-    let feeder = {
-        let (common, events) = (common.clone(), events.clone());
-        move || feed(&common, stop, &events)
-    };
-    std::thread::spawn(feeder);
+    let (feed_common, feed_events) = (common.clone(), events.clone());
+    std::thread::spawn(move || feed_views(&feed_common, stop, &feed_events));
     let theme = match common.color {
         Color::Never => Theme::Mono,
         Color::Always => Theme::Default,
@@ -74,7 +71,7 @@ pub(super) fn show(
 }
 
 /// Sends the dashboard a view or a connection error every second, until the dashboard or the process exits.
-fn feed(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<Event>) {
+fn feed_views(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<Event>) {
     let feeding = block_on(async {
         let mut stop = pin!(async {
             tokio::select! {
@@ -94,17 +91,14 @@ fn feed(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<E
                     Some(connected) => connected,
                     None => connect(common).await?,
                 };
-                let connected = client.insert(connected);
-                view(connected, false).await
+                view(client.insert(connected), false).await
             });
             let event = match fetched.await {
                 Ok(Ok(view)) => Event::View(view),
                 Ok(Err(failure)) => Event::Disconnected(failure.to_string()),
                 Err(_) => Event::Disconnected("the agent does not reply".into()),
             };
-            if matches!(event, Event::Disconnected(_)) {
-                client = None;
-            }
+            client.take_if(|_| matches!(event, Event::Disconnected(_)));
             if events.send(event).is_err() {
                 return;
             }
@@ -136,10 +130,8 @@ fn execute(common: &Common, node: &str, command: &DashboardCommand) -> Result<St
         if process.home == node {
             return Ok(process.pid);
         }
-        let (what, why) = (
-            format!("cannot execute the command: {command}"),
-            format!("its home is {}, but this node is {node}", process.home),
-        );
+        let what = format!("cannot execute the command: {command}");
+        let why = format!("its home is {}, but this node is {node}", process.home);
         Err(Failure::new(ExitCode::NotFound, what, why).next(format!("run `homing top` at {}", process.home)))
     };
     let request = match command {
@@ -153,8 +145,7 @@ fn execute(common: &Common, node: &str, command: &DashboardCommand) -> Result<St
         }
         DashboardCommand::Quit => return Ok(String::new()),
     };
-    let response = block_on(async { connect(common).await?.request(&request, |_, _| {}).await })?;
-    match response? {
+    match block_on(request_agent(common, &request))?? {
         Response::Moved { from, report } => {
             Ok(format!("moved {from} -> {}, epoch {}", report.at, report.epoch))
         }

@@ -18,9 +18,9 @@ pub(super) fn report(error: &clap::Error, args: &[OsString]) -> ExitCode {
     let _ = if is_safe || !error.use_stderr() {
         error.print()
     } else {
-        std::io::stderr().write_all(escaped(args).as_bytes())
+        std::io::stderr().write_all(escaped_error(args).as_bytes())
     };
-    match verb(args) {
+    match find_verb(args) {
         _ if !error.use_stderr() => ExitCode::Done,
         // With `run`, exit code 2 is reserved for the program.
         Some(verb) if verb == "run" => ExitCode::NotStarted,
@@ -30,7 +30,7 @@ pub(super) fn report(error: &clap::Error, args: &[OsString]) -> ExitCode {
 
 /// Returns the escaped error for these arguments. They are parsed without styles, so that every escape sequence in the
 /// text comes from an argument.
-fn escaped(args: &[OsString]) -> String {
+fn escaped_error(args: &[OsString]) -> String {
     let Err(error) = Cli::command().styles(Styles::plain()).try_get_matches_from(args) else {
         return String::new();
     };
@@ -46,7 +46,7 @@ fn escaped(args: &[OsString]) -> String {
 }
 
 /// Returns the first argument that is neither a flag nor the value of a global flag.
-fn verb(args: &[OsString]) -> Option<&OsString> {
+fn find_verb(args: &[OsString]) -> Option<&OsString> {
     let command = Cli::command();
     let with_value = command.get_arguments().filter(|flag| flag.get_action().takes_values());
     let with_value: Vec<String> =

@@ -21,7 +21,7 @@ pub enum ValueError {
         "other nodes cannot reach `{0}`; give a specific address of this machine and a non-zero UDP port"
     )]
     UnspecificAddress(String),
-    #[error("`{0}` is not a number between {min} and {max}", min = AMOUNT_RANGE.0, max = AMOUNT_RANGE.1)]
+    #[error("`{0}` is not a number between {min} and {max}", min = CPU_NUMBER_RANGE.0, max = CPU_NUMBER_RANGE.1)]
     Amount(String),
     #[error(
         "`{0}` is not a valid time; use a form such as 500ms, 30s, 10m, 1h30m or 1:30:00, up to one year"
@@ -48,7 +48,7 @@ pub enum ValueError {
 }
 
 /// Parses an address at which other nodes can reach this machine. The UDP port defaults to the agent's.
-pub(super) fn listen(text: &str) -> Result<SocketAddr, ValueError> {
+pub(super) fn listen_address(text: &str) -> Result<SocketAddr, ValueError> {
     let addr = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, config::AGENT_PORT).into()));
     let addr: SocketAddr = addr.map_err(|_| ValueError::Address(text.to_owned()))?;
     if addr.ip().is_unspecified() || addr.port() == 0 {
@@ -71,8 +71,9 @@ pub(super) fn valid_node(text: &str) -> Result<String, NodeNameError> {
 }
 
 /// Parses a positive number, with or without decimals.
-pub(super) fn amount(text: &str) -> Result<f64, ValueError> {
-    let parsed = text.parse::<f64>().ok().filter(|amount| (AMOUNT_RANGE.0..=AMOUNT_RANGE.1).contains(amount));
+pub(super) fn positive_number(text: &str) -> Result<f64, ValueError> {
+    let parsed =
+        text.parse::<f64>().ok().filter(|amount| (CPU_NUMBER_RANGE.0..=CPU_NUMBER_RANGE.1).contains(amount));
     parsed.ok_or_else(|| ValueError::Amount(text.to_owned()))
 }
 
@@ -94,10 +95,10 @@ pub(super) fn user(text: &str) -> Result<u32, ValueError> {
 }
 
 /// Valid range for a CPU count or a CPU speed.
-const AMOUNT_RANGE: (f64, f64) = (0.01, 10_000.0);
+const CPU_NUMBER_RANGE: (f64, f64) = (0.01, 10_000.0);
 
 /// Parses an x86-64 microarchitecture level, such as `x86-64-v3` or `v3`.
-pub(super) fn level(text: &str) -> Result<Level, ValueError> {
+pub(super) fn cpu_level(text: &str) -> Result<Level, ValueError> {
     let has_name =
         |level: &Level| level.name().strip_prefix("x86-64-") == Some(text.trim_start_matches("x86-64-"));
 
@@ -116,9 +117,9 @@ mod tests {
 
     #[test]
     fn amounts_are_positive_numbers() {
-        assert_eq!(["1", "0.5", "64"].map(amount), [Ok(1.0), Ok(0.5), Ok(64.0)]);
+        assert_eq!(["1", "0.5", "64"].map(positive_number), [Ok(1.0), Ok(0.5), Ok(64.0)]);
         for bad in ["", "0", "-1", "nan", "inf", "2 cores"] {
-            assert!(amount(bad).is_err(), "{bad}");
+            assert!(positive_number(bad).is_err(), "{bad}");
         }
     }
 
@@ -139,10 +140,10 @@ mod tests {
 
     #[test]
     fn listen_address_must_be_specific() {
-        assert_eq!(listen("10.0.0.1"), Ok(([10, 0, 0, 1], 7749).into()));
-        assert_eq!(listen("[::1]:9").map(|addr| addr.port()), Ok(9));
+        assert_eq!(listen_address("10.0.0.1"), Ok(([10, 0, 0, 1], 7749).into()));
+        assert_eq!(listen_address("[::1]:9").map(|addr| addr.port()), Ok(9));
         for bad in ["", "alpha", "0.0.0.0", "10.0.0.1:0", "10.0.0.1:x"] {
-            assert!(listen(bad).is_err(), "{bad}");
+            assert!(listen_address(bad).is_err(), "{bad}");
         }
     }
 }

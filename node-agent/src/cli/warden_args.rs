@@ -94,8 +94,7 @@ impl FromStr for NodeIdArg {
     type Err = ValueError;
 
     fn from_str(text: &str) -> Result<NodeIdArg, ValueError> {
-        let id = node_id_from_hex(text);
-        id.map(NodeIdArg).ok_or(ValueError::NodeId)
+        node_id_from_hex(text).map(NodeIdArg).ok_or(ValueError::NodeId)
     }
 }
 

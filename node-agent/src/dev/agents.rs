@@ -4,26 +4,23 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use machine::config::Dirs;
+use protocol::api::client::Client;
+use protocol::api::{Request, Response};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::paths::DevPaths;
 
 /// Returns the command line of a node's agent. Uid 0 may migrate and use ports, since all nodes are on this machine.
 /// With load balancing, `cpus` is the node's share of the machine's CPUs.
-#[must_use]
 pub(super) fn arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> Vec<String> {
     let [run, state, socket] =
         [&dirs.run, &dirs.state, socket].map(|path| path.to_string_lossy().into_owned());
     let flags = ["agent", "--allow-root", "--run-dir", &run, "--state-dir", &state, "--socket", &socket];
     let balance_flags = match cpus {
-        Some(cpus) => {
-            let cpus = cpus.to_string();
-            ["--part", "--speed", "1", "--cpus", &cpus].map(str::to_owned).to_vec()
-        }
+        Some(cpus) => ["--part", "--speed", "1", "--cpus", &cpus.to_string()].map(str::to_owned).to_vec(),
         None => vec!["--no-balance".to_owned()],
     };
     flags.into_iter().chain(["--port-users", "people,root"]).map(str::to_owned).chain(balance_flags).collect()
@@ -38,10 +35,6 @@ pub(super) struct FirstAgent {
 }
 
 impl FirstAgent {
-    /// Starts the agent.
-    ///
-    /// # Errors
-    /// If the program cannot be executed or its log cannot be opened.
     pub(super) fn start(
         program: &Path,
         paths: &DevPaths,
@@ -64,7 +57,6 @@ impl FirstAgent {
     }
 
     /// Returns the last non-empty line of the agent's log.
-    #[must_use]
     pub(super) fn last_log_line(&self) -> String {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let last = log.lines().rev().find(|line| !line.trim().is_empty());
@@ -75,22 +67,15 @@ impl FirstAgent {
 impl Drop for FirstAgent {
     fn drop(&mut self) {
         let Some(mut child) = self.child.take() else { return };
-        if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
-            // The agent may have exited already.
-            let _ = kill_process(pid, Signal::TERM);
-        }
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        while matches!(child.try_wait(), Ok(None)) {
-            if Instant::now() > deadline {
-                // An error means that the agent has just exited.
-                let _ = child.kill();
-                let _ = child.wait();
-                return;
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
+        // The agent may have exited already.
+        let _ = kill_process(Pid::from_child(&child), Signal::TERM);
+        super::cleanup::reap_or_kill(&mut child, STOP_TIMEOUT);
     }
 }
 
+/// Sends a request to the agent at `socket`. Returns `None` if that fails.
+pub(super) async fn query_agent(socket: &Path, request: Request) -> Option<Response> {
+    Client::connect(socket).await.ok()?.request(&request, |_, _| {}).await.ok()
+}
+
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -6,6 +6,7 @@ use std::fs;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::process::Child;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -20,10 +21,7 @@ use machine::cgroup;
 /// Removes what a killed daemon left: cgroups, the first node's agent and wardens, and all files.
 ///
 /// The other nodes and their processes exited with the daemon, when its pipes closed.
-///
-/// # Errors
-/// When a file cannot be removed.
-pub(super) fn sweep(paths: &DevPaths) -> io::Result<()> {
+pub(super) fn remove_leftovers(paths: &DevPaths) -> io::Result<()> {
     let root = paths.root();
     if !root.exists() {
         return Ok(());
@@ -40,28 +38,21 @@ pub(super) fn sweep(paths: &DevPaths) -> io::Result<()> {
 /// Terminates the wardens that still listen in a node's directory, after giving them `grace` to exit on their own.
 pub(super) fn stop_wardens(directory: &Path, grace: Duration) {
     let listening =
-        || sockets(directory).iter().filter_map(|socket| listener_pid(socket)).collect::<Vec<u32>>();
-    let deadline = Instant::now() + grace;
-    while !listening().is_empty() && Instant::now() < deadline {
-        thread::sleep(POLL_INTERVAL);
-    }
+        || warden_sockets(directory).iter().filter_map(|socket| listener_pid(socket)).collect::<Vec<u32>>();
+    wait_until(grace, || listening().is_empty());
     listening().into_iter().for_each(terminate);
 }
 
 /// Terminates the first node's relay and removes all files, including the run directory if it is then empty.
-///
-/// # Errors
-/// When a file cannot be removed.
 pub(super) fn remove(paths: &DevPaths) -> io::Result<()> {
     let ignore_not_found = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    listener_pid(&ports::control::socket_path(&paths.node(&node_name(1)).ports()))
-        .into_iter()
-        .for_each(terminate);
+    let first_ports = paths.node(&node_name(1)).ports();
+    listener_pid(&ports::control::socket_path(&first_ports)).into_iter().for_each(terminate);
     // The mounts of the other nodes disappear with their namespaces.
-    ports::registrar::unmount_all(&paths.node(&node_name(1)).ports());
+    ports::registrar::unmount_all(&first_ports);
     if paths.ports().is_symlink() {
         fs::remove_file(paths.ports())?;
     }
@@ -82,8 +73,7 @@ fn listener_pid(socket: &Path) -> Option<u32> {
     u32::try_from(socket_peercred(&stream).ok()?.pid.as_raw_nonzero().get()).ok()
 }
 
-/// Returns the sockets in a node's warden directory.
-pub(super) fn sockets(directory: &Path) -> Vec<PathBuf> {
+pub(super) fn warden_sockets(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     entries.filter(|path| path.extension().is_some_and(|extension| extension == "sock")).collect()
 }
@@ -103,14 +93,31 @@ fn terminate(pid: u32) {
     for signal in [Signal::TERM, Signal::KILL] {
         // The process may have exited already.
         let _ = kill_process(id, signal);
-        let deadline = Instant::now() + TERMINATE_TIMEOUT;
-        while is_alive() && Instant::now() < deadline {
-            thread::sleep(POLL_INTERVAL);
-        }
-        if !is_alive() {
+        if wait_until(TERMINATE_TIMEOUT, || !is_alive()) {
             return;
         }
     }
+}
+
+/// Reaps a child process that was asked to exit, and kills it if it is still running after `grace`.
+pub(super) fn reap_or_kill(child: &mut Child, grace: Duration) {
+    if !wait_until(grace, || !matches!(child.try_wait(), Ok(None))) {
+        // An error means that the child has just exited.
+        let _ = child.kill();
+        let _ = child.wait();
+    }
+}
+
+/// Polls `condition` until it holds. Returns false if `timeout` expires first.
+fn wait_until(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
+    while !condition() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    true
 }
 
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);

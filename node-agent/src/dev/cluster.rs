@@ -10,14 +10,13 @@ use std::time::{Duration, SystemTime};
 use cluster::membership::{self, Role};
 use cluster::{State, member};
 use machine::config::{AGENT_PORT, ConfigError, NodeFile, write_json};
-use protocol::api::client::Client;
 use protocol::api::{Request, Response};
 use protocol::view::NodeState;
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
 use transport::identity::{CertificateAuthority, IdentityError, NodeIdentity};
 
-use super::agents::{self, FirstAgent};
+use super::agents::{self, FirstAgent, query_agent};
 use super::cleanup;
 use super::node::{Node, NodeError};
 use super::paths::{DevPaths, node_name};
@@ -36,7 +35,7 @@ pub struct Cluster {
     others: Vec<(String, Node)>,
     _uplink: Uplink,
     _switch: Switch,
-    files: FilesGuard,
+    files: RemoveFilesOnDrop,
     _lock: File,
 }
 
@@ -54,8 +53,9 @@ impl Cluster {
     ) -> Result<Cluster, ClusterError> {
         let cpus = balance.then(|| cpu_count() / f64::from(count.max(1)));
         let lock = lock(paths.run())?;
-        cleanup::sweep(paths).map_err(|source| ClusterError::Sweep { root: paths.root(), source })?;
-        let files = FilesGuard(paths.clone());
+        cleanup::remove_leftovers(paths)
+            .map_err(|source| ClusterError::Leftovers { root: paths.root(), source })?;
+        let files = RemoveFilesOnDrop(paths.clone());
         make_dir(&paths.root())?;
         // This fails harmlessly if an earlier agent on this machine left its own ports directory there.
         let _ = std::os::unix::fs::symlink(paths.node(&node_name(1)).ports(), paths.ports());
@@ -63,7 +63,7 @@ impl Cluster {
         let uplink = Uplink::new(&switch)?;
         let numbers: Vec<u8> = (1..=count).collect();
         numbers.iter().try_for_each(|&number| make_node_dir(paths, &node_name(number)))?;
-        write_states(paths, &uplink, &numbers)?;
+        write_state_dirs(paths, &uplink, &numbers)?;
         let start = |number: u8| {
             let name = node_name(number);
             let command = CommandSpec {
@@ -78,15 +78,14 @@ impl Cluster {
                 walls: Isolation::Namespaces { clock_ahead_s: 0 },
                 address: uplink.address(number),
                 root: None,
-                binds: own_run_dir(paths, &name)?,
+                binds: run_dir_binds(paths, &name)?,
                 files: Vec::new(),
                 name_port: None,
                 command: Some(command),
             };
-            match Node::start(program, &spec, &switch) {
-                Ok(node) => Ok((name, node)),
-                Err(source) => Err(ClusterError::Node { name, source: Box::new(source) }),
-            }
+            let node = Node::start(program, &spec, &switch);
+            node.map(|node| (name.clone(), node))
+                .map_err(|error| ClusterError::Node { name, source: Box::new(error) })
         };
         let others = thread::scope(|scope| {
             let starts: Vec<_> =
@@ -126,7 +125,7 @@ impl Cluster {
         let others = self.others.iter().map(|(name, _)| paths.node(name).agent_socket());
         let mut connected = 0;
         for socket in others.chain([paths.socket().to_owned()]) {
-            connected += usize::from(nodes_up(&socket).await.len() > self.others.len());
+            connected += usize::from(count_nodes_up(&socket).await.unwrap_or(0) > self.others.len());
         }
         connected
     }
@@ -139,17 +138,12 @@ impl Cluster {
         });
         first.into_iter().chain(others).collect()
     }
-
-    /// Terminates the wardens of the first node, even if their families are away. Wardens of processes that are home
-    /// exit on their own.
-    pub fn stop_wardens(&self) {
-        cleanup::stop_wardens(&self.files.0.node(&node_name(1)).wardens(), WARDEN_EXIT_GRACE);
-    }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.stop_wardens();
+        // This also terminates wardens whose families are away. Those of processes at home exit on their own.
+        cleanup::stop_wardens(&self.files.0.node(&node_name(1)).wardens(), WARDEN_EXIT_GRACE);
         let others = std::mem::take(&mut self.others);
         thread::scope(|scope| {
             for node in others {
@@ -159,11 +153,10 @@ impl Drop for Cluster {
     }
 }
 
-/// Guard that removes the cluster's files when it is dropped.
 #[derive(Debug)]
-struct FilesGuard(DevPaths);
+struct RemoveFilesOnDrop(DevPaths);
 
-impl Drop for FilesGuard {
+impl Drop for RemoveFilesOnDrop {
     fn drop(&mut self) {
         if let Err(error) = cleanup::remove(&self.0) {
             tracing::warn!(%error, "cannot remove {}; the next `homing dev` will try again", self.0.root().display());
@@ -180,7 +173,7 @@ pub enum ClusterError {
     #[error("cannot create {path}")]
     Directory { path: PathBuf, source: io::Error },
     #[error("cannot remove what a previous `homing dev` left in {root}")]
-    Sweep { root: PathBuf, source: io::Error },
+    Leftovers { root: PathBuf, source: io::Error },
     #[error("cannot create the cluster's certificates")]
     Identity(#[from] IdentityError),
     #[error("cannot write the state of a node")]
@@ -201,7 +194,6 @@ pub enum ClusterError {
     Timeout { up: usize, count: usize },
 }
 
-/// Returns the number of CPUs of this machine.
 fn cpu_count() -> f64 {
     let count = thread::available_parallelism().map_or(1, std::num::NonZero::get);
     f64::from(u32::try_from(count).unwrap_or(u32::MAX))
@@ -220,32 +212,21 @@ fn lock(run: &Path) -> Result<File, ClusterError> {
 }
 
 /// Writes each node's certificate, its name and the other nodes' addresses.
-fn write_states(paths: &DevPaths, uplink: &Uplink, numbers: &[u8]) -> Result<(), ClusterError> {
+fn write_state_dirs(paths: &DevPaths, uplink: &Uplink, numbers: &[u8]) -> Result<(), ClusterError> {
     let now = SystemTime::now();
-    let ca = CertificateAuthority::create(CLUSTER, now)?;
+    let ca = CertificateAuthority::create(CLUSTER_NAME, now)?;
     let nodes = numbers.iter().map(|&number| {
         let name = node_name(number);
         let listen = (uplink.address(number).ip, AGENT_PORT).into();
-        ca.issue(&name, now).map(|identity| {
-            (
-                identity,
-                NodeFile {
-                    cluster: CLUSTER.into(),
-                    name,
-                    listen,
-                    announce: None,
-                    everywhere: false,
-                    server: number == 1,
-                },
-            )
-        })
+        let (cluster, server) = (CLUSTER_NAME.into(), number == 1);
+        let file = NodeFile { cluster, name, listen, announce: None, everywhere: false, server };
+        ca.issue(&file.name, now).map(|identity| (identity, file))
     });
     let nodes: Vec<(NodeIdentity, NodeFile)> = nodes.collect::<Result<_, _>>()?;
     let role = |file: &NodeFile| if file.server { Role::Server } else { Role::Node };
     let initial_state = nodes.iter().map(|(identity, file)| {
         let (name, addr, role) = (file.name.clone(), Some(file.listen), role(file));
-        let node = membership::Node { name, addr, role };
-        (identity.id(), node)
+        (identity.id(), membership::Node { name, addr, role })
     });
     let initial_state = State::bootstrap(initial_state.collect(), Vec::new());
     for (identity, node) in &nodes {
@@ -265,14 +246,10 @@ fn write_states(paths: &DevPaths, uplink: &Uplink, numbers: &[u8]) -> Result<(),
     Ok(())
 }
 
-/// Returns the names of the nodes that an agent is connected to, including its own. The list is empty if the agent does
-/// not reply yet.
-async fn nodes_up(socket: &Path) -> Vec<String> {
-    let Ok(mut client) = Client::connect(socket).await else { return Vec::new() };
-    let Ok(Response::View(view)) = client.request(&Request::View { all: false }, |_, _| {}).await else {
-        return Vec::new();
-    };
-    view.nodes.iter().filter(|node| node.state == NodeState::Ok).map(|node| node.name.clone()).collect()
+/// Counts the nodes that an agent is connected to, including its own. Returns `None` if it does not reply yet.
+async fn count_nodes_up(socket: &Path) -> Option<usize> {
+    let Response::View(view) = query_agent(socket, Request::View { all: false }).await? else { return None };
+    Some(view.nodes.iter().filter(|node| node.state == NodeState::Ok).count())
 }
 
 /// Creates the directory of a node. Every user must be able to traverse it to reach the ports, so the log gets a
@@ -286,7 +263,7 @@ fn make_node_dir(paths: &DevPaths, name: &str) -> Result<(), ClusterError> {
 
 /// Returns the binds that put a node's run directory at the usual path, so that programs there find that node's agent and
 /// ports. The directories of all nodes stay visible below it.
-fn own_run_dir(paths: &DevPaths, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, ClusterError> {
+fn run_dir_binds(paths: &DevPaths, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, ClusterError> {
     let run = paths.node(name).run;
     let nodes = DevPaths::new(&run, paths.socket()).root();
     make_dir(&run)?;
@@ -308,7 +285,7 @@ fn exit_message(name: &str, status: impl std::fmt::Display) -> String {
     format!("the agent of {name} has ended ({status}); migrated programs are not affected")
 }
 
-const CLUSTER: &str = "dev";
+const CLUSTER_NAME: &str = "dev";
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const WARDEN_EXIT_GRACE: Duration = Duration::from_millis(500);

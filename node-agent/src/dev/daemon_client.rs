@@ -11,10 +11,10 @@ use tokio::net::UnixStream;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use transport::frame::{Reader, Writer};
+use transport::frame::Writer;
 
 use super::daemon::DEV_DAEMON_VERB;
-use super::daemon::protocol::{FromDaemon, ToDaemon};
+use super::daemon::protocol::{FromDaemon, ToDaemon, spawn_receiver};
 use super::paths::DevPaths;
 
 /// A connection that controls the dev nodes. If it is dropped, the nodes keep running until the next `homing dev` stops
@@ -49,10 +49,8 @@ impl DaemonClient {
         command.arg("--run-dir").arg(paths.run()).arg("--socket").arg(paths.socket()).current_dir("/");
         command.stdin(OwnedFd::from(daemon_end)).stdout(Stdio::null()).stderr(Stdio::null());
         let child = command.spawn().map_err(failed)?;
-        Ok(DaemonClient {
-            child: Some(child),
-            ..DaemonClient::new(UnixStream::from_std(frontend_end).map_err(failed)?)
-        })
+        let stream = UnixStream::from_std(frontend_end).map_err(failed)?;
+        Ok(DaemonClient { child: Some(child), ..DaemonClient::new(stream) })
     }
 
     /// Takes over the daemon of a frontend that has died. Returns `None` if no daemon is running.
@@ -121,15 +119,7 @@ impl DaemonClient {
 
     fn new(stream: UnixStream) -> DaemonClient {
         let (reader, writer) = stream.into_split();
-        let (sender, messages) = mpsc::channel(QUEUED_MESSAGES_MAX);
-        tokio::spawn(async move {
-            let mut reader = Reader::new(reader);
-            while let Ok(Some((message, _))) = reader.recv::<FromDaemon>().await {
-                if sender.send(message).await.is_err() {
-                    return;
-                }
-            }
-        });
+        let messages = spawn_receiver(reader, QUEUED_MESSAGES_MAX);
         DaemonClient { messages, writer: Writer::new(writer), child: None }
     }
 }

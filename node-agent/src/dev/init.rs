@@ -20,7 +20,7 @@ use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::root::{self, RootError};
 use super::spec::{CommandSpec, Isolation, NODE_INTERFACE, NodeSpec, Report};
@@ -32,7 +32,7 @@ use super::spec::{CommandSpec, Isolation, NODE_INTERFACE, NodeSpec, Report};
 pub fn main(spec: &str) -> ExitCode {
     let result = match serde_json::from_str::<NodeSpec>(spec) {
         Ok(spec) => match spec.walls {
-            Isolation::Namespaces { clock_ahead_s } => run_holder(&spec, clock_ahead_s),
+            Isolation::Namespaces { clock_ahead_s } => run_namespace_holder(&spec, clock_ahead_s),
             Isolation::Container => {
                 report(&Report::Created { init: std::process::id() });
                 Ok(init(&spec))
@@ -44,7 +44,7 @@ pub fn main(spec: &str) -> ExitCode {
 }
 
 /// Runs the holder, which creates the namespaces and waits for the init in them.
-fn run_holder(spec: &NodeSpec, clock_ahead_s: i64) -> Result<ExitCode, InitError> {
+fn run_namespace_holder(spec: &NodeSpec, clock_ahead_s: i64) -> Result<ExitCode, InitError> {
     let flags = Flags::NET | Flags::MOUNT | Flags::UTS | Flags::IPC | Flags::PID | Flags::TIME;
     namespaces::unshare(flags)?;
     namespaces::set_clock_offsets(clock_ahead_s, clock_ahead_s)?;
@@ -62,14 +62,11 @@ fn init(spec: &NodeSpec) -> ExitCode {
     if !wait_for_link() {
         return ExitCode::Done;
     }
-    let served = build(spec).and_then(|()| {
+    let served = set_up_node(spec).and_then(|()| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(InitError::EventLoop)?.block_on(serve(spec))
     });
-    match served {
-        Ok(()) => ExitCode::Done,
-        Err(error) => fail(&error),
-    }
+    served.map_or_else(|error| fail(&error), |()| ExitCode::Done)
 }
 
 /// Waits until the parent has attached the node's network interface. Returns false if the parent exits first.
@@ -77,7 +74,7 @@ fn wait_for_link() -> bool {
     matches!(io::stdin().read(&mut [0; 1]), Ok(1))
 }
 
-fn build(spec: &NodeSpec) -> Result<(), InitError> {
+fn set_up_node(spec: &NodeSpec) -> Result<(), InitError> {
     if let Isolation::Namespaces { .. } = spec.walls {
         namespaces::make_mounts_private()?;
         match &spec.root {
@@ -95,12 +92,6 @@ fn build(spec: &NodeSpec) -> Result<(), InitError> {
     Ok(interface::configure(NODE_INTERFACE, Some(spec.address))?)
 }
 
-enum Event {
-    ParentGone,
-    ChildExited,
-    NameQuery(TcpStream),
-}
-
 async fn serve(spec: &NodeSpec) -> Result<(), InitError> {
     let parent_pipe = io::stdin().as_fd().try_clone_to_owned().map_err(InitError::EventLoop)?;
     let mut parent_pipe = pipe::Receiver::from_owned_fd(parent_pipe).map_err(InitError::EventLoop)?;
@@ -109,37 +100,21 @@ async fn serve(spec: &NodeSpec) -> Result<(), InitError> {
         Some(port) => Some(listen(port).await?),
         None => None,
     };
-    let command = spec.command.as_ref().map(start).transpose()?;
+    let command = spec.command.as_ref().map(start_command).transpose()?;
     report(&Report::Ready);
-    loop {
-        match next_event(&mut parent_pipe, &mut children, name_listener.as_ref()).await {
-            Event::ParentGone => return Ok(()),
-            Event::ChildExited => reap(command)?,
-            // Ignore errors: the client may have disconnected.
-            Event::NameQuery(mut client) => drop(client.write_all(spec.name.as_bytes()).await),
-        }
-    }
-}
-
-async fn next_event(
-    parent_pipe: &mut pipe::Receiver,
-    children: &mut Signal,
-    name_listener: Option<&TcpListener>,
-) -> Event {
     let mut ignored = [0; 16];
     loop {
         tokio::select! {
-            read = parent_pipe.read(&mut ignored) => if !matches!(read, Ok(1..)) { return Event::ParentGone },
-            _ = children.recv() => return Event::ChildExited,
-            Some(Ok((client, _))) = accept(name_listener) => return Event::NameQuery(client),
+            read = parent_pipe.read(&mut ignored) => if !matches!(read, Ok(1..)) { return Ok(()) },
+            _ = children.recv() => reap(command)?,
+            // Ignore errors: the client may have disconnected.
+            Some(mut client) = accept(name_listener.as_ref()) => drop(client.write_all(spec.name.as_bytes()).await),
         }
     }
 }
 
-async fn accept(
-    name_listener: Option<&TcpListener>,
-) -> Option<io::Result<(TcpStream, std::net::SocketAddr)>> {
-    Some(name_listener?.accept().await)
+async fn accept(name_listener: Option<&TcpListener>) -> Option<TcpStream> {
+    name_listener?.accept().await.ok().map(|(client, _)| client)
 }
 
 async fn listen(port: u16) -> Result<TcpListener, InitError> {
@@ -147,33 +122,27 @@ async fn listen(port: u16) -> Result<TcpListener, InitError> {
 }
 
 /// Starts the command and returns its PID. It is reaped like any other child.
-fn start(command: &CommandSpec) -> Result<u32, InitError> {
+fn start_command(command: &CommandSpec) -> Result<u32, InitError> {
     let failed = |source| InitError::Start { command: command.args.join(" "), source };
     let log = OpenOptions::new().create(true).append(true).open(&command.log).map_err(failed)?;
     let (program, args) =
         command.args.split_first().ok_or_else(|| failed(io::ErrorKind::InvalidInput.into()))?;
     let stderr: File = log.try_clone().map_err(failed)?;
-    let child = Command::new(program)
-        .args(args)
-        .envs(command.env.iter().map(|(key, value)| (key, value)))
-        .stdin(Stdio::null())
-        .stdout(log)
-        .stderr(stderr)
-        .spawn()
-        .map_err(failed)?;
-    Ok(child.id())
+    let mut child = Command::new(program);
+    child.args(args).envs(command.env.iter().cloned()).stdin(Stdio::null()).stdout(log).stderr(stderr);
+    Ok(child.spawn().map_err(failed)?.id())
 }
 
 fn reap(command: Option<u32>) -> Result<(), InitError> {
     while let Some((pid, status)) = namespaces::reap()? {
         if Some(pid.get()) == command {
-            report(&Report::CommandEnded { code: shell_code(status) });
+            report(&Report::CommandEnded { code: shell_exit_code(status) });
         }
     }
     Ok(())
 }
 
-fn shell_code(status: ExitStatus) -> i32 {
+fn shell_exit_code(status: ExitStatus) -> i32 {
     status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(1)
 }
 

@@ -6,7 +6,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::Mutex;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use thiserror::Error;
 
@@ -52,16 +52,17 @@ impl Node {
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(NodeError::Start)?;
         let stdin_pipe = child.stdin.take();
-        let reports = Mutex::new(spawn_report_reader(
-            child.stdout.take().expect("standard output was configured as a pipe"),
-        ));
+        let stdout = child.stdout.take().expect("standard output was configured as a pipe");
+        let reports = Mutex::new(spawn_report_reader(stdout));
         let mut node = Node { child, stdin_pipe, reports, init: 0 };
         match node.expect_report()? {
             Report::Created { init } => node.init = locate(init).map_err(NodeError::Locate)?,
             other => return Err(NodeError::Protocol(other)),
         }
         switch.plug(node.init, NODE_INTERFACE).map_err(NodeError::Switch)?;
-        node.signal_link_ready().map_err(NodeError::Start)?;
+        let stdin_pipe = node.stdin_pipe.as_mut().expect("the pipe is taken only by drop");
+        // The line tells the node that its interface exists.
+        stdin_pipe.write_all(b"\n").map_err(NodeError::Start)?;
         match node.expect_report()? {
             Report::Ready => Ok(node),
             other => Err(NodeError::Protocol(other)),
@@ -83,12 +84,6 @@ impl Node {
         }
     }
 
-    fn signal_link_ready(&mut self) -> io::Result<()> {
-        let stdin_pipe = self.stdin_pipe.as_mut().expect("the pipe is taken only by drop");
-        stdin_pipe.write_all(b"\n")?;
-        stdin_pipe.flush()
-    }
-
     fn next_report(&self, timeout: Duration) -> Result<Report, RecvTimeoutError> {
         self.reports.lock().expect("waiting for a report does not panic").recv_timeout(timeout)
     }
@@ -106,16 +101,8 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         drop(self.stdin_pipe.take());
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        while matches!(self.child.try_wait(), Ok(None)) {
-            if Instant::now() > deadline {
-                // The init dies with its holder. An error means that the holder has just exited.
-                let _ = self.child.kill();
-                let _ = self.child.wait();
-                return;
-            }
-            thread::sleep(Duration::from_millis(2));
-        }
+        // The init dies with the namespace holder, which is the child.
+        super::cleanup::reap_or_kill(&mut self.child, STOP_TIMEOUT);
     }
 }
 

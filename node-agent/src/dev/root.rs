@@ -24,7 +24,7 @@ pub fn enter(spec: &RootSpec) -> Result<(), RootError> {
     let cgroups = Path::new("/sys/fs/cgroup");
     namespaces::mount("sysfs", &root.join("sys"), "")?;
     if cgroups.exists() {
-        namespaces::bind(cgroups, &inside(root, cgroups))?;
+        namespaces::bind(cgroups, &path_below_root(root, cgroups))?;
     }
     let old_root = root.join("former");
     make_dir(&old_root, 0o700)?;
@@ -41,7 +41,7 @@ pub fn enter(spec: &RootSpec) -> Result<(), RootError> {
 /// # Errors
 /// [`RootError`] if a file cannot be read or written.
 pub fn populate(root: &Path) -> Result<(), RootError> {
-    for (directory, mode) in DIRECTORIES {
+    for (directory, mode) in STANDARD_DIRECTORIES {
         make_dir(&root.join(directory), *mode)?;
     }
     for name in ["bin", "sbin", "lib", "lib32", "lib64", "libx32"] {
@@ -67,7 +67,7 @@ pub enum RootError {
 
 /// Bind-mounts a directory of this machine read-only at the same path below `root`.
 fn bind_read_only(directory: &Path, root: &Path) -> Result<(), RootError> {
-    let at = inside(root, directory);
+    let at = path_below_root(root, directory);
     fs::create_dir_all(&at).map_err(|source| RootError::Write { path: at.clone(), source })?;
     namespaces::bind(directory, &at)?;
     Ok(namespaces::make_read_only(&at)?)
@@ -133,14 +133,14 @@ fn link(target: &Path, at: &Path) -> Result<(), RootError> {
     symlink(target, at).map_err(|source| RootError::Write { path: at.to_owned(), source })
 }
 
-fn inside(root: &Path, path: &Path) -> PathBuf {
+fn path_below_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
 /// The directory with this machine's programs and libraries.
 pub const PROGRAMS: &str = "/usr";
 
-const DIRECTORIES: &[(&str, u32)] = &[
+const STANDARD_DIRECTORIES: &[(&str, u32)] = &[
     ("usr", 0o755),
     ("etc", 0o755),
     ("dev", 0o755),

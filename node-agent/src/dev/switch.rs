@@ -33,7 +33,7 @@ impl Switch {
             Ok(mut bridge) => {
                 // If the creator is already gone, the request channel closes immediately.
                 let _ = result_sender.send(Ok(()));
-                requests.into_iter().for_each(|plug| bridge.serve(plug));
+                requests.into_iter().for_each(|plug| bridge.plug(plug));
             }
             Err(error) => drop(result_sender.send(Err(error))),
         };
@@ -89,10 +89,8 @@ impl SwitchError {
     /// Returns whether the target namespace already has an interface of that name.
     #[must_use]
     pub fn is_name_taken(&self) -> bool {
-        let SwitchError::Plug { source: rtnetlink::Error::NetlinkError(message), .. } = self else {
-            return false;
-        };
-        message.to_io().kind() == io::ErrorKind::AlreadyExists
+        matches!(self, SwitchError::Plug { source: rtnetlink::Error::NetlinkError(message), .. }
+            if message.to_io().kind() == io::ErrorKind::AlreadyExists)
     }
 }
 
@@ -107,7 +105,7 @@ struct Bridge {
     runtime: Runtime,
     handle: Handle,
     index: u32,
-    ports: u32,
+    veth_count: u32,
 }
 
 impl Bridge {
@@ -118,28 +116,23 @@ impl Bridge {
         let (handle, index) = runtime.block_on(async {
             let (connection, handle, _) = new_connection().map_err(SwitchError::Netlink)?;
             tokio::spawn(connection);
-            handle
-                .link()
-                .add(LinkBridge::new(BRIDGE).build())
-                .execute()
-                .await
-                .map_err(SwitchError::Bridge)?;
-            let mut links = handle.link().get().match_name(BRIDGE.to_owned()).execute();
+            let add_bridge = handle.link().add(LinkBridge::new(BRIDGE_NAME).build());
+            add_bridge.execute().await.map_err(SwitchError::Bridge)?;
+            let mut links = handle.link().get().match_name(BRIDGE_NAME.to_owned()).execute();
             let bridge = links.try_next().await.map_err(SwitchError::Bridge)?;
             let bridge = bridge.ok_or(SwitchError::Bridge(rtnetlink::Error::RequestFailed))?;
             drop(links);
             Ok((handle, bridge.header.index))
         })?;
-        Ok(Bridge { runtime, handle, index, ports: 0 })
+        Ok(Bridge { runtime, handle, index, veth_count: 0 })
     }
 
-    fn serve(&mut self, plug: PlugRequest) {
-        let PlugRequest { pid, interface, reply } = plug;
-        self.ports += 1;
+    fn plug(&mut self, PlugRequest { pid, interface, reply }: PlugRequest) {
+        self.veth_count += 1;
         let node_end =
             LinkMessageBuilder::<LinkUnspec>::new().name(interface.clone()).setns_by_pid(pid).build();
         let bridge_end = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
-            .name(format!("port{}", self.ports))
+            .name(format!("port{}", self.veth_count))
             .controller(self.index)
             // Use the largest MTU here, so that only the node's own end limits the frame size.
             .mtu(MTU_BYTES)
@@ -152,7 +145,7 @@ impl Bridge {
     }
 }
 
-const BRIDGE: &str = "switch";
+const BRIDGE_NAME: &str = "switch";
 
 /// MTU of the bridge ports: the largest frame, excluding its header.
 const MTU_BYTES: u32 = 9000;

@@ -3,8 +3,7 @@
 use std::net::Ipv4Addr;
 use std::process;
 
-use machine::interface::Address;
-use machine::interface::{self, InterfaceError};
+use machine::interface::{self, Address, InterfaceError};
 use thiserror::Error;
 
 use super::switch::{Switch, SwitchError};
@@ -24,22 +23,24 @@ impl Uplink {
     /// # Errors
     /// [`UplinkError`] if no network is free or the interface cannot be set up.
     pub fn new(switch: &Switch) -> Result<Uplink, UplinkError> {
-        let taken = interface::addresses().map_err(UplinkError::Interface)?;
-        let is_free = |number: &u8| !taken.iter().any(|ip| ip.octets().starts_with(&[NET_A, NET_B, *number]));
+        let taken = interface::addresses()?;
+        let is_free = |number: &u8| {
+            !taken.iter().any(|ip| ip.octets().starts_with(&[FIRST_OCTET, SECOND_OCTET, *number]))
+        };
         for number in (0..=u8::MAX).filter(is_free) {
             let interface = format!("hm{number}v1");
             match switch.plug(process::id(), &interface) {
                 Ok(()) => {
                     let uplink = Uplink { interface, number };
                     let address = uplink.address(1);
-                    interface::configure(&uplink.interface, Some(address)).map_err(UplinkError::Interface)?;
+                    interface::configure(&uplink.interface, Some(address))?;
                     return Ok(uplink);
                 }
                 Err(error) if error.is_name_taken() => {}
                 Err(error) => return Err(UplinkError::Switch(error)),
             }
         }
-        Err(UplinkError::Full)
+        Err(UplinkError::NoFreeNetwork)
     }
 
     /// Returns the name of the interface.
@@ -51,7 +52,7 @@ impl Uplink {
     /// Returns the address with host number `host` in this network. This machine itself is 1.
     #[must_use]
     pub fn address(&self, host: u8) -> Address {
-        Address { ip: Ipv4Addr::new(NET_A, NET_B, self.number, host), prefix: 24 }
+        Address { ip: Ipv4Addr::new(FIRST_OCTET, SECOND_OCTET, self.number, host), prefix: 24 }
     }
 }
 
@@ -70,12 +71,12 @@ pub enum UplinkError {
     #[error("cannot attach this machine to the nodes' bridge")]
     Switch(#[source] SwitchError),
     #[error("cannot set up this machine's end of the nodes' network")]
-    Interface(#[source] InterfaceError),
+    Interface(#[from] InterfaceError),
     #[error(
         "all networks from 10.213.0.0/24 to 10.213.255.0/24 are in use; remove unused interfaces named hm*v1"
     )]
-    Full,
+    NoFreeNetwork,
 }
 
-const NET_A: u8 = 10;
-const NET_B: u8 = 213;
+const FIRST_OCTET: u8 = 10;
+const SECOND_OCTET: u8 = 213;

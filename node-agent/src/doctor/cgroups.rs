@@ -17,23 +17,23 @@ fn check_cgroups(delegation: &Delegation, controllers: &[&str]) -> Check {
     };
     match delegation {
         Delegation::Missing => Check::note(
-            NAME,
+            CHECK_NAME,
             format!("{detail}; {GUESTS_UNIT} is not running, so systemd may undo their groups"),
             format!(
                 "install {GUESTS_UNIT} in /etc/systemd/system, then: systemctl enable --now homing-guests"
             ),
         ),
         Delegation::Unit(_) if missing.is_empty() => {
-            Check::ok(NAME, format!("{detail}, below {GUESTS_UNIT}"))
+            Check::ok(CHECK_NAME, format!("{detail}, below {GUESTS_UNIT}"))
         }
         Delegation::Unit(_) => Check::note(
-            NAME,
+            CHECK_NAME,
             detail,
             format!("run as root; check Delegate= of {GUESTS_UNIT}, and cgroup_disable= in /proc/cmdline"),
         ),
-        Delegation::Unmanaged if missing.is_empty() => Check::ok(NAME, detail),
+        Delegation::Unmanaged if missing.is_empty() => Check::ok(CHECK_NAME, detail),
         Delegation::Unmanaged => Check::note(
-            NAME,
+            CHECK_NAME,
             detail,
             "mount /sys/fs/cgroup writable, which most containers do not have; with cgroup v2, start the agent below a \
              group that has these controllers and no processes",
@@ -41,7 +41,7 @@ fn check_cgroups(delegation: &Delegation, controllers: &[&str]) -> Check {
     }
 }
 
-const NAME: &str = "cgroups";
+const CHECK_NAME: &str = "cgroups";
 
 #[cfg(test)]
 mod tests {

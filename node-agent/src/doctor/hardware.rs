@@ -6,28 +6,28 @@ use machine::config::Dirs;
 use machine::procfs;
 use rustix::fs::{Access, access};
 
-use super::{Check, cgroups, read};
+use super::{Check, cgroups, read_trimmed};
 
 pub(super) fn checks(dirs: &Dirs) -> Vec<Check> {
     vec![
-        cpu_features(),
-        memory(procfs::memory_free_bytes()),
-        clock_source(&read("/sys/devices/system/clocksource/clocksource0/current_clocksource")),
+        check_cpu_features(),
+        check_memory(procfs::memory_free_bytes()),
+        check_clock_source(&read_trimmed("/sys/devices/system/clocksource/clocksource0/current_clocksource")),
         cgroups::check(),
-        directory("run directory", &dirs.run),
-        directory("state directory", &dirs.state),
-        directory("/dev/shm", Path::new("/dev/shm")),
+        check_directory("run directory", &dirs.run),
+        check_directory("state directory", &dirs.state),
+        check_directory("/dev/shm", Path::new("/dev/shm")),
     ]
 }
 
-fn cpu_features() -> Check {
+fn check_cpu_features() -> Check {
     let cpu = migration::cpu::CpuFeatures::detect();
     let detail =
         format!("{} CPU features for programs, XSAVE area of {} bytes", cpu.flags.len(), cpu.xsave_bytes);
     Check::ok("processor", detail)
 }
 
-fn memory(free_bytes: u64) -> Check {
+fn check_memory(free_bytes: u64) -> Check {
     let detail = format!("{} MiB free", free_bytes >> 20);
     if free_bytes >= MEMORY_MIN_BYTES {
         return Check::ok("memory", detail);
@@ -35,11 +35,10 @@ fn memory(free_bytes: u64) -> Check {
     Check::note("memory", detail, "this node will refuse most guest processes; free some memory")
 }
 
-fn clock_source(source: &str) -> Check {
+fn check_clock_source(source: &str) -> Check {
     match source {
-        "tsc" | "kvm-clock" | "" => {
-            Check::ok("clock", if source.is_empty() { "unknown source" } else { source })
-        }
+        "" => Check::ok("clock", "unknown source"),
+        "tsc" | "kvm-clock" => Check::ok("clock", source),
         slow => Check::note(
             "clock",
             format!("{slow}: reading the time costs a system call here"),
@@ -49,7 +48,7 @@ fn clock_source(source: &str) -> Check {
 }
 
 /// Checks that the directory is writable or, if it does not exist, its nearest existing ancestor.
-fn directory(name: &'static str, path: &Path) -> Check {
+fn check_directory(name: &'static str, path: &Path) -> Check {
     let existing = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new("/"));
     match access(existing, Access::WRITE_OK | Access::EXEC_OK) {
         Ok(()) => Check::ok(name, format!("{} is writable", path.display())),
@@ -70,12 +69,12 @@ mod tests {
 
     #[test]
     fn hardware_shortcomings_are_reported() {
-        assert_eq!(memory(MEMORY_MIN_BYTES).state, State::Ok);
-        assert_eq!(memory(0).state, State::Note);
-        assert_eq!(clock_source("hpet").state, State::Note);
-        assert_eq!(clock_source("tsc").state, State::Ok);
+        assert_eq!(check_memory(MEMORY_MIN_BYTES).state, State::Ok);
+        assert_eq!(check_memory(0).state, State::Note);
+        assert_eq!(check_clock_source("hpet").state, State::Note);
+        assert_eq!(check_clock_source("tsc").state, State::Ok);
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(directory("run directory", &dir.path().join("a/b")).state, State::Ok);
-        assert_eq!(directory("run directory", Path::new("/dev/null/x")).state, State::Fail);
+        assert_eq!(check_directory("run directory", &dir.path().join("a/b")).state, State::Ok);
+        assert_eq!(check_directory("run directory", Path::new("/dev/null/x")).state, State::Fail);
     }
 }

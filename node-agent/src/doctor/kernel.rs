@@ -2,25 +2,25 @@
 
 use std::path::Path;
 
-use super::{Check, read};
+use super::{Check, read_trimmed};
 use crate::mover::limits::Limits;
 
 pub(super) fn checks() -> Vec<Check> {
-    let status = read("/proc/self/status");
+    let status = read_trimmed("/proc/self/status");
     vec![
-        release(&read("/proc/sys/kernel/osrelease")),
-        userfaultfd(&read("/proc/sys/vm/unprivileged_userfaultfd")),
-        seccomp(&read("/proc/sys/kernel/seccomp/actions_avail")),
-        own_filter(&status),
-        namespaces(|name| Path::new("/proc/self/ns").join(name).exists()),
-        user_namespaces(&read("/proc/sys/user/max_user_namespaces")),
-        capabilities(&status),
-        ptrace_scope(&read("/proc/sys/kernel/yama/ptrace_scope")),
-        pid_max(Limits::local()),
+        check_release(&read_trimmed("/proc/sys/kernel/osrelease")),
+        check_userfaultfd(&read_trimmed("/proc/sys/vm/unprivileged_userfaultfd")),
+        check_seccomp(&read_trimmed("/proc/sys/kernel/seccomp/actions_avail")),
+        check_own_filter(&status),
+        check_namespaces(|name| Path::new("/proc/self/ns").join(name).exists()),
+        check_user_namespaces(&read_trimmed("/proc/sys/user/max_user_namespaces")),
+        check_capabilities(&status),
+        check_ptrace_scope(&read_trimmed("/proc/sys/kernel/yama/ptrace_scope")),
+        check_pid_max(Limits::local()),
     ]
 }
 
-fn release(release: &str) -> Check {
+fn check_release(release: &str) -> Check {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     if version >= KERNEL_WITH_WRITE_TRACKING {
@@ -40,7 +40,7 @@ fn release(release: &str) -> Check {
     Check::fail("kernel", detail, install(KERNEL_MIN))
 }
 
-fn userfaultfd(sysctl: &str) -> Check {
+fn check_userfaultfd(sysctl: &str) -> Check {
     // The value does not matter for root; the file's existence shows that the kernel has the system call.
     if sysctl.is_empty() {
         return Check::fail("userfaultfd", "not in this kernel", "use a kernel with CONFIG_USERFAULTFD");
@@ -48,38 +48,29 @@ fn userfaultfd(sysctl: &str) -> Check {
     Check::ok("userfaultfd", "available")
 }
 
-fn seccomp(actions: &str) -> Check {
-    let missing: Vec<&str> = SECCOMP_ACTIONS
-        .into_iter()
-        .filter(|wanted| !actions.split(' ').any(|action| action == *wanted))
-        .collect();
+fn check_seccomp(actions: &str) -> Check {
+    let is_missing = |wanted: &&str| !actions.split(' ').any(|action| action == *wanted);
+    let missing: Vec<&str> = SECCOMP_ACTIONS.into_iter().filter(is_missing).collect();
     if missing.is_empty() {
         return Check::ok("seccomp", "user notification and tracing are available");
     }
-    let detail = format!("missing seccomp actions: {}", missing.join(", "));
-    Check::fail(
-        "seccomp",
-        detail,
-        "use a kernel with CONFIG_SECCOMP_FILTER; run a container with seccomp=unconfined",
-    )
+    let fix = "use a kernel with CONFIG_SECCOMP_FILTER; run a container with seccomp=unconfined";
+    Check::fail("seccomp", format!("missing seccomp actions: {}", missing.join(", ")), fix)
 }
 
 /// Checks that this process has no seccomp filter. Wardens suspend a body's filter for the calls that they inject,
 /// which the kernel does not allow to a tracer that has a filter itself.
-fn own_filter(status: &str) -> Check {
+fn check_own_filter(status: &str) -> Check {
     let mode = status.lines().find_map(|line| line.strip_prefix("Seccomp:")).map_or("0", str::trim);
     if mode == "0" {
         return Check::ok("own filter", "none");
     }
     let fix = "run a container with seccomp=unconfined; in a systemd unit, remove SystemCallFilter";
-    Check::fail(
-        "own filter",
-        "this process is under a seccomp filter, so it cannot restore guest processes",
-        fix,
-    )
+    let detail = "this process is under a seccomp filter, so it cannot restore guest processes";
+    Check::fail("own filter", detail, fix)
 }
 
-fn namespaces(exists: impl Fn(&str) -> bool) -> Check {
+fn check_namespaces(exists: impl Fn(&str) -> bool) -> Check {
     let missing: Vec<&str> = NAMESPACES.into_iter().filter(|name| !exists(name)).collect();
     if missing.is_empty() {
         return Check::ok("namespaces", NAMESPACES.join(" "));
@@ -88,7 +79,7 @@ fn namespaces(exists: impl Fn(&str) -> bool) -> Check {
     Check::fail("namespaces", format!("missing: {}", missing.join(", ")), fix)
 }
 
-fn user_namespaces(max: &str) -> Check {
+fn check_user_namespaces(max: &str) -> Check {
     match max.parse::<u64>() {
         Ok(0) => Check::fail(
             "user namespaces",
@@ -100,7 +91,7 @@ fn user_namespaces(max: &str) -> Check {
     }
 }
 
-fn capabilities(status: &str) -> Check {
+fn check_capabilities(status: &str) -> Check {
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let set = line.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(0);
     let missing: Vec<&str> =
@@ -117,7 +108,7 @@ fn capabilities(status: &str) -> Check {
     Check::ok("capabilities", "all required capabilities are present")
 }
 
-fn ptrace_scope(scope: &str) -> Check {
+fn check_ptrace_scope(scope: &str) -> Check {
     match scope {
         "" => Check::ok("ptrace", "not restricted"),
         "3" => Check::fail(
@@ -131,7 +122,7 @@ fn ptrace_scope(scope: &str) -> Check {
     }
 }
 
-fn pid_max(limits: Limits) -> Check {
+fn check_pid_max(limits: Limits) -> Check {
     let Some(max) = limits.pid_max else { return Check::ok("pid_max", "guest processes can have any PID") };
     let detail =
         format!("{max}: a migrated process keeps its PID, so programs with a higher one cannot migrate here");
@@ -177,29 +168,31 @@ mod tests {
             ("5.15.0", State::Fail),
             ("", State::Fail),
         ] {
-            assert_eq!(release(text).state, state, "{text}");
+            assert_eq!(check_release(text).state, state, "{text}");
         }
     }
 
     #[test]
     fn each_missing_feature_is_named() {
         assert_eq!(
-            seccomp("kill_process kill_thread trap errno user_notif trace log allow").state,
+            check_seccomp("kill_process kill_thread trap errno user_notif trace log allow").state,
             State::Ok
         );
-        assert!(seccomp("kill_process errno trace allow").detail.contains("user_notif"));
-        assert!(namespaces(|name| name != "time").detail.contains("time"));
-        assert!(capabilities("CapEff:\t0000000000000000").detail.contains("CAP_SYS_PTRACE"));
-        assert_eq!(capabilities("CapEff:\t000001ffffffffff").state, State::Ok);
-        assert_eq!(capabilities("CapEff:\t000001ffff7fffff").state, State::Note);
-        assert_eq!(own_filter("Seccomp:\t0\nSeccomp_filters:\t0").state, State::Ok);
-        assert_eq!(own_filter("Seccomp:\t2\nSeccomp_filters:\t1").state, State::Fail);
-        assert_eq!(ptrace_scope("3").state, State::Fail);
-        assert_eq!(ptrace_scope("1").state, State::Ok);
-        assert_eq!(user_namespaces("0").state, State::Fail);
-        assert_eq!(userfaultfd("").state, State::Fail);
-        assert_eq!(pid_max(Limits::for_kernel("6.12.0", "32768")).state, State::Note);
-        assert_eq!(pid_max(Limits::for_kernel("6.12.0", "4194304")).state, State::Ok);
-        assert!(release("6.1.0").detail.contains("rseq") && !release("6.3.0").detail.contains("rseq"));
+        assert!(check_seccomp("kill_process errno trace allow").detail.contains("user_notif"));
+        assert!(check_namespaces(|name| name != "time").detail.contains("time"));
+        assert!(check_capabilities("CapEff:\t0000000000000000").detail.contains("CAP_SYS_PTRACE"));
+        assert_eq!(check_capabilities("CapEff:\t000001ffffffffff").state, State::Ok);
+        assert_eq!(check_capabilities("CapEff:\t000001ffff7fffff").state, State::Note);
+        assert_eq!(check_own_filter("Seccomp:\t0\nSeccomp_filters:\t0").state, State::Ok);
+        assert_eq!(check_own_filter("Seccomp:\t2\nSeccomp_filters:\t1").state, State::Fail);
+        assert_eq!(check_ptrace_scope("3").state, State::Fail);
+        assert_eq!(check_ptrace_scope("1").state, State::Ok);
+        assert_eq!(check_user_namespaces("0").state, State::Fail);
+        assert_eq!(check_userfaultfd("").state, State::Fail);
+        assert_eq!(check_pid_max(Limits::for_kernel("6.12.0", "32768")).state, State::Note);
+        assert_eq!(check_pid_max(Limits::for_kernel("6.12.0", "4194304")).state, State::Ok);
+        assert!(
+            check_release("6.1.0").detail.contains("rseq") && !check_release("6.3.0").detail.contains("rseq")
+        );
     }
 }

@@ -5,13 +5,14 @@ use std::fs;
 use std::net::IpAddr;
 
 use machine::config::{Dirs, UdpPortRange};
-use protocol::api::ConnectivityReport;
 use serde::Serialize;
 
 mod cgroups;
 mod hardware;
 mod kernel;
 mod network;
+
+pub use network::connectivity_checks;
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -74,12 +75,6 @@ pub fn run_checks(installation: &Installation) -> Vec<Check> {
     checks
 }
 
-/// Returns the checks of the connectivity to other nodes, based on the agent's probes.
-#[must_use]
-pub fn connectivity_checks(report: &Option<ConnectivityReport>) -> Vec<Check> {
-    report.iter().flat_map(network::connectivity_checks).collect()
-}
-
 impl Check {
     pub(crate) fn ok(name: &'static str, detail: impl Into<String>) -> Check {
         Check { name, state: State::Ok, detail: detail.into(), fix: None }
@@ -95,7 +90,7 @@ impl Check {
 }
 
 /// Reads a file and trims whitespace. Returns an empty string if it cannot be read.
-fn read(path: &str) -> String {
+fn read_trimmed(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
 

@@ -6,33 +6,32 @@ use std::net::{IpAddr, UdpSocket};
 use machine::config::UdpPortRange;
 use protocol::api::{ConnectivityReport, Reachability};
 
-use super::{Check, Installation, read};
+use super::{Check, Installation, read_trimmed};
 
 pub(super) fn checks(installation: &Installation) -> Vec<Check> {
     let ip = installation.ip.unwrap_or([0, 0, 0, 0].into());
     vec![
-        interfaces(&mtus()),
-        agent_port(ip, installation.agent_port, installation.agent_runs),
-        warden_ports(ip, &installation.ports),
-        buffers(&read("/proc/sys/net/core/rmem_max"), &read("/proc/sys/net/core/wmem_max")),
+        check_interfaces(&mtus()),
+        check_agent_port(ip, installation.agent_port, installation.agent_runs),
+        check_warden_ports(ip, &installation.ports),
+        check_buffers(
+            &read_trimmed("/proc/sys/net/core/rmem_max"),
+            &read_trimmed("/proc/sys/net/core/wmem_max"),
+        ),
     ]
 }
 
 /// Returns the interfaces other than loopback, with their MTU in bytes.
 fn mtus() -> Vec<(String, u32)> {
     let entries = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
-    let mut mtus: Vec<(String, u32)> = entries
-        .filter_map(|entry| {
-            let name = entry.file_name().into_string().ok().filter(|name| name != "lo")?;
-            let mtu = read(&format!("/sys/class/net/{name}/mtu")).parse().ok()?;
-            Some((name, mtu))
-        })
-        .collect();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| name != "lo");
+    let mtu = |name: &str| read_trimmed(&format!("/sys/class/net/{name}/mtu")).parse::<u32>().ok();
+    let mut mtus: Vec<_> = names.filter_map(|name| mtu(&name).map(|mtu| (name, mtu))).collect();
     mtus.sort_unstable();
     mtus
 }
 
-fn interfaces(mtus: &[(String, u32)]) -> Check {
+fn check_interfaces(mtus: &[(String, u32)]) -> Check {
     if mtus.is_empty() {
         return Check::note("interfaces", "only loopback", "connect this machine to the others");
     }
@@ -47,7 +46,7 @@ fn interfaces(mtus: &[(String, u32)]) -> Check {
     }
 }
 
-fn agent_port(ip: IpAddr, port: u16, agent_runs: bool) -> Check {
+fn check_agent_port(ip: IpAddr, port: u16, agent_runs: bool) -> Check {
     match UdpSocket::bind((ip, port)) {
         Ok(_) => Check::ok("agent port", format!("UDP {port} is free")),
         Err(_) if agent_runs => Check::ok("agent port", format!("UDP {port} is held by the agent")),
@@ -59,86 +58,68 @@ fn agent_port(ip: IpAddr, port: u16, agent_runs: bool) -> Check {
     }
 }
 
-fn warden_ports(ip: IpAddr, ports: &UdpPortRange) -> Check {
+fn check_warden_ports(ip: IpAddr, ports: &UdpPortRange) -> Check {
     let tried: Vec<u16> = ports.0.clone().take(PORTS_TRIED_MAX).collect();
     let free = tried.iter().filter(|&&port| UdpSocket::bind((ip, port)).is_ok()).count();
     let detail = format!("{free} of the first {} of UDP {ports} are free", tried.len());
     if free > 0 {
         return Check::ok("warden ports", detail);
     }
-    Check::fail(
-        "warden ports",
-        detail,
-        "check what is using them (ss -ulpn), or choose another range with --ports",
-    )
+    let fix = "check what is using them (ss -ulpn), or choose another range with --ports";
+    Check::fail("warden ports", detail, fix)
 }
 
 /// Returns the checks of this node's advertised address and of its connectivity to the other nodes.
-pub(super) fn connectivity_checks(report: &ConnectivityReport) -> Vec<Check> {
+#[must_use]
+pub fn connectivity_checks(report: &ConnectivityReport) -> Vec<Check> {
     let ConnectivityReport { advertised, seen_at, ports, nodes } = report;
+    let agent_port = advertised.port();
+    let advertises = format!("this node advertises {advertised}");
     let address = match seen_at {
-        Some((node, ip)) => Check::note(
-            "address",
-            format!("this node advertises {advertised}, but {node} sees this machine at {ip}"),
-            format!(
-                "if there is a NAT router between them, forward UDP {} and {ports} to this machine, \
-                 and start the agent with --announce {ip}",
-                advertised.port()
-            ),
-        ),
-        None => Check::ok("address", format!("this node advertises {advertised}")),
+        Some((node, ip)) => {
+            let fix = format!(
+                "if there is a NAT router between them, forward UDP {agent_port} and {ports} to this machine, \
+                 and start the agent with --announce {ip}"
+            );
+            Check::note("address", format!("{advertises}, but {node} sees this machine at {ip}"), fix)
+        }
+        None => Check::ok("address", advertises),
     };
     let names_where = |wanted: fn(&Reachability) -> bool| {
-        let names: Vec<&str> = nodes
-            .iter()
-            .filter(|(_, reachability)| wanted(reachability))
-            .map(|(name, _)| name.as_str())
-            .collect();
+        let matching = nodes.iter().filter(|(_, reachability)| wanted(reachability));
+        let names: Vec<&str> = matching.map(|(name, _)| name.as_str()).collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
-    let connectivity =
-        if let Some(names) = names_where(|reachability| *reachability == Reachability::WardenPortsBlocked) {
-            Check::fail(
-                "ways",
-                format!(
-                    "the wardens' UDP ports of {names} are not reachable from here: nothing can migrate there"
-                ),
-                format!(
-                    "let UDP {ports} through between the machines in both directions, in addition to {}",
-                    advertised.port()
-                ),
-            )
-        } else if let Some(names) =
-            names_where(|reachability| matches!(reachability, Reachability::Unreachable(_)))
-        {
-            let reasons = nodes.iter().filter_map(|(_, reachability)| match reachability {
-                Reachability::Unreachable(reason) => Some(reason.as_str()),
-                _ => None,
-            });
-            Check::note(
-                "ways",
-                format!("{names}: {}", reasons.take(1).collect::<String>()),
-                format!(
-                    "check that the node's agent is running, and that UDP {} and {ports} get through \
-                 between the machines",
-                    advertised.port()
-                ),
-            )
-        } else {
-            let open = names_where(|reachability| *reachability == Reachability::Open)
-                .map_or_else(String::new, |names| format!("agents and wardens get through to {names}"));
-            let unknown = names_where(|reachability| *reachability == Reachability::Unknown)
-                .map_or_else(String::new, |names| {
-                    format!("{names} cannot be probed, because of an older homing version")
-                });
-            let parts =
-                [open, unknown].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ");
-            Check::ok("ways", if parts.is_empty() { "there is no other node yet".into() } else { parts })
-        };
+    let first_error = nodes.iter().find_map(|(_, reachability)| match reachability {
+        Reachability::Unreachable(reason) => Some(reason.as_str()),
+        _ => None,
+    });
+    let unreachable = names_where(|node| matches!(node, Reachability::Unreachable(_))).zip(first_error);
+    let connectivity = if let Some(names) = names_where(|node| *node == Reachability::WardenPortsBlocked) {
+        let detail = format!(
+            "the wardens' UDP ports of {names} are not reachable from here: nothing can migrate there"
+        );
+        let fix = format!(
+            "let UDP {ports} through between the machines in both directions, in addition to {agent_port}"
+        );
+        Check::fail("ways", detail, fix)
+    } else if let Some((names, reason)) = unreachable {
+        let fix = format!(
+            "check that the node's agent is running, and that UDP {agent_port} and {ports} get through between the machines"
+        );
+        Check::note("ways", format!("{names}: {reason}"), fix)
+    } else {
+        let open = names_where(|node| *node == Reachability::Open)
+            .map(|names| format!("agents and wardens get through to {names}"));
+        let unknown = names_where(|node| *node == Reachability::Unknown)
+            .map(|names| format!("{names} cannot be probed, because of an older homing version"));
+        let parts = open.into_iter().chain(unknown).collect::<Vec<_>>().join("; ");
+        Check::ok("ways", if parts.is_empty() { "there is no other node yet".into() } else { parts })
+    };
     vec![address, connectivity]
 }
 
-fn buffers(rmem_max: &str, wmem_max: &str) -> Check {
+fn check_buffers(rmem_max: &str, wmem_max: &str) -> Check {
     let least = [rmem_max, wmem_max].iter().map(|text| text.parse().unwrap_or(0u64)).min().unwrap_or(0);
     let detail = format!("up to {} KiB", least >> 10);
     if least >= BUFFER_BYTES {
@@ -165,9 +146,12 @@ mod tests {
     fn a_held_port_fails_unless_the_agent_holds_it() {
         let holder = UdpSocket::bind(("127.0.0.1", 0)).unwrap();
         let addr = holder.local_addr().unwrap();
-        assert_eq!(agent_port(addr.ip(), addr.port(), false).state, State::Fail);
-        assert_eq!(agent_port(addr.ip(), addr.port(), true).state, State::Ok);
-        assert_eq!(warden_ports(addr.ip(), &UdpPortRange(addr.port()..=addr.port())).state, State::Fail);
+        assert_eq!(check_agent_port(addr.ip(), addr.port(), false).state, State::Fail);
+        assert_eq!(check_agent_port(addr.ip(), addr.port(), true).state, State::Ok);
+        assert_eq!(
+            check_warden_ports(addr.ip(), &UdpPortRange(addr.port()..=addr.port())).state,
+            State::Fail
+        );
     }
 
     #[test]
@@ -207,9 +191,9 @@ mod tests {
 
     #[test]
     fn small_mtus_and_buffers_are_reported() {
-        assert_eq!(interfaces(&[("eth0".into(), 1500)]).state, State::Ok);
-        assert_eq!(interfaces(&[("eth0".into(), 1500), ("tun0".into(), 576)]).state, State::Note);
-        assert_eq!(buffers("212992", "4194304").state, State::Note);
-        assert_eq!(buffers("4194304", "4194304").state, State::Ok);
+        assert_eq!(check_interfaces(&[("eth0".into(), 1500)]).state, State::Ok);
+        assert_eq!(check_interfaces(&[("eth0".into(), 1500), ("tun0".into(), 576)]).state, State::Note);
+        assert_eq!(check_buffers("212992", "4194304").state, State::Note);
+        assert_eq!(check_buffers("4194304", "4194304").state, State::Ok);
     }
 }

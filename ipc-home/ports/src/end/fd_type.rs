@@ -39,20 +39,15 @@ pub(crate) enum EndType {
 pub(crate) fn classify_all(descriptors: Vec<Untrusted>) -> io::Result<Vec<(FdType, Untrusted)>> {
     let refuse = |descriptor: &OwnedFd| {
         // Hide file paths, because every user can read the event log.
-        let description = fs::read_link(unix::proc_fd_path(descriptor))
-            .ok()
-            .filter(|description| description.is_relative());
-        let description =
-            description.map_or("a file".into(), |description| description.display().to_string());
+        let link = fs::read_link(unix::proc_fd_path(descriptor)).ok().filter(|link| link.is_relative());
+        let description = link.map_or("a file".into(), |link| link.display().to_string());
         io::Error::other(format!(
             "{description} was sent along; only connected or listening Unix sockets, pipes and sealed memfds \
              of up to 1 GiB can be passed between nodes"
         ))
     };
-    descriptors
-        .into_iter()
-        .map(|descriptor| Ok((classify(&descriptor).ok_or_else(|| refuse(&descriptor))?, descriptor)))
-        .collect()
+    let with_type = |fd: Untrusted| Ok((classify(&fd).ok_or_else(|| refuse(&fd))?, fd));
+    descriptors.into_iter().map(with_type).collect()
 }
 
 fn classify(descriptor: &OwnedFd) -> Option<FdType> {
@@ -65,9 +60,8 @@ fn classify(descriptor: &OwnedFd) -> Option<FdType> {
         FileType::Fifo if access == OFlags::RDONLY => Some(FdType::End(EndType::PipeReader)),
         FileType::Fifo if access == OFlags::WRONLY => Some(FdType::End(EndType::PipeWriter)),
         FileType::Socket if socket_domain(descriptor) == Ok(AddressFamily::UNIX) => {
-            let kind = [SocketKind::Stream, SocketKind::Seqpacket]
-                .into_iter()
-                .find(|kind| socket_type(descriptor) == Ok((*kind).into()))?;
+            let is_kind = |kind: &SocketKind| socket_type(descriptor) == Ok((*kind).into());
+            let kind = [SocketKind::Stream, SocketKind::Seqpacket].into_iter().find(is_kind)?;
             match socket_acceptconn(descriptor).ok()? {
                 true => Some(FdType::Listener(kind)),
                 false => getpeername(descriptor).ok().map(|_| FdType::End(EndType::Socket(kind))),

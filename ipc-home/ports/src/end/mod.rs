@@ -42,9 +42,9 @@ pub(crate) struct LocalEnd {
     /// A pipe read whose result has not been consumed yet.
     pending_read: Mutex<Option<JoinHandle<Result<Bytes, Errno>>>>,
     pub(crate) id: EndId,
-    /// Size of the last read, if its final byte or message was deliberately left in the socket.
+    /// Size of the last read, if its final byte or message was left in the socket so that a crash resets the peer.
     held_bytes: Cell<Option<usize>>,
-    /// Size above which reads are not held, because holding one has blocked the program's writes.
+    /// Size above which a read leaves nothing in the socket, because doing so has blocked the program's writes.
     hold_limit: Cell<usize>,
     /// A message that was read together with the previous one and has not been returned yet.
     read_ahead: RefCell<Option<ReadOutcome>>,

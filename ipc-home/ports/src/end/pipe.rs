@@ -26,9 +26,8 @@ impl LocalEnd {
             let is_new = pending_read.is_none();
             let thread = match &mut *pending_read {
                 Some(thread) => thread,
-                None => {
-                    pending_read.insert(blocking::start(self.uid, self.operation(OFlags::RDONLY, read)).await)
-                }
+                None => pending_read
+                    .insert(blocking::start(self.uid, self.nonblocking_call(OFlags::RDONLY, read)).await),
             };
             let read = thread.await;
             *pending_read = None;
@@ -45,7 +44,7 @@ impl LocalEnd {
     /// Writes as much as fits.
     pub(super) async fn write_pipe(&self, bytes: &[u8]) -> io::Result<Result<usize, Errno>> {
         let bytes = bytes.to_vec();
-        let write = self.operation(OFlags::WRONLY, move |pipe| rustix::io::write(pipe, &bytes));
+        let write = self.nonblocking_call(OFlags::WRONLY, move |pipe| rustix::io::write(pipe, &bytes));
         let written = blocking::start(self.uid, write).await.await?;
         // Opening a FIFO that has no reader fails with `ENXIO`.
         Ok(written.map_err(|errno| if errno == Errno::NXIO { Errno::PIPE } else { errno }))
@@ -70,7 +69,7 @@ impl LocalEnd {
 
     /// Returns a closure that applies `work` to a descriptor with `O_NONBLOCK`. All copies of a descriptor share that
     /// flag, so a pipe that a program has passed is opened anew.
-    fn operation<T, W>(&self, access: OFlags, work: W) -> impl FnOnce() -> Result<T, Errno> + use<T, W>
+    fn nonblocking_call<T, W>(&self, access: OFlags, work: W) -> impl FnOnce() -> Result<T, Errno> + use<T, W>
     where
         W: FnOnce(&OwnedFd) -> Result<T, Errno>,
     {

@@ -111,9 +111,8 @@ impl LocalEnd {
         self.consume_held()?;
         let searched = count.min(FD_SEARCH_BYTES_MAX);
         for at in 0..searched {
-            let fds = classify_all(
-                receive(self.descriptor.as_fd(), &mut [0], false)?.charge(self.uid).descriptors,
-            )?;
+            let received = receive(self.descriptor.as_fd(), &mut [0], false)?.charge(self.uid);
+            let fds = classify_all(received.descriptors)?;
             if !fds.is_empty() {
                 self.consume_all_but_last(count - at - 1, buffer)?;
                 let with_fds = ReadOutcome::Message(bytes.split_off(at), fds);
@@ -162,9 +161,8 @@ impl LocalEnd {
             match receive_bytes(self.descriptor.as_fd(), buffer, self.uid) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => self.was_reset.set(true),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return Err(io::Error::other(
-                        "a program is still reading from a socket that it passed to another node",
-                    ));
+                    let why = "a program is still reading from a socket that it passed to another node";
+                    return Err(io::Error::other(why));
                 }
                 consumed => return consumed,
             }

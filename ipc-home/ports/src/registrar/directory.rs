@@ -31,7 +31,7 @@ pub(super) fn prepare(root: &Path, node: &str) -> io::Result<()> {
         let _ = fs::remove_file(root.join(HOME_LINK));
         symlink(node, root.join(HOME_LINK))?;
     }
-    let users: Vec<u32> = user_names().into_keys().filter(|uid| is_human_uid(*uid) || *uid == 0).collect();
+    let users = user_names().into_keys().filter(|uid| is_human_uid(*uid) || *uid == 0);
     // Users without their own tmpfs can fill the shared one. That must not disable ports for all users.
     let has_directory = |uid: &u32| {
         let created = create_user_dir(&home.join(user_dir(*uid)), *uid);
@@ -39,7 +39,7 @@ pub(super) fn prepare(root: &Path, node: &str) -> io::Result<()> {
             .inspect_err(|error| tracing::warn!(%error, "cannot create the ports directory of user {uid}"))
             .is_ok()
     };
-    let users: Vec<u32> = users.into_iter().filter(has_directory).collect();
+    let users: Vec<u32> = users.filter(has_directory).collect();
     mounts::mount_user_tmpfs(&home, mounts::subdirectories(&home));
     users.iter().try_for_each(|&uid| link_user(root, uid))
 }

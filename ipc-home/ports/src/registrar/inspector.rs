@@ -25,9 +25,9 @@ pub(crate) struct ProbedFile {
     pub(crate) file: Metadata,
 }
 
-/// Keeps the results for links from one inspection to the next.
+/// Probes the files of ports. It caches the targets of symlinks from one scan to the next.
 #[derive(Debug, Default)]
-pub(crate) struct Inspector {
+pub(crate) struct PortProber {
     users: HashMap<u32, UserSymlinks>,
     has_run: bool,
 }
@@ -40,7 +40,7 @@ struct UserSymlinks {
     running: Option<(Receiver<HashMap<Name, ProbedFile>>, Instant)>,
 }
 
-impl Inspector {
+impl PortProber {
     /// Returns the names below `node_dir` that are ports. Waits at most `symlink_timeout` for symlinks, or
     /// [`STALL_TIMEOUT`] the first time, when there is no previous state.
     pub(crate) fn inspect(
@@ -52,13 +52,13 @@ impl Inspector {
         let Ok(tree) = PortTree::open(node_dir) else { return BTreeMap::new() };
         let (mut ports, mut links) = (BTreeMap::new(), HashMap::<u32, Vec<Name>>::new());
         for name in names {
-            if let Some(found) = probe(|| tree.port_without_link(&name)) {
+            if let Some(found) = probe(|| tree.open_port_nofollow(&name)) {
                 ports.insert(name, found);
             } else if let Some(uid) = symlink_user(&tree, &name) {
                 links.entry(uid).or_default().push(name);
             }
         }
-        self.users.values_mut().for_each(|user| user.collect(Instant::now()));
+        self.users.values_mut().for_each(|user| user.await_result(Instant::now()));
         self.users.retain(|uid, user| links.contains_key(uid) || user.running.is_some());
         let started: Vec<u32> = (links.iter())
             .filter(|(uid, names)| self.users.entry(**uid).or_default().start(node_dir, names))
@@ -69,19 +69,16 @@ impl Inspector {
         for (uid, names) in links {
             let user = self.users.entry(uid).or_default();
             if started.contains(&uid) {
-                user.collect(deadline);
+                user.await_result(deadline);
             }
-            ports.extend(
-                names
-                    .into_iter()
-                    .filter_map(|name| user.found.get(&name).cloned().map(|found| (name, found))),
-            );
+            let with_result = |name: Name| user.found.get(&name).cloned().map(|found| (name, found));
+            ports.extend(names.into_iter().filter_map(with_result));
         }
         ports
     }
 
     /// Returns the users who have a symlink whose resolution has stalled.
-    pub(super) fn stalled(&self) -> impl Iterator<Item = u32> {
+    pub(super) fn stalled_users(&self) -> impl Iterator<Item = u32> {
         let is_stalled = |user: &UserSymlinks| {
             user.running.as_ref().is_some_and(|(_, start)| start.elapsed() >= STALL_TIMEOUT)
         };
@@ -105,7 +102,7 @@ impl UserSymlinks {
         self.running.is_some()
     }
 
-    fn collect(&mut self, deadline: Instant) {
+    fn await_result(&mut self, deadline: Instant) {
         let Some((result, _)) = &self.running else { return };
         match result.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
             Ok(found) => (self.found, self.running) = (found, None),
@@ -130,7 +127,7 @@ fn probe(mut open: impl FnMut() -> Option<Handle>) -> Option<ProbedFile> {
     let mut file = open()?;
     let mut kind = unix::probe(&file.path());
     // A server that has just renamed a new socket over its old one is not dead.
-    for _ in 0..REPLACEMENTS_MAX {
+    for _ in 0..REPROBES_MAX {
         if kind.is_some() {
             break;
         }
@@ -144,6 +141,6 @@ fn probe(mut open: impl FnMut() -> Option<Handle>) -> Option<ProbedFile> {
 }
 
 /// Bounds the time that a scan spends on a name that changes all the time.
-const REPLACEMENTS_MAX: usize = 3;
+const REPROBES_MAX: usize = 3;
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);

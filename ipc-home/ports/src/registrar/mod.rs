@@ -23,7 +23,7 @@ use crate::control::Member;
 use crate::names::{Listing, PORTS_MAX};
 use crate::relay::Settings;
 use crate::users::TrustRule;
-use inspector::Inspector;
+use inspector::PortProber;
 
 pub(crate) mod directory;
 pub(crate) mod inspector;
@@ -42,8 +42,11 @@ pub struct Registrar {
     root: PathBuf,
     own_listing: watch::Sender<Listing>,
     cluster: watch::Sender<ClusterPorts>,
-    inspector: Arc<Mutex<Inspector>>,
+    inspector: Arc<Mutex<PortProber>>,
 }
+
+/// The inotify instance that watches this node's ports directory, if one could be created.
+type Inotify = Option<Arc<AsyncFd<OwnedFd>>>;
 
 /// The agent's view of the cluster's members and their listings.
 #[derive(Clone, Debug, Default)]
@@ -90,10 +93,8 @@ impl Registrar {
         // Scan before publishing anything: an empty listing from a restarted agent would remove ports and break
         // connections.
         self.scan(node_dir.clone(), watcher.clone()).await;
-        tokio::join!(
-            self.scan_loop(node_dir, watcher, &notices),
-            supervisor::run(&self, &config, &listings, &notices)
-        );
+        let supervisor = supervisor::run(&self, &config, &listings, &notices);
+        tokio::join!(self.scan_loop(node_dir, watcher, &notices), supervisor);
     }
 
     /// Sets the member list, which includes this node.
@@ -116,11 +117,9 @@ impl Registrar {
         listing.ports.truncate(PORTS_MAX);
         self.cluster.send_modify(|cluster| {
             let (agent_started_ms, number) = listing.version;
-            if cluster
-                .listings
-                .get(&node)
-                .is_none_or(|stored| stored.version.0 != agent_started_ms || stored.version.1 < number)
-            {
+            let is_newer =
+                |stored: &Arc<Listing>| stored.version.0 != agent_started_ms || stored.version.1 < number;
+            if cluster.listings.get(&node).is_none_or(is_newer) {
                 cluster.listings.insert(node, Arc::new(listing));
             }
         });
@@ -135,12 +134,7 @@ impl Registrar {
 
     /// Rescans soon after each change and then every second, because no event reports that a server has started
     /// listening on its new file or has died.
-    async fn scan_loop(
-        &self,
-        node_dir: PathBuf,
-        watcher: Option<Arc<AsyncFd<OwnedFd>>>,
-        notices: &mpsc::Sender<Text>,
-    ) {
+    async fn scan_loop(&self, node_dir: PathBuf, watcher: Inotify, notices: &mpsc::Sender<Text>) {
         let mut pause = SCAN_INTERVAL;
         let mut last_seen: BTreeMap<LimitExceeded, Instant> = BTreeMap::new();
         loop {
@@ -152,16 +146,13 @@ impl Registrar {
             };
             let max_pause =
                 if self.own_listing.borrow().ports.is_empty() { EMPTY_SCAN_INTERVAL } else { SCAN_INTERVAL };
-            pause = if timeout(pause.min(max_pause), change).await.is_ok() {
-                RESCAN_DELAY
-            } else {
-                (pause * 4).min(max_pause)
-            };
+            let has_changed = timeout(pause.min(max_pause), change).await.is_ok();
+            pause = if has_changed { RESCAN_DELAY } else { (pause * 4).min(max_pause) };
             let started = Instant::now();
             last_seen.retain(|_, at| at.elapsed() < LIMIT_REPORT_COOLDOWN);
             for excess in self.scan(node_dir.clone(), watcher.clone()).await {
                 let text = match excess {
-                    LimitExceeded::Stalled(_) => excess.to_string(),
+                    LimitExceeded::SymlinkTimeout(_) => excess.to_string(),
                     _ => format!("some ports are missing on other nodes: {excess}; remove unused ones"),
                 };
                 if last_seen.contains_key(&excess) || notices.try_send(text.as_str().into()).is_ok() {
@@ -174,11 +165,7 @@ impl Registrar {
     }
 
     /// Updates the listing, and returns the limits that were exceeded.
-    async fn scan(
-        &self,
-        node_dir: PathBuf,
-        watcher: Option<Arc<AsyncFd<OwnedFd>>>,
-    ) -> BTreeSet<LimitExceeded> {
+    async fn scan(&self, node_dir: PathBuf, watcher: Inotify) -> BTreeSet<LimitExceeded> {
         let listed = self.own_listing.borrow().ports.clone();
         let inspector = Arc::clone(&self.inspector);
         let scanned = spawn_blocking(move || {

@@ -57,9 +57,8 @@ fn mount(path: &Path, limits: &str) -> io::Result<()> {
     }
     let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt"));
     if namespace("self")? != namespace("1")? {
-        return Err(io::Error::other(
-            "the agent has its own mount namespace, so users would not see the mount",
-        ));
+        let why = "the agent has its own mount namespace, so users would not see the mount";
+        return Err(io::Error::other(why));
     }
     let directory = path.metadata()?;
     let (uid, gid, mode) = (directory.uid(), directory.gid(), directory.mode() & 0o7777);

@@ -1,7 +1,6 @@
 //! Port quotas: selects which entries are listed when there are too many.
 
 use std::collections::{BTreeSet, HashMap};
-use std::fmt;
 use std::path::Path;
 
 use machine::accounts::user_name;
@@ -11,7 +10,7 @@ use crate::names::{Name, PORTS_MAX};
 
 /// A directory entry that may become a port.
 #[derive(Clone, Debug)]
-pub(super) struct Candidate {
+pub(super) struct PortCandidate {
     pub(super) name: Name,
     /// The user whose quota the entry counts against.
     pub(super) uid: u32,
@@ -22,42 +21,24 @@ pub(super) struct Candidate {
 }
 
 /// An exceeded limit that keeps ports from being listed.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum LimitExceeded {
-    /// This directory has too many sockets, FIFOs and links.
-    Ports(Name),
-    /// This directory has too many files of any kind.
-    Files(Name),
-    /// The node has too many ports, and this user is among those who have the most.
-    Node(u32),
-    /// Following the links of this user takes too long.
-    Stalled(u32),
+    #[error("the limit of {DIRECTORY_PORTS_MAX} ports in {0}/ is reached")]
+    PortsInDirectory(Name),
+    #[error("the limit of {FILES_MAX} files in {0}/ is reached")]
+    FilesInDirectory(Name),
+    #[error(
+        "the node's limit of {PORTS_MAX} ports is reached, and {} is among those who have the most",
+        user_name(*.0)
+    )]
+    PortsOnNode(u32),
+    #[error(
+        "the ports of {} that are links are not updated: one leads to a file system that does not answer",
+        user_name(*.0)
+    )]
+    SymlinkTimeout(u32),
 }
-
-impl fmt::Display for LimitExceeded {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            LimitExceeded::Ports(directory) => {
-                write!(f, "the limit of {DIRECTORY_PORTS_MAX} ports in {directory}/ is reached")
-            }
-            LimitExceeded::Files(directory) => {
-                write!(f, "the limit of {FILES_MAX} files in {directory}/ is reached")
-            }
-            LimitExceeded::Node(uid) => write!(
-                f,
-                "the node's limit of {PORTS_MAX} ports is reached, and {} is among those who have the most",
-                user_name(*uid)
-            ),
-            LimitExceeded::Stalled(uid) => write!(
-                f,
-                "the ports of {} that are links are not updated: one leads to a file system that does not answer",
-                user_name(*uid)
-            ),
-        }
-    }
-}
-
-impl std::error::Error for LimitExceeded {}
 
 /// Checks that a newly created port is within the limits of its directory. `node_dir` is this node's ports directory.
 ///
@@ -67,27 +48,21 @@ pub fn check_limits(node_dir: &Path, port: &Name) -> Result<(), LimitExceeded> {
     let directory = port.first_component();
     let Ok(walk) = PortTree::open(node_dir).map(|tree| tree.walk(&directory, None)) else { return Ok(()) };
     if walk.is_truncated {
-        return Err(LimitExceeded::Files(directory));
+        return Err(LimitExceeded::FilesInDirectory(directory));
     }
-    if walk.entries.len() > DIRECTORY_PORTS_MAX { Err(LimitExceeded::Ports(directory)) } else { Ok(()) }
-}
-
-/// Truncates the candidates of one directory to its limit. Returns whether any were dropped.
-pub(super) fn limit_directory(candidates: &mut Vec<Candidate>) -> bool {
-    !truncate_fairly(candidates, DIRECTORY_PORTS_MAX).is_empty()
-}
-
-/// Truncates the candidates of the whole node to its limit. Returns the users who lose some.
-pub(super) fn limit_node(candidates: &mut Vec<Candidate>) -> BTreeSet<u32> {
-    truncate_fairly(candidates, PORTS_MAX)
+    if walk.entries.len() > DIRECTORY_PORTS_MAX {
+        Err(LimitExceeded::PortsInDirectory(directory))
+    } else {
+        Ok(())
+    }
 }
 
 /// Keeps up to `limit` candidates, round-robin by user, so users with the most lose first. For each user, already
 /// listed ports have priority, then the oldest. Returns the users who lose some.
-fn truncate_fairly(candidates: &mut Vec<Candidate>, limit: usize) -> BTreeSet<u32> {
+pub(super) fn truncate_fairly(candidates: &mut Vec<PortCandidate>, limit: usize) -> BTreeSet<u32> {
     candidates.sort_by_key(|candidate| (!candidate.is_listed, candidate.inode));
     let mut counts: HashMap<u32, usize> = HashMap::new();
-    let rank = |candidate: Candidate| {
+    let rank = |candidate: PortCandidate| {
         (*counts.entry(candidate.uid).and_modify(|count| *count += 1).or_default(), candidate)
     };
     let mut ranked: Vec<_> = candidates.drain(..).map(rank).collect();
@@ -97,31 +72,31 @@ fn truncate_fairly(candidates: &mut Vec<Candidate>, limit: usize) -> BTreeSet<u3
 }
 
 /// Maximum number of ports below one user or service directory.
-const DIRECTORY_PORTS_MAX: usize = 512;
+pub(super) const DIRECTORY_PORTS_MAX: usize = 512;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn candidates(uid: u32, count: u64) -> Vec<Candidate> {
+    fn candidates(uid: u32, count: u64) -> Vec<PortCandidate> {
         let name = |inode| Name::try_from(format!("uid{uid}/{inode}")).unwrap();
-        (0..count).map(|inode| Candidate { name: name(inode), uid, is_listed: false, inode }).collect()
+        (0..count).map(|inode| PortCandidate { name: name(inode), uid, is_listed: false, inode }).collect()
     }
 
     #[test]
     fn a_directory_has_at_most_512_ports() {
-        assert!(!limit_directory(&mut candidates(7, 512)));
+        assert!(truncate_fairly(&mut candidates(7, 512), DIRECTORY_PORTS_MAX).is_empty());
         let mut all = candidates(7, 513);
-        assert!(limit_directory(&mut all));
+        assert!(!truncate_fairly(&mut all, DIRECTORY_PORTS_MAX).is_empty());
         assert!(all.iter().map(|candidate| candidate.inode).eq(0..512));
     }
 
     #[test]
     fn a_node_has_at_most_4096_ports() {
         let mut all: Vec<_> = (1..=8).flat_map(|uid| candidates(uid, 512)).collect();
-        assert!(limit_node(&mut all).is_empty());
+        assert!(truncate_fairly(&mut all, PORTS_MAX).is_empty());
         all.extend(candidates(9, 1));
-        let losers = limit_node(&mut all);
+        let losers = truncate_fairly(&mut all, PORTS_MAX);
         assert!(all.len() == 4096 && losers.len() == 1 && !losers.contains(&9), "{losers:?}");
     }
 }

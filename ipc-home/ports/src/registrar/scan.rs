@@ -11,12 +11,11 @@ use machine::procfs;
 use machine::sockets;
 
 use super::directory::user_dir;
-use super::inspector::{Inspector, ProbedFile};
-use super::quota::{self, Candidate, LimitExceeded};
-use super::tree::{Entry, PortTree};
-use crate::names::{Name, Port};
+use super::inspector::{PortProber, ProbedFile};
+use super::quota::{DIRECTORY_PORTS_MAX, LimitExceeded, PortCandidate, truncate_fairly};
+use super::tree::{PortEntry, PortTree};
+use crate::names::{Name, PORTS_MAX, Port};
 
-/// The result of one scan.
 #[derive(Default)]
 pub(super) struct ScanResult {
     /// The ports, sorted by name.
@@ -30,7 +29,7 @@ pub(super) fn scan(
     node_dir: &Path,
     watcher: Option<&OwnedFd>,
     listed: &[Port],
-    inspector: &mut Inspector,
+    inspector: &mut PortProber,
 ) -> ScanResult {
     let Ok(tree) = PortTree::open(node_dir) else { return ScanResult::default() };
     let mut by_directory: BTreeMap<Name, BTreeSet<&Name>> =
@@ -42,16 +41,13 @@ pub(super) fn scan(
     for (directory, listed) in &by_directory {
         candidates.extend(candidates_at(&tree, directory, listed, watcher, &mut exceeded_limits));
     }
-    exceeded_limits.extend(quota::limit_node(&mut candidates).into_iter().map(LimitExceeded::Node));
+    let over_limit = truncate_fairly(&mut candidates, PORTS_MAX);
+    exceeded_limits.extend(over_limit.into_iter().map(LimitExceeded::PortsOnNode));
     let mut backlogs = None;
-    let candidate = inspector.inspect(
-        node_dir,
-        candidates.into_iter().map(|candidate| candidate.name).collect(),
-        SYMLINK_TIMEOUT,
-    );
-    let ports: Vec<Port> =
-        candidate.into_iter().map(|(name, candidate)| port(name, candidate, &mut backlogs)).collect();
-    exceeded_limits.extend(inspector.stalled().map(LimitExceeded::Stalled));
+    let names = candidates.into_iter().map(|candidate| candidate.name).collect();
+    let files = inspector.inspect(node_dir, names, SYMLINK_TIMEOUT);
+    let ports: Vec<Port> = files.into_iter().map(|(name, file)| to_port(name, file, &mut backlogs)).collect();
+    exceeded_limits.extend(inspector.stalled_users().map(LimitExceeded::SymlinkTimeout));
     update_mailboxes(node_dir, &tree, by_directory.keys(), &ports);
     ScanResult { ports, exceeded_limits }
 }
@@ -63,21 +59,21 @@ fn candidates_at(
     listed: &BTreeSet<&Name>,
     watcher: Option<&OwnedFd>,
     exceeded_limits: &mut BTreeSet<LimitExceeded>,
-) -> Vec<Candidate> {
+) -> Vec<PortCandidate> {
     let Some(owner) = tree.metadata(directory).map(|file| file.uid()) else { return Vec::new() };
     let mut walk = tree.walk(directory, watcher);
     if walk.is_truncated {
-        exceeded_limits.insert(LimitExceeded::Files(directory.clone()));
+        exceeded_limits.insert(LimitExceeded::FilesInDirectory(directory.clone()));
     }
     // The walk may have stopped early, and readdir(3) may skip a name that is being replaced.
     for &name in listed {
         if !walk.entries.contains_key(name)
-            && let Some(entry) = tree.metadata(name).as_ref().and_then(Entry::from_metadata)
+            && let Some(entry) = tree.metadata(name).as_ref().and_then(PortEntry::from_metadata)
         {
             walk.entries.insert(name.clone(), entry);
         }
     }
-    let candidate = |(name, entry): (Name, Entry)| Candidate {
+    let candidate = |(name, entry): (Name, PortEntry)| PortCandidate {
         // A hard link to another user's file must not use up that user's share.
         uid: if owner == 0 { entry.uid } else { owner },
         is_listed: listed.contains(&name),
@@ -85,15 +81,15 @@ fn candidates_at(
         name,
     };
     let mut candidates = walk.entries.into_iter().map(candidate).collect();
-    if quota::limit_directory(&mut candidates) {
-        exceeded_limits.insert(LimitExceeded::Ports(directory.clone()));
+    if !truncate_fairly(&mut candidates, DIRECTORY_PORTS_MAX).is_empty() {
+        exceeded_limits.insert(LimitExceeded::PortsInDirectory(directory.clone()));
     }
     candidates
 }
 
-/// Probes one candidate and describes it as a port. `backlogs` caches the socket files with pending connections; it is
+/// Describes a probed file as a port. `backlogs` caches the socket files with pending connections; it is
 /// filled when the first port is found.
-fn port(
+fn to_port(
     name: Name,
     ProbedFile { kind, file }: ProbedFile,
     backlogs: &mut Option<Vec<sockets::SocketFileId>>,
@@ -145,7 +141,7 @@ fn update_mailboxes<'a>(
     }
 }
 
-/// Returns the PID of the process whose mailbox this port is, if it is a mailbox.
+/// Returns the PID if this port is a process's mailbox: a socket named `USER/PID`, where the process belongs to the user.
 fn mailbox_pid(port: &Port) -> Option<u32> {
     let pid = numeric_name(&port.name).filter(|_| port.uid != 0 && !port.is_fifo())?;
     let is_mailbox = port.name.path() == user_dir(port.uid).join(pid.to_string())

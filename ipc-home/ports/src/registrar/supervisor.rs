@@ -24,17 +24,11 @@ pub(super) async fn run(
     listings: &watch::Sender<Option<Listing>>,
     notices: &mpsc::Sender<Text>,
 ) {
-    let mut supervisor = Supervisor {
-        registrar,
-        config,
-        listings,
-        notices,
-        own_listing: registrar.own_listing.subscribe(),
-        cluster: registrar.cluster.subscribe(),
-    };
+    let (own_listing, cluster) = (registrar.own_listing.subscribe(), registrar.cluster.subscribe());
+    let mut supervisor = Supervisor { registrar, config, listings, notices, own_listing, cluster };
     let mut last_error = String::new();
     loop {
-        if let Err(error) = supervisor.step().await {
+        if let Err(error) = supervisor.attach_or_start().await {
             let text = format!("ports of other nodes are unreachable: {error}");
             if text != last_error {
                 supervisor.notify_users(text.as_str().into());
@@ -55,7 +49,7 @@ struct Supervisor<'a> {
 }
 
 impl Supervisor<'_> {
-    async fn step(&mut self) -> io::Result<()> {
+    async fn attach_or_start(&mut self) -> io::Result<()> {
         let root = &self.registrar.root;
         let attach = ControlRequest::Attach(self.config.settings.node_id, self.config.trust.clone());
         if let Some(connection) = control::send_request(root, &attach).await? {
@@ -84,11 +78,8 @@ impl Supervisor<'_> {
         let mut child = command.stderr(File::create(log)?).spawn()?;
         let mut child_stdout = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         tokio::spawn(async move { child.wait().await });
-        child_stdout
-            .read_u8()
-            .await
-            .map(drop)
-            .map_err(|_| io::Error::other(fs::read_to_string(log).unwrap_or_default().trim()))
+        let ready = child_stdout.read_u8().await;
+        ready.map(drop).map_err(|_| io::Error::other(fs::read_to_string(log).unwrap_or_default().trim()))
     }
 
     async fn run_session(&mut self, (mut reader, mut writer): ControlConnection) -> Result<(), FrameError> {
@@ -109,9 +100,8 @@ impl Supervisor<'_> {
                 }
             }
             if !cluster.members.is_empty() {
-                writer
-                    .send(&ToRelay::Members(cluster.members.iter().map(|member| member.id).collect()), &[])
-                    .await?;
+                let ids = cluster.members.iter().map(|member| member.id).collect();
+                writer.send(&ToRelay::Members(ids), &[]).await?;
             }
             self.publish();
             tokio::select! {
@@ -128,9 +118,8 @@ impl Supervisor<'_> {
     fn publish(&self) -> Listing {
         let own_listing = self.own_listing.borrow().clone();
         self.listings.send_if_modified(|published| {
-            published
-                .replace(own_listing.clone())
-                .is_none_or(|previous| previous.version != own_listing.version)
+            let previous = published.replace(own_listing.clone());
+            previous.is_none_or(|previous| previous.version != own_listing.version)
         });
         own_listing
     }

@@ -24,7 +24,7 @@ pub(super) struct PortTree {
 
 /// A socket, FIFO or symbolic link, any of which may be a port.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Entry {
+pub(super) struct PortEntry {
     /// Owner of the entry itself; for a symlink, not that of its target.
     pub(super) uid: u32,
     pub(super) inode: u64,
@@ -33,7 +33,7 @@ pub(super) struct Entry {
 /// The entries found in one user or service directory, at any depth.
 #[derive(Default)]
 pub(super) struct DirectoryWalk {
-    pub(super) entries: BTreeMap<Name, Entry>,
+    pub(super) entries: BTreeMap<Name, PortEntry>,
     /// Whether the walk stopped early, because there are more than [`FILES_MAX`] files of any kind.
     pub(super) is_truncated: bool,
     files: usize,
@@ -63,7 +63,7 @@ impl PortTree {
     }
 
     /// Opens the port with this name. A symlink does not count as a port.
-    pub(super) fn port_without_link(&self, name: &Name) -> Option<Handle> {
+    pub(super) fn open_port_nofollow(&self, name: &Name) -> Option<Handle> {
         let entry = self.node_dir.open_beneath(name.path()).ok()?;
         let kind = entry.metadata().file_type();
         (kind.is_socket() || kind.is_fifo()).then_some(entry)
@@ -89,7 +89,7 @@ impl PortTree {
     fn visit(&self, name: Name, watcher: Option<&OwnedFd>, walk: &mut DirectoryWalk) {
         let Ok(file) = self.node_dir.open_beneath(name.path()) else { return };
         if !file.metadata().is_dir() {
-            return walk.entries.extend(Entry::from_metadata(file.metadata()).map(|entry| (name, entry)));
+            return walk.entries.extend(PortEntry::from_metadata(file.metadata()).map(|entry| (name, entry)));
         }
         for child in list_names(&file, Some(&name), watcher) {
             walk.files += 1;
@@ -103,11 +103,11 @@ impl PortTree {
     }
 }
 
-impl Entry {
-    pub(super) fn from_metadata(file: &Metadata) -> Option<Entry> {
+impl PortEntry {
+    pub(super) fn from_metadata(file: &Metadata) -> Option<PortEntry> {
         let kind = file.file_type();
         (kind.is_socket() || kind.is_fifo() || kind.is_symlink())
-            .then(|| Entry { uid: file.uid(), inode: file.ino() })
+            .then(|| PortEntry { uid: file.uid(), inode: file.ino() })
     }
 }
 

@@ -77,7 +77,7 @@ async fn handle_request(relay: &Rc<Relay>, caller: UCred, stream: &ClientStream)
 
 /// Identifies a client, but only to root, to the client's own user, and to the process that holds its connection.
 async fn identify_client(relay: &Relay, caller: UCred, inode: u32) -> Option<PeerProcess> {
-    let client = relay.tickets.client(inode.into())?;
+    let client = relay.shared.client(inode.into())?;
     if [0, client.user.uid].contains(&caller.uid()) {
         return Some(client);
     }

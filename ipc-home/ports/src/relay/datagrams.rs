@@ -23,10 +23,11 @@ use tokio::io::unix::AsyncFd;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 
+use super::context::ConnContext;
 use super::mirror::Mirror;
 use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::SendQueue;
-use super::ticket::Ticket;
+use super::slots::SlotPool;
 use super::{export, import};
 use crate::end::{CloseKind, classify_all, with_message_buffer};
 use crate::names::SocketKind;
@@ -42,9 +43,10 @@ struct DatagramSender {
     address: Vec<u8>,
 }
 
+/// The relay connection of one sender to the port's home.
 struct Session {
     send_queue: SendQueue,
-    ticket: Ticket,
+    context: ConnContext,
     used_at: Cell<Instant>,
 }
 
@@ -115,9 +117,8 @@ impl Sessions {
         if !session.send_queue.wait_for_space().await {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
-        session
-            .send_queue
-            .send(bytes, export::export_all(classify_all(received.descriptors)?, &session.ticket, false)?);
+        let fds = export::export_all(classify_all(received.descriptors)?, &session.context, false)?;
+        session.send_queue.send(bytes, fds);
         session.used_at.set(Instant::now());
         Ok(())
     }
@@ -130,12 +131,13 @@ impl Sessions {
     ) -> io::Result<Rc<Session>> {
         self.evict_sessions(mirror, sender.user.uid).await;
         let client = PeerProcess::new(&mirror.relay.settings.node_name, pid, sender.user.clone());
-        let (relay_conn, ticket) =
-            mirror.open(client, SocketKind::Datagram, !sender.address.is_empty()).await?;
+        let slot = mirror.relay.shared.slots.try_acquire(sender.user.uid, SlotPool::Outgoing)?;
+        let (relay_conn, context) =
+            mirror.open(slot, client, SocketKind::Datagram, !sender.address.is_empty()).await?;
         // Like a passed descriptor, a reply address may lead to any service on this node.
         let session = Rc::new(Session {
             send_queue: relay_conn.send_queue.clone(),
-            ticket: ticket.for_passed_fd()?,
+            context: context.for_passed_fd()?,
             used_at: Cell::new(Instant::now()),
         });
         self.0.insert(sender.clone(), Rc::downgrade(&session));
@@ -185,9 +187,8 @@ impl Sessions {
         let closing = self.0.extract_if(|sender, session| {
             session.upgrade().is_none_or(|session| should_close(sender, &session))
         });
-        closing
-            .filter_map(|(_, session)| session.upgrade())
-            .for_each(|session| session.send_queue.close(CloseKind::Clean));
+        let open = closing.filter_map(|(_, session)| session.upgrade());
+        open.for_each(|session| session.send_queue.close(CloseKind::Clean));
     }
 }
 
@@ -205,15 +206,11 @@ impl Session {
         mut relay_conn: RelayConnection,
     ) -> io::Result<()> {
         while let Incoming::Message(bytes, fds) = relay_conn.recv().await {
-            let fds = import::import_all(fds, &self.ticket).await?;
+            let fds = import::import_all(fds, &self.context).await?;
             let (address, _file) = resolve_reply_address(mirror, sender).await?;
             // Poll, because an unconnected socket gets no event when the receiver has space again.
-            while let Err(errno) = unix::send(
-                &mirror.socket,
-                (&bytes, &fds),
-                Some(self.ticket.worker.credentials),
-                Some(&address),
-            ) {
+            let credentials = Some(self.context.worker.credentials);
+            while let Err(errno) = unix::send(&mirror.socket, (&bytes, &fds), credentials, Some(&address)) {
                 if errno != Errno::AGAIN {
                     return Err(errno.into());
                 }
@@ -236,7 +233,7 @@ async fn resolve_reply_address(
         return Ok((SocketAddrUnix::new_abstract_name(name)?, None));
     }
     let path = OsStr::from_bytes(sender.address.strip_suffix(&[0]).unwrap_or(&sender.address));
-    let worker = mirror.relay.tickets.worker(&User { groups: Vec::new(), ..sender.user })?;
+    let worker = mirror.relay.shared.worker(&User { groups: Vec::new(), ..sender.user })?;
     let [file] = worker.call(WorkerRequest::OpenPath(path.into()), &[]).await?;
     if unix::attributes(&file)?.uid != sender.user.uid {
         return Err(io::ErrorKind::PermissionDenied.into());
@@ -247,7 +244,7 @@ async fn resolve_reply_address(
 /// The number of sessions that one user may have at one port.
 const SESSIONS_MAX: usize = 1024;
 
-/// Number of sessions of one user from which those with closed sockets are cleaned up.
+/// Once a user has this many sessions, those whose sender sockets are closed get removed.
 const CLEANUP_THRESHOLD: usize = 256;
 
 /// Number of new sessions between cleanups, which are expensive because they list all sockets of the node.

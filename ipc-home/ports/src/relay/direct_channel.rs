@@ -52,11 +52,8 @@ struct WardenConnection {
 impl WardenConnection {
     fn new(stream: UnixStream, program_end: Option<(Descriptor, u64)>) -> WardenConnection {
         let (incoming_tx, incoming) = mpsc::unbounded_channel();
-        WardenConnection {
-            outgoing: Some(partner::spawn_connection(stream, move |message| drop(incoming_tx.send(message)))),
-            incoming,
-            program_end,
-        }
+        let outgoing = partner::spawn_connection(stream, move |message| drop(incoming_tx.send(message)));
+        WardenConnection { outgoing: Some(outgoing), incoming, program_end }
     }
 
     fn send(&self, mut message: PartnerMessage) {
@@ -83,7 +80,7 @@ pub(super) fn listen(relay: &Rc<Relay>) -> io::Result<()> {
                 |kind| relay.forwarders.borrow().get(&(inode, EndType::Socket(kind)))?.upgrade();
             let forwarder = [SocketKind::Stream, SocketKind::Seqpacket].into_iter().find_map(find_forwarder);
             if let Some(forwarder) =
-                forwarder.filter(|forwarder| forwarder.direct_channel.is_idle() && forwarder.is_exclusive())
+                forwarder.filter(|one| one.direct_channel.is_idle() && one.is_exclusive())
             {
                 forwarder.send_queue.send_control(Frame::DirectChannel(Some(offer)));
                 forwarder.start_direct_channel(Some(warden));
@@ -167,7 +164,7 @@ impl Forwarder {
     /// Connects to the home warden of this forwarder's program, if that program is away.
     async fn connect_to_warden(&self) -> Option<WardenConnection> {
         let inode = self.end.peer_inode().filter(|_| self.is_exclusive())?;
-        let _guard = self.ticket.relay.scan_lock.lock().await;
+        let _guard = self.context.relay.scan_lock.lock().await;
         let find = move || {
             procfs::processes().into_iter().find_map(|process| {
                 let warden = partner::tracer(process.pid)?;
@@ -177,10 +174,8 @@ impl Forwarder {
             })
         };
         let (warden, descriptor) = spawn_blocking(find).await.ok()??;
-        Some(WardenConnection::new(
-            partner::connect(self.ticket.relay.settings.node_id, warden)?,
-            Some((descriptor, inode)),
-        ))
+        let stream = partner::connect(self.context.relay.settings.node_id, warden)?;
+        Some(WardenConnection::new(stream, Some((descriptor, inode))))
     }
 
     /// Forwards messages between the warden and the other relay until the warden disconnects.
@@ -197,7 +192,7 @@ impl Forwarder {
                     // Give up: nothing is offloaded yet, and the reply could be stuck behind messages that the program
                     // is kept from reading.
                     Some(PartnerMessage::Remainder(_)) if !has_received_held.get() => false,
-                    Some(PartnerMessage::Held) if !self.send_all() => false,
+                    Some(PartnerMessage::Held) if !self.flush_program_data() => false,
                     Some(message) => {
                         has_sent_held.update(|has| has || message == PartnerMessage::Held);
                         self.send_queue.send_control(Frame::DirectChannel(Some(message)));
@@ -217,7 +212,7 @@ impl Forwarder {
     }
 
     /// Forwards all data that the program has sent. Returns false if a direct channel is not possible.
-    fn send_all(&self) -> bool {
+    fn flush_program_data(&self) -> bool {
         let send = || {
             while let Some(read) = self.end.try_read()? {
                 if !self.send(read, &self.send_queue, self.role.is_passed)? || self.send_queue.is_flooded() {
@@ -227,9 +222,9 @@ impl Forwarder {
             Ok(true)
         };
         self.is_exclusive()
-            && congested_since(self.ticket.local_uid).is_none()
+            && congested_since(self.context.local_uid).is_none()
             && send().unwrap_or_else(|error| {
-                self.ticket.report_reset(&error);
+                self.context.report_reset(&error);
                 self.send_queue.close(CloseKind::Reset);
                 false
             })

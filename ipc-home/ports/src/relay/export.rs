@@ -13,12 +13,12 @@ use rustix::net::{SocketFlags, accept_with};
 use tokio::io::unix::AsyncFd;
 use tokio::task::spawn_local;
 
+use super::context::ConnContext;
 use super::forwarder::{Forwarder, ForwarderRole};
 use super::protocol::PassedFd;
 use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::{OutgoingFd, SendQueue};
 use super::splice;
-use super::ticket::Ticket;
 use crate::end::{CloseKind, EndType, FdType, LocalEnd};
 use crate::names::SocketKind;
 use crate::users::PeerProcess;
@@ -26,31 +26,20 @@ use crate::{blocking, unix};
 
 pub(super) fn export_all(
     fds: Vec<(FdType, Untrusted)>,
-    parent: &Ticket,
-    may_loop: bool,
+    parent: &ConnContext,
+    counts_hops: bool,
 ) -> io::Result<Vec<OutgoingFd>> {
     let export_one = |(fd_type, descriptor): (FdType, Untrusted)| -> io::Result<OutgoingFd> {
-        let (ticket, passed_fd) = (
-            parent.for_passed_fd()?,
-            PassedFd { fd_type: fd_type.clone(), offers_shortcuts: false, hops: 0 },
-        );
-        Ok(match fd_type {
-            FdType::End(end_type) => export_end(descriptor, end_type, ticket, may_loop)?,
-            FdType::Listener(kind) => (
-                passed_fd,
-                parent.uid(),
-                Box::new(move |relay_conn| {
-                    ticket.spawn(async move |ticket| {
-                        export_listener(descriptor, kind, relay_conn, ticket).await
-                    })
-                }),
-            ),
-            _ => (
-                passed_fd,
-                parent.uid(),
-                Box::new(move |relay_conn| drop(spawn_local(export_memfd(descriptor, relay_conn, ticket)))),
-            ),
-        })
+        let context = parent.for_passed_fd()?;
+        let start: Box<dyn FnOnce(RelayConnection)> = match fd_type {
+            FdType::End(end_type) => return export_end(descriptor, end_type, context, counts_hops),
+            FdType::Listener(kind) => Box::new(move |relay_conn| {
+                context
+                    .spawn(async move |context| export_listener(descriptor, kind, relay_conn, context).await)
+            }),
+            _ => Box::new(move |relay_conn| drop(spawn_local(export_memfd(descriptor, relay_conn, context)))),
+        };
+        Ok((PassedFd { fd_type, offers_shortcuts: false, hops: 0 }, parent.uid(), start))
     };
     fds.into_iter().map(export_one).collect()
 }
@@ -58,8 +47,8 @@ pub(super) fn export_all(
 fn export_end(
     descriptor: Untrusted,
     end_type: EndType,
-    ticket: Ticket,
-    may_loop: bool,
+    context: ConnContext,
+    counts_hops: bool,
 ) -> io::Result<OutgoingFd> {
     let id = (unix::attributes(&descriptor)?.id.1, end_type);
     let opposite = match end_type {
@@ -68,60 +57,40 @@ fn export_end(
         EndType::PipeWriter => Some((id.0, EndType::PipeReader)),
     };
     // Reuse an existing reader: two readers that each hold back a byte would read each other's byte again.
-    let existing = ticket.relay.passed_ends.borrow().get(&id).and_then(Weak::upgrade);
+    let existing = context.relay.passed_ends.borrow().get(&id).and_then(Weak::upgrade);
     let is_first = existing.is_none();
-    let passed_end =
-        existing.map_or_else(|| LocalEnd::passed(descriptor, end_type, ticket.local_uid).map(Rc::new), Ok)?;
-    ticket.relay.passed_ends.borrow_mut().insert(id, Rc::downgrade(&passed_end));
-    let own_forwarder = opposite.and_then(|id| ticket.relay.forwarders.borrow().get(&id)?.upgrade());
+    let passed_end = existing
+        .map_or_else(|| LocalEnd::passed(descriptor, end_type, context.local_uid).map(Rc::new), Ok)?;
+    context.relay.passed_ends.borrow_mut().insert(id, Rc::downgrade(&passed_end));
+    let own_forwarder = opposite.and_then(|id| context.relay.forwarders.borrow().get(&id)?.upgrade());
     let own_forwarder = own_forwarder.filter(|forwarder| is_first && !forwarder.role.is_passed);
     let ForwarderRole { offers_shortcuts, hops, .. } =
         own_forwarder.as_ref().map_or(ForwarderRole::SERVER, |forwarder| forwarder.role);
-    let passed_fd = PassedFd {
-        fd_type: FdType::End(end_type),
-        offers_shortcuts,
-        hops: if may_loop { next_hop(hops)? } else { 0 },
-    };
+    let hops = if counts_hops { next_hop(hops)? } else { 0 };
+    let passed_fd = PassedFd { fd_type: FdType::End(end_type), offers_shortcuts, hops };
     let own_forwarder = own_forwarder.as_ref().map(Rc::downgrade).unwrap_or_default();
-    let uid = ticket.uid();
+    let uid = context.uid();
     let start = move |relay_conn| match own_forwarder.upgrade() {
         Some(forwarder) => {
-            drop(spawn_local(splice::splice_connections(forwarder, passed_end, relay_conn, ticket)))
+            drop(spawn_local(splice::splice_connections(forwarder, passed_end, relay_conn, context)))
         }
-        None => forward_passed_end(passed_end, relay_conn, ticket, !offers_shortcuts),
+        None => Forwarder::start(passed_end, relay_conn, context, ForwarderRole::passed(!offers_shortcuts)),
     };
     Ok((passed_fd, uid, Box::new(start)))
 }
 
-pub(super) fn forward_passed_end(
-    passed_end: Rc<LocalEnd>,
-    relay_conn: RelayConnection,
-    ticket: Ticket,
-    offers_shortcuts: bool,
-) {
-    Forwarder::start(
-        passed_end,
-        relay_conn,
-        ticket,
-        ForwarderRole { offers_shortcuts, hops: 0, is_passed: true },
-    );
-}
-
 /// Increments the hop count, up to a limit: sockets that were passed through each other would circulate forever.
 pub(super) fn next_hop(hops: u8) -> io::Result<u8> {
-    let loop_error = || {
-        io::Error::other(format!(
-            "a descriptor was forwarded between nodes {HOPS_MAX} times without reaching a program"
-        ))
-    };
-    (hops < HOPS_MAX).then(|| hops + 1).ok_or_else(loop_error)
+    let why =
+        || format!("a descriptor was forwarded between nodes {HOPS_MAX} times without reaching a program");
+    (hops < HOPS_MAX).then(|| hops + 1).ok_or_else(|| io::Error::other(why()))
 }
 
-async fn export_memfd(memfd: Untrusted, mut relay_conn: RelayConnection, ticket: Ticket) {
+async fn export_memfd(memfd: Untrusted, mut relay_conn: RelayConnection, context: ConnContext) {
     if let Err(error) = send_content(&memfd, &relay_conn).await {
-        return ticket.report_reset(&error);
+        return context.report_reset(&error);
     }
-    drop((memfd, ticket));
+    drop((memfd, context));
     // Wait until the other relay has read the stream, which counts against the user's share of the link until then.
     while let Incoming::Control(_) = relay_conn.recv().await {}
 }
@@ -144,12 +113,12 @@ async fn export_listener(
     listener: Untrusted,
     kind: SocketKind,
     mut relay_conn: RelayConnection,
-    ticket: &Ticket,
+    context: &ConnContext,
 ) -> io::Result<()> {
     let (listener, send_queue) = (readiness::untrusted(listener, false)?, relay_conn.send_queue.clone());
     tokio::select! {
         () = async { while let Incoming::Control(_) = relay_conn.recv().await {} } => Ok(()),
-        failed = accept_all(&listener, kind, &send_queue, ticket) => failed,
+        failed = accept_all(&listener, kind, &send_queue, context) => failed,
     }
 }
 
@@ -157,7 +126,7 @@ async fn accept_all(
     listener: &AsyncFd<Untrusted>,
     kind: SocketKind,
     send_queue: &SendQueue,
-    parent: &Ticket,
+    parent: &ConnContext,
 ) -> io::Result<()> {
     while send_queue.wait_for_space().await {
         while !unix::is_readable(listener) {
@@ -172,19 +141,13 @@ async fn accept_all(
         };
         let client = PeerProcess::from_socket_peer(&connection, &parent.relay.settings.node_name)?;
         let end = Rc::new(LocalEnd::new(connection.into_inner(), EndType::Socket(kind), client.user.uid)?);
-        let Ok(mut ticket) = parent.for_passed_fd().inspect_err(|error| parent.report_reset(error)) else {
+        let Ok(mut context) = parent.for_passed_fd().inspect_err(|error| parent.report_reset(error)) else {
             continue;
         };
-        ticket.local_uid = client.user.uid;
+        context.local_uid = client.user.uid;
         let passed_fd = PassedFd { fd_type: FdType::Accepted(client), offers_shortcuts: false, hops: 0 };
-        send_queue.send(
-            Bytes::new(),
-            vec![(
-                passed_fd,
-                parent.uid(),
-                Box::new(move |relay_conn| Forwarder::start(end, relay_conn, ticket, ForwarderRole::CLIENT)),
-            )],
-        );
+        let start = move |relay_conn| Forwarder::start(end, relay_conn, context, ForwarderRole::CLIENT);
+        send_queue.send(Bytes::new(), vec![(passed_fd, parent.uid(), Box::new(start))]);
     }
     Ok(())
 }

@@ -43,12 +43,12 @@ pub(super) fn start_mirror(
     spawn_local(async move {
         let serve = async {
             loop {
-                let stop_handle = if is_read_remotely(&mirror.port.name) {
+                let served = if is_read_remotely(&mirror.port.name) {
                     mirror.serve_reader(&mut file).await
                 } else {
                     mirror.serve_writers(&file).await
                 };
-                if let Err(error) = stop_handle {
+                if let Err(error) = served {
                     mirror.relay.report_reset(&mirror.name.to_string_lossy(), &error);
                     sleep(RETRY_DELAY).await;
                 }
@@ -113,7 +113,7 @@ impl FifoMirror {
             send_all(&end, &mut stream).await?;
             // Reopen first, or a writer that reacts to the end of the stream and writes nothing would go unnoticed.
             reader = file.open(OFlags::RDONLY).await?;
-            send_end(&mut stream).await?;
+            send_eof(&mut stream).await?;
             next_chunk(&mut stream.1).await?;
         }
     }
@@ -141,10 +141,9 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &Name, uid: Option<u3
         let is_requested = |port: &Port| port.is_fifo() && uid.is_none_or(|uid| uid == port.uid);
         let listed = home::await_listing(relay, name, is_requested).await?;
         let owner = User { uid: listed.uid, gid: listed.gid, groups: Vec::new() };
-        let _ticket = relay
-            .admit_waiting(relay.tickets.traffic(port.clone()), &stream.1.link.node.name, &owner)
-            .await?;
-        let file = locate(relay, name, &owner.with_local_groups().into())?;
+        let traffic = relay.shared.traffic(port.clone());
+        let _context = relay.admit_waiting(traffic, &stream.1.link.node.name, &owner).await?;
+        let file = find_local_fifo(relay, name, &owner.with_local_groups().into())?;
         if !is_read_remotely(name) {
             return deliver_all(&file, &mut stream).await;
         }
@@ -157,7 +156,7 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &Name, uid: Option<u3
         if send_all(&end, &mut stream).await.is_ok() {
             // Close first, or the next writer could mistake this reader for a new one.
             end.close().await?;
-            let _ = send_end(&mut stream).await;
+            let _ = send_eof(&mut stream).await;
         }
         Ok(())
     };
@@ -165,7 +164,7 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &Name, uid: Option<u3
 }
 
 /// Finds a local FIFO without following symlinks, and checks that `owner` owns it and may open it.
-fn locate(relay: &Relay, name: &Name, owner: &Credentials) -> io::Result<Fifo> {
+fn find_local_fifo(relay: &Relay, name: &Name, owner: &Credentials) -> io::Result<Fifo> {
     let node_dir = Handle::open_trusted(&relay.settings.root.join(&relay.settings.node_name))?;
     let file = owner.run_as(|| node_dir.open_beneath(name.path()))?;
     let metadata = file.metadata();
@@ -191,11 +190,11 @@ async fn deliver_all(file: &Fifo, stream: &mut Stream) -> io::Result<()> {
     }
     file.poll_until(async || Ok(end.is_drained().await?.then_some(()))).await?;
     end.close().await?;
-    send_end(stream).await
+    send_eof(stream).await
 }
 
-async fn send_end((sending, _): &mut Stream) -> io::Result<()> {
-    sending.frames.send(&EOF_FRAME, &[]).await.map_err(io::Error::other)
+async fn send_eof((sending, _): &mut Stream) -> io::Result<()> {
+    sending.frames.send(&Frame::HalfClose, &[]).await.map_err(io::Error::other)
 }
 
 /// Forwards the FIFO's data until the last writer has closed it.
@@ -247,7 +246,7 @@ impl Fifo {
         let mut pause = Duration::from_millis(1);
         loop {
             match check().await? {
-                Some(metadata) => return Ok(metadata),
+                Some(value) => return Ok(value),
                 None if fstat(&self.file)?.st_nlink == 0 => {
                     return Err(io::Error::other("the FIFO was removed"));
                 }
@@ -272,7 +271,6 @@ fn is_read_remotely(name: &Name) -> bool {
     name.path().extension().is_some_and(|extension| extension == "out")
 }
 
-const EOF_FRAME: Frame = Frame::HalfClose;
 const ABORTED_MESSAGE: &str = "the other node aborted the transfer";
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -9,18 +9,18 @@ use rustix::net::Shutdown;
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_local;
 
+use super::context::ConnContext;
 use super::direct_channel::DirectChannelState;
 use super::protocol::Frame;
 use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::SendQueue;
-use super::ticket::Ticket;
 use super::{export, import, splice};
 use crate::end::{CloseKind, LocalEnd, ReadOutcome};
 
 pub(super) struct Forwarder {
     pub(super) end: Rc<LocalEnd>,
     pub(super) send_queue: SendQueue,
-    pub(super) ticket: Ticket,
+    pub(super) context: ConnContext,
     pub(super) role: ForwarderRole,
     pub(super) state: watch::Sender<ForwarderState>,
     /// The connection to which incoming data goes after the program has passed its end to another node. Locked while a
@@ -34,9 +34,9 @@ pub(super) struct Forwarder {
 
 #[derive(Clone, Copy)]
 pub(super) struct ForwarderRole {
-    /// Whether this side offers shortcuts. Exactly one end of a relay connection does.
+    /// Whether this end offers shortcuts, which bypass nodes that only forward the connection. Exactly one end does.
     pub(super) offers_shortcuts: bool,
-    /// Hop count of the passed descriptor that this forwarder was created for.
+    /// How many relays have forwarded the passed descriptor that this forwarder serves.
     pub(super) hops: u8,
     /// Whether a program passed this end to the relay and may have kept a copy. Otherwise the relay created it.
     pub(super) is_passed: bool,
@@ -47,6 +47,10 @@ impl ForwarderRole {
         ForwarderRole { offers_shortcuts: true, hops: 0, is_passed: false };
     pub(super) const SERVER: ForwarderRole =
         ForwarderRole { offers_shortcuts: false, ..ForwarderRole::CLIENT };
+
+    pub(super) fn passed(offers_shortcuts: bool) -> ForwarderRole {
+        ForwarderRole { offers_shortcuts, hops: 0, is_passed: true }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,19 +62,24 @@ pub(super) enum ForwarderState {
 }
 
 impl Forwarder {
-    pub(super) fn start(end: Rc<LocalEnd>, relay_conn: RelayConnection, ticket: Ticket, role: ForwarderRole) {
+    pub(super) fn start(
+        end: Rc<LocalEnd>,
+        relay_conn: RelayConnection,
+        context: ConnContext,
+        role: ForwarderRole,
+    ) {
         let (send_queue, state) = (relay_conn.send_queue.clone(), watch::Sender::new(ForwarderState::Open));
         let forwarder = Rc::new(Forwarder {
             end,
             send_queue,
-            ticket,
+            context,
             role,
             state,
             splice_target: Mutex::new(None),
             is_spliced: Cell::new(false),
             direct_channel: DirectChannelState::default(),
         });
-        forwarder.ticket.relay.forwarders.borrow_mut().insert(forwarder.end.id, Rc::downgrade(&forwarder));
+        forwarder.context.relay.forwarders.borrow_mut().insert(forwarder.end.id, Rc::downgrade(&forwarder));
         spawn_local(async move {
             let outbound = async {
                 forwarder.forward_outbound().await?;
@@ -82,14 +91,11 @@ impl Forwarder {
             };
             forwarder.state.send_replace(ForwarderState::Finished);
             if let Err(error) = result {
-                forwarder.ticket.report_reset(&error);
+                forwarder.context.report_reset(&error);
                 forwarder.send_queue.close(CloseKind::Reset);
-                forwarder
-                    .splice_target
-                    .lock()
-                    .await
-                    .iter()
-                    .for_each(|splice_target| splice_target.close(CloseKind::Reset));
+                if let Some(splice_target) = &*forwarder.splice_target.lock().await {
+                    splice_target.close(CloseKind::Reset);
+                }
             }
         });
     }
@@ -118,12 +124,12 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Forwards one message; returns false at EOF. `may_loop` means that a relay may have written the message, so its
+    /// Forwards one message; returns false at EOF. `counts_hops` means that a relay may have written the message, so its
     /// descriptors' hops are counted.
-    pub(super) fn send(&self, read: ReadOutcome, to: &SendQueue, may_loop: bool) -> io::Result<bool> {
+    pub(super) fn send(&self, read: ReadOutcome, to: &SendQueue, counts_hops: bool) -> io::Result<bool> {
         let ReadOutcome::Message(bytes, fds) = read else { return Ok(false) };
-        self.ticket.record_message(bytes.len());
-        to.send(bytes, export::export_all(fds, &self.ticket, may_loop)?);
+        self.context.record_message(bytes.len());
+        to.send(bytes, export::export_all(fds, &self.context, counts_hops)?);
         Ok(true)
     }
 
@@ -133,9 +139,8 @@ impl Forwarder {
             let splice_target = self.splice_target.lock().await;
             let is_transparent = *self.state.borrow() == ForwarderState::Closed;
             let flow = match &*splice_target {
-                Some(splice_target) => {
-                    splice::forward_item(received, &relay_conn, splice_target, &self.ticket, is_transparent)
-                        .await
+                Some(to) => {
+                    splice::forward_item(received, &relay_conn, to, &self.context, is_transparent).await
                 }
                 None => self.deliver(received, &mut relay_conn).await?,
             };
@@ -164,18 +169,18 @@ impl Forwarder {
     ) -> io::Result<ControlFlow<Option<CloseKind>>> {
         match received {
             Incoming::Message(bytes, fds) => {
-                let fds = import::import_all(fds, &self.ticket).await?;
-                if self.end.write(&bytes, fds, Some(self.ticket.worker.credentials)).await? {
+                let fds = import::import_all(fds, &self.context).await?;
+                if self.end.write(&bytes, fds, Some(self.context.worker.credentials)).await? {
                     relay_conn.mark_delivered();
-                    self.ticket.record_message(bytes.len());
+                    self.context.record_message(bytes.len());
                 } else if self.end.is_closed() {
                     return Ok(ControlFlow::Break(None));
-                } else if self.send_queue.ledger().is_first_loss() {
+                } else if self.send_queue.delivery().is_first_undelivered() {
                     self.send_queue.send_control(Frame::StopReading);
                 }
             }
             Incoming::Control(Frame::Route(route)) => {
-                relay_conn.reroute(&self.ticket, route, self.role.offers_shortcuts).await
+                relay_conn.reroute(&self.context, route, self.role.offers_shortcuts).await
             }
             Incoming::Control(Frame::HalfClose) => self.end.shutdown(Shutdown::Write),
             Incoming::Control(_) => self.end.shutdown(Shutdown::Read),

@@ -12,20 +12,19 @@ use std::time::Duration;
 use machine::procfs;
 use machine::sockets::{self, FdTarget};
 use machine::sys::untrusted::Untrusted;
-use rustix::fs::fstat;
 use rustix::net::SocketAddrUnix;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::Relay;
+use super::context::ConnContext;
 use super::forwarder::{Forwarder, ForwarderRole};
 use super::link::Stream;
 use super::protocol::StreamHeader;
 use super::relay_conn::RelayConnection;
-use super::ticket::Ticket;
 use crate::control::{Client, PortUsage};
 use crate::end::{EndType, LocalEnd};
-use crate::names::{Name, Port, SocketKind};
+use crate::names::{Name, Port};
 use crate::unix;
 use crate::users::{PeerProcess, User};
 use crate::worker::WorkerRequest;
@@ -36,17 +35,18 @@ pub(super) async fn handle_stream(relay: Rc<Relay>, header: StreamHeader, mut st
             let (relay_conn, port) =
                 (RelayConnection::new(stream), format!("{}/{name}", relay.settings.node_name));
             let connected = async {
-                let traffic = relay.tickets.traffic(port.clone());
-                let mut ticket = relay.admit_waiting(traffic, relay_conn.peer_name(), &client.user).await?;
+                let traffic = relay.shared.traffic(port.clone());
+                let mut context = relay.admit_waiting(traffic, relay_conn.peer_name(), &client.user).await?;
                 let socket = Untrusted::new(unix::socket(kind)?);
                 if has_address {
                     // Autobind, so that the server has an address to reply to.
                     rustix::net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
                 }
-                register_client(&socket, client, &relay_conn, &mut ticket)?;
-                ticket.local_uid = connect(&socket, &relay.settings.root.join(&port), &name, &ticket).await?;
-                let end = LocalEnd::new(socket.into_inner(), EndType::Socket(kind), ticket.local_uid)?;
-                Forwarder::start(Rc::new(end), relay_conn, ticket, ForwarderRole::SERVER);
+                context.register_client(&socket, client, relay_conn.peer_name())?;
+                context.local_uid =
+                    connect(&socket, &relay.settings.root.join(&port), &name, &context).await?;
+                let end = LocalEnd::new(socket.into_inner(), EndType::Socket(kind), context.local_uid)?;
+                Forwarder::start(Rc::new(end), relay_conn, context, ForwarderRole::SERVER);
                 io::Result::Ok(())
             };
             connected.await.unwrap_or_else(|error| relay.report_reset(&port, &error));
@@ -74,19 +74,17 @@ pub(super) async fn handle_stream(relay: Rc<Relay>, header: StreamHeader, mut st
 }
 
 /// Connects `socket` to the port at `path` with the client's permissions, and returns the port's owner.
-async fn connect(socket: &OwnedFd, path: &Path, name: &Name, ticket: &Ticket) -> io::Result<u32> {
+async fn connect(socket: &OwnedFd, path: &Path, name: &Name, context: &ConnContext) -> io::Result<u32> {
     let mut refused_by = None;
     loop {
-        let [file] = ticket.worker.call(WorkerRequest::OpenPath(path.into()), &[]).await?;
+        let [file] = context.worker.call(WorkerRequest::OpenPath(path.into()), &[]).await?;
         let found = unix::attributes(&file)?;
-        if let Some(previous) = refused_by.as_ref().map(unix::attributes).transpose()?
-            && previous.id == found.id
-        {
+        if refused_by.as_ref().map(unix::attributes).transpose()?.is_some_and(|last| last.id == found.id) {
             return Err(rustix::io::Errno::CONNREFUSED.into());
         }
         // Check the listing, because not every socket that a symlink points to is a port.
-        await_listing(&ticket.relay, name, |port| port.uid == found.uid).await?;
-        match ticket.worker.connect(socket, &file).await {
+        await_listing(&context.relay, name, |port| port.uid == found.uid).await?;
+        match context.worker.connect(socket, &file).await {
             // The server may have renamed a new socket over this one since it was looked up.
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => refused_by = Some(file),
             connected => return connected.map(|()| found.uid),
@@ -112,77 +110,34 @@ pub(super) async fn await_listing(
     timeout(LISTING_TIMEOUT, listed).await.map_err(|_| io::Error::other("the file is not a listed port"))
 }
 
-/// Connects `socket` to the server at `file` with the client's credentials, and starts forwarding.
-pub(super) async fn connect_and_forward(
-    socket: OwnedFd,
-    kind: SocketKind,
-    file: &OwnedFd,
-    (client, relay_conn): (PeerProcess, RelayConnection),
-    mut ticket: Ticket,
-) -> io::Result<()> {
-    let socket = Untrusted::new(socket);
-    register_client(&socket, client, &relay_conn, &mut ticket)?;
-    ticket.worker.connect(&socket, file).await?;
-    let end = LocalEnd::new(socket.into_inner(), EndType::Socket(kind), ticket.local_uid)?;
-    Forwarder::start(Rc::new(end), relay_conn, ticket, ForwarderRole::SERVER);
-    Ok(())
-}
-
-/// Records the client before the server can query it, with the node name that the link has authenticated.
-fn register_client(
-    socket: &OwnedFd,
-    client: PeerProcess,
-    relay_conn: &RelayConnection,
-    ticket: &mut Ticket,
-) -> io::Result<()> {
-    ticket.register_client(
-        fstat(socket)?.st_ino,
-        PeerProcess { node: relay_conn.peer_name().into(), ..client },
-    );
-    Ok(())
-}
-
 /// Collects the usage of all local ports. This reads the descriptors of every process, so it runs only on request and
 /// never concurrently.
 pub(super) async fn collect_usage(relay: &Relay) -> HashMap<Name, PortUsage> {
     let mut inspector = Arc::clone(&relay.scan_lock).lock_owned().await;
     let (node, names) = (relay.settings.node_name.clone(), relay.nodes.port_names(relay.settings.node_id));
-    let rate = |name: Name| (relay.tickets.traffic(format!("{node}/{name}")).messages_per_s.get(), name);
+    let rate = |name: Name| (relay.shared.traffic(format!("{node}/{name}")).messages_per_s.get(), name);
     let rates: Vec<_> = names.into_iter().map(rate).collect();
-    let (node_dir, remote_clients) = (relay.settings.root.join(&node), relay.tickets.clients());
+    let (node_dir, remote_clients) = (relay.settings.root.join(&node), relay.shared.clients());
     let collect = move || {
-        let found = inspector.inspect(
-            &node_dir,
-            rates.iter().map(|(_, name)| name.clone()).collect(),
-            SYMLINK_TIMEOUT,
-        );
+        let names = rates.iter().map(|(_, name)| name.clone()).collect();
+        let found = inspector.inspect(&node_dir, names, SYMLINK_TIMEOUT);
         let (sockets, holders) = (sockets::unix_sockets(), socket_holders(&node));
         let holder = |inode: u32| holders.get(&inode.into()).cloned();
         let client = |inode: u32| {
-            remote_clients
-                .get(&inode.into())
-                .cloned()
-                .or_else(|| Some(Client { process: holder(inode)?, inode: inode.into(), bytes: None }))
+            let local = || Some(Client { process: holder(inode)?, inode: inode.into(), bytes: None });
+            remote_clients.get(&inode.into()).cloned().or_else(local)
         };
         let port_usage = |(messages_per_s, name): (u64, Name)| {
             let file = &found.get(&name)?.file;
             let file = sockets::SocketFileId::new(file.dev(), file.ino());
             let port_sockets: Vec<_> = sockets.iter().filter(|socket| socket.file == Some(file)).collect();
-            let server = port_sockets
-                .iter()
-                .max_by_key(|socket| socket.backlog)
-                .and_then(|socket| holder(socket.inode));
+            let listener = port_sockets.iter().max_by_key(|socket| socket.backlog);
+            let server = listener.and_then(|socket| holder(socket.inode));
             let mut inodes: Vec<_> = port_sockets.iter().map(|socket| Some(socket.inode)).collect();
             inodes.sort_unstable();
             let clients = sockets.iter().filter(|socket| inodes.binary_search(&socket.peer).is_ok());
-            Some((
-                name,
-                PortUsage {
-                    server,
-                    clients: clients.filter_map(|socket| client(socket.inode)).collect(),
-                    messages_per_s,
-                },
-            ))
+            let clients = clients.filter_map(|socket| client(socket.inode)).collect();
+            Some((name, PortUsage { server, clients, messages_per_s }))
         };
         rates.into_iter().filter_map(port_usage).collect()
     };

@@ -14,11 +14,10 @@ use rustix::io::ioctl_fionbio;
 use rustix::pipe::{PipeFlags, pipe_with};
 use tokio::time::sleep;
 
+use super::context::ConnContext;
 use super::forwarder::{Forwarder, ForwarderRole};
-use super::home;
 use super::protocol::PassedFd;
 use super::relay_conn::{Incoming, RelayConnection};
-use super::ticket::Ticket;
 use crate::end::{CloseKind, EndType, FdType, LocalEnd};
 use crate::names::SocketKind;
 use crate::unix;
@@ -26,31 +25,25 @@ use crate::worker::WorkerRequest;
 
 pub(super) async fn import_all(
     fds: Vec<(PassedFd, RelayConnection)>,
-    parent: &Ticket,
+    parent: &ConnContext,
 ) -> io::Result<Vec<Untrusted>> {
     let mut descriptors = Vec::new();
     for (PassedFd { fd_type, offers_shortcuts, hops }, relay_conn) in fds {
-        let ticket = parent.for_passed_fd()?;
+        let context = parent.for_passed_fd()?;
         descriptors.push(match fd_type {
             FdType::End(end_type) => {
-                let (relay_end, program_end) = create_ends(end_type, &ticket).await?;
-                Forwarder::start(
-                    Rc::new(relay_end),
-                    relay_conn,
-                    ticket,
-                    ForwarderRole { offers_shortcuts, hops, is_passed: false },
-                );
+                let (relay_end, program_end) = create_ends(end_type, &context).await?;
+                let role = ForwarderRole { offers_shortcuts, hops, is_passed: false };
+                Forwarder::start(Rc::new(relay_end), relay_conn, context, role);
                 match end_type {
                     EndType::Socket(_) => Untrusted::trusted(program_end),
                     // The receiver can lock the pipe before the relay has closed its copy.
-                    EndType::PipeReader | EndType::PipeWriter => {
-                        Untrusted::new(program_end).charge(parent.local_uid)
-                    }
+                    _ => Untrusted::new(program_end).charge(parent.local_uid),
                 }
             }
-            FdType::Listener(kind) => Untrusted::trusted(import_listener(kind, relay_conn, ticket).await?),
+            FdType::Listener(kind) => Untrusted::trusted(import_listener(kind, relay_conn, context).await?),
             FdType::Memfd { position } => {
-                Untrusted::trusted(import_memfd(position, relay_conn, &ticket).await?)
+                Untrusted::trusted(import_memfd(position, relay_conn, &context).await?)
             }
             FdType::Accepted(_) => return Err(io::ErrorKind::InvalidData.into()),
         });
@@ -59,11 +52,11 @@ pub(super) async fn import_all(
 }
 
 /// Creates a socket pair or pipe. Returns the relay's end and the program's end, which has the type `end_type`.
-async fn create_ends(end_type: EndType, ticket: &Ticket) -> io::Result<(LocalEnd, OwnedFd)> {
+async fn create_ends(end_type: EndType, context: &ConnContext) -> io::Result<(LocalEnd, OwnedFd)> {
     let (relay_end, program_end, opposite) = match end_type {
         EndType::Socket(kind) => {
-            let [relay_end, program_end] = ticket.worker.call(WorkerRequest::SocketPair(kind), &[]).await?;
-            let end = LocalEnd::new(relay_end, end_type, ticket.local_uid)?;
+            let [relay_end, program_end] = context.worker.call(WorkerRequest::SocketPair(kind), &[]).await?;
+            let end = LocalEnd::new(relay_end, end_type, context.local_uid)?;
             // Queue one byte to leave unread, so that even a program that never sends can be reset.
             unix::send(&program_end, (&[0], &[] as &[OwnedFd]), None, None)?;
             end.try_read()?;
@@ -78,16 +71,16 @@ async fn create_ends(end_type: EndType, ticket: &Ticket) -> io::Result<(LocalEnd
     };
     ioctl_fionbio(&relay_end, true)?;
     // Give the pipe to the user, because paths such as `/dev/stdin` reopen it.
-    fchown(&relay_end, Some(ticket.worker.credentials.uid), None)?;
-    Ok((LocalEnd::new(relay_end, opposite, ticket.local_uid)?, program_end))
+    fchown(&relay_end, Some(context.worker.credentials.uid), None)?;
+    Ok((LocalEnd::new(relay_end, opposite, context.local_uid)?, program_end))
 }
 
 async fn import_memfd(
     position: u64,
     mut relay_conn: RelayConnection,
-    ticket: &Ticket,
+    context: &ConnContext,
 ) -> io::Result<OwnedFd> {
-    let mut copy = ticket.relay.memfds.create(ticket.uid()).await?;
+    let mut copy = context.relay.memfds.create(context.uid()).await?;
     loop {
         match relay_conn.recv().await {
             Incoming::Message(bytes, _) => copy.append(&bytes).await?,
@@ -104,22 +97,27 @@ async fn import_memfd(
 async fn import_listener(
     kind: SocketKind,
     relay_conn: RelayConnection,
-    ticket: Ticket,
+    context: ConnContext,
 ) -> io::Result<OwnedFd> {
-    let path = ticket.relay.settings.root.join(".listener");
+    let path = context.relay.settings.root.join(".listener");
     let (listener, file) = (unix::bind_replacing(kind, &path)?, unix::open_path(&path)?);
     fs::remove_file(&path)?;
     rustix::fs::chmod(unix::proc_fd_path(&file), Mode::from_raw_mode(0o666))?;
-    let [] = ticket.worker.call(WorkerRequest::Listen, &[&listener]).await?;
+    let [] = context.worker.call(WorkerRequest::Listen, &[&listener]).await?;
     ioctl_fionbio(&listener, false)?;
-    ticket.spawn(async move |ticket| {
-        connect_all(relay_conn, kind, &file, ticket).await;
+    context.spawn(async move |context| {
+        connect_all(relay_conn, kind, &file, context).await;
         Ok(())
     });
     Ok(listener)
 }
 
-async fn connect_all(mut relay_conn: RelayConnection, kind: SocketKind, file: &OwnedFd, parent: &Ticket) {
+async fn connect_all(
+    mut relay_conn: RelayConnection,
+    kind: SocketKind,
+    file: &OwnedFd,
+    parent: &ConnContext,
+) {
     let mut closed = pin!(async {
         while unix::probe(&unix::proc_fd_path(file)).is_some() {
             sleep(PROBE_INTERVAL).await
@@ -138,10 +136,15 @@ async fn connect_all(mut relay_conn: RelayConnection, kind: SocketKind, file: &O
         };
         let Some((PassedFd { fd_type: FdType::Accepted(client), .. }, relay_conn)) = accepted else { return };
         let connected = async {
-            let mut ticket =
+            let mut context =
                 parent.relay.admit(Rc::clone(&parent.traffic), relay_conn.peer_name(), &client.user)?;
-            ticket.local_uid = parent.local_uid;
-            home::connect_and_forward(unix::socket(kind)?, kind, file, (client, relay_conn), ticket).await
+            context.local_uid = parent.local_uid;
+            let socket = Untrusted::new(unix::socket(kind)?);
+            context.register_client(&socket, client, relay_conn.peer_name())?;
+            context.worker.connect(&socket, file).await?;
+            let end = LocalEnd::new(socket.into_inner(), EndType::Socket(kind), context.local_uid)?;
+            Forwarder::start(Rc::new(end), relay_conn, context, ForwarderRole::SERVER);
+            io::Result::Ok(())
         };
         connected.await.unwrap_or_else(|error| parent.report_reset(&error));
     }

@@ -14,7 +14,7 @@ pub(super) enum PortFile {
     Socket(NodeId, Port),
     Fifo(NodeId, Port),
     /// A symlink to this path, which is relative to the ports root.
-    Link(PathBuf),
+    Symlink(PathBuf),
 }
 
 /// Returns the files by their path relative to the ports root. No path is below another, so no file is created through
@@ -38,31 +38,22 @@ pub(super) fn wanted_files<'a>(
             if !is_own && port.is_fifo() && !is_lost {
                 files.insert(path.clone(), PortFile::Fifo(member.id, port.clone()));
             } else if !is_own {
-                files.insert(
-                    path.clone(),
-                    PortFile::Socket(member.id, Port { kind, is_busy: false, ..port.clone() }),
-                );
+                let mirror = Port { kind, is_busy: false, ..port.clone() };
+                files.insert(path.clone(), PortFile::Socket(member.id, mirror));
             }
             if kind.is_some() {
-                files.insert(
-                    Path::new(ALL_DIR).join(port.name.path()).join(&member.name),
-                    PortFile::Link(path.clone()),
-                );
-                // The last element breaks ties differently on each node, which spreads the load.
-                let rank = (
-                    member.distance.is_none(),
-                    port.is_busy,
-                    !is_own,
-                    member.distance,
-                    member.id.0[0] ^ own_id.0[0],
-                );
+                let link = Path::new(ALL_DIR).join(port.name.path()).join(&member.name);
+                files.insert(link, PortFile::Symlink(path.clone()));
+                // Ties are broken differently on each node, which spreads the load.
+                let tie_breaker = member.id.0[0] ^ own_id.0[0];
+                let rank = (member.distance.is_none(), port.is_busy, !is_own, member.distance, tie_breaker);
                 servers.push((rank, &port.name, path));
             }
         }
     }
     servers.sort();
     for (_, name, path) in servers {
-        files.entry(Path::new(ANY_DIR).join(name.path())).or_insert(PortFile::Link(path));
+        files.entry(Path::new(ANY_DIR).join(name.path())).or_insert(PortFile::Symlink(path));
     }
     let mut last_kept = PathBuf::from(own_name);
     files.retain(|path, _| {
@@ -97,7 +88,7 @@ mod tests {
     fn any_is_the_nearest_server_that_is_idle() {
         let mut nodes = [node(1, "n1", "db"), node(2, "n2", "db"), node(3, "n3", "db")];
         let is_any = |nodes: &[Node], path: &str| {
-            layout_at_n1(nodes)[Path::new("any/db")] == PortFile::Link(path.into())
+            layout_at_n1(nodes)[Path::new("any/db")] == PortFile::Symlink(path.into())
         };
         assert!(is_any(&nodes, "n1/db"));
         nodes[0].listing.ports[0].is_busy = true;

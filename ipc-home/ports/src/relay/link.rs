@@ -23,12 +23,12 @@ pub(super) struct Link {
     pub(super) connection: Connection,
     /// The peer node, as it was known when the link was established.
     pub(super) node: Member,
-    next_number: Cell<u64>,
+    next_stream_number: Cell<u64>,
     supports_channels: Cell<bool>,
     /// Per-user accounting of the streams that this relay has opened.
     streams: Shares,
     /// Streams of passed descriptors whose message has not been read yet, by parent stream number and own number.
-    unclaimed: RefCell<HashMap<(u64, u64), Stream>>,
+    pending_fd_streams: RefCell<HashMap<(u64, u64), Stream>>,
     stream_arrived: Notify,
     /// Numbers of the streams that are no longer read. Their passed descriptors will never be claimed.
     closed_streams: RefCell<RangeInclusiveSet<u64>>,
@@ -53,14 +53,14 @@ pub(super) struct RecvHalf {
 
 impl Link {
     pub(super) fn new(connection: Connection, node: Member, was_dialled: bool) -> Rc<Link> {
-        let next_number = Cell::new(u64::from(was_dialled) << 63);
+        let next_stream_number = Cell::new(u64::from(was_dialled) << 63);
         Rc::new(Link {
             connection,
             node,
-            next_number,
+            next_stream_number,
             supports_channels: Cell::new(false),
             streams: Shares::new(STREAMS_MAX, STREAMS_MAX),
-            unclaimed: RefCell::default(),
+            pending_fd_streams: RefCell::default(),
             stream_arrived: Notify::new(),
             closed_streams: RefCell::default(),
         })
@@ -69,11 +69,9 @@ impl Link {
     /// Claims a stream for a user; fails if that user's share of the link is used up.
     pub(super) fn try_claim(&self, uid: u32) -> io::Result<Claim> {
         self.streams.claim(uid, 1).map_err(|ShareExceeded { held, .. }| {
+            let (user, node) = (user_name(uid), &self.node.name);
             io::Error::other(format!(
-                "{} has {held} connections and passed descriptors to {}, and the rest is kept for \
-                 other users",
-                user_name(uid),
-                self.node.name
+                "{user} has {held} connections and passed descriptors to {node}, and the rest is kept for other users"
             ))
         })
     }
@@ -92,7 +90,7 @@ impl Link {
         let full = |_| io::Error::other(format!("too many connections to {}", self.node.name));
         let opened = timeout(STREAM_TIMEOUT, self.connection.open(Channel::Ports)).await.map_err(full)?;
         let (mut sender, receiver) = opened.map_err(io::Error::other)?;
-        let number = self.next_number.replace(self.next_number.get() + 1);
+        let number = self.next_stream_number.replace(self.next_stream_number.get() + 1);
         sender.send(&(number, header), &[]).await.map_err(io::Error::other)?;
         Ok(self.wrap_stream(number, sender, receiver, Some(slot)))
     }
@@ -113,12 +111,12 @@ impl Link {
                 let StreamHeader::PassedFd { parent } = header else { return on_stream(header, stream) };
                 if !link.closed_streams.borrow().contains(&parent) && link.connection.close_reason().is_none()
                 {
-                    let _repeated = link.unclaimed.borrow_mut().insert((parent, number), stream);
+                    let _repeated = link.pending_fd_streams.borrow_mut().insert((parent, number), stream);
                     link.stream_arrived.notify_waiters();
                 }
             });
         }
-        drop(self.unclaimed.take());
+        drop(self.pending_fd_streams.take());
         self.stream_arrived.notify_waiters();
     }
 
@@ -154,7 +152,7 @@ impl RecvHalf {
     /// Waits for the stream of a descriptor that the last message referred to. Returns `None` if the link has closed.
     pub(super) async fn claim_fd_stream(&self, number: u64) -> Option<Stream> {
         loop {
-            let stream = self.link.unclaimed.borrow_mut().remove(&(self.number, number));
+            let stream = self.link.pending_fd_streams.borrow_mut().remove(&(self.number, number));
             if stream.is_some() || self.link.connection.close_reason().is_some() {
                 return stream;
             }
@@ -167,8 +165,12 @@ impl Drop for RecvHalf {
     fn drop(&mut self) {
         self.link.closed_streams.borrow_mut().insert(self.number..=self.number);
         // Drop the orphans after the borrow ends, because each of them runs this destructor too.
-        let _orphans: Vec<_> =
-            self.link.unclaimed.borrow_mut().extract_if(|(parent, _), _| *parent == self.number).collect();
+        let _orphans: Vec<_> = self
+            .link
+            .pending_fd_streams
+            .borrow_mut()
+            .extract_if(|(parent, _), _| *parent == self.number)
+            .collect();
     }
 }
 

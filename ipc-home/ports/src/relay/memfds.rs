@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use crate::unix;
 
 /// Accounting for all existing memfd copies.
-pub(super) struct Memfds {
+pub(super) struct MemfdCopies {
     bytes: Shares,
     count: Shares,
     /// How long a new copy waits for the user's earlier copies to be closed.
@@ -36,7 +36,7 @@ pub(super) struct Memfds {
 
 /// A memfd copy that is still being written.
 pub(super) struct PartialMemfd<'a> {
-    memfds: &'a Memfds,
+    memfds: &'a MemfdCopies,
     uid: u32,
     file: File,
     length: u64,
@@ -44,28 +44,24 @@ pub(super) struct PartialMemfd<'a> {
     slot: Claim,
 }
 
-impl Default for Memfds {
-    fn default() -> Memfds {
+impl Default for MemfdCopies {
+    fn default() -> MemfdCopies {
         let per_user = (procfs::memory_bytes() / 4).max(BODY_BYTES_MAX);
-        Memfds::new(Shares::new(2 * per_user, per_user), CLAIM_TIMEOUT)
+        MemfdCopies::new(Shares::new(2 * per_user, per_user), CLAIM_TIMEOUT)
     }
 }
 
-impl Memfds {
-    fn new(bytes: Shares, max_wait: Duration) -> Memfds {
-        let count = Shares::new(COUNT_MAX, COUNT_PER_USER_MAX);
-        Memfds { bytes, count, max_wait, watcher: OnceCell::new(), delivered: RefCell::default() }
+impl MemfdCopies {
+    fn new(bytes: Shares, max_wait: Duration) -> MemfdCopies {
+        let count = Shares::new(COPIES_MAX, COPIES_PER_USER_MAX);
+        MemfdCopies { bytes, count, max_wait, watcher: OnceCell::new(), delivered: RefCell::default() }
     }
 
     pub(super) async fn create(&self, uid: u32) -> io::Result<PartialMemfd<'_>> {
-        let slot = self.claim_with_retry(|| self.count.claim(uid, 1)).await.map_err(
-            |ShareExceeded { held, .. }| {
-                io::Error::other(format!(
-                    "{} has {held} memfds from other nodes here; {ADVICE}",
-                    user_name(uid)
-                ))
-            },
-        )?;
+        let slot = self.claim_with_retry(|| self.count.claim(uid, 1)).await;
+        let slot = slot.map_err(|ShareExceeded { held, .. }| {
+            io::Error::other(format!("{} has {held} memfds from other nodes here; {ADVICE}", user_name(uid)))
+        })?;
         let file = memfd_create("homing-port", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?.into();
         let bytes = self.bytes.claim(uid, 0).map_err(io::Error::other)?;
         Ok(PartialMemfd { memfds: self, uid, file, length: 0, bytes, slot })
@@ -138,23 +134,21 @@ impl PartialMemfd<'_> {
         self.file.seek(SeekFrom::Start(position))?;
         let memfd = OwnedFd::from(self.file);
         let watch = self.memfds.watch(&memfd).map_err(|error| {
-            io::Error::other(format!(
-                "cannot watch the copy of a memfd: {error}; raise the limits in sysctl fs.inotify"
-            ))
+            let advice = "raise the limits in sysctl fs.inotify";
+            io::Error::other(format!("cannot watch the copy of a memfd: {error}; {advice}"))
         })?;
         self.memfds.delivered.borrow_mut().insert(watch, [self.bytes, self.slot]);
         Ok(memfd)
     }
 
     async fn charge(&mut self, amount: u64) -> io::Result<()> {
-        self.memfds.claim_with_retry(|| self.bytes.grow(amount)).await.map_err(
-            |ShareExceeded { allowed, .. }| {
-                let (user, allowed) = (user_name(self.uid), format_mib(allowed));
-                io::Error::other(format!(
-                    "the memfds of {user} from other nodes would take more than {allowed} here; {ADVICE}"
-                ))
-            },
-        )
+        let grown = self.memfds.claim_with_retry(|| self.bytes.grow(amount)).await;
+        grown.map_err(|ShareExceeded { allowed, .. }| {
+            let (user, allowed) = (user_name(self.uid), format_mib(allowed));
+            io::Error::other(format!(
+                "the memfds of {user} from other nodes would take more than {allowed} here; {ADVICE}"
+            ))
+        })
     }
 }
 
@@ -163,8 +157,8 @@ const ADVICE: &str = "close the memfds that were already received";
 static ZEROS: [u8; 4096] = [0; 4096];
 
 /// Maximum number of copies. Each causes two events, and an inotify queue holds 16384 by default.
-const COUNT_MAX: u64 = 8000;
-const COUNT_PER_USER_MAX: u64 = 2000;
+const COPIES_MAX: u64 = 8000;
+const COPIES_PER_USER_MAX: u64 = 2000;
 
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -177,7 +171,7 @@ mod tests {
 
     const PAGE: usize = 4096;
 
-    async fn copy(memfds: &Memfds, uid: u32, chunks: &[&[u8]]) -> io::Result<File> {
+    async fn copy(memfds: &MemfdCopies, uid: u32, chunks: &[&[u8]]) -> io::Result<File> {
         let mut partial = memfds.create(uid).await?;
         for chunk in chunks {
             partial.append(chunk).await?;
@@ -185,8 +179,8 @@ mod tests {
         partial.finish(0).map(File::from)
     }
 
-    fn with_two_pages_per_user() -> Memfds {
-        Memfds::new(Shares::new(1 << 20, 2 * PAGE as u64), Duration::ZERO)
+    fn with_two_pages_per_user() -> MemfdCopies {
+        MemfdCopies::new(Shares::new(1 << 20, 2 * PAGE as u64), Duration::ZERO)
     }
 
     #[tokio::test]
@@ -228,7 +222,7 @@ mod tests {
 
     #[test]
     fn the_copies_of_a_user_take_a_quarter_of_the_memory_and_those_of_all_users_half() {
-        let (bytes, quarter) = (Memfds::default().bytes, (procfs::memory_bytes() / 4).max(1 << 30));
+        let (bytes, quarter) = (MemfdCopies::default().bytes, (procfs::memory_bytes() / 4).max(1 << 30));
         assert!(bytes.claim(7, quarter + 1).is_err());
         let _claims = [7, 8].map(|uid| bytes.claim(uid, quarter).unwrap());
         assert!(bytes.claim(9, 1).is_err());

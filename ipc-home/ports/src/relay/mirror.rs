@@ -18,11 +18,11 @@ use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 
+use super::context::ConnContext;
 use super::forwarder::{Forwarder, ForwarderRole};
 use super::protocol::StreamHeader;
 use super::relay_conn::RelayConnection;
 use super::slots::{ConnectionSlot, SlotPool};
-use super::ticket::Ticket;
 use super::{Relay, datagrams};
 use crate::end::{EndType, LocalEnd};
 use crate::names::{Port, SocketKind};
@@ -114,7 +114,7 @@ impl Mirror {
         stalls: &mut HashMap<u32, Duration>,
     ) -> io::Result<()> {
         let client = PeerProcess::from_socket_peer(&connection, &self.relay.settings.node_name)?;
-        let (uid, slots) = (client.user.uid, &self.relay.tickets.slots);
+        let (uid, slots) = (client.user.uid, &self.relay.shared.slots);
         let queued = match slots.try_acquire(uid, SlotPool::Queued) {
             Ok(queued) => queued,
             Err(full) => {
@@ -158,45 +158,32 @@ impl Mirror {
         queued: ConnectionSlot,
     ) -> io::Result<()> {
         let slot = self.relay.await_slot(client.user.uid, SlotPool::Outgoing).await;
-        let (relay_conn, ticket) = self.open_with(slot, client, kind, false).await?;
+        let (relay_conn, context) = self.open(slot, client, kind, false).await?;
         drop(queued);
-        Forwarder::start(
-            Rc::new(LocalEnd::new(connection.into_inner(), EndType::Socket(kind), ticket.local_uid)?),
-            relay_conn,
-            ticket,
-            ForwarderRole::CLIENT,
-        );
+        let end = LocalEnd::new(connection.into_inner(), EndType::Socket(kind), context.local_uid)?;
+        Forwarder::start(Rc::new(end), relay_conn, context, ForwarderRole::CLIENT);
         Ok(())
     }
 
+    /// Opens a relay connection to the port's home for a local client.
     pub(super) async fn open(
-        &self,
-        client: PeerProcess,
-        kind: SocketKind,
-        has_address: bool,
-    ) -> io::Result<(RelayConnection, Ticket)> {
-        let slot = self.relay.tickets.slots.try_acquire(client.user.uid, SlotPool::Outgoing)?;
-        self.open_with(slot, client, kind, has_address).await
-    }
-
-    async fn open_with(
         &self,
         slot: ConnectionSlot,
         client: PeerProcess,
         kind: SocketKind,
         has_address: bool,
-    ) -> io::Result<(RelayConnection, Ticket)> {
+    ) -> io::Result<(RelayConnection, ConnContext)> {
         let (traffic, home) =
-            (self.relay.tickets.traffic(self.name.clone()), self.name.split('/').next().unwrap_or_default());
-        let ticket = self.relay.outgoing_ticket(traffic, slot, home, &self.owner)?;
+            (self.relay.shared.traffic(self.name.clone()), self.name.split('/').next().unwrap_or_default());
+        let context = self.relay.outgoing_context(traffic, slot, home, &self.owner)?;
         let header = StreamHeader::Connect { name: self.port.name.clone(), kind, client, has_address };
         let link = self.relay.await_link(self.home).await?;
         let claim = match kind {
             // One task serves all datagram senders, so it must not block for one of them.
-            SocketKind::Datagram => link.try_claim(ticket.uid())?,
-            _ => self.relay.await_stream(&link, ticket.uid()).await,
+            SocketKind::Datagram => link.try_claim(context.uid())?,
+            _ => self.relay.await_stream(&link, context.uid()).await,
         };
-        Ok((RelayConnection::new(link.open_claimed(claim, header).await?), ticket))
+        Ok((RelayConnection::new(link.open_claimed(claim, header).await?), context))
     }
 }
 

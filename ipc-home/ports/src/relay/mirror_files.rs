@@ -49,13 +49,8 @@ struct Listener {
 struct TempPath(PathBuf);
 
 pub(super) async fn sync_loop(relay: &Rc<Relay>) {
-    let mut files = MirrorFiles {
-        relay,
-        created: BTreeMap::new(),
-        failed: HashMap::new(),
-        preparing: HashSet::new(),
-        tasks: JoinSet::new(),
-    };
+    let (created, failed, preparing, tasks) = Default::default();
+    let mut files = MirrorFiles { relay, created, failed, preparing, tasks };
     let mut finished = None;
     loop {
         let others = std::iter::from_fn(|| files.tasks.try_join_next());
@@ -101,12 +96,12 @@ impl MirrorFiles<'_> {
         // Create symlinks last, and only once their targets exist, so that a client that finds one reaches a live
         // server.
         let (links, others): (Vec<_>, Vec<_>) =
-            wanted.iter().partition(|(_, file)| matches!(file, PortFile::Link(_)));
+            wanted.iter().partition(|(_, file)| matches!(file, PortFile::Symlink(_)));
         for (path, file) in others.into_iter().chain(links) {
             let is_pending = |path| wanted.get(path).is_some_and(|file| !self.is_up_to_date(path, file));
             if self.is_up_to_date(path, file)
                 || self.failed.contains_key(path)
-                || matches!(file, PortFile::Link(target) if is_pending(target))
+                || matches!(file, PortFile::Symlink(target) if is_pending(target))
             {
                 continue;
             }
@@ -132,10 +127,8 @@ impl MirrorFiles<'_> {
             match result {
                 Ok(handle) => drop(self.created.insert(path.clone(), (file.clone(), handle))),
                 Err(error) => {
-                    self.relay.notify_users(format!(
-                        "cannot create the mirror of port {}: {error}",
-                        path.display()
-                    ));
+                    let message = format!("cannot create the mirror of port {}: {error}", path.display());
+                    self.relay.notify_users(message);
                     self.failed.insert(path.clone(), Instant::now());
                 }
             }
@@ -177,7 +170,7 @@ async fn prepare_listeners(relay: &Relay, ports: Vec<(PathBuf, Port)>) -> Prepar
     let mut prepared = PreparedListeners::new();
     for (path, port) in ports {
         let listener = async {
-            let (worker, temp_path) = (relay.tickets.worker(&Mirror::owner(&port))?, TempPath::new(relay));
+            let (worker, temp_path) = (relay.shared.worker(&Mirror::owner(&port))?, TempPath::new(relay));
             let socket = unix::bind_replacing(port.kind.unwrap_or(SocketKind::Stream), &temp_path.0)?;
             let [] = worker.call(WorkerRequest::Listen, &[&socket]).await?;
             Ok(Listener { socket, temp_path, worker })
@@ -194,13 +187,13 @@ fn create_file(relay: &Rc<Relay>, name: &Path, file: &PortFile) -> io::Result<Op
     path.parent().map(directory::create_public_dir).transpose()?;
     match file {
         PortFile::Fifo(home, port) => fifos::start_mirror(relay, name, *home, port).map(Some),
-        PortFile::Link(target) => {
+        PortFile::Symlink(target) => {
             let temp_path = TempPath::new(relay);
             symlink(name.iter().skip(1).map(|_| "..").collect::<PathBuf>().join(target), &temp_path.0)?;
             temp_path.install(&path).map(|()| None)
         }
         PortFile::Socket(home, port) if port.kind == Some(SocketKind::Datagram) => {
-            let worker = relay.tickets.worker(&Mirror::owner(port))?;
+            let worker = relay.shared.worker(&Mirror::owner(port))?;
             // Bind to the final path directly, because replies carry the name that the socket was bound to.
             let socket = unix::bind_replacing(SocketKind::Datagram, &path)?;
             rustix::net::sockopt::set_socket_passcred(&socket, true)?;

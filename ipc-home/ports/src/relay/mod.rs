@@ -36,15 +36,17 @@ use transport::text::Text;
 
 use crate::end::{EndId, LocalEnd};
 use crate::names::NODE_INFO_DIR;
-use crate::registrar::inspector::Inspector;
+use crate::registrar::inspector::PortProber;
 use crate::users::TrustRule;
 use crate::{blocking, control};
 use forwarder::Forwarder;
 
 pub use ipc_home::channels::partner::RELAY_VERB;
 
+mod context;
 mod control_server;
 mod datagrams;
+mod delivery;
 mod direct_channel;
 mod export;
 mod fifos;
@@ -54,7 +56,6 @@ mod fuzz;
 mod home;
 mod import;
 mod layout;
-mod ledger;
 mod link;
 mod memfds;
 mod mirror;
@@ -66,7 +67,6 @@ mod relay_conn;
 mod send_queue;
 mod slots;
 mod splice;
-mod ticket;
 
 /// Startup settings of a relay.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -92,16 +92,16 @@ struct Relay {
     endpoint: WardenEndpoint,
     trust: RefCell<Vec<TrustRule>>,
     nodes: nodes::Nodes,
-    tickets: ticket::Tickets,
-    memfds: memfds::Memfds,
+    shared: context::SharedResources,
+    memfds: memfds::MemfdCopies,
     /// The forwarders by their local end, used to recognize a passed descriptor whose other end the relay holds.
     forwarders: RefCell<HashMap<EndId, Weak<Forwarder>>>,
     /// Socket and pipe ends that programs have passed to other nodes.
     passed_ends: RefCell<HashMap<EndId, Weak<LocalEnd>>>,
-    /// Shortcuts that were offered but not accepted yet.
+    /// Pending offers to move a connection to a direct stream, by token.
     offers: RefCell<HashMap<protocol::ShortcutToken, oneshot::Sender<link::Stream>>>,
     /// Lock that serializes scans of all processes' descriptors.
-    scan_lock: Arc<Mutex<Inspector>>,
+    scan_lock: Arc<Mutex<PortProber>>,
     /// Signalled when this machine has left its cluster and has a new node ID, which stops the relay.
     node_changed: Notify,
     /// Recently sent notices with their times, used to suppress duplicates.
@@ -153,8 +153,8 @@ async fn serve(settings: Settings) -> io::Result<()> {
         endpoint,
         trust: RefCell::default(),
         nodes: nodes::Nodes::default(),
-        tickets: ticket::Tickets::default(),
-        memfds: memfds::Memfds::default(),
+        shared: context::SharedResources::default(),
+        memfds: memfds::MemfdCopies::default(),
         forwarders: RefCell::default(),
         passed_ends: RefCell::default(),
         offers: RefCell::default(),
@@ -202,7 +202,7 @@ impl Relay {
             let has_ports =
                 self.nodes.tick(self.settings.lease) && attached_at.elapsed() < self.settings.lease;
             self.memfds.release_closed();
-            if self.tickets.tick() || has_ports {
+            if self.shared.tick() || has_ports {
                 needed_at = Instant::now();
             }
         }

@@ -21,6 +21,8 @@ use tokio::task::spawn_local;
 use super::Relay;
 use crate::registrar::directory;
 
+type Report = fn() -> Value;
+
 /// Serves the node information ports in `directory` for the lifetime of this process.
 pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
     directory::create_public_dir(directory)?;
@@ -28,15 +30,11 @@ pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
     let (refusals, mut refused) = mpsc::channel(1);
     spawn_local(async move {
         while let Some((uid, ShareExceeded { held, .. })) = refused.recv().await {
-            let user = user_name(uid);
-            relay.notify_users(format!(
-                "a connection to a port below node/ was reset: {user} has {held} of them open"
-            ));
+            let why = format!("{} has {held} of them open", user_name(uid));
+            relay.notify_users(format!("a connection to a port below node/ was reset: {why}"));
         }
     });
-    for (name, report) in
-        [("time", time as fn() -> Value), ("process", process), ("memory", memory), ("device", device)]
-    {
+    for (name, report) in REPORTS {
         let (listener, slots, refusals) =
             (Listener::at(&directory.join(name))?, slots.clone(), refusals.clone());
         rustix::fs::chmod(directory.join(name), Mode::from_raw_mode(0o666))?;
@@ -64,7 +62,7 @@ pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn serve_client(client: Port, report: fn() -> Value) -> io::Result<()> {
+fn serve_client(client: Port, report: Report) -> io::Result<()> {
     client.set_timeout(Some(IDLE_TIMEOUT))?;
     // The request's content is irrelevant, so its body and any passed descriptors are discarded.
     while rustix::io::read(&client, &mut [0])? > 0 {
@@ -73,20 +71,20 @@ fn serve_client(client: Port, report: fn() -> Value) -> io::Result<()> {
     Ok(())
 }
 
-fn time() -> Value {
+fn time_report() -> Value {
     json!({ "unix_ms": unix_ms() })
 }
 
-fn process() -> Value {
+fn process_report() -> Value {
     let programs: Vec<_> = procfs::processes().into_iter().filter(|process| !process.has_no_memory).collect();
     json!({ "processes": programs.len(), "threads": programs.iter().map(|process| process.threads).sum::<u32>() })
 }
 
-fn memory() -> Value {
+fn memory_report() -> Value {
     json!({ "total_bytes": procfs::memory_bytes(), "free_bytes": procfs::memory_free_bytes() })
 }
 
-fn device() -> Value {
+fn device_report() -> Value {
     let names = |class: &str| {
         let entries = fs::read_dir(class).into_iter().flatten().flatten();
         let mut names: Vec<String> =
@@ -97,6 +95,14 @@ fn device() -> Value {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     json!({ "processors": cpus, "disks": names("/sys/block"), "interfaces": names("/sys/class/net") })
 }
+
+/// The name of each port, and the function that computes its reply.
+const REPORTS: [(&str, Report); 4] = [
+    ("time", time_report),
+    ("process", process_report),
+    ("memory", memory_report),
+    ("device", device_report),
+];
 
 /// Maximum number of clients. Each has its own thread.
 const CLIENTS_MAX: u64 = 256;

@@ -38,17 +38,11 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn new(member: Member) -> Node {
-        Node {
-            member,
-            listing: Listing::default(),
-            is_lost: false,
-            last_seen: Instant::now(),
-            links: Vec::new(),
-            dial_lock: Rc::default(),
-        }
+        let (listing, links, dial_lock) = Default::default();
+        Node { member, listing, is_lost: false, last_seen: Instant::now(), links, dial_lock }
     }
 
-    fn key(&self) -> Option<KeyHash> {
+    fn relay_key(&self) -> Option<KeyHash> {
         self.listing.relay.map(|contact| contact.key)
     }
 }
@@ -65,13 +59,9 @@ impl Nodes {
     }
 
     pub(super) fn port_names(&self, node_id: NodeId) -> Vec<Name> {
-        self.by_id
-            .borrow()
-            .get(&node_id)
-            .iter()
-            .flat_map(|node| &node.listing.ports)
-            .map(|port| port.name.clone())
-            .collect()
+        let nodes = self.by_id.borrow();
+        let ports = nodes.get(&node_id).into_iter().flat_map(|node| &node.listing.ports);
+        ports.map(|port| port.name.clone()).collect()
     }
 
     /// Drops closed links and detects lost nodes; called once a second. Returns false if no node has a port.
@@ -101,11 +91,11 @@ impl Relay {
             ToRelay::Node(member, listing) => {
                 let key = listing.as_ref().and_then(|listing| listing.relay).map(|contact| contact.key);
                 let is_duplicate_key = key.is_some()
-                    && nodes.values().any(|node| node.member.id != member.id && node.key() == key);
+                    && nodes.values().any(|node| node.member.id != member.id && node.relay_key() == key);
                 let node = nodes.entry(member.id).or_insert_with(|| Node::new(member.clone()));
                 node.member = member;
                 if let Some(listing) = listing.filter(|_| !is_duplicate_key) {
-                    if node.key() != key {
+                    if node.relay_key() != key {
                         self.disconnect(node);
                         key.into_iter().for_each(|key| self.endpoint.allow(key));
                     }
@@ -118,7 +108,7 @@ impl Relay {
 
     /// Closes the links to a node's relay, which resets its connections immediately and not after the lease.
     fn disconnect(&self, node: &Node) {
-        node.key().into_iter().for_each(|key| self.endpoint.disallow(key));
+        node.relay_key().into_iter().for_each(|key| self.endpoint.disallow(key));
         node.links
             .iter()
             .for_each(|link| link.connection.close(CODE_DONE, "the relay has exited or was replaced"));
@@ -161,12 +151,8 @@ impl Relay {
                 }
             }
         };
-        let timed_out = |_| {
-            io::Error::other(
-                "the relay at the port's home does not respond; run homing doctor to test the network path",
-            )
-        };
-        timeout(DIAL_TIMEOUT, link).await.map_err(timed_out)
+        let why = "the relay at the port's home does not respond; run homing doctor to test the network path";
+        timeout(DIAL_TIMEOUT, link).await.map_err(|_| io::Error::other(why))
     }
 
     async fn try_connect(self: &Rc<Relay>, id: NodeId) -> Option<Rc<Link>> {
@@ -187,17 +173,15 @@ impl Relay {
             own if own.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
             own => own,
         };
-        let connection = timeout(
-            DIAL_ATTEMPT_TIMEOUT,
-            self.endpoint.connect(SocketAddr::new(ip, contact.udp_port), contact.key),
-        );
-        self.add_link(connection.await.ok()?.ok()?, true)
+        let connecting = self.endpoint.connect(SocketAddr::new(ip, contact.udp_port), contact.key);
+        self.add_link(timeout(DIAL_ATTEMPT_TIMEOUT, connecting).await.ok()?.ok()?, true)
     }
 
     fn add_link(self: &Rc<Relay>, connection: Connection, was_dialled: bool) -> Option<Rc<Link>> {
         let mut nodes = self.nodes.by_id.borrow_mut();
-        let node =
-            nodes.values_mut().find(|node| node.key().map(Peer::Warden).as_ref() == Some(connection.peer()));
+        let node = nodes
+            .values_mut()
+            .find(|node| node.relay_key().map(Peer::Warden).as_ref() == Some(connection.peer()));
         let node = node.filter(|node| node.links.len() < LINKS_PER_NODE_MAX)?;
         let link = Link::new(connection, node.member.clone(), was_dialled);
         node.links.push(Rc::clone(&link));

@@ -52,7 +52,7 @@ pub(super) enum Frame {
 /// meantime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Route {
-    /// Sent by a forwarding node to both ends, to report the detour.
+    /// Reports to both ends that their connection passes through a third node, which only forwards it.
     Detour,
     /// A shortcut offer, with the node of the offering end and the number of messages that it has sent.
     Offer { node: NodeId, token: ShortcutToken, sent: u64 },

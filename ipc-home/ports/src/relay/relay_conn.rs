@@ -10,19 +10,18 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::ledger::RouteAction;
+use super::context::ConnContext;
+use super::delivery::RouteAction;
 use super::link::{RecvHalf, Stream};
 use super::protocol::{Frame, PassedFd, Route, ShortcutToken, StreamHeader};
 use super::send_queue::SendQueue;
-use super::ticket::Ticket;
 use crate::end::CloseKind;
 
 /// One end of a relay connection. Dropping it makes the other relay's next send fail.
 pub(super) struct RelayConnection {
     pub(super) send_queue: SendQueue,
     recv_stream: RecvHalf,
-    /// Receives the stream of the relay that accepts this end's offer, with the time that it may lag behind the
-    /// acceptance.
+    /// Delivers the new stream once a relay accepts this end's shortcut offer, and how long to wait for that stream.
     pending_offer: Option<(oneshot::Receiver<Stream>, Duration)>,
     /// Receiving streams of the offers that this end has accepted.
     accepted_streams: VecDeque<RecvHalf>,
@@ -37,12 +36,8 @@ pub(super) enum Incoming {
 
 impl RelayConnection {
     pub(super) fn new((sending, recv_stream): Stream) -> RelayConnection {
-        RelayConnection {
-            send_queue: SendQueue::new(sending),
-            recv_stream,
-            pending_offer: None,
-            accepted_streams: VecDeque::new(),
-        }
+        let send_queue = SendQueue::new(sending);
+        RelayConnection { send_queue, recv_stream, pending_offer: None, accepted_streams: VecDeque::new() }
     }
 
     /// Returns the name of the node at the other end.
@@ -56,7 +51,7 @@ impl RelayConnection {
     }
 
     pub(super) fn mark_delivered(&self) {
-        self.send_queue.ledger().record_delivered();
+        self.send_queue.delivery().record_delivered();
     }
 
     async fn next(&mut self) -> Option<Incoming> {
@@ -64,30 +59,28 @@ impl RelayConnection {
             let route = match self.recv_stream.frames.recv().await.ok()?? {
                 (Frame::Message(announced_fds), _) if announced_fds.len() > RIGHTS_MAX => return None,
                 (Frame::Message(announced_fds), bytes) => {
-                    self.send_queue.ledger().record_received();
+                    self.send_queue.delivery().record_received();
                     let mut fds = Vec::new();
                     for (number, passed_fd) in announced_fds {
-                        fds.push((
-                            passed_fd,
-                            RelayConnection::new(self.recv_stream.claim_fd_stream(number).await?),
-                        ));
+                        let stream = self.recv_stream.claim_fd_stream(number).await?;
+                        fds.push((passed_fd, RelayConnection::new(stream)));
                     }
                     return Some(Incoming::Message(bytes, fds));
                 }
                 (Frame::Close { received }, _) => {
-                    return Some(Incoming::Closed(self.send_queue.ledger().on_peer_close(received)));
+                    return Some(Incoming::Closed(self.send_queue.delivery().on_peer_close(received)));
                 }
                 (Frame::Route(route), _) => route,
                 (frame, _) => return Some(Incoming::Control(frame)),
             };
             // Wait for the new stream first: computing the reply's message count and switching streams must be one
             // atomic step.
-            let is_own_offer = self.send_queue.ledger().is_reply_to_own_offer(route);
+            let is_own_offer = self.send_queue.delivery().is_reply_to_own_offer(route);
             let new_stream = match self.pending_offer.take_if(|_| is_own_offer) {
                 Some((stream, max_wait)) => Some(timeout(max_wait, stream).await.ok()?.ok()?),
                 None => None,
             };
-            let action = self.send_queue.ledger().on_route(route);
+            let action = self.send_queue.delivery().on_route(route);
             match action {
                 RouteAction::OfferAccepted(last) => {
                     let (sending, recv_stream) = new_stream?;
@@ -102,17 +95,16 @@ impl RelayConnection {
         None
     }
 
-    /// Performs this end's part in replacing a detour by a shortcut. The detour stays if the two ends cannot reach each
-    /// other.
-    pub(super) async fn reroute(&mut self, ticket: &Ticket, route: Route, offers_shortcuts: bool) {
-        let relay = &ticket.relay;
+    /// Negotiates a direct stream to the other end, bypassing nodes that only forward. Nothing changes if that fails.
+    pub(super) async fn reroute(&mut self, context: &ConnContext, route: Route, offers_shortcuts: bool) {
+        let relay = &context.relay;
         match route {
             Route::Detour if offers_shortcuts => {
                 let mut token = ShortcutToken::default();
                 if getrandom(&mut token, GetRandomFlags::empty()).is_err() {
                     return;
                 }
-                let offer = self.send_queue.ledger().offer(relay.settings.node_id, || {
+                let offer = self.send_queue.delivery().offer(relay.settings.node_id, || {
                     let (sender, receiver) = oneshot::channel();
                     relay.offers.borrow_mut().insert(token, sender);
                     self.pending_offer = Some((receiver, relay.settings.lease));
@@ -124,9 +116,9 @@ impl RelayConnection {
                 if !offers_shortcuts && self.accepted_streams.len() < ACCEPTED_OFFERS_MAX =>
             {
                 if let Ok((sending, recv_stream)) =
-                    relay.open(node, ticket.uid(), StreamHeader::Shortcut(token)).await
+                    relay.open(node, context.uid(), StreamHeader::Shortcut(token)).await
                 {
-                    let last = self.send_queue.ledger().accept_offer(token, sent);
+                    let last = self.send_queue.delivery().accept_offer(token, sent);
                     self.send_queue.switch_stream(last, sending);
                     self.accepted_streams.push_back(recv_stream);
                 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_local;
 
-use super::ledger::Ledger;
+use super::delivery::DeliveryState;
 use super::link::SendHalf;
 use super::protocol::{Frame, PassedFd, Route};
 use super::relay_conn::RelayConnection;
@@ -30,7 +30,7 @@ pub(super) type OutgoingFd = (PassedFd, u32, Box<dyn FnOnce(RelayConnection)>);
 
 #[derive(Default)]
 struct QueueState {
-    ledger: RefCell<Ledger>,
+    delivery: RefCell<DeliveryState>,
     queued_bytes: Cell<usize>,
     written: Notify,
 }
@@ -64,7 +64,7 @@ impl SendQueue {
     }
 
     pub(super) fn send(&self, bytes: Bytes, fds: Vec<OutgoingFd>) {
-        self.ledger().record_sent();
+        self.delivery().record_sent();
         self.push(QueuedItem::Message(bytes, fds));
     }
 
@@ -79,13 +79,13 @@ impl SendQueue {
     }
 
     pub(super) fn close(&self, close_kind: CloseKind) {
-        let last = self.ledger().close_frame(close_kind);
+        let last = self.delivery().close_frame(close_kind);
         last.into_iter().for_each(|last| self.send_control(last));
         self.push(QueuedItem::End);
     }
 
-    pub(super) fn ledger(&self) -> RefMut<'_, Ledger> {
-        self.shared.ledger.borrow_mut()
+    pub(super) fn delivery(&self) -> RefMut<'_, DeliveryState> {
+        self.shared.delivery.borrow_mut()
     }
 
     /// Returns whether the queue is over its hard limit, which happens only if the other relay requests replies without

@@ -12,12 +12,12 @@ use std::rc::Rc;
 use ipc_home::channels::protocol::PartnerMessage;
 use tokio::task::spawn_local;
 
-use super::export::{self, next_hop};
-use super::forwarder::{Forwarder, ForwarderState};
+use super::context::ConnContext;
+use super::export::next_hop;
+use super::forwarder::{Forwarder, ForwarderRole, ForwarderState};
 use super::protocol::{Frame, PassedFd, Route};
 use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::{OutgoingFd, SendQueue};
-use super::ticket::Ticket;
 use crate::end::{CloseKind, LocalEnd};
 
 /// Splices `forwarder` to `relay_conn`. `passed_end` is the program's end of `forwarder`, and `relay_conn` leads to the
@@ -26,22 +26,18 @@ pub(super) async fn splice_connections(
     forwarder: Rc<Forwarder>,
     passed_end: Rc<LocalEnd>,
     relay_conn: RelayConnection,
-    ticket: Ticket,
+    context: ConnContext,
 ) {
     match redirect(&forwarder, &passed_end, &relay_conn.send_queue).await {
         Ok(true) => drop(passed_end),
         Ok(false) => {
-            return export::forward_passed_end(
-                passed_end,
-                relay_conn,
-                ticket,
-                !forwarder.role.offers_shortcuts,
-            );
+            let role = ForwarderRole::passed(!forwarder.role.offers_shortcuts);
+            return Forwarder::start(passed_end, relay_conn, context, role);
         }
         Err(error) => {
             forwarder.send_queue.close(CloseKind::Reset);
             relay_conn.send_queue.close(CloseKind::Reset);
-            return ticket.report_reset(&error);
+            return context.report_reset(&error);
         }
     }
     let (back, onward, state) =
@@ -52,10 +48,8 @@ pub(super) async fn splice_connections(
             announce_detour([&back, &onward]);
         }
     };
-    let (close_kind, ()) = tokio::join!(
-        forward(relay_conn, &back, &ticket, || *state.borrow() != ForwarderState::Open),
-        on_last_close
-    );
+    let forwarding = forward(relay_conn, &back, &context, || *state.borrow() != ForwarderState::Open);
+    let (close_kind, ()) = tokio::join!(forwarding, on_last_close);
     back.close(close_kind);
 }
 
@@ -89,11 +83,16 @@ async fn redirect(forwarder: &Forwarder, passed_end: &LocalEnd, onward: &SendQue
 }
 
 /// Forwards all data that is currently readable. Returns true at EOF.
-async fn drain(forwarder: &Forwarder, from: &LocalEnd, to: &SendQueue, may_loop: bool) -> io::Result<bool> {
+async fn drain(
+    forwarder: &Forwarder,
+    from: &LocalEnd,
+    to: &SendQueue,
+    counts_hops: bool,
+) -> io::Result<bool> {
     while to.wait_for_space().await
         && let Some(read) = from.read_now().await?
     {
-        if !forwarder.send(read, to, may_loop)? {
+        if !forwarder.send(read, to, counts_hops)? {
             return Ok(true);
         }
     }
@@ -103,14 +102,13 @@ async fn drain(forwarder: &Forwarder, from: &LocalEnd, to: &SendQueue, may_loop:
 async fn forward(
     mut from: RelayConnection,
     to: &SendQueue,
-    ticket: &Ticket,
+    context: &ConnContext,
     is_transparent: impl Fn() -> bool,
 ) -> CloseKind {
     loop {
         let received = from.recv().await;
-        if let ControlFlow::Break(close_kind) =
-            forward_item(received, &from, to, ticket, is_transparent()).await
-        {
+        let flow = forward_item(received, &from, to, context, is_transparent()).await;
+        if let ControlFlow::Break(close_kind) = flow {
             return close_kind.unwrap_or(CloseKind::Reset);
         }
     }
@@ -121,7 +119,7 @@ pub(super) async fn forward_item(
     received: Incoming,
     from: &RelayConnection,
     to: &SendQueue,
-    ticket: &Ticket,
+    context: &ConnContext,
     is_transparent: bool,
 ) -> ControlFlow<Option<CloseKind>> {
     match received {
@@ -138,13 +136,13 @@ pub(super) async fn forward_item(
         }
         Incoming::Message(..) if !to.wait_for_space().await => return ControlFlow::Break(None),
         Incoming::Message(bytes, fds) => {
-            match fds.into_iter().map(|passed_fd| forward_fd(passed_fd, ticket)).collect() {
+            match fds.into_iter().map(|passed_fd| forward_fd(passed_fd, context)).collect() {
                 Ok(fds) => {
                     to.send(bytes, fds);
                     from.mark_delivered();
                 }
                 Err(error) => {
-                    ticket.report_reset(&error);
+                    context.report_reset(&error);
                     return ControlFlow::Break(Some(CloseKind::Reset));
                 }
             }
@@ -154,13 +152,16 @@ pub(super) async fn forward_item(
 }
 
 /// Forwards a descriptor found in a spliced message. No local program ever holds it.
-fn forward_fd((passed_fd, inbound): (PassedFd, RelayConnection), parent: &Ticket) -> io::Result<OutgoingFd> {
-    let ticket = parent.for_passed_fd()?;
+fn forward_fd(
+    (passed_fd, inbound): (PassedFd, RelayConnection),
+    parent: &ConnContext,
+) -> io::Result<OutgoingFd> {
+    let context = parent.for_passed_fd()?;
     let start = move |outbound: RelayConnection| {
         spawn_local(async move {
             let (back, onward) = (inbound.send_queue.clone(), outbound.send_queue.clone());
             announce_detour([&back, &onward]);
-            let pump = async |from, to: SendQueue| to.close(forward(from, &to, &ticket, || true).await);
+            let pump = async |from, to: SendQueue| to.close(forward(from, &to, &context, || true).await);
             tokio::join!(pump(inbound, onward), pump(outbound, back));
         });
     };

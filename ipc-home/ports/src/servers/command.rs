@@ -47,32 +47,24 @@ fn serve_client(root: &Path, client: &Port, argv: &[OsString]) -> io::Result<()>
 /// Runs the command for one request. If the client disconnects, the call is cancelled and the command is killed.
 fn run(mut command: Command, request: &[u8], client: &Port) -> io::Result<Vec<u8>> {
     let (exit_reader, exit_writer) = io::pipe()?;
-    let mut child = command
-        .process_group(0)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()?;
+    command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn()?;
     let (group, input) = (Pid::from_child(&child), child.stdin.take());
     let Output { status, stdout, stderr } = thread::scope(|scope| {
         // Ignore write errors: the program does not have to read the request.
         scope.spawn(|| input.map(|mut input| input.write_all(request)));
         scope.spawn(|| {
-            retry_on_intr(|| {
-                poll(
-                    &mut [PollFd::new(&exit_reader, PollFlags::IN), PollFd::new(client, PollFlags::empty())],
-                    None,
-                )
-            })?;
+            let mut poll_fds =
+                [PollFd::new(&exit_reader, PollFlags::IN), PollFd::new(client, PollFlags::empty())];
+            retry_on_intr(|| poll(&mut poll_fds, None))?;
             if unix::is_hung_up(&exit_reader) { Ok(()) } else { kill_process_group(group, Signal::KILL) }
         });
         let _exit_writer = exit_writer;
         child.wait_with_output()
     })?;
-    let describe_failure = || format!("{status}; {}", String::from_utf8_lossy(&stderr));
     if status.success() {
-        Ok(stdout)
-    } else {
-        Err(io::Error::other(describe_failure().trim_end_matches(['\n', ' ', ';'])))
+        return Ok(stdout);
     }
+    let why = format!("{status}; {}", String::from_utf8_lossy(&stderr));
+    Err(io::Error::other(why.trim_end_matches(['\n', ' ', ';'])))
 }

@@ -21,10 +21,10 @@ pub struct InitArgs {
     #[arg(long, default_value = "lab", value_parser = config::parse_node_name)]
     pub cluster: String,
     /// UDP address that the agent listens on and advertises, such as 10.0.0.1:7749 [default: every address]
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
     pub listen: Option<SocketAddr>,
     /// Address to advertise to other nodes instead, such as that of a NAT router that forwards this node's UDP ports
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
     pub announce: Option<SocketAddr>,
     /// How long the printed join token is valid
     #[arg(long, value_name = "TIME", value_parser = values::duration, default_value = "1h")]
@@ -48,10 +48,10 @@ pub struct JoinArgs {
     #[arg(long, value_parser = config::parse_node_name)]
     pub name: Option<String>,
     /// UDP address that the agent listens on and advertises [default: every address]
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
     pub listen: Option<SocketAddr>,
     /// Address to advertise to other nodes instead, such as that of a NAT router that forwards this node's UDP ports
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
     pub announce: Option<SocketAddr>,
 }
 

@@ -14,11 +14,11 @@ use crate::cli::values::{self, Memory};
 pub struct AgentArgs {
     /// UDP address to listen on and advertise; saved for later starts [default: the saved address from `init` or
     /// `join`]
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
     pub listen: Option<SocketAddr>,
     /// Address to advertise instead, such as that of a NAT router that forwards this node's UDP ports; saved for later
     /// starts
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
     pub announce: Option<SocketAddr>,
     /// UDP port range for this node's wardens and relay
     #[arg(long, value_name = "A-B", default_value = config::WARDEN_PORTS)]
@@ -44,13 +44,13 @@ pub struct AgentArgs {
     #[arg(long)]
     pub no_balance: bool,
     /// Number of CPUs that programs may use on this node, such as 4 or 0.5 [default: the limit of the node's cgroup]
-    #[arg(long, value_name = "N", value_parser = values::amount)]
+    #[arg(long, value_name = "N", value_parser = values::positive_number)]
     pub cpus: Option<f64>,
     /// Ignore the machine-wide load, because several nodes share this machine
     #[arg(long, hide = true)]
     pub part: bool,
     /// Relative speed of one core, where 1 is a server core from 2023 [default: measured at startup]
-    #[arg(long, value_name = "S", value_parser = values::amount)]
+    #[arg(long, value_name = "S", value_parser = values::positive_number)]
     pub speed: Option<f64>,
     /// Owner of this machine, by user name or UID. Guest processes are evicted as soon as this user types on it or
     /// their programs use the CPU. Can be given several times

@@ -21,7 +21,7 @@ pub struct RunArgs {
     /// Hide CPU features above this level, x86-64-v2 or x86-64-v3, so that the program can migrate to older machines.
     /// This covers the C library and code that relies on it, but not static programs. Code that queries CPUID itself
     /// (OpenSSL, numpy, Go, Java) needs its own setting, or it may die of SIGILL there
-    #[arg(long, value_name = "LEVEL", value_parser = values::level)]
+    #[arg(long, value_name = "LEVEL", value_parser = values::cpu_level)]
     pub cpu_baseline: Option<Level>,
     /// Manage this one process only, not the processes that it starts
     #[arg(long)]

@@ -21,12 +21,8 @@ pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<Bytes>, Ar
         return Err(BatchError::NulByte { line: line + 1 });
     }
     let is_command = |line: &&[u8]| !line.is_empty() && !line.starts_with(b"#");
-    let lines: Vec<Bytes> = text
-        .split(|byte| *byte == b'\n')
-        .map(|line| line.trim_ascii())
-        .filter(is_command)
-        .map(<[u8]>::to_vec)
-        .collect();
+    let trimmed = text.split(|byte| *byte == b'\n').map(|line| line.trim_ascii());
+    let lines: Vec<Bytes> = trimmed.filter(is_command).map(<[u8]>::to_vec).collect();
     let count = u32::try_from(lines.len()).map_err(|_| BatchError::TooManyLines)?;
     if count == 0 {
         return Err(BatchError::Empty);

@@ -17,44 +17,30 @@ use crate::cli::values::{self, Memory, ValueError};
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct JobFile {
     pub(super) command: CommandLine,
-    #[serde(default)]
-    pub(super) name: Option<Name>,
-    #[serde(default)]
+    pub(super) name: Option<JobName>,
     pub(super) array: Option<Parsed<Array>>,
-    #[serde(default)]
     pub(super) priority: Option<AtMost<{ PRIORITY_MAX as u32 }>>,
     #[serde(default)]
     pub(super) after: Vec<JobRef>,
     #[serde(default)]
     pub(super) after_any: Vec<JobRef>,
-    #[serde(default)]
     pub(super) cpus: Option<u32>,
-    #[serde(default)]
     pub(super) mem: Option<Parsed<Memory>>,
-    #[serde(default)]
     pub(super) mem_limit: Option<Parsed<Memory>>,
-    #[serde(default)]
     pub(super) home: Option<NodeName>,
     #[serde(default)]
     pub(super) node: Vec<NodeName>,
     #[serde(default)]
     pub(super) not_node: Vec<Spanned<NodeName>>,
-    #[serde(default)]
-    pub(super) time_limit: Option<Time>,
-    #[serde(default)]
+    pub(super) time_limit: Option<TimeLimit>,
     pub(super) retries: Option<AtMost<RETRIES_MAX>>,
-    #[serde(default)]
     pub(super) restart: Option<Parsed<Restart>>,
+    pub(super) workdir: Option<NulFreeString>,
+    pub(super) stdin: Option<NulFreeString>,
+    pub(super) stdout: Option<Spanned<NulFreeString>>,
+    pub(super) stderr: Option<Spanned<NulFreeString>>,
     #[serde(default)]
-    pub(super) workdir: Option<PathText>,
-    #[serde(default)]
-    pub(super) stdin: Option<PathText>,
-    #[serde(default)]
-    pub(super) stdout: Option<Spanned<PathText>>,
-    #[serde(default)]
-    pub(super) stderr: Option<Spanned<PathText>>,
-    #[serde(default)]
-    pub(super) env: BTreeMap<Variable, PathText>,
+    pub(super) env: BTreeMap<VariableName, NulFreeString>,
 }
 
 /// An error in a job file, with its position.
@@ -68,10 +54,8 @@ pub(super) struct JobFileError {
 
 /// Parses and validates a job file.
 pub(super) fn parse(text: &str) -> Result<JobFile, JobFileError> {
-    let file: JobFile = toml::from_str(text).map_err(|error| {
-        let at = error.span().map_or(0, |span| span.start);
-        error_at(text, at, error.message())
-    })?;
+    let file: JobFile = toml::from_str(text)
+        .map_err(|error| error_at(text, error.span().map_or(0, |span| span.start), error.message()))?;
     for output in [&file.stdout, &file.stderr].into_iter().flatten() {
         let path = &output.get_ref().0;
         if file.array.is_some() && !path.contains("%a") && !super::outputs::is_device(path.as_ref()) {
@@ -83,18 +67,12 @@ pub(super) fn parse(text: &str) -> Result<JobFile, JobFileError> {
     for node in &file.not_node {
         let name = &node.get_ref().0;
         if file.node.iter().any(|allowed| allowed.0 == *name) {
-            return Err(error_at(
-                text,
-                node.span().start,
-                &format!("node {name} is listed in both `node` and `not-node`"),
-            ));
+            let message = format!("node {name} is listed in both `node` and `not-node`");
+            return Err(error_at(text, node.span().start, &message));
         }
         if file.home.as_ref().is_some_and(|home| home.0 == *name) {
-            return Err(error_at(
-                text,
-                node.span().start,
-                &format!("the job's home, {name}, must not be listed in `not-node`"),
-            ));
+            let message = format!("the job's home, {name}, must not be listed in `not-node`");
+            return Err(error_at(text, node.span().start, &message));
         }
     }
     Ok(file)
@@ -139,23 +117,23 @@ macro_rules! checked {
     };
 }
 
-checked!(Name, String, String, |text| queue::check_name(&values::job_name(&text)).map(|()| text));
-checked!(Time, Duration, String, |text| values::duration(&text));
+checked!(JobName, String, String, |text| queue::check_name(&values::job_name(&text)).map(|()| text));
+checked!(TimeLimit, Duration, String, |text| values::duration(&text));
 checked!(NodeName, String, String, |text| config::parse_node_name(&text));
-checked!(PathText, String, String, reject_nul);
-checked!(Variable, String, String, |text| {
+checked!(NulFreeString, String, String, reject_nul);
+checked!(VariableName, String, String, |text| {
     let bad = text.is_empty() || text.contains(['=', '\0']);
     if bad { Err(SpecError::VariableName(text)) } else { Ok(text) }
 });
-checked!(JobRef, String, JobText, |text| match text {
-    JobText::Number(number) => Ok(number.to_string()),
-    JobText::Name(name) => values::job(&name),
+checked!(JobRef, String, NumberOrName, |text| match text {
+    NumberOrName::Number(number) => Ok(number.to_string()),
+    NumberOrName::Name(name) => values::job(&name),
 });
 
 /// A reference to a job, by number or by name.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "a job must be given as a number or a name")]
-enum JobText {
+enum NumberOrName {
     Number(u64),
     Name(String),
 }

@@ -12,6 +12,7 @@ use tui::escape;
 
 use super::args::LogsArgs;
 use super::{RetryingClient, describe_job, unexpected};
+use crate::cli::OrFail;
 use crate::cli::args::Common;
 use crate::cli::output::{print_status, warn};
 use jobs::output::Stream;
@@ -128,15 +129,8 @@ impl<'a> OutputReader<'a> {
             Stream::Err => std::io::stderr().is_terminal(),
         };
         let is_escaped = is_terminal && row.user != user_name(rustix::process::geteuid().as_raw());
-        OutputReader {
-            job: &row.id,
-            stream,
-            offset,
-            until: None,
-            done: false,
-            reports_file: true,
-            is_escaped,
-        }
+        let job = &row.id;
+        OutputReader { job, stream, offset, until: None, done: false, reports_file: true, is_escaped }
     }
 
     async fn fetch(
@@ -160,22 +154,12 @@ impl<'a> OutputReader<'a> {
             self.reports_file = false;
         }
         if piece.offset > self.offset {
-            print_status(
-                common,
-                &format!(
-                    "{} bytes of {} were dropped: only the last are kept",
-                    piece.offset - self.offset,
-                    self.name()
-                ),
-            );
+            let (gap, name) = (piece.offset - self.offset, self.name());
+            print_status(common, &format!("{gap} bytes of {name} were dropped: only the last are kept"));
         }
         if is_finished && dropped_bytes > 0 {
-            print_status(
-                common,
-                &format!(
-                    "{dropped_bytes} bytes of output could not be kept: the disk of the job's home was full"
-                ),
-            );
+            let why = "the disk of the job's home was full";
+            print_status(common, &format!("{dropped_bytes} bytes of output could not be kept: {why}"));
         }
         self.done = is_finished || self.until.is_some_and(|until| self.offset >= until);
         self.offset = piece.offset + piece.bytes.len() as u64;
@@ -190,7 +174,7 @@ impl<'a> OutputReader<'a> {
             Stream::Out => std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush()),
             Stream::Err => std::io::stderr().write_all(bytes),
         };
-        written.map_err(|error| Failure::new(ExitCode::Failed, "cannot write the output", error))
+        written.or_fail("cannot write the output")
     }
 
     fn name(&self) -> &'static str {

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::args::Common;
 use super::output::warn;
 use super::{
-    WATCH_INTERVAL, connect, print_json, print_status, print_table, repeat, run_verb as run, use_colour,
+    OrFail, WATCH_INTERVAL, connect, print_json, print_status, print_table, repeat, run_verb, use_colour,
 };
 use args::{AttachArgs, JobListArgs, JobsArgs, KillArgs, WaitArgs};
 use render::render_jobs;
@@ -28,17 +28,13 @@ mod targets;
 
 pub(super) use logs::logs;
 pub(super) use submit::submit;
-use targets::Effect;
-use targets::apply_to_jobs;
-use targets::describe_job;
+use targets::{Effect, apply_to_jobs, describe_job};
 
 pub(super) fn jobs(common: &Common, args: &JobsArgs) -> Result<(), Failure> {
     let print_once = || async {
         let request = JobRequest::List { job: args.job.clone(), all: args.all };
-        let (rows, more) = match send_job_request(&mut connect(common).await?, request).await? {
-            JobResponse::Rows { rows, more } => (rows, more),
-            other => return Err(unexpected(&other)),
-        };
+        let response = send_job_request(&mut connect(common).await?, request).await?;
+        let JobResponse::Rows { rows, more } = response else { return Err(unexpected(&response)) };
         if args.json {
             return print_json(&serde_json::json!({ "v": 1, "jobs": rows, "more": more }));
         }
@@ -48,7 +44,7 @@ pub(super) fn jobs(common: &Common, args: &JobsArgs) -> Result<(), Failure> {
         }
         Ok(())
     };
-    if args.watch { repeat(common, WATCH_INTERVAL, print_once) } else { run(common, print_once()) }
+    if args.watch { repeat(common, WATCH_INTERVAL, print_once) } else { run_verb(common, print_once()) }
 }
 
 pub(super) async fn kill(common: &Common, args: KillArgs) -> Result<(), Failure> {
@@ -75,33 +71,27 @@ pub(super) async fn cancel(common: &Common, args: JobListArgs) -> Result<(), Fai
 }
 
 /// Returns the ID and the program's PID of each running task of `job` whose home is this node.
-pub(super) async fn running_here(
+pub(super) async fn running_tasks_with_home_here(
     common: &Common,
     client: &mut Client,
     job: &str,
 ) -> Result<Vec<(String, u32)>, Failure> {
     let here = super::show::view(client, false).await?.node;
     let list = JobRequest::List { job: Some(job.to_owned()), all: false };
-    let (rows, more) = match send_job_request(client, list).await? {
-        JobResponse::Rows { rows, more } => (rows, more),
-        other => return Err(unexpected(&other)),
-    };
+    let response = send_job_request(client, list).await?;
+    let JobResponse::Rows { rows, more } = response else { return Err(unexpected(&response)) };
     let running: Vec<&JobRow> = rows.iter().filter(|row| row.pid.is_some()).collect();
     let own = running.iter().filter(|row| row.home.as_ref() == Some(&here));
     let pids: Vec<(String, u32)> = own.filter_map(|row| Some((row.id.clone(), row.pid?))).collect();
     if more > 0 {
-        print_status(
-            common,
-            &format!("{more} more tasks of {job} were not checked; name them individually, such as {job}_7"),
-        );
+        let advice = format!("name them individually, such as {job}_7");
+        print_status(common, &format!("{more} more tasks of {job} were not checked; {advice}"));
     }
     if !pids.is_empty() {
         if running.len() > pids.len() {
             let elsewhere = running.len() - pids.len();
-            print_status(
-                common,
-                &format!("{elsewhere} tasks of {job} have another home; see homing jobs {job}"),
-            );
+            let message = format!("{elsewhere} tasks of {job} have another home; see homing jobs {job}");
+            print_status(common, &message);
         }
         return Ok(pids);
     }
@@ -138,9 +128,8 @@ pub(super) async fn wait(common: &Common, args: WaitArgs) -> Result<u8, Failure>
 
 /// Follows a job's new output and forwards Ctrl-C to it. Returns the job's exit status, or 0 if the user detaches.
 pub(super) async fn attach(common: &Common, args: AttachArgs) -> Result<u8, Failure> {
-    let failed = |error| Failure::new(ExitCode::Failed, "cannot install signal handlers", error);
-    let mut interrupts = signal(SignalKind::interrupt()).map_err(failed)?;
-    let mut quits = signal(SignalKind::quit()).map_err(failed)?;
+    let mut interrupts = signal(SignalKind::interrupt()).or_fail("cannot install signal handlers")?;
+    let mut quits = signal(SignalKind::quit()).or_fail("cannot install signal handlers")?;
     let mut agent = RetryingClient::new(common).await?;
     let row = agent.find(&args.job).await?;
     print_status(common, &format!("Ctrl-C goes to {}; Ctrl-\\ detaches", describe_job(&row)));
@@ -182,23 +171,18 @@ impl<'a> RetryingClient<'a> {
     async fn request(&mut self, request: &JobRequest) -> Result<JobResponse, Failure> {
         let deadline = Instant::now() + AGENT_RESTART_TIMEOUT;
         loop {
-            let result = match &mut self.client {
-                Some(client) => {
-                    let result = send_job_request(client, request.clone()).await;
-                    if !client.is_disconnected() {
-                        return result;
-                    }
-                    result
-                }
-                None => match connect(self.common).await {
-                    Ok(client) => {
-                        self.client = Some(client);
-                        continue;
-                    }
-                    Err(failure) => Err(failure),
-                },
+            let result = async {
+                let client = match &mut self.client {
+                    Some(client) => client,
+                    none => none.insert(connect(self.common).await?),
+                };
+                send_job_request(client, request.clone()).await
             };
-            self.client = None;
+            let result = result.await;
+            self.client.take_if(|client| client.is_disconnected());
+            if self.client.is_some() {
+                return result;
+            }
             match result {
                 Err(failure) if failure.code == ExitCode::NoAgent && Instant::now() < deadline => {
                     sleep(RECONNECT_INTERVAL).await;

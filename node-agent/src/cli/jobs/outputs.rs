@@ -10,12 +10,12 @@ use jobs::launch;
 use machine::exit::{ExitCode, Failure};
 
 /// The paths for standard output and standard error; `None` for a stream that homing keeps.
-type Outputs = [Option<PathBuf>; 2];
+type OutputPaths = [Option<PathBuf>; 2];
 
 /// Replaces paths that name the job's own standard streams with those streams' destinations. `dir` is the job's working
 /// directory.
-pub(super) fn resolve(dir: &Path, outputs: Outputs) -> Result<Outputs, Failure> {
-    let [stdout, stderr] = outputs.map(|path| path.map(|path| canonical(dir, path)).transpose());
+pub(super) fn resolve(dir: &Path, outputs: OutputPaths) -> Result<OutputPaths, Failure> {
+    let [stdout, stderr] = outputs.map(|path| path.map(|path| normalize_device_path(dir, path)).transpose());
     // `logs` reads the output that homing keeps only if the job has no path for it.
     let stdout = stdout?.filter(|path| path != Path::new(STDOUT));
     let stderr = stderr?.filter(|path| path != Path::new(STDERR));
@@ -31,18 +31,18 @@ pub(super) fn resolve(dir: &Path, outputs: Outputs) -> Result<Outputs, Failure> 
 
 /// Returns whether the tasks of an array can share a path.
 pub(super) fn is_device(path: &Path) -> bool {
-    let path = canonical(Path::new(""), path.to_owned());
+    let path = normalize_device_path(Path::new(""), path.to_owned());
     path.is_ok_and(|path| SHARED_DEVICES.iter().any(|device| path == Path::new(device)))
 }
 
 /// Refuses an array in which the standard output of one task is the standard error of another.
-pub(super) fn check_distinct(dir: &Path, array: Array, outputs: &Outputs) -> Result<(), Failure> {
+pub(super) fn check_distinct(dir: &Path, array: Array, outputs: &OutputPaths) -> Result<(), Failure> {
     let [Some(stdout), Some(stderr)] = outputs else { return Ok(()) };
     let differs = |path: &Path| launch::differs_by_task(path.as_os_str().as_bytes());
     if stdout == stderr || !differs(stdout) || !differs(stderr) {
         return Ok(());
     }
-    // The job has no number yet. No index equals this one.
+    // The job has no number yet, so use one that no task index can equal.
     let file = |pattern: &Path, index| {
         let name =
             launch::expand_placeholders(pattern.as_os_str().as_bytes(), TaskId { job: u64::MAX, index });
@@ -62,7 +62,7 @@ pub(super) fn check_distinct(dir: &Path, array: Array, outputs: &Outputs) -> Res
 }
 
 /// Returns the usual name of a device or a standard stream, and any other path unchanged.
-fn canonical(dir: &Path, path: PathBuf) -> Result<PathBuf, Failure> {
+fn normalize_device_path(dir: &Path, path: PathBuf) -> Result<PathBuf, Failure> {
     let whole = dir.join(&path);
     if let Some(device) = SHARED_DEVICES.iter().find(|device| whole == Path::new(device)) {
         return Ok(device.into());

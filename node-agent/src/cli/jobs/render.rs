@@ -5,45 +5,33 @@ use std::time::Duration;
 use machine::clock::unix_ms;
 use protocol::api::jobs::JobRow;
 
-use super::super::table::{self, Align, Column, Table};
+use super::super::table::{self, Align, Column};
 
 pub(super) fn render_jobs(rows: &[JobRow], colourful: bool) -> table::RenderedTable {
-    let mut table = Table::new(COLUMNS);
     let now = unix_ms();
-    rows.iter().for_each(|row| table.row(cells(row, now)));
-    table.render(colourful)
+    table::render(COLUMNS, rows.iter().map(|row| job_row(row, now)), colourful)
 }
 
-fn cells(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
-    let dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".into());
-    let id = match &row.array {
-        Some(array) => format!("{}[{array}]", row.id),
-        None => row.id.clone(),
-    };
+fn job_row(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
+    let id = row.array.as_ref().map_or_else(|| row.id.clone(), |array| format!("{}[{array}]", row.id));
     let command_text = match &row.name {
         Some(name) => format!("{name}: {}", row.command),
         None => row.command.clone(),
     };
-    let tasks = match &row.array {
-        Some(_) => format!(
-            "{} of {} finished, {} running",
-            row.done + row.failed,
-            row.waiting + row.running + row.done + row.failed,
-            row.running
-        ),
-        None => String::new(),
-    };
+    let (finished, running) = (row.done + row.failed, row.running);
+    let total = row.waiting + running + finished;
+    let tasks = row.array.as_ref().map(|_| format!("{finished} of {total} finished, {running} running"));
     let since = row.ended_unix_ms.or(row.started_unix_ms).unwrap_or(row.submitted_unix_ms);
-    let notes = [tasks, row.note.clone()];
+    let notes = [tasks.unwrap_or_default(), row.note.clone()];
     vec![
         id,
-        command_text.chars().take(COMMAND_CHARS).collect(),
+        command_text.chars().take(COMMAND_CHARS_MAX).collect(),
         row.user.clone(),
-        dash(&row.home),
+        table::cell(row.home.as_ref()),
         nodes_cell(row),
-        row.pid.map_or("-".into(), |pid| pid.to_string()),
+        table::cell(row.pid),
         row.state.clone(),
-        row.code.map_or("-".into(), |code| code.to_string()),
+        table::cell(row.code),
         row.priority.to_string(),
         table::duration(Duration::from_millis(now_unix_ms.saturating_sub(since))),
         row.cpu_time_ms.map_or("-".into(), |cpu_ms| table::duration(Duration::from_millis(cpu_ms))),
@@ -57,12 +45,12 @@ fn nodes_cell(row: &JobRow) -> String {
     match (&row.at, row.nodes.as_slice()) {
         (Some(at), [] | [_]) => at.clone(),
         (None, []) => "-".into(),
-        (_, nodes) if nodes.len() <= NODES_SHOWN => nodes.join(","),
-        (_, nodes) => format!("{},...", nodes[..NODES_SHOWN].join(",")),
+        (_, nodes) if nodes.len() <= NODES_SHOWN_MAX => nodes.join(","),
+        (_, nodes) => format!("{},...", nodes[..NODES_SHOWN_MAX].join(",")),
     }
 }
 
-const NODES_SHOWN: usize = 3;
+const NODES_SHOWN_MAX: usize = 3;
 
 const COLUMNS: &[Column] = &[
     ("JOB", Align::Right),
@@ -81,4 +69,4 @@ const COLUMNS: &[Column] = &[
 ];
 
 /// Maximum number of characters of a command in the table.
-const COMMAND_CHARS: usize = 40;
+const COMMAND_CHARS_MAX: usize = 40;

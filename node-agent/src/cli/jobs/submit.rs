@@ -4,10 +4,9 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use cluster::queue::{Bytes, ExecEnvironment, Home, Owner, ProgramSpec, Spec};
-use machine::exit::{ExitCode, Failure, error_chain};
+use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
 use rustix::fs::Mode;
 
@@ -15,23 +14,19 @@ use super::args::SubmitArgs;
 use super::file::{self, CommandLine, JobFile};
 use super::{RetryingClient, batch, outputs};
 use crate::cli::args::Common;
-use crate::cli::{print, print_status, values};
+use crate::cli::{OrFail, print, print_status, values};
 
 pub(in crate::cli) async fn submit(common: &Common, args: SubmitArgs) -> Result<(), Failure> {
     let job = Box::new(build_job(common, args)?);
     // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
-    transport::wire::check(&*job).and_then(|()| transport::wire::extensible::encode(&job)).map_err(
-        |error| {
-            let next = "put long arguments into a file, or split the job";
-            Failure::new(ExitCode::Failed, "cannot submit the job: it is too long", error_chain(&error))
-                .next(next)
-        },
-    )?;
+    let encoded = transport::wire::check(&*job).and_then(|()| transport::wire::extensible::encode(&job));
+    encoded.map_err(|error| {
+        Failure::from_error(ExitCode::Failed, "cannot submit the job: it is too long", &error)
+            .next("put long arguments into a file, or split the job")
+    })?;
     let mut agent = RetryingClient::new(common).await?;
-    let submission_id = match agent.request(&JobRequest::SubmissionId).await? {
-        JobResponse::SubmissionId(submission_id) => submission_id,
-        other => return Err(super::unexpected(&other)),
-    };
+    let response = agent.request(&JobRequest::SubmissionId).await?;
+    let JobResponse::SubmissionId(submission_id) = response else { return Err(super::unexpected(&response)) };
     // An agent that is killed before it replies may have queued the job. The retry uses the same submission ID, so the
     // job is queued only once.
     match agent.request(&JobRequest::Submit { submission_id, job }).await? {
@@ -41,8 +36,7 @@ pub(in crate::cli) async fn submit(common: &Common, args: SubmitArgs) -> Result<
 }
 
 fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
-    let current_dir = std::env::current_dir()
-        .map_err(|error| Failure::new(ExitCode::Failed, "cannot determine the working directory", error))?;
+    let current_dir = std::env::current_dir().or_fail("cannot determine the working directory")?;
     let (program, file_env) = match &args.batch {
         Some(path) => {
             let text = fs::read(path).map_err(|error| read_failure(path, &error))?;
@@ -52,10 +46,10 @@ fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
         }
         None if file::is_job_file(&args.command) => {
             let path = PathBuf::from(&args.command[0]);
-            let file = file::parse(&read(&path)?).map_err(|why| invalid_file(&path, &why))?;
+            let file = file::parse(&read_job_file(&path)?).map_err(|why| invalid_file(&path, &why))?;
             merge_job_file(&mut args, file)
         }
-        None => (ProgramSpec::Command(args.command.iter().map(bytes).collect()), Vec::new()),
+        None => (ProgramSpec::Command(args.command.drain(..).map(OsString::into_vec).collect()), Vec::new()),
     };
     let home = match args.home.as_deref() {
         Some("any") | None => Home::Any,
@@ -71,12 +65,8 @@ fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
     let name = args.name.map(|typed| {
         let name = values::job_name(&typed);
         if name != typed {
-            print_status(
-                common,
-                &format!(
-                    "the job is named {name}, because `_` separates task indices; {typed} also refers to it"
-                ),
-            );
+            let why = "because `_` separates task indices";
+            print_status(common, &format!("the job is named {name}, {why}; {typed} also refers to it"));
         }
         name
     });
@@ -90,7 +80,7 @@ fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
         memory_bytes: args.mem.map_or(defaults.memory_bytes, |memory| memory.in_bytes(common)),
         nodes: args.node,
         not_nodes: args.not_node,
-        time_limit_ms: args.time_limit.map(millis),
+        time_limit_ms: args.time_limit.map(|limit| u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)),
         retries: args.retries.unwrap_or(defaults.retries),
         restart: args.restart.unwrap_or(defaults.restart),
         setting: ExecEnvironment {
@@ -157,7 +147,7 @@ fn environment(
 ) -> Result<Vec<(Bytes, Bytes)>, Failure> {
     let is_basic = |key: &OsStr| {
         let key = key.to_string_lossy();
-        BASIC_VARIABLES.contains(&key.as_ref()) || key.starts_with("LC_")
+        INHERITED_VARIABLES.contains(&key.as_ref()) || key.starts_with("LC_")
     };
     let own = std::env::vars_os().filter(|(key, _)| all || is_basic(key));
     let mut env: Vec<(Bytes, Bytes)> =
@@ -177,22 +167,15 @@ fn environment(
         };
         env.push(variable);
     }
-    let last: Vec<(Bytes, Bytes)> = env
-        .iter()
-        .enumerate()
-        .filter(|(at, (key, _))| !env[at + 1..].iter().any(|(later, _)| later == key))
-        .map(|(_, variable)| variable.clone())
-        .collect();
-    Ok(last)
+    let is_last = |at: &usize| !env[at + 1..].iter().any(|(later, _)| *later == env[*at].0);
+    Ok((0..env.len()).filter(is_last).map(|at| env[at].clone()).collect())
 }
 
-fn read(path: &Path) -> Result<String, Failure> {
+fn read_job_file(path: &Path) -> Result<String, Failure> {
     let length = fs::metadata(path).map_err(|error| read_failure(path, &error))?.len();
-    if length > FILE_BYTES_MAX {
-        return Err(invalid_file(
-            path,
-            &format!("line 1, column 1: a job file must have at most {FILE_BYTES_MAX} bytes"),
-        ));
+    if length > JOB_FILE_BYTES_MAX {
+        let why = format!("line 1, column 1: a job file must have at most {JOB_FILE_BYTES_MAX} bytes");
+        return Err(invalid_file(path, &why));
     }
     let bytes = fs::read(path).map_err(|error| read_failure(path, &error))?;
     String::from_utf8(bytes).map_err(|error| {
@@ -210,14 +193,6 @@ fn invalid_file(path: &Path, why: &impl std::fmt::Display) -> Failure {
         .next("fix the file; nothing was submitted")
 }
 
-fn bytes(word: &OsString) -> Bytes {
-    word.as_bytes().to_vec()
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 /// Returns this process's umask, which can be read only by setting it.
 fn own_umask() -> u32 {
     let mask = rustix::process::umask(Mode::empty());
@@ -226,6 +201,6 @@ fn own_umask() -> u32 {
 }
 
 /// Variables that a job inherits from the submitter by default, besides `LC_*`.
-const BASIC_VARIABLES: [&str; 8] = ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ"];
+const INHERITED_VARIABLES: [&str; 8] = ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ"];
 
-const FILE_BYTES_MAX: u64 = 256 << 10;
+const JOB_FILE_BYTES_MAX: u64 = 256 << 10;

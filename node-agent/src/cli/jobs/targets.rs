@@ -25,7 +25,6 @@ pub(super) fn describe_job(row: &JobRow) -> String {
 /// Whether a verb's effect on a job can be undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// The effect can be undone.
     Reversible,
     /// The effect is permanent. On a terminal, the user must confirm if a process has the same number.
     Irreversible,
@@ -41,9 +40,8 @@ pub(super) async fn apply_to_jobs(
     let mut client = connect(common).await?;
     let mut result = Ok(());
     for job in jobs {
-        if let Err(failure) = apply_to_job(common, &mut client, &job, effect, &request).await {
-            record_failure(common, &mut result, failure);
-        }
+        let applied = apply_to_job(common, &mut client, &job, effect, &request).await;
+        applied.unwrap_or_else(|failure| record_failure(common, &mut result, failure));
     }
     result
 }
@@ -62,18 +60,14 @@ async fn apply_to_job(
     effect: Effect,
     request: impl Fn(String) -> JobRequest,
 ) -> Result<(), Failure> {
-    let found = send_job_request(client, JobRequest::Find { job: job.to_owned() }).await;
-    let row = match found {
+    let row = match send_job_request(client, JobRequest::Find { job: job.to_owned() }).await {
         Ok(JobResponse::Row(row)) => *row,
         Ok(other) => return Err(unexpected(&other)),
         Err(failure) if failure.code == ExitCode::NotFound && effect == Effect::Irreversible => {
-            let process = process_with_same_number(client, job).await?;
-            return Err(match process {
-                Some(process) => {
-                    failure.next(format!("that number is {process}; to signal it: homing kill --pid {job}"))
-                }
-                None => failure,
-            });
+            let Some(process) = process_with_same_number(client, job).await? else { return Err(failure) };
+            return Err(
+                failure.next(format!("that number is {process}; to signal it: homing kill --pid {job}"))
+            );
         }
         Err(failure) => return Err(failure),
     };
@@ -108,13 +102,12 @@ pub(super) async fn kill_processes(common: &Common, pids: &[String], signal: i32
     let node = show::view(&mut client, false).await?.node;
     let mut result = Ok(());
     for pid in pids {
-        let killed = match client.shares_pid_namespace() {
-            true => kill_local(pid, signal, &node),
-            false => {
-                let what = format!("cannot send a signal to process {pid} of {node}");
-                let why = "its PID is different here, because the node runs in a separate PID namespace";
-                Err(Failure::new(ExitCode::NotFound, what, why).next("run the command on that node"))
-            }
+        let what = format!("cannot send a signal to process {pid} of {node}");
+        let killed = if client.shares_pid_namespace() {
+            kill_local(pid, signal, &what)
+        } else {
+            let why = "its PID is different here, because the node runs in a separate PID namespace";
+            Err(Failure::new(ExitCode::NotFound, what, why).next("run the command on that node"))
         };
         match killed {
             Ok(description) => print_status(common, &description),
@@ -125,9 +118,8 @@ pub(super) async fn kill_processes(common: &Common, pids: &[String], signal: i32
 }
 
 /// Sends a signal to a local process and returns a description of that process.
-fn kill_local(pid: &str, signal: i32, node: &str) -> Result<String, Failure> {
-    let what = format!("cannot send a signal to process {pid} of {node}");
-    let failed = |code, why: &str| Failure::new(code, what.as_str(), why);
+fn kill_local(pid: &str, signal: i32, what: &str) -> Result<String, Failure> {
+    let failed = |code, why: &str| Failure::new(code, what, why);
     let missing =
         || failed(ExitCode::NotFound, "there is no such process").next("list all processes: homing ps --all");
     let number = pid

@@ -11,10 +11,10 @@ use protocol::view::Process;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{failure, root};
+use super::{failure, ports_root};
 use crate::cli::args::Common;
-use crate::cli::table::{Align, Column, Table};
-use crate::cli::{connect, print, print_json, show, use_colour};
+use crate::cli::table::{self, Align, Column, cell};
+use crate::cli::{fetch_view, print, print_json, use_colour};
 
 #[derive(Serialize)]
 struct PortEntry {
@@ -39,7 +39,7 @@ struct Program {
 }
 
 pub(super) async fn list(common: &Common, is_json: bool) -> Result<(), Failure> {
-    let (rows, processes) = (rows(common).await?, processes(common).await);
+    let (rows, processes) = (fetch_rows(common).await?, fetch_processes(common).await);
     // Without an agent, an empty list may only mean that the ports have not been scanned, so report the agent error.
     let processes = if rows.is_empty() { processes? } else { processes.unwrap_or_default() };
     let entries = rows.into_iter().filter(|row| !row.port.name.path().starts_with(NODE_INFO_DIR)).map(
@@ -51,7 +51,7 @@ pub(super) async fn list(common: &Common, is_json: bool) -> Result<(), Failure> 
             home,
             connections: usage.as_ref().map(|usage| usage.clients.len()),
             messages_per_s: usage.as_ref().map(|usage| usage.messages_per_s),
-            server: usage.and_then(|usage| usage.server).map(|server| program(server, &processes)),
+            server: usage.and_then(|usage| usage.server).map(|server| describe_peer(server, &processes)),
         },
     );
     let mut entries: Vec<PortEntry> = entries.collect();
@@ -59,81 +59,60 @@ pub(super) async fn list(common: &Common, is_json: bool) -> Result<(), Failure> 
     if is_json {
         return print_json(&json!({ "v": 1, "ports": entries }));
     }
-    let mut table = Table::new(PORT_COLUMNS);
-    for PortEntry { name, kind, owner, mode, server, connections, messages_per_s, .. } in entries {
-        let (at, server) =
-            server.map(|server| (server.at, format!("{} {}", server.pid, server.command))).unzip();
-        let kind = kind.unwrap_or("dead").to_owned();
-        table.row(vec![
-            name,
-            kind,
-            owner,
-            mode,
-            cell(at),
-            cell(connections),
-            cell(messages_per_s),
-            cell(server),
-        ]);
-    }
-    print(&table.render(use_colour(common.color)))
+    let rows = entries.into_iter().map(
+        |PortEntry { name, kind, owner, mode, server, connections, messages_per_s, .. }| {
+            let (at, server) =
+                server.map(|server| (server.at, format!("{} {}", server.pid, server.command))).unzip();
+            let kind = kind.unwrap_or("dead").to_owned();
+            vec![name, kind, owner, mode, cell(at), cell(connections), cell(messages_per_s), cell(server)]
+        },
+    );
+    print(&table::render(PORT_COLUMNS, rows, use_colour(common.color)))
 }
 
 pub(super) async fn who(common: &Common, port: Option<&str>, is_json: bool) -> Result<(), Failure> {
     let clients = match port {
-        Some(port) => clients(common, port).await?,
-        None => vec![control::identify_client(&root(common), &io::stdin()).await.map_err(|error| {
+        Some(port) => fetch_clients(common, port).await?,
+        None => vec![control::identify_client(&ports_root(common), &io::stdin()).await.map_err(|error| {
             Failure::new(ExitCode::Failed, "cannot identify the peer of standard input", error)
                 .next("name a port: homing port who HOME/NAME")
         })?],
     };
-    let processes = processes(common).await.unwrap_or_default();
-    let clients: Vec<Program> = clients.into_iter().map(|client| program(client, &processes)).collect();
+    let processes = fetch_processes(common).await.unwrap_or_default();
+    let clients: Vec<Program> = clients.into_iter().map(|client| describe_peer(client, &processes)).collect();
     if is_json {
         return print_json(&json!({ "v": 1, "clients": clients }));
     }
-    let mut table = Table::new(CLIENT_COLUMNS);
-    for Program { home, pid, user, at, command } in clients {
-        table.row(vec![home, pid.to_string(), user, at, command]);
-    }
-    print(&table.render(use_colour(common.color)))
+    let row = |Program { home, pid, user, at, command }| vec![home, pid.to_string(), user, at, command];
+    print(&table::render(CLIENT_COLUMNS, clients.into_iter().map(row), use_colour(common.color)))
 }
 
-async fn clients(common: &Common, port: &str) -> Result<Vec<PeerProcess>, Failure> {
-    let (what, root) = (format!("cannot list the clients of {port}"), root(common));
+async fn fetch_clients(common: &Common, port: &str) -> Result<Vec<PeerProcess>, Failure> {
+    let (what, root) = (format!("cannot list the clients of {port}"), ports_root(common));
     let file = root.join(port).canonicalize().map_err(|error| failure(&what, &error))?;
     let is_same_port = |row: &PortRow| {
         root.join(&row.home).join(row.port.name.path()).canonicalize().is_ok_and(|other| other == file)
     };
-    let row = rows(common)
-        .await?
-        .into_iter()
-        .find(is_same_port)
-        .ok_or_else(|| failure(&what, &io::ErrorKind::NotFound.into()))?;
+    let row = fetch_rows(common).await?.into_iter().find(is_same_port);
+    let row = row.ok_or_else(|| failure(&what, &io::ErrorKind::NotFound.into()))?;
     let no_reply =
         || Failure::new(ExitCode::Failed, what, format!("{} does not answer", row.home)).next("homing nodes");
     row.usage.map(|usage| usage.visible_clients().map(|client| client.process).collect()).ok_or_else(no_reply)
 }
 
-async fn rows(common: &Common) -> Result<Vec<PortRow>, Failure> {
-    control::list(&root(common)).await.map_err(|error| failure("cannot query the relay", &error))
+async fn fetch_rows(common: &Common) -> Result<Vec<PortRow>, Failure> {
+    control::list(&ports_root(common)).await.map_err(|error| failure("cannot query the relay", &error))
 }
 
-async fn processes(common: &Common) -> Result<Vec<Process>, Failure> {
-    Ok(show::view(&mut connect(common).await?, false).await?.processes)
+async fn fetch_processes(common: &Common) -> Result<Vec<Process>, Failure> {
+    Ok(fetch_view(common).await?.processes)
 }
 
-fn program(PeerProcess { node, pid, program, user }: PeerProcess, processes: &[Process]) -> Program {
+fn describe_peer(PeerProcess { node, pid, program, user }: PeerProcess, processes: &[Process]) -> Program {
     let home = String::from(node);
-    let at = processes
-        .iter()
-        .find(|process| process.home == home && process.pid == pid)
-        .map_or(&home, |process| &process.at)
-        .clone();
+    let process = processes.iter().find(|process| process.home == home && process.pid == pid);
+    let at = process.map_or(&home, |process| &process.at).clone();
     Program { home, pid, user: user_name(user.uid), at, command: program.into() }
-}
-
-fn cell(value: Option<impl ToString>) -> String {
-    value.map_or("-".into(), |value| value.to_string())
 }
 
 const PORT_COLUMNS: &[Column] = &[

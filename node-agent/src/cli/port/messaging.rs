@@ -14,18 +14,16 @@ use ports::names::{ALL_DIR, NODE_INFO_DIR};
 use ports::servers::queue::client;
 
 use super::args::{RecvArgs, SendArgs};
-use super::{failure, own_directory, root};
+use super::{failure, own_directory, ports_root};
 use crate::cli::args::Common;
 use crate::cli::output::{print_bytes, print_status};
 
 pub(super) fn call(common: &Common, port: &str, request: OsString) -> Result<(), Failure> {
-    let (request, names) = (
-        body(request)?,
-        match port.strip_prefix("/node/").and_then(|rest| rest.split_once('/')) {
-            Some((node, name)) => vec![start_relays(common, format!("{node}/{NODE_INFO_DIR}/{name}"))?],
-            None => expand_port_name(common, port),
-        },
-    );
+    let request = read_message_body(request)?;
+    let names = match port.strip_prefix("/node/").and_then(|rest| rest.split_once('/')) {
+        Some((node, name)) => vec![start_relays(common, format!("{node}/{NODE_INFO_DIR}/{name}"))?],
+        None => expand_port_name(common, port),
+    };
     let call_port = |name: &str| {
         let port = connect_port(common, name)?;
         let reply = port.set_timeout(common.timeout).and_then(|()| port.call(&request, &[]));
@@ -33,12 +31,9 @@ pub(super) fn call(common: &Common, port: &str, request: OsString) -> Result<(),
     };
     thread::scope(|scope| {
         let calls: Vec<_> = names.iter().map(|name| scope.spawn(|| call_port(name))).collect();
-        report_failures(
-            common,
-            calls.into_iter().map(|call| {
-                print_bytes(&call.join().expect("the thread that makes a call does not panic")?.body)
-            }),
-        )
+        let replies =
+            calls.into_iter().map(|call| call.join().expect("the thread that makes a call does not panic"));
+        report_failures(common, replies.map(|reply| print_bytes(&reply?.body)))
     })
 }
 
@@ -47,28 +42,21 @@ pub(super) fn send(common: &Common, args: SendArgs) -> Result<(), Failure> {
         expand_port_name(common, &args.port).into_iter().map(|name| Ok((connect_port(common, &name)?, name)));
     let queues = queues.collect::<Result<Vec<_>, Failure>>()?;
     let put = |what: &str, body: &[u8]| {
-        report_failures(
-            common,
-            queues.iter().map(|(queue, name)| {
-                match client::put(queue, args.priority, body, wait_timeout(common, args.no_wait)) {
-                    Ok(true) => Ok(()),
-                    Ok(false) => Err(Failure::new(
-                        ExitCode::Refused,
-                        format!("{name} did not accept {what}"),
-                        "the queue is full",
-                    )),
-                    Err(error) if error.kind() == io::ErrorKind::Other => {
-                        Err(failure(format!("{name} did not accept {what}"), &error))
-                    }
-                    Err(error) => {
-                        Err(failure(format!("cannot determine whether {name} accepted {what}"), &error))
-                    }
+        let results = queues.iter().map(|(queue, name)| {
+            let refused = format!("{name} did not accept {what}");
+            match client::put(queue, args.priority, body, wait_timeout(common, args.no_wait)) {
+                Ok(true) => Ok(()),
+                Ok(false) => Err(Failure::new(ExitCode::Refused, refused, "the queue is full")),
+                Err(error) if error.kind() == io::ErrorKind::Other => Err(failure(refused, &error)),
+                Err(error) => {
+                    Err(failure(format!("cannot determine whether {name} accepted {what}"), &error))
                 }
-            }),
-        )
+            }
+        });
+        report_failures(common, results)
     };
     if !args.lines {
-        return put("the message", &body(args.message.unwrap_or("-".into()))?);
+        return put("the message", &read_message_body(args.message.unwrap_or("-".into()))?);
     }
     for number in 1u64.. {
         let mut line = Vec::new();
@@ -103,12 +91,9 @@ pub(super) fn recv(common: &Common, args: &RecvArgs) -> Result<(), Failure> {
 
 /// Expands `all/NAME` into the port of each home. Any other name is returned unchanged.
 fn expand_port_name(common: &Common, port: &str) -> Vec<String> {
-    let (Ok(name), Ok(homes)) =
-        (Path::new(port).strip_prefix(ALL_DIR), fs::read_dir(root(common).join(port)))
-    else {
-        return vec![port.to_owned()];
-    };
-    let homes = homes.flatten().filter(|home| home.path().is_symlink());
+    let Ok(name) = Path::new(port).strip_prefix(ALL_DIR) else { return vec![port.to_owned()] };
+    let entries = fs::read_dir(ports_root(common).join(port)).into_iter().flatten().flatten();
+    let homes = entries.filter(|home| home.path().is_symlink());
     let mut names: Vec<String> =
         homes.map(|home| Path::new(&home.file_name()).join(name).display().to_string()).collect();
     names.sort();
@@ -118,7 +103,7 @@ fn expand_port_name(common: &Common, port: &str) -> Vec<String> {
 /// Connects to a port, retrying briefly: its creation, restart or change of mode may not have propagated to this node
 /// yet.
 fn connect_port(common: &Common, name: &str) -> Result<Port, Failure> {
-    let path = root(common).join(name);
+    let path = ports_root(common).join(name);
     let retry_timeout = common.timeout.unwrap_or(PROPAGATION_TIMEOUT).min(PROPAGATION_TIMEOUT);
     retry(retry_timeout, || Port::to(&path)).map_err(|error| failure(format!("cannot reach {name}"), &error))
 }
@@ -126,10 +111,10 @@ fn connect_port(common: &Common, name: &str) -> Result<Port, Failure> {
 /// Makes sure that a node's status port exists. Relays serve these ports, but run only while the cluster has at least
 /// one port, so this creates a temporary one.
 fn start_relays(common: &Common, name: String) -> Result<String, Failure> {
-    let path = root(common).join(&name);
+    let path = ports_root(common).join(&name);
     if !path.exists() {
         let temporary_port =
-            root(common).join(own_directory(common)?).join(format!("asking-{}", std::process::id()));
+            ports_root(common).join(own_directory(common)?).join(format!("asking-{}", std::process::id()));
         let started = Listener::at(&temporary_port).and_then(|_listener| {
             retry(RELAY_START_TIMEOUT, || path.metadata()).and(fs::remove_file(&temporary_port))
         });
@@ -164,14 +149,13 @@ fn wait_timeout(common: &Common, no_wait: bool) -> Option<Duration> {
     if no_wait { Some(Duration::ZERO) } else { common.timeout }
 }
 
-fn body(given: OsString) -> Result<Vec<u8>, Failure> {
+fn read_message_body(given: OsString) -> Result<Vec<u8>, Failure> {
     if given != "-" {
         return Ok(given.into_vec());
     }
     let mut body = Vec::new();
-    if io::stdin().take(BODY_BYTES_MAX + 1).read_to_end(&mut body).map_err(stdin_failure)? as u64
-        > BODY_BYTES_MAX
-    {
+    io::stdin().take(BODY_BYTES_MAX + 1).read_to_end(&mut body).map_err(stdin_failure)?;
+    if body.len() as u64 > BODY_BYTES_MAX {
         return Err(Failure::new(ExitCode::Failed, "nothing was sent", "a message can have at most 1 GiB"));
     }
     Ok(body)

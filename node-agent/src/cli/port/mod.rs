@@ -1,6 +1,6 @@
 //! `homing port`: Unix sockets that have the same path on every node.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
 use machine::exit::{ExitCode, Failure};
@@ -10,7 +10,7 @@ use ports::servers::queue::QueueLimits;
 use protocol::api::Request;
 
 use super::args::Common;
-use super::{block_on, connect, print, run_verb, start_logging};
+use super::{OrFail, block_on, print, request_agent, run_verb, start_logging};
 use crate::hardening;
 use args::PortVerb;
 
@@ -23,18 +23,16 @@ pub(super) fn port(common: &Common, verb: PortVerb) -> Result<(), Failure> {
     match verb {
         PortVerb::Ls(args) => run_verb(common, inspect::list(common, args.json)),
         PortVerb::Who { port, json } => run_verb(common, inspect::who(common, port.as_deref(), json)),
-        PortVerb::Dir => print(&format!("{}\n", root(common).join(own_directory(common)?).display())),
+        PortVerb::Dir => print(&format!("{}\n", ports_root(common).join(own_directory(common)?).display())),
         PortVerb::Share { server, name, life: options } => publish::share(common, &server, &name, &options),
         PortVerb::Open { port, tcp } => publish::open(common, &port, tcp),
         PortVerb::Serve { name, at_once: max_concurrent, life: options, command } => {
             publish::serve(common, &name, &options, max_concurrent, command)
         }
-        PortVerb::Queue { name, hold, memory, life: options } => publish::queue(
-            common,
-            &name,
-            &options,
-            QueueLimits { messages: hold.unwrap_or(u64::MAX), bytes: memory },
-        ),
+        PortVerb::Queue { name, hold, memory, life: options } => {
+            let limits = QueueLimits { messages: hold.unwrap_or(u64::MAX), bytes: memory };
+            publish::queue(common, &name, &options, limits)
+        }
         PortVerb::Call { port, request } => messaging::call(common, &port, request.unwrap_or_default()),
         PortVerb::Send(args) => messaging::send(common, args),
         PortVerb::Recv(args) => messaging::recv(common, &args),
@@ -53,59 +51,51 @@ pub(super) fn relay(settings: &str) -> Result<(), Failure> {
         let _cgroup_guard = cgroup::leave_agent_cgroup(&settings.records);
         ports::relay::main(&settings)
     };
-    run().map_err(|error| Failure::new(ExitCode::Failed, "the relay failed", error))
+    run().or_fail("the relay failed")
 }
 
 /// Returns the root directory of all ports, which has a subdirectory for each home.
-fn root(common: &Common) -> PathBuf {
+fn ports_root(common: &Common) -> PathBuf {
     let root = common.dirs().ports();
     std::path::absolute(&root).unwrap_or(root)
 }
 
 /// Returns the caller's port directory relative to the root: `HOME/USER`, or `HOME` for root.
 fn own_directory(common: &Common) -> Result<PathBuf, Failure> {
-    let link = root(common).join(homing_port::user_link(rustix::process::geteuid().as_raw()));
+    let link = ports_root(common).join(homing_port::user_link(rustix::process::geteuid().as_raw()));
     if !link.exists() {
         // The agent creates a user's directory on their first request of any kind.
-        block_on(async {
-            connect(common).await?.request(&Request::Events { after: u64::MAX }, |_, _| {}).await
-        })??;
+        block_on(request_agent(common, &Request::Events { after: u64::MAX }))??;
     }
     let relative_to_root = || {
-        Ok(link
-            .canonicalize()?
-            .strip_prefix(root(common).canonicalize()?)
-            .map_err(io::Error::other)?
-            .to_owned())
+        let (directory, root) = (link.canonicalize()?, ports_root(common).canonicalize()?);
+        Ok(directory.strip_prefix(root).map_err(io::Error::other)?.to_owned())
     };
     relative_to_root().map_err(|error: io::Error| {
-        Failure::new(
-            ExitCode::Failed,
-            format!("cannot find your port directory in {}", root(common).display()),
-            error,
+        let what = format!("cannot find your port directory in {}", ports_root(common).display());
+        Failure::new(ExitCode::Failed, what, error).next(
+            "use the same --run-dir as the agent, or restart the agent if it is older than this command",
         )
-        .next("use the same --run-dir as the agent, or restart the agent if it is older than this command")
     })
 }
 
 /// Converts an I/O error on a port into a failure with a suggested next step.
 fn failure(what: impl Into<String>, error: &io::Error) -> Failure {
-    use io::ErrorKind::{
-        AddrInUse, AlreadyExists, ConnectionRefused, NotFound, Other, PermissionDenied, WouldBlock,
-    };
     let (code, why, next) = match error.kind() {
-        Other => return Failure::new(ExitCode::Failed, what, error),
-        NotFound => (ExitCode::NotFound, "there is no such port".into(), "homing port ls"),
-        ConnectionRefused => (ExitCode::Failed, "no process is serving the port".into(), "homing port ls"),
-        PermissionDenied => {
+        ErrorKind::Other => return Failure::new(ExitCode::Failed, what, error),
+        ErrorKind::NotFound => (ExitCode::NotFound, "there is no such port".into(), "homing port ls"),
+        ErrorKind::ConnectionRefused => {
+            (ExitCode::Failed, "no process is serving the port".into(), "homing port ls")
+        }
+        ErrorKind::PermissionDenied => {
             (ExitCode::NotAllowed, error.to_string(), "check the port's owner and mode: homing port ls")
         }
-        AddrInUse | AlreadyExists => (
+        ErrorKind::AddrInUse | ErrorKind::AlreadyExists => (
             ExitCode::Failed,
             "the name is taken".into(),
             "choose another name, or remove the port: homing port rm NAME",
         ),
-        WouldBlock => (
+        ErrorKind::WouldBlock => (
             ExitCode::UnderWay,
             "--timeout has expired".into(),
             "the server may have processed the request anyway",

@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::args::ServeOptions;
-use super::{failure, own_directory, root};
+use super::{failure, own_directory, ports_root};
 use crate::cli::args::Common;
 use crate::cli::dev::stop_on_signals;
 use crate::cli::output::print_bytes;
@@ -37,7 +37,7 @@ pub(super) fn serve(
     max_concurrent: u16,
     argv: Vec<OsString>,
 ) -> Result<(), Failure> {
-    let root = root(common);
+    let root = ports_root(common);
     let work = |listener| run_on_threads(max_concurrent, move || command::serve(&root, &listener, &argv));
     OwnPort::new(common, name)?.serve(options, Listener::at, work)
 }
@@ -48,7 +48,7 @@ pub(super) fn queue(
     options: &ServeOptions,
     limits: QueueLimits,
 ) -> Result<(), Failure> {
-    let root = root(common);
+    let root = ports_root(common);
     let work = |listener| run_on_threads(1, move || queue::serve(&root, &listener, limits));
     OwnPort::new(common, name)?.serve(options, Listener::at, work)
 }
@@ -61,7 +61,7 @@ pub(super) fn share(
 ) -> Result<(), Failure> {
     let port = OwnPort::new(common, name)?;
     let Some(address) = server.to_str().and_then(|server| server.parse().ok()) else {
-        return port.link(server.as_ref(), options);
+        return port.share_socket(server.as_ref(), options);
     };
     start_logging(common.verbose, common.quiet);
     let work = async |listener: UnixListener| {
@@ -73,7 +73,7 @@ pub(super) fn share(
 }
 
 pub(super) fn open(common: &Common, port: &str, address: SocketAddr) -> Result<(), Failure> {
-    let path = root(common).join(port);
+    let path = ports_root(common).join(port);
     let path = find_postgres_socket(&path).unwrap_or(path);
     let is_socket = path.metadata().is_ok_and(|file| file.file_type().is_socket());
     if !is_socket {
@@ -90,9 +90,9 @@ pub(super) fn open(common: &Common, port: &str, address: SocketAddr) -> Result<(
 }
 
 pub(super) fn remove(common: &Common, name: &Name) -> Result<(), Failure> {
-    let own_inode = own_directory(common)?;
-    if root(common).join(&own_inode).join(name.path()).symlink_metadata().is_err() {
-        refuse_full_name(common, &own_inode, name)?;
+    let own_dir = own_directory(common)?;
+    if ports_root(common).join(&own_dir).join(name.path()).symlink_metadata().is_err() {
+        refuse_full_name(common, &own_dir, name)?;
     }
     let OwnPort { name, path, .. } = OwnPort::new(common, name)?;
     let removed = match find_postgres_socket(&path) {
@@ -105,15 +105,15 @@ pub(super) fn remove(common: &Common, name: &Name) -> Result<(), Failure> {
     removed.map_err(|error| failure(format!("cannot remove {name}"), &error))
 }
 
-/// Fails if `name` is a port as `port ls` lists it, with its home. `own_inode` is the caller's directory below the root.
-fn refuse_full_name(common: &Common, own_inode: &Path, name: &Name) -> Result<(), Failure> {
-    let path = root(common).join(name.path());
+/// Fails if `name` is a port as `port ls` lists it, with its home. `own_dir` is the caller's directory below the root.
+fn refuse_full_name(common: &Common, own_dir: &Path, name: &Name) -> Result<(), Failure> {
+    let path = ports_root(common).join(name.path());
     let port = find_postgres_socket(&path).unwrap_or(path).metadata().ok();
     let Some(port) = port.filter(|file| file.file_type().is_socket() || file.file_type().is_fifo()) else {
         return Ok(());
     };
     let what = format!("cannot remove {name}");
-    let next = match name.path().strip_prefix(own_inode) {
+    let next = match name.path().strip_prefix(own_dir) {
         Ok(short) => format!("homing port rm {}", short.display()),
         Err(_) => "at its home, as its owner: homing port rm NAME".into(),
     };
@@ -139,7 +139,7 @@ impl OwnPort {
     fn new(common: &Common, name: &Name) -> Result<OwnPort, Failure> {
         let full_name = own_directory(common)?.join(name.path());
         let (path, relative_name) =
-            (root(common).join(&full_name), full_name.iter().skip(1).collect::<PathBuf>());
+            (ports_root(common).join(&full_name), full_name.iter().skip(1).collect::<PathBuf>());
         let why = match Name::try_from(relative_name.display().to_string()) {
             Err(invalid) => invalid.to_string(),
             Ok(_) if relative_name.starts_with(NODE_INFO_DIR) => {
@@ -149,7 +149,7 @@ impl OwnPort {
                 format!("the path of a socket can have at most {PATH_BYTES_MAX} bytes")
             }
             Ok(relative_name) => {
-                let home = root(common).join(HOME_LINK);
+                let home = ports_root(common).join(HOME_LINK);
                 return Ok(OwnPort { name: full_name.display().to_string(), path, home, relative_name });
             }
         };
@@ -167,7 +167,7 @@ impl OwnPort {
         })
     }
 
-    fn link(&self, socket: &Path, options: &ServeOptions) -> Result<(), Failure> {
+    fn share_socket(&self, socket: &Path, options: &ServeOptions) -> Result<(), Failure> {
         let refuse = |code, why: &str| Failure::new(code, format!("cannot share {}", socket.display()), why);
         let file = socket.metadata().ok().filter(|file| file.file_type().is_socket());
         let file = file.ok_or_else(|| refuse(ExitCode::NotFound, "it is neither a socket nor IP:PORT"))?;
@@ -178,10 +178,8 @@ impl OwnPort {
             return Err(refuse(ExitCode::Usage, "an existing socket keeps its own mode on every node")
                 .next("change it with chmod, and omit --mode"));
         }
-        let link = socket
-            .file_name()
-            .filter(|name| is_postgres_socket(name))
-            .map_or(self.path.clone(), |name| self.path.join(name));
+        let postgres_name = socket.file_name().filter(|name| is_postgres_socket(name));
+        let link = postgres_name.map_or(self.path.clone(), |name| self.path.join(name));
         let made = make_parent(&link).and_then(|()| symlink(std::path::absolute(socket)?, &link));
         made.map_err(|error| failure(format!("cannot create {}", self.name), &error))?;
         self.enforce_limits(&link)?;
@@ -203,7 +201,8 @@ impl OwnPort {
         block_on(async {
             let stop = stop_on_signals()?;
             make_parent(&self.path).map_err(failed)?;
-            let listener = with_mode(options.mode.unwrap_or(0o600), || bind(&self.path)).map_err(failed)?;
+            let listener =
+                with_creation_mode(options.mode.unwrap_or(0o600), || bind(&self.path)).map_err(failed)?;
             self.enforce_limits(&self.path)?;
             let inode = || self.path.symlink_metadata().map(|file| file.ino()).ok();
             let (own_inode, mut stopped) = (inode(), stop.subscribe());
@@ -214,9 +213,8 @@ impl OwnPort {
                 _ = stopped.wait_for(|&stop| stop) => Ok(()),
                 () = async { while inode() == own_inode { sleep(REMOVAL_POLL_INTERVAL).await } } => Ok(()),
             };
-            result
-                .and(if inode() == own_inode { fs::remove_file(&self.path) } else { Ok(()) })
-                .map_err(failed)
+            let removed = if inode() == own_inode { fs::remove_file(&self.path) } else { Ok(()) };
+            result.and(removed).map_err(failed)
         })?
     }
 }
@@ -240,11 +238,8 @@ async fn run_on_threads(
 fn start_in_background() -> io::Result<String> {
     let mut args: Vec<OsString> = std::env::args_os().skip(1).collect();
     args.iter_mut().filter(|arg| *arg == "--keep").take(1).for_each(|arg| *arg = "--kept".into());
-    let mut child = Command::new(std::env::current_exe()?)
-        .args(args)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()?;
+    let mut command = Command::new(std::env::current_exe()?);
+    let mut child = command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
     match child.stdout.take().map(io::read_to_string).transpose()? {
         Some(name) if !name.is_empty() => Ok(name),
         _ => process::exit(child.wait()?.code().unwrap_or(ExitCode::Failed as i32)),
@@ -260,10 +255,10 @@ fn detach_from_terminal() -> io::Result<()> {
 
 /// Creates the parent directories with mode 755, so that only the socket's own mode decides who may connect.
 fn make_parent(path: &Path) -> io::Result<()> {
-    with_mode(0o755, || path.parent().map_or(Ok(()), fs::create_dir_all))
+    with_creation_mode(0o755, || path.parent().map_or(Ok(()), fs::create_dir_all))
 }
 
-fn with_mode<T>(mode: u32, make: impl FnOnce() -> T) -> T {
+fn with_creation_mode<T>(mode: u32, make: impl FnOnce() -> T) -> T {
     let previous_umask = umask(Mode::from_raw_mode(!mode & 0o777));
     let made = make();
     umask(previous_umask);
@@ -277,11 +272,8 @@ fn is_postgres_socket(name: &OsStr) -> bool {
 }
 
 fn find_postgres_socket(directory: &Path) -> Option<PathBuf> {
-    fs::read_dir(directory)
-        .ok()?
-        .flatten()
-        .find(|entry| is_postgres_socket(&entry.file_name()))
-        .map(|entry| entry.path())
+    let mut entries = fs::read_dir(directory).ok()?.flatten();
+    entries.find(|entry| is_postgres_socket(&entry.file_name())).map(|entry| entry.path())
 }
 
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -7,14 +7,13 @@ use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use transport::frame::{Reader, Writer};
+use transport::frame::Writer;
 
-use super::protocol::{FromDaemon, ToDaemon};
+use super::protocol::{FromDaemon, ToDaemon, spawn_receiver};
 
-/// A connection to a frontend.
 #[derive(Debug)]
 pub(super) struct Frontend {
-    pid: u32,
+    pub(super) pid: u32,
     requests: mpsc::Receiver<ToDaemon>,
     outgoing: mpsc::Sender<FromDaemon>,
     writer_task: JoinHandle<()>,
@@ -24,28 +23,14 @@ impl Frontend {
     pub(super) fn new(stream: UnixStream) -> io::Result<Frontend> {
         let pid = stream.peer_cred()?.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0);
         let (reader, writer) = stream.into_split();
-        let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
-        let (request_sender, requests) = mpsc::channel(QUEUED_REQUESTS_MAX);
-        tokio::spawn(async move {
-            while let Ok(Some((request, _))) = reader.recv::<ToDaemon>().await {
-                if request_sender.send(request).await.is_err() {
-                    return;
-                }
-            }
-        });
+        let (requests, mut writer) = (spawn_receiver(reader, QUEUED_REQUESTS_MAX), Writer::new(writer));
         let (outgoing, mut to_write) = mpsc::channel(QUEUED_MESSAGES_MAX);
         let writer_task = tokio::spawn(async move {
-            while let Some(message) = to_write.recv().await {
-                if writer.send::<FromDaemon>(&message, &[]).await.is_err() {
-                    return;
-                }
-            }
+            while let Some(message) = to_write.recv().await
+                && writer.send::<FromDaemon>(&message, &[]).await.is_ok()
+            {}
         });
         Ok(Frontend { pid, requests, outgoing, writer_task })
-    }
-
-    pub(super) fn pid(&self) -> u32 {
-        self.pid
     }
 
     /// Receives the frontend's next request, or `None` once it has disconnected.

@@ -46,7 +46,7 @@ pub fn main(paths: &DevPaths, count: u8, balance: bool) -> ExitCode {
 }
 
 async fn run(paths: &DevPaths, count: u8, balance: bool) -> Result<(), DaemonError> {
-    let frontend = Frontend::new(stdin_connection()?).map_err(DaemonError::Frontend)?;
+    let frontend = stdin_connection().and_then(Frontend::new).map_err(DaemonError::Frontend)?;
     match start_daemon(paths, count, balance).await {
         Ok(daemon) => {
             frontend.send(FromDaemon::Ready);
@@ -79,43 +79,28 @@ struct Daemon {
     terminate: Signal,
 }
 
-enum Event {
-    Request(ToDaemon),
-    FrontendGone,
-    NewFrontend(UnixStream),
-    Tick,
-}
-
 impl Daemon {
     async fn serve(mut self, frontend: Frontend) -> Result<(), DaemonError> {
         let mut frontend = Some(frontend);
         let mut ticker = interval(Duration::from_secs(1));
         loop {
-            let event = tokio::select! {
-                request = next_request(frontend.as_mut()) => request.map_or(Event::FrontendGone, Event::Request),
-                Ok((new_frontend, _)) = self.listener.accept() => Event::NewFrontend(new_frontend),
-                _ = ticker.tick() => Event::Tick,
-                _ = self.terminate.recv() => Event::Request(ToDaemon::Stop),
-            };
-            match event {
-                Event::Request(ToDaemon::Stop) => break,
-                Event::FrontendGone => frontend = None,
-                Event::NewFrontend(new_frontend) => {
+            tokio::select! {
+                request = next_request(frontend.as_mut()) => match request {
+                    Some(ToDaemon::Stop) => break,
+                    None => frontend = None,
+                },
+                Ok((stream, _)) = self.listener.accept() => {
                     // This fails only if the new frontend has already disconnected.
-                    let Ok(new_frontend) = Frontend::new(new_frontend) else { continue };
+                    let Ok(new_frontend) = Frontend::new(stream) else { continue };
                     match &frontend {
-                        Some(current) => new_frontend.send(FromDaemon::InUse { pid: current.pid() }),
-                        None => {
-                            new_frontend.send(FromDaemon::Orphaned);
-                            frontend = Some(new_frontend);
-                        }
+                        Some(current) => new_frontend.send(FromDaemon::InUse { pid: current.pid }),
+                        None => frontend.insert(new_frontend).send(FromDaemon::Orphaned),
                     }
                 }
-                Event::Tick => {
-                    for text in self.cluster.exited_agents() {
-                        send_notice(frontend.as_ref(), text);
-                    }
-                }
+                _ = ticker.tick() => for text in self.cluster.exited_agents() {
+                    send_notice(frontend.as_ref(), text);
+                },
+                _ = self.terminate.recv() => break,
             }
         }
         self.stop(frontend).await
@@ -142,17 +127,14 @@ async fn next_request(frontend: Option<&mut Frontend>) -> Option<ToDaemon> {
 }
 
 fn send_notice(frontend: Option<&Frontend>, text: String) {
-    if let Some(frontend) = frontend {
-        frontend.send(FromDaemon::Notice(text));
-    }
+    frontend.inspect(|frontend| frontend.send(FromDaemon::Notice(text)));
 }
 
 /// Returns the connection to the frontend that started this daemon, which is its standard input.
-fn stdin_connection() -> Result<UnixStream, DaemonError> {
-    let socket = io::stdin().as_fd().try_clone_to_owned().map_err(DaemonError::Frontend)?;
-    let socket = std::os::unix::net::UnixStream::from(socket);
-    socket.set_nonblocking(true).map_err(DaemonError::Frontend)?;
-    UnixStream::from_std(socket).map_err(DaemonError::Frontend)
+fn stdin_connection() -> io::Result<UnixStream> {
+    let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    socket.set_nonblocking(true)?;
+    UnixStream::from_std(socket)
 }
 
 /// Binds the daemon's socket, accessible only to root, since any client can stop all nodes.
@@ -162,7 +144,6 @@ fn listen(socket: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// A failure of the daemon.
 #[derive(Debug, Error)]
 enum DaemonError {
     #[error("cannot run the dev daemon's event loop")]

@@ -1,7 +1,11 @@
 //! Messages between the frontend of `homing dev` and its daemon.
 
 use machine::exit::Failure;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::net::unix::OwnedReadHalf;
+use tokio::sync::mpsc;
+use transport::frame::Reader;
 
 /// A message from the daemon to a frontend. A frontend that connects to the socket first receives `InUse` or
 /// `Orphaned`.
@@ -29,4 +33,18 @@ pub enum FromDaemon {
 pub enum ToDaemon {
     /// Bring every process home, then stop the nodes and exit.
     Stop,
+}
+
+/// Reads messages in a separate task, so that receiving them from the returned channel is cancel-safe.
+pub(in crate::dev) fn spawn_receiver<T>(stream: OwnedReadHalf, capacity: usize) -> mpsc::Receiver<T>
+where
+    T: DeserializeOwned + Send + 'static,
+{
+    let (mut reader, (sender, messages)) = (Reader::new(stream), mpsc::channel(capacity));
+    tokio::spawn(async move {
+        while let Ok(Some((message, _))) = reader.recv::<T>().await
+            && sender.send(message).await.is_ok()
+        {}
+    });
+    messages
 }

@@ -21,8 +21,8 @@ use super::super::cleanup;
 /// `report`.
 pub(super) async fn recall(wardens: &Path, report: impl Fn(String)) {
     let deadline = Instant::now() + RECALL_TIMEOUT;
-    for socket in cleanup::sockets(wardens) {
-        let status = match send_request(&socket, ToWarden::Status, deadline).await.and_then(status) {
+    for socket in cleanup::warden_sockets(wardens) {
+        let status = match fetch_status(&socket, deadline).await {
             Ok(status) if status.role == WardenRole::Home => status,
             // A warden exits when its process has come home or exited.
             Ok(_) | Err(RecallError::Connect(_) | RecallError::Gone) => continue,
@@ -65,7 +65,7 @@ async fn bring_home(socket: &Path, mut status: WardenStatus, deadline: Instant) 
             }
             _ => return Err(RecallError::UnexpectedReply),
         }
-        status = send_request(socket, ToWarden::Status, deadline).await.and_then(self::status)?;
+        status = fetch_status(socket, deadline).await?;
     }
 }
 
@@ -80,9 +80,9 @@ async fn send_request(
         let (reader, writer) = stream.into_split();
         // Keep both halves open until the reply has arrived.
         let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
-        exchange::send_to_warden(&mut writer, &request).await.map_err(RecallError::Transport)?;
+        exchange::send_to_warden(&mut writer, &request).await?;
         loop {
-            match exchange::recv_reply(&mut reader).await.map_err(RecallError::Transport)? {
+            match exchange::recv_reply(&mut reader).await? {
                 Some(FromWarden::Progress { .. }) => {}
                 Some(reply) => return Ok(reply),
                 None => return Err(RecallError::Gone),
@@ -92,8 +92,8 @@ async fn send_request(
     timeout_at(deadline, exchange).await.unwrap_or(Err(RecallError::Timeout))
 }
 
-fn status(reply: FromWarden) -> Result<WardenStatus, RecallError> {
-    match reply {
+async fn fetch_status(socket: &Path, deadline: Instant) -> Result<WardenStatus, RecallError> {
+    match send_request(socket, ToWarden::Status, deadline).await? {
         FromWarden::Status(status) => Ok(status),
         _ => Err(RecallError::UnexpectedReply),
     }
@@ -105,7 +105,7 @@ enum RecallError {
     #[error("cannot connect to the family's warden")]
     Connect(#[source] std::io::Error),
     #[error("cannot communicate with the family's warden")]
-    Transport(#[source] FrameError),
+    Transport(#[from] FrameError),
     #[error("the family's warden has exited")]
     Gone,
     #[error("the family's warden refused: {0}")]

@@ -1,7 +1,7 @@
 //! `homing dev --demo`: a shell script starts workers, and the load balancer spreads them over the nodes.
 //!
-//! The demo migrates nothing itself. `script` starts the workers and serves their pipe and TCP connections, `ledger`
-//! knows what they must write, and this module reports where they run.
+//! The demo migrates nothing itself. `script` starts the workers and serves their pipe and TCP connections,
+//! `assignments` computes their expected output, and this module reports where they run.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -9,17 +9,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
-use protocol::api::client::Client;
 use protocol::api::{Request, Response};
 use protocol::view::LoggedEvent;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::agents::query_agent;
 use super::paths::DevPaths;
-use ledger::Ledger;
+use assignments::Assignments;
 use script::{Script, ScriptError};
 
-mod ledger;
+mod assignments;
 mod script;
 
 /// A progress update from the running demo.
@@ -74,12 +74,12 @@ pub async fn run(
     let workers = worker_count(nodes);
     let script = Script::start(homing, paths, workers).await.map_err(failed)?;
     report(Progress::Started { workers });
-    let (ledger, moves) = (RefCell::new(Ledger::default()), Cell::new(0));
+    let (assignments, moves) = (RefCell::new(Assignments::default()), Cell::new(0));
     tokio::select! {
-        served = script.serve(&ledger, &stop) => served.map_err(failed)?,
-        () = observe(paths.socket(), &ledger, &moves, &mut report) => {}
+        served = script.serve(&assignments, &stop) => served.map_err(failed)?,
+        () = observe(paths.socket(), &assignments, &moves, &mut report) => {}
     }
-    Ok(ledger.into_inner().into_summary(moves.get()))
+    Ok(assignments.into_inner().into_summary(moves.get()))
 }
 
 /// Returns the number of workers to start. The nodes divide this machine's cores, so `n1` is overloaded only by more
@@ -89,10 +89,10 @@ fn worker_count(nodes: u8) -> usize {
     cores.max(2 * usize::from(nodes))
 }
 
-/// Reports the agent's events and the placement of the workers. It never returns.
+/// Reports the agent's events and the placement of the workers. It never returns, even if the agent does not reply.
 async fn observe(
     socket: &Path,
-    ledger: &RefCell<Ledger>,
+    assignments: &RefCell<Assignments>,
     moves: &Cell<u32>,
     report: &mut impl FnMut(Progress),
 ) {
@@ -112,19 +112,14 @@ async fn observe(
         {
             last_status = Instant::now();
             let mut placement = BTreeMap::new();
-            for worker in view.processes.iter().filter(|process| ledger.borrow().has_worker(process.pid)) {
+            for worker in view.processes.iter().filter(|process| assignments.borrow().has_worker(process.pid))
+            {
                 *placement.entry(worker.at.clone()).or_default() += 1;
             }
-            let results = ledger.borrow().results();
+            let results = assignments.borrow().results();
             report(Progress::Status { placement, results });
         }
     }
-}
-
-/// Sends a request to the agent of `n1`. The workers do not depend on the agent, so a missing reply does not end the
-/// demo.
-async fn query_agent(socket: &Path, request: Request) -> Option<Response> {
-    Client::connect(socket).await.ok()?.request(&request, |_, _| {}).await.ok()
 }
 
 /// How long the demo runs without `--for`.

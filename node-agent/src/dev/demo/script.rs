@@ -17,7 +17,7 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::ledger::Ledger;
+use super::assignments::Assignments;
 use crate::dev::paths::DevPaths;
 
 /// The running script. Dropping it kills the script and its workers.
@@ -30,9 +30,6 @@ pub(super) struct Script {
 
 impl Script {
     /// Starts the script with `homing run`, as a user would.
-    ///
-    /// # Errors
-    /// [`ScriptError::Start`] if the script cannot be written or started.
     pub(super) async fn start(
         homing: &Path,
         paths: &DevPaths,
@@ -53,17 +50,15 @@ impl Script {
     }
 
     /// Assigns ranges until `stop` becomes true, checks all output, and waits for the script to exit.
-    ///
-    /// # Errors
-    /// [`ScriptError`] if anything was lost, repeated or changed, or if a worker or the script failed.
     pub(super) async fn serve(
         mut self,
-        ledger: &RefCell<Ledger>,
+        assignments: &RefCell<Assignments>,
         stop: &watch::Receiver<bool>,
     ) -> Result<(), ScriptError> {
         let pipe = self.child.stdout.take().ok_or(ScriptError::WorkerExited)?;
-        let connections = try_join_all((0..self.workers).map(|_| serve_worker(&self.listener, ledger, stop)));
-        tokio::try_join!(connections, check_pipe(pipe, ledger, self.workers))?;
+        let connections =
+            try_join_all((0..self.workers).map(|_| serve_worker(&self.listener, assignments, stop)));
+        tokio::try_join!(connections, check_pipe(pipe, assignments, self.workers))?;
         match with_timeout(self.child.wait()).await? {
             status if status.success() => Ok(()),
             status => Err(ScriptError::Failed(status)),
@@ -81,7 +76,6 @@ impl Drop for Script {
     }
 }
 
-/// Why the demo failed.
 #[derive(Debug, Error)]
 pub(super) enum ScriptError {
     #[error("cannot start the script")]
@@ -103,7 +97,7 @@ pub(super) enum ScriptError {
 /// Accepts and serves one worker's connection, and closes it when the demo stops. A worker never reconnects.
 async fn serve_worker(
     listener: &TcpListener,
-    ledger: &RefCell<Ledger>,
+    assignments: &RefCell<Assignments>,
     stop: &watch::Receiver<bool>,
 ) -> Result<(), ScriptError> {
     let (connection, _) = with_timeout(listener.accept()).await?;
@@ -114,28 +108,32 @@ async fn serve_worker(
         return Err(ScriptError::WrongReply { expected: "a PID".into(), received });
     };
     loop {
-        let task = ledger.borrow_mut().assign(pid);
+        let task = assignments.borrow_mut().assign(pid);
         with_timeout(requests.write_all(task.request.as_bytes())).await?;
         let received = with_timeout(replies.next_line()).await?.ok_or(ScriptError::WorkerExited)?;
         if received != task.expected {
             return Err(ScriptError::WrongReply { expected: task.expected, received });
         }
         if *stop.borrow() {
-            ledger.borrow_mut().retire(pid);
+            assignments.borrow_mut().stop_assigning(pid);
             return Ok(());
         }
     }
 }
 
 /// Reads and checks the workers' shared standard output until EOF.
-async fn check_pipe(pipe: ChildStdout, ledger: &RefCell<Ledger>, workers: usize) -> Result<(), ScriptError> {
+async fn check_pipe(
+    pipe: ChildStdout,
+    assignments: &RefCell<Assignments>,
+    workers: usize,
+) -> Result<(), ScriptError> {
     let mut lines = BufReader::new(pipe).lines();
     while let Some(line) = with_timeout(lines.next_line()).await? {
-        if !ledger.borrow_mut().accept(&line) {
+        if !assignments.borrow_mut().accept(&line) {
             return Err(ScriptError::WrongOutput(line));
         }
     }
-    if ledger.borrow().finished() == workers { Ok(()) } else { Err(ScriptError::WorkerExited) }
+    if assignments.borrow().finished() == workers { Ok(()) } else { Err(ScriptError::WorkerExited) }
 }
 
 async fn with_timeout<T>(operation: impl Future<Output = io::Result<T>>) -> Result<T, ScriptError> {

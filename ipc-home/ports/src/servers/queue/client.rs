@@ -49,14 +49,10 @@ fn send_request(
         queue.send(b"cancel", &[])?;
     }
     let mut body = queue.reply()?.body;
-    match take_line(&mut body) {
-        header if header == "cancelled" => Ok(None),
-        header => Ok(Some((
-            header
-                .strip_prefix(expected)
-                .ok_or_else(|| io::Error::other("the port is not a queue"))?
-                .to_owned(),
-            body,
-        ))),
+    let header = take_line(&mut body);
+    if header == "cancelled" {
+        return Ok(None);
     }
+    let rest = header.strip_prefix(expected).ok_or_else(|| io::Error::other("the port is not a queue"))?;
+    Ok(Some((rest.to_owned(), body)))
 }

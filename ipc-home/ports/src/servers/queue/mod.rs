@@ -53,21 +53,16 @@ pub fn serve(root: &Path, listener: &Listener, limits: QueueLimits) -> io::Resul
         let mut poll_fds: Vec<_> = clients.chain([PollFd::new(&listener.0, listener_events)]).collect();
         retry_on_intr(|| poll(&mut poll_fds, None))?;
         let numbers = server.clients.keys().copied().chain([next]);
-        let ready: Vec<ClientId> = numbers
-            .zip(poll_fds)
-            .filter(|(_, poll_fds)| !poll_fds.revents().is_empty())
-            .map(|(client, _)| client)
-            .collect();
+        let ready = numbers.zip(poll_fds).filter(|(_, poll_fd)| !poll_fd.revents().is_empty());
+        let ready: Vec<ClientId> = ready.map(|(client, _)| client).collect();
         listener_events = PollFlags::IN;
         for client in ready {
             if client != next {
                 server.serve_client(client);
             } else if let Ok(port) = listener.accept() {
                 ioctl_fionbio(&port, true)?;
-                server.clients.insert(
-                    next,
-                    Connection { address: super::client_address(root, &port), port, awaits_outcome: false },
-                );
+                let address = super::client_address(root, &port);
+                server.clients.insert(next, Connection { address, port, awaits_outcome: false });
             } else {
                 listener_events = PollFlags::empty();
             }
@@ -113,10 +108,8 @@ impl Server {
             ("get", from) => self.queue.get(client, from.to_owned()),
             ("done", "") => self.queue.acknowledge(client),
             _ => {
-                return connection
-                    .port
-                    .refuse("this port is a queue; use homing port send or homing port recv")
-                    .ok();
+                let why = "this port is a queue; use homing port send or homing port recv";
+                return connection.port.refuse(why).ok();
             }
         }
         connection.awaits_outcome = true;
@@ -133,10 +126,8 @@ impl Server {
             Outcome::Delivered => {
                 let QueuedMessage { priority, from, content, .. } = self.queue.unacked_message(client)?;
                 let rights: Vec<_> = content.rights.iter().map(AsFd::as_fd).collect();
-                port.send(
-                    &[format!("message {priority} {from}\n").as_bytes(), &content.body].concat(),
-                    &rights,
-                )
+                let header = format!("message {priority} {from}\n");
+                port.send(&[header.as_bytes(), &content.body].concat(), &rights)
             }
         };
         sent.ok()

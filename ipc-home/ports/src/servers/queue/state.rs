@@ -64,12 +64,8 @@ impl<T> Queue<T> {
             return self.outcomes.push_back((client, Outcome::NoMemory));
         }
         (self.bytes, self.serial) = (self.bytes + message.bytes, self.serial + 1);
-        self.waiting.push_back(Entry {
-            message,
-            serial: self.serial,
-            sender: Some(client),
-            is_cancelled: false,
-        });
+        let entry = Entry { message, serial: self.serial, sender: Some(client), is_cancelled: false };
+        self.waiting.push_back(entry);
         self.dispatch();
     }
 
@@ -96,13 +92,9 @@ impl<T> Queue<T> {
     /// Cancels the client's pending request. Does nothing if its outcome is already decided.
     pub(super) fn cancel(&mut self, client: ClientId) {
         let is_from_client = |entry: &Entry<T>| entry.sender == Some(client);
-        self.unacked
-            .values_mut()
-            .filter(|entry| is_from_client(entry))
-            .for_each(|entry| entry.is_cancelled = true);
-        if let Some(entry) =
-            self.waiting.iter().position(is_from_client).and_then(|at| self.waiting.remove(at))
-        {
+        self.unacked.values_mut().for_each(|entry| entry.is_cancelled |= is_from_client(entry));
+        let waiting_at = self.waiting.iter().position(is_from_client);
+        if let Some(entry) = waiting_at.and_then(|at| self.waiting.remove(at)) {
             self.finish(&entry, Outcome::Cancelled);
         }
         if let Some(at) = self.receivers.iter().position(|(receiver, _)| *receiver == client) {

@@ -9,7 +9,7 @@ use super::Summary;
 
 /// The work assigned to all workers, which are identified by their PIDs.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct Assignments {
     /// Every number below this one has been assigned.
     next: u64,
     workers: BTreeMap<u32, Worker>,
@@ -22,23 +22,23 @@ struct Worker {
     ranges: u64,
     primes: usize,
     largest: u64,
-    is_retired: bool,
+    has_last_range: bool,
     /// Lines that have yet to come through the pipe, in order.
-    unread: VecDeque<String>,
+    expected_lines: VecDeque<String>,
 }
 
 /// One range of numbers for a worker.
 #[derive(Debug)]
-pub(super) struct Task {
+pub(super) struct RangeTask {
     /// The line to send, with its newline.
     pub(super) request: String,
     /// The correct reply, without its newline.
     pub(super) expected: String,
 }
 
-impl Ledger {
+impl Assignments {
     /// Assigns the next range to a worker.
-    pub(super) fn assign(&mut self, pid: u32) -> Task {
+    pub(super) fn assign(&mut self, pid: u32) -> RangeTask {
         let (from, to) = (self.next, self.next + RANGE_LENGTH - 1);
         self.next = to + 1;
         let primes = sieve(from..self.next);
@@ -47,25 +47,25 @@ impl Ledger {
         worker.ranges += 1;
         worker.primes += primes.len();
         worker.largest = primes.last().copied().unwrap_or(worker.largest);
-        worker.unread.push_back(expected.clone());
-        Task { request: format!("{from} {to}\n"), expected }
+        worker.expected_lines.push_back(expected.clone());
+        RangeTask { request: format!("{from} {to}\n"), expected }
     }
 
-    /// Records that a worker gets no more ranges, so that its totals are due.
-    pub(super) fn retire(&mut self, pid: u32) {
+    /// Records that a worker gets no more ranges, so that its next output is its totals.
+    pub(super) fn stop_assigning(&mut self, pid: u32) {
         let worker = self.workers.entry(pid).or_default();
         let Worker { ranges, primes, largest, .. } = *worker;
-        worker.is_retired = true;
+        worker.has_last_range = true;
         let totals = format!("worker {pid}: {primes} primes in {ranges} ranges, the largest is {largest}");
-        worker.unread.push_back(totals);
+        worker.expected_lines.push_back(totals);
     }
 
     /// Checks a line from the pipe. Returns false unless it is the next line of some worker.
     pub(super) fn accept(&mut self, line: &str) -> bool {
-        let is_next = |worker: &&mut Worker| worker.unread.front().is_some_and(|next| next == line);
+        let is_next = |worker: &&mut Worker| worker.expected_lines.front().is_some_and(|next| next == line);
         let Some(worker) = self.workers.values_mut().find(is_next) else { return false };
-        worker.unread.pop_front();
-        if worker.is_retired && worker.unread.is_empty() {
+        worker.expected_lines.pop_front();
+        if worker.has_last_range && worker.expected_lines.is_empty() {
             self.last_lines.push(line.to_owned());
         } else {
             self.results += 1;
@@ -100,13 +100,10 @@ impl Ledger {
 fn sieve(range: Range<u64>) -> Vec<u64> {
     let mut is_prime: Vec<bool> = range.clone().map(|number| number >= 2).collect();
     for factor in 2..=range.end.isqrt() {
-        let mut multiple = range.start.next_multiple_of(factor).max(factor * factor);
-        while multiple < range.end {
-            is_prime
-                [usize::try_from(multiple - range.start).expect("the offset is an index into the vector")] =
-                false;
-            multiple += factor;
-        }
+        let first_multiple = range.start.next_multiple_of(factor).max(factor * factor);
+        let [offset, step] =
+            [first_multiple - range.start, factor].map(|n| usize::try_from(n).expect("usize has 64 bits"));
+        is_prime.iter_mut().skip(offset).step_by(step).for_each(|is_prime| *is_prime = false);
     }
     range.zip(is_prime).filter_map(|(number, is_prime)| is_prime.then_some(number)).collect()
 }
@@ -129,22 +126,22 @@ mod tests {
 
     #[test]
     fn only_the_next_line_of_a_worker_is_accepted() {
-        let mut ledger = Ledger::default();
-        let (first, second) = (ledger.assign(7).expected, ledger.assign(7).expected);
+        let mut assignments = Assignments::default();
+        let (first, second) = (assignments.assign(7).expected, assignments.assign(7).expected);
         assert_eq!(first, "worker 7: 1229 primes from 0 to 9999");
-        assert!(!ledger.accept(&second), "a lost line should be rejected");
-        assert!(!ledger.accept(&first.replace("1229", "1228")), "a wrong line should be rejected");
-        assert!(ledger.accept(&first));
-        assert!(!ledger.accept(&first), "a repeated line should be rejected");
-        ledger.retire(7);
-        assert!(ledger.accept(&second));
-        assert_eq!(ledger.finished(), 0);
+        assert!(!assignments.accept(&second), "a lost line should be rejected");
+        assert!(!assignments.accept(&first.replace("1229", "1228")), "a wrong line should be rejected");
+        assert!(assignments.accept(&first));
+        assert!(!assignments.accept(&first), "a repeated line should be rejected");
+        assignments.stop_assigning(7);
+        assert!(assignments.accept(&second));
+        assert_eq!(assignments.finished(), 0);
 
         let totals = "worker 7: 2262 primes in 2 ranges, the largest is 19997";
-        assert!(ledger.accept(totals));
+        assert!(assignments.accept(totals));
         let output = vec![totals.to_owned()];
         assert_eq!(
-            ledger.into_summary(1),
+            assignments.into_summary(1),
             Summary { output, primes: 2262, below: 20_000, results: 2, moves: 1 }
         );
     }

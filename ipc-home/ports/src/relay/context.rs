@@ -1,9 +1,9 @@
-//! A ticket holds the relay resources of one connection: a slot in its user's budget, and the worker whose credentials
-//! it uses.
+//! The relay's resources for one connection: a slot in its user's quota, and the worker whose credentials it uses.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use crate::control::Client;
 use crate::users::{PeerProcess, User};
 use crate::worker::Worker;
 
-pub(super) struct Ticket {
+pub(super) struct ConnContext {
     pub(super) relay: Rc<Relay>,
     pub(super) traffic: Rc<PortTraffic>,
     /// The worker process that represents the remote program locally.
@@ -26,7 +26,7 @@ pub(super) struct Ticket {
     pub(super) local_uid: u32,
     /// The user who represents the remote program on passed descriptors, which may lead to any service of this node.
     passed_fd_user: User,
-    /// The slot in the client user's budget.
+    /// Counts this connection against the quota of the client's user.
     slot: ConnectionSlot,
     /// Inode of the socket under which the client is registered for identity queries.
     inode: Option<u64>,
@@ -43,8 +43,8 @@ pub(super) struct PortTraffic {
     pub(super) messages_per_s: Cell<u64>,
 }
 
-/// The resources that tickets are issued from.
-pub(super) struct Tickets {
+/// The quotas, workers and counters that all connections share.
+pub(super) struct SharedResources {
     pub(super) slots: ConnectionSlots,
     workers: RefCell<HashMap<User, CachedWorker>>,
     worker_shares: Shares,
@@ -60,19 +60,15 @@ type CachedWorker = (Rc<Worker>, Instant, Claim);
 type ClientEntry = (PeerProcess, Rc<Cell<u64>>);
 
 impl Relay {
-    /// Issues a ticket for a remote client, if its node is trusted for that user.
+    /// Creates the context for a remote client, if its node is trusted for that user.
     pub(super) fn admit(
         self: &Rc<Relay>,
         traffic: Rc<PortTraffic>,
         node: &str,
         client: &User,
-    ) -> io::Result<Ticket> {
-        self.admit_with_slot(
-            self.tickets.slots.try_acquire(client.uid, SlotPool::Incoming)?,
-            traffic,
-            node,
-            client,
-        )
+    ) -> io::Result<ConnContext> {
+        let slot = self.shared.slots.try_acquire(client.uid, SlotPool::Incoming)?;
+        self.admit_with_slot(slot, traffic, node, client)
     }
 
     /// Like `admit`, but waits while the user has no free slot, because the client may already have sent its data and
@@ -82,17 +78,17 @@ impl Relay {
         traffic: Rc<PortTraffic>,
         node: &str,
         client: &User,
-    ) -> io::Result<Ticket> {
+    ) -> io::Result<ConnContext> {
         self.admit_with_slot(self.await_slot(client.uid, SlotPool::Incoming).await, traffic, node, client)
     }
 
     /// Acquires a slot. If none is free, reports that and waits.
     pub(super) async fn await_slot(&self, uid: u32, pool: SlotPool) -> ConnectionSlot {
-        match self.tickets.slots.try_acquire(uid, pool) {
+        match self.shared.slots.try_acquire(uid, pool) {
             Ok(slot) => return slot,
             Err(full) => self.notify_users(format!("connections to ports wait: {full}")),
         }
-        self.tickets.slots.acquire(uid, pool).await
+        self.shared.slots.acquire(uid, pool).await
     }
 
     fn admit_with_slot(
@@ -101,7 +97,7 @@ impl Relay {
         traffic: Rc<PortTraffic>,
         node: &str,
         client: &User,
-    ) -> io::Result<Ticket> {
+    ) -> io::Result<ConnContext> {
         if !self.trusts(node, client.uid) {
             let user = user_name(client.uid);
             return Err(io::Error::other(format!(
@@ -111,70 +107,65 @@ impl Relay {
             )));
         }
         let user = client.with_local_groups();
-        self.new_ticket(traffic, slot, &user.clone(), user)
+        self.new_context(traffic, slot, &user.clone(), user)
     }
 
-    /// Issues a ticket for a local client of a server that `owner` runs at `home`.
-    pub(super) fn outgoing_ticket(
+    /// Creates the context for a local client of a server that `owner` runs at `home`.
+    pub(super) fn outgoing_context(
         self: &Rc<Relay>,
         traffic: Rc<PortTraffic>,
         slot: ConnectionSlot,
         home: &str,
         owner: &User,
-    ) -> io::Result<Ticket> {
+    ) -> io::Result<ConnContext> {
         let passed_fd_user = if self.trusts(home, owner.uid) { owner.clone() } else { User::NOBODY };
-        self.new_ticket(traffic, slot, owner, passed_fd_user)
+        self.new_context(traffic, slot, owner, passed_fd_user)
     }
 
     fn trusts(&self, node: &str, uid: u32) -> bool {
         self.trust.borrow().iter().any(|trust| trust.covers(node, uid))
     }
 
-    fn new_ticket(
+    fn new_context(
         self: &Rc<Relay>,
         traffic: Rc<PortTraffic>,
         slot: ConnectionSlot,
         worker_user: &User,
         passed_fd_user: User,
-    ) -> io::Result<Ticket> {
-        let worker = self.tickets.worker(worker_user)?;
-        let local_uid = slot.uid;
-        Ok(Ticket {
-            relay: Rc::clone(self),
-            traffic,
-            worker,
-            local_uid,
-            passed_fd_user,
-            slot,
-            inode: None,
-            bytes: Rc::default(),
-        })
+    ) -> io::Result<ConnContext> {
+        let worker = self.shared.worker(worker_user)?;
+        let (relay, local_uid, bytes) = (Rc::clone(self), slot.uid, Rc::default());
+        Ok(ConnContext { relay, traffic, worker, local_uid, passed_fd_user, slot, inode: None, bytes })
     }
 }
 
-impl Ticket {
+impl ConnContext {
     /// Returns the client's user ID.
     pub(super) fn uid(&self) -> u32 {
         self.slot.uid
     }
 
-    pub(super) fn for_passed_fd(&self) -> io::Result<Ticket> {
-        let slot = self.relay.tickets.slots.try_acquire(self.slot.uid, self.slot.pool)?;
-        let mut ticket = self.relay.new_ticket(
-            Rc::clone(&self.traffic),
-            slot,
-            &self.passed_fd_user,
-            self.passed_fd_user.clone(),
-        )?;
-        ticket.local_uid = self.local_uid;
-        Ok(ticket)
+    pub(super) fn for_passed_fd(&self) -> io::Result<ConnContext> {
+        let slot = self.relay.shared.slots.try_acquire(self.slot.uid, self.slot.pool)?;
+        let user = &self.passed_fd_user;
+        let mut context = self.relay.new_context(Rc::clone(&self.traffic), slot, user, user.clone())?;
+        context.local_uid = self.local_uid;
+        Ok(context)
     }
 
-    /// Registers the client for identity queries, with the groups that it was admitted with.
-    pub(super) fn register_client(&mut self, inode: u64, client: PeerProcess) {
-        let client = PeerProcess { user: self.passed_fd_user.clone(), ..client };
-        self.relay.tickets.clients.borrow_mut().insert(inode, (client, Rc::clone(&self.bytes)));
+    /// Records who is behind `socket` before the server can ask: the client, with the node name that the link has
+    /// authenticated and the groups that it was admitted with.
+    pub(super) fn register_client(
+        &mut self,
+        socket: &OwnedFd,
+        peer: PeerProcess,
+        node: &str,
+    ) -> io::Result<()> {
+        let inode = rustix::fs::fstat(socket)?.st_ino;
+        let client = PeerProcess { node: node.into(), user: self.passed_fd_user.clone(), ..peer };
+        self.relay.shared.clients.borrow_mut().insert(inode, (client, Rc::clone(&self.bytes)));
         self.inode = Some(inode);
+        Ok(())
     }
 
     pub(super) fn record_message(&self, bytes: usize) {
@@ -190,32 +181,28 @@ impl Ticket {
         self.relay.report_reset(&self.traffic.name, error);
     }
 
-    /// Runs `work` in a new task that holds the ticket, and reports its error.
-    pub(super) fn spawn(self, work: impl AsyncFnOnce(&Ticket) -> io::Result<()> + 'static) {
+    /// Runs `work` in a new task that owns this context, and reports its error.
+    pub(super) fn spawn(self, work: impl AsyncFnOnce(&ConnContext) -> io::Result<()> + 'static) {
         spawn_local(async move { work(&self).await.unwrap_or_else(|error| self.report_reset(&error)) });
     }
 }
 
-impl Drop for Ticket {
+impl Drop for ConnContext {
     fn drop(&mut self) {
-        let tickets = &self.relay.tickets;
-        self.inode.and_then(|inode| tickets.clients.borrow_mut().remove(&inode));
+        let shared = &self.relay.shared;
+        self.inode.and_then(|inode| shared.clients.borrow_mut().remove(&inode));
     }
 }
 
-impl Default for Tickets {
-    fn default() -> Tickets {
-        Tickets {
-            slots: ConnectionSlots::default(),
-            workers: RefCell::default(),
-            worker_shares: Shares::new(WORKERS_MAX, WORKERS_PER_USER_MAX),
-            traffic: RefCell::default(),
-            clients: RefCell::default(),
-        }
+impl Default for SharedResources {
+    fn default() -> SharedResources {
+        let (slots, workers, traffic, clients) = Default::default();
+        let worker_shares = Shares::new(WORKERS_MAX, WORKERS_PER_USER_MAX);
+        SharedResources { slots, workers, worker_shares, traffic, clients }
     }
 }
 
-impl Tickets {
+impl SharedResources {
     pub(super) fn worker(&self, user: &User) -> io::Result<Rc<Worker>> {
         let mut workers = self.workers.borrow_mut();
         let (worker, claim) = match workers.remove(user).filter(|(worker, ..)| !worker.has_exited()) {
@@ -248,12 +235,9 @@ impl Tickets {
     }
 
     pub(super) fn traffic(&self, name: String) -> Rc<PortTraffic> {
-        Rc::clone(
-            self.traffic
-                .borrow_mut()
-                .entry(name.clone())
-                .or_insert_with(|| Rc::new(PortTraffic { name, ..PortTraffic::default() })),
-        )
+        let mut by_port = self.traffic.borrow_mut();
+        let entry = by_port.entry(name.clone());
+        Rc::clone(entry.or_insert_with(|| Rc::new(PortTraffic { name, ..PortTraffic::default() })))
     }
 
     /// Drops idle workers and updates the message rates; called once a second. Returns false if no connection is left.

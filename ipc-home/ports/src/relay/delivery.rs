@@ -9,7 +9,7 @@ use super::protocol::{Frame, Route, ShortcutToken};
 use crate::end::CloseKind;
 
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct DeliveryState {
     sent: u64,
     /// Number of messages received, in the other end's numbering.
     received: u64,
@@ -32,7 +32,7 @@ pub(super) enum RouteAction {
     PassThrough,
 }
 
-impl Ledger {
+impl DeliveryState {
     pub(super) fn record_sent(&mut self) {
         self.sent += 1;
     }
@@ -46,7 +46,7 @@ impl Ledger {
         self.undelivered -= 1;
     }
 
-    pub(super) fn is_first_loss(&self) -> bool {
+    pub(super) fn is_first_undelivered(&self) -> bool {
         self.undelivered == 1
     }
 
@@ -99,14 +99,14 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    fn transfer_one(from: &mut Ledger, to: &mut Ledger) {
+    fn transfer_one(from: &mut DeliveryState, to: &mut DeliveryState) {
         from.record_sent();
         to.record_received();
         to.record_delivered();
     }
 
     /// Returns the kind of close that `other` sees when `one` closes.
-    fn close_kind(one: &Ledger, other: &Ledger) -> CloseKind {
+    fn close_kind(one: &DeliveryState, other: &DeliveryState) -> CloseKind {
         match one.close_frame(CloseKind::Clean) {
             Some(Frame::Close { received }) => other.on_peer_close(received),
             _ => CloseKind::Reset,
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn a_close_is_clean_only_when_every_message_was_delivered() {
-        let (mut client, mut server) = (Ledger::default(), Ledger::default());
+        let (mut client, mut server) = (DeliveryState::default(), DeliveryState::default());
         client.record_sent();
         assert_eq!(close_kind(&server, &client), CloseKind::Reset);
         server.record_received();
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn message_counts_are_resynchronized_by_a_shortcut() {
         let (mut leader, mut follower, mut former_peer) =
-            (Ledger::default(), Ledger::default(), Ledger::default());
+            (DeliveryState::default(), DeliveryState::default(), DeliveryState::default());
         transfer_one(&mut leader, &mut former_peer);
         transfer_one(&mut former_peer, &mut leader);
         let offer = leader.offer(NodeId([1; 32]), || [1; 16]);
