@@ -16,7 +16,6 @@ use protocol::control;
 mod backlog;
 mod bulk;
 mod clocks;
-mod common;
 mod control_socket;
 mod endpoints;
 mod failpoints;

@@ -9,8 +9,9 @@ use super::HomeWarden;
 use super::error::MoveError;
 use super::status::move_report;
 use crate::bulk::TransferStats;
-use crate::common::{AgentConnection, AgentRequest, describe};
 use crate::control::{FromWarden, ToWarden};
+use crate::control_socket::{AgentConnection, AgentRequest};
+use crate::describe;
 
 /// The agents that are connected to this warden, and their requests.
 #[derive(Debug, Default)]

@@ -12,8 +12,9 @@ use super::events::Event;
 use super::family::Family;
 use super::identity::Identity;
 use super::{HomeWarden, cooldown};
-use crate::common::{describe, write_atomically};
 use crate::control::{Homecoming, RecallCause};
+use crate::describe;
+use crate::files::write_atomically;
 
 /// The state of automatic recalls: the pending cause and the outcome of earlier attempts.
 #[derive(Debug, Default)]

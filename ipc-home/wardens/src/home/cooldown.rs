@@ -11,7 +11,7 @@ use machine::config::home_warden_file;
 use machine::procfs;
 
 use self::backoff::Cooldown;
-use crate::common::write_atomically;
+use crate::files::write_atomically;
 
 /// Starts a cooldown for this process. It does not apply to any other process, not even its children.
 pub(super) fn begin(wardens_dir: &Path, pid: u32, what: &str) -> io::Result<()> {

@@ -25,7 +25,7 @@ use super::error::MoveError;
 use super::family::{Family, thaw};
 use super::transfers::Transfers;
 use crate::bulk::{FinalPass, Source, TransferError};
-use crate::common::describe;
+use crate::describe;
 
 /// The state of a migration whose source is home.
 #[derive(Default)]

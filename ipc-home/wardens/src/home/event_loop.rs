@@ -10,8 +10,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::HomeWarden;
 use super::error::MoveError;
 use super::events::Event;
-use crate::bulk::TransferError;
-use crate::common::await_reply;
+use crate::bulk::{TransferError, await_reply};
 
 pub(super) type EventSender = mpsc::UnboundedSender<Event>;
 

@@ -11,8 +11,9 @@ use transport::ProcessId;
 use transport::identity::WardenKey;
 
 use super::error::MoveError;
-use crate::common::{describe, write_atomically};
 use crate::confined;
+use crate::describe;
+use crate::files::write_atomically;
 use crate::settings::Settings;
 
 pub(super) struct Identity {

@@ -13,7 +13,7 @@ use super::HomeWarden;
 use super::guests::{Guest, Guests};
 use super::ownership::Ownership;
 use super::transfers::Transfers;
-use crate::common::follow_address;
+use crate::endpoints::follow_address;
 use crate::messages::ToGuest;
 
 impl Guest {

@@ -75,7 +75,9 @@ use self::relocate::Move;
 use self::schedule::NextTask;
 use self::staging::StagingAreas;
 use self::transfers::Transfers;
-use crate::common::{Readiness, call_connection_options, listen, watch};
+use crate::control_socket::listen;
+use crate::endpoints::call_connection_options;
+use crate::readiness::{Readiness, watch};
 use crate::settings::Settings;
 
 struct HomeWarden {

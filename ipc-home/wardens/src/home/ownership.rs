@@ -10,8 +10,8 @@ use handoff::{Incarnation, Location, decide};
 use transport::Epoch;
 
 use super::error::MoveError;
-use crate::common::write_atomically;
 use crate::failpoints;
+use crate::files::write_atomically;
 
 /// The placement state machine, with its pending actions and its epoch file.
 pub(super) struct Ownership {

@@ -22,8 +22,8 @@ use super::departure::{movable_layout, source};
 use super::error::MoveError;
 use super::family::Family;
 use super::replies::STEP_TIMEOUT;
-use crate::common::describe;
 use crate::control::RecallCause;
+use crate::describe;
 use crate::messages::{ToGuest, ToHome};
 
 /// Processes of the family that have called `execve` and whose new program has not started yet.

@@ -11,8 +11,9 @@ use super::HomeWarden;
 use super::error::MoveError;
 use super::replies::STEP_TIMEOUT;
 use super::staging::StagingAreas;
-use crate::bulk::{DIALLED_BY_HOME, TransferError};
-use crate::common::{describe, reachable_address, timeout_unless_progressing};
+use crate::bulk::{DIALLED_BY_HOME, TransferError, timeout_unless_progressing};
+use crate::describe;
+use crate::endpoints::reachable_address;
 use crate::messages::ToGuest;
 
 impl HomeWarden {

@@ -17,8 +17,8 @@ use super::departure::Departure;
 use super::error::MoveError;
 use super::status::move_report;
 use crate::bulk::TransferStats;
-use crate::common::describe;
 use crate::control::{Accept, MoveReport};
+use crate::describe;
 use crate::failpoints;
 
 /// The data of a migration in progress, apart from its phase.

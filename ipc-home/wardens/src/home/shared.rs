@@ -9,7 +9,7 @@ use migration::travel::shared;
 use super::HomeWarden;
 use super::error::MoveError;
 use super::replies::STEP_TIMEOUT;
-use crate::common::describe;
+use crate::describe;
 use crate::messages::{SharedChunk, ToGuest, ToHome};
 
 impl HomeWarden {

@@ -14,7 +14,7 @@ use super::family::Family;
 use super::program::PendingPrograms;
 use super::transfers::Transfers;
 use crate::bulk::{MappingRequest, Target};
-use crate::common::describe;
+use crate::describe;
 use crate::memory::LayoutPlan;
 
 /// The staging mappings of each deputy, by PID. They receive memory while the body still runs.

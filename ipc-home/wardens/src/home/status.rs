@@ -9,8 +9,8 @@ use transport::Epoch;
 use super::HomeWarden;
 use super::error::MoveError;
 use crate::bulk::TransferStats;
-use crate::common::describe;
 use crate::control::{FromWarden, MoveReport, ProcessStatus, WardenRole, WardenStatus};
+use crate::describe;
 
 impl HomeWarden {
     /// Builds the reply for a failed request.

@@ -12,7 +12,7 @@ use transport::Epoch;
 use super::HomeWarden;
 use super::error::MoveError;
 use crate::clocks::Clocks;
-use crate::common::describe;
+use crate::describe;
 use crate::messages::{ToGuest, ToHome};
 
 impl HomeWarden {

@@ -35,8 +35,8 @@ use super::guests::Guests;
 use super::identity::Identity;
 use super::program::PendingPrograms;
 use super::replies::STEP_TIMEOUT;
-use crate::common::{Readiness, watch};
 use crate::messages::ToGuest;
+use crate::readiness::{Readiness, watch};
 
 pub(super) enum ChannelEvent {
     /// The home warden with this PID has connected.

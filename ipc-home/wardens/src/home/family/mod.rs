@@ -26,7 +26,7 @@ use super::error::MoveError;
 use super::event_loop::EventSender;
 use super::identity::Identity;
 use super::status::describe_exit;
-use crate::common::describe;
+use crate::describe;
 
 pub(super) use self::freezing::thaw;
 

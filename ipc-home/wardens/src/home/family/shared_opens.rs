@@ -13,13 +13,13 @@ use migration::travel::shared;
 use tokio::task::JoinHandle;
 
 use super::Family;
-use crate::common::{Readiness, watch};
 use crate::control::RecallCause;
 use crate::home::auto_recall::AutoRecall;
 use crate::home::error::MoveError;
 use crate::home::events::Event;
 use crate::home::guests::Guest;
 use crate::messages::ToGuest;
+use crate::readiness::{Readiness, watch};
 
 /// The task that watches for opens of the shared memory. Dropping this stops it.
 #[derive(Debug, Default)]
