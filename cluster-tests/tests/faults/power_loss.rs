@@ -76,7 +76,7 @@ fn lose_guests(backend: Backend, reboots: [bool; 2], start: fn(&Lab) -> (Running
         );
         thread::sleep(OBSERVATION_TIME);
         assert_eq!(effects().len(), before.len(), "the lost program is still writing");
-        assert!(lab.node(1).home_wardens().is_empty());
+        wait_for("the home warden to exit", || lab.node(1).home_wardens().is_empty());
         if !reboots {
             lab.power_on(2).unwrap();
             lab.node(2).start_agent().unwrap();
