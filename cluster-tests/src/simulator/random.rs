@@ -37,5 +37,5 @@ pub(super) fn mix(first: u64, second: u64) -> u64 {
     balance::Random::new(state.wrapping_sub(GOLDEN_GAMMA)).next_bits()
 }
 
-/// What SplitMix64 adds to its state before each output.
+/// The increment that SplitMix64 adds to its state before each output.
 const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;

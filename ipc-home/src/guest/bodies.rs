@@ -85,7 +85,7 @@ impl Bodies {
         Some(thread.seq)
     }
 
-    /// Has the thread's shadow thread execute a call.
+    /// Sends a call to the thread's shadow thread.
     pub(super) fn send_call(&mut self, tid: u32, request: Request, image: Bytes, attempt: Attempt) {
         self.outbox.calls += 1;
         let Some(seq) = self.next_seq(tid) else { return };

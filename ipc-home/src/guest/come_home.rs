@@ -19,7 +19,7 @@ use crate::syscall::at_home::{self, Reach};
 use crate::syscall::marshal::{Split, SplitKind};
 use crate::syscall::{describe, name};
 
-/// What home allows a family.
+/// The permissions that home grants a family.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Terms {
     /// Home takes the family back on request.

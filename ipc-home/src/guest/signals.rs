@@ -34,7 +34,7 @@ impl QueuedSignals {
         let Some(info) = SigInfo::from_bytes(raw) else { return false };
         let Some(thread) = bodies.threads.get_mut(&tid) else { return false };
         let Some(process) = bodies.processes.get(&thread.pid) else { return false };
-        tracing::debug!(tid, number, heard = thread.signals.last_number, "received a signal from home");
+        tracing::debug!(tid, number, last_number = thread.signals.last_number, "received a signal from home");
         let is_new = number > thread.signals.last_number;
         thread.signals.last_number = thread.signals.last_number.max(number);
         bodies.outbox.send(tid, FromBody::SignalAck(thread.signals.last_number), Bytes::new());

@@ -155,7 +155,7 @@ pub(super) enum ToGuest {
     Hello {
         /// Home's version of homing, for the log.
         version: Text,
-        /// What home allows the family.
+        /// The permissions that home grants the family.
         terms: Terms,
         /// The vDSO of home's kernel, which the family's programs expect.
         vdso: vdso::Image,

@@ -126,7 +126,7 @@ pub(super) trait Handler {
     }
 }
 
-/// What a handler has decided for a call.
+/// A handler's decision for a call.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Verdict {
     /// The call returns this result or restart code.

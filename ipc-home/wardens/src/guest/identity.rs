@@ -1,4 +1,4 @@
-//! What identifies this warden and its family, and the status that it publishes under that identity.
+//! The identity of this warden and its family, and the status that it publishes under that identity.
 
 use std::sync::Arc;
 

@@ -33,14 +33,14 @@ pub(super) struct PrepareRequest {
     pub(super) lease: Duration,
 }
 
-/// What a family is created from.
+/// The inputs from which a family is created.
 pub(super) struct Preparation {
     identity: Rc<Identity>,
     waiter: Rc<Waiter>,
     events: EventSender,
     /// Home's vDSO, which the family's programs expect, if it is usable.
     home_vdso: Option<vdso::Image>,
-    /// What home allows this family.
+    /// The permissions that home grants this family.
     terms: Terms,
     /// The request that is waiting for home's clocks, with the measurements so far.
     pending: Option<(PrepareRequest, Estimate)>,

@@ -8,7 +8,7 @@ use migration::arrive::cgroups::FamilyCgroups;
 use super::home_link::HomeLink;
 use crate::messages::ToHome;
 
-/// What has been reported so far.
+/// The values that have been reported so far.
 #[derive(Default)]
 pub(super) struct Reports {
     refused_calls: u64,

@@ -50,7 +50,7 @@ struct DeferredMessages {
     from_body: Vec<(StreamId, Frame<FromBody>)>,
 }
 
-/// What the rest of the warden's state means for a call.
+/// The effect of the warden's other state on a call.
 #[derive(Clone, Copy)]
 pub(super) struct CallPolicy {
     /// Whether a fork waits for a recall, so that the family can split.

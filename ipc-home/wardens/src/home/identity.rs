@@ -1,4 +1,4 @@
-//! What never changes while a home warden runs: its first process, its key and its node's settings.
+//! The constants of a home warden: its first process, its key and its node's settings.
 
 use std::io;
 use std::path::Path;

@@ -20,12 +20,12 @@ pub struct LoggedEvent {
     pub node: Option<String>,
     /// The complete message, including its subject and the reason.
     pub text: String,
-    /// What has happened, for programs to read.
+    /// The kind of event and its data, for programs to read.
     #[serde(default, with = "added::or_default", skip_serializing_if = "added::not_in_json")]
     pub kind: EventKind,
 }
 
-/// What has happened to the process or node of a [`LoggedEvent`].
+/// The change to the process or node of a [`LoggedEvent`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventKind {
     /// An event that only its text describes, or whose kind is newer than the reader.

@@ -16,7 +16,7 @@ use super::survey::{OffloadCandidate, Survey, identify};
 use super::{ChannelEvent, OffloadedEnd, Offloads};
 use crate::home::events::Event;
 
-/// What is known about the outsiders of an offloaded end.
+/// The state of the outsiders of an offloaded end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::home) enum Outsiders {
     #[default]
