@@ -9,7 +9,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use cluster_tests::harness::Tests;
-use cluster_tests::lab::{Backend, Lab, Program};
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram};
 use cluster_tests::programs::transparency;
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, home_return_reasons, try_to_migrate, wait_for};
 use tempfile::TempDir;
@@ -119,6 +119,10 @@ fn compare_with_native(lab: &Lab, name: &str, outcome: ExpectedOutcome) {
 
 /// Runs a case to completion, and calls `on_pause` with its PID and the next target at each pause point.
 fn run_case(lab: &Lab, name: &str, on_pause: impl Fn(u32, &str)) -> (i32, String) {
+    run_case_with(lab, name, |running, to| on_pause(running.pid(), to))
+}
+
+fn run_case_with(lab: &Lab, name: &str, on_pause: impl Fn(&RunningProgram, &str)) -> (i32, String) {
     let program = Program::new(PROGRAM).args(&[name]).env("LARGE", &"x".repeat(ENVIRONMENT_BYTES));
     let mut running = lab.node(1).exec(&program).unwrap();
     let mut stdin = running.stdin().unwrap();
@@ -132,7 +136,7 @@ fn run_case(lab: &Lab, name: &str, on_pause: impl Fn(u32, &str)) -> (i32, String
         if !is_paused {
             break;
         }
-        on_pause(running.pid(), to);
+        on_pause(&running, to);
         writeln!(stdin).unwrap();
     }
     let finished = running.finish(WAIT_TIMEOUT).unwrap();

@@ -2,13 +2,13 @@
 
 use std::io::Write;
 
-use cluster_tests::lab::{Lab, Program, User, homing};
+use cluster_tests::lab::{Lab, Program, User, homing, is_suspended, resume, suspend};
 use cluster_tests::support::{
     WAIT_TIMEOUT, home_return_reasons, migrate, restart_agents, try_to_migrate, wait_for,
 };
 
 use super::cases::ExpectedOutcome;
-use super::{PROGRAM, compare_with_native, lab, run_case};
+use super::{PROGRAM, compare_with_native, lab, run_case, run_case_with};
 
 pub(crate) fn a_mapped_file_that_root_cannot_read_keeps_a_program_home() {
     let lab = lab();
@@ -128,15 +128,15 @@ pub(crate) fn failed_departure_after_a_return() {
 
 pub(crate) fn moves_after_a_stop() {
     let lab = lab();
-    let (code, output) = run_case(&lab, "timeouts_after_a_stop", |pid, to| {
-        let home = lab.node(1);
-        home.run(&["kill", "-STOP", &pid.to_string()]).unwrap();
-        wait_for("the main thread to stop", || {
-            let stat = home.read_file(&format!("/proc/{pid}/stat")).unwrap();
-            String::from_utf8_lossy(&stat).to_lowercase().contains(") t ")
-        });
-        home.run(&["kill", "-CONT", &pid.to_string()]).unwrap();
-        migrate(&lab, pid, to);
+    let (code, output) = run_case_with(&lab, "timeouts_after_a_stop", |running, to| {
+        // The program's parent is `nsenter`, which stops when its child has stopped, and continues it when it is resumed.
+        let parent = machine::procfs::process(running.outer_pid()).unwrap().parent;
+        suspend(running.outer_pid());
+        wait_for("the program to stop", || is_suspended(parent));
+        resume(running.outer_pid());
+        resume(parent);
+        wait_for("the parent to wait again", || machine::procfs::state(&parent.to_string()).unwrap() == 'S');
+        migrate(&lab, running.pid(), to);
     });
     assert!(code == 0 && output.contains("poll 0, semaphore -110, late 0"), "{code}: {output}");
 }
