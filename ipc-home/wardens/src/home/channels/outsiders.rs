@@ -47,21 +47,23 @@ impl Offloads {
 
 async fn wait_until_closed(candidate: &OffloadCandidate) -> Outsiders {
     let deadline = Instant::now() + WAIT_MAX;
-    loop {
-        let Some(outsiders) = find(candidate).await else { return Outsiders::StillOpen };
-        let is_open = || outsiders.iter().any(|file| identify(*file) == Some(candidate.opposite));
-        // The kernel reports the closing of the last writer only, and the warden is one.
-        while is_open() {
-            if Instant::now() >= deadline {
-                return Outsiders::StillOpen;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        // Otherwise scan again, because an outsider may have passed its descriptor on before closing it.
-        if outsiders.is_empty() || Instant::now() >= deadline {
+    let mut is_last_scan = false;
+    // Only a scan that finds nobody counts, because an outsider may pass its descriptor on before closing it.
+    while let Some(outsiders) = find(candidate).await {
+        if outsiders.is_empty() {
             return Outsiders::Closed;
         }
+        let is_open = || outsiders.iter().any(|file| identify(*file) == Some(candidate.opposite));
+        // The kernel reports the closing of the last writer only, and the warden is one.
+        while is_open() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+        if is_last_scan || is_open() {
+            break;
+        }
+        is_last_scan = Instant::now() >= deadline;
     }
+    Outsiders::StillOpen
 }
 
 /// Returns the descriptors for the other end that were opened after this end was offloaded. The scan of `/proc` takes as
