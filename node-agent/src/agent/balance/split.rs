@@ -45,6 +45,8 @@ impl Balancer {
         let has_memory = home.plus_load(0.0, memory_mib).memory_share() <= tunables.memory_soft;
         let others = self.candidate_loads(&home, now).into_iter();
         let others = others.filter(|node| node.admission.is_open() && node.node != guest.node);
+        // The processes would leave home again with wardens of this version.
+        let others = others.filter(|node| !context.runs_another_version(node.node));
         let mut targets = others.chain([home]).filter(|node| context.may_run_on(&process, node.node));
         let is_worth_it = busy_count > 1
             && load_per_core(&guest, 0.0) >= OVERLOAD_RATIO
