@@ -120,7 +120,7 @@ impl Refusal {
             Refusal::NotHome | Refusal::Threads { .. } => None,
             Refusal::Unreachable { .. } => Some("check that the node's agent is running: homing nodes"),
             Refusal::Version { .. } => Some(
-                "install the same version on both nodes; a program that left home before the upgrade must come home first",
+                "install the same version on both nodes; a program that left home before the upgrade must come home first, or finish if it is confined",
             ),
             Refusal::Warden { .. } => Some("run `homing doctor` on that node"),
             Refusal::PidMax { .. } => Some("run on that node: sysctl -w kernel.pid_max=4194304"),
