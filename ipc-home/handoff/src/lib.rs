@@ -32,6 +32,8 @@
 #![forbid(unsafe_code)]
 
 pub mod decide;
+#[cfg(test)]
+mod fixtures;
 mod guest_side;
 pub mod lease;
 pub mod placement;

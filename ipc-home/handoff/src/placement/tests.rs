@@ -1,10 +1,9 @@
-use crate::Incarnation;
-
 use super::*;
+use crate::Incarnation;
+use crate::fixtures::{DIGEST, reply_to};
 
 const B: Location = Location::Guest(Incarnation(1));
 const C: Location = Location::Guest(Incarnation(2));
-const DIGEST: Digest = Digest(7);
 
 /// Runs a migration, replying to each request immediately, and stops at the first request that matches `until`.
 fn move_until(
@@ -32,18 +31,6 @@ fn move_until(
         actions = next;
     }
     all
-}
-
-fn reply_to(request: HandoffRequest) -> Option<HandoffReply> {
-    Some(match request {
-        HandoffRequest::Prepare(epoch) => HandoffReply::Prepared(epoch),
-        HandoffRequest::Copy(epoch) => HandoffReply::Copied(epoch),
-        HandoffRequest::Stop(epoch) => HandoffReply::Stopped(epoch),
-        HandoffRequest::Take(epoch) => HandoffReply::Taken(epoch, DIGEST),
-        HandoffRequest::Accept(epoch, digest) => HandoffReply::Accepted(epoch, digest),
-        HandoffRequest::Start(epoch) | HandoffRequest::Resume { epoch, .. } => HandoffReply::Running(epoch),
-        HandoffRequest::Discard(_) => return None,
-    })
 }
 
 #[test]

@@ -1,23 +1,9 @@
-use crate::Digest;
-use crate::placement::Phase;
-
 use super::*;
+use crate::fixtures::reply_to;
+use crate::placement::Phase;
 
 const A: Incarnation = Incarnation(1);
 const B: Incarnation = Incarnation(2);
-const DIGEST: Digest = Digest(7);
-
-fn guest_reply(request: HandoffRequest) -> Option<HandoffReply> {
-    Some(match request {
-        HandoffRequest::Prepare(epoch) => HandoffReply::Prepared(epoch),
-        HandoffRequest::Copy(epoch) => HandoffReply::Copied(epoch),
-        HandoffRequest::Stop(epoch) => HandoffReply::Stopped(epoch),
-        HandoffRequest::Take(epoch) => HandoffReply::Taken(epoch, DIGEST),
-        HandoffRequest::Accept(epoch, digest) => HandoffReply::Accepted(epoch, digest),
-        HandoffRequest::Start(epoch) | HandoffRequest::Resume { epoch, .. } => HandoffReply::Running(epoch),
-        HandoffRequest::Discard(_) => return None,
-    })
-}
 
 /// Requests a migration and replies to each step immediately, up to the request named `until`. Returns all actions.
 fn run_move(home: &mut Home, to: Location, until: &str) -> Vec<HomeAction> {
@@ -33,8 +19,7 @@ fn run_move(home: &mut Home, to: Location, until: &str) -> Vec<HomeAction> {
             HomeAction::Record(_) => pending.extend(home.step(HomeEvent::Recorded)),
             HomeAction::Send(_, request) if request.name() == until => return done,
             HomeAction::Send(location, request) => {
-                let answer =
-                    guest_reply(request).map(|answer| home.step(HomeEvent::Replied(location, answer)));
+                let answer = reply_to(request).map(|answer| home.step(HomeEvent::Replied(location, answer)));
                 pending.extend(answer.into_iter().flatten());
             }
             _ => {}
