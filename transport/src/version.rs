@@ -1,8 +1,9 @@
 //! Protocol version negotiation, which happens only through ALPN in the handshake.
 //!
-//! An endpoint offers its versions newest first. Agents offer all of theirs, so that every release stays reachable while a
-//! cluster is upgraded node by node. Peers without a common version fall back to the fixed ALPN ID `homing-version`. The server then closes the
-//! connection and lists its versions, so that the error can show those of both sides.
+//! An endpoint offers its versions newest first. Agents offer all of theirs, so that every release stays reachable
+//! while a cluster is upgraded node by node. Peers without a common version fall back to the fixed ALPN ID
+//! `homing-version`. The server then closes the connection and lists its versions, so that the error can show those of
+//! both sides.
 
 use std::fmt;
 
