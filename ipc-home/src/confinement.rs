@@ -16,6 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use machine::pid::LocalPid;
 use serde::{Deserialize, Serialize};
 
 use crate::syscall::at_home::{Flags, Last, Reach};
@@ -85,7 +86,7 @@ impl ConfinementPolicy {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn migration_blockers(&self, pid: u32) -> io::Result<Vec<String>> {
+    pub fn migration_blockers(&self, pid: LocalPid) -> io::Result<Vec<String>> {
         let mut blockers = paths::open_mem_file_blockers(pid)?;
         if self.profile == Profile::Files && !paths::has_same_root(pid)? {
             let reason =
@@ -122,10 +123,10 @@ impl Confinement {
     /// Returns the (positive) errno with which the call must fail.
     pub fn authorize(
         &mut self,
-        (pid, slot): (u32, std::ops::Range<u64>),
+        (pid, slot): (LocalPid, std::ops::Range<u64>),
         nr: u32,
         placed: &mut PlacedCall,
-        is_family: impl Fn(u32) -> bool,
+        is_family: impl Fn(LocalPid) -> bool,
     ) -> Result<(), i32> {
         let mut call = ContainedCall::check(nr, placed, slot).ok_or(libc::EFAULT)?;
         let verdict = match row(nr).and_then(|row| Some((row, row.at_home?.reach))) {
@@ -147,15 +148,16 @@ impl Confinement {
 impl ConfinementPolicy {
     fn check(
         &self,
-        pid: u32,
+        pid: LocalPid,
         (row, reach): (&Row, Reach),
         call: &mut ContainedCall<'_>,
-        is_family: impl Fn(u32) -> bool,
+        is_family: impl Fn(LocalPid) -> bool,
     ) -> Result<(), i32> {
         let args = *call.args();
         let number = |i: usize| low_32_bits(args[i]);
         // A negative ID means a process group or all processes.
-        let is_own = |i: usize| i32::try_from(number(i)).is_ok_and(|id| id > 0) && is_family(number(i));
+        let is_own =
+            |i: usize| i32::try_from(number(i)).is_ok_and(|id| id > 0) && is_family(LocalPid::new(number(i)));
         let is_allowed = match reach {
             Reach::Open => true,
             Reach::Peer(i) => !call.has_destination(row, i),
@@ -202,7 +204,7 @@ impl ConfinementPolicy {
     /// links.
     fn resolve_paths(
         &self,
-        pid: u32,
+        pid: LocalPid,
         row: &Row,
         call: &mut ContainedCall<'_>,
         (follows, purpose): (bool, PathAccess),

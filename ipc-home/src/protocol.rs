@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 
+use machine::pid::HomePid;
 use migration::travel::image::SignalAction;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use serde::{Deserialize, Serialize};
@@ -28,9 +29,9 @@ pub enum FromBody {
     /// First message on a stream: identifies the thread and its epoch.
     Attach {
         /// Process ID.
-        pid: u32,
+        pid: HomePid,
         /// Thread ID.
-        tid: u32,
+        tid: HomePid,
         /// Epoch in which the stream was opened.
         epoch: Epoch,
     },
@@ -86,7 +87,7 @@ pub enum FromBody {
     },
     /// Announces that the next call may open this process's `maps` or `smaps`. The frame's tail holds the body's
     /// mappings.
-    Mappings(u32),
+    Mappings(HomePid),
     /// Interrupts a blocked call. Unlike `FinishPending`, it never causes a reply to be resent.
     Interrupt {
         /// Per-thread sequence number of the call.
@@ -186,7 +187,7 @@ pub enum FileClass {
     #[default]
     Other,
     /// A `/proc` counter file of the family member with this PID.
-    Counters(u32, CounterFile),
+    Counters(HomePid, CounterFile),
 }
 
 /// Describes a mapping that home created, if the family's processes can share its memory. It is sent as the tail of the

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use fuzzing::{Decoder, Outcome, choice, choice_input, codec, target};
+use machine::pid::HomePid;
 use rangemap::RangeSet;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -62,7 +63,7 @@ fn exercise_runs(runs: &[PageRun]) {
     let mut ranges = RangeSet::new();
     runs.iter().for_each(|run| ranges.insert(run.start..run.end()));
     runs.iter().for_each(|run| ranges.remove(run.start..run.end()));
-    let _ = digest::batch(7, runs, b"");
+    let _ = digest::batch(HomePid::new(7), runs, b"");
     let few = pages::batches(runs, 16).take(1000);
     assert!(few.flatten().all(|run| run.pages > 0));
     assert!(ranges.is_empty());
@@ -73,10 +74,14 @@ fn process_images() {
     let valid = || {
         let mut layout = own_layout();
         layout.vmas.truncate(8);
-        let thread =
-            ThreadImage { tid: 7, xstate: vec![0; 64], pending: vec![vec![1; 128]], ..Default::default() };
+        let thread = ThreadImage {
+            tid: HomePid::new(7),
+            xstate: vec![0; 64],
+            pending: vec![vec![1; 128]],
+            ..Default::default()
+        };
         let process = ProcessImage {
-            pid: 7,
+            pid: HomePid::new(7),
             command: "sim".into(),
             layout: layout.clone(),
             actions: vec![(10, SignalAction { handler: 0x5555_0000, ..Default::default() })],

@@ -10,6 +10,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
+use machine::pid::LocalPid;
 use rustix::fs::fstatfs;
 
 /// An `O_PATH` descriptor that pins a file of another process.
@@ -21,7 +22,7 @@ impl PinnedFile {
     ///
     /// # Errors
     /// The kernel's error; `NotFound` if the descriptor is closed.
-    pub fn from_descriptor(pid: u32, fd: u64) -> io::Result<PinnedFile> {
+    pub fn from_descriptor(pid: LocalPid, fd: u64) -> io::Result<PinnedFile> {
         PinnedFile::from_link(&format!("/proc/{pid}/fd/{fd}"))
     }
 
@@ -29,7 +30,7 @@ impl PinnedFile {
     ///
     /// # Errors
     /// The kernel's error; `NotFound` if there is no such mapping.
-    pub fn from_mapping(pid: u32, Range { start, end }: Range<u64>) -> io::Result<PinnedFile> {
+    pub fn from_mapping(pid: LocalPid, Range { start, end }: Range<u64>) -> io::Result<PinnedFile> {
         PinnedFile::from_link(&format!("/proc/{pid}/map_files/{start:x}-{end:x}"))
     }
 
@@ -89,7 +90,7 @@ mod tests {
     use super::*;
 
     fn pin(file: &File) -> PinnedFile {
-        PinnedFile::from_descriptor(std::process::id(), file.as_raw_fd().unsigned_abs().into()).unwrap()
+        PinnedFile::from_descriptor(LocalPid::own(), file.as_raw_fd().unsigned_abs().into()).unwrap()
     }
 
     #[test]

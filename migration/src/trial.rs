@@ -9,6 +9,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Child, Command, Stdio};
 
+use machine::pid::{HomePid, LocalPid};
 use machine::sys::{Errno, spawn};
 
 use crate::arrive::body::{Body, FilterInstruction};
@@ -86,7 +87,7 @@ fn capture_stub(waiter: &Waiter) -> Result<ProcessImage, SelfTestError> {
     let program = spawn::stub_executable()?;
     let mut child = start(&program)?;
     let captured = (|| {
-        let pid = child.id();
+        let pid = LocalPid::new(child.id());
         let mut frozen = FrozenProcess::new(pid, waiter)?;
         let captured = RecoveryArea::find_unused(&frozen).map_err(Into::into).and_then(|area| {
             area.erase().map_err(SelfTestError::ProtectedText)?;
@@ -135,7 +136,7 @@ fn verdict<T>(result: Result<T, SelfTestError>) -> Result<(), SelfTestError> {
 }
 
 /// An arbitrary PID other than that of the family's init process.
-const PID: u32 = 2;
+const PID: HomePid = HomePid::new(2);
 
 #[cfg(test)]
 mod tests {
@@ -146,9 +147,12 @@ mod tests {
 
     #[test]
     fn a_timeout_on_a_busy_machine_is_not_a_failure() {
-        let late = FreezeError::Thread(7, TraceError::TimedOut(7, Duration::from_secs(2)));
+        let late = FreezeError::Thread(
+            LocalPid::new(7),
+            TraceError::TimedOut(LocalPid::new(7), Duration::from_secs(2)),
+        );
         verdict::<()>(Err(late.into())).unwrap();
-        let gone = FreezeError::Thread(7, TraceError::Died(7));
+        let gone = FreezeError::Thread(LocalPid::new(7), TraceError::Died(LocalPid::new(7)));
         assert!(error_chain(&verdict::<()>(Err(gone.into())).unwrap_err()).ends_with(": task 7 has died"));
     }
 }

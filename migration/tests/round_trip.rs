@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::namespaces::{self, Flags};
 use machine::sys::ptrace::Resume;
@@ -34,11 +35,11 @@ use migration::trial::SelfTestReport;
 /// allows.
 const REFUSE_ALL: [FilterInstruction; 1] = [FilterInstruction { code: 6, jt: 0, jf: 0, k: 0x5_0001 }];
 
-fn cpu_ticks(pid: u32) -> u64 {
+fn cpu_ticks(pid: LocalPid) -> u64 {
     procfs::stat_field(pid, 14).unwrap_or(0)
 }
 
-fn open_memory(pid: u32) -> File {
+fn open_memory(pid: LocalPid) -> File {
     OpenOptions::new()
         .read(true)
         .write(true)
@@ -47,7 +48,7 @@ fn open_memory(pid: u32) -> File {
 }
 
 fn copy_pages(
-    from: u32,
+    from: LocalPid,
     to: &File,
     uffd: Option<&std::os::fd::OwnedFd>,
     image: &ProcessImage,
@@ -63,7 +64,7 @@ fn copy_pages(
     }
 }
 
-fn text_dirty_kib(pid: u32) -> u64 {
+fn text_dirty_kib(pid: LocalPid) -> u64 {
     let smaps = std::fs::read_to_string(format!("/proc/{pid}/smaps")).expect("cannot read smaps");
     let mut executable = false;
     let mut dirty = 0;
@@ -85,7 +86,7 @@ fn text_dirty_kib(pid: u32) -> u64 {
 }
 
 /// Returns the parts of `/proc/PID` that must be unchanged after the process has come home.
-fn proc_snapshot(pid: u32) -> String {
+fn proc_snapshot(pid: LocalPid) -> String {
     let task = pid.to_string();
     let keys = ["TracerPid", "Seccomp", "NoNewPrivs", "SigBlk", "SigCgt", "SigIgn"];
     let status: Vec<_> = keys
@@ -132,11 +133,11 @@ fn busy_shell() -> Child {
         .stderr(Stdio::null())
         .spawn()
         .expect("cannot start dash");
-    wait_until_running(shell.id());
+    wait_until_running(LocalPid::new(shell.id()));
     shell
 }
 
-fn wait_until_running(pid: u32) {
+fn wait_until_running(pid: LocalPid) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while cpu_ticks(pid) < 3 {
         assert!(Instant::now() < deadline, "the program never used any CPU time");
@@ -180,14 +181,18 @@ fn self_test() {
 /// Migrates a static program whose only text page is full to the last byte.
 fn full_text_segment() {
     let child = compile_and_start("full.S", FULL_PAGE, &["-nostdlib", "-static"]);
-    let maps = procfs::maps(child.id()).expect("cannot read the mappings");
+    let maps = procfs::maps(LocalPid::new(child.id())).expect("cannot read the mappings");
     let text = maps
         .iter()
         .find(|map| map.protection & libc::PROT_EXEC.unsigned_abs() != 0)
         .expect("the program should have a text mapping");
     let mut last = [0; 512];
-    std::os::unix::fs::FileExt::read_exact_at(&open_memory(child.id()), &mut last, text.end - 512)
-        .expect("cannot read the program's text");
+    std::os::unix::fs::FileExt::read_exact_at(
+        &open_memory(LocalPid::new(child.id())),
+        &mut last,
+        text.end - 512,
+    )
+    .expect("cannot read the program's text");
     assert!(last.iter().all(|byte| *byte != 0), "the text page should have no free space");
     round_trip(&child);
     assert_expected_exit(child);
@@ -216,7 +221,7 @@ fn compile_and_start(name: &str, text: &str, flags: &[&str]) -> Child {
     // Sync the file: a page that is not written back yet would be counted as a dirty private copy.
     File::open(&program).and_then(|file| file.sync_all()).expect("cannot sync the executable");
     let child = Command::new(&program).stdout(Stdio::piped()).spawn().expect("cannot start the test program");
-    wait_until_running(child.id());
+    wait_until_running(LocalPid::new(child.id()));
     child
 }
 
@@ -261,7 +266,7 @@ said: .ascii "4000000\n"
 "#;
 
 /// Performs the first half of a migration: freezes the process and captures its image.
-fn freeze_and_capture(pid: u32, waiter: &Waiter) -> (FrozenProcess, RecoveryArea, ProcessImage) {
+fn freeze_and_capture(pid: LocalPid, waiter: &Waiter) -> (FrozenProcess, RecoveryArea, ProcessImage) {
     let deadline = Instant::now() + Duration::from_secs(20);
     let (mut frozen, area) = loop {
         let frozen = FrozenProcess::new(pid, waiter).unwrap_or_else(|error| {
@@ -285,7 +290,7 @@ fn freeze_and_capture(pid: u32, waiter: &Waiter) -> (FrozenProcess, RecoveryArea
     (frozen, area, image)
 }
 
-fn capture_in_a_loop(pid: u32) {
+fn capture_in_a_loop(pid: LocalPid) {
     let waiter = Waiter::new().expect("cannot create the waiter");
     loop {
         let (frozen, area, _) = freeze_and_capture(pid, &waiter);
@@ -298,7 +303,7 @@ fn capture_in_a_loop(pid: u32) {
 /// signal handler that interrupted it.
 fn after_failures() {
     let shell = busy_shell();
-    let pid = shell.id();
+    let pid = LocalPid::new(shell.id());
     let waiter = Waiter::new().expect("cannot create the waiter");
     let mappings = mapping_summary(pid);
     for round in 0..ABORTED_MOVES {
@@ -348,7 +353,7 @@ fn after_failures() {
 }
 
 /// Returns the start, protection and name of each mapping. Sizes are omitted because the heap may grow.
-fn mapping_summary(pid: u32) -> Vec<String> {
+fn mapping_summary(pid: LocalPid) -> Vec<String> {
     let maps = procfs::maps(pid).expect("cannot read the mappings");
     maps.into_iter().map(|map| format!("{:x} {} {}", map.start, map.protection, map.name)).collect()
 }
@@ -364,7 +369,7 @@ const KILLED_WARDENS: u64 = 60;
 const PAGE_KIB: u64 = 4;
 
 fn round_trip(shell: &Child) {
-    let pid = shell.id();
+    let pid = LocalPid::new(shell.id());
     let waiter = Waiter::new().expect("cannot create the waiter");
     let family = FamilyInit::start(ClockOffsets::default(), &FamilyCgroups::default(), 0)
         .expect("cannot create the family's namespaces (needs root)");
@@ -373,7 +378,7 @@ fn round_trip(shell: &Child) {
     let started = Instant::now();
     let (frozen, area, image) = freeze_and_capture(pid, &waiter);
     let reserved_region = ReservedRegion::find(&image.layout).expect("no space for the reserved region");
-    let stub = Stub::build(&family, &waiter, pid, image.layout.clone(), reserved_region, None)
+    let stub = Stub::build(&family, &waiter, image.pid, image.layout.clone(), reserved_region, None)
         .expect("cannot build the stub process");
     copy_pages(pid, &stub.memory, Some(&stub.uffd), &image, DirtyCriterion::Copied, area.pages());
     let memory = stub.memory.try_clone().expect("cannot duplicate the descriptor");
@@ -409,10 +414,11 @@ fn round_trip(shell: &Child) {
     let (special, shared) = (image.layout.special.clone(), family.shared().clone());
     let side = Side::Guest { reserved: reserved_region.range(), special, shared };
     let (layout, _) = layout::read(outer, &side).expect("cannot read the layout");
-    let access = Injection::Trap { code: reserved_region.code(), scratch: reserved_region.scratch() };
-    let mut image = capture(&mut frozen, layout, access, &waiter).expect("cannot capture the image");
-    image.pid = pid;
-    image.threads[0].tid = pid;
+    let home_tids = &[(outer, image.pid)].into();
+    let access =
+        Injection::Trap { code: reserved_region.code(), scratch: reserved_region.scratch(), home_tids };
+    let image = capture(&mut frozen, layout, access, &waiter).expect("cannot capture the image");
+
     let mut shadows = shadows;
     let leader = shadows.remove(0);
     let mut staging = Staging::default();
@@ -442,7 +448,7 @@ fn round_trip(shell: &Child) {
 }
 
 /// Copies all file mappings in full, in place of the guest warden's on-demand fetching.
-fn fill_home_pages(pid: u32, image: &ProcessImage, _memory: &File, uffd: std::os::fd::BorrowedFd<'_>) {
+fn fill_home_pages(pid: LocalPid, image: &ProcessImage, _memory: &File, uffd: std::os::fd::BorrowedFd<'_>) {
     let source = open_memory(pid);
     for vma in image.layout.vmas.iter().filter(|vma| vma.backing == migration::travel::image::Backing::Home) {
         for addr in (vma.start..vma.end).step_by(4096) {

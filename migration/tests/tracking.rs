@@ -7,6 +7,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
+use machine::pid::LocalPid;
 use machine::sys::kernel;
 use migration::leave::freeze::FrozenProcess;
 use migration::leave::watch;
@@ -37,7 +38,7 @@ fn with_older_kernel_emulation() {
 /// Tracks a program with a shared read-only file mapping, like Java's modules file or glibc's gconv cache.
 fn with_untrackable_mapping() {
     let mut python = spawn_with_shared_read_only_mapping();
-    let pid = python.id();
+    let pid = LocalPid::new(python.id());
     let mut tracking = track(pid, DirtyCriterion::Copied, SharedWriteHistory::default());
     let mut scan = || {
         let (layout, _) = layout::read(pid, &Side::HomeTracked).expect("cannot read the layout");
@@ -54,7 +55,7 @@ fn with_untrackable_mapping() {
 /// The layout still shows a file in the middle of memory that has been mapped over it since.
 fn with_stale_layout() {
     let mut python = spawn_with_shared_read_only_mapping();
-    let (pid, history) = (python.id(), SharedWriteHistory::default());
+    let (pid, history) = (LocalPid::new(python.id()), SharedWriteHistory::default());
     let mut tracking = track(pid, DirtyCriterion::Written, history.clone());
     let (mut layout, _) = layout::read(pid, &Side::HomeTracked).expect("cannot read the layout");
     let is_heap = |vma: &Vma| vma.backing == Backing::Zero && vma.end - vma.start >= HEAP_BYTES;
@@ -73,7 +74,7 @@ fn with_stale_layout() {
     assert!(layout.vmas.contains(&heap), "the heap was split, so mremap would fail");
 }
 
-fn track(pid: u32, criterion: DirtyCriterion, history: SharedWriteHistory) -> DirtyTracker {
+fn track(pid: LocalPid, criterion: DirtyCriterion, history: SharedWriteHistory) -> DirtyTracker {
     let waiter = Waiter::new().expect("cannot create the waiter");
     let mut frozen = FrozenProcess::new(pid, &waiter).expect("cannot freeze the program");
     let area = RecoveryArea::find_unused(&frozen).expect("no space for the recovery area");
@@ -102,8 +103,8 @@ fn spawn_with_shared_read_only_mapping() -> Child {
     let stdout = python.stdout.take().expect("stdout should be piped");
     BufReader::new(stdout).read_line(&mut line).expect("cannot read python's output");
     assert_eq!(line, "ready\n");
-    let maps =
-        std::fs::read_to_string(format!("/proc/{}/maps", python.id())).expect("cannot read the mappings");
+    let maps = std::fs::read_to_string(format!("/proc/{}/maps", LocalPid::new(python.id())))
+        .expect("cannot read the mappings");
     assert!(maps.lines().any(|map| map.contains(" r--s ")), "{maps}");
     python
 }

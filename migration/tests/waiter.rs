@@ -4,6 +4,7 @@ mod common;
 
 use std::process::Command;
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::{OPTIONS, Resume};
 use machine::sys::signal;
 use machine::sys::wait::Event;
@@ -24,7 +25,7 @@ const TESTS: [(&str, fn()); 2] = [
 fn exit_during_wait() {
     let waiter = Waiter::new().expect("cannot create the waiter");
     let mut sleeper = Command::new("sleep").arg("60").spawn().expect("cannot start sleep");
-    let task = Running::seize(sleeper.id(), OPTIONS).expect("cannot attach to the child");
+    let task = Running::seize(LocalPid::new(sleeper.id()), OPTIONS).expect("cannot attach to the child");
     sleeper.kill().expect("cannot kill the child");
     let tid = task.tid();
     assert_eq!(waiter.next(task), Err(TraceError::Died(tid)));
@@ -39,7 +40,7 @@ fn exit_during_wait() {
 fn stop_during_injected_calls() {
     let waiter = Waiter::new().expect("cannot create the waiter");
     let mut sleeper = Command::new("sleep").arg("60").spawn().expect("cannot start sleep");
-    let tid = sleeper.id();
+    let tid = LocalPid::new(sleeper.id());
     // Wait until the program runs, because none of its pages are mapped before that.
     let sleeps = || {
         let call = std::fs::read_to_string(format!("/proc/{tid}/syscall")).unwrap_or_default();
@@ -56,7 +57,7 @@ fn stop_during_injected_calls() {
     let mut remote = Remote::recoverable(&waiter, task, &area).expect("cannot prepare call injection");
     signal::tkill(tid, libc::SIGSTOP).expect("cannot send SIGSTOP");
     for _ in 0..3 {
-        assert_eq!(remote.call(libc::SYS_getpid, [0; 6]), Ok(Ok(u64::from(tid))));
+        assert_eq!(remote.call(libc::SYS_getpid, [0; 6]), Ok(Ok(u64::from(tid.get()))));
     }
     let task = remote
         .restore()

@@ -7,10 +7,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
+use machine::pid::LocalPid;
 use machine::user_files::{Credentials, Handle};
 
 /// Returns the absolute form of a path that a process gives relative to descriptor `from` or its working directory.
-pub(super) fn absolute_path(pid: u32, from: i32, path: &[u8]) -> Result<PathBuf, i32> {
+pub(super) fn absolute_path(pid: LocalPid, from: i32, path: &[u8]) -> Result<PathBuf, i32> {
     let path = Path::new(OsStr::from_bytes(path));
     if path.is_absolute() {
         return Ok(rewrite_self_paths(pid, path));
@@ -25,7 +26,7 @@ pub(super) fn absolute_path(pid: u32, from: i32, path: &[u8]) -> Result<PathBuf,
 }
 
 /// Rewrites self-referential paths such as `/proc/self` and `/dev/fd` so that they refer to process `pid`.
-fn rewrite_self_paths(pid: u32, path: &Path) -> PathBuf {
+fn rewrite_self_paths(pid: LocalPid, path: &Path) -> PathBuf {
     let own = PathBuf::from(format!("/proc/{pid}"));
     let aliases = [
         ("/proc/self", own.clone()),
@@ -53,7 +54,11 @@ pub(super) struct ResolvedPath {
 }
 
 /// Resolves an absolute path with the permissions of process `pid`. If `follows`, a final symlink is resolved too.
-pub(super) fn resolve_as_process(pid: u32, named_path: &Path, follows: bool) -> Result<ResolvedPath, i32> {
+pub(super) fn resolve_as_process(
+    pid: LocalPid,
+    named_path: &Path,
+    follows: bool,
+) -> Result<ResolvedPath, i32> {
     let resolved = Credentials::of_process(pid).and_then(|user| {
         let named_path = expand_own_link(pid, named_path, follows)?;
         resolve(&user, &named_path, follows).map_err(|error| {
@@ -88,7 +93,7 @@ fn resolve(user: &Credentials, named_path: &Path, follows: bool) -> io::Result<R
 }
 
 /// Replaces one of the process's own magic links, such as `/proc/PID/fd/1`, by its content, since [`Handle`] follows none.
-fn expand_own_link(pid: u32, named_path: &Path, follows: bool) -> io::Result<PathBuf> {
+fn expand_own_link(pid: LocalPid, named_path: &Path, follows: bool) -> io::Result<PathBuf> {
     let own = PathBuf::from(format!("/proc/{pid}"));
     let is_link = |path: &&Path| match path.strip_prefix(&own) {
         Ok(name) => {
@@ -113,7 +118,7 @@ pub(super) fn has_no_parent_components(path: &Path) -> bool {
 }
 
 /// Returns whether a process has the same mount namespace and root directory as this one.
-pub(super) fn has_same_root(pid: u32) -> io::Result<bool> {
+pub(super) fn has_same_root(pid: LocalPid) -> io::Result<bool> {
     let mount_namespace = |pid: &str| io::Result::Ok(fs::metadata(format!("/proc/{pid}/ns/mnt"))?.ino());
     Ok(mount_namespace(&pid.to_string())? == mount_namespace("self")?
         && fs::read_link(format!("/proc/{pid}/root"))? == Path::new("/"))
@@ -121,7 +126,7 @@ pub(super) fn has_same_root(pid: u32) -> io::Result<bool> {
 
 /// Returns a migration blocker for each `/proc/PID/mem` that the process has open. Through it, the process could modify
 /// homing's memory in the deputy.
-pub(super) fn open_mem_file_blockers(pid: u32) -> io::Result<Vec<String>> {
+pub(super) fn open_mem_file_blockers(pid: LocalPid) -> io::Result<Vec<String>> {
     let mut reasons = Vec::new();
     for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
         // The descriptor was closed in the meantime.

@@ -1,6 +1,8 @@
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 
+use machine::pid::LocalPid;
+
 use super::*;
 use crate::syscall::marshal::{Fixup, PointerSite, Request, SLOT_BYTES, place};
 use crate::syscall::table::NR_END;
@@ -29,7 +31,7 @@ fn check_call(
     let mut placed = place(request, &text, SLOT, SLOT_BYTES).map_err(|_| libc::ENOSYS)?;
     let slot = SLOT..SLOT + u64::from(SLOT_BYTES);
     Confinement::new(allowed.clone())
-        .authorize((std::process::id(), slot), nr, &mut placed, |id| id == FAMILY_PID)?;
+        .authorize((LocalPid::own(), slot), nr, &mut placed, |id| id.get() == FAMILY_PID)?;
     Ok(placed)
 }
 
@@ -164,7 +166,7 @@ fn paths_are_resolved_with_the_permissions_of_the_process() {
     let mut cat = Command::new("cat");
     cat.uid(4242).gid(4242).current_dir(&top).stdin(Stdio::piped()).stdout(File::create(&file).unwrap());
     let mut cat = cat.spawn().unwrap();
-    let pid = cat.id();
+    let pid = LocalPid::new(cat.id());
     let place = |path: &str| {
         let named_path = paths::absolute_path(pid, libc::AT_FDCWD, path.as_bytes())?;
         paths::resolve_as_process(pid, &named_path, true).map(|place| place.path)
@@ -207,7 +209,7 @@ fn denied_calls_are_counted() {
         |nr| Request { nr, args: [0; 6], fixups: vec![], slot_bytes: 0, outputs: vec![], anchor: None };
     for nr in [41, 41, 0] {
         let mut placed = place(request(nr), &[], SLOT, SLOT_BYTES).unwrap();
-        let _ = confinement.authorize((1, SLOT..SLOT + 4096), nr, &mut placed, |_| false);
+        let _ = confinement.authorize((LocalPid::new(1), SLOT..SLOT + 4096), nr, &mut placed, |_| false);
     }
     assert_eq!(confinement.refused().collect::<Vec<_>>(), [("socket", 2)]);
 }

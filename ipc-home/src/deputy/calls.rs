@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use handoff::replies::{CallStatus, ReplyCache};
+use machine::pid::LocalPid;
 use machine::sys::ptrace::RESTART_ALWAYS;
 use migration::process::deadline::Deadline;
 
@@ -14,7 +15,7 @@ use crate::protocol::{FileClass, ToBody};
 /// The queued work and the last reply of one thread.
 #[derive(Debug)]
 pub(super) struct Calls {
-    pub(super) tid: u32,
+    pub(super) tid: LocalPid,
     pub(super) queue: VecDeque<Work>,
     /// The last reply, for a body thread that resends its call.
     replies: ReplyCache<(ToBody, Bytes)>,
@@ -25,7 +26,7 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub(super) fn new(tid: u32) -> Calls {
+    pub(super) fn new(tid: LocalPid) -> Calls {
         Calls {
             tid,
             queue: VecDeque::new(),
@@ -45,7 +46,7 @@ impl Calls {
             CallStatus::Answered((message, tail)) => {
                 effects.push_back(Effect::Send { tid, message: message.clone(), tail: tail.clone() });
             }
-            CallStatus::Stale => tracing::warn!(tid, seq, "ignoring a call with a stale sequence number"),
+            CallStatus::Stale => tracing::warn!(%tid, seq, "ignoring a call with a stale sequence number"),
         }
         false
     }
@@ -147,7 +148,7 @@ mod tests {
     #[test]
     fn the_work_queue_is_bounded() {
         let action = |handler| SignalAction { handler, ..SignalAction::default() };
-        let mut calls = Calls::new(7);
+        let mut calls = Calls::new(LocalPid::new(7));
         for round in 0..10_000 {
             calls.enqueue(Work::Mask(round));
             calls.enqueue(Work::Action(10, action(round)));

@@ -1,5 +1,6 @@
 //! Applies confinement to the calls of a family before the deputy executes them.
 
+use machine::pid::LocalPid;
 use migration::process::reserved_region::SLOT_BYTES;
 
 use super::Deputy;
@@ -26,7 +27,7 @@ impl Deputy {
     /// Checks a call against the confinement policy before it is executed. Its buffers are at address `buffer`.
     pub(super) fn authorize(
         &mut self,
-        (pid, tid): (u32, u32),
+        (pid, tid): (LocalPid, LocalPid),
         buffer: u64,
         nr: u32,
         placed: &mut PlacedCall,

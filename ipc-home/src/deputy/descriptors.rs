@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use rustix::fs::{getxattr, major, minor};
 
@@ -18,19 +19,19 @@ use crate::syscall::vocabulary::Arg;
 
 impl Deputy {
     /// Detects from a call's outputs whether it read a `/proc` counter file of a family process, and returns which one.
-    pub(super) fn counters_read(&self, reader: u32, call: &Call, outputs: &[u8]) -> Option<FileClass> {
+    pub(super) fn counters_read(&self, reader: LocalPid, call: &Call, outputs: &[u8]) -> Option<FileClass> {
         let reads = matches!(call.nr.into(), libc::SYS_read | libc::SYS_pread64);
         let counters = CounterFile::detect(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
         let path = path_of(reader, call.first_arg)?;
-        let (pid, name) = proc_files::parse(&path, reader)?;
+        let (pid, name) = proc_files::parse(&path, reader.at_home())?;
         let is_thread_stat = counters == CounterFile::Stat && path.contains("/task/");
-        (name == counters.name() && !is_thread_stat && self.processes.contains_key(&pid))
+        (name == counters.name() && !is_thread_stat && self.processes.contains_key(&pid.at_home()))
             .then_some(FileClass::Counters(pid, counters))
     }
 }
 
 /// Classifies a descriptor of the deputy.
-pub(super) fn file_class(pid: u32, fd: u64) -> FileClass {
+pub(super) fn file_class(pid: LocalPid, fd: u64) -> FileClass {
     let Ok(metadata) = fs::metadata(format!("/proc/{pid}/fd/{fd}")) else { return FileClass::Other };
     let kind = metadata.file_type();
     let is_endless =
@@ -46,7 +47,7 @@ pub(super) fn file_class(pid: u32, fd: u64) -> FileClass {
 
 /// Returns whether a call fills its slot and so may be one piece of an operation that must be atomic: an `O_APPEND`
 /// write, or a message on a Unix socket. Messages on other sockets are smaller than a slot.
-pub(super) fn may_split_atomic_record(pid: u32, request: &Request) -> bool {
+pub(super) fn may_split_atomic_record(pid: LocalPid, request: &Request) -> bool {
     let is_on_descriptor = || row(request.nr).is_some_and(|row| row.args.first() == Some(&Arg::Fd));
     let is_message_socket = || {
         let mut protocol = [0; 16];
@@ -63,8 +64,11 @@ pub(super) fn may_split_atomic_record(pid: u32, request: &Request) -> bool {
 }
 
 /// Returns the new descriptor if the call opened a possibly existing file, such as a pipe via `/dev/stdout`.
-pub(super) fn opened_descriptor(pid: u32, nr: u32, result: i64) -> Option<Descriptor> {
-    i32::try_from(result).ok().filter(|fd| is_open_call(nr) && *fd >= 0).map(|fd| Descriptor { pid, fd })
+pub(super) fn opened_descriptor(pid: LocalPid, nr: u32, result: i64) -> Option<Descriptor> {
+    i32::try_from(result)
+        .ok()
+        .filter(|fd| is_open_call(nr) && *fd >= 0)
+        .map(|fd| Descriptor { pid: pid.get(), fd })
 }
 
 pub(super) fn is_open_call(nr: u32) -> bool {
@@ -108,16 +112,16 @@ fn ignores_file_content(nr: u32, args: &[u64; 6]) -> bool {
     }
 }
 
-pub(super) fn is_open_for_writing(pid: u32, fd: u64) -> bool {
+pub(super) fn is_open_for_writing(pid: LocalPid, fd: u64) -> bool {
     flags(pid, fd).is_some_and(|flags| flags & libc::O_ACCMODE != libc::O_RDONLY)
 }
 
-pub(super) fn path_of(pid: u32, fd: u64) -> Option<String> {
+pub(super) fn path_of(pid: LocalPid, fd: u64) -> Option<String> {
     fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?.into_os_string().into_string().ok()
 }
 
 /// Returns the `O_*` flags of a descriptor.
-fn flags(pid: u32, fd: u64) -> Option<i32> {
+fn flags(pid: LocalPid, fd: u64) -> Option<i32> {
     let text = procfs::read_text(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
     i32::from_str_radix(procfs::parse_status(&text, "flags")?, 8).ok()
 }

@@ -5,6 +5,7 @@
 //! 3. When the call has ended, [`Deputy::finish_call`] collects its outputs and replies.
 
 use bytes::Bytes;
+use machine::pid::LocalPid;
 use machine::sys::Errno;
 use migration::process::deadline::Deadline;
 use migration::process::reserved_region::SLOT_BYTES;
@@ -70,7 +71,7 @@ impl Deputy {
             let result = restart_code_for_signal(nr, attempt, || file_class(thread.pid, first_arg));
             thread.calls.deadline = None;
             tracing::debug!(
-                tid = thread.calls.tid,
+                tid = %thread.calls.tid,
                 seq,
                 nr,
                 "a call raced with a signal in flight and is treated as interrupted"
@@ -113,7 +114,7 @@ impl Deputy {
             Work::MapFile { seq, args } => self.map_file(thread, seq, args),
             Work::Unmap { seq, range } => self.unmap(thread, seq, range),
             Work::Clone { seq, flags, .. } if self.is_out_of_slots(thread.pid, flags) => {
-                tracing::warn!(pid = thread.pid, "clone refused: the process has too many threads");
+                tracing::warn!(pid = %thread.pid, "clone refused: the process has too many threads");
                 thread.calls.reply_error(&mut self.effects, seq, libc::EAGAIN);
                 Ok(())
             }
@@ -136,7 +137,7 @@ impl Deputy {
     /// Checks a forwarded call, and either starts it or replies without executing it.
     fn start_call<E: Executor>(
         &mut self,
-        pid: u32,
+        pid: LocalPid,
         calls: &mut Calls,
         executor: &mut E,
         (request, inputs): (Request, &[u8]),
@@ -147,7 +148,7 @@ impl Deputy {
         let mut placed = match place(request, inputs, base, u32::try_from(SLOT_BYTES).unwrap_or(u32::MAX)) {
             Ok(placed) => placed,
             Err(refusal) => {
-                tracing::warn!(tid = calls.tid, %refusal, "rejected a malformed call from the guest");
+                tracing::warn!(tid = %calls.tid, %refusal, "rejected a malformed call from the guest");
                 calls.reply_error(&mut self.effects, seq, libc::EIO);
                 return Ok(());
             }
@@ -191,7 +192,7 @@ impl Deputy {
     /// Sends the result and the output buffers of a completed call to the guest.
     pub(super) fn finish_call(
         &mut self,
-        pid: u32,
+        pid: LocalPid,
         calls: &mut Calls,
         executor: &impl Executor,
         call: Call,
@@ -232,7 +233,7 @@ impl Deputy {
             }
             // The process has died. Its exit is reported separately.
             Err(_) => {
-                tracing::debug!(tid, nr = call.nr, "cannot read the outputs of a call: the process has died")
+                tracing::debug!(%tid, nr = call.nr, "cannot read the outputs of a call: the process has died")
             }
         }
     }

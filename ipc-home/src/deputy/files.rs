@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use migration::pinned::PinnedFile;
 use migration::travel::pages::PageRun;
@@ -20,7 +21,7 @@ const ATTEMPTS_MAX: u32 = 100;
 /// # Errors
 /// Fails if the deputy has no file mapped there or the file cannot be read. Returns `PermissionDenied` if this process
 /// does not trace `pid`, because a guest must not read the mappings of other processes at home.
-pub fn read(pid: u32, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
+pub fn read(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
     let tracer = procfs::status_value(&pid.to_string(), "TracerPid")?;
     if !Path::new("/proc/self/task").join(tracer).exists() {
         return Err(io::ErrorKind::PermissionDenied.into());
@@ -32,7 +33,7 @@ pub fn read(pid: u32, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
     attempts.find(is_final).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))
 }
 
-fn read_mapped(pid: u32, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
+fn read_mapped(pid: LocalPid, pages: PageRun, leases: &Leases) -> io::Result<Vec<u8>> {
     let (start, end) = (pages.start, pages.end());
     let mut data = vec![0; pages.bytes()];
     for map in procfs::maps(pid)?.iter().filter(|map| map.inode != 0) {
@@ -90,7 +91,7 @@ mod tests {
     #[test]
     fn only_a_traced_process_can_be_read() {
         let mut child = Command::new("/bin/sleep").arg("60").spawn().unwrap();
-        let pid = child.id();
+        let pid = LocalPid::new(child.id());
         // `spawn` returns as soon as the child has its own address space, which may be before the executable is mapped.
         let program = loop {
             let maps = procfs::maps(pid).unwrap();

@@ -12,6 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use machine::accounts::user_name;
+use machine::pid::LocalPid;
 use machine::procfs::user_of;
 use machine::sys::fanotify::{self, OpenRequest};
 use machine::user_files::Credentials;
@@ -131,7 +132,7 @@ impl State {
     }
 
     fn on_open<R: OpenRule>(&self, request: OpenRequest, user: u32, rule: &mut R) {
-        if request.pid == std::process::id() || !rule.should_block(&request) {
+        if request.pid == LocalPid::own() || !rule.should_block(&request) {
             return self.allow(&request);
         }
         let is_own = user_of(request.pid).is_ok_and(|opener| opener == user);
@@ -217,7 +218,7 @@ mod tests {
         File::open(file.path()).unwrap();
         let mut other = Command::new("cat").arg(file.path()).stdout(Stdio::null()).spawn().unwrap();
         notified.recv().unwrap();
-        guard.release(|request| request.pid != other.id());
+        guard.release(|request| request.pid != LocalPid::new(other.id()));
         assert!(guard.has_waiters() && other.try_wait().unwrap().is_none());
         drop(guard);
         assert!(other.wait().unwrap().success());

@@ -14,6 +14,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::sync::Arc;
 
+use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine, user_of};
 use machine::sys::{Errno, lease, signal};
 use migration::pinned::PinnedFile;
@@ -50,7 +51,7 @@ impl Leases {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn find_open_for_writing(pid: u32) -> io::Result<Option<String>> {
+    pub fn find_open_for_writing(pid: LocalPid) -> io::Result<Option<String>> {
         let is_written = |map: &MapLine| {
             let file =
                 PinnedFile::from_mapping(pid, map.start..map.end).and_then(|inode| open_to_lease(&inode));
@@ -63,14 +64,14 @@ impl Leases {
     ///
     /// # Errors
     /// The outer error means that the process has exited. The inner error names a file that is open for writing.
-    pub fn monitor_mappings(&mut self, pid: u32) -> io::Result<Result<(), OpenForWriting>> {
+    pub fn monitor_mappings(&mut self, pid: LocalPid) -> io::Result<Result<(), OpenForWriting>> {
         let written = shared_files(pid)?
             .find(|map| !self.try_monitor(pid, PinnedFile::from_mapping(pid, map.start..map.end)));
         Ok(written.map_or(Ok(()), |map| Err(OpenForWriting { path: map.name })))
     }
 
     /// Starts monitoring the file that a process is about to map. Returns false if it could change undetected.
-    pub(super) fn monitor_descriptor(&mut self, pid: u32, fd: u64) -> bool {
+    pub(super) fn monitor_descriptor(&mut self, pid: LocalPid, fd: u64) -> bool {
         !is_open_for_writing(pid, fd) && self.try_monitor(pid, PinnedFile::from_descriptor(pid, fd))
     }
 
@@ -91,7 +92,7 @@ impl Leases {
     }
 
     /// Returns whether this descriptor can write to one of the monitored files.
-    pub(super) fn is_writable_through(&self, pid: u32, fd: u64) -> bool {
+    pub(super) fn is_writable_through(&self, pid: LocalPid, fd: u64) -> bool {
         let file = fs::metadata(format!("/proc/{pid}/fd/{fd}"));
         file.is_ok_and(|file| self.contains(file_id(&file))) && is_open_for_writing(pid, fd)
     }
@@ -123,7 +124,7 @@ impl Leases {
 
     /// Starts monitoring a file on behalf of the user of this process. Returns false if it is open for writing, or if
     /// the warden has run out of descriptors or threads.
-    pub(super) fn try_monitor(&mut self, pid: u32, inode: io::Result<PinnedFile>) -> bool {
+    pub(super) fn try_monitor(&mut self, pid: LocalPid, inode: io::Result<PinnedFile>) -> bool {
         match inode.and_then(|inode| self.lease_or_poll(pid, inode)) {
             Ok(()) => true,
             // Any other error is harmless: the file is unmapped or closed by now, or root cannot read it and so no page
@@ -132,7 +133,7 @@ impl Leases {
         }
     }
 
-    fn lease_or_poll(&mut self, pid: u32, inode: PinnedFile) -> io::Result<()> {
+    fn lease_or_poll(&mut self, pid: LocalPid, inode: PinnedFile) -> io::Result<()> {
         let metadata = inode.metadata()?;
         let has_content = metadata.is_file() || metadata.file_type().is_block_device();
         if !has_content || self.contains(file_id(&metadata)) {
@@ -167,7 +168,7 @@ pub(super) fn file_id(file: &Metadata) -> FileId {
 }
 
 /// Returns the shared file mappings of a process that must stay coherent with their files.
-fn shared_files(pid: u32) -> io::Result<impl Iterator<Item = MapLine>> {
+fn shared_files(pid: LocalPid) -> io::Result<impl Iterator<Item = MapLine>> {
     let is_exempt = |name: &str| is_jvm_perf_data(name) || NameCache::from_path(name).is_some();
     let is_file = move |map: &MapLine| map.inode != 0 && shared::id_of_mapping(pid, map).is_none();
     Ok(procfs::maps(pid)?.into_iter().filter(move |map| map.shared && is_file(map) && !is_exempt(&map.name)))

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 
+use machine::pid::LocalPid;
 use migration::pinned::PinnedFile;
 use migration::process::tracee::TraceError;
 use migration::travel::layout::is_jvm_perf_data;
@@ -32,8 +33,8 @@ pub(super) enum MappingKind {
 /// A shared mapping that a deputy has just made.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Mapping<'a> {
-    pub(super) family: &'a [u32],
-    pub(super) pid: u32,
+    pub(super) family: &'a [LocalPid],
+    pub(super) pid: LocalPid,
     pub(super) address: u64,
     pub(super) is_confined: bool,
 }
@@ -60,7 +61,7 @@ impl MappedObjects {
     /// Decides how to serve an `mmap`. This leases the file before the body can see any page of it.
     fn plan_mmap(
         &mut self,
-        pid: u32,
+        pid: LocalPid,
         &[_, length, _, flags, fd, _]: &[u64; 6],
         is_confined: bool,
     ) -> MmapPlan {
@@ -98,7 +99,7 @@ impl MappedObjects {
     /// guest has copies.
     pub(super) fn conflicts_with_call(
         &self,
-        pid: u32,
+        pid: LocalPid,
         nr: u32,
         placed: &PlacedCall,
         slot: u64,
@@ -144,13 +145,13 @@ impl Deputy {
 
     /// Returns whether an `open` with `O_NONBLOCK` may have failed because of a warden's lease. When repeated at home,
     /// it blocks instead.
-    pub(super) fn may_have_hit_lease(&self, pid: u32, nr: u32, result: i64) -> bool {
+    pub(super) fn may_have_hit_lease(&self, pid: LocalPid, nr: u32, result: i64) -> bool {
         result == -i64::from(libc::EAGAIN) && descriptors::is_open_call(nr) && self.can_come_home(pid)
     }
 
     /// Classifies the mapping that the deputy has made at this address for its body.
-    pub(super) fn classify_mapping(&mut self, pid: u32, address: i64) -> MappingKind {
-        let family: Vec<u32> = self.pids().collect();
+    pub(super) fn classify_mapping(&mut self, pid: LocalPid, address: i64) -> MappingKind {
+        let family: Vec<LocalPid> = self.pids().collect();
         let mapping = Mapping {
             family: &family,
             pid,
@@ -159,7 +160,7 @@ impl Deputy {
         };
         let mapped = self.mappings.shared.classify_mapping(mapping, &mut self.mappings.leases);
         mapped.unwrap_or_else(|error| {
-            tracing::warn!(pid, %error, "cannot use this shared memory on a guest; the family must come home");
+            tracing::warn!(%pid, %error, "cannot use this shared memory on a guest; the family must come home");
             MappingKind::NeedsHome
         })
     }

@@ -39,6 +39,7 @@ use std::io;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use machine::pid::LocalPid;
 use migration::leave::deputize::ShadowThread;
 use migration::leave::unused::UnusedMemory;
 use migration::process::reserved_region::ReservedRegion;
@@ -57,10 +58,10 @@ use work::Work;
 #[derive(Debug)]
 pub struct Deputy {
     tracer: Tracer,
-    processes: BTreeMap<u32, Process>,
-    threads: HashMap<u32, Thread>,
+    processes: BTreeMap<LocalPid, Process>,
+    threads: HashMap<LocalPid, Thread>,
     /// New tasks whose first stop was reported before their parent's clone event.
-    early_stops: HashSet<u32>,
+    early_stops: HashSet<LocalPid>,
     effects: Effects,
     calls: u64,
     /// Number of executed calls that had side effects.
@@ -70,7 +71,7 @@ pub struct Deputy {
     /// The family is coming home, so no more calls are executed.
     is_recalled: bool,
     /// Signals that arrived since the recall, by thread.
-    held_signals: HashMap<u32, Vec<Vec<u8>>>,
+    held_signals: HashMap<LocalPid, Vec<Vec<u8>>>,
     mappings: MappedObjects,
     /// A fork that starts a pool of workers brings the family home.
     splits_at_forks: bool,
@@ -110,12 +111,12 @@ impl Deputy {
         image: &ProcessImage,
         (shadows, unused): (Vec<ShadowThread>, UnusedMemory),
     ) -> io::Result<()> {
-        let pid = image.pid;
+        let pid = image.pid.at_home();
         let actions = image.actions.iter().copied().collect();
         let memory = DeputyMemory::open(pid, slot_number(shadows.len()), unused)?;
         self.processes.insert(pid, Process { memory, actions, is_vfork_child: false });
         for (slot, ShadowThread { tid, task }) in shadows.into_iter().enumerate() {
-            let thread_image = image.threads.iter().find(|thread| thread.tid == tid);
+            let thread_image = image.threads.iter().find(|thread| thread.tid == tid.at_home());
             let mask = thread_image.map_or(0, |thread_image| thread_image.mask);
             let shadow = Shadow::from_frozen(self.tracer.clone(), task, slot_number(slot), mask);
             let mut thread = Thread::new(pid, tid, shadow);
@@ -126,7 +127,7 @@ impl Deputy {
     }
 
     /// Removes a process that has called exec, which destroyed its shadow threads.
-    pub fn forget(&mut self, pid: u32) {
+    pub fn forget(&mut self, pid: LocalPid) {
         self.processes.remove(&pid);
         self.threads.retain(|_, thread| thread.pid != pid);
     }
@@ -160,7 +161,7 @@ impl Deputy {
     }
 
     /// Returns the PIDs of the family in ascending order.
-    pub fn pids(&self) -> impl Iterator<Item = u32> {
+    pub fn pids(&self) -> impl Iterator<Item = LocalPid> {
         self.processes.keys().copied()
     }
 
@@ -172,7 +173,7 @@ impl Deputy {
 
     /// Returns the number of threads in one process.
     #[must_use]
-    pub fn thread_count(&self, pid: u32) -> usize {
+    pub fn thread_count(&self, pid: LocalPid) -> usize {
         self.threads.values().filter(|thread| thread.pid == pid).count()
     }
 
@@ -184,19 +185,19 @@ impl Deputy {
 
     /// Returns whether this process exists and is not exiting.
     #[must_use]
-    pub fn is_alive(&self, pid: u32) -> bool {
+    pub fn is_alive(&self, pid: LocalPid) -> bool {
         let is_live = |thread: &Thread| thread.pid == pid && !thread.shadow.is_exiting();
         self.processes.contains_key(&pid) && self.threads.values().any(is_live)
     }
 
     /// Returns whether this task belongs to the family.
     #[must_use]
-    pub fn has_thread(&self, tid: u32) -> bool {
+    pub fn has_thread(&self, tid: LocalPid) -> bool {
         self.threads.contains_key(&tid)
     }
 
     /// Returns whether the process can return home to make a call itself.
-    fn can_come_home(&self, pid: u32) -> bool {
+    fn can_come_home(&self, pid: LocalPid) -> bool {
         !self.is_confined() && self.processes.get(&pid).is_some_and(|process| !process.is_vfork_child)
     }
 
@@ -212,7 +213,7 @@ impl Deputy {
     }
 
     /// Handles a message from a body thread.
-    pub fn body_message(&mut self, tid: u32, body_message: FromBody, tail: Bytes) {
+    pub fn body_message(&mut self, tid: LocalPid, body_message: FromBody, tail: Bytes) {
         // Ignore late messages from a thread whose process has exited. Its guest is notified of that exit.
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         if let Some(seq) = body_message.call_seq() {
@@ -228,7 +229,7 @@ impl Deputy {
         match body_message {
             FromBody::Attach { .. } => return,
             FromBody::Mappings(pid) => {
-                thread.body_mappings = Some((pid, tail));
+                thread.body_mappings = Some((pid.at_home(), tail));
                 return;
             }
             FromBody::SignalAck(number) => return thread.acknowledge_signals(number),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::SigInfo;
 use machine::sys::signal;
 use migration::travel::image::{FamilyImage, SignalAction};
@@ -26,7 +27,7 @@ impl Deputy {
             }
             self.threads.insert(tid, thread);
         }
-        let tids: Vec<u32> = self.threads.keys().copied().collect();
+        let tids: Vec<LocalPid> = self.threads.keys().copied().collect();
         tids.into_iter().for_each(|tid| self.start_next_work(tid));
     }
 
@@ -35,9 +36,9 @@ impl Deputy {
     #[must_use]
     pub fn unmatched_threads(&self, family: &FamilyImage) -> Vec<String> {
         // Skip processes that were just killed at home, which the image may still contain.
-        let alive = family.processes.iter().filter(|process| self.is_alive(process.pid));
-        let bodies: HashSet<u32> =
-            alive.flat_map(|process| &process.threads).map(|thread| thread.tid).collect();
+        let alive = family.processes.iter().filter(|process| self.is_alive(process.pid.at_home()));
+        let bodies: HashSet<LocalPid> =
+            alive.flat_map(|process| &process.threads).map(|thread| thread.tid.at_home()).collect();
         let shadows = self.threads.iter().filter(|(tid, _)| !bodies.contains(tid));
         let shadows = shadows.map(|(tid, thread)| thread.describe(*tid));
         let bodies = bodies.iter().filter(|tid| !self.threads.contains_key(tid));
@@ -47,7 +48,7 @@ impl Deputy {
     /// Drops the forwarded signals that the captured image shows the body to have received.
     pub fn acknowledge_signals(&mut self, family: &FamilyImage) {
         for thread_image in family.processes.iter().flat_map(|process| &process.threads) {
-            if let Some(thread) = self.threads.get_mut(&thread_image.tid) {
+            if let Some(thread) = self.threads.get_mut(&thread_image.tid.at_home()) {
                 thread.signals.acknowledge(thread_image.signals);
             }
         }
@@ -58,9 +59,9 @@ impl Deputy {
     pub fn sync_signal_state(&mut self, family: &FamilyImage) {
         let mut updated = Vec::new();
         for process in &family.processes {
-            let Some(deputy) = self.processes.get(&process.pid) else { continue };
+            let Some(deputy) = self.processes.get(&process.pid.at_home()) else { continue };
             let mut wanted = process.actions.clone();
-            self.keep_ignored_trap(process.pid, &mut wanted);
+            self.keep_ignored_trap(process.pid.at_home(), &mut wanted);
             let wanted: BTreeMap<i32, SignalAction> = wanted.into_iter().collect();
             // The image omits default actions, and only home knows how children are reaped.
             let handled =
@@ -73,14 +74,15 @@ impl Deputy {
             let changed = signals.into_iter().filter(differs);
             let changed: Vec<Work> =
                 changed.map(|signal| Work::Action(signal, action(&wanted, signal))).collect();
-            if let Some(leader) = self.threads.get_mut(&process.pid).filter(|_| !changed.is_empty()) {
+            if let Some(leader) = self.threads.get_mut(&process.pid.at_home()).filter(|_| !changed.is_empty())
+            {
                 changed.into_iter().for_each(|work| leader.calls.enqueue(work));
                 updated.push(process.pid);
             }
             for thread_image in &process.threads {
                 if let Some(thread) = self
                     .threads
-                    .get_mut(&thread_image.tid)
+                    .get_mut(&thread_image.tid.at_home())
                     .filter(|thread| thread.shadow.mask != thread_image.mask)
                 {
                     thread.calls.enqueue(Work::Mask(thread_image.mask));
@@ -88,7 +90,7 @@ impl Deputy {
                 }
             }
         }
-        updated.into_iter().for_each(|tid| self.wake(tid));
+        updated.into_iter().for_each(|tid| self.wake(tid.at_home()));
     }
 
     /// Resends the unacknowledged signals to every body thread, for a family that resumes on the same guest.

@@ -18,6 +18,7 @@ use std::io;
 use std::ops::Range;
 use std::thread::{self, JoinHandle};
 
+use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use migration::leave::sharers;
 use migration::travel::image::{Backing, Layout, Vma};
@@ -68,7 +69,7 @@ impl SharedMemory {
     ///
     /// # Errors
     /// Fails if an object cannot be opened or the mappings have changed.
-    pub fn open_mapped(&mut self, pid: u32, layout: &Layout) -> io::Result<()> {
+    pub fn open_mapped(&mut self, pid: LocalPid, layout: &Layout) -> io::Result<()> {
         let is_shared = |vma: &&Vma| matches!(vma.backing, Backing::Shared { .. });
         let mut vmas = layout.vmas.iter().filter(is_shared).peekable();
         let maps = if vmas.peek().is_some() { procfs::maps(pid)? } else { Vec::new() };
@@ -93,7 +94,7 @@ impl SharedMemory {
 
     /// Opens the object behind a mapping, or reopens it for writing. `is_writable` must be what the kernel permits for
     /// this mapping.
-    fn open_object(&mut self, id: u64, pid: u32, map: &MapLine, is_writable: bool) -> io::Result<()> {
+    fn open_object(&mut self, id: u64, pid: LocalPid, map: &MapLine, is_writable: bool) -> io::Result<()> {
         if self.is_open(id, is_writable) {
             return Ok(());
         }
@@ -169,14 +170,14 @@ impl SharedMemory {
     }
 
     /// Returns whether this descriptor refers to one of the objects.
-    pub(super) fn is_open_as(&self, pid: u32, fd: u64) -> bool {
+    pub(super) fn is_open_as(&self, pid: LocalPid, fd: u64) -> bool {
         let file = fs::metadata(format!("/proc/{pid}/fd/{fd}")).ok();
         file.and_then(|file| shared::id_of_file(&file)).is_some_and(|id| self.objects.contains_key(&id))
     }
 
     /// Returns whether a process has one of the objects open as a file.
     #[must_use]
-    pub fn is_open_in(&self, pid: u32) -> bool {
+    pub fn is_open_in(&self, pid: LocalPid) -> bool {
         let ids = self.objects.iter().filter(|(_, memory)| memory.is_file).map(|(id, _)| *id);
         sharers::has_open(pid, &ids.collect())
     }

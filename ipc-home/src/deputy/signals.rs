@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use machine::pid::LocalPid;
 use machine::sys::ptrace::SigInfo;
 use migration::back::signals::{has_queue_space, real_time_set};
 use migration::travel::image::{FamilyImage, ProcessImage, SignalAction};
@@ -14,7 +15,7 @@ use crate::protocol::ToBody;
 /// The signals and the job control state that home has sent to one body thread.
 #[derive(Debug)]
 pub(super) struct ForwardedSignals {
-    tid: u32,
+    tid: LocalPid,
     /// Number of signals forwarded so far, which is also the sequence number of the last one.
     count: u64,
     /// Sequence number and `siginfo_t` of the signals that the body has not acknowledged yet.
@@ -24,7 +25,7 @@ pub(super) struct ForwardedSignals {
 }
 
 impl ForwardedSignals {
-    pub(super) fn new(tid: u32) -> ForwardedSignals {
+    pub(super) fn new(tid: LocalPid) -> ForwardedSignals {
         ForwardedSignals { tid, count: 0, unacked: VecDeque::new(), job_stopped: false }
     }
 
@@ -86,19 +87,19 @@ pub struct SignalQueueFull;
 
 impl Deputy {
     /// Returns the program's action for a signal.
-    pub(super) fn signal_action(&self, pid: u32, signal: i32) -> SignalAction {
+    pub(super) fn signal_action(&self, pid: LocalPid, signal: i32) -> SignalAction {
         self.processes.get(&pid).and_then(|process| process.actions.get(&signal)).copied().unwrap_or_default()
     }
 
     /// Returns whether this process's program ignores SIGTRAP. The deputy's action in the kernel does not reflect that.
     #[must_use]
-    pub fn ignores_trap(&self, pid: u32) -> bool {
+    pub fn ignores_trap(&self, pid: LocalPid) -> bool {
         self.signal_action(pid, libc::SIGTRAP).is_ignored()
     }
 
     /// Adds an ignored SIGTRAP to the captured actions of a body, because homing's own traps reset it to the default in
     /// a guest's kernel.
-    pub(super) fn keep_ignored_trap(&self, pid: u32, actions: &mut Vec<(i32, SignalAction)>) {
+    pub(super) fn keep_ignored_trap(&self, pid: LocalPid, actions: &mut Vec<(i32, SignalAction)>) {
         let action = self.signal_action(pid, libc::SIGTRAP);
         if action.is_ignored() && actions.iter().all(|(signal, _)| *signal != libc::SIGTRAP) {
             actions.push((libc::SIGTRAP, action));
@@ -106,7 +107,7 @@ impl Deputy {
     }
 
     /// Resends the job control state and all unacknowledged signals to a body thread that has connected or reconnected.
-    pub fn resend_signals(&mut self, tid: u32) {
+    pub fn resend_signals(&mut self, tid: LocalPid) {
         if let Some(thread) = self.threads.get(&tid) {
             thread.signals.resend(&mut self.effects);
         }
@@ -143,17 +144,17 @@ impl Deputy {
             )
         };
         image.pending.retain(|info| SigInfo::from_bytes(info).is_some_and(|info| !is_mirrored(info)));
-        self.keep_ignored_trap(image.pid, &mut image.actions);
+        self.keep_ignored_trap(image.pid.at_home(), &mut image.actions);
         let is_single_threaded = image.threads.len() == 1;
         for thread in &mut image.threads {
             let unacknowledged = self
                 .threads
-                .get_mut(&thread.tid)
+                .get_mut(&thread.tid.at_home())
                 .into_iter()
                 .flat_map(|thread| thread.signals.unacked.drain(..));
             for info in unacknowledged
                 .map(|(_, info)| info)
-                .chain(self.held_signals.remove(&thread.tid).unwrap_or_default())
+                .chain(self.held_signals.remove(&thread.tid.at_home()).unwrap_or_default())
             {
                 // Use the same queue that a guest would have chosen.
                 let is_for_process = SigInfo::from_bytes(&info).is_some_and(|info| info.is_for_process());

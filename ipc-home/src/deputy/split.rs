@@ -3,6 +3,7 @@
 //! A family always migrates as a whole, so workers separate by way of home: a new program stays there, and a pool of forked
 //! workers is created there, where its pages are shared instead of copied.
 
+use machine::pid::LocalPid;
 use machine::procfs;
 
 use super::Deputy;
@@ -15,7 +16,7 @@ impl Deputy {
 
     /// Returns whether a process that has just called `exec` stays at home when the family splits.
     #[must_use]
-    pub fn keeps_new_program(&self, pid: u32) -> bool {
+    pub fn keeps_new_program(&self, pid: LocalPid) -> bool {
         let exec = ProcessAfterExec {
             is_confined: self.is_confined(),
             has_relatives: self.pids().any(|other| other != pid && self.is_alive(other)),
@@ -25,9 +26,9 @@ impl Deputy {
     }
 
     /// Returns whether the family must come home before this process calls `clone` with these flags.
-    pub(super) fn forks_at_home(&self, pid: u32, flags: u64) -> bool {
+    pub(super) fn forks_at_home(&self, pid: LocalPid, flags: u64) -> bool {
         let is_vforked =
-            |child: &u32| self.processes.get(child).is_some_and(|process| process.is_vfork_child);
+            |child: &LocalPid| self.processes.get(child).is_some_and(|process| process.is_vfork_child);
         let workers = || {
             let children = procfs::children(pid).into_iter().filter(|child| !is_vforked(child));
             children.filter(|child| procfs::is_forked_worker(*child)).take(WORKERS_MAX).count()

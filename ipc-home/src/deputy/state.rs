@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use machine::pid::LocalPid;
 use migration::process::tracee::Stopped;
 use migration::travel::image::SignalAction;
 
@@ -26,16 +27,16 @@ pub(super) struct Process {
 /// Home's state for one thread of the family.
 #[derive(Debug)]
 pub(super) struct Thread {
-    pub(super) pid: u32,
+    pub(super) pid: LocalPid,
     pub(super) calls: Calls,
     pub(super) signals: ForwardedSignals,
     pub(super) shadow: Shadow,
     /// PID and mapping list of a body, sent by the guest for the next call that completes.
-    pub(super) body_mappings: Option<(u32, Bytes)>,
+    pub(super) body_mappings: Option<(LocalPid, Bytes)>,
 }
 
 impl Thread {
-    pub(super) fn new(pid: u32, tid: u32, shadow: Shadow) -> Thread {
+    pub(super) fn new(pid: LocalPid, tid: LocalPid, shadow: Shadow) -> Thread {
         Thread {
             pid,
             calls: Calls::new(tid),
@@ -80,7 +81,7 @@ impl Thread {
     }
 
     /// Describes the thread and its state, for logs and error messages.
-    pub(super) fn describe(&self, tid: u32) -> String {
+    pub(super) fn describe(&self, tid: LocalPid) -> String {
         format!("thread {tid} of process {}: {}", self.pid, self.shadow.state_name())
     }
 }
@@ -94,7 +95,7 @@ pub enum Effect {
     /// Send a message to the body thread with the same TID.
     Send {
         /// The body thread.
-        tid: u32,
+        tid: LocalPid,
         /// The message.
         message: ToBody,
         /// Raw payload that follows the message in the frame.
@@ -103,30 +104,30 @@ pub enum Effect {
     /// A process has mapped a file.
     Mapped {
         /// The process.
-        pid: u32,
+        pid: LocalPid,
     },
     /// A process is blocked before a fork until the warden has brought the family home.
     Fork {
         /// The process.
-        pid: u32,
+        pid: LocalPid,
     },
     /// This thread has opened a file. The reply to its call follows.
-    Opened(u32, Descriptor),
+    Opened(LocalPid, Descriptor),
     /// A thread has a new program image; nothing of it has run yet.
     Exec {
         /// The process, and from now on the thread's id.
-        pid: u32,
+        pid: LocalPid,
         /// The thread.
         task: Stopped,
     },
     /// A thread of the family has exited at home. Messages for it are dropped.
     ThreadExited {
         /// The thread that has exited.
-        tid: u32,
+        tid: LocalPid,
     },
     /// A process of the family has exited at home.
     ProcessExited {
         /// The process that has exited.
-        pid: u32,
+        pid: LocalPid,
     },
 }

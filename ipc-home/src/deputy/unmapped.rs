@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::io;
 use std::ops::Range;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use migration::pinned::PinnedFile;
 use migration::process::tracee::TraceError;
@@ -80,7 +81,7 @@ fn is_thread(flags: u64) -> bool {
     flags & libc::CLONE_THREAD as u64 != 0
 }
 
-fn has_shared_mapping(pid: u32, range: &Range<u64>) -> bool {
+fn has_shared_mapping(pid: LocalPid, range: &Range<u64>) -> bool {
     let maps = procfs::maps(pid).unwrap_or_default();
     maps.iter().any(|map| map.shared && map.start < range.end && range.start < map.end)
 }

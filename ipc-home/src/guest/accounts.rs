@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::sys::clock;
 use machine::sys::ptrace::Resume;
@@ -23,9 +24,9 @@ use crate::syscall::marshal::Memory;
 #[derive(Debug, Default)]
 pub(super) struct Accounts {
     /// The accounts of bodies that have exited here, kept until their parent has waited for them at home.
-    pub(super) closed: HashMap<u32, CpuAccount>,
+    pub(super) closed: HashMap<HomePid, CpuAccount>,
     /// The last readings of the live bodies' CPU clocks, by local PID.
-    clock_readings: HashMap<u32, Duration>,
+    clock_readings: HashMap<LocalPid, Duration>,
     /// The CPU time that exited bodies used here. The kernel keeps no sum, because their parent never waits for them.
     exited_time: Duration,
 }
@@ -53,14 +54,14 @@ impl BodyProcess {
 
 impl Accounts {
     /// Reads the CPU clock of a body. It must be read once more just before the body exits.
-    fn read_clock(&mut self, outer_pid: u32) {
+    fn read_clock(&mut self, outer_pid: LocalPid) {
         if let Ok(ns) = clock::cpu_time_ns(outer_pid) {
             self.clock_readings.insert(outer_pid, Duration::from_nanos(ns.unsigned_abs()));
         }
     }
 
     /// Adds the last reading of an exited body to the total.
-    pub(super) fn add_exited(&mut self, outer_pid: u32) {
+    pub(super) fn add_exited(&mut self, outer_pid: LocalPid) {
         self.exited_time += self.clock_readings.remove(&outer_pid).unwrap_or_default();
     }
 
@@ -75,7 +76,7 @@ impl Accounts {
 
     /// Saves the account of a body that is about to exit, for the parent's `wait` or for the next program after an
     /// exec.
-    pub(super) fn close_account(&mut self, bodies: &Bodies, pid: u32) {
+    pub(super) fn close_account(&mut self, bodies: &Bodies, pid: HomePid) {
         let Some(process) = bodies.processes.get(&pid).filter(|process| !process.is_exiting) else { return };
         self.read_clock(process.outer_pid);
         if self.closed.len() >= CLOSED_ACCOUNTS_MAX {
@@ -94,7 +95,7 @@ impl Accounts {
     pub(super) fn adjust_forwarded_usage(
         &mut self,
         bodies: &mut Bodies,
-        tid: u32,
+        tid: HomePid,
         nr: u32,
         args: &[u64; 6],
         result: i64,
@@ -102,13 +103,14 @@ impl Accounts {
         let process = bodies.process_of(tid)?;
         match i64::from(nr) {
             libc::SYS_wait4 if result > 0 => {
-                let usage = self.collect_child_usage(bodies, tid, u32::try_from(result).ok()?)?;
+                let usage =
+                    self.collect_child_usage(bodies, tid, HomePid::new(u32::try_from(result).ok()?))?;
                 add_usage(bodies, tid, args[3], usage)
             }
             libc::SYS_waitid if result == 0 && low_i32(args[3]) & libc::WNOWAIT == 0 => {
                 let mut pid = [0; 4];
                 MemoryView::new(process).read(args[2].wrapping_add(PID_IN_SIGINFO), &mut pid).ok()?;
-                let usage = self.collect_child_usage(bodies, tid, u32::from_le_bytes(pid))?;
+                let usage = self.collect_child_usage(bodies, tid, HomePid::new(u32::from_le_bytes(pid)))?;
                 add_usage(bodies, tid, args[4], usage)
             }
             libc::SYS_getrusage if result == 0 => {
@@ -127,7 +129,12 @@ impl Accounts {
     }
 
     /// Adds a reaped child's CPU time and peak memory (KiB) to its parent's account, and returns them.
-    fn collect_child_usage(&mut self, bodies: &mut Bodies, tid: u32, child: u32) -> Option<(CpuUsage, u64)> {
+    fn collect_child_usage(
+        &mut self,
+        bodies: &mut Bodies,
+        tid: HomePid,
+        child: HomePid,
+    ) -> Option<(CpuUsage, u64)> {
         let CpuAccount { away, children, peaks, .. } = self.closed.remove(&child)?;
         let account = &mut bodies.processes.get_mut(&bodies.threads.get(&tid)?.pid)?.account;
         let peak = peaks.own.max(peaks.children);
@@ -146,7 +153,7 @@ impl Guest {
 
     /// Handles the completion of a local `getrusage` for the process or thread, by adding the time used on earlier
     /// nodes.
-    pub(super) fn on_getrusage_exit(&mut self, tid: u32, task: Stopped, event: Event) -> ThreadState {
+    pub(super) fn on_getrusage_exit(&mut self, tid: HomePid, task: Stopped, event: Event) -> ThreadState {
         if event != Event::Syscall {
             return self.on_stop(tid, task, event);
         }
@@ -172,19 +179,19 @@ impl Guest {
 }
 
 /// Adds the CPU time from earlier nodes to the values that were captured on this one.
-pub(super) fn complete_account(bodies: &Bodies, pid: u32, captured: &mut CpuAccount) {
+pub(super) fn complete_account(bodies: &Bodies, pid: HomePid, captured: &mut CpuAccount) {
     let Some(BodyProcess { account, .. }) = bodies.processes.get(&pid) else { return };
-    let threads = captured.threads.iter().filter_map(|(outer, cpu_time)| {
-        let tid = *bodies.tid_by_outer_tid.get(outer)?;
-        Some((tid, bodies.threads.get(&tid)?.earlier_cpu_time + *cpu_time))
-    });
+    let threads = captured
+        .threads
+        .iter()
+        .filter_map(|(tid, cpu_time)| Some((*tid, bodies.threads.get(tid)?.earlier_cpu_time + *cpu_time)));
     let peaks = PeakRss { own: account.peaks.own.max(captured.peaks.own), ..account.peaks };
     *captured =
         CpuAccount { away: account.away + captured.away, threads: threads.collect(), peaks, ..*account };
 }
 
 /// Adds to the times of the `struct rusage` at this address, if there is one, and raises `ru_maxrss`, which follows them.
-fn add_usage(bodies: &Bodies, tid: u32, addr: u64, (cpu_time, peak): (CpuUsage, u64)) -> Option<()> {
+fn add_usage(bodies: &Bodies, tid: HomePid, addr: u64, (cpu_time, peak): (CpuUsage, u64)) -> Option<()> {
     let (view, mut raw) = (MemoryView::new(bodies.process_of(tid)?), [0; 40]);
     view.read(addr, &mut raw).ok()?;
     let mut usage = (CpuUsage::from_usage(raw.first_chunk()?) + cpu_time).to_usage();

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER};
 use machine::sys::seccomp::{self, NotificationReply};
@@ -27,11 +28,11 @@ use crate::syscall::marshal::Request;
 #[derive(Debug)]
 pub(super) struct Bodies {
     /// The processes by their PID at home.
-    pub(super) processes: BTreeMap<u32, BodyProcess>,
+    pub(super) processes: BTreeMap<HomePid, BodyProcess>,
     /// The threads by their TID at home.
-    pub(super) threads: HashMap<u32, Thread>,
+    pub(super) threads: HashMap<HomePid, Thread>,
     /// Maps a TID in the warden's PID namespace to the TID at home.
-    pub(super) tid_by_outer_tid: HashMap<u32, u32>,
+    pub(super) tid_by_outer_tid: HashMap<LocalPid, HomePid>,
     pub(super) reserved_region: ReservedRegion,
     pub(super) waiter: Rc<Waiter>,
     pub(super) terms: Terms,
@@ -39,19 +40,19 @@ pub(super) struct Bodies {
 }
 
 impl Bodies {
-    pub(super) fn process_of(&self, tid: u32) -> Option<&BodyProcess> {
+    pub(super) fn process_of(&self, tid: HomePid) -> Option<&BodyProcess> {
         self.processes.get(&self.threads.get(&tid)?.pid)
     }
 
-    pub(super) fn process_of_mut(&mut self, tid: u32) -> Option<&mut BodyProcess> {
+    pub(super) fn process_of_mut(&mut self, tid: HomePid) -> Option<&mut BodyProcess> {
         self.processes.get_mut(&self.threads.get(&tid)?.pid)
     }
 
-    pub(super) fn thread_count(&self, pid: u32) -> usize {
+    pub(super) fn thread_count(&self, pid: HomePid) -> usize {
         self.threads.values().filter(|thread| thread.pid == pid).count()
     }
 
-    pub(super) fn set_state(&mut self, tid: u32, state: ThreadState) {
+    pub(super) fn set_state(&mut self, tid: HomePid, state: ThreadState) {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.state = state;
         }
@@ -66,27 +67,27 @@ impl Bodies {
     }
 
     /// Returns whether a thread of the same process is in a local clone.
-    pub(super) fn is_forking(&self, tid: u32) -> bool {
+    pub(super) fn is_forking(&self, tid: HomePid) -> bool {
         let pid = self.threads.get(&tid).map(|thread| thread.pid);
         self.threads.values().any(|thread| Some(thread.pid) == pid && thread.pending_clone.is_some())
     }
 
     /// Returns whether this thread may bring the family home. A `vfork` child may not, because its parent is blocked
     /// until the exec and could not migrate.
-    pub(super) fn can_come_home(&self, tid: u32) -> bool {
+    pub(super) fn can_come_home(&self, tid: HomePid) -> bool {
         self.terms.allows_coming_home
             && self.process_of(tid).is_some_and(|process| !process.shares_parent_memory)
     }
 
     /// Assigns the sequence number of the thread's next call.
-    pub(super) fn next_seq(&mut self, tid: u32) -> Option<u64> {
+    pub(super) fn next_seq(&mut self, tid: HomePid) -> Option<u64> {
         let thread = self.threads.get_mut(&tid)?;
         thread.seq += 1;
         Some(thread.seq)
     }
 
     /// Sends a call to the thread's shadow thread.
-    pub(super) fn send_call(&mut self, tid: u32, request: Request, image: Bytes, attempt: Attempt) {
+    pub(super) fn send_call(&mut self, tid: HomePid, request: Request, image: Bytes, attempt: Attempt) {
         self.outbox.calls += 1;
         let Some(seq) = self.next_seq(tid) else { return };
         self.outbox.send(tid, FromBody::Call { seq, request, attempt }, image);
@@ -96,7 +97,7 @@ impl Bodies {
     /// handles restarts only on the way through a stop or signal.
     pub(super) fn respond(
         &mut self,
-        tid: u32,
+        tid: HomePid,
         task: Running,
         id: u64,
         reply: NotificationReply,
@@ -126,7 +127,7 @@ impl Bodies {
 
 /// Waits until a thread that a signal or stop woke during a forwarded call is asleep again, now uninterruptibly.
 /// Kernels before 6.12.53 and 6.17.3 lose a response that arrives in between, and the call would be executed twice.
-pub(super) fn wait_until_asleep(outer_tid: u32) {
+pub(super) fn wait_until_asleep(outer_tid: LocalPid) {
     let started_at = Instant::now();
     while procfs::is_runnable(outer_tid) && started_at.elapsed() < SLEEP_TIMEOUT {
         thread::yield_now();

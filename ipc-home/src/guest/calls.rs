@@ -4,6 +4,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use machine::sys::ptrace::{NO_CALL, RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume};
 use machine::sys::seccomp::{Notification, NotificationReply};
 use migration::process::tracee::{Running, Stopped, TraceError};
@@ -30,7 +31,7 @@ impl Guest {
     /// Handles the seccomp notification for a body thread's system call.
     pub fn on_notification(&mut self, notification: Notification) {
         let Some(&tid) = self.bodies.tid_by_outer_tid.get(&notification.tid) else {
-            tracing::error!(tid = notification.tid, "seccomp notification from an unknown thread");
+            tracing::error!(tid = %notification.tid, "seccomp notification from an unknown thread");
             return;
         };
         let Notification { id, nr, args, .. } = notification;
@@ -39,7 +40,7 @@ impl Guest {
             return read_clock_in_vdso(&self.bodies, tid, notification);
         }
         let ThreadState::Running(task) = std::mem::replace(&mut thread.state, ThreadState::Lost) else {
-            tracing::error!(tid, nr, "seccomp notification from a thread that is not in the running state");
+            tracing::error!(?tid, nr, "seccomp notification from a thread that is not in the running state");
             return;
         };
         thread.signals.mask_in_call = None;
@@ -80,7 +81,7 @@ impl Guest {
     }
 
     /// Answers a call whose class alone decides it, and offers any other to the handlers.
-    fn dispatch(&mut self, tid: u32, task: Running, call: PendingCall) -> ThreadState {
+    fn dispatch(&mut self, tid: HomePid, task: Running, call: PendingCall) -> ThreadState {
         if self.crashes.has_crashed(&self.bodies, tid) {
             return ThreadState::Waiting(task, PendingCall { kind: PendingKind::ComingHome, ..call });
         }
@@ -96,7 +97,7 @@ impl Guest {
     /// Does with a call what was decided for it, and returns the new state of its thread.
     pub(super) fn apply_verdict(
         &mut self,
-        tid: u32,
+        tid: HomePid,
         task: Running,
         mut call: PendingCall,
         verdict: Verdict,
@@ -114,7 +115,7 @@ impl Guest {
             Verdict::RunLocally => self.bodies.respond(tid, task, id, NotificationReply::Continue),
             Verdict::Wait => ThreadState::Waiting(task, call),
             Verdict::FetchPage(page) => {
-                let pid = self.bodies.threads.get(&tid).map_or(0, |thread| thread.pid);
+                let pid = self.bodies.threads.get(&tid).map(|thread| thread.pid).unwrap_or_default();
                 request_page(&mut self.bodies, pid, page);
                 ThreadState::Waiting(task, PendingCall { kind: PendingKind::AwaitingPage(page), ..call })
             }
@@ -126,7 +127,7 @@ impl Guest {
     }
 
     /// Offers a call that a handler holds to the handlers again.
-    pub(super) fn offer_again(&mut self, tid: u32) {
+    pub(super) fn offer_again(&mut self, tid: HomePid) {
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
         let next = match std::mem::replace(&mut thread.state, ThreadState::Lost) {
             ThreadState::Waiting(task, call) => self.apply_verdict(tid, task, call, Verdict::Offer),
@@ -136,7 +137,7 @@ impl Guest {
     }
 
     /// Sends a call home. For a split call, sends the piece that follows the bytes already transferred.
-    pub(super) fn forward(&mut self, tid: u32, task: Running, call: PendingCall) -> ThreadState {
+    pub(super) fn forward(&mut self, tid: HomePid, task: Running, call: PendingCall) -> ThreadState {
         let Some(process) = self.bodies.process_of(tid) else { return ThreadState::Lost };
         let view = MemoryView::new(process);
         let gathered = gather_classified(
@@ -231,7 +232,7 @@ impl Guest {
     }
 
     /// Retries a call that was waiting for a page.
-    pub(super) fn retry_call(&mut self, tid: u32) {
+    pub(super) fn retry_call(&mut self, tid: HomePid) {
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
         let next = match std::mem::replace(&mut thread.state, ThreadState::Lost) {
             ThreadState::Waiting(task, call) => self.dispatch(tid, task, call),
@@ -248,7 +249,7 @@ impl Guest {
     }
 
     /// Forwards an `execve`, which the deputy executes.
-    pub(super) fn forward_exec(&mut self, tid: u32, task: Stopped, registers: &Registers) -> ThreadState {
+    pub(super) fn forward_exec(&mut self, tid: HomePid, task: Stopped, registers: &Registers) -> ThreadState {
         let Some(process) = self.bodies.process_of(tid) else { return ThreadState::Lost };
         let view = MemoryView::new(process);
         let nr = u32::try_from(registers.orig_rax).unwrap_or(u32::MAX);
@@ -261,7 +262,7 @@ impl Guest {
                 ThreadState::Trapped(task, TrapWait::Exec)
             }
             Err(_) if let Some(page) = missing => {
-                let pid = self.bodies.threads.get(&tid).map_or(0, |thread| thread.pid);
+                let pid = self.bodies.threads.get(&tid).map(|thread| thread.pid).unwrap_or_default();
                 request_page(&mut self.bodies, pid, page);
                 ThreadState::Trapped(task, TrapWait::ExecStrings(page))
             }
@@ -275,7 +276,7 @@ impl Guest {
 
 /// Returns whether a signal has arrived while the call waited for a page or for its previous piece. Home already has
 /// the acknowledgment and would let the call block. Pieces of a regular file never block and must not be cut short.
-fn must_yield_to_signal(bodies: &Bodies, tid: u32, call: &PendingCall) -> bool {
+fn must_yield_to_signal(bodies: &Bodies, tid: HomePid, call: &PendingCall) -> bool {
     bodies.threads.get(&tid).is_some_and(Thread::is_woken_by_signal)
         && call.file != Some(FileClass::Regular)
         && call.class != Class::Special(Special::Mirror)
@@ -283,7 +284,7 @@ fn must_yield_to_signal(bodies: &Bodies, tid: u32, call: &PendingCall) -> bool {
 
 /// Forces a restart of a call that a signal interrupted before its notification was read, regardless of
 /// `SA_RESTART`. Nothing was executed, and calls that never block must not fail with EINTR.
-pub(super) fn reissue_unread(bodies: &mut Bodies, tid: u32, task: &Stopped) -> Result<(), TraceError> {
+pub(super) fn reissue_unread(bodies: &mut Bodies, tid: HomePid, task: &Stopped) -> Result<(), TraceError> {
     let registers = task.registers()?;
     if !is_interrupted(&registers) || bodies.threads.get(&tid).is_none_or(|thread| thread.interrupted_at_home)
     {

@@ -3,7 +3,7 @@
 use machine::sys::ptrace::Registers;
 
 use super::low_u32;
-use super::state::PendingClone;
+use super::state::{NO_CHILD, PendingClone};
 use crate::syscall::marshal::Memory;
 use crate::syscall::vocabulary::CloneFlags;
 
@@ -23,7 +23,7 @@ pub(super) fn decode_clone(
         tls: 0,
         registers: *r,
         pidfd: None,
-        tid: 0,
+        tid: NO_CHILD,
     };
     let (pending_clone, exit_signal) = match flags {
         CloneFlags::Fixed(flags) => {

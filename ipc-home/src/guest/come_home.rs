@@ -5,6 +5,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use machine::sys::ptrace::{RESTART_ALWAYS, Registers};
 use machine::sys::seccomp::NotificationReply;
 use migration::process::remote::Remote;
@@ -13,7 +14,7 @@ use migration::process::tracee::{Running, Stopped};
 use super::Guest;
 use super::bodies::Bodies;
 use super::calls::{rewind_to_syscall, skip_call};
-use super::state::{PendingCall, PendingKind, ThreadState, TrapWait};
+use super::state::{NO_CHILD, PendingCall, PendingKind, ThreadState, TrapWait};
 use crate::protocol::FileClass;
 use crate::syscall::at_home::{self, Reach};
 use crate::syscall::marshal::{Split, SplitKind};
@@ -30,7 +31,7 @@ pub struct Terms {
 
 impl Guest {
     /// Handles home's reply that only the program itself can make this call.
-    pub(super) fn on_come_home_reply(&mut self, tid: u32, seq: u64) {
+    pub(super) fn on_come_home_reply(&mut self, tid: HomePid, seq: u64) {
         let Some(thread) = self.bodies.threads.get_mut(&tid).filter(|thread| thread.seq == seq) else {
             return;
         };
@@ -53,7 +54,7 @@ impl Guest {
                 ("mmap of a shared writable file", libc::ENODEV),
             ),
             // Home recalls the family by itself in this case, so no request is needed.
-            ThreadState::Trapped(task, TrapWait::Clone(pending_clone)) if pending_clone.tid == 0 => {
+            ThreadState::Trapped(task, TrapWait::Clone(pending_clone)) if pending_clone.tid == NO_CHILD => {
                 wait_for_home(task, &pending_clone.registers)
             }
             // The thread is frozen. Restart the call wherever it resumes.
@@ -70,7 +71,7 @@ impl Guest {
 /// if it is just the call's name, the responsible argument is added. A program that may not come home gets `errno`.
 pub(super) fn come_home_for_call(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     task: Running,
     call: PendingCall,
     (reason, errno): (&'static str, i32),
@@ -87,7 +88,7 @@ pub(super) fn come_home_for_call(
 /// Like `come_home_for_call`, for a thread in a seccomp stop.
 pub(super) fn come_home_for_trap(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     task: Stopped,
     registers: &Registers,
     (reason, errno): (&'static str, i32),
@@ -102,7 +103,7 @@ pub(super) fn come_home_for_trap(
 /// `mmap` there.
 pub(super) fn come_home_for_mmap(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     task: Stopped,
     reserved: Option<(u64, u64)>,
     requirement: (&'static str, i32),
@@ -125,7 +126,7 @@ pub(super) fn come_home_for_mmap(
 }
 
 /// Requests to come home. Returns false, and counts the refusal, if this thread may not.
-pub(super) fn try_come_home(bodies: &mut Bodies, tid: u32, reason: &'static str) -> bool {
+pub(super) fn try_come_home(bodies: &mut Bodies, tid: HomePid, reason: &'static str) -> bool {
     if !bodies.can_come_home(tid) {
         *bodies.outbox.refused.entry(reason).or_default() += 1;
         return false;

@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use machine::procfs;
 use machine::sys::ptrace::{Resume, SigInfo};
 use machine::sys::signal::{self, DUMPED_AT_HOME, bit, is_in};
@@ -24,25 +25,25 @@ use crate::syscall::marshal::{Fixup, Output, OutputCondition, OutputLength, Poin
 /// A fatal signal that has not been delivered yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Crash {
-    tid: u32,
+    tid: HomePid,
     info: SigInfo,
 }
 
 /// The processes that have a fatal signal awaiting delivery.
 #[derive(Debug, Default)]
 pub(super) struct Crashes {
-    pub(super) by_pid: HashMap<u32, Crash>,
+    pub(super) by_pid: HashMap<HomePid, Crash>,
 }
 
 impl Crashes {
     /// Returns whether this thread's process has a fatal signal awaiting delivery.
-    pub(super) fn has_crashed(&self, bodies: &Bodies, tid: u32) -> bool {
+    pub(super) fn has_crashed(&self, bodies: &Bodies, tid: HomePid) -> bool {
         bodies.threads.get(&tid).is_some_and(|thread| self.by_pid.contains_key(&thread.pid))
     }
 
     /// Puts the fatal signal first in its thread's pending signals and unblocks it, because a call's temporary mask may
     /// have let it through.
-    pub(super) fn add_crash(&self, pid: u32, thread_image: &mut ThreadImage) {
+    pub(super) fn add_crash(&self, pid: HomePid, thread_image: &mut ThreadImage) {
         if let Some(Crash { info, .. }) = self.by_pid.get(&pid).filter(|crash| crash.tid == thread_image.tid)
         {
             thread_image.pending.insert(0, info.0.to_vec());
@@ -53,7 +54,7 @@ impl Crashes {
 
 impl Guest {
     /// Handles the delivery of a signal that dumps core.
-    pub(super) fn on_fatal_signal(&mut self, tid: u32, task: Stopped, number: i32) -> ThreadState {
+    pub(super) fn on_fatal_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> ThreadState {
         let (Some(thread), Ok(info)) = (self.bodies.threads.get_mut(&tid), task.signal_info()) else {
             return ThreadState::Lost;
         };
@@ -75,7 +76,7 @@ impl Guest {
     /// Handles home's reply to `getrlimit`, in which the soft limit follows the 4-byte output length.
     pub(super) fn on_core_limit(
         &mut self,
-        tid: u32,
+        tid: HomePid,
         task: Stopped,
         number: i32,
         (result, reply): (i64, &[u8]),
@@ -91,7 +92,7 @@ impl Guest {
         ThreadState::Trapped(task, TrapWait::ComingHome)
     }
 
-    fn deliver_fatal_signal(&mut self, tid: u32, task: Stopped, number: i32) -> ThreadState {
+    fn deliver_fatal_signal(&mut self, tid: HomePid, task: Stopped, number: i32) -> ThreadState {
         if let Some(pid) = self.bodies.threads.get(&tid).map(|thread| thread.pid) {
             self.accounts.close_account(&self.bodies, pid);
         }
@@ -121,7 +122,7 @@ pub(super) fn dumps_core(task: &Stopped, number: i32) -> bool {
         && procfs::signals(task.tid()).is_ok_and(|signals| !is_in(signals.caught | signals.ignored, number))
 }
 
-fn request_core_limit(bodies: &mut Bodies, tid: u32) {
+fn request_core_limit(bodies: &mut Bodies, tid: HomePid) {
     let mut request = Request::plain(libc::SYS_getrlimit, [libc::RLIMIT_CORE.into(), 0, 0, 0, 0, 0]);
     request.slot_bytes = RLIMIT_BYTES;
     request.fixups.push(Fixup { place: PointerSite::Arg(1), target: 0 });

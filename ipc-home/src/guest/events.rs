@@ -1,6 +1,7 @@
 //! Handles the ptrace events of body threads and the resulting state transitions.
 
 use bytes::Bytes;
+use machine::pid::{HomePid, LocalPid};
 use machine::sys::ptrace::Resume;
 use machine::sys::wait::Event;
 use migration::process::tracee::Stopped;
@@ -24,7 +25,7 @@ use crate::syscall::vocabulary::{Class, Special};
 
 impl Guest {
     /// Handles a wait event of a task that the warden traces.
-    pub fn wait_event(&mut self, outer_tid: u32, event: Event) {
+    pub fn wait_event(&mut self, outer_tid: LocalPid, event: Event) {
         if event.is_terminated() {
             self.on_task_exit(outer_tid, event);
             return;
@@ -55,7 +56,7 @@ impl Guest {
         }
     }
 
-    pub(super) fn on_stop(&mut self, tid: u32, task: Stopped, event: Event) -> ThreadState {
+    pub(super) fn on_stop(&mut self, tid: HomePid, task: Stopped, event: Event) -> ThreadState {
         correct_former_trap(&mut self.bodies, tid, &task);
         if matches!(event, Event::Signal(_) | Event::Stop(_))
             && reissue_unread(&mut self.bodies, tid, &task).is_err()
@@ -79,7 +80,7 @@ impl Guest {
     }
 
     /// Handles a seccomp stop before a call that changes processes or mappings.
-    fn on_seccomp_stop(&mut self, tid: u32, task: Stopped) -> ThreadState {
+    fn on_seccomp_stop(&mut self, tid: HomePid, task: Stopped) -> ThreadState {
         let Ok(registers) = task.registers() else { return ThreadState::Lost };
         if self.crashes.has_crashed(&self.bodies, tid) {
             return wait_for_home(task, &registers);
@@ -126,11 +127,11 @@ impl Guest {
         }
     }
 
-    fn on_task_exit(&mut self, outer_tid: u32, event: Event) {
+    fn on_task_exit(&mut self, outer_tid: LocalPid, event: Event) {
         self.clones.early_stops.remove(&outer_tid);
         self.accounts.add_exited(outer_tid);
         let Some(tid) = self.bodies.tid_by_outer_tid.remove(&outer_tid) else { return };
-        tracing::debug!(tid, ?event, "a body thread exited");
+        tracing::debug!(?tid, ?event, "a body thread exited");
         let Some(thread) = self.bodies.threads.get(&tid) else { return };
         let pid = thread.pid;
         let Some(process) = self.bodies.processes.get(&pid) else { return };
@@ -156,7 +157,7 @@ impl Guest {
         self.bodies.outbox.push(Effect::ProcessExited { pid });
     }
 
-    fn remove_thread(&mut self, tid: u32) {
+    fn remove_thread(&mut self, tid: HomePid) {
         self.bodies.threads.remove(&tid);
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::ThreadExited);
         self.bodies.outbox.push(Effect::ThreadExited { tid });
@@ -164,6 +165,6 @@ impl Guest {
 }
 
 /// Returns whether this is the leader of a process that has other threads.
-fn is_leader_with_other_threads(bodies: &Bodies, tid: u32) -> bool {
+fn is_leader_with_other_threads(bodies: &Bodies, tid: HomePid) -> bool {
     bodies.threads.get(&tid).is_some_and(|thread| thread.pid == tid && bodies.thread_count(tid) > 1)
 }

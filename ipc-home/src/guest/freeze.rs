@@ -2,6 +2,7 @@
 
 use std::os::fd::AsFd;
 
+use machine::pid::HomePid;
 use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, SigInfo};
 use machine::sys::seccomp::{self, NotificationReply};
 use machine::sys::wait::Event;
@@ -141,7 +142,7 @@ impl Guest {
     }
 
     /// Handles a stop during a freeze by keeping the thread stopped.
-    pub(super) fn hold_for_freeze(&mut self, tid: u32, task: Stopped, event: Event) -> ThreadState {
+    pub(super) fn hold_for_freeze(&mut self, tid: HomePid, task: Stopped, event: Event) -> ThreadState {
         match prepare_for_capture(task, event, &mut self.signals) {
             Ok((task, held)) => {
                 // Not at a seccomp stop, where the kernel would execute the call that the registers specify.
@@ -168,7 +169,7 @@ impl Guest {
 
     /// Returns the TID and sequence number of each call that home has yet to reply to, for logs.
     #[must_use]
-    pub fn calls_in_flight(&self) -> Vec<(u32, u64)> {
+    pub fn calls_in_flight(&self) -> Vec<(HomePid, u64)> {
         let threads = self.bodies.threads.iter().filter(|(_, thread)| thread.in_flight.is_some());
         threads.map(|(tid, thread)| (*tid, thread.seq)).collect()
     }
@@ -177,15 +178,15 @@ impl Guest {
     #[must_use]
     pub fn thread_states(&self) -> Vec<String> {
         let all = self.bodies.threads.iter();
-        all.map(|(tid, thread)| format!("thread {tid} of process {}: {:?}", thread.pid, thread.state))
+        all.map(|(tid, thread)| format!("thread {tid:?} of process {:?}: {:?}", thread.pid, thread.state))
             .collect()
     }
 
     /// Hands the threads of a frozen process over to the caller, for capturing.
-    pub fn take_threads(&mut self, pid: u32) -> Option<FrozenProcess> {
+    pub fn take_threads(&mut self, pid: HomePid) -> Option<FrozenProcess> {
         let outer_pid = self.bodies.processes.get(&pid)?.outer_pid;
         let mut threads = Vec::new();
-        let mut tids: Vec<u32> =
+        let mut tids: Vec<HomePid> =
             self.bodies.threads.iter().filter(|(_, thread)| thread.pid == pid).map(|(tid, _)| *tid).collect();
         tids.sort_unstable_by_key(|tid| (*tid != pid, *tid));
         for tid in tids {
@@ -210,21 +211,19 @@ impl Guest {
 
     /// Adds the state that only the guest knows to a process image. Signals that arrive from now on belong to the next
     /// guest.
-    pub fn complete_image(&mut self, pid: u32, image: &mut ProcessImage) {
+    pub fn complete_image(&mut self, image: &mut ProcessImage) {
         self.freeze.is_captured = true;
-        image.pid = pid;
+
         add_ignored_trap(&self.bodies, image);
         self.signals.restore_original_siginfo(&mut image.pending);
-        complete_account(&self.bodies, pid, &mut image.account);
+        complete_account(&self.bodies, image.pid, &mut image.account);
         image.threads.iter_mut().for_each(|thread_image| self.complete_thread(thread_image));
     }
 
     /// Adds a thread's TID at home and its call progress to its image. A call in flight is reissued with its current
     /// sequence number.
     fn complete_thread(&self, thread_image: &mut ThreadImage) {
-        let Some(&tid) = self.bodies.tid_by_outer_tid.get(&thread_image.tid) else { return };
-        let Some(thread) = self.bodies.threads.get(&tid) else { return };
-        thread_image.tid = tid;
+        let Some(thread) = self.bodies.threads.get(&thread_image.tid) else { return };
         thread_image.calls = thread.seq - u64::from(thread.in_flight.is_some());
         thread_image.signals = thread.signals.last_number;
         self.signals.restore_original_siginfo(&mut thread_image.pending);

@@ -2,6 +2,7 @@
 //! but keeps the flags and signal mask. The warden therefore remembers the action, and corrects what `sigaction` and a
 //! capture report.
 
+use machine::pid::HomePid;
 use migration::process::tracee::Stopped;
 use migration::travel::image::{ProcessImage, SignalAction};
 
@@ -11,7 +12,7 @@ use crate::syscall::marshal::Memory;
 
 /// Corrects the old action that the thread's `rt_sigaction` has just stored, if necessary. Called at every stop of
 /// a thread.
-pub(super) fn correct_former_trap(bodies: &mut Bodies, tid: u32, task: &Stopped) {
+pub(super) fn correct_former_trap(bodies: &mut Bodies, tid: HomePid, task: &Stopped) {
     let Some(at) = bodies.threads.get_mut(&tid).and_then(|thread| thread.signals.former_trap_at.take())
     else {
         return;

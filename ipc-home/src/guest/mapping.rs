@@ -9,6 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use machine::sys::ptrace::{Registers, Resume};
 use machine::sys::uffd::{self, RegisterMode};
 use machine::sys::wait::Event;
@@ -41,7 +42,12 @@ impl Guest {
 
 /// Handles a thread stopped before an `mmap` of a file, or of anonymous memory that may replace a file mapping or
 /// prevent migration.
-pub(super) fn map_file(bodies: &mut Bodies, tid: u32, task: Stopped, registers: &Registers) -> ThreadState {
+pub(super) fn map_file(
+    bodies: &mut Bodies,
+    tid: HomePid,
+    task: Stopped,
+    registers: &Registers,
+) -> ThreadState {
     let args = registers.arguments();
     let [addr, length, _, flags, ..] = args;
     if let Some(requirement) = unsupported_mapping(flags) {
@@ -73,7 +79,7 @@ pub(super) fn map_file(bodies: &mut Bodies, tid: u32, task: Stopped, registers: 
 /// Handles the completion of the local `mmap`, which has chosen an address or failed.
 pub(super) fn on_local_mmap_exit(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     task: Stopped,
     args: [u64; 6],
     event: Event,
@@ -112,7 +118,7 @@ pub(super) fn on_local_mmap_exit(
 
 fn map_at_home(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     task: Stopped,
     addr: u64,
     length: u64,
@@ -128,7 +134,7 @@ fn map_at_home(
     ThreadState::Trapped(task, TrapWait::Map { addr, length, at_exit })
 }
 
-fn send_map(bodies: &mut Bodies, tid: u32, args: [u64; 6]) {
+fn send_map(bodies: &mut Bodies, tid: HomePid, args: [u64; 6]) {
     let Some(seq) = bodies.next_seq(tid) else { return };
     bodies.outbox.send(tid, FromBody::MapFile { seq, args }, Bytes::new());
 }
@@ -136,7 +142,7 @@ fn send_map(bodies: &mut Bodies, tid: u32, args: [u64; 6]) {
 /// Handles home's reply to a request to map a file.
 pub(super) fn on_map_reply(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     task: Stopped,
     (addr, length, at_exit): (u64, u64, bool),
     (result, shared): (i64, Option<SharedMapping>),
@@ -194,7 +200,7 @@ pub(super) fn on_map_reply(
 /// Maps the family's local copy of a shared memory object that home has just mapped.
 fn map_shared_memory(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     task: Stopped,
     (start, length, at_exit): (u64, u64, bool),
     SharedMapping { memory, offset, may_write, bytes, content }: SharedMapping,
@@ -212,7 +218,7 @@ fn map_shared_memory(
         pages.try_for_each(|(at, page)| shared_memory.file().write_all_at(page, place.start + at))
     });
     if let Err(error) = allocated {
-        tracing::warn!(tid, %error, "cannot allocate shared memory on this guest");
+        tracing::warn!(?tid, %error, "cannot allocate shared memory on this guest");
         let requirement = ("more shared memory than its guest allows", libc::ENOMEM);
         return come_home_for_mmap(bodies, tid, task, at_exit.then_some((start, length)), requirement);
     }
@@ -233,7 +239,7 @@ fn map_shared_memory(
 }
 
 /// Returns whether part of this range is also mapped at home, as a file or as shared memory.
-pub(super) fn touches_home(bodies: &mut Bodies, tid: u32, start: u64, length: u64) -> bool {
+pub(super) fn touches_home(bodies: &mut Bodies, tid: HomePid, start: u64, length: u64) -> bool {
     let Some(pid) = bodies.threads.get(&tid).map(|thread| thread.pid) else { return false };
     let Some(process) = bodies.processes.get_mut(&pid) else { return false };
     let touches = |ranges: &[Range<u64>]| {
@@ -251,7 +257,7 @@ pub(super) fn touches_home(bodies: &mut Bodies, tid: u32, start: u64, length: u6
 }
 
 /// Registers a range with the userfaultfd, so that its missing pages are fetched from home.
-fn register_for_fetching(bodies: &mut Bodies, tid: u32, addr: u64, length: u64) -> bool {
+fn register_for_fetching(bodies: &mut Bodies, tid: HomePid, addr: u64, length: u64) -> bool {
     let Some(pid) = bodies.threads.get(&tid).map(|thread| thread.pid) else { return false };
     let Some(process) = bodies.processes.get_mut(&pid) else { return false };
     process.mappings.from_home.push(addr..addr + length);
@@ -263,7 +269,7 @@ fn register_for_fetching(bodies: &mut Bodies, tid: u32, addr: u64, length: u64) 
         RegisterMode::MissingAndWrites,
     )
     .inspect_err(
-        |errno| tracing::error!(pid, addr, length, %errno, "cannot register a mapping with the userfaultfd"),
+        |errno| tracing::error!(?pid, addr, length, %errno, "cannot register a mapping with the userfaultfd"),
     )
     .is_ok();
     process.write_history.mark_remapped(addr..addr + length);

@@ -6,6 +6,7 @@
 //! handler, because the thread blocks that signal anyway whenever it runs while one is pending.
 
 use bytes::Bytes;
+use machine::pid::{HomePid, LocalPid};
 use machine::procfs::{self, SignalSets};
 use machine::sys::signal::{REAL_TIME, bit, is_in};
 
@@ -14,7 +15,7 @@ use crate::protocol::{Attempt, FromBody};
 use crate::syscall::marshal::Request;
 
 /// Records that a signal from home was queued here, and blocks it at home if the real-time backlog is too long.
-pub(super) fn on_signal_queued(bodies: &mut Bodies, tid: u32, number: i32) {
+pub(super) fn on_signal_queued(bodies: &mut Bodies, tid: HomePid, number: i32) {
     let Some(thread) = bodies.threads.get_mut(&tid).filter(|_| is_in(REAL_TIME, number)) else { return };
     thread.signals.backlog += 1;
     if thread.signals.backlog >= BACKLOG_MAX {
@@ -25,7 +26,7 @@ pub(super) fn on_signal_queued(bodies: &mut Bodies, tid: u32, number: i32) {
 }
 
 /// Records that a queued signal has been delivered.
-pub(super) fn on_signal_delivered(bodies: &mut Bodies, tid: u32, number: i32) {
+pub(super) fn on_signal_delivered(bodies: &mut Bodies, tid: HomePid, number: i32) {
     if let Some(thread) = bodies.threads.get_mut(&tid).filter(|_| is_in(REAL_TIME, number)) {
         thread.signals.backlog = thread.signals.backlog.saturating_sub(1);
     }
@@ -33,7 +34,7 @@ pub(super) fn on_signal_delivered(bodies: &mut Bodies, tid: u32, number: i32) {
 
 /// Unblocks a signal at home after its pending instances were discarded by `SIG_IGN`, since no handler return will
 /// do that.
-pub(super) fn on_signal_discarded(bodies: &mut Bodies, tid: u32, number: i32) {
+pub(super) fn on_signal_discarded(bodies: &mut Bodies, tid: HomePid, number: i32) {
     let Some(pid) = bodies.threads.get(&tid).filter(|_| is_in(REAL_TIME, number)).map(|thread| thread.pid)
     else {
         return;
@@ -48,7 +49,7 @@ pub(super) fn on_signal_discarded(bodies: &mut Bodies, tid: u32, number: i32) {
 }
 
 /// Mirrors a thread's new signal mask. Returns true if it unblocks signals that home may have pending.
-pub(super) fn mirror_mask(bodies: &mut Bodies, tid: u32, mask: u64) -> bool {
+pub(super) fn mirror_mask(bodies: &mut Bodies, tid: HomePid, mask: u64) -> bool {
     let Some(thread) = bodies.threads.get(&tid) else { return false };
     let mut extra_blocked = thread.signals.blocked_at_home;
     if extra_blocked != 0 {
@@ -61,7 +62,7 @@ pub(super) fn mirror_mask(bodies: &mut Bodies, tid: u32, mask: u64) -> bool {
 }
 
 /// Sends a thread's mask to home if it has changed. Returns the same as [`mirror_mask`].
-fn send_mask(bodies: &mut Bodies, tid: u32, mask: u64, extra_blocked: u64) -> bool {
+fn send_mask(bodies: &mut Bodies, tid: HomePid, mask: u64, extra_blocked: u64) -> bool {
     let Some(thread) = bodies.threads.get_mut(&tid) else { return false };
     let (previous, current) =
         (thread.signals.sent_mask.map(|sent| sent | thread.signals.blocked_at_home), mask | extra_blocked);
@@ -77,22 +78,22 @@ fn send_mask(bodies: &mut Bodies, tid: u32, mask: u64, extra_blocked: u64) -> bo
 
 /// Makes home forward the thread's pending signals, by sending a harmless call. It returns a restart code as long
 /// as a signal precedes it.
-pub(super) fn request_pending_signals(bodies: &mut Bodies, tid: u32) {
+pub(super) fn request_pending_signals(bodies: &mut Bodies, tid: HomePid) {
     bodies.send_call(tid, Request::plain(libc::SYS_getppid, [0; 6]), Bytes::new(), Attempt::First);
 }
 
 /// Returns whether the thread has a locally pending signal that `mask` does not block.
-pub(super) fn has_pending(bodies: &Bodies, tid: u32, mask: u64) -> bool {
+pub(super) fn has_pending(bodies: &Bodies, tid: HomePid, mask: u64) -> bool {
     bodies.threads.get(&tid).is_some_and(|thread| signal_sets(thread.outer_tid).pending() & !mask != 0)
 }
 
 /// Returns whether the thread has a pending signal that it does not block.
-pub(super) fn has_deliverable_signal(outer_tid: u32) -> bool {
+pub(super) fn has_deliverable_signal(outer_tid: LocalPid) -> bool {
     signal_sets(outer_tid).has_deliverable()
 }
 
 /// Reads the signal state of a thread. It is empty if the thread has exited.
-pub(super) fn signal_sets(outer_tid: u32) -> SignalSets {
+pub(super) fn signal_sets(outer_tid: LocalPid) -> SignalSets {
     procfs::signals(outer_tid).unwrap_or_default()
 }
 

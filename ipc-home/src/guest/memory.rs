@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 
+use machine::pid::{HomePid, LocalPid};
 use machine::sys::{Errno, kernel, procvm, uffd};
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 
@@ -21,7 +22,7 @@ use crate::syscall::marshal::{Fault, Memory};
 /// An accessor for a body's memory that records the first page that must be fetched.
 #[derive(Debug)]
 pub(super) struct MemoryView<'a> {
-    outer_pid: u32,
+    outer_pid: LocalPid,
     file: &'a File,
     maps: Option<&'a File>,
     pagemap: Option<&'a File>,
@@ -163,7 +164,7 @@ impl Memory for MemoryView<'_> {
 
 impl Guest {
     /// Handles the pending userfaultfd events of a process, in order.
-    pub fn handle_uffd_events(&mut self, pid: u32) {
+    pub fn handle_uffd_events(&mut self, pid: HomePid) {
         while let Some(process) = self.bodies.processes.get_mut(&pid) {
             match process.uffd_events.next() {
                 Ok(Some(uffd::Event::Missing(addr))) => self.on_page_fault(pid, addr),
@@ -171,16 +172,16 @@ impl Guest {
                 // These events reach this point only with asynchronous write tracking, which never generates them.
                 Ok(Some(uffd::Event::Protected(_))) => {}
                 Ok(Some(uffd::Event::Other(kind))) => {
-                    tracing::warn!(pid, kind, "unexpected userfaultfd event")
+                    tracing::warn!(?pid, kind, "unexpected userfaultfd event")
                 }
                 Ok(None) => return,
-                Err(errno) => return tracing::debug!(pid, %errno, "cannot read userfaultfd events"),
+                Err(errno) => return tracing::debug!(?pid, %errno, "cannot read userfaultfd events"),
             }
         }
     }
 
     /// Installs pages that home has sent, and retries the calls that were waiting for them.
-    pub fn on_pages_fetched(&mut self, pid: u32, start: u64, data: &[u8]) {
+    pub fn on_pages_fetched(&mut self, pid: HomePid, start: u64, data: &[u8]) {
         let Some(process) = self.bodies.processes.get_mut(&pid) else { return };
         let Some(end) = start.checked_add(data.len() as u64) else { return };
         let fetch = process.mappings.fetches.finish(start);
@@ -218,8 +219,8 @@ impl Guest {
     }
 
     /// Retries the calls whose arguments are on one of these pages.
-    fn retry_calls_in_range(&mut self, pid: u32, start: u64, end: u64) {
-        let waiting: Vec<u32> = self
+    fn retry_calls_in_range(&mut self, pid: HomePid, start: u64, end: u64) {
+        let waiting: Vec<HomePid> = self
             .bodies
             .threads
             .iter()
@@ -242,7 +243,7 @@ impl Guest {
 }
 
 /// Requests a missing page from home for a body thread or one of its calls.
-pub(super) fn request_page(bodies: &mut Bodies, pid: u32, addr: u64) {
+pub(super) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: u64) {
     let Some(process) = bodies.processes.get_mut(&pid) else { return };
     let page = addr & !(PAGE - 1);
     let Some(range) = process.mappings.from_home.iter().find(|range| range.contains(&page)) else {

@@ -53,6 +53,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use machine::pid::{HomePid, LocalPid};
 use machine::sys::ptrace::Resume;
 use machine::sys::{pidfd, signal};
 use migration::arrive::body::Body;
@@ -174,7 +175,7 @@ impl Guest {
     }
 
     fn start_with(&mut self, resume: impl Fn(Stopped) -> ThreadState) {
-        let tids: Vec<u32> = self.bodies.threads.keys().copied().collect();
+        let tids: Vec<HomePid> = self.bodies.threads.keys().copied().collect();
         for tid in tids {
             let Some(thread) = self.bodies.threads.get_mut(&tid) else { continue };
             if matches!(thread.state, ThreadState::Frozen(_))
@@ -195,8 +196,14 @@ impl Guest {
 
     /// Returns the processes by their PID at home.
     #[must_use]
-    pub fn processes(&self) -> &BTreeMap<u32, BodyProcess> {
+    pub fn processes(&self) -> &BTreeMap<HomePid, BodyProcess> {
         &self.bodies.processes
+    }
+
+    /// Returns the home TID of every thread, by its outer TID.
+    #[must_use]
+    pub fn home_tids(&self) -> &HashMap<LocalPid, HomePid> {
+        &self.bodies.tid_by_outer_tid
     }
 
     /// Returns the number of threads of all processes.
@@ -207,7 +214,7 @@ impl Guest {
 
     /// Returns the number of threads in one process.
     #[must_use]
-    pub fn thread_count(&self, pid: u32) -> usize {
+    pub fn thread_count(&self, pid: HomePid) -> usize {
         self.bodies.thread_count(pid)
     }
 
@@ -224,7 +231,7 @@ impl Guest {
     }
 
     /// Kills a body, because its deputy has exited or has called exec.
-    pub fn kill_process(&mut self, pid: u32) {
+    pub fn kill_process(&mut self, pid: HomePid) {
         self.accounts.close_account(&self.bodies, pid);
         if let Some(process) = self.bodies.processes.get_mut(&pid) {
             process.is_exiting = true;
@@ -243,7 +250,7 @@ impl Guest {
     }
 
     /// Handles a message from a shadow thread.
-    pub fn home_message(&mut self, tid: u32, home_message: ToBody, tail: &Bytes) {
+    pub fn home_message(&mut self, tid: HomePid, home_message: ToBody, tail: &Bytes) {
         let Some(thread) = self.bodies.threads.get(&tid) else { return };
         let outer_pid = self.bodies.processes.get(&thread.pid).map(|process| process.outer_pid);
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::Received(&home_message));
@@ -263,7 +270,7 @@ impl Guest {
     }
 
     /// Sends a message that creates, replaces or ends a thread or process. The handlers see it first.
-    fn send_task_change(&mut self, tid: u32, message: FromBody, tail: Bytes) {
+    fn send_task_change(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::TaskChange(&message));
         self.bodies.outbox.send(tid, message, tail);
     }

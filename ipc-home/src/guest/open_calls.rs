@@ -3,6 +3,7 @@
 //! the call and report its outcome.
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use machine::procfs;
 use machine::sys::ptrace::{NO_CALL, RESTART_ALWAYS, Registers, Resume};
 use machine::sys::signal::{IGNORED_BY_DEFAULT, is_in};
@@ -27,7 +28,7 @@ enum Awaited {
 impl Guest {
     /// Resolves the thread's open call, if any, and then delivers the signal. Otherwise the handler's first call would
     /// reuse the open call's sequence number and get its reply.
-    pub(super) fn resolve_then_deliver(&mut self, tid: u32, task: Stopped, number: i32) -> ThreadState {
+    pub(super) fn resolve_then_deliver(&mut self, tid: HomePid, task: Stopped, number: i32) -> ThreadState {
         let Ok(task) = reenter_open_call(&self.bodies, tid, task) else { return ThreadState::Lost };
         let open_call = in_flight_at_home(&self.bodies, tid, &task);
         // Without a handler the call goes on at home. Ending it would restart its timeout.
@@ -68,7 +69,7 @@ impl Guest {
 /// sent.
 fn resolve_call(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     InterruptedCall { nr, args, transferred, .. }: InterruptedCall,
 ) -> Option<Awaited> {
     let view = MemoryView::new(bodies.process_of(tid)?);
@@ -84,14 +85,14 @@ fn resolve_call(
     Some(Awaited::Reply)
 }
 
-pub(super) fn request_call_outcome(bodies: &mut Bodies, tid: u32) {
+pub(super) fn request_call_outcome(bodies: &mut Bodies, tid: HomePid) {
     let Some(seq) = bodies.next_seq(tid) else { return };
     bodies.outbox.send(tid, FromBody::FinishPending { seq }, Bytes::new());
 }
 
 /// Puts a thread that stopped before the `syscall` instruction of an open call back into the call. Only then can
 /// its registers take a result and show the call to the next guest.
-pub(super) fn reenter_open_call(bodies: &Bodies, tid: u32, task: Stopped) -> Result<Stopped, TraceError> {
+pub(super) fn reenter_open_call(bodies: &Bodies, tid: HomePid, task: Stopped) -> Result<Stopped, TraceError> {
     let Some(interrupted) = in_flight_at_home(bodies, tid, &task)
         .filter(|interrupted| is_forwardable(classify(interrupted.nr, &interrupted.args)))
     else {
@@ -107,7 +108,7 @@ pub(super) fn reenter_open_call(bodies: &Bodies, tid: u32, task: Stopped) -> Res
 
 /// Returns the call that the thread will reissue, if it was in progress at home when a migration stopped the
 /// thread.
-fn in_flight_at_home(bodies: &Bodies, tid: u32, task: &Stopped) -> Option<InterruptedCall> {
+fn in_flight_at_home(bodies: &Bodies, tid: HomePid, task: &Stopped) -> Option<InterruptedCall> {
     let interrupted = bodies.threads.get(&tid)?.interrupted_call?;
     let registers = task.registers().ok()?;
     let nr = u64::from(interrupted.nr);
@@ -121,7 +122,7 @@ fn in_flight_at_home(bodies: &Bodies, tid: u32, task: &Stopped) -> Option<Interr
 
 /// Returns whether `rip` points to a `syscall` instruction. The registers alone are ambiguous, because earlier
 /// instructions can have the same values.
-fn is_at_syscall(bodies: &Bodies, tid: u32, rip: u64) -> bool {
+fn is_at_syscall(bodies: &Bodies, tid: HomePid, rip: u64) -> bool {
     let mut code = [0; 2];
     // If the page has not been fetched yet, the thread cannot have executed anything since it was rewound.
     bodies

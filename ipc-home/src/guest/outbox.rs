@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use migration::travel::uffd_events::UffdEvents;
 
 use crate::channels::protocol::Descriptor;
@@ -17,14 +18,14 @@ pub enum Effect {
     /// Open a stream for this thread.
     Attach {
         /// PID of the thread's process.
-        pid: u32,
+        pid: HomePid,
         /// The thread.
-        tid: u32,
+        tid: HomePid,
     },
     /// Send a message to the shadow thread with the same TID.
     Send {
         /// The sending body thread.
-        tid: u32,
+        tid: HomePid,
         /// The message.
         message: FromBody,
         /// Raw payload that follows the message in the frame.
@@ -33,21 +34,21 @@ pub enum Effect {
     /// Start reading seccomp notifications from this listener.
     Listen {
         /// The process that the listener was created for. Its descendants use it too.
-        pid: u32,
+        pid: HomePid,
         /// The seccomp listener.
         listener: Rc<OwnedFd>,
     },
     /// Start reading the userfaultfd events of a process.
     Serve {
         /// The process.
-        pid: u32,
+        pid: HomePid,
         /// The event source.
         uffd_events: Arc<UffdEvents>,
     },
     /// Ask home for pages of a mapping.
     Fetch {
         /// The process.
-        pid: u32,
+        pid: HomePid,
         /// First byte.
         start: u64,
         /// The number of pages.
@@ -63,12 +64,12 @@ pub enum Effect {
     /// A thread has exited here. Close its stream after its last messages.
     ThreadExited {
         /// The thread that has exited.
-        tid: u32,
+        tid: HomePid,
     },
     /// A process has exited here.
     ProcessExited {
         /// The process that has exited.
-        pid: u32,
+        pid: HomePid,
     },
 }
 
@@ -77,7 +78,7 @@ pub enum Effect {
 pub(super) struct Outbox {
     effects: VecDeque<Effect>,
     /// The effects of threads whose messages are held back, by TID.
-    held: BTreeMap<u32, Vec<Effect>>,
+    held: BTreeMap<HomePid, Vec<Effect>>,
     pub(super) calls: u64,
     pub(super) call_bytes: u64,
     /// The number of calls that failed because the program could not come home, by reason.
@@ -92,7 +93,7 @@ impl Outbox {
     }
 
     /// Queues a message for the thread's shadow thread.
-    pub(super) fn send(&mut self, tid: u32, message: FromBody, tail: Bytes) {
+    pub(super) fn send(&mut self, tid: HomePid, message: FromBody, tail: Bytes) {
         self.call_bytes += tail.len() as u64;
         self.push(Effect::Send { tid, message, tail });
     }
@@ -105,12 +106,12 @@ impl Outbox {
     }
 
     /// Holds back the thread's messages, including those already queued, until [`Outbox::release`].
-    pub(super) fn hold(&mut self, tid: u32) {
+    pub(super) fn hold(&mut self, tid: HomePid) {
         self.held.entry(tid).or_default();
     }
 
     /// Puts the thread's held messages at the front of the queue.
-    pub(super) fn release(&mut self, tid: u32) {
+    pub(super) fn release(&mut self, tid: HomePid) {
         self.held.remove(&tid).into_iter().flatten().rev().for_each(|effect| self.effects.push_front(effect));
     }
 

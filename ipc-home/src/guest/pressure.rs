@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use migration::travel::clean;
 use migration::travel::pages::PAGE;
@@ -29,7 +30,7 @@ pub(super) struct Pressure {
     is_high: bool,
     /// Page faults (PID and address) that are deferred until then, because serving them would exhaust memory before the
     /// migration completes.
-    deferred_faults: Vec<(u32, u64)>,
+    deferred_faults: Vec<(HomePid, u64)>,
     dropping: Dropping,
 }
 
@@ -39,9 +40,9 @@ enum Dropping {
     #[default]
     No,
     /// Dropping begins as soon as the family can be stopped.
-    Due(u32),
+    Due(HomePid),
     /// The threads have until this deadline to stop.
-    Stopping(u32, Instant),
+    Stopping(HomePid, Instant),
 }
 
 impl Pressure {
@@ -53,7 +54,7 @@ impl Pressure {
 }
 
 impl Pressure {
-    fn come_home_for_memory(&mut self, bodies: &mut Bodies, pid: u32) {
+    fn come_home_for_memory(&mut self, bodies: &mut Bodies, pid: HomePid) {
         if bodies.can_come_home(pid) {
             self.is_high = try_come_home(bodies, pid, "mapped files that its guest has no memory for");
         }
@@ -68,7 +69,7 @@ impl Guest {
 
     /// Counts pages fetched from home. Once they total an eighth of the memory limit, clean pages are dropped when
     /// usage reaches three quarters of the limit.
-    pub(super) fn count_fetched(&mut self, pid: u32, bytes: u64) {
+    pub(super) fn count_fetched(&mut self, pid: HomePid, bytes: u64) {
         self.pressure.fetched += bytes;
         let Pressure { limit: Some(limit), fetched, next_check, .. } = self.pressure else { return };
         if fetched < next_check {
@@ -120,7 +121,7 @@ impl Guest {
             }
             return;
         }
-        let pids: Vec<u32> = self.bodies.processes.keys().copied().collect();
+        let pids: Vec<HomePid> = self.bodies.processes.keys().copied().collect();
         pids.into_iter().for_each(|pid| drop_pages_of(&mut self.bodies, pid));
         let resident = family_resident_bytes(&self.bodies);
         self.thaw();
@@ -133,7 +134,7 @@ impl Guest {
     }
 
     /// Handles a fault on a missing page, or defers it under memory pressure.
-    pub(super) fn on_page_fault(&mut self, pid: u32, addr: u64) {
+    pub(super) fn on_page_fault(&mut self, pid: HomePid, addr: u64) {
         if self.defers_faults() {
             self.pressure.deferred_faults.push((pid, addr))
         } else {
@@ -160,7 +161,7 @@ impl Guest {
     }
 }
 
-fn drop_pages_of(bodies: &mut Bodies, pid: u32) {
+fn drop_pages_of(bodies: &mut Bodies, pid: HomePid) {
     let Some(process) = bodies.processes.get(&pid) else { return };
     let is_stopped =
         |thread: &&mut Thread| thread.pid == pid && matches!(thread.state, ThreadState::Frozen(_));
@@ -188,7 +189,7 @@ fn family_resident_bytes(bodies: &Bodies) -> u64 {
 }
 
 /// Returns the resident memory of a process, or zero if it has exited.
-fn resident_bytes(outer_pid: u32) -> u64 {
+fn resident_bytes(outer_pid: LocalPid) -> u64 {
     procfs::stat_field(outer_pid, RESIDENT_PAGES_FIELD).unwrap_or(0) * PAGE
 }
 

@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use machine::pid::LocalPid;
 use migration::arrive::sharing::SharedMemory;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{Backing, SignalAction, SpecialVma, Vma};
@@ -23,7 +24,7 @@ use super::read_only::ReadOnly;
 #[derive(Debug)]
 pub struct BodyProcess {
     /// PID in the warden's PID namespace.
-    pub outer_pid: u32,
+    pub outer_pid: LocalPid,
     /// A pidfd, which refers to the process without the risk of PID reuse.
     pub pidfd: Rc<OwnedFd>,
     pub(super) files: MemoryFiles,

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::ops::Range;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::{kernel, pagemap, procmap};
 use migration::travel::pages::PAGE;
@@ -42,7 +43,7 @@ pub(super) fn query(maps: Option<&File>, range: Range<u64>, access: Access) -> O
 }
 
 /// Like [`query`], but parses `/proc/PID/maps`, which works on any kernel and is much slower.
-pub(super) fn scan(pid: u32, range: Range<u64>, access: Access) -> Option<u64> {
+pub(super) fn scan(pid: LocalPid, range: Range<u64>, access: Access) -> Option<u64> {
     let lines = BufReader::new(File::open(format!("/proc/{pid}/maps")).ok()?).split(b'\n');
     let mut at = range.start;
     for line in lines {

@@ -7,6 +7,7 @@
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use machine::pid::HomePid;
 use machine::sys::ptrace::{Registers, Resume};
 use machine::sys::seccomp;
 use migration::process::remote::Remote;
@@ -61,7 +62,7 @@ impl ReadOnly {
 /// Records a new file mapping, and adds a filter for it if it needs one. Returns false if that fails.
 pub(super) fn note_file_mapping(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     remote: &mut Remote<'_>,
     range: Range<u64>,
     is_read_only: bool,
@@ -98,7 +99,7 @@ pub(super) fn note_file_mapping(
 /// Handles a thread that is stopped on entry to an `mprotect(PROT_WRITE)` near a read-only mapping.
 pub(super) fn make_writable(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     task: Stopped,
     registers: &Registers,
 ) -> ThreadState {

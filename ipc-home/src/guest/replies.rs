@@ -1,6 +1,7 @@
 //! Delivers home's replies to the threads that wait for them, in whatever state those threads are by now.
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use machine::sys::ptrace::{
     NO_CALL, RESTART_ALWAYS, RESTART_BLOCK, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers, Resume,
 };
@@ -13,7 +14,7 @@ use super::handlers::FamilyEvent;
 use super::mapping::on_map_reply;
 use super::masks::request_pending_signals;
 use super::memory::MemoryView;
-use super::state::{InFlight, InterruptedCall, PendingCall, PendingKind, ThreadState, TrapWait};
+use super::state::{InFlight, InterruptedCall, NO_CHILD, PendingCall, PendingKind, ThreadState, TrapWait};
 use super::unmapping::unmap_at_home;
 use super::{Guest, low_u32, state_after_resume};
 use crate::protocol::{FileClass, SharedMapping};
@@ -22,10 +23,10 @@ use crate::syscall::rest;
 
 impl Guest {
     /// Handles home's reply to call `seq` of a thread.
-    pub(super) fn on_reply(&mut self, tid: u32, seq: u64, result: i64, file: FileClass, tail: &Bytes) {
+    pub(super) fn on_reply(&mut self, tid: HomePid, seq: u64, result: i64, file: FileClass, tail: &Bytes) {
         self.bodies.outbox.call_bytes += tail.len() as u64;
         if self.bodies.threads.get(&tid).is_none_or(|thread| thread.seq != seq) {
-            return tracing::debug!(tid, seq, "ignoring a reply with a stale sequence number");
+            return tracing::debug!(?tid, seq, "ignoring a reply with a stale sequence number");
         }
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::ReplyArrived);
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return };
@@ -55,7 +56,7 @@ impl Guest {
 
     pub(super) fn complete_call(
         &mut self,
-        tid: u32,
+        tid: HomePid,
         task: Running,
         mut call: PendingCall,
         result: i64,
@@ -110,7 +111,7 @@ impl Guest {
     }
 
     /// Applies the local effects of a call that home has completed: resource limits and CPU accounting.
-    fn on_call_completed(&mut self, tid: u32, nr: u32, args: &[u64; 6], result: i64) {
+    fn on_call_completed(&mut self, tid: HomePid, nr: u32, args: &[u64; 6], result: i64) {
         self.handlers.observe(&mut self.bodies, tid, FamilyEvent::Completed { nr, args, result });
         self.accounts.adjust_forwarded_usage(&mut self.bodies, tid, nr, args, result);
     }
@@ -118,7 +119,7 @@ impl Guest {
     /// Writes the outputs of a call into the body, and returns the result for the program; `None` if the body is gone.
     fn write_outputs(
         &mut self,
-        tid: u32,
+        tid: HomePid,
         scatter: &Scatter,
         (nr, args): (u32, &[u64; 6]),
         (result, file, tail): (i64, FileClass, &Bytes),
@@ -130,7 +131,7 @@ impl Guest {
         let (result, tail) = corrected.as_ref().map_or((result, tail), |(result, tail)| (*result, tail));
         Some(scatter.apply(result, tail, &MemoryView::new(self.bodies.process_of(tid)?)).unwrap_or_else(
             |error| {
-                tracing::error!(tid, %error, "home's reply does not match the call's output buffers");
+                tracing::error!(?tid, %error, "home's reply does not match the call's output buffers");
                 -i64::from(libc::EIO)
             },
         ))
@@ -140,7 +141,7 @@ impl Guest {
     /// `end_split_call` is set, a split call ends with the bytes transferred so far.
     pub(super) fn complete_frozen_call(
         &mut self,
-        tid: u32,
+        tid: HomePid,
         task: Stopped,
         end_split_call: bool,
         (result, file, tail): (i64, FileClass, &Bytes),
@@ -179,7 +180,7 @@ impl Guest {
 
     pub(super) fn complete_trap(
         &mut self,
-        tid: u32,
+        tid: HomePid,
         task: Stopped,
         awaited: TrapWait,
         (result, tail): (i64, &[u8]),
@@ -188,7 +189,7 @@ impl Guest {
         let has_taken_effect = matches!(
             &awaited,
             TrapWait::FailedClone | TrapWait::SigReturn | TrapWait::CoreLimit(_) | TrapWait::Unmap(_)
-        ) || matches!(&awaited, TrapWait::Clone(pending_clone) if pending_clone.tid != 0);
+        ) || matches!(&awaited, TrapWait::Clone(pending_clone) if pending_clone.tid != NO_CHILD);
         if is_restart(result) && !has_taken_effect {
             // Home has forwarded a signal, which has already arrived. Its handler runs first, and then the call is
             // restarted.

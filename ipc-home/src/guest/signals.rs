@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use machine::procfs;
 use machine::sys::ptrace::{Registers, Resume, SigInfo};
 use machine::sys::{procvm, signal};
@@ -25,16 +26,21 @@ pub(super) struct QueuedSignals {
     originals: HashMap<i32, SigInfo>,
     last_cookie: i32,
     /// Signals that arrived after the family was captured: TID, sequence number and `siginfo_t`.
-    pub(super) late: Vec<(u32, u64, Vec<u8>)>,
+    pub(super) late: Vec<(HomePid, u64, Vec<u8>)>,
 }
 
 impl QueuedSignals {
     /// Acknowledges a signal from home and queues it for the thread. Returns false if it is invalid or a duplicate.
-    fn queue_signal(&mut self, bodies: &mut Bodies, tid: u32, number: u64, raw: &[u8]) -> bool {
+    fn queue_signal(&mut self, bodies: &mut Bodies, tid: HomePid, number: u64, raw: &[u8]) -> bool {
         let Some(info) = SigInfo::from_bytes(raw) else { return false };
         let Some(thread) = bodies.threads.get_mut(&tid) else { return false };
         let Some(process) = bodies.processes.get(&thread.pid) else { return false };
-        tracing::debug!(tid, number, last_number = thread.signals.last_number, "received a signal from home");
+        tracing::debug!(
+            ?tid,
+            number,
+            last_number = thread.signals.last_number,
+            "received a signal from home"
+        );
         let is_new = number > thread.signals.last_number;
         thread.signals.last_number = thread.signals.last_number.max(number);
         bodies.outbox.send(tid, FromBody::SignalAck(thread.signals.last_number), Bytes::new());
@@ -100,7 +106,7 @@ impl QueuedSignals {
 
 impl Guest {
     /// Handles a signal that home has forwarded for this thread.
-    pub(super) fn on_signal(&mut self, tid: u32, number: u64, raw: &[u8]) {
+    pub(super) fn on_signal(&mut self, tid: HomePid, number: u64, raw: &[u8]) {
         // If the family resumes elsewhere, home resends the signal there.
         if self.freeze.is_captured {
             if self.signals.late.len() < LATE_SIGNALS_MAX {
@@ -112,11 +118,11 @@ impl Guest {
     }
 
     /// Handles a signal-delivery-stop of a body thread.
-    pub(super) fn deliver(&mut self, tid: u32, task: Stopped, number: i32) -> ThreadState {
+    pub(super) fn deliver(&mut self, tid: HomePid, task: Stopped, number: i32) -> ThreadState {
         let info = task.signal_info();
         if let Some(info) = info.as_ref().ok().filter(|info| info.is_fault()) {
             let rip = task.registers().map(|registers| registers.rip).unwrap_or_default();
-            tracing::debug!(tid, number, "fault at instruction {rip:#x}, address {:#x}", info.address());
+            tracing::debug!(?tid, number, "fault at instruction {rip:#x}, address {:#x}", info.address());
         }
         if let Ok(info) = info
             && let Some(original) = self.signals.take_original(&info)
@@ -129,7 +135,7 @@ impl Guest {
     }
 
     /// Resumes a thread from its signal-delivery-stop, so that the kernel delivers the signal.
-    pub(super) fn enter_handler(&mut self, tid: u32, task: Stopped, number: i32) -> ThreadState {
+    pub(super) fn enter_handler(&mut self, tid: HomePid, task: Stopped, number: i32) -> ThreadState {
         if dumps_core(&task, number) {
             return self.on_fatal_signal(tid, task, number);
         }
@@ -165,7 +171,7 @@ impl Guest {
 
 /// Handles the stop that was requested along with a restart code, or to deliver a signal under a call's temporary
 /// mask.
-pub(super) fn after_interrupt(bodies: &mut Bodies, tid: u32, task: Stopped) -> ThreadState {
+pub(super) fn after_interrupt(bodies: &mut Bodies, tid: HomePid, task: Stopped) -> ThreadState {
     let Some(thread) = bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
     if let Some(temporary) = thread.signals.delivery_mask.take() {
         let Ok(program_mask) = task.mask() else { return ThreadState::Lost };
@@ -182,7 +188,7 @@ pub(super) fn on_handler_entry(task: Stopped, mask: u64) -> ThreadState {
     if let Ok(registers) = task.registers() {
         let mask_address = registers.rsp + FRAME_MASK_OFFSET;
         if procvm::write(task.tid(), mask_address, &mask.to_le_bytes()).is_err() {
-            tracing::warn!(tid = task.tid(), "cannot write the signal mask into the signal frame");
+            tracing::warn!(tid = %task.tid(), "cannot write the signal mask into the signal frame");
         }
     }
     state_after_resume(task.resume(Resume::Cont, 0))
@@ -191,7 +197,7 @@ pub(super) fn on_handler_entry(task: Stopped, mask: u64) -> ThreadState {
 /// Handles `rt_sigreturn`, by mirroring the mask that the kernel will restore from the signal frame.
 pub(super) fn on_sigreturn(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     task: Stopped,
     registers: &Registers,
 ) -> ThreadState {

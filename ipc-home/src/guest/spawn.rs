@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use machine::pid::{HomePid, LocalPid};
 use machine::sys::ptrace::{Registers, Resume};
 use migration::process::tracee::{Running, Stopped};
 use migration::travel::uffd_events::UffdEvents;
@@ -23,7 +24,7 @@ use super::memory::MemoryView;
 use super::outbox::Effect;
 use super::process::{BodyProcess, MemoryFiles};
 use super::replies::is_restart;
-use super::state::{PendingClone, ThreadState, TrapWait};
+use super::state::{NO_CHILD, PendingClone, ThreadState, TrapWait};
 use super::thread::Thread;
 use super::{Guest, low_u32, state_after_resume};
 use crate::protocol::{Attempt, FromBody};
@@ -34,9 +35,9 @@ use crate::syscall::vocabulary::CloneFlags;
 #[derive(Debug, Default)]
 pub(super) struct Clones {
     /// New tasks whose first stop was reported before their parent's clone event.
-    pub(super) early_stops: HashSet<u32>,
+    pub(super) early_stops: HashSet<LocalPid>,
     /// Processes whose deputy exited before home's reply to their clone arrived.
-    pub(super) exited_early: HashSet<u32>,
+    pub(super) exited_early: HashSet<HomePid>,
     /// The number of local clones so far, which selects the area for the next one's arguments.
     count: u64,
 }
@@ -46,14 +47,14 @@ impl Clones {
     pub(super) fn on_clone_reply(
         &mut self,
         bodies: &mut Bodies,
-        tid: u32,
+        tid: HomePid,
         task: Stopped,
         pending_clone: PendingClone,
         result: i64,
     ) -> ThreadState {
         let child = match (pending_clone.tid, pending_clone.pidfd) {
-            (0, pidfd) => {
-                let Ok(child) = u32::try_from(result) else {
+            (NO_CHILD, pidfd) => {
+                let Ok(child) = u32::try_from(result).map(HomePid::new) else {
                     return skip_call(task, &pending_clone.registers, result);
                 };
                 if pidfd.is_some() {
@@ -67,7 +68,7 @@ impl Clones {
                 let Some(process) = bodies.process_of(tid) else { return ThreadState::Lost };
                 let number = i32::try_from(result.max(-1)).unwrap_or(-1).to_le_bytes();
                 if pidfd.is_some_and(|at| MemoryView::new(process).write(at, &number).is_err()) {
-                    tracing::warn!(child, "cannot write the child's pidfd to the program's memory");
+                    tracing::warn!(?child, "cannot write the child's pidfd to the program's memory");
                 }
                 child
             }
@@ -89,7 +90,7 @@ impl Clones {
             0,
         ];
         let mut area = words.map(u64::to_le_bytes).concat();
-        area.extend_from_slice(&child.to_le_bytes());
+        area.extend_from_slice(&child.get().to_le_bytes());
         let Some(process) = bodies.process_of(tid) else { return ThreadState::Lost };
         if process.files.memory.write_all_at(&area, at).is_err() {
             return ThreadState::Lost;
@@ -116,7 +117,7 @@ impl Guest {
     /// Handles a thread that is stopped before `clone`, `clone3`, `fork` or `vfork`.
     pub(super) fn start_clone(
         &mut self,
-        tid: u32,
+        tid: HomePid,
         task: Stopped,
         registers: &Registers,
         flags: CloneFlags,
@@ -171,7 +172,7 @@ impl Guest {
 
     /// Handles a failed local clone: the family has reached its thread limit, or memory is short. The program gets the
     /// error once home's task has been removed again.
-    pub(super) fn on_clone_failed(&mut self, tid: u32, task: Stopped) -> ThreadState {
+    pub(super) fn on_clone_failed(&mut self, tid: HomePid, task: Stopped) -> ThreadState {
         let Ok(registers) = task.registers() else { return ThreadState::Lost };
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
         // With a restart code, a signal is delivered first and the kernel then restarts the call.
@@ -186,7 +187,7 @@ impl Guest {
         }
         let (child, pid) = (pending_clone.tid, thread.pid);
         tracing::warn!(
-            child,
+            ?child,
             result = registers.rax.cast_signed(),
             "cannot create a thread or process on this guest: task limit reached or out of memory"
         );
@@ -198,26 +199,28 @@ impl Guest {
         let seq = thread.seq;
         self.send_only_message(child, child, FromBody::ProcessExit(0));
         // Reap the child, so that the program never sees it. A SIGCHLD handler may be faster and find an unknown child.
-        let args = [child.into(), 0, libc::__WALL.unsigned_abs().into(), 0, 0, 0];
+        let args = [child.get().into(), 0, libc::__WALL.unsigned_abs().into(), 0, 0, 0];
         let request = Request::plain(libc::SYS_wait4, args);
         self.bodies.outbox.send(tid, FromBody::Call { seq, request, attempt: Attempt::First }, Bytes::new());
         ThreadState::Trapped(task, TrapWait::FailedClone)
     }
 
     /// Sends the one and only message of a task that exists at home but not on this guest.
-    fn send_only_message(&mut self, pid: u32, tid: u32, message: FromBody) {
+    fn send_only_message(&mut self, pid: HomePid, tid: HomePid, message: FromBody) {
         self.bodies.outbox.push(Effect::Attach { pid, tid });
         self.send_task_change(tid, message, Bytes::new());
         self.bodies.outbox.push(Effect::ThreadExited { tid });
     }
 
     /// Handles the ptrace event of a successful local clone.
-    pub(super) fn on_cloned(&mut self, tid: u32, task: Stopped) -> ThreadState {
+    pub(super) fn on_cloned(&mut self, tid: HomePid, task: Stopped) -> ThreadState {
         let Some(thread) = self.bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
         let Some(pending_clone) = thread.pending_clone.take() else {
             return state_after_resume(task.resume(Resume::Cont, 0));
         };
-        let (Ok(outer_tid), Ok(registers)) = (task.event_message().map(low_u32), task.registers()) else {
+        let (Ok(outer_tid), Ok(registers)) =
+            (task.event_message().map(low_u32).map(LocalPid::new), task.registers())
+        else {
             return ThreadState::Lost;
         };
         let pid = thread.pid;
@@ -247,7 +250,7 @@ impl Guest {
         state_after_resume(task.resume(Resume::Cont, 0))
     }
 
-    fn add_child_process(&mut self, parent: u32, pid: u32, outer_pid: u32, flags: u64) {
+    fn add_child_process(&mut self, parent: HomePid, pid: HomePid, outer_pid: LocalPid, flags: u64) {
         // The kernel queued the userfaultfd fork event before it completed the fork.
         self.handle_uffd_events(parent);
         let Some(process) = self.bodies.processes.get_mut(&parent) else { return };
@@ -255,7 +258,7 @@ impl Guest {
         let uffd_events = match process.forked_uffd.take().filter(|_| own_memory).map(UffdEvents::new) {
             Some(Ok(uffd_events)) => Arc::new(uffd_events),
             Some(Err(error)) => {
-                return tracing::error!(pid, %error, "cannot handle the page faults of a new process");
+                return tracing::error!(?pid, %error, "cannot handle the page faults of a new process");
             }
             None => Arc::clone(&process.uffd_events),
         };
@@ -294,15 +297,20 @@ impl Guest {
 }
 
 /// Requests a pidfd for the child that home has created.
-fn request_pidfd(bodies: &mut Bodies, tid: u32, task: Stopped, pending_clone: PendingClone) -> ThreadState {
+fn request_pidfd(
+    bodies: &mut Bodies,
+    tid: HomePid,
+    task: Stopped,
+    pending_clone: PendingClone,
+) -> ThreadState {
     let Some(seq) = bodies.next_seq(tid) else { return ThreadState::Lost };
-    let request = Request::plain(libc::SYS_pidfd_open, [pending_clone.tid.into(), 0, 0, 0, 0, 0]);
+    let request = Request::plain(libc::SYS_pidfd_open, [pending_clone.tid.get().into(), 0, 0, 0, 0, 0]);
     bodies.outbox.send(tid, FromBody::Call { seq, request, attempt: Attempt::First }, Bytes::new());
     ThreadState::Trapped(task, TrapWait::Clone(Box::new(pending_clone)))
 }
 
 /// Handles the first stop of a new task.
-pub(super) fn on_first_stop(bodies: &mut Bodies, tid: u32, task: Stopped) -> ThreadState {
+pub(super) fn on_first_stop(bodies: &mut Bodies, tid: HomePid, task: Stopped) -> ThreadState {
     let Some(thread) = bodies.threads.get_mut(&tid) else { return ThreadState::Lost };
     if let Some((rdi, rsi)) = thread.first_registers.take() {
         let set =

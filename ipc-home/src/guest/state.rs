@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::ops::Range;
 use std::time::Instant;
 
+use machine::pid::HomePid;
 use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use migration::process::tracee::{Running, Stopped};
 use migration::travel::image::RemainingTimeout;
@@ -182,5 +183,8 @@ pub(super) struct PendingClone {
     /// Address at which to store the child's pidfd, if requested.
     pub(super) pidfd: Option<u64>,
     /// The ID that home has assigned; 0 until home replies.
-    pub(super) tid: u32,
+    pub(super) tid: HomePid,
 }
+
+/// The value of [`PendingClone::tid`] until home has created the child.
+pub(super) const NO_CHILD: HomePid = HomePid::new(0);

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use machine::pid::HomePid;
 use machine::sys::ptrace::{self, FAULT_SIGNALS, Resume, SigInfo};
 use machine::sys::signal;
 use machine::sys::wait::Event;
@@ -31,7 +32,7 @@ pub(super) struct Stepping {
 
 impl Guest {
     /// Handles a stop of a running thread, first stepping it out of the vDSO if necessary.
-    pub(super) fn on_stop_while_running(&mut self, tid: u32, task: Stopped, event: Event) -> ThreadState {
+    pub(super) fn on_stop_while_running(&mut self, tid: HomePid, task: Stopped, event: Event) -> ThreadState {
         let may_need_stepping = match event {
             // Do not defer SIGSTOP, because a SIGCONT cancels it only while the kernel has it pending. A freeze still
             // steps the thread out.
@@ -63,7 +64,7 @@ impl Guest {
     /// Handles an event of a thread that is being stepped.
     pub(super) fn on_step_event(
         &mut self,
-        tid: u32,
+        tid: HomePid,
         task: Stopped,
         event: Event,
         stepping: Stepping,
@@ -78,7 +79,13 @@ impl Guest {
 
     /// Steps synchronously for as long as each step is quick. A step that waits for a page completes later, as an
     /// event.
-    fn step(&mut self, tid: u32, mut task: Stopped, mut stepping: Stepping, mut signal: i32) -> ThreadState {
+    fn step(
+        &mut self,
+        tid: HomePid,
+        mut task: Stopped,
+        mut stepping: Stepping,
+        mut signal: i32,
+    ) -> ThreadState {
         loop {
             let Ok(running) = resume_stepping(&self.bodies, tid, task, &mut stepping, signal) else {
                 return ThreadState::Lost;
@@ -101,7 +108,7 @@ impl Guest {
     /// Ends stepping and handles the original stop. A deferred signal is queued again.
     fn finish_stepping(
         &mut self,
-        tid: u32,
+        tid: HomePid,
         task: Stopped,
         stepping: Stepping,
         deferred_signal: Option<SigInfo>,
@@ -132,7 +139,7 @@ impl Guest {
 }
 
 /// Returns whether a thread is inside the vDSO, which it must leave before it is frozen or enters a handler.
-fn is_in_vdso(bodies: &Bodies, tid: u32, task: &Stopped) -> bool {
+fn is_in_vdso(bodies: &Bodies, tid: HomePid, task: &Stopped) -> bool {
     let process = bodies.process_of(tid);
     process.is_some_and(|process| {
         task.registers().is_ok_and(|registers| process.vdso.contains_thread(&registers))
@@ -143,7 +150,7 @@ fn is_in_vdso(bodies: &Bodies, tid: u32, task: &Stopped) -> bool {
 /// may update its clocks between steps, which makes the vDSO retry, on a slow machine indefinitely.
 fn resume_stepping(
     bodies: &Bodies,
-    tid: u32,
+    tid: HomePid,
     task: Stopped,
     stepping: &mut Stepping,
     signal: i32,
@@ -159,7 +166,7 @@ fn resume_stepping(
 
 fn next_step_action(
     bodies: &Bodies,
-    tid: u32,
+    tid: HomePid,
     task: &Stopped,
     event: Event,
     mut stepping: Stepping,

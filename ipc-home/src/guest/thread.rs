@@ -1,6 +1,7 @@
 //! The guest's per-thread data.
 
 use bytes::Bytes;
+use machine::pid::{HomePid, LocalPid};
 use machine::sys::ptrace::SigInfo;
 use migration::travel::usage::CpuUsage;
 
@@ -11,8 +12,8 @@ use crate::protocol::FileClass;
 /// A thread of a body.
 #[derive(Debug)]
 pub(super) struct Thread {
-    pub(super) pid: u32,
-    pub(super) outer_tid: u32,
+    pub(super) pid: HomePid,
+    pub(super) outer_tid: LocalPid,
     /// Sequence number of the thread's last call.
     pub(super) seq: u64,
     pub(super) state: ThreadState,
@@ -24,7 +25,7 @@ pub(super) struct Thread {
     pub(super) earlier_cpu_time: CpuUsage,
     /// The `vfork` child that uses this thread's memory. No signal or stop reaches the thread until the child calls
     /// exec or exits.
-    pub(super) vfork_child: Option<u32>,
+    pub(super) vfork_child: Option<HomePid>,
     /// A signal interrupted the thread's call at home, and the thread has not handled that yet.
     pub(super) interrupted_at_home: bool,
     /// The forwarded call during which the thread was frozen.
@@ -65,7 +66,7 @@ pub(super) struct ThreadSignals {
 }
 
 impl Thread {
-    pub(super) fn new(pid: u32, outer_tid: u32, seq: u64, state: ThreadState) -> Thread {
+    pub(super) fn new(pid: HomePid, outer_tid: LocalPid, seq: u64, state: ThreadState) -> Thread {
         Thread {
             pid,
             outer_tid,

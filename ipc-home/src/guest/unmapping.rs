@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use machine::sys::ptrace::{Registers, Resume};
 use migration::process::remote::Remote;
 use migration::process::tracee::{Stopped, TraceError};
@@ -20,7 +21,7 @@ use super::state_after_resume;
 use crate::protocol::FromBody;
 
 /// Handles a thread stopped before `munmap`. The call is restarted once home has unmapped its parts of the range.
-pub(super) fn unmap(bodies: &mut Bodies, tid: u32, task: Stopped, registers: &Registers) -> ThreadState {
+pub(super) fn unmap(bodies: &mut Bodies, tid: HomePid, task: Stopped, registers: &Registers) -> ThreadState {
     let parts = parts_at_home(bodies, tid, registers.rdi, registers.rsi);
     // During a fork the parts stay in the lists, so without this record the restarted call would be sent home
     // forever.
@@ -40,7 +41,7 @@ pub(super) fn unmap(bodies: &mut Bodies, tid: u32, task: Stopped, registers: &Re
 }
 
 /// Returns the parts of a range that the deputy has mapped. It is empty if the kernel will reject the range.
-pub(super) fn parts_at_home(bodies: &Bodies, tid: u32, start: u64, length: u64) -> Vec<Range<u64>> {
+pub(super) fn parts_at_home(bodies: &Bodies, tid: HomePid, start: u64, length: u64) -> Vec<Range<u64>> {
     let end = start.checked_add(length).and_then(|end| end.checked_next_multiple_of(PAGE));
     let end = end.filter(|end| start.is_multiple_of(PAGE) && *end <= USER_END);
     let (Some(process), Some(end)) = (bodies.process_of(tid), end) else { return Vec::new() };
@@ -52,7 +53,7 @@ pub(super) fn parts_at_home(bodies: &Bodies, tid: u32, start: u64, length: u64) 
 /// Handles parts that the body has replaced with anonymous memory. The thread resumes when home has unmapped them.
 pub(super) fn on_parts_replaced(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     task: Stopped,
     parts: Vec<Range<u64>>,
 ) -> ThreadState {
@@ -68,7 +69,7 @@ pub(super) fn on_parts_replaced(
 /// Asks home to unmap the last of these parts.
 pub(super) fn unmap_at_home(
     bodies: &mut Bodies,
-    tid: u32,
+    tid: HomePid,
     task: Stopped,
     parts: Vec<Range<u64>>,
 ) -> ThreadState {

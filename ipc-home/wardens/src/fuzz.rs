@@ -9,6 +9,7 @@ use ipc_home::channels::protocol::{
     ChannelCommand, ChannelReport, Content, Descriptor, EndConfig, LinkMessage, Partner, PartnerMessage,
 };
 use ipc_home::channels::queue::{Capacity, StreamChunk};
+use machine::pid::HomePid;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{FamilyImage, Layout, ProcessImage, ThreadImage};
 use migration::travel::pages::PageRun;
@@ -21,10 +22,18 @@ use super::memory::{FetchReply, FetchRequest, MarkAck};
 use super::messages::{ToGuest, ToHome};
 
 fn family() -> FamilyImage {
-    let thread =
-        ThreadImage { tid: 77, xstate: vec![0; 64], pending: vec![vec![1; 128]], ..Default::default() };
-    let process =
-        ProcessImage { pid: 77, command: "sim".into(), threads: vec![thread], ..Default::default() };
+    let thread = ThreadImage {
+        tid: HomePid::new(77),
+        xstate: vec![0; 64],
+        pending: vec![vec![1; 128]],
+        ..Default::default()
+    };
+    let process = ProcessImage {
+        pid: HomePid::new(77),
+        command: "sim".into(),
+        threads: vec![thread],
+        ..Default::default()
+    };
     FamilyImage { processes: vec![process] }
 }
 
@@ -106,7 +115,7 @@ fn fuzz_migration_messages() {
             ToGuest::Stop { epoch, to_home: true },
             ToGuest::Resume { former: Epoch(1), epoch },
             ToGuest::NewProgram { image: Box::new(family().processes.remove(0)), transfer: 3, digest },
-            ToGuest::KillBody { pid: 77, transfer: Some(3) },
+            ToGuest::KillBody { pid: HomePid::new(77), transfer: Some(3) },
             ToGuest::Clocks { query_id: 1, clocks: Clocks { monotonic_ns: -1, boottime_ns: 5 } },
             ToGuest::Hello { version: "1.0".into(), terms: Default::default(), vdso: Default::default() },
         ];
@@ -120,12 +129,16 @@ fn fuzz_migration_messages() {
             ToHome::OutOfMemory,
         ];
         let pages = PageRun { start: 0x5555_0000_0000, pages: 16 };
-        let placed = MarkAck { number: 1, failure: Some("no".into()), corrupted: vec![(77, vec![pages])] };
+        let placed = MarkAck {
+            number: 1,
+            failure: Some("no".into()),
+            corrupted: vec![(HomePid::new(77), vec![pages])],
+        };
         [
             valid_inputs(0, "to-guest", &to_guest),
             valid_inputs(1, "to-home", &to_home),
-            valid_inputs(2, "fetch", &[FetchRequest { pid: 77, pages }]),
-            valid_inputs(3, "fetched", &[FetchReply { pid: 77, start: pages.start }]),
+            valid_inputs(2, "fetch", &[FetchRequest { pid: HomePid::new(77), pages }]),
+            valid_inputs(3, "fetched", &[FetchReply { pid: HomePid::new(77), start: pages.start }]),
             valid_inputs(4, "placed", &[placed]),
         ]
         .concat()

@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 pub mod confined;
+use machine::pid::LocalPid;
 use protocol::control;
 
 mod backlog;
@@ -69,7 +70,7 @@ pub fn run(side: Side, settings: Settings) -> Result<(), RunError> {
     let warden = async {
         let run = tokio::task::spawn_local(async move {
             match side {
-                Side::Home { pid } => home::run(pid, &settings).await.map_err(Into::into),
+                Side::Home { pid } => home::run(LocalPid::new(pid), &settings).await.map_err(Into::into),
                 Side::Guest => guest::run(&settings).await.map_err(Into::into),
             }
         });

@@ -2,6 +2,7 @@
 //!
 //! Mappings and pages share one stream, so that a page always arrives after the mapping that contains it.
 
+use machine::pid::HomePid;
 use migration::travel::image::{Backing, Layout, Vma};
 use migration::travel::pages::PageRun;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,7 @@ use crate::parts::Part;
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct FetchRequest {
     /// PID of the process that needs the pages.
-    pub pid: u32,
+    pub pid: HomePid,
     /// The requested page range.
     pub pages: PageRun,
 }
@@ -22,7 +23,7 @@ pub(super) struct FetchRequest {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct FetchReply {
     /// PID from the request.
-    pub pid: u32,
+    pub pid: HomePid,
     /// Start address from the request.
     pub start: u64,
 }
@@ -35,7 +36,7 @@ pub(super) enum MemoryMessage {
         /// Transfer ID. Messages of an aborted transfer are ignored.
         transfer: u64,
         /// Home PID of the process, or the ID of a [shared memory object](FIRST_SHARED_ID).
-        pid: u32,
+        pid: HomePid,
         /// The new mappings.
         plan: LayoutPlan,
     },
@@ -44,7 +45,7 @@ pub(super) enum MemoryMessage {
         /// Transfer ID.
         transfer: u64,
         /// Home PID of the process.
-        pid: u32,
+        pid: HomePid,
         /// Page ranges, in the order of their contents in the tail.
         runs: Vec<PageRun>,
         /// Uncompressed size if the tail is an lz4 block; 0 if it is not compressed.
@@ -129,5 +130,5 @@ pub(super) struct MarkAck {
     /// The reason why the transfer failed, if it did.
     pub failure: Option<Text>,
     /// Pages that failed the digest check since the last mark and must be resent, by process.
-    pub corrupted: Vec<(u32, Vec<PageRun>)>,
+    pub corrupted: Vec<(HomePid, Vec<PageRun>)>,
 }

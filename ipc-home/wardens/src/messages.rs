@@ -42,6 +42,7 @@ use std::time::Duration;
 use handoff::{Digest, HandoffRequest};
 use ipc_home::channels::protocol::{ChannelCommand, ChannelId, ChannelReport, Descriptor};
 use ipc_home::guest::Terms;
+use machine::pid::HomePid;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{FamilyImage, ProcessImage, Restrictions};
 use migration::vdso;
@@ -138,7 +139,7 @@ pub(super) enum ToGuest {
     /// Kill one body, because its process has exited or now runs at home.
     KillBody {
         /// PID of the process.
-        pid: u32,
+        pid: HomePid,
         /// The transfer of a new program that will no longer run at the guest, if any.
         transfer: Option<u64>,
     },

@@ -4,6 +4,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
+use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
 
 /// Describes the privileges that `process` has beyond those of `user`, for whom it is being migrated, if there are any.
@@ -13,7 +14,7 @@ pub(super) fn extra_privileges(user: Option<u32>, process: &Process) -> Option<&
 }
 
 /// Returns whether the user may read the memory of a running process, which may just have executed another program.
-pub(super) fn may_read_memory(user: u32, pid: u32) -> bool {
+pub(super) fn may_read_memory(user: u32, pid: LocalPid) -> bool {
     // The kernel makes root the owner of a privileged program's /proc files. Checking that is ten times faster than
     // reading the credentials.
     let owner = fs::metadata(format!("/proc/{pid}/status")).map(|status| status.uid());
@@ -43,11 +44,14 @@ mod tests {
     #[test]
     fn a_user_may_read_only_their_own_programs_memory() {
         let mut sleeper = Command::new("sleep").arg("60").uid(USER).gid(USER).spawn().unwrap();
-        let allowed = (may_read_memory(USER, sleeper.id()), may_read_memory(USER + 1, sleeper.id()));
+        let allowed = (
+            may_read_memory(USER, LocalPid::new(sleeper.id())),
+            may_read_memory(USER + 1, LocalPid::new(sleeper.id())),
+        );
         sleeper.kill().unwrap();
         sleeper.wait().unwrap();
         assert_eq!(allowed, (true, false));
-        assert!(!may_read_memory(USER, std::process::id()) && !may_read_memory(USER, u32::MAX));
+        assert!(!may_read_memory(USER, LocalPid::own()) && !may_read_memory(USER, LocalPid::new(u32::MAX)));
     }
 
     const USER: u32 = 64_123;

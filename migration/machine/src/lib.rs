@@ -13,6 +13,7 @@ mod fuzz;
 pub mod interface;
 pub mod losses;
 pub mod mark;
+pub mod pid;
 pub mod priority;
 pub mod procfs;
 pub mod shares;

@@ -7,6 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
+use crate::pid::KernelPid;
+
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
 };
@@ -134,7 +136,7 @@ impl FdTarget {
 }
 
 /// Returns the socket, pipe and epoll descriptors of a process, with their numbers.
-pub fn fd_targets(pid: u32) -> impl Iterator<Item = (i32, FdTarget)> {
+pub fn fd_targets(pid: impl KernelPid) -> impl Iterator<Item = (i32, FdTarget)> {
     fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().filter_map(|entry| {
         Some((entry.file_name().to_str()?.parse().ok()?, FdTarget::from_proc_link(&entry.path())?))
     })

@@ -5,6 +5,7 @@ use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
+use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::sys::{Errno, seccomp};
 
@@ -37,7 +38,7 @@ pub struct FilterInstruction {
 #[derive(Debug)]
 pub struct BodyThread {
     /// Thread ID at home, which is also the ID in the family's PID namespace.
-    pub tid: u32,
+    pub tid: HomePid,
     /// The warden's ptrace handle for the thread.
     pub task: Stopped,
 }
@@ -57,9 +58,9 @@ pub struct Body {
 #[derive(Debug)]
 pub struct RestoredProcess {
     /// The PID at home.
-    pub pid: u32,
+    pub pid: HomePid,
     /// The PID in the warden's namespace.
-    pub outer_pid: u32,
+    pub outer_pid: LocalPid,
     /// A pidfd, which refers to the process without the risk of PID reuse.
     pub pidfd: OwnedFd,
     /// The open `/proc/PID/mem` of the process.
@@ -104,9 +105,10 @@ impl Body {
         let mut threads = Vec::new();
         for thread in &image.threads {
             let task = if thread.tid == pid {
-                leader.take().ok_or(TraceError::Died(pid))?
+                leader.take().ok_or(TraceError::Died(LocalPid::new(pid.get())))?
             } else {
-                let outer_tid = outer_tids.get(&thread.tid).ok_or(TraceError::Died(thread.tid))?;
+                let outer_tid =
+                    outer_tids.get(&thread.tid).ok_or(TraceError::Died(LocalPid::new(thread.tid.get())))?;
                 waiter.next(Running::attached(*outer_tid))?.0
             };
             let remote = Remote::unfiltered(waiter, task, (&memory, reserved_region.code()))?;
@@ -176,7 +178,7 @@ impl Restorer<'_> {
         take_fd(&mut self.remote, pidfd, remote_fd)
     }
 
-    fn new_thread(&mut self, tid: u32) -> Result<(), BuildError> {
+    fn new_thread(&mut self, tid: HomePid) -> Result<(), BuildError> {
         let scratch = self.reserved_region.scratch();
         let flags = libc::CLONE_VM
             | libc::CLONE_FS
@@ -189,7 +191,7 @@ impl Restorer<'_> {
         args[8] = scratch + CLONE_ARGS_BYTES;
         args[9] = 1;
         self.write_scratch(0, &args.map(u64::to_le_bytes).concat())?;
-        self.write_scratch(CLONE_ARGS_BYTES, &tid.to_le_bytes())?;
+        self.write_scratch(CLONE_ARGS_BYTES, &tid.get().to_le_bytes())?;
         let args = [scratch, CLONE_ARGS_BYTES, 0, 0, 0, 0];
         // A thread that has just exited may still hold its ID for a moment.
         for _ in 0..TID_IN_USE_RETRIES {
@@ -212,12 +214,12 @@ impl FilterInstruction {
 }
 
 /// Maps the thread IDs of a process in the family's namespace to those in the warden's.
-fn outer_tids(outer_pid: u32) -> Result<HashMap<u32, u32>, BuildError> {
+fn outer_tids(outer_pid: LocalPid) -> Result<HashMap<HomePid, LocalPid>, BuildError> {
     let mut tids = HashMap::new();
     for outer_tid in procfs::threads(outer_pid)? {
         let line = procfs::status_value(&format!("{outer_pid}/task/{outer_tid}"), "NSpid")?;
-        let tid = line.split_whitespace().last().and_then(|word| word.parse::<u32>().ok());
-        tids.extend(tid.map(|tid| (tid, outer_tid)));
+        let tid = line.split_whitespace().last().and_then(|word| word.parse().ok());
+        tids.extend(tid.map(|tid| (HomePid::new(tid), outer_tid)));
     }
     Ok(tids)
 }

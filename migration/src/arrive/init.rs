@@ -19,6 +19,7 @@ mod status;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
+use machine::pid::HomePid;
 use machine::sys::namespaces::{self, NamespaceError};
 use machine::sys::{Errno, fds, signal, spawn};
 
@@ -111,8 +112,8 @@ impl FamilyInit {
     ///
     /// # Errors
     /// The kernel's error: EEXIST while the PID is in use, EPIPE if the init has exited.
-    pub fn spawn(&self, pid: u32) -> Result<OwnedFd, Errno> {
-        fds::send(self.spawner.as_fd(), &pid.to_le_bytes(), None)?;
+    pub fn spawn(&self, pid: HomePid) -> Result<OwnedFd, Errno> {
+        fds::send(self.spawner.as_fd(), &pid.get().to_le_bytes(), None)?;
         let mut reply = [0; 4];
         match fds::receive(self.spawner.as_fd(), &mut reply)? {
             (4, Some(pidfd)) => Ok(pidfd),
@@ -185,7 +186,7 @@ fn run_spawner(socket: BorrowedFd<'_>, stub: BorrowedFd<'_>) {
     loop {
         match fds::receive(socket, &mut pid) {
             Ok((4, _)) => {
-                let sent = match spawn::stub_with_pid(stub, u32::from_le_bytes(pid)) {
+                let sent = match spawn::stub_with_pid(stub, HomePid::new(u32::from_le_bytes(pid))) {
                     Ok(pidfd) => fds::send(socket, &[0; 4], Some(pidfd.as_fd())),
                     Err(errno) => fds::send(socket, &errno.0.to_le_bytes(), None),
                 };

@@ -8,6 +8,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::pagemap::{self, PRESENT, Query, SWAPPED, ZERO};
 
@@ -25,7 +26,7 @@ use crate::travel::pages;
 /// Fails if the process dies or runs out of memory.
 pub(crate) fn merge_split_mappings(
     remote: &mut Remote<'_>,
-    pid: u32,
+    pid: LocalPid,
     layout: &Layout,
 ) -> Result<(), BuildError> {
     let starts: Vec<u64> = procfs::maps(pid)?.into_iter().map(|map| map.start).collect();
@@ -36,7 +37,7 @@ pub(crate) fn merge_split_mappings(
     layout.vmas.iter().filter(is_split).try_for_each(|vma| recreate_mapping(remote, pid, vma))
 }
 
-fn recreate_mapping(remote: &mut Remote<'_>, pid: u32, vma: &Vma) -> Result<(), BuildError> {
+fn recreate_mapping(remote: &mut Remote<'_>, pid: LocalPid, vma: &Vma) -> Result<(), BuildError> {
     let temp_address = TEMP_BASE + vma.start % ALIGN;
     let mut map_batch = Batch::default();
     map(&mut map_batch, &staging_mapping(vma, temp_address..temp_address + vma.len()));

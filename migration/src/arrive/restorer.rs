@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 
+use machine::pid::HomePid;
 use machine::sys::signal::bit;
 
 use crate::arrive::stub::BuildError;
@@ -46,7 +47,7 @@ impl Restorer<'_> {
         advice::restore(&mut batch, &image.layout, self.reserved_region);
         mappings::lock(&mut batch, &image.layout);
         batch.run(&mut self.remote)?;
-        self.queue_signals(libc::SYS_rt_sigqueueinfo, &[image.pid.into()], &image.pending)
+        self.queue_signals(libc::SYS_rt_sigqueueinfo, &[image.pid.get().into()], &image.pending)
     }
 
     /// Restores the program break, and the addresses and command name that `/proc` and `ps` show.
@@ -123,7 +124,11 @@ impl Restorer<'_> {
     }
 
     /// Restores a thread's kernel registrations and pending signals.
-    pub(crate) fn thread_state(&mut self, pid: u32, thread_state: &ThreadImage) -> Result<(), BuildError> {
+    pub(crate) fn thread_state(
+        &mut self,
+        pid: HomePid,
+        thread_state: &ThreadImage,
+    ) -> Result<(), BuildError> {
         let rseq = thread_state.rseq;
         if rseq.pointer != 0 {
             let args = [rseq.pointer, u64::from(rseq.size), 0, u64::from(rseq.signature), 0, 0];
@@ -144,7 +149,7 @@ impl Restorer<'_> {
         self.write_scratch(0, &words.map(u64::to_le_bytes).concat())?;
         let args = [self.reserved_region.scratch(), 0, 0, 0, 0, 0];
         self.remote.call_checked("setting the alternate signal stack", libc::SYS_sigaltstack, args)?;
-        let target_ids = [u64::from(pid), u64::from(thread_state.tid)];
+        let target_ids = [pid, thread_state.tid].map(|id| id.get().into());
         self.queue_signals(libc::SYS_rt_tgsigqueueinfo, &target_ids, &thread_state.pending)
     }
 

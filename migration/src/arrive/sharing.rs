@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
@@ -123,7 +124,7 @@ impl SharedMemory {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn mapped_in(&self, outer_pid: u32) -> io::Result<Vec<u64>> {
+    pub fn mapped_in(&self, outer_pid: LocalPid) -> io::Result<Vec<u64>> {
         let maps = procfs::maps(outer_pid)?.into_iter().filter(|map| map.name == MAPPED_NAME);
         Ok(maps.filter_map(|map| Some(self.object_at(map.offset)?.0)).collect())
     }

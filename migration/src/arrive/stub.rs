@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 
+use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers};
 use machine::sys::wait::Event;
@@ -31,10 +32,10 @@ use crate::vdso::{self, TargetProcess, Vdso, place};
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
     /// A process with this PID could not be started.
-    #[error("starting a process with pid {pid}")]
+    #[error("starting a process with pid {pid:?}")]
     Spawn {
         /// The requested PID.
-        pid: u32,
+        pid: HomePid,
         /// The kernel's error; EEXIST if the PID is still in use.
         #[source]
         errno: Errno,
@@ -69,9 +70,9 @@ impl From<io::Error> for BuildError {
 #[derive(Debug)]
 pub struct Stub {
     /// The PID at home.
-    pub pid: u32,
+    pub pid: HomePid,
     /// The PID in the warden's namespace.
-    pub outer_pid: u32,
+    pub outer_pid: LocalPid,
     /// A pidfd, which refers to the process without the risk of PID reuse.
     pub pidfd: OwnedFd,
     /// The open `/proc/PID/mem` of the process.
@@ -96,7 +97,7 @@ impl Stub {
     pub fn build(
         init: &FamilyInit,
         waiter: &Waiter,
-        pid: u32,
+        pid: HomePid,
         layout: Layout,
         reserved_region: ReservedRegion,
         home: Option<&vdso::Image>,
@@ -231,7 +232,7 @@ fn register_with_uffd(uffd: &OwnedFd, vma: &Vma) -> Result<(), BuildError> {
 }
 
 /// Returns the PID that a pidfd refers to, in this process's namespace.
-fn pid_of_pidfd(pidfd: &OwnedFd) -> io::Result<u32> {
+fn pid_of_pidfd(pidfd: &OwnedFd) -> io::Result<LocalPid> {
     let text = fs::read_to_string(format!("/proc/self/fdinfo/{}", pidfd.as_raw_fd()))?;
     text.lines()
         .find_map(|line| line.strip_prefix("Pid:")?.trim().parse().ok())
@@ -297,7 +298,7 @@ pub fn map_reserved_region(
 /// Unmaps everything except the reserved region and the kernel's own mappings.
 fn unmap_all(
     remote: &mut Remote<'_>,
-    outer_pid: u32,
+    outer_pid: LocalPid,
     reserved_region: ReservedRegion,
 ) -> Result<(), BuildError> {
     for map in procfs::maps(outer_pid)? {

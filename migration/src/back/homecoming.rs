@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
+use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use machine::sys::procvm;
 use machine::sys::ptrace::OPTIONS;
@@ -36,7 +37,7 @@ use crate::vdso::Vdso;
 /// # Errors
 /// Fails if the deputy dies, or if the layout has a file mapping that the deputy does not have.
 pub fn apply_layout(
-    pid: u32,
+    pid: LocalPid,
     leader: Stopped,
     (layout, discarded): (&Layout, &[PageRun]),
     reserved_region: ReservedRegion,
@@ -77,7 +78,7 @@ fn home_view(layout: &Layout) -> Vec<Vma> {
 
 /// Unmaps all anonymous memory that is not staged and discards private copies of file pages. Returns the file mappings.
 fn keep_only_file_mappings(
-    pid: u32,
+    pid: LocalPid,
     batch: &mut Batch,
     reserved_region: ReservedRegion,
     staging: &Staging,
@@ -113,11 +114,12 @@ pub fn restore_and_detach(
     reserved_region: ReservedRegion,
     waiter: &Waiter,
 ) -> Result<(), BuildError> {
-    let pid = image.pid;
+    let pid = image.pid.at_home();
     let open =
         || -> io::Result<File> { OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem")) };
     signals::move_to_leader_queue(&mut image)?;
-    let indices: HashMap<u32, usize> = image.threads.iter().map(|thread| thread.tid).zip(0..).collect();
+    let indices: HashMap<LocalPid, usize> =
+        image.threads.iter().map(|thread| thread.tid.at_home()).zip(0..).collect();
     let mut restored = Vec::new();
     for ShadowThread { tid, task } in shadows {
         let remote = Remote::trapping(waiter, task, reserved_region.code())?;
@@ -127,7 +129,7 @@ pub fn restore_and_detach(
         }
         let thread = &mut image.threads[*indices.get(&tid).ok_or(TraceError::Died(tid))?];
         signals::dequeue_newer(&mut restorer, thread)?;
-        restorer.thread_state(pid, thread)?;
+        restorer.thread_state(image.pid, thread)?;
         let (task, _) = finish_thread(restorer, thread)?;
         restored.push(task);
     }
@@ -163,7 +165,7 @@ fn unmap_reserved_region(
     waiter: &Waiter,
 ) -> Result<(), BuildError> {
     let Some(leader) = restored.first_mut() else { return Ok(()) };
-    let (pid, range) = (image.pid, reserved_region.range());
+    let (pid, range) = (image.pid.at_home(), reserved_region.range());
     let missing = || io::Error::other("cannot find a syscall instruction in the program");
     let at = match Vdso::read(pid)?.syscall_address() {
         Some(at) => at,
@@ -185,7 +187,7 @@ fn unmap_reserved_region(
 }
 
 /// Finds a `syscall` instruction in the program's own code, for kernels without a vDSO.
-fn syscall_in_text(pid: u32, reserved: &Range<u64>) -> io::Result<Option<u64>> {
+fn syscall_in_text(pid: LocalPid, reserved: &Range<u64>) -> io::Result<Option<u64>> {
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let is_text = |map: &MapLine| {
         let executable = map.protection & libc::PROT_EXEC.unsigned_abs() != 0;
@@ -224,7 +226,7 @@ mod tests {
 
     #[test]
     fn a_syscall_instruction_is_found_in_program_text() {
-        let at = syscall_in_text(std::process::id(), &(0..0)).unwrap().unwrap();
+        let at = syscall_in_text(LocalPid::own(), &(0..0)).unwrap().unwrap();
         let mut found = [0; 2];
         File::open("/proc/self/mem").unwrap().read_exact_at(&mut found, at).unwrap();
         assert_eq!(found, SYSCALL);

@@ -4,6 +4,7 @@
 
 use std::io;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::procvm;
 use machine::sys::ptrace::{self, Queue, SigInfo};
@@ -29,7 +30,7 @@ pub fn ignore_trap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildError
     let (pid, at) = (task.tid(), task.registers()?.rsp - 64);
     let action = SignalAction { handler: libc::SIG_IGN as u64, ..SignalAction::default() };
     let (Ok(area), Ok(())) = (RecoveryArea::find(pid), procvm::write(pid, at, &action.to_bytes())) else {
-        tracing::warn!(pid, "the new program does not inherit an ignored SIGTRAP");
+        tracing::warn!(%pid, "the new program does not inherit an ignored SIGTRAP");
         return Ok(task);
     };
     let mut remote = Remote::recoverable(waiter, task, &area)?;
@@ -46,7 +47,7 @@ pub fn ignore_trap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildError
 ///
 /// # Errors
 /// Fails if the process has exited.
-pub fn has_queue_space(pid: u32, count: usize) -> io::Result<bool> {
+pub fn has_queue_space(pid: LocalPid, count: usize) -> io::Result<bool> {
     let queue = procfs::status_value(&pid.to_string(), "SigQ")?;
     let numbers = queue.split_once('/').and_then(|(used, limit)| used.parse().ok().zip(limit.parse().ok()));
     let (used, limit): (usize, usize) = numbers.ok_or(io::ErrorKind::InvalidData)?;
@@ -60,9 +61,11 @@ pub(super) fn move_to_leader_queue(image: &mut ProcessImage) -> io::Result<()> {
         return Ok(());
     }
     let pid = image.pid;
-    let is_foreign =
-        |raw: &&Vec<u8>| SigInfo::from_bytes(raw).is_some_and(|info| info.sender() != pid.cast_signed());
-    let contested = procfs::signals(pid)?.pending() | real_time_set(image.pending.iter().filter(is_foreign));
+    let is_foreign = |raw: &&Vec<u8>| {
+        SigInfo::from_bytes(raw).is_some_and(|info| info.sender() != pid.get().cast_signed())
+    };
+    let contested =
+        procfs::signals(pid.at_home())?.pending() | real_time_set(image.pending.iter().filter(is_foreign));
     if let Some(first) = image.threads.iter_mut().find(|thread| thread.tid == pid) {
         first.pending.extend(image.pending.extract_if(.., |raw| real_time_set([&*raw]) & contested != 0));
     }
@@ -76,7 +79,8 @@ pub(super) fn dequeue_newer(restorer: &mut Restorer<'_>, thread: &mut ThreadImag
     if brought == 0 {
         return Ok(());
     }
-    let waiting = ptrace::pending_signals(thread.tid, Queue::Thread, usize::MAX).map_err(io::Error::from)?;
+    let waiting =
+        ptrace::pending_signals(thread.tid.at_home(), Queue::Thread, usize::MAX).map_err(io::Error::from)?;
     for info in waiting.into_iter().filter(|info| brought & bit(info.signo()) != 0) {
         // The arguments of `rt_sigtimedwait`: the signal set and a zero timeout.
         restorer.write_scratch(0, &[bit(info.signo()), 0, 0].map(u64::to_le_bytes).concat())?;
@@ -94,7 +98,7 @@ pub(super) fn dequeue_newer(restorer: &mut Restorer<'_>, thread: &mut ThreadImag
 /// Returns the signals whose action is already right in the deputy and must not be set again, because that would
 /// discard pending ones.
 pub(super) fn kept_actions(image: &ProcessImage) -> io::Result<u64> {
-    let deputy = procfs::signals(image.pid)?;
+    let deputy = procfs::signals(image.pid.at_home())?;
     let mut kept = IGNORED_BY_DEFAULT & !deputy.caught & !deputy.ignored;
     for (number, action) in image.actions.iter().filter(|(number, _)| is_in(u64::MAX, *number)) {
         kept &= !bit(*number);
@@ -108,14 +112,14 @@ pub(super) fn kept_actions(image: &ProcessImage) -> io::Result<u64> {
 }
 
 /// Returns the thread whose first signal will kill the process with a core dump, if there is one.
-pub(super) fn crashing_thread(image: &ProcessImage) -> Option<u32> {
+pub(super) fn crashing_thread(image: &ProcessImage) -> Option<LocalPid> {
     let is_default =
         |number: i32| image.actions.iter().all(|(signal, action)| *signal != number || action.handler == 0);
     let crashes = |thread: &&ThreadImage| {
         let first = thread.pending.first().and_then(|raw| SigInfo::from_bytes(raw)).map(|info| info.signo());
         first.is_some_and(|number| is_in(DUMPED_AT_HOME & !thread.mask, number) && is_default(number))
     };
-    image.threads.iter().find(crashes).map(|thread| thread.tid)
+    image.threads.iter().find(crashes).map(|thread| thread.tid.at_home())
 }
 
 /// Returns the set of real-time signal numbers among these signals.

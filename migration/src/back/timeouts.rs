@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::Errno;
 use machine::sys::ptrace::{NO_CALL, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers};
@@ -25,23 +26,25 @@ pub const VERB: &str = "end-waits";
 /// A thread whose restarted system call is tagged with a deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimedWait {
-    pid: u32,
-    tid: u32,
+    pid: LocalPid,
+    tid: LocalPid,
     deadline: Deadline,
 }
 
 /// Tags the calls that the threads of a process are about to restart. Returns those that would time out noticeably
 /// late.
 pub fn tag_calls(image: &mut ProcessImage) -> Vec<TimedWait> {
-    let (pid, threads) = (image.pid, image.threads.iter_mut());
-    threads.filter_map(|thread| tag_call(pid, thread.tid, thread.deadline?, &mut thread.registers)).collect()
+    let (pid, threads) = (image.pid.at_home(), image.threads.iter_mut());
+    threads
+        .filter_map(|thread| tag_call(pid, thread.tid.at_home(), thread.deadline?, &mut thread.registers))
+        .collect()
 }
 
 /// Tags the call that one thread is about to restart, and returns it if it would time out noticeably late. A call that
 /// has only just started is tagged too, or frequent migrations could postpone its timeout forever.
 pub(crate) fn tag_call(
-    pid: u32,
-    tid: u32,
+    pid: LocalPid,
+    tid: LocalPid,
     deadline: Deadline,
     registers: &mut Registers,
 ) -> Option<TimedWait> {
@@ -90,7 +93,7 @@ impl TimedWait {
             return true;
         }
         if let Err(error) = self.expire(waiter) {
-            tracing::debug!(tid, %error, "cannot expire a restarted call at its deadline; it will time out late");
+            tracing::debug!(%tid, %error, "cannot expire a restarted call at its deadline; it will time out late");
         }
         false
     }

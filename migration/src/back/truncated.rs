@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use rangemap::RangeSet;
 
@@ -16,7 +17,7 @@ use crate::travel::pages::{self, PAGE, PAGE_BYTES, PageRun};
 ///
 /// # Errors
 /// See [`pages::write`].
-pub fn write_remaining(pid: u32, memory: &File, runs: &[PageRun], data: &[u8]) -> io::Result<()> {
+pub fn write_remaining(pid: LocalPid, memory: &File, runs: &[PageRun], data: &[u8]) -> io::Result<()> {
     let error = match pages::write(memory, None, runs, data) {
         Err(error) if error.raw_os_error() == Some(libc::EFAULT) => error,
         outcome => return outcome,
@@ -31,7 +32,7 @@ pub fn write_remaining(pid: u32, memory: &File, runs: &[PageRun], data: &[u8]) -
 }
 
 /// Returns the addresses that lie beyond the end of their file, in the private mappings that these runs touch.
-fn ranges_beyond_eof(pid: u32, runs: &[PageRun]) -> io::Result<RangeSet<u64>> {
+fn ranges_beyond_eof(pid: LocalPid, runs: &[PageRun]) -> io::Result<RangeSet<u64>> {
     let mut beyond = RangeSet::new();
     for map in procfs::maps(pid)?.into_iter().filter(|map| map.inode != 0 && !map.shared) {
         if !runs.iter().any(|run| run.start < map.end && map.start < run.end()) {

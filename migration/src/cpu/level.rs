@@ -3,6 +3,7 @@
 use std::fs;
 use std::io;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 
 use super::CpuFeatures;
@@ -46,7 +47,7 @@ impl Level {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn for_process(pid: u32) -> io::Result<Option<Level>> {
+    pub fn for_process(pid: LocalPid) -> io::Result<Option<Level>> {
         let requested = Level::from_environment(&fs::read(format!("/proc/{pid}/environ"))?);
         let uses_glibc =
             || procfs::maps(pid).map(|maps| maps.iter().any(|map| map.name.ends_with(GLIBC_PATH_SUFFIX)));
@@ -134,16 +135,16 @@ mod tests {
         for level in Level::ALL {
             let tunables = format!("glibc.malloc.check=1:{}", level.tunables());
             let mut child = Command::new("sleep").arg("60").env(TUNABLES, tunables).spawn().unwrap();
-            let mut found = Level::for_process(child.id());
+            let mut found = Level::for_process(LocalPid::new(child.id()));
             // Wait until the child has executed the program and mapped its C library.
             while matches!(found, Ok(None)) && matches!(child.try_wait(), Ok(None)) {
-                found = Level::for_process(child.id());
+                found = Level::for_process(LocalPid::new(child.id()));
             }
             child.kill().unwrap();
             child.wait().unwrap();
             assert_eq!(found.unwrap(), Some(level));
         }
-        assert_eq!(Level::for_process(std::process::id()).unwrap(), None);
+        assert_eq!(Level::for_process(LocalPid::own()).unwrap(), None);
         let overruled = format!("{TUNABLES}={}:glibc.cpu.hwcaps=-AVX\0", Level::V2.tunables());
         assert_eq!(Level::from_environment(overruled.as_bytes()), None);
     }

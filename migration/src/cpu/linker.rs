@@ -8,6 +8,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 
 /// Makes a program's dynamic linker reserve enough stack for any CPU. Does nothing if the program has no such linker or
@@ -15,7 +16,7 @@ use machine::procfs::{self, MapLine};
 ///
 /// # Errors
 /// Fails if the program's memory cannot be read or written.
-pub fn enlarge_save_area(pid: u32) -> io::Result<()> {
+pub fn enlarge_save_area(pid: LocalPid) -> io::Result<()> {
     let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
     let Some(size_address) = find_size_variable(&memory, &procfs::maps(pid)?)? else { return Ok(()) };
     let size = read_size(&memory, size_address)?;
@@ -73,26 +74,27 @@ mod tests {
         let mut child = Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         // Wait until the child has executed the program and the linker has queried the CPU.
         let size_address = loop {
-            let found =
-                procfs::maps(child.id()).and_then(|maps| find_size_variable(&memory_of(child.id()), &maps));
+            let found = procfs::maps(child.id())
+                .and_then(|maps| find_size_variable(&memory_of(LocalPid::new(child.id())), &maps));
             match found {
                 Ok(Some(size_address))
-                    if read_size(&memory_of(child.id()), size_address).is_ok_and(|size| size > 0) =>
+                    if read_size(&memory_of(LocalPid::new(child.id())), size_address)
+                        .is_ok_and(|size| size > 0) =>
                 {
                     break size_address;
                 }
                 _ => assert_eq!(child.try_wait().unwrap(), None),
             }
         };
-        let before = read_size(&memory_of(child.id()), size_address).unwrap();
+        let before = read_size(&memory_of(LocalPid::new(child.id())), size_address).unwrap();
         assert!((640..SAVE_AREA_BYTES).contains(&before) && before.is_multiple_of(64), "{before}");
-        enlarge_save_area(child.id()).unwrap();
-        assert_eq!(read_size(&memory_of(child.id()), size_address).unwrap(), SAVE_AREA_BYTES);
+        enlarge_save_area(LocalPid::new(child.id())).unwrap();
+        assert_eq!(read_size(&memory_of(LocalPid::new(child.id())), size_address).unwrap(), SAVE_AREA_BYTES);
         drop(child.stdin.take());
         assert!(child.wait().unwrap().success());
     }
 
-    fn memory_of(pid: u32) -> File {
+    fn memory_of(pid: LocalPid) -> File {
         File::open(format!("/proc/{pid}/mem")).unwrap()
     }
 }

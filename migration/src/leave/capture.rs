@@ -1,9 +1,11 @@
 //! Captures all state of a frozen process except its memory pages.
 
+use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::sys::ptrace::{self, Queue, Registers, RseqArea, SigInfo};
 
@@ -23,7 +25,7 @@ use crate::travel::usage::CpuUsage;
 pub enum CaptureError {
     /// Reading a file under `/proc` failed.
     #[error("reading /proc/{0}")]
-    Proc(u32, #[source] io::Error),
+    Proc(LocalPid, #[source] io::Error),
     /// Reading registers or signals, or an injected call, failed.
     #[error("reading the state of a thread")]
     Trace(#[from] TraceError),
@@ -46,7 +48,21 @@ pub enum Injection<'a> {
         code: u64,
         /// Address of the scratch page.
         scratch: u64,
+        /// The home TID of each of the body's threads.
+        home_tids: &'a HashMap<LocalPid, HomePid>,
     },
+}
+
+impl Injection<'_> {
+    /// Returns the ID under which a thread or process appears in the image.
+    fn home_pid(self, local: LocalPid) -> Result<HomePid, TraceError> {
+        match self {
+            Injection::Recoverable(_) => Ok(local.at_home()),
+            Injection::Trap { home_tids, .. } => {
+                home_tids.get(&local).copied().ok_or(TraceError::Died(local))
+            }
+        }
+    }
 }
 
 /// Captures the image of a frozen process. Its threads stay frozen and unchanged.
@@ -65,13 +81,14 @@ pub fn capture(
     let signals_with_action =
         procfs::signals(pid).map(|signals| signals.caught | signals.ignored).map_err(proc)?;
     let mut image = ProcessImage {
-        pid,
+        pid: injection.home_pid(pid)?,
         command: procfs::command(pid).map_err(proc)?,
         layout,
         mm: mm_fields(pid).map_err(proc)?,
         ..ProcessImage::default()
     };
     let mut reader = StateReader {
+        pid,
         has_timer: false,
         scratch: 0,
         memory: &memory,
@@ -96,14 +113,14 @@ pub fn capture(
     for (index, thread) in threads.into_iter().enumerate() {
         let FrozenThread { task, signal } = thread;
         let at_home = matches!(injection, Injection::Recoverable(_));
-        let mut captured = thread_image(&task, signal.as_ref(), &memory)?;
+        let mut captured = thread_image(&task, injection.home_pid(task.tid())?, signal.as_ref(), &memory)?;
         captured.pending.extend(pending.get_mut(index).map(std::mem::take).unwrap_or_default());
         captured.remaining_timeout =
             make_restart_portable(&mut captured.registers, task.tid(), at_home.then_some(&frozen.waits));
         captured.deadline = frozen.waits.deadline(task.tid());
         let mut remote = match injection {
             Injection::Recoverable(area) => Remote::recoverable(waiter, task, area)?,
-            Injection::Trap { code, scratch } => {
+            Injection::Trap { code, scratch, .. } => {
                 reader.scratch = scratch;
                 Remote::unfiltered(waiter, task, (&memory, code))?
             }
@@ -142,6 +159,7 @@ pub fn capture(
 
 /// Reads the state that only the process itself can query, using injected calls.
 struct StateReader<'a> {
+    pid: LocalPid,
     /// Whether a CPU-time interval timer is running.
     has_timer: bool,
     scratch: u64,
@@ -207,13 +225,14 @@ impl StateReader<'_> {
     }
 
     fn read_scratch(&self, buffer: &mut [u8]) -> Result<(), CaptureError> {
-        let proc = |error| CaptureError::Proc(self.image.pid, error);
+        let proc = |error| CaptureError::Proc(self.pid, error);
         self.memory.read_exact_at(buffer, self.scratch).map_err(proc)
     }
 }
 
 fn thread_image(
     task: &Stopped,
+    home_tid: HomePid,
     signal: Option<&SigInfo>,
     memory: &File,
 ) -> Result<ThreadImage, CaptureError> {
@@ -223,7 +242,7 @@ fn thread_image(
     abort_rseq_section(&mut registers, rseq, memory);
     let pending = signal.filter(|info| !info.is_fault()).map(|info| info.0.to_vec()).into_iter().collect();
     Ok(ThreadImage {
-        tid,
+        tid: home_tid,
         registers,
         xstate: task.xstate()?,
         mask: task.mask()?,
@@ -254,7 +273,7 @@ pub(crate) fn abort_rseq_section(registers: &mut Registers, rseq: RseqArea, memo
     }
 }
 
-fn read_pending_signals(tid: u32, queue: Queue) -> Result<Vec<Vec<u8>>, CaptureError> {
+fn read_pending_signals(tid: LocalPid, queue: Queue) -> Result<Vec<Vec<u8>>, CaptureError> {
     let signals = ptrace::pending_signals(tid, queue, PENDING_SIGNALS_MAX + 1)
         .map_err(|errno| TraceError::Kernel { what: "reading pending signals", tid, errno })?;
     if signals.len() > PENDING_SIGNALS_MAX {
@@ -263,7 +282,7 @@ fn read_pending_signals(tid: u32, queue: Queue) -> Result<Vec<Vec<u8>>, CaptureE
     Ok(signals.into_iter().map(|info| info.0.to_vec()).collect())
 }
 
-fn mm_fields(pid: u32) -> io::Result<MmFields> {
+fn mm_fields(pid: LocalPid) -> io::Result<MmFields> {
     let numbers = procfs::stat_numbers(pid)?;
     let field = |number: usize| numbers.get(number - 4).copied().unwrap_or(0);
     Ok(MmFields {
@@ -308,12 +327,12 @@ mod tests {
     fn at_most_4096_pending_signals_are_captured() {
         let waiter = Waiter::new().unwrap();
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        let task = Running::seize(child.id(), 0).unwrap();
+        let task = Running::seize(LocalPid::new(child.id()), 0).unwrap();
         task.interrupt().unwrap();
         let _stopped = waiter.next(task).unwrap();
         let queue_more = |count| {
             (0..count).for_each(|_| signal::kill(child.id(), libc::SIGRTMIN()).unwrap());
-            read_pending_signals(child.id(), Queue::Process).map(|signals| signals.len())
+            read_pending_signals(LocalPid::new(child.id()), Queue::Process).map(|signals| signals.len())
         };
         let (at_the_limit, beyond) = (queue_more(4096), queue_more(1));
         child.kill().unwrap();

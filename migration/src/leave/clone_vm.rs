@@ -3,6 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::kcmp;
 
@@ -12,18 +13,18 @@ use super::sharers::all_pids;
 ///
 /// # Errors
 /// Fails if the processes cannot be listed.
-pub(super) fn find_sibling(pid: u32) -> io::Result<Option<u32>> {
+pub(super) fn find_sibling(pid: LocalPid) -> io::Result<Option<LocalPid>> {
     Ok(find_lasting_sibling(pid, all_pids()?))
 }
 
 /// Searches only the children of `pid`, which is fast enough to do while the process is frozen.
-pub(super) fn find_child_sibling(pid: u32) -> Option<u32> {
+pub(super) fn find_child_sibling(pid: LocalPid) -> Option<LocalPid> {
     find_lasting_sibling(pid, procfs::children(pid))
 }
 
 /// Returns the first of `others` that keeps sharing the address space. It waits briefly to rule out a `vfork` child,
 /// which wakes its parent before it releases the memory.
-fn find_lasting_sibling(pid: u32, others: impl IntoIterator<Item = u32>) -> Option<u32> {
+fn find_lasting_sibling(pid: LocalPid, others: impl IntoIterator<Item = LocalPid>) -> Option<LocalPid> {
     let started_at = Instant::now();
     others.into_iter().filter(|other| *other != pid).find(|other| {
         while kcmp::have_same_memory(pid, *other) {

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::{EXIT_KILL, OPTIONS};
 use machine::sys::signal;
 
@@ -25,7 +26,7 @@ use crate::travel::image::{Backing, Layout, ProcessImage, SignalAction};
 #[derive(Debug)]
 pub struct ShadowThread {
     /// ID of the thread.
-    pub tid: u32,
+    pub tid: LocalPid,
     /// The ptrace handle of the thread.
     pub task: Stopped,
 }
@@ -45,7 +46,8 @@ pub fn deputize(
     let pid = frozen.pid;
     let open =
         || -> io::Result<File> { OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem")) };
-    let images: HashMap<u32, _> = image.threads.iter().map(|captured| (captured.tid, captured)).collect();
+    let images: HashMap<LocalPid, _> =
+        image.threads.iter().map(|captured| (captured.tid.at_home(), captured)).collect();
     let mut shadows = Vec::new();
     let mut uncaught = Vec::new();
     for (index, thread) in frozen.threads.into_iter().enumerate() {
@@ -96,7 +98,7 @@ pub fn map_slot(
     match remote.call(libc::SYS_mmap, args)? {
         // A slot left by an earlier thread with this index can be reused.
         Ok(_) | Err(machine::sys::Errno(libc::EEXIST)) => Ok(()),
-        Err(errno) => Err(TraceError::Kernel { what: "mapping a call buffer", tid: 0, errno }),
+        Err(errno) => Err(TraceError::Kernel { what: "mapping a call buffer", tid: LocalPid::new(0), errno }),
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::io;
 use std::time::Duration;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::ptrace::{OPTIONS, Resume, SigInfo};
 use machine::sys::wait::Event;
@@ -19,18 +20,18 @@ use crate::vdso::Vdso;
 pub enum FreezeError {
     /// The process has exited, or its thread list cannot be read.
     #[error("reading the threads of process {0}")]
-    Threads(u32, #[source] io::Error),
+    Threads(LocalPid, #[source] io::Error),
     /// The process is stopped by job control.
     #[error("process {0} is stopped by signal {1}; continue it first (kill -CONT {0})")]
-    JobStopped(u32, i32),
+    JobStopped(LocalPid, i32),
     /// Threads appear faster than they can be stopped.
     #[error("process {0} creates threads faster than they can be stopped")]
-    ThreadChurn(u32),
+    ThreadChurn(LocalPid),
     /// A thread could not be attached or stopped.
     #[error(
         "a thread of process {0} cannot be stopped; it is traced by a debugger, waits for a vfork child or sleeps in the kernel"
     )]
-    Thread(u32, #[source] TraceError),
+    Thread(LocalPid, #[source] TraceError),
 }
 
 /// A thread that was stopped by the freeze.
@@ -46,7 +47,7 @@ pub struct FrozenThread {
 #[derive(Debug)]
 pub struct FrozenProcess {
     /// PID of the process.
-    pub pid: u32,
+    pub pid: LocalPid,
     /// All threads: the leader first, then by thread ID.
     pub threads: Vec<FrozenThread>,
     /// The blocking calls that the threads were in just before the freeze, where their registers do not show this.
@@ -58,7 +59,7 @@ impl FrozenProcess {
     ///
     /// # Errors
     /// Fails if a thread cannot be stopped; all others are then resumed.
-    pub fn new(pid: u32, waiter: &Waiter) -> Result<FrozenProcess, FreezeError> {
+    pub fn new(pid: LocalPid, waiter: &Waiter) -> Result<FrozenProcess, FreezeError> {
         let waits = Waits::read(pid);
         let mut frozen = FrozenProcess { pid, threads: Vec::new(), waits };
         for _ in 0..ROUNDS_MAX {
@@ -118,7 +119,7 @@ impl FrozenProcess {
     fn stop_new_threads(&mut self, waiter: &Waiter) -> Result<usize, FreezeError> {
         let pid = self.pid;
         let mut seized = Vec::new();
-        let stopped: HashSet<u32> = self.threads.iter().map(|thread| thread.task.tid()).collect();
+        let stopped: HashSet<LocalPid> = self.threads.iter().map(|thread| thread.task.tid()).collect();
         for tid in procfs::threads(pid).map_err(|error| FreezeError::Threads(pid, error))? {
             if stopped.contains(&tid) {
                 continue;
@@ -223,7 +224,7 @@ fn run_out_of_vdso(mut task: Stopped, vdso: &Vdso, waiter: &Waiter) -> Result<(S
 }
 
 /// Returns whether the process has more than `stopped_count` threads, not counting those that have exited.
-fn has_more_threads(pid: u32, stopped_count: usize) -> bool {
+fn has_more_threads(pid: LocalPid, stopped_count: usize) -> bool {
     let count = procfs::stat_field(pid, THREADS_FIELD).unwrap_or(0);
     let more = usize::try_from(count).unwrap_or(usize::MAX).saturating_sub(stopped_count);
     let ended = || procfs::threads(pid).unwrap_or_default().into_iter().filter(|tid| has_exited(pid, *tid));
@@ -231,12 +232,12 @@ fn has_more_threads(pid: u32, stopped_count: usize) -> bool {
 }
 
 /// Returns whether a thread is a zombie or no longer exists.
-fn has_exited(pid: u32, tid: u32) -> bool {
+fn has_exited(pid: LocalPid, tid: LocalPid) -> bool {
     procfs::state(&format!("{pid}/task/{tid}")).map_or(true, |state| matches!(state, 'Z' | 'X'))
 }
 
 /// Attaches to a thread. `homing end-waits` may be tracing it for a moment.
-fn seize(pid: u32, tid: u32) -> Result<Running, TraceError> {
+fn seize(pid: LocalPid, tid: LocalPid) -> Result<Running, TraceError> {
     for _ in 0..SEIZE_RETRIES {
         match Running::seize(tid, 0) {
             Err(_) if !has_exited(pid, tid) => std::thread::sleep(SEIZE_PAUSE),
@@ -247,7 +248,7 @@ fn seize(pid: u32, tid: u32) -> Result<Running, TraceError> {
 }
 
 /// Restarts a call that returned early only because of the freeze, tagged with its deadline if it has one.
-fn hide_interruption(pid: u32, task: &Stopped, waits: &Waits) -> Result<Option<TimedWait>, TraceError> {
+fn hide_interruption(pid: LocalPid, task: &Stopped, waits: &Waits) -> Result<Option<TimedWait>, TraceError> {
     let (tid, registers) = (task.tid(), task.registers()?);
     let mut restartable = restart_spurious_eintr(registers);
     waits.restart_poll(tid, &mut restartable);
@@ -288,7 +289,7 @@ mod tests {
         while !waits().starts_with("0 0x0 ") {
             std::thread::yield_now();
         }
-        let task = Running::seize(child.id(), 0).unwrap();
+        let task = Running::seize(LocalPid::new(child.id()), 0).unwrap();
         task.interrupt().unwrap();
         let (task, event) = waiter.next(task).unwrap();
         assert_eq!(event, Event::Stop(libc::SIGTRAP));

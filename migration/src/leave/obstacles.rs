@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
+use machine::pid::{KernelPid, LocalPid};
 use machine::procfs;
 use syscalls::vocabulary::{Class, CloneFlags, Special};
 
@@ -17,12 +18,16 @@ use crate::process::reserved_region::SLOTS_MAX;
 ///
 /// # Errors
 /// Fails if `/proc/PID` cannot be read because the process has exited.
-pub fn find(pid: u32) -> io::Result<Vec<String>> {
+pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
     let tracer = procfs::status_value(&task, "TracerPid")?;
     if tracer != "0" {
-        let name = tracer.parse().ok().and_then(|tracer| procfs::command(tracer).ok()).unwrap_or_default();
+        let name = tracer
+            .parse::<LocalPid>()
+            .ok()
+            .and_then(|tracer| procfs::command(tracer).ok())
+            .unwrap_or_default();
         reasons.push(format!("it is traced by process {tracer} ({name}); detach that tracer first"));
     }
     if procfs::state(&task)? == 'T' {
@@ -46,19 +51,20 @@ pub fn find(pid: u32) -> io::Result<Vec<String>> {
 ///
 /// # Errors
 /// See [`find`].
-pub fn find_frozen(pid: u32) -> io::Result<Vec<String>> {
+pub fn find_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
+    let pid = pid.local();
     Ok(self_imposed_obstacles(pid)?
         .into_iter()
         .chain(clone_vm::find_child_sibling(pid).map(clone_vm_reason))
         .collect())
 }
 
-fn clone_vm_reason(sibling: u32) -> String {
+fn clone_vm_reason(sibling: LocalPid) -> String {
     format!("process {sibling} shares its address space (clone with CLONE_VM)")
 }
 
 /// Returns the obstacles that a program can create by itself at any time.
-fn self_imposed_obstacles(pid: u32) -> io::Result<Vec<String>> {
+fn self_imposed_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
     let threads = procfs::threads(pid)?;
@@ -121,18 +127,18 @@ fn thread_obstacles(status: &str) -> Vec<&'static str> {
 }
 
 /// Returns whether a process has a userfaultfd open.
-pub(crate) fn has_userfaultfd(pid: u32) -> bool {
+pub(crate) fn has_userfaultfd(pid: LocalPid) -> bool {
     open_files(pid).iter().any(|path| path.as_os_str() == "anon_inode:[userfaultfd]")
 }
 
 /// Returns whether the process's children will be in a different PID namespace.
-fn has_new_pid_namespace_for_children(pid: u32) -> bool {
+fn has_new_pid_namespace_for_children(pid: LocalPid) -> bool {
     let namespace = |name| fs::read_link(format!("/proc/{pid}/ns/{name}")).ok();
     // The link cannot be read until that namespace has its first process. An exiting process has no namespaces at all.
     namespace("pid_for_children") != namespace("pid") && namespace("mnt").is_some()
 }
 
-fn has_cpu_time_timer(pid: u32) -> bool {
+fn has_cpu_time_timer(pid: LocalPid) -> bool {
     // If the kernel lacks this file, such timers cannot be detected.
     let timers = procfs::read_text(format!("/proc/{pid}/timers")).unwrap_or_default();
     let mut clocks =
@@ -143,14 +149,14 @@ fn has_cpu_time_timer(pid: u32) -> bool {
 }
 
 /// Returns whether `RLIMIT_CPU` is set. It cannot be enforced, because each node counts only the time spent there.
-fn has_cpu_time_limit(pid: u32) -> io::Result<bool> {
+fn has_cpu_time_limit(pid: LocalPid) -> io::Result<bool> {
     let limits = procfs::read_text(format!("/proc/{pid}/limits"))?;
     let line = limits.lines().find_map(|line| line.strip_prefix("Max cpu time"));
     Ok(line.and_then(|line| line.split_whitespace().next()).is_some_and(|soft| soft != "unlimited"))
 }
 
 /// Returns the link targets of the process's open descriptors.
-fn open_files(pid: u32) -> Vec<PathBuf> {
+fn open_files(pid: LocalPid) -> Vec<PathBuf> {
     let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     links.filter_map(|entry| fs::read_link(entry.path()).ok()).collect()
 }
@@ -164,14 +170,14 @@ pub fn is_transient(obstacle: &str) -> bool {
 const IN_VFORK: &str = "waits until a child of vfork(2) has started its program; try again then";
 
 /// Returns whether the ELF header of the process's executable declares it 32-bit.
-pub(crate) fn is_32_bit(pid: u32) -> bool {
+pub(crate) fn is_32_bit(pid: LocalPid) -> bool {
     let mut class = [0];
     let read = File::open(format!("/proc/{pid}/exe"))
         .and_then(|file| file.read_exact_at(&mut class, ELF_CLASS_OFFSET));
     read.is_ok() && class == [ELF_CLASS_32]
 }
 
-fn waits_for_vfork(pid: u32, tid: u32) -> bool {
+fn waits_for_vfork(pid: LocalPid, tid: LocalPid) -> bool {
     let Some(call) = BlockedCall::read(pid, tid) else { return false };
     let row = u32::try_from(call.nr).ok().and_then(syscalls::row);
     let Some(Class::Special(Special::Clone(flags))) = row.map(|row| row.class) else { return false };
@@ -188,7 +194,7 @@ fn waits_for_vfork(pid: u32, tid: u32) -> bool {
     flags & libc::CLONE_VFORK as u64 != 0
 }
 
-fn asynchronous_io(pid: u32, opened: &[PathBuf]) -> Option<&'static str> {
+fn asynchronous_io(pid: LocalPid, opened: &[PathBuf]) -> Option<&'static str> {
     if opened.iter().any(|path| path.as_os_str() == "anon_inode:[io_uring]") {
         return Some("io_uring");
     }
@@ -215,7 +221,7 @@ mod tests {
     fn expect_obstacle(child: &mut Child, wanted: &str) {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
-            let reasons = find(child.id()).expect("cannot inspect the child process");
+            let reasons = find(LocalPid::new(child.id())).expect("cannot inspect the child process");
             if reasons.iter().any(|reason| reason.contains(wanted)) {
                 break;
             }
@@ -233,7 +239,7 @@ mod tests {
     #[test]
     fn an_ordinary_process_has_no_obstacles() {
         let mut sleeper = Command::new("sleep").arg("60").spawn().expect("sleep");
-        let reasons = find(sleeper.id()).expect("cannot inspect the child process");
+        let reasons = find(LocalPid::new(sleeper.id())).expect("cannot inspect the child process");
         sleeper.kill().expect("cannot kill the child");
         sleeper.wait().expect("cannot reap the child");
         assert_eq!(reasons, Vec::<String>::new());
@@ -267,7 +273,8 @@ mod tests {
         let mut child = perl(script);
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
-            if find(child.id()).is_ok_and(|reasons| reasons.iter().any(|reason| reason.contains("io_uring")))
+            if find(LocalPid::new(child.id()))
+                .is_ok_and(|reasons| reasons.iter().any(|reason| reason.contains("io_uring")))
             {
                 break;
             }

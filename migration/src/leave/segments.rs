@@ -7,17 +7,18 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
+use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 
 /// Returns whether the segment behind this mapping may migrate with the process.
-pub(crate) fn may_migrate(pid: u32, map: &MapLine, memory: &File) -> bool {
+pub(crate) fn may_migrate(pid: LocalPid, map: &MapLine, memory: &File) -> bool {
     let table = procfs::read_text("/proc/sysvipc/shm").unwrap_or_default();
     let Some((mode, bytes)) = map.segment().and_then(|id| find(&table, id)) else { return false };
     is_in_our_ipc_namespace(pid) && (mode & REMOVED != 0 || is_postgres_interlock(bytes, map.start, memory))
 }
 
 /// Returns whether a process is in this process's IPC namespace, since segment IDs are valid only within one.
-pub(crate) fn is_in_our_ipc_namespace(pid: u32) -> bool {
+pub(crate) fn is_in_our_ipc_namespace(pid: LocalPid) -> bool {
     fs::read_link(format!("/proc/{pid}/ns/ipc")).ok() == fs::read_link("/proc/self/ns/ipc").ok()
 }
 

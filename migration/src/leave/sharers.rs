@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
+use machine::pid::{KernelPid, LocalPid};
 use machine::procfs::{self, MapLine};
 use rustix::fs::{SealFlags, fcntl_get_seals};
 
@@ -16,14 +17,14 @@ use crate::travel::shared;
 #[derive(Debug, Default)]
 pub struct Sharers {
     /// PIDs of the group, starting with the process whose move was requested.
-    pub pids: Vec<u32>,
+    pub pids: Vec<LocalPid>,
     mappings: SharedMappings,
     /// Shared memory objects that other processes could obtain, because they have a name or are open somewhere.
     files: BTreeSet<u64>,
     /// Processes outside the group that have one of the objects open.
-    outsiders: Vec<u32>,
+    outsiders: Vec<LocalPid>,
     /// All processes on this node at the time of the last search.
-    searched_pids: BTreeSet<u32>,
+    searched_pids: BTreeSet<LocalPid>,
 }
 
 impl Sharers {
@@ -31,7 +32,7 @@ impl Sharers {
     ///
     /// # Errors
     /// Fails if the process has exited and its mappings cannot be read.
-    pub fn for_process(pid: u32) -> io::Result<Sharers> {
+    pub fn for_process(pid: LocalPid) -> io::Result<Sharers> {
         let mut sharers = Sharers { pids: vec![pid], ..Sharers::default() };
         sharers.search(SharedMappings::for_process(pid)?)?;
         Ok(sharers)
@@ -68,8 +69,9 @@ impl Sharers {
         if self.shares_memory() {
             self.searched_pids = all_pids()?;
         }
-        let is_new =
-            |pid: &u32| (may_have_spread || !previously_searched.contains(pid)) && !self.pids.contains(pid);
+        let is_new = |pid: &LocalPid| {
+            (may_have_spread || !previously_searched.contains(pid)) && !self.pids.contains(pid)
+        };
         self.add_sharers(self.searched_pids.iter().copied().filter(is_new).collect());
         let has_grown = self.pids.len() > member_count;
         if may_have_spread || has_grown {
@@ -78,9 +80,9 @@ impl Sharers {
         Ok(has_grown)
     }
 
-    fn add_sharers(&mut self, others: Vec<u32>) {
+    fn add_sharers(&mut self, others: Vec<LocalPid>) {
         // Skip processes that exit in the meantime.
-        let mut others: BTreeMap<u32, SharedMappings> = others
+        let mut others: BTreeMap<LocalPid, SharedMappings> = others
             .into_iter()
             .filter_map(|other| Some((other, SharedMappings::for_process(other).ok()?)))
             .collect();
@@ -105,8 +107,8 @@ impl Sharers {
         };
         self.files = openable.iter().copied().filter(has_name).collect();
         // Skip this process: the warden opens the objects for the migration.
-        let others = self.searched_pids.iter().filter(|pid| **pid != std::process::id());
-        let open: Vec<u32> = others.copied().filter(|pid| has_open(*pid, openable)).collect();
+        let others = self.searched_pids.iter().filter(|pid| **pid != LocalPid::own());
+        let open: Vec<LocalPid> = others.copied().filter(|pid| has_open(*pid, openable)).collect();
         if !open.is_empty() {
             self.files.extend(openable);
         }
@@ -148,13 +150,14 @@ impl Sharers {
 ///
 /// # Errors
 /// If its mappings cannot be read.
-pub fn memory_ids(pid: u32) -> io::Result<Vec<u64>> {
+pub fn memory_ids(pid: impl KernelPid) -> io::Result<Vec<u64>> {
+    let pid = pid.local();
     Ok(SharedMappings::for_process(pid)?.shared.into_keys().collect())
 }
 
 /// Returns whether a process has exited, or is exiting and has already released its memory.
 #[must_use]
-pub fn is_exiting(pid: u32) -> bool {
+pub fn is_exiting(pid: LocalPid) -> bool {
     // A process whose main thread has exited shows no memory either, so check its thread count too.
     procfs::status_value(&pid.to_string(), "VmSize").is_err()
         && procfs::threads(pid).map_or(true, |threads| threads.len() <= 1)
@@ -162,9 +165,9 @@ pub fn is_exiting(pid: u32) -> bool {
 
 /// Returns whether any process other than `members` has this shared object mapped or open.
 #[must_use]
-pub fn is_used_by_others(memory: u64, members: &[u32]) -> bool {
+pub fn is_used_by_others(memory: u64, members: &[LocalPid]) -> bool {
     let others = all_pids().unwrap_or_default().into_iter();
-    let mut others = others.filter(|pid| !members.contains(pid) && *pid != std::process::id());
+    let mut others = others.filter(|pid| !members.contains(pid) && *pid != LocalPid::own());
     let has_mapped = |pid| {
         SharedMappings::for_process(pid)
             .is_ok_and(|it| it.shared.contains_key(&memory) || it.private.contains(&memory))
@@ -184,7 +187,7 @@ struct SharedMappings {
 }
 
 impl SharedMappings {
-    fn for_process(pid: u32) -> io::Result<SharedMappings> {
+    fn for_process(pid: LocalPid) -> io::Result<SharedMappings> {
         let mut mappings = SharedMappings::default();
         for map in procfs::maps(pid)?
             .into_iter()
@@ -226,12 +229,12 @@ impl SharedMappings {
 
 /// Returns whether a process has one of these shared objects open as a file.
 #[must_use]
-pub fn has_open(pid: u32, memories: &BTreeSet<u64>) -> bool {
+pub fn has_open(pid: LocalPid, memories: &BTreeSet<u64>) -> bool {
     open_memory_ids(pid).any(|number| memories.contains(&number))
 }
 
 /// Returns the IDs of the shared memory objects that a process has open as files.
-pub fn open_memory_ids(pid: u32) -> impl Iterator<Item = u64> {
+pub fn open_memory_ids(pid: LocalPid) -> impl Iterator<Item = u64> {
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     let is_memory = |link: &PathBuf| {
         fs::read_link(link).is_ok_and(|target| shared::is_shared_memory_path(&target.to_string_lossy()))
@@ -242,7 +245,7 @@ pub fn open_memory_ids(pid: u32) -> impl Iterator<Item = u64> {
         .filter_map(|link| shared::id_of_file(&fs::metadata(link).ok()?))
 }
 
-pub(super) fn all_pids() -> io::Result<BTreeSet<u32>> {
+pub(super) fn all_pids() -> io::Result<BTreeSet<LocalPid>> {
     let names = fs::read_dir("/proc")?.flatten().map(|entry| entry.file_name());
     Ok(names.filter_map(|name| name.to_str()?.parse().ok()).collect())
 }

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::signal::bit;
 
@@ -17,7 +18,7 @@ use crate::process::tracee::{TraceError, Waiter};
 ///
 /// Go and interactive shells catch every fatal signal, even SIGXFSZ, so their handlers suggest nothing.
 #[must_use]
-pub fn is_likely_in_use(pid: u32) -> bool {
+pub fn is_likely_in_use(pid: LocalPid) -> bool {
     let caught = procfs::signals(pid).unwrap_or_default().caught;
     let timer_signals = bit(libc::SIGPROF) | bit(libc::SIGVTALRM);
     let catch_all = timer_signals | bit(libc::SIGXFSZ);

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::fs;
 use std::time::Duration;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use syscalls::at_home::may_fail_with_eintr_on_stop;
@@ -18,7 +19,7 @@ use crate::travel::image::RemainingTimeout;
 
 /// The blocking calls of a process's threads, by thread ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Waits(HashMap<u32, Wait>);
+pub struct Waits(HashMap<LocalPid, Wait>);
 
 /// The blocking call of one thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,7 +39,7 @@ struct Wait {
 impl Waits {
     /// Inspects every thread of a running process.
     #[must_use]
-    pub fn read(pid: u32) -> Waits {
+    pub fn read(pid: LocalPid) -> Waits {
         let mut waits = HashMap::new();
         for tid in procfs::threads(pid).unwrap_or_default() {
             if let Some(wait) = inspect_thread(pid, tid) {
@@ -50,19 +51,19 @@ impl Waits {
 
     /// Returns the number of the original call that a thread at `rip` is continuing with `restart_syscall`.
     #[must_use]
-    pub fn original_nr(&self, tid: u32, rip: u64) -> Option<u64> {
+    pub fn original_nr(&self, tid: LocalPid, rip: u64) -> Option<u64> {
         self.0.get(&tid).filter(|wait| wait.rip == rip)?.original_nr
     }
 
     /// Returns the deadline of the call in which a frozen thread was interrupted.
     #[must_use]
-    pub fn deadline(&self, tid: u32) -> Option<Deadline> {
+    pub fn deadline(&self, tid: LocalPid) -> Option<Deadline> {
         self.0.get(&tid)?.deadline
     }
 
     /// Keeps the deadline of a thread that has just stopped only if it is still in the same call. A call that came home
     /// or was thawed with a deadline carries it as a tag in its system call number; this removes the tag.
-    pub(super) fn confirm(&mut self, pid: u32, task: &Stopped) -> Result<(), TraceError> {
+    pub(super) fn confirm(&mut self, pid: LocalPid, task: &Stopped) -> Result<(), TraceError> {
         let (tid, registers) = (task.tid(), task.registers()?);
         let is_waiting = deadline::is_interruption(registers.rax.cast_signed());
         if let Some(nr) = deadline::untagged(&registers) {
@@ -85,7 +86,7 @@ impl Waits {
     }
 
     /// Prepares the registers of a thread that is about to be thawed, if it was interrupted in a `poll` with a deadline.
-    pub(super) fn restart_poll(&self, tid: u32, registers: &mut Registers) {
+    pub(super) fn restart_poll(&self, tid: LocalPid, registers: &mut Registers) {
         let Some(Wait { deadline: Some(deadline), has_late_timeout, .. }) = self.0.get(&tid) else { return };
         if registers.rax.cast_signed() != RESTART_BLOCK || registers.orig_rax != POLL || deadline.nr != POLL {
             return;
@@ -117,7 +118,7 @@ fn without_tag(registers: Registers, nr: u64) -> Registers {
 /// `waits` is given for a program at home, whose thread becomes a shadow thread and keeps its restart block.
 pub(super) fn make_restart_portable(
     registers: &mut Registers,
-    tid: u32,
+    tid: LocalPid,
     waits: Option<&Waits>,
 ) -> RemainingTimeout {
     if registers.orig_rax == NO_CALL {
@@ -166,7 +167,7 @@ pub(super) fn make_restart_portable(
 }
 
 /// Returns the remaining timeout of a call whose progress is known only from the measured waiting time.
-fn measured_remainder(registers: &Registers, tid: u32, waits: Option<&Waits>) -> RemainingTimeout {
+fn measured_remainder(registers: &Registers, tid: LocalPid, waits: Option<&Waits>) -> RemainingTimeout {
     match waits.and_then(|waits| waits.deadline(tid)) {
         Some(deadline) if rest::untracked_timeout_arg(registers.orig_rax).is_some() => {
             RemainingTimeout::Left(u64::try_from(deadline.left().as_nanos()).unwrap_or(u64::MAX))
@@ -175,7 +176,7 @@ fn measured_remainder(registers: &Registers, tid: u32, waits: Option<&Waits>) ->
     }
 }
 
-fn inspect_thread(pid: u32, tid: u32) -> Option<Wait> {
+fn inspect_thread(pid: LocalPid, tid: LocalPid) -> Option<Wait> {
     let call = BlockedCall::read(pid, tid)?;
     if call.nr == RESTART {
         let wchan = fs::read_to_string(format!("/proc/{pid}/task/{tid}/wchan")).unwrap_or_default();
@@ -198,7 +199,7 @@ pub(crate) struct BlockedCall {
 }
 
 impl BlockedCall {
-    pub(crate) fn read(pid: u32, tid: u32) -> Option<BlockedCall> {
+    pub(crate) fn read(pid: LocalPid, tid: LocalPid) -> Option<BlockedCall> {
         // For a thread that is not blocked, the file contains "running".
         BlockedCall::parse(&fs::read_to_string(format!("/proc/{pid}/task/{tid}/syscall")).ok()?)
     }
@@ -223,7 +224,7 @@ impl BlockedCall {
 
 /// Returns how long a sleeping thread has been off its CPU, by that CPU's scheduler clock. This is a lower bound,
 /// because the clock stops while a hypervisor has taken the CPU.
-fn waited_ns(pid: u32, tid: u32) -> Option<u64> {
+fn waited_ns(pid: LocalPid, tid: LocalPid) -> Option<u64> {
     let since = exec_start_ns(&format!("/proc/{pid}/task/{tid}"))?;
     let stat = procfs::read_text(format!("/proc/{pid}/task/{tid}/stat")).ok()?;
     let cpu = stat.rsplit_once(')')?.1.split_whitespace().nth(CPU_FIELD - 3)?.parse().ok()?;
@@ -281,7 +282,8 @@ mod tests {
             std::thread::yield_now();
         }
         std::thread::sleep(std::time::Duration::from_millis(300));
-        let waited = waited_ns(pid, pid).expect("cannot measure the waiting time");
+        let waited =
+            waited_ns(LocalPid::new(pid), LocalPid::new(pid)).expect("cannot measure the waiting time");
         sleeper.kill().expect("cannot kill the child");
         sleeper.wait().expect("cannot reap the child");
         assert!((150_000_000..10_000_000_000).contains(&waited), "implausible waiting time: {waited} ns");

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 
+use machine::pid::LocalPid;
 use machine::sys::{Errno, fds, kernel, pidfd, uffd};
 
 use crate::leave::freeze::{FrozenProcess, FrozenThread};
@@ -44,7 +45,7 @@ pub fn start_write_tracking(
 /// Injects a call that returns a descriptor, and moves that descriptor from the program into this process.
 fn inject_open(
     remote: &mut Remote<'_>,
-    pid: u32,
+    pid: LocalPid,
     nr: i64,
     args: [u64; 6],
 ) -> Result<Option<OwnedFd>, TraceError> {
@@ -54,14 +55,14 @@ fn inject_open(
     Ok(fetched.ok())
 }
 
-fn duplicate_fd(pid: u32, number: u64) -> Result<OwnedFd, Errno> {
+fn duplicate_fd(pid: LocalPid, number: u64) -> Result<OwnedFd, Errno> {
     pidfd::get_fd(pidfd::open(pid)?.as_fd(), RawFd::try_from(number).unwrap_or(-1))
 }
 
 /// Opens the userfaultfd through `/dev/userfaultfd` (Linux 6.1), whose descriptor is passed to the program temporarily.
 /// Where writes are reported as faults, kernel-mode faults must be handled too, or a `read` into the program's memory
 /// would fail; and only root may request that.
-fn open_by_device(remote: &mut Remote<'_>, pid: u32) -> Result<Option<OwnedFd>, TraceError> {
+fn open_by_device(remote: &mut Remote<'_>, pid: LocalPid) -> Result<Option<OwnedFd>, TraceError> {
     let Ok(device) = File::options().read(true).write(true).open(DEVICE) else { return Ok(None) };
     let Ok(memory) = File::options().read(true).write(true).open(format!("/proc/{pid}/mem")) else {
         return Ok(None);
@@ -85,7 +86,7 @@ fn open_by_device(remote: &mut Remote<'_>, pid: u32) -> Result<Option<OwnedFd>, 
 /// Passes a descriptor to the program over a socket pair created in it. Returns the descriptor's number in the program.
 fn pass_descriptor(
     remote: &mut Remote<'_>,
-    pid: u32,
+    pid: LocalPid,
     (memory, scratch_address): (&File, u64),
     file: &File,
 ) -> Result<Option<u64>, TraceError> {

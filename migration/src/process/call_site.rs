@@ -13,6 +13,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use machine::sys::pagemap;
 use machine::sys::ptrace::{NO_CALL, RESTART_WITHOUT_HANDLER, Registers};
@@ -59,7 +60,7 @@ impl RecoveryArea {
     ///
     /// # Errors
     /// `NotFound` if no mapping has such a page; otherwise the error from reading the process.
-    pub fn find(pid: u32) -> io::Result<RecoveryArea> {
+    pub fn find(pid: LocalPid) -> io::Result<RecoveryArea> {
         RecoveryArea::find_among(pid, Ok)
     }
 
@@ -74,7 +75,7 @@ impl RecoveryArea {
     }
 
     fn find_among(
-        pid: u32,
+        pid: LocalPid,
         unused: impl Fn(Vec<RecoveryArea>) -> io::Result<Vec<RecoveryArea>>,
     ) -> io::Result<RecoveryArea> {
         let pages = File::open(format!("/proc/{pid}/pagemap"))?;
@@ -150,7 +151,7 @@ impl RecoveryArea {
         self.memory.write_all_at(&[0; AREA_LENGTH], self.addr)
     }
 
-    fn state(&self, pid: u32, map: &MapLine, copied: bool) -> io::Result<AreaState> {
+    fn state(&self, pid: LocalPid, map: &MapLine, copied: bool) -> io::Result<AreaState> {
         let mut in_memory = [0; PAGE_BYTES];
         self.memory.read_exact_at(&mut in_memory, self.page())?;
         let (text, area) = in_memory.split_at(PAGE_BYTES - AREA_LENGTH);

@@ -14,6 +14,7 @@ use rustix::net::sockopt::{self, socket_timeout};
 use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr};
 use syscalls::rest::{self, Timeout};
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_IF_WANTED, Registers};
 use machine::sys::{clock, pidfd};
 
@@ -35,7 +36,7 @@ impl Deadline {
     /// time waited so far.
     #[must_use]
     pub fn for_call(
-        pid: u32,
+        pid: LocalPid,
         (nr, args): (u64, &[u64; 6]),
         waited: impl FnOnce() -> Option<Duration>,
     ) -> Option<Deadline> {
@@ -62,7 +63,7 @@ impl Deadline {
 
     /// Recovers the deadline of a stopped thread's call, if its number is a [`Deadline::tag`].
     #[must_use]
-    pub fn from_tag(pid: u32, registers: &Registers) -> Option<Deadline> {
+    pub fn from_tag(pid: LocalPid, registers: &Registers) -> Option<Deadline> {
         let nr = untagged(registers)?;
         let full_timeout = Deadline::for_call(pid, (nr, &registers.arguments()), || Some(Duration::ZERO))?;
         let waited_ms = full_timeout.at_ms.wrapping_sub(registers.orig_rax >> 32) & LOW_32_BITS;
@@ -83,7 +84,7 @@ pub fn is_interruption(result: i64) -> bool {
     result == -i64::from(libc::EINTR) || (RESTART_BLOCK..=RESTART_IF_WANTED).contains(&result)
 }
 
-fn timeout(pid: u32, nr: u64, args: &[u64; 6]) -> Option<(Duration, i64)> {
+fn timeout(pid: LocalPid, nr: u64, args: &[u64; 6]) -> Option<(Duration, i64)> {
     match rest::timeout(nr, args)? {
         Timeout::Millis(ms) => Some((Duration::from_millis(ms), 0)),
         Timeout::Timespec(addr, result) => {
@@ -97,7 +98,7 @@ fn timeout(pid: u32, nr: u64, args: &[u64; 6]) -> Option<(Duration, i64)> {
     }
 }
 
-fn descriptor_timeout(pid: u32, fd: u64, direction: sockopt::Timeout) -> Option<(Duration, i64)> {
+fn descriptor_timeout(pid: LocalPid, fd: u64, direction: sockopt::Timeout) -> Option<(Duration, i64)> {
     let link = fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?;
     let name = link.to_str()?;
     let duplicate =

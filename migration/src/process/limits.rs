@@ -5,6 +5,7 @@ use std::io;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde::{Deserialize, Serialize};
 
+use machine::pid::LocalPid;
 use machine::procfs;
 
 /// The limits on address space, data, stack and locked memory. All other limits apply only at home.
@@ -19,7 +20,7 @@ impl Limits {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn read(pid: u32) -> io::Result<Limits> {
+    pub fn read(pid: LocalPid) -> io::Result<Limits> {
         let Limits(mut limits) = Limits::read_from_proc(pid)?;
         let capabilities = procfs::status_value(&pid.to_string(), "CapEff")?;
         if u64::from_str_radix(&capabilities, 16).is_ok_and(|bits| bits & CAP_IPC_LOCK_BIT != 0) {
@@ -28,7 +29,7 @@ impl Limits {
         Ok(Limits(limits))
     }
 
-    fn read_from_proc(pid: u32) -> io::Result<Limits> {
+    fn read_from_proc(pid: LocalPid) -> io::Result<Limits> {
         let text = procfs::read_text(format!("/proc/{pid}/limits"))?;
         let limit = |(_, name): (Resource, &str)| {
             let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
@@ -50,9 +51,9 @@ impl Limits {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn apply(&self, pid: u32) -> io::Result<()> {
+    pub fn apply(&self, pid: LocalPid) -> io::Result<()> {
         let existing = Limits::read_from_proc(pid)?;
-        let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
+        let pid = i32::try_from(pid.get()).ok().and_then(Pid::from_raw);
         for (((resource, _), (wanted, _)), (_, hard)) in RESOURCES.into_iter().zip(self.0).zip(existing.0) {
             let set = |current, maximum| prlimit(pid, resource, Rlimit { current, maximum });
             let is_within = hard.is_none_or(|hard| wanted.is_some_and(|wanted| wanted <= hard));
@@ -69,7 +70,7 @@ impl Limits {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn may_lock(&self, pid: u32, more: u64) -> io::Result<bool> {
+    pub fn may_lock(&self, pid: LocalPid, more: u64) -> io::Result<bool> {
         let local_limit = Limits::read_from_proc(pid)?.0[MEMLOCK_INDEX].0;
         let locked = procfs::status_value(&pid.to_string(), "VmLck")?;
         let locked = locked.split(' ').next().and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) << 10;
@@ -109,18 +110,18 @@ mod tests {
         let mut other = start("read word");
         let wanted = |limits: &Limits| limits.0[0].0 == Some(1_024_000_000) && limits.0[2].0 == Some(1 << 20);
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-        let mut limits = Limits::read(limited.id()).expect("cannot read the child's limits");
+        let mut limits = Limits::read(LocalPid::new(limited.id())).expect("cannot read the child's limits");
         while !wanted(&limits) {
             assert!(std::time::Instant::now() < deadline, "{limits:?}");
-            limits = Limits::read(limited.id()).expect("cannot read the child's limits");
+            limits = Limits::read(LocalPid::new(limited.id())).expect("cannot read the child's limits");
         }
         limits.set(libc::RLIMIT_DATA.into(), (Some(1 << 30), None));
         limits.set(libc::RLIMIT_NOFILE.into(), (Some(1), None));
-        limits.apply(other.id()).expect("cannot set the child's limits");
-        let imposed = Limits::read(other.id()).expect("cannot read the child's limits");
+        limits.apply(LocalPid::new(other.id())).expect("cannot set the child's limits");
+        let imposed = Limits::read(LocalPid::new(other.id())).expect("cannot read the child's limits");
         let soft = |limits: Limits| limits.0.map(|(soft, _)| soft);
         assert_eq!(soft(imposed)[..3], soft(limits)[..3]);
-        assert!(limits.may_lock(other.id(), 4096).expect("cannot read the child's limits"));
+        assert!(limits.may_lock(LocalPid::new(other.id()), 4096).expect("cannot read the child's limits"));
         for child in [&mut limited, &mut other] {
             drop(child.stdin.take());
             child.wait().expect("cannot reap the child");

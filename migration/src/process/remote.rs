@@ -5,6 +5,7 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use machine::pid::LocalPid;
 use machine::sys::Errno;
 use machine::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers, Resume, SUSPEND_FILTER};
 use machine::sys::signal::{self, bit};
@@ -132,8 +133,8 @@ impl<'w> Remote<'w> {
     }
 
     /// Returns the thread ID in the tracer's namespace.
-    pub(crate) fn tid(&self) -> u32 {
-        self.task.as_ref().map_or(0, Stopped::tid)
+    pub(crate) fn tid(&self) -> LocalPid {
+        self.task.as_ref().map_or(UNKNOWN_TID, Stopped::tid)
     }
 
     /// Returns the registers that the thread had when it was taken over.
@@ -153,7 +154,7 @@ impl<'w> Remote<'w> {
     /// # Errors
     /// [`TraceError`] if the thread did not stop again after the call. The inner error is the call's own errno.
     pub fn call(&mut self, nr: i64, args: [u64; 6]) -> Result<Result<u64, Errno>, TraceError> {
-        let Some(task) = self.task.take() else { return Err(TraceError::Died(0)) };
+        let Some(task) = self.task.take() else { return Err(TraceError::Died(UNKNOWN_TID)) };
         let [rdi, rsi, rdx, r10, r8, r9] = args;
         let rip = self.call_site_address();
         let rax = nr.cast_unsigned();
@@ -179,7 +180,7 @@ impl<'w> Remote<'w> {
 
     /// Runs code at `rip` that takes the bounds of its data in `rbx` and `rbp` and ends at the call site's trap.
     pub(crate) fn execute(&mut self, rip: u64, data: Range<u64>) -> Result<(), TraceError> {
-        let task = self.task.take().ok_or(TraceError::Died(0))?;
+        let task = self.task.take().ok_or(TraceError::Died(UNKNOWN_TID))?;
         task.set_registers(&Registers {
             rip,
             rbx: data.start,
@@ -205,7 +206,7 @@ impl<'w> Remote<'w> {
     /// # Errors
     /// Fails if the thread has died.
     pub fn restore(mut self) -> Result<Stopped, TraceError> {
-        let Some(task) = self.task.take() else { return Err(TraceError::Died(0)) };
+        let Some(task) = self.task.take() else { return Err(TraceError::Died(UNKNOWN_TID)) };
         if let Some(rip) = self.recovery_address {
             task.set_registers(&Registers { rip, orig_rax: NO_CALL, ..self.registers })?;
         }
@@ -221,7 +222,7 @@ impl<'w> Remote<'w> {
     /// # Errors
     /// Fails if the thread was lost during an earlier call.
     pub fn release(mut self) -> Result<Stopped, TraceError> {
-        let task = self.task.take().ok_or(TraceError::Died(0))?;
+        let task = self.task.take().ok_or(TraceError::Died(UNKNOWN_TID))?;
         self.reenable_filter(&task)?;
         self.resend_deferred_signals(&task);
         Ok(task)
@@ -285,6 +286,9 @@ pub(crate) fn syscall_result(result: i64) -> Result<u64, Errno> {
 
 /// Maximum number of unrelated stops during one call, such as those for job control and debugger signals.
 const STOPS_MAX: u32 = 10_000;
+
+/// Stands for the TID in errors once the task has been lost.
+const UNKNOWN_TID: LocalPid = LocalPid::new(0);
 
 /// A mask that blocks every signal; the kernel ignores it for SIGKILL and SIGSTOP.
 pub const ALL_SIGNALS: u64 = u64::MAX;

@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::ptrace::{self, Queue, Registers, Resume, SigInfo};
 use machine::sys::wait::{self, Event};
@@ -25,17 +26,17 @@ use crate::cpu;
 pub enum TraceError {
     /// The task has died.
     #[error("task {0} has died")]
-    Died(u32),
+    Died(LocalPid),
     /// The task did not stop in time.
     #[error("task {0} did not stop within {1:?}")]
-    TimedOut(u32, Duration),
+    TimedOut(LocalPid, Duration),
     /// The kernel refused the operation.
     #[error("{what} on task {tid} failed")]
     Kernel {
         /// Description of the operation.
         what: &'static str,
         /// Thread ID of the task.
-        tid: u32,
+        tid: LocalPid,
         /// The kernel's error.
         #[source]
         errno: Errno,
@@ -43,38 +44,38 @@ pub enum TraceError {
 }
 
 impl TraceError {
-    fn new(what: &'static str, tid: u32, errno: Errno) -> TraceError {
+    fn new(what: &'static str, tid: LocalPid, errno: Errno) -> TraceError {
         if errno.is_task_gone() { TraceError::Died(tid) } else { TraceError::Kernel { what, tid, errno } }
     }
 }
 
 /// A traced task that is running.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Running(u32);
+pub struct Running(LocalPid);
 
 /// A traced task in a ptrace stop.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Stopped(u32);
+pub struct Stopped(LocalPid);
 
 impl Running {
     /// Attaches to a task without stopping it.
     ///
     /// # Errors
     /// EPERM if the task is already traced.
-    pub fn seize(tid: u32, options: u64) -> Result<Running, TraceError> {
+    pub fn seize(tid: LocalPid, options: u64) -> Result<Running, TraceError> {
         ptrace::seize(tid, options).map_err(|errno| TraceError::new("attaching", tid, errno))?;
         Ok(Running(tid))
     }
 
     /// Creates a handle for a task that the kernel has attached automatically, as the child of a traced one.
     #[must_use]
-    pub fn attached(tid: u32) -> Running {
+    pub fn attached(tid: LocalPid) -> Running {
         Running(tid)
     }
 
     /// Returns the thread ID in the tracer's namespace.
     #[must_use]
-    pub fn tid(&self) -> u32 {
+    pub fn tid(&self) -> LocalPid {
         self.0
     }
 
@@ -96,7 +97,7 @@ impl Running {
 impl Stopped {
     /// Returns the thread ID in the tracer's namespace.
     #[must_use]
-    pub fn tid(&self) -> u32 {
+    pub fn tid(&self) -> LocalPid {
         self.0
     }
 
@@ -255,7 +256,7 @@ impl Stopped {
 #[derive(Debug)]
 pub struct Waiter {
     sigchld: OwnedFd,
-    saved_events: RefCell<VecDeque<(u32, Event)>>,
+    saved_events: RefCell<VecDeque<(LocalPid, Event)>>,
     /// Whether a wait for a single task may have consumed SIGCHLD notifications for other tasks.
     has_missed_sigchld: Cell<bool>,
 }
@@ -289,7 +290,7 @@ impl Waiter {
     ///
     /// # Errors
     /// Fails if the wait call fails.
-    pub fn poll_any(&self) -> Result<Option<(u32, Event)>, Errno> {
+    pub fn poll_any(&self) -> Result<Option<(LocalPid, Event)>, Errno> {
         let saved = self.saved_events.borrow_mut().pop_front();
         let found = saved.map_or_else(wait::poll_any, |saved| Ok(Some(saved)));
         if matches!(found, Ok(None)) {
@@ -348,12 +349,12 @@ impl Waiter {
 
     /// Returns whether an exit or exec event of this task is saved.
     #[must_use]
-    pub fn has_saved_event(&self, tid: u32) -> bool {
+    pub fn has_saved_event(&self, tid: LocalPid) -> bool {
         self.saved_events.borrow().iter().any(|(saved, _)| *saved == tid)
     }
 
     /// Saves an event that ends a task for [`Waiter::poll_any`], and returns the matching error.
-    pub(crate) fn save_event(&self, tid: u32, event: Event) -> TraceError {
+    pub(crate) fn save_event(&self, tid: LocalPid, event: Event) -> TraceError {
         self.saved_events.borrow_mut().push_back((tid, event));
         TraceError::Died(tid)
     }

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace;
 
 use crate::leave::capture::abort_rseq_section;
@@ -20,7 +21,7 @@ use crate::travel::tracking::SharedWriteHistory;
 ///
 /// # Errors
 /// When the process is gone.
-pub fn find(outer: u32, side: &Side, written: &SharedWriteHistory) -> io::Result<Vec<Range<u64>>> {
+pub fn find(outer: LocalPid, side: &Side, written: &SharedWriteHistory) -> io::Result<Vec<Range<u64>>> {
     let pagemap = File::open(format!("/proc/{outer}/pagemap"))?;
     let (layout, _) = layout::read(outer, side)?;
     let mut clean = Vec::new();

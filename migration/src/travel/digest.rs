@@ -4,6 +4,7 @@
 //! code that splits memory into batches. Only accidental corruption must be detected, so the fast, non-cryptographic
 //! XXH3 is enough.
 
+use machine::pid::HomePid;
 use serde::Serialize;
 use transport::wire::{self, WireError};
 use twox_hash::XxHash3_64;
@@ -12,8 +13,8 @@ use crate::travel::pages::PageRun;
 
 /// Returns the digest of a batch, covering the PID, the addresses and the content of its pages.
 #[must_use]
-pub fn batch(pid: u32, runs: &[PageRun], data: &[u8]) -> u64 {
-    let seed = runs.iter().fold(u64::from(pid), |seed, run| {
+pub fn batch(pid: HomePid, runs: &[PageRun], data: &[u8]) -> u64 {
+    let seed = runs.iter().fold(u64::from(pid.get()), |seed, run| {
         seed.rotate_left(11).wrapping_mul(HASH_MULTIPLIER) ^ run.start ^ u64::from(run.pages)
     });
     XxHash3_64::oneshot_with_seed(seed, data)
@@ -42,8 +43,12 @@ impl Transfer {
     ///
     /// # Errors
     /// Fails if the mappings cannot be encoded.
-    pub fn mapping_update<T: Serialize>(&mut self, pid: u32, mapping_update: &T) -> Result<(), WireError> {
-        self.add_batch(hash_encoded(pid.into(), mapping_update)?);
+    pub fn mapping_update<T: Serialize>(
+        &mut self,
+        pid: HomePid,
+        mapping_update: &T,
+    ) -> Result<(), WireError> {
+        self.add_batch(hash_encoded(pid.get().into(), mapping_update)?);
         Ok(())
     }
 
@@ -75,11 +80,15 @@ mod tests {
     fn every_flipped_bit_changes_the_digest() {
         let runs = [PageRun { start: 0x1000, pages: 1 }, PageRun { start: 0x8000, pages: 1 }];
         let mut data: Vec<u8> = (0..=250).cycle().take(2 * PAGE_BYTES).collect();
-        let expected = batch(7, &runs, &data);
-        assert_eq!(batch(7, &runs, &data), expected);
+        let expected = batch(HomePid::new(7), &runs, &data);
+        assert_eq!(batch(HomePid::new(7), &runs, &data), expected);
         for bit in 0..data.len() * 8 {
             data[bit / 8] ^= 1 << (bit % 8);
-            assert_ne!(batch(7, &runs, &data), expected, "flipping bit {bit} did not change the digest");
+            assert_ne!(
+                batch(HomePid::new(7), &runs, &data),
+                expected,
+                "flipping bit {bit} did not change the digest"
+            );
             data[bit / 8] ^= 1 << (bit % 8);
         }
     }
@@ -106,11 +115,11 @@ mod tests {
         let data = vec![0; 2 * PAGE_BYTES];
         let run = |start, pages| PageRun { start, pages };
         let all = [
-            batch(7, &[run(0x1000, 2)], &data),
-            batch(8, &[run(0x1000, 2)], &data),
-            batch(7, &[run(0x2000, 2)], &data),
-            batch(7, &[run(0x1000, 1), run(0x2000, 1)], &data),
-            batch(7, &[run(0x2000, 1), run(0x1000, 1)], &data),
+            batch(HomePid::new(7), &[run(0x1000, 2)], &data),
+            batch(HomePid::new(8), &[run(0x1000, 2)], &data),
+            batch(HomePid::new(7), &[run(0x2000, 2)], &data),
+            batch(HomePid::new(7), &[run(0x1000, 1), run(0x2000, 1)], &data),
+            batch(HomePid::new(7), &[run(0x2000, 1), run(0x1000, 1)], &data),
         ];
         for (at, digest) in all.iter().enumerate() {
             assert!(!all[..at].contains(digest), "{at}");

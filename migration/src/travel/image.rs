@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use machine::pid::HomePid;
 use serde::{Deserialize, Serialize};
 
 use crate::process::deadline::Deadline;
@@ -28,7 +29,7 @@ impl FamilyImage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessImage {
     /// PID at home, which the process keeps when it migrates.
-    pub pid: u32,
+    pub pid: HomePid,
     /// `/proc/PID/comm`.
     pub command: String,
     /// Memory layout.
@@ -293,7 +294,7 @@ impl SignalAction {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ThreadImage {
     /// Thread ID at home, which the thread keeps when it migrates.
-    pub tid: u32,
+    pub tid: HomePid,
     /// General-purpose registers. An interrupted system call has -512, -513 or -514 (`ERESTART*`) in `rax` and its
     /// number in `orig_rax`, so the kernel restarts it when the thread resumes.
     pub registers: Registers,

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 
+use machine::pid::{KernelPid, LocalPid};
 use machine::procfs::{self, MapLine};
 
 use crate::addresses::{RESERVED_REGION_STEP, RESERVED_REGIONS};
@@ -61,7 +62,8 @@ pub enum Side {
 ///
 /// # Errors
 /// Fails if `/proc/PID` cannot be read.
-pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<MappingObstacle>)> {
+pub fn read(pid: impl KernelPid, side: &Side) -> io::Result<(Layout, Vec<MappingObstacle>)> {
+    let pid = pid.local();
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let mut layout = Layout::default();
     let mut blockers = Vec::new();
@@ -109,7 +111,7 @@ pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<MappingObstacle>)>
 }
 
 fn classify(
-    pid: u32,
+    pid: LocalPid,
     map: &MapLine,
     flags: &[String],
     side: &Side,
@@ -178,7 +180,7 @@ pub fn is_jvm_perf_data(name: &str) -> bool {
 
 /// Returns the shared mappings of a process at home that are not writable. A process that is gone has none.
 #[must_use]
-pub fn read_only_ranges(pid: u32) -> Vec<Range<u64>> {
+pub fn read_only_ranges(pid: LocalPid) -> Vec<Range<u64>> {
     let is_read_only = |map: &MapLine| map.shared && map.protection & libc::PROT_WRITE.unsigned_abs() == 0;
     procfs::maps(pid)
         .unwrap_or_default()
@@ -233,7 +235,7 @@ mod tests {
         };
         let flags = ["sh".to_owned()];
         let mut blockers = Vec::new();
-        let vma = classify(0, &map, &flags, &Side::Home, &mut blockers);
+        let vma = classify(LocalPid::new(0), &map, &flags, &Side::Home, &mut blockers);
         assert!(matches!(vma.backing, Backing::Home | Backing::Shared { .. }));
         blockers
     }

@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
+use machine::pid::LocalPid;
 use machine::sys::pagemap::{self, Query};
 use machine::sys::{Errno, procvm, uffd};
 use serde::{Deserialize, Serialize};
@@ -141,7 +142,7 @@ pub fn batches(runs: &[PageRun], pages_max: u32) -> impl Iterator<Item = Vec<Pag
 ///
 /// # Errors
 /// Fails if the process has exited or a page is no longer mapped.
-pub fn read(pid: u32, memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>> {
+pub fn read(pid: LocalPid, memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>> {
     // process_vm_readv is faster but respects page protection, so fall back to /proc/PID/mem for unreadable pages.
     gather(runs, |start, part| procvm::read(pid, start, part).or_else(|_| memory.read_exact_at(part, start)))
 }

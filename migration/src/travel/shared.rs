@@ -9,6 +9,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
+use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, major, minor, seek};
 use rustix::io::Errno;
@@ -20,7 +21,7 @@ use crate::pinned::PinnedFile;
 /// The name only selects among the files of tmpfs: a user with a mount namespace can give any file any name. A mapping that has
 /// disappeared since it was listed is judged by its name, which is safe because [`open`] checks again.
 #[must_use]
-pub fn id_of_mapping(pid: u32, map: &MapLine) -> Option<u64> {
+pub fn id_of_mapping(pid: LocalPid, map: &MapLine) -> Option<u64> {
     let is_in_memory =
         || PinnedFile::from_mapping(pid, map.start..map.end).map_or(true, |file| file.is_in_memory());
     id_by_name(map).filter(|_| is_in_memory())
@@ -28,7 +29,7 @@ pub fn id_of_mapping(pid: u32, map: &MapLine) -> Option<u64> {
 
 /// Returns whether a descriptor of a process at home refers to shared memory.
 #[must_use]
-pub fn is_shared_memory_fd(pid: u32, fd: u64) -> bool {
+pub fn is_shared_memory_fd(pid: LocalPid, fd: u64) -> bool {
     let file = PinnedFile::from_descriptor(pid, fd);
     file.is_ok_and(|file| file.name().is_ok_and(|name| is_shared_memory_path(&name)) && file.is_in_memory())
 }
@@ -70,7 +71,7 @@ pub fn is_shared_memory_path(name: &str) -> bool {
 ///
 /// # Errors
 /// Fails if a system call fails, or if the process has unmapped the object or mapped something else there.
-pub fn open(pid: u32, mapping: Range<u64>, memory: u64, writes: bool) -> io::Result<File> {
+pub fn open(pid: LocalPid, mapping: Range<u64>, memory: u64, writes: bool) -> io::Result<File> {
     let file = PinnedFile::from_mapping(pid, mapping)?;
     let metadata = file.metadata()?;
     let inode = procfs::listed_inode(metadata.ino(), &file.name()?);

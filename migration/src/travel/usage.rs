@@ -2,6 +2,7 @@
 
 use std::ops::Add;
 
+use machine::pid::HomePid;
 use serde::{Deserialize, Serialize};
 
 /// CPU time used on earlier nodes, which the destination's kernel does not know about.
@@ -14,7 +15,7 @@ pub struct CpuAccount {
     /// CPU time used on guests by children that the process has waited for.
     pub children: CpuUsage,
     /// CPU time used on all nodes, by thread ID.
-    pub threads: Vec<(u32, CpuUsage)>,
+    pub threads: Vec<(HomePid, CpuUsage)>,
     /// Peak memory usage.
     pub peaks: PeakRss,
 }

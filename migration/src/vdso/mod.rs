@@ -26,6 +26,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::Registers;
 
 use crate::process::call_site::SYSCALL;
@@ -57,7 +58,7 @@ impl Vdso {
     ///
     /// # Errors
     /// Fails if the process has exited.
-    pub fn read(pid: u32) -> io::Result<Vdso> {
+    pub fn read(pid: LocalPid) -> io::Result<Vdso> {
         let vector = fs::read(format!("/proc/{pid}/auxv"))?;
         let words =
             vector.chunks_exact(8).map(|word| u64::from_ne_bytes(word.try_into().unwrap_or_default()));
@@ -179,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_thread_in_a_system_call_does_not_count_as_inside() {
-        let own = Vdso::read(std::process::id()).unwrap();
+        let own = Vdso::read(LocalPid::own()).unwrap();
         let start = own.program_range.start;
         let call = own.syscall_address().unwrap() - start;
         let is_inside =
@@ -201,7 +202,7 @@ mod tests {
         let pid = std::process::id();
         let map = procfs::maps(pid).unwrap().into_iter().find(|map| map.name == NAME).unwrap();
         let special = [SpecialVma { name: map.name, start: map.start, end: map.end }];
-        assert_eq!(Vdso::from_mappings(&special), Vdso::read(pid).unwrap());
+        assert_eq!(Vdso::from_mappings(&special), Vdso::read(LocalPid::new(pid)).unwrap());
         assert_eq!(Vdso::from_mappings(&special).program_range.start, map.start);
         assert!(
             !Vdso::from_mappings(&[])

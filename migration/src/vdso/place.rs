@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 
 use super::bridge::Bridge;
@@ -17,7 +18,7 @@ use crate::travel::image::SpecialVma;
 /// A process that is being built, with its region for node-local mappings.
 pub(crate) struct TargetProcess<'a> {
     /// PID in the warden's PID namespace.
-    pub(crate) outer_pid: u32,
+    pub(crate) outer_pid: LocalPid,
     /// The open `/proc/PID/mem` of the process.
     pub(crate) memory: &'a File,
     pub(crate) reserved_region: ReservedRegion,

@@ -3,11 +3,12 @@
 use std::fs;
 use std::path::PathBuf;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 
 /// Asserts that the process is fully sandboxed, with its own UID and only CAP_CHECKPOINT_RESTORE in its own user
 /// namespace.
-pub(crate) fn check(outer_pid: u32, user: u32) {
+pub(crate) fn check(outer_pid: LocalPid, user: u32) {
     let task = outer_pid.to_string();
     let status = |key: &str| {
         let value = procfs::status_value(&task, key).unwrap_or_else(|error| panic!("{key}: {error}"));

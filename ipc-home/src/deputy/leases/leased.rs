@@ -10,6 +10,7 @@ use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use machine::pid::LocalPid;
 use machine::procfs::{self, user_of};
 use machine::sys::fanotify::OpenRequest;
 use machine::sys::{Errno, lease};
@@ -140,9 +141,10 @@ impl OpenRule for BlockWriters {
     }
 }
 
-fn is_traced_by_root(pid: u32) -> bool {
-    let tracer =
-        procfs::status_value(&pid.to_string(), "TracerPid").ok().and_then(|tracer| tracer.parse().ok());
+fn is_traced_by_root(pid: LocalPid) -> bool {
+    let tracer = procfs::status_value(&pid.to_string(), "TracerPid")
+        .ok()
+        .and_then(|tracer| tracer.parse::<LocalPid>().ok());
     tracer.is_some_and(|tracer| user_of(tracer).is_ok_and(|user| user == 0))
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use machine::pid::LocalPid;
 use migration::process::tracee::{Running, Stopped};
 
 use super::{Shadow, ShadowState};
@@ -11,7 +12,7 @@ use crate::deputy::state::{Process, Thread};
 impl Deputy {
     /// Handles the ptrace event of a clone in progress by registering the new task.
     pub(super) fn on_clone(&mut self, parent: &Thread, task: &Stopped, flags: u64) {
-        let Ok(tid) = task.event_message().map(low_32_bits) else { return };
+        let Ok(tid) = task.event_message().map(low_32_bits).map(LocalPid::new) else { return };
         let is_process = fs::metadata(format!("/proc/{}/task/{tid}", parent.pid)).is_err();
         let pid = if is_process { tid } else { parent.pid };
         let state = ShadowState::Idle(Running::attached(tid));
@@ -39,7 +40,7 @@ impl Deputy {
     }
 
     /// Returns whether this clone would create a thread for which no call buffer (slot) is left.
-    pub(crate) fn is_out_of_slots(&self, pid: u32, flags: u64) -> bool {
+    pub(crate) fn is_out_of_slots(&self, pid: LocalPid, flags: u64) -> bool {
         flags & CLONE_THREAD != 0
             && self.processes.get(&pid).is_some_and(|process| process.memory.slots.are_all_in_use())
     }

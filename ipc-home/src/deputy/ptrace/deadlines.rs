@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::ptrace::Registers;
 use migration::process::deadline::{Deadline, is_interruption};
@@ -27,7 +28,7 @@ impl Call {
     }
 
     /// Records the deadline of an interrupted call that will be restarted.
-    pub(super) fn record_deadline(&mut self, pid: u32) {
+    pub(super) fn record_deadline(&mut self, pid: LocalPid) {
         if let (None, Some(placed)) = (self.deadline, &self.placed) {
             self.deadline =
                 Deadline::for_call(pid, (self.nr.into(), &placed.args), || Some(self.started_at.elapsed()));
@@ -64,7 +65,7 @@ impl Deputy {
     pub fn copy_deadlines_to(&self, image: &mut ProcessImage) {
         for thread_image in &mut image.threads {
             thread_image.deadline =
-                self.threads.get(&thread_image.tid).and_then(|thread| thread.calls.deadline);
+                self.threads.get(&thread_image.tid.at_home()).and_then(|thread| thread.calls.deadline);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Handles the ptrace events of shadow threads, following the state machine in [`transitions`](super::transitions).
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::{Registers, Resume};
 use machine::sys::wait::Event;
 use migration::process::tracee::{Running, Stopped};
@@ -16,7 +17,7 @@ use crate::deputy::work::Call;
 
 impl Deputy {
     /// Handles a wait event of a task that the warden traces.
-    pub fn wait_event(&mut self, tid: u32, event: Event) {
+    pub fn wait_event(&mut self, tid: LocalPid, event: Event) {
         if event.is_terminated() {
             self.on_task_exit(tid, event);
             return;
@@ -50,7 +51,7 @@ impl Deputy {
                 _ => {
                     // An earlier operation on this thread timed out. That work was never started and will be requested
                     // again.
-                    tracing::warn!(tid, ?event, "an unresponsive shadow thread reported an event again");
+                    tracing::warn!(%tid, ?event, "an unresponsive shadow thread reported an event again");
                     thread.shadow.park(Running::attached(tid).stopped())
                 }
             },
@@ -66,7 +67,7 @@ impl Deputy {
     }
 
     /// Wakes a thread that has work queued.
-    pub(crate) fn wake(&mut self, tid: u32) {
+    pub(crate) fn wake(&mut self, tid: LocalPid) {
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         if let ShadowState::Idle(task) = &thread.shadow.state {
             if !thread.shadow.wake_requested {
@@ -78,7 +79,7 @@ impl Deputy {
     }
 
     /// Starts the next queued work item of a parked thread.
-    pub(crate) fn start_next_work(&mut self, tid: u32) {
+    pub(crate) fn start_next_work(&mut self, tid: LocalPid) {
         loop {
             let Some(thread) = self.threads.get_mut(&tid) else { return };
             if !matches!(thread.shadow.state, ShadowState::Parked(_)) {
@@ -204,7 +205,7 @@ impl Deputy {
 
     /// Handles an exec. Whichever thread called it, the surviving thread has the leader's ID, and the leader's work is
     /// abandoned.
-    pub(super) fn on_exec(&mut self, thread: &Thread, tid: u32) -> ShadowState {
+    pub(super) fn on_exec(&mut self, thread: &Thread, tid: LocalPid) -> ShadowState {
         let task = Running::attached(tid).stopped();
         self.effects.push_back(Effect::Exec { pid: thread.pid, task });
         ShadowState::Lost

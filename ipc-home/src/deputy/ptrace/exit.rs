@@ -1,5 +1,6 @@
 //! Terminates deputies with the same status as their bodies, so that their parents see the right wait status.
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::Resume;
 use machine::sys::signal;
 use machine::sys::wait::Event;
@@ -23,14 +24,14 @@ impl Shadow {
 
 impl Deputy {
     /// Handles the exit of a shadow thread.
-    pub(super) fn on_task_exit(&mut self, tid: u32, event: Event) {
-        tracing::debug!(tid, ?event, "a shadow thread exited");
+    pub(super) fn on_task_exit(&mut self, tid: LocalPid, event: Event) {
+        tracing::debug!(%tid, ?event, "a shadow thread exited");
         self.early_stops.remove(&tid);
         // The kernel reports the leader's exit last, so that event marks the exit of the process.
         let is_process = self.processes.remove(&tid).is_some();
         let has_exited =
-            |(number, thread): (&u32, &Thread)| *number == tid || is_process && thread.pid == tid;
-        let exited: Vec<u32> =
+            |(number, thread): (&LocalPid, &Thread)| *number == tid || is_process && thread.pid == tid;
+        let exited: Vec<LocalPid> =
             self.threads.iter().filter(|entry| has_exited(*entry)).map(|(tid, _)| *tid).collect();
         for tid in exited {
             if let Some(thread) = self.threads.remove(&tid)
@@ -49,7 +50,7 @@ impl Deputy {
     pub fn exit_all(&mut self, status: i32) {
         // A thread that fails to stop is killed when the warden exits.
         let _ = self.recall();
-        let leaders: Vec<u32> = self.processes.keys().copied().collect();
+        let leaders: Vec<LocalPid> = self.processes.keys().copied().collect();
         for tid in leaders {
             if let Some(thread) = self.threads.get_mut(&tid) {
                 // A thread that is not parked or has died is left as lost.

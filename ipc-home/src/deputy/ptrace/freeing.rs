@@ -4,6 +4,7 @@ use std::mem;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use migration::leave::unused::UnusedMemory;
 use migration::process::tracee::{Stopped, TraceError};
@@ -75,7 +76,7 @@ impl Deputy {
     }
 
     /// Chooses a thread to free memory with, and returns its TID and whether it is idle.
-    fn thread_for_freeing(&self, pid: u32) -> Option<(u32, bool)> {
+    fn thread_for_freeing(&self, pid: LocalPid) -> Option<(LocalPid, bool)> {
         // Skip threads that are stopped by job control.
         let process_threads =
             self.threads.iter().filter(|(_, thread)| thread.pid == pid && !thread.signals.job_stopped);
@@ -91,7 +92,7 @@ impl Deputy {
         candidates.max_by_key(|(_, is_idle)| *is_idle)
     }
 
-    fn free_using_thread(&mut self, pid: u32, tid: u32, budget: Duration) -> bool {
+    fn free_using_thread(&mut self, pid: LocalPid, tid: LocalPid, budget: Duration) -> bool {
         let Some(process) = self.processes.get_mut(&pid) else { return false };
         let mut unused = mem::take(&mut process.memory.freeing.unused);
         let tracer = self.tracer.clone();
@@ -102,14 +103,14 @@ impl Deputy {
         match freed {
             Ok(done) => done,
             Err(error) => {
-                tracing::debug!(pid, tid, %error, "cannot free a deputy's unused memory now");
+                tracing::debug!(%pid, %tid, %error, "cannot free a deputy's unused memory now");
                 false
             }
         }
     }
 
     /// Frees a small chunk using a thread that has just finished a call, before it starts other work.
-    pub(super) fn free_between_calls(&mut self, pid: u32, task: Stopped) -> ShadowState {
+    pub(super) fn free_between_calls(&mut self, pid: LocalPid, task: Stopped) -> ShadowState {
         self.free_for_budget(pid, task, BETWEEN_CALLS_BUDGET).map_or(ShadowState::Lost, ShadowState::Parked)
     }
 
@@ -129,7 +130,12 @@ impl Deputy {
         Ok(())
     }
 
-    fn free_for_budget(&mut self, pid: u32, task: Stopped, budget: Duration) -> Result<Stopped, TraceError> {
+    fn free_for_budget(
+        &mut self,
+        pid: LocalPid,
+        task: Stopped,
+        budget: Duration,
+    ) -> Result<Stopped, TraceError> {
         let Some(process) = self.processes.get_mut(&pid) else { return Ok(task) };
         let (unused, tid) = (&mut process.memory.freeing.unused, task.tid());
         let (task, done) =
@@ -138,12 +144,12 @@ impl Deputy {
     }
 
     /// Returns whether the process still has memory to free.
-    pub(super) fn has_unused(&self, pid: u32) -> bool {
+    pub(super) fn has_unused(&self, pid: LocalPid) -> bool {
         self.processes.get(&pid).is_some_and(|process| !process.memory.freeing.is_done())
     }
 
     /// Records that all of this deputy's memory except file mappings has been unmapped.
-    pub fn mark_cleared(&mut self, pid: u32) {
+    pub fn mark_cleared(&mut self, pid: LocalPid) {
         if let Some(process) = self.processes.get_mut(&pid) {
             process.memory.freeing = Freeing::new(UnusedMemory::default());
         }
@@ -169,7 +175,7 @@ fn is_restartable_after_stop(nr: u32) -> bool {
 
 /// Returns whether the thread is in interruptible sleep. One that waits for disk I/O would not stop until that
 /// completes.
-fn is_interruptibly_sleeping(pid: u32, tid: u32) -> bool {
+fn is_interruptibly_sleeping(pid: LocalPid, tid: LocalPid) -> bool {
     procfs::state(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S')
 }
 

@@ -1,5 +1,6 @@
 //! Temporarily stops a shadow thread, so that the caller can inject calls that change the mappings of its process.
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::{self, Resume};
 use machine::sys::wait::Event;
 use migration::process::call_site::restart_spurious_eintr;
@@ -18,7 +19,7 @@ impl Deputy {
     /// Returns `Died` if no thread of the process can be stopped, or else the error from `work`.
     pub fn with_thread<E: From<TraceError>>(
         &mut self,
-        pid: u32,
+        pid: LocalPid,
         work: impl FnOnce(Stopped) -> Result<Stopped, E>,
     ) -> Result<(), E> {
         // A thread may be busy with another event, such as a signal. That event is handled, and the next round tries
@@ -29,7 +30,7 @@ impl Deputy {
                 return self.with_stopped_thread(thread, task, call, work);
             }
         }
-        tracing::debug!(pid, states = ?self.states(), "no shadow thread could be stopped");
+        tracing::debug!(%pid, states = ?self.states(), "no shadow thread could be stopped");
         Err(TraceError::Died(pid).into())
     }
 
@@ -39,7 +40,7 @@ impl Deputy {
     /// Fails in the same cases as [`Deputy::with_thread`].
     pub(super) fn with_this_thread(
         &mut self,
-        tid: u32,
+        tid: LocalPid,
         work: impl FnOnce(Stopped) -> Result<Stopped, TraceError>,
     ) -> Result<bool, TraceError> {
         let Some((thread, task, call)) = self.stop_and_take(tid)? else { return Ok(false) };
@@ -47,9 +48,9 @@ impl Deputy {
     }
 
     /// Returns the threads of a process that are not exiting, those that are cheapest to stop first.
-    fn stop_candidates(&self, pid: u32) -> Vec<u32> {
+    fn stop_candidates(&self, pid: LocalPid) -> Vec<LocalPid> {
         let process_threads = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
-        let mut candidates: Vec<(u8, u32)> = process_threads
+        let mut candidates: Vec<(u8, LocalPid)> = process_threads
             .filter_map(|(tid, thread)| Some((stop_cost(&thread.shadow.state)?, *tid)))
             .collect();
         candidates.sort_unstable();
@@ -88,7 +89,10 @@ impl Deputy {
     ///
     /// # Errors
     /// Fails if the thread does not stop in time. Retrying is pointless, and the warden is blocked while it waits.
-    fn stop_and_take(&mut self, tid: u32) -> Result<Option<(Thread, Stopped, Option<Call>)>, TraceError> {
+    fn stop_and_take(
+        &mut self,
+        tid: LocalPid,
+    ) -> Result<Option<(Thread, Stopped, Option<Call>)>, TraceError> {
         let Some(mut thread) = self.threads.remove(&tid) else { return Ok(None) };
         let state = thread.shadow.take_state();
         let (state, timeout_error) = match self.halt(&mut thread, state) {
@@ -129,7 +133,7 @@ impl Deputy {
             }
             Ok(event) => HaltOutcome::OtherEvent(self.on_stop(thread, task.stopped(), call, event)),
             Err(error) => {
-                tracing::debug!(tid = task.tid(), %error, "cannot stop a shadow thread");
+                tracing::debug!(tid = %task.tid(), %error, "cannot stop a shadow thread");
                 let timed_out = !matches!(error, TraceError::Died(_));
                 let state = still_running(error, task, call);
                 if timed_out { HaltOutcome::TimedOut(state, error) } else { HaltOutcome::OtherEvent(state) }

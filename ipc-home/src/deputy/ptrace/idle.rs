@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::Resume;
 use migration::process::tracee::Stopped;
 
@@ -36,7 +37,7 @@ impl Deputy {
         next
     }
 
-    pub(super) fn make_idle(&mut self, tid: u32) {
+    pub(super) fn make_idle(&mut self, tid: LocalPid) {
         let Some(mut thread) = self.threads.remove(&tid) else { return };
         if let ShadowState::Parked(task) = thread.shadow.take_state() {
             thread.shadow.state = thread.shadow.start_pause(task);

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::{pidfd, procvm};
 use migration::process::remote::Remote;
@@ -79,10 +80,15 @@ impl Deputy {
         Ok(())
     }
 
-    fn merged_maps_text(&self, reader: u32, fd: u64, (pid, guest_list): (u32, &[u8])) -> Option<String> {
+    fn merged_maps_text(
+        &self,
+        reader: LocalPid,
+        fd: u64,
+        (pid, guest_list): (LocalPid, &[u8]),
+    ) -> Option<String> {
         let path = path_of(reader, fd)?;
-        let (file_pid, name) = proc_files::parse(&path, reader)?;
-        if file_pid != pid
+        let (file_pid, name) = proc_files::parse(&path, reader.at_home())?;
+        if file_pid.at_home() != pid
             || !self.processes.contains_key(&pid)
             || !mappings::NAMES.contains(&name)
             || self.is_confined()
@@ -103,13 +109,13 @@ fn replace(remote: &mut Remote<'_>, fd: u64, replacement: u64) -> Result<(), Tra
 }
 
 /// Returns the PID whose mappings are in the memfd with this path, if it is such a copy.
-fn pid_of_maps_copy(path: &str) -> Option<u32> {
+fn pid_of_maps_copy(path: &str) -> Option<LocalPid> {
     path.strip_prefix("/memfd:")?.strip_prefix(COPY_NAME)?.strip_suffix(" (deleted)")?.parse().ok()
 }
 
 /// Writes `text` to the deputy's memfd. It uses the deputy's own open file, so the write has no extra privileges even
 /// if the descriptor was replaced.
-fn write_to_memfd(pid: u32, fd: u64, text: &str) -> Option<()> {
+fn write_to_memfd(pid: LocalPid, fd: u64, text: &str) -> Option<()> {
     let process = pidfd::open(pid).ok()?;
     let file = File::from(pidfd::get_fd(process.as_fd(), i32::try_from(fd).ok()?).ok()?);
     // Only memfds and other tmpfs files support seals.

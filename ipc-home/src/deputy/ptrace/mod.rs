@@ -38,6 +38,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::rc::Rc;
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::{NO_CALL, Registers, Resume};
 use machine::sys::wait::Event;
 use migration::leave::unused::UnusedMemory;
@@ -121,7 +122,7 @@ pub(crate) struct DeputyMemory {
 
 impl DeputyMemory {
     /// Opens the memory of a process that has just become a deputy with this many threads.
-    pub(super) fn open(pid: u32, threads: u32, unused: UnusedMemory) -> io::Result<DeputyMemory> {
+    pub(super) fn open(pid: LocalPid, threads: u32, unused: UnusedMemory) -> io::Result<DeputyMemory> {
         Ok(DeputyMemory {
             file: OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?,
             slots: Slots::with_used(threads),
@@ -131,7 +132,7 @@ impl DeputyMemory {
     }
 
     /// Opens the memory of a child that the thread with slot `parent_slot` has forked.
-    fn after_fork(&self, child: u32, parent_slot: u32) -> io::Result<DeputyMemory> {
+    fn after_fork(&self, child: LocalPid, parent_slot: u32) -> io::Result<DeputyMemory> {
         // The child did not inherit any of the memory that its parent has yet to free.
         let empty = DeputyMemory::open(child, 0, UnusedMemory::default())?;
         Ok(DeputyMemory {

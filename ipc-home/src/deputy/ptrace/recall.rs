@@ -1,5 +1,6 @@
 //! Stops a family's shadow threads when it comes home, so that they can become the program's threads again.
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::{RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use machine::sys::wait::Event;
 use migration::leave::deputize::ShadowThread;
@@ -24,7 +25,7 @@ impl Deputy {
     /// Fails if a thread does not stop.
     pub fn recall(&mut self) -> Result<(), TraceError> {
         self.is_recalled = true;
-        let tids: Vec<u32> = self.threads.keys().copied().collect();
+        let tids: Vec<LocalPid> = self.threads.keys().copied().collect();
         let mut failure = None;
         for tid in tids {
             match self.recall_thread(tid) {
@@ -46,7 +47,7 @@ impl Deputy {
     }
 
     /// Hands the parked threads of a process over to the caller, the leader first.
-    pub fn take_threads(&mut self, pid: u32) -> Vec<ShadowThread> {
+    pub fn take_threads(&mut self, pid: LocalPid) -> Vec<ShadowThread> {
         let mut shadows = Vec::new();
         for (tid, thread) in self.threads.iter_mut().filter(|(_, thread)| thread.pid == pid) {
             if let ShadowState::Parked(task) = thread.shadow.take_state() {
@@ -57,10 +58,10 @@ impl Deputy {
         shadows
     }
 
-    fn recall_thread(&mut self, tid: u32) -> Result<(), TraceError> {
+    fn recall_thread(&mut self, tid: LocalPid) -> Result<(), TraceError> {
         let Some(mut thread) = self.threads.remove(&tid) else { return Ok(()) };
         let queued = thread.calls.queued();
-        tracing::debug!(tid, ?queued, state = thread.shadow.state_name(), "recalling a shadow thread");
+        tracing::debug!(%tid, ?queued, state = thread.shadow.state_name(), "recalling a shadow thread");
         let mut failure = None;
         let state = match thread.shadow.take_state() {
             ShadowState::Parked(task) => {

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::{Registers, Resume};
 use machine::sys::{Errno, procvm};
 use migration::leave::deputize::map_slot;
@@ -33,7 +34,7 @@ pub(super) enum ShadowState {
 #[derive(Debug)]
 pub(crate) struct Shadow {
     pub(super) tracer: Tracer,
-    pub(super) tid: u32,
+    pub(super) tid: LocalPid,
     pub(super) state: ShadowState,
     /// Index of the thread's slot, which is mapped on first use.
     pub(super) slot: u32,
@@ -54,7 +55,7 @@ pub(crate) struct Shadow {
 }
 
 impl Shadow {
-    pub(super) fn new(tracer: Tracer, tid: u32, slot: u32, mask: u64, state: ShadowState) -> Shadow {
+    pub(super) fn new(tracer: Tracer, tid: LocalPid, slot: u32, mask: u64, state: ShadowState) -> Shadow {
         Shadow {
             tracer,
             tid,

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::ptrace::{RESTART_WITHOUT_HANDLER, Registers, Resume};
 use machine::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, is_in};
@@ -54,7 +55,7 @@ impl Deputy {
 
     /// Hides an ignored signal from a call. Natively such a signal interrupts nothing, but it does interrupt a traced
     /// thread, so a call that returned EINTR is restarted.
-    pub(super) fn hide_ignored_signal(&self, task: &Stopped, signal: i32, call: &Call, pid: u32) {
+    pub(super) fn hide_ignored_signal(&self, task: &Stopped, signal: i32, call: &Call, pid: LocalPid) {
         let action = self.signal_action(pid, signal);
         let ignored = is_in(IGNORED_BY_DEFAULT, signal) || action.is_ignored();
         let Ok(registers) = task.registers() else { return };
@@ -116,7 +117,7 @@ impl Deputy {
             // During a recall the threads must stay parked. The group-stop completes when they are detached.
             return;
         }
-        let parked: Vec<u32> = self
+        let parked: Vec<LocalPid> = self
             .threads
             .iter()
             .filter(|(_, other)| {
@@ -131,7 +132,7 @@ impl Deputy {
 }
 
 /// Returns whether the default action of a signal would dump core for this process.
-fn would_dump_core(pid: u32, signal: i32) -> bool {
+fn would_dump_core(pid: LocalPid, signal: i32) -> bool {
     let soft_limit = || {
         let limits = procfs::read_text(format!("/proc/{pid}/limits")).ok()?;
         let line = limits.lines().find_map(|line| line.strip_prefix("Max core file size"))?;

@@ -5,6 +5,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use machine::pid::LocalPid;
 use migration::leave::sharers;
 
 use super::{MemoryObject, SharedMemory};
@@ -18,7 +19,7 @@ impl SharedMemory {
 
     /// Returns the IDs of the objects that are kept alive only by mappings: they have no name and no open descriptor.
     #[must_use]
-    pub fn unreachable(&self, family: &[u32]) -> Vec<u64> {
+    pub fn unreachable(&self, family: &[LocalPid]) -> Vec<u64> {
         let open: Vec<u64> = family
             .iter()
             .filter(|_| self.has_files())

@@ -5,6 +5,7 @@ use std::io::{self, PipeWriter, Write, pipe};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
+use machine::pid::LocalPid;
 use machine::procfs::user_of;
 use machine::sys::fanotify::OpenRequest;
 use migration::pinned::PinnedFile;
@@ -51,7 +52,7 @@ impl SharedMemory {
     /// Fails if an object cannot be protected. The family must not migrate then.
     pub fn protect_all(
         &mut self,
-        pid: u32,
+        pid: LocalPid,
         leases: &mut Leases,
         is_confined: bool,
     ) -> Result<(), ProtectError> {
@@ -64,7 +65,7 @@ impl SharedMemory {
     pub(super) fn protect(
         &mut self,
         id: u64,
-        pid: u32,
+        pid: LocalPid,
         leases: &mut Leases,
         is_confined: bool,
     ) -> Result<(), ProtectError> {
@@ -72,7 +73,7 @@ impl SharedMemory {
             return Ok(());
         };
         let pin_file =
-            || PinnedFile::from_descriptor(std::process::id(), memory.file.as_raw_fd().unsigned_abs().into());
+            || PinnedFile::from_descriptor(LocalPid::own(), memory.file.as_raw_fd().unsigned_abs().into());
         if memory.is_guarded || !memory.is_writable && leases.try_monitor(pid, pin_file()) {
             return Ok(());
         }
@@ -109,7 +110,7 @@ impl SharedMemory {
 
     /// Unblocks the family's own processes, and returns whether another process is waiting for the family to come home.
     #[must_use]
-    pub fn needs_recall(&self, family: &[u32]) -> bool {
+    pub fn needs_recall(&self, family: &[LocalPid]) -> bool {
         self.openers.as_ref().and_then(|openers| openers.guard.as_ref()).is_some_and(|guard| {
             guard.release(|request| family.contains(&request.pid));
             guard.has_waiters()

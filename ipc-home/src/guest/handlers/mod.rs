@@ -13,6 +13,7 @@ mod signal_calls;
 pub(super) use clocks::read_clock_in_vdso;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use transport::KeyHash;
 
 use super::bodies::Bodies;
@@ -66,7 +67,7 @@ impl Handlers {
     }
 
     /// Reports an event of thread `tid` to all handlers.
-    pub(super) fn observe(&mut self, bodies: &mut Bodies, tid: u32, event: FamilyEvent<'_>) {
+    pub(super) fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         self.all().for_each(|handler| handler.observe(bodies, tid, event));
     }
 }
@@ -78,7 +79,7 @@ impl Handlers {
 #[expect(unused_variables, reason = "the default methods name their parameters for the reader")]
 pub(super) trait Handler {
     /// Offers a call of thread `tid`. The same call is offered again after a page that it needs has arrived.
-    fn on_call(&mut self, bodies: &mut Bodies, tid: u32, call: &mut PendingCall) -> Option<Verdict> {
+    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
         None
     }
 
@@ -86,7 +87,7 @@ pub(super) trait Handler {
     fn before_forward(
         &mut self,
         bodies: &mut Bodies,
-        tid: u32,
+        tid: HomePid,
         call: &PendingCall,
         image: &[u8],
     ) -> Option<Verdict> {
@@ -97,7 +98,7 @@ pub(super) trait Handler {
     fn on_reply(
         &mut self,
         bodies: &mut Bodies,
-        tid: u32,
+        tid: HomePid,
         call: &mut PendingCall,
         result: i64,
         outputs: &[u8],
@@ -117,7 +118,7 @@ pub(super) trait Handler {
     }
 
     /// Reports an event of thread `tid`.
-    fn observe(&mut self, bodies: &mut Bodies, tid: u32, event: FamilyEvent<'_>) {}
+    fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {}
 
     /// The drain step: returns whether the handler has no state left that a migration would lose. A migration waits for
     /// this, and for all held calls, before it freezes the family.
@@ -159,7 +160,7 @@ pub(super) enum FamilyEvent<'a> {
     /// This message, which creates, replaces or ends a thread or process, is about to be sent home.
     TaskChange(&'a FromBody),
     /// The thread has created a process with this PID.
-    Forked { child: u32 },
+    Forked { child: HomePid },
     /// The thread has been removed from the table.
     ThreadExited,
 }

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use machine::pid::HomePid;
 use machine::sys::Errno;
 use thiserror::Error;
 use transport::endpoint::EndpointError;
@@ -41,18 +42,18 @@ pub(crate) enum TransferError {
     /// The failure that the receiving node reported.
     #[error("{0}")]
     ReportedByReceiver(Text),
-    #[error("cannot read the memory of process {pid} ({path})")]
-    OpenMemory { pid: u32, path: String, source: io::Error },
-    #[error("cannot scan the memory of process {pid} for changed pages")]
-    ScanPages { pid: u32, source: Errno },
-    #[error("cannot read memory pages of process {pid}")]
-    ReadPages { pid: u32, source: io::Error },
-    #[error("cannot open the shared memory of process {pid}")]
-    OpenSharedMemory { pid: u32, source: io::Error },
+    #[error("cannot read the memory of process {pid:?} ({path})")]
+    OpenMemory { pid: HomePid, path: String, source: io::Error },
+    #[error("cannot scan the memory of process {pid:?} for changed pages")]
+    ScanPages { pid: HomePid, source: Errno },
+    #[error("cannot read memory pages of process {pid:?}")]
+    ReadPages { pid: HomePid, source: io::Error },
+    #[error("cannot open the shared memory of process {pid:?}")]
+    OpenSharedMemory { pid: HomePid, source: io::Error },
     #[error("cannot read shared memory")]
     ReadSharedMemory(#[source] io::Error),
-    #[error("process {pid} has {count} mappings, more than can be moved there")]
-    TooManyMappings { pid: u32, count: usize },
+    #[error("process {pid:?} has {count} mappings, more than can be moved there")]
+    TooManyMappings { pid: HomePid, count: usize },
     #[error("the memory transfer was cancelled")]
     Cancelled,
     /// The error is shared because it is also reported to the sender.
@@ -68,16 +69,16 @@ pub(crate) enum TransferError {
 pub(crate) enum ReceiveError {
     #[error("the memory transfer is no longer needed")]
     NotNeeded,
-    #[error("cannot set up the memory mappings of process {pid}")]
-    SetUpMappings { pid: u32, source: MappingError },
+    #[error("cannot set up the memory mappings of process {pid:?}")]
+    SetUpMappings { pid: HomePid, source: MappingError },
     #[error(
-        "cannot set up the memory mappings of process {pid}: the warden dropped the request to set up the mappings"
+        "cannot set up the memory mappings of process {pid:?}: the warden dropped the request to set up the mappings"
     )]
-    MappingRequestDropped { pid: u32 },
+    MappingRequestDropped { pid: HomePid },
     #[error("received a batch of more than {PAGES_PER_BATCH} memory pages")]
     BatchTooLarge,
-    #[error("cannot write memory pages of process {pid}")]
-    WritePages { pid: u32, source: io::Error },
+    #[error("cannot write memory pages of process {pid:?}")]
+    WritePages { pid: HomePid, source: io::Error },
     #[error("a part inside a part")]
     NestedPart,
     #[error("more than {0} batches of memory pages arrived corrupted")]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use migration::travel::pages::PageRun;
 use transport::channel::Channel;
 use transport::endpoint::Connection;
@@ -39,7 +40,7 @@ impl PageStream {
     }
 
     /// Waits for the acknowledgement of the last mark, and returns the batches that arrived corrupted before it.
-    pub(super) async fn wait_for_ack(&mut self) -> Result<Vec<(u32, Vec<PageRun>)>, TransferError> {
+    pub(super) async fn wait_for_ack(&mut self) -> Result<Vec<(HomePid, Vec<PageRun>)>, TransferError> {
         loop {
             let (bytes_sent, ack) =
                 (progress_counter(&self.connection, self.is_precopy), self.acks.recv::<MarkAck>());

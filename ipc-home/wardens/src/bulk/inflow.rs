@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use migration::travel::digest;
 use migration::travel::pages::PageRun;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
@@ -160,7 +161,7 @@ impl Inflow {
         self.state.borrow().failures.contains_key(&transfer)
     }
 
-    async fn write_batch(&self, pid: u32, runs: Vec<PageRun>, data: Bytes) -> io::Result<()> {
+    async fn write_batch(&self, pid: HomePid, runs: Vec<PageRun>, data: Bytes) -> io::Result<()> {
         let target = self.state.borrow().targets.get(&pid).cloned();
         let Some(target) =
             target.ok_or_else(|| io::Error::other("pages arrived before the process's memory layout"))?
@@ -173,7 +174,7 @@ impl Inflow {
         self.tracer.run(move || write_pages(pid, &target, &runs, &data)).await
     }
 
-    fn note_damage(&self, transfer: u64, pid: u32, runs: Vec<PageRun>) {
+    fn note_damage(&self, transfer: u64, pid: HomePid, runs: Vec<PageRun>) {
         let mut state = self.state.borrow_mut();
         let damaged = state.damaged.entry(transfer).or_default();
         damaged.push((pid, runs));
@@ -298,7 +299,7 @@ mod tests {
     fn failed_and_superseded_transfers_do_not_count_as_open() {
         let inflow = Inflow::new(mpsc::unbounded_channel().0, Arc::default(), Tracer::channel().0);
         let open = || inflow.state.borrow().open_count();
-        (0..10).for_each(|transfer| inflow.note_damage(transfer, 7, Vec::new()));
+        (0..10).for_each(|transfer| inflow.note_damage(transfer, HomePid::new(7), Vec::new()));
         (5..20).for_each(|transfer| inflow.fail(transfer, ReceiveError::NotNeeded));
         assert_eq!(open(), 5);
         inflow.expect(20);

@@ -26,6 +26,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use machine::pid::HomePid;
 use migration::back::staging::StagedRange;
 use migration::travel::digest;
 use migration::travel::image::Layout;
@@ -55,7 +56,7 @@ pub(super) struct MappingRequest {
     /// ID of the transfer.
     pub transfer: u64,
     /// PID of the process at home.
-    pub pid: u32,
+    pub pid: HomePid,
     /// The mappings to set up.
     pub plan: LayoutPlan,
     /// Receives the target for the pages, or an error. The target is `None` if the process has exited.

@@ -3,6 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use migration::back::staging::StagedRange;
 use migration::back::truncated;
 use migration::travel::compression;
@@ -14,9 +15,11 @@ use super::{PAGES_PER_BATCH, Target};
 ///
 /// # Errors
 /// Fails if the process has no mapping at their address.
-pub(super) fn write_pages(pid: u32, target: &Target, runs: &[PageRun], data: &[u8]) -> io::Result<()> {
+pub(super) fn write_pages(pid: HomePid, target: &Target, runs: &[PageRun], data: &[u8]) -> io::Result<()> {
     match &target.staged {
-        None if target.uffd.is_none() => truncated::write_remaining(pid, &target.memory, runs, data),
+        None if target.uffd.is_none() => {
+            truncated::write_remaining(pid.at_home(), &target.memory, runs, data)
+        }
         None => pages::write(&target.memory, target.uffd.as_ref(), runs, data),
         Some(staged_ranges) => {
             let runs = staging_runs(runs, staged_ranges)

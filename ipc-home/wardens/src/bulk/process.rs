@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 
+use machine::pid::LocalPid;
 use migration::travel::image::Layout;
 use migration::travel::layout;
 use migration::travel::pages::{self, PageRun};
@@ -31,7 +32,7 @@ pub(super) trait PageSource {
 
 /// A process being sent, with the layout and pages that the receiver already has.
 pub(super) struct Process {
-    pub(super) host_pid: u32,
+    pub(super) host_pid: LocalPid,
     memory: File,
     pub(super) tracking: DirtyTracker,
     pub(super) layout: Option<Layout>,

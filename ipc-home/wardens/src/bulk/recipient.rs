@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use migration::travel::compression::Compressor;
 use migration::travel::digest;
 use migration::travel::image::Layout;
@@ -31,7 +32,7 @@ pub(super) struct Recipient {
     transfer: u64,
     /// Running digest of the current transfer.
     running_digest: digest::Transfer,
-    processes: HashMap<u32, Process>,
+    processes: HashMap<HomePid, Process>,
     shared: SharedMemory,
     compressor: Compressor,
 }
@@ -71,7 +72,7 @@ impl Recipient {
         self.shared.clear();
     }
 
-    fn page_source(&mut self, pid: u32) -> Option<&mut dyn PageSource> {
+    fn page_source(&mut self, pid: HomePid) -> Option<&mut dyn PageSource> {
         match self.processes.get_mut(&pid) {
             Some(process) => Some(process),
             None => self.shared.get(pid).map(|memory| memory as &mut dyn PageSource),
@@ -198,7 +199,7 @@ impl Recipient {
         &mut self,
         transfer: u64,
         is_frozen: bool,
-    ) -> Result<Vec<(u32, Changes)>, TransferError> {
+    ) -> Result<Vec<(HomePid, Changes)>, TransferError> {
         let mut dirty = Vec::new();
         for number in self.shared.wire_ids() {
             let Some(memory) = self.shared.get(number) else { continue };
@@ -215,7 +216,7 @@ impl Recipient {
     async fn send_layout_if_changed(
         &mut self,
         transfer: u64,
-        pid: u32,
+        pid: HomePid,
         layout: Layout,
         empty_pages: Vec<PageRun>,
         is_frozen: bool,
@@ -229,7 +230,12 @@ impl Recipient {
         self.send_layout(transfer, pid, LayoutPlan { layout, is_new_program, empty_pages, is_frozen }).await
     }
 
-    async fn send_layout(&mut self, transfer: u64, pid: u32, plan: LayoutPlan) -> Result<(), TransferError> {
+    async fn send_layout(
+        &mut self,
+        transfer: u64,
+        pid: HomePid,
+        plan: LayoutPlan,
+    ) -> Result<(), TransferError> {
         self.running_digest.mapping_update(pid, &plan)?;
         let count = plan.layout.vmas.len();
         let too_many = || TransferError::TooManyMappings { pid, count };
@@ -247,7 +253,7 @@ impl Recipient {
     async fn send_pages(
         &mut self,
         transfer: u64,
-        pid: u32,
+        pid: HomePid,
         changed: &[PageRun],
         SendMode { is_frozen, is_resend }: SendMode,
     ) -> Result<TransferStats, TransferError> {

@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 
+use machine::pid::{HomePid, LocalPid};
 use migration::travel::digest;
 use migration::travel::image::{Advice, Backing, Layout, Vma};
 use migration::travel::layout::Side;
@@ -41,7 +42,11 @@ impl SharedMemory {
     ///
     /// # Errors
     /// Fails if an object cannot be opened.
-    pub(super) fn discover(&mut self, (host_pid, side): (u32, &Side), layout: &Layout) -> io::Result<()> {
+    pub(super) fn discover(
+        &mut self,
+        (host_pid, side): (LocalPid, &Side),
+        layout: &Layout,
+    ) -> io::Result<()> {
         if let Side::Guest { shared, .. } = side {
             for number in shared.numbers() {
                 if let Some(range) = shared.range_of(number).filter(|_| !self.contains(number)) {
@@ -71,13 +76,13 @@ impl SharedMemory {
     }
 
     /// Returns the object with this wire ID.
-    pub(super) fn get(&mut self, wire_id: u32) -> Option<&mut SharedObject> {
-        self.0.get_mut(usize::try_from(wire_id.checked_sub(FIRST_SHARED_ID)?).ok()?)
+    pub(super) fn get(&mut self, wire_id: HomePid) -> Option<&mut SharedObject> {
+        self.0.get_mut(usize::try_from(wire_id.get().checked_sub(FIRST_SHARED_ID)?).ok()?)
     }
 
     /// Returns the wire IDs of all objects.
-    pub(super) fn wire_ids(&self) -> impl Iterator<Item = u32> + use<> {
-        (FIRST_SHARED_ID..).take(self.0.len())
+    pub(super) fn wire_ids(&self) -> impl Iterator<Item = HomePid> + use<> {
+        (FIRST_SHARED_ID..).take(self.0.len()).map(HomePid::new)
     }
 
     pub(super) fn clear(&mut self) {

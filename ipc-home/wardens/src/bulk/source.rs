@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use machine::pid::{HomePid, LocalPid};
 use migration::travel::digest;
 use migration::travel::layout::Side;
 use migration::travel::pages::DirtyCriterion;
@@ -13,9 +14,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug)]
 pub(crate) struct Source {
     /// PID of the process at home.
-    pub pid: u32,
+    pub pid: HomePid,
     /// PID of the process in this node's PID namespace.
-    pub host_pid: u32,
+    pub host_pid: LocalPid,
     /// Whether the process is at home or at a guest, which determines how its mappings are read.
     pub side: Side,
     /// How to detect modified pages in a mapping that is backed by a file at home.

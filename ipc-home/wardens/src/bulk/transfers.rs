@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
+use machine::pid::HomePid;
 use migration::travel::digest;
 use migration::travel::pages::PageRun;
 
@@ -16,12 +17,12 @@ pub(super) struct Transfers {
     /// Lowest transfer ID that is still accepted.
     pub(super) lowest_accepted: u64,
     /// Destination of each process's pages, or `None` if the process has exited.
-    pub(super) targets: HashMap<u32, Option<Arc<Target>>>,
+    pub(super) targets: HashMap<HomePid, Option<Arc<Target>>>,
     /// Running digest of each transfer in progress.
     pub(super) digests: HashMap<u64, digest::Transfer>,
     pub(super) complete: HashSet<u64>,
     /// Per transfer, the batches (PID and pages) that failed their digest check since the last mark.
-    pub(super) damaged: HashMap<u64, Vec<(u32, Vec<PageRun>)>>,
+    pub(super) damaged: HashMap<u64, Vec<(HomePid, Vec<PageRun>)>>,
     /// Per transfer, the number of consecutive acknowledgements that reported corrupted batches.
     pub(super) damaged_acks: HashMap<u64, u32>,
     /// The error of each failed transfer, for callers that wait for it.

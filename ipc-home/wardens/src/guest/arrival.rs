@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use handoff::Digest;
+use machine::pid::HomePid;
 use migration::travel::digest::Transfer;
 use migration::travel::image::{FamilyImage, ProcessImage};
 use serde::Serialize;
@@ -70,7 +71,7 @@ impl Arrivals {
     }
 
     /// Kills a body, and cancels the transfer of its new program if one is given.
-    pub(super) fn kill_body(&mut self, stage: &mut Stage, pid: u32, transfer: Option<u64>) {
+    pub(super) fn kill_body(&mut self, stage: &mut Stage, pid: HomePid, transfer: Option<u64>) {
         self.mapping_requests.retain(|request| request.pid != pid);
         let Some(family) = stage.family() else { return };
         if let Some(transfer) = transfer {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use ipc_home::guest::Effect;
 use ipc_home::protocol::{FromBody, ToBody};
+use machine::pid::HomePid;
 use machine::sys::seccomp;
 use migration::travel::pages::PageRun;
 use migration::travel::uffd_events::UffdEvents;
@@ -31,7 +32,7 @@ pub(super) struct CallStreams {
     backlog: Arc<Backlog>,
     events: EventSender,
     fetch_stream: Option<Outbox<FetchRequest>>,
-    by_thread: HashMap<u32, CallStream>,
+    by_thread: HashMap<HomePid, CallStream>,
 }
 
 /// A thread's stream, shared with the task that reads it. It is `None` once the thread has exited, and late replies are
@@ -72,7 +73,7 @@ impl CallStreams {
         }
     }
 
-    fn attach(&mut self, pid: u32, tid: u32, epoch: Epoch) {
+    fn attach(&mut self, pid: HomePid, tid: HomePid, epoch: Epoch) {
         let (stream, backlog) = (CallStream::default(), self.backlog.stream());
         let (connection, events, reader_stream) =
             (self.connection.clone(), self.events.clone(), Rc::clone(&stream));
@@ -120,7 +121,7 @@ impl CallStreams {
         }
     }
 
-    fn watch_faults(&self, pid: u32, uffd_events: &UffdEvents) {
+    fn watch_faults(&self, pid: HomePid, uffd_events: &UffdEvents) {
         let events = self.events.clone();
         let watched = uffd_events.readiness().try_clone_to_owned().and_then(|readiness| {
             watch(&readiness, move |readiness| {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use handoff::{Digest, HandoffRequest};
+use machine::pid::HomePid;
 use migration::travel::image::{FamilyImage, Layout};
 use migration::travel::layout;
 use transport::{Epoch, KeyHash};
@@ -186,7 +187,7 @@ impl Departure {
             let (layout, _) = layout::read(source.host_pid, &source.side)?;
             memory.push((source, layout));
         }
-        let layouts: Vec<(u32, Layout)> =
+        let layouts: Vec<(HomePid, Layout)> =
             memory.iter().map(|(source, layout)| (source.pid, layout.clone())).collect();
         let final_pass = family.bulk.send_final(transfer, memory);
         // The pages thread reads memory while this one reads registers.

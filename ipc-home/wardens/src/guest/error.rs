@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use machine::pid::HomePid;
 use machine::sys::Errno;
 use migration::arrive::init::InitError;
 use migration::arrive::stub::BuildError;
@@ -82,8 +83,8 @@ pub(super) enum StepError {
     Freeze(#[from] TraceError),
     #[error("a thread did not stop within {FREEZE_TIMEOUT:?}")]
     FreezeTimeout,
-    #[error("process {pid}: {obstacle}")]
-    Mapping { pid: u32, obstacle: MappingObstacle },
+    #[error("process {pid:?}: {obstacle}")]
+    Mapping { pid: HomePid, obstacle: MappingObstacle },
     #[error("cannot capture the family because it is not frozen")]
     NotFrozen,
     #[error("all processes of the family have exited")]

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ipc_home::guest::{Guest, ReadOnly};
+use machine::pid::HomePid;
 use migration::arrive::body::{Body, FilterInstruction};
 use migration::arrive::init::FamilyInit;
 use migration::arrive::stub::Stub;
@@ -79,7 +80,7 @@ pub(super) struct Family {
     pub(super) home_vdso: Option<vdso::Image>,
     pub(super) guest: Guest,
     /// Stub processes that have not become bodies yet, by PID.
-    pub(super) stubs: HashMap<u32, Stub>,
+    pub(super) stubs: HashMap<HomePid, Stub>,
     pub(super) waiter: Rc<Waiter>,
     /// Whether the family came from home rather than from another guest.
     pub(super) is_from_home: bool,
@@ -89,7 +90,7 @@ pub(super) struct Family {
 
 impl Family {
     /// Creates or updates the stub process for `pid`, and returns the target for its pages.
-    pub(super) fn prepare_stub(&mut self, pid: u32, plan: LayoutPlan) -> Result<Target, StepError> {
+    pub(super) fn prepare_stub(&mut self, pid: HomePid, plan: LayoutPlan) -> Result<Target, StepError> {
         let LayoutPlan { layout, is_new_program, empty_pages, is_frozen } = plan;
         let (waiter, vdso) = (&*self.waiter, self.home_vdso.as_ref());
         let stub = match self.stubs.remove(&pid) {
@@ -153,14 +154,17 @@ impl Family {
         Ok(())
     }
 
-    pub(super) fn capture_body(&mut self, pid: u32, layout: Layout) -> Result<ProcessImage, StepError> {
+    pub(super) fn capture_body(&mut self, pid: HomePid, layout: Layout) -> Result<ProcessImage, StepError> {
         let mut frozen = self.guest.take_threads(pid).ok_or(StepError::NoThreads)?;
-        let access =
-            Injection::Trap { code: self.reserved_region.code(), scratch: self.reserved_region.scratch() };
+        let access = Injection::Trap {
+            code: self.reserved_region.code(),
+            scratch: self.reserved_region.scratch(),
+            home_tids: self.guest.home_tids(),
+        };
         let image = capture(&mut frozen, layout, access, &self.waiter);
         self.guest.return_threads(frozen);
         let mut image = image?;
-        self.guest.complete_image(pid, &mut image);
+        self.guest.complete_image(&mut image);
         Ok(image)
     }
 }

@@ -41,8 +41,8 @@ impl Identity {
             (status.calls, status.call_bytes) = guest.traffic();
             status.refused_calls = refused_calls(guest);
             let processes = guest.processes().iter().map(|(pid, process)| ProcessStatus {
-                pid: *pid,
-                local_pid: process.outer_pid,
+                pid: pid.get(),
+                local_pid: process.outer_pid.get(),
                 command: machine::procfs::command(process.outer_pid).unwrap_or_default(),
                 threads: u32::try_from(guest.thread_count(*pid)).unwrap_or(u32::MAX),
             });

@@ -39,6 +39,7 @@ use std::time::Duration;
 use handoff::HandoffRequest;
 use handoff::decide::{self, ExitReason, GuestEvent};
 use ipc_home::protocol::ToBody;
+use machine::pid::HomePid;
 use machine::spin::AdaptiveSpin;
 use machine::sys::{seccomp, wait};
 use migration::process::tracee::Waiter;
@@ -72,11 +73,11 @@ enum Event {
     ChildSignal,
     TrappedCall(seccomp::Notification),
     /// The userfaultfd of the process with this PID is readable.
-    PageFault(u32),
+    PageFault(HomePid),
     /// A message on the control stream, or `None` when that stream has ended.
     Control(Option<(ToGuest, BacklogCharge)>),
     /// A message on the call stream of the thread with this ID.
-    CallMessage(u32, Frame<ToBody>),
+    CallMessage(HomePid, Frame<ToBody>),
     PagesFetched(Frame<FetchReply>),
     /// The pre-copy rounds of this transfer have finished, or have failed.
     Copied(HandoffRequest, u64, Result<TransferStats, TransferError>),

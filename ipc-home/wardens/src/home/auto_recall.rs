@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use machine::config::CAME_HOME_FILE;
+use machine::pid::LocalPid;
 use machine::procfs;
 use tokio::time::{Instant, sleep_until};
 use transport::Epoch;
@@ -77,7 +78,7 @@ impl HomeWarden {
         let Some(cause) = self.auto_recall.cause.take() else { return };
         let (what, cooldown_pid) = match &cause {
             RecallCause::Need(what) => (what.to_string(), self.identity.pid),
-            RecallCause::Fork(parent) => (cause.to_string(), *parent),
+            RecallCause::Fork(parent) => (cause.to_string(), LocalPid::new(*parent)),
         };
         if self.ownership.is_away() {
             self.auto_recall.is_in_progress = true;

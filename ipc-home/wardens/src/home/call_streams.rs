@@ -8,6 +8,7 @@ use bytes::Bytes;
 use handoff::Incarnation;
 use handoff::placement::Verdict;
 use ipc_home::protocol::{FromBody, ToBody};
+use machine::pid::LocalPid;
 use transport::Epoch;
 
 use super::family::Family;
@@ -20,7 +21,7 @@ use crate::streams::{Frame, Outbox};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StreamId {
     pub(super) guest: Incarnation,
-    pub(super) tid: u32,
+    pub(super) tid: LocalPid,
     /// Epoch in which the stream was opened.
     pub(super) epoch: Epoch,
     /// Sequence number among all streams of the family. It is needed because a thread ID is reused after `execve`.
@@ -33,10 +34,10 @@ pub(super) struct CallStreams {
     /// The most recently assigned stream number.
     last_sequence: Rc<Cell<u64>>,
     /// For each process that has called `execve`, the first stream number that can belong to its current program.
-    first_current: HashMap<u32, u64>,
+    first_current: HashMap<LocalPid, u64>,
     deferred: DeferredMessages,
     /// Processes that have exited at home and whose bodies the guest has not been asked to kill yet.
-    pub(super) exited_pids: Vec<u32>,
+    pub(super) exited_pids: Vec<LocalPid>,
     /// Total size of the buffers of all calls and replies.
     pub(super) bytes: u64,
 }
@@ -45,7 +46,7 @@ pub(super) struct CallStreams {
 #[derive(Default)]
 struct DeferredMessages {
     /// The latest job-control message for each thread whose stream is not open.
-    to_body: HashMap<u32, ToBody>,
+    to_body: HashMap<LocalPid, ToBody>,
     /// Messages from threads that have no deputy yet, or from bodies that are not yet known to be valid.
     from_body: Vec<(StreamId, Frame<FromBody>)>,
 }
@@ -71,7 +72,7 @@ impl CallStreams {
     }
 
     /// Marks a process's existing streams as stale, because it has executed a new program.
-    pub(super) fn begin_program(&mut self, pid: u32) {
+    pub(super) fn begin_program(&mut self, pid: LocalPid) {
         self.first_current.insert(pid, self.last_sequence.get() + 1);
     }
 
@@ -111,7 +112,7 @@ impl CallStreams {
         let StreamId { guest, tid, epoch, .. } = stream;
         match (ownership.check_call(guest, epoch), &mut family.deputy) {
             (Verdict::Fence, _) => {
-                tracing::warn!(?guest, tid, %epoch, "rejected a system call from a stale body")
+                tracing::warn!(?guest, %tid, %epoch, "rejected a system call from a stale body")
             }
             (Verdict::Execute, Some(deputy)) if deputy.has_thread(tid) => {
                 // The frame counts towards the backlog until the deputy has finished with it.
@@ -158,7 +159,7 @@ impl CallStreams {
         target.call_streams.keys().for_each(|tid| self.resend_to_thread(target, *tid, family));
     }
 
-    fn resend_to_thread(&mut self, target: &Guest, tid: u32, family: &mut Family) {
+    fn resend_to_thread(&mut self, target: &Guest, tid: LocalPid, family: &mut Family) {
         if let Some(message) = self.deferred.to_body.remove(&tid) {
             self.send_to_thread(Some(target), tid, message, Bytes::new());
         }
@@ -167,7 +168,13 @@ impl CallStreams {
         }
     }
 
-    pub(super) fn send_to_thread(&mut self, target: Option<&Guest>, tid: u32, message: ToBody, tail: Bytes) {
+    pub(super) fn send_to_thread(
+        &mut self,
+        target: Option<&Guest>,
+        tid: LocalPid,
+        message: ToBody,
+        tail: Bytes,
+    ) {
         match target.and_then(|guest| guest.call_streams.get(&tid)) {
             Some(outbox) => outbox.send(message, tail),
             // Drop these: the next guest retries its calls and gets the cached replies and the pending signals.
@@ -189,18 +196,18 @@ impl CallStreams {
     pub(super) fn report_exits(&mut self, running_at: Option<&Guest>) {
         if let Some(guest) = running_at {
             for pid in self.exited_pids.drain(..) {
-                guest.control.send(ToGuest::KillBody { pid, transfer: None }, Bytes::new());
+                guest.control.send(ToGuest::KillBody { pid: pid.at_home(), transfer: None }, Bytes::new());
             }
         }
     }
 
     /// Closes a thread's stream and drops its deferred message.
-    pub(super) fn close_stream(&mut self, tid: u32, guests: &mut Guests) {
+    pub(super) fn close_stream(&mut self, tid: LocalPid, guests: &mut Guests) {
         guests.close_stream(tid);
         self.deferred.to_body.remove(&tid);
     }
 
-    pub(super) fn on_thread_exit(&mut self, tid: u32, guests: &mut Guests) {
+    pub(super) fn on_thread_exit(&mut self, tid: LocalPid, guests: &mut Guests) {
         self.close_stream(tid, guests);
         self.first_current.remove(&tid);
     }
@@ -218,9 +225,9 @@ mod tests {
             counter.set(counter.get() + 1);
             StreamId { guest: Incarnation(1), tid, epoch: Epoch(1), sequence: counter.get() }
         };
-        let (former, other) = (open(7), open(8));
-        streams.begin_program(7);
-        let next = open(7);
+        let (former, other) = (open(LocalPid::new(7)), open(LocalPid::new(8)));
+        streams.begin_program(LocalPid::new(7));
+        let next = open(LocalPid::new(7));
         assert!(streams.is_stale(former) && !streams.is_stale(other) && !streams.is_stale(next));
         streams.clear();
         assert!(!streams.is_stale(former));

@@ -5,6 +5,8 @@
 
 use std::fs::{File, TryLockError};
 
+use machine::pid::LocalPid;
+
 /// Claims on a set of processes, held until this is dropped.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
@@ -14,10 +16,10 @@ pub(super) struct Claims {
 /// Another warden has claimed this process.
 #[derive(Debug, thiserror::Error)]
 #[error("busy: another move is already migrating process {0} and the processes that share memory with it")]
-pub(super) struct Busy(u32);
+pub(super) struct Busy(LocalPid);
 
 /// Claims all of these processes or none.
-pub(super) fn take(pids: &[u32]) -> Result<Claims, Busy> {
+pub(super) fn take(pids: &[LocalPid]) -> Result<Claims, Busy> {
     // Lock in PID order, so that one of two competing wardens gets all the locks.
     let mut pids = pids.to_vec();
     pids.sort_unstable();
@@ -26,12 +28,12 @@ pub(super) fn take(pids: &[u32]) -> Result<Claims, Busy> {
 }
 
 /// Checks that none of these processes is claimed.
-pub(super) fn check(pids: &[u32]) -> Result<(), Busy> {
+pub(super) fn check(pids: &[LocalPid]) -> Result<(), Busy> {
     pids.iter().try_for_each(|pid| lock(*pid, File::try_lock_shared).map(drop))
 }
 
 /// Locks one process. Returns `None` if it has exited.
-fn lock(pid: u32, try_lock: fn(&File) -> Result<(), TryLockError>) -> Result<Option<File>, Busy> {
+fn lock(pid: LocalPid, try_lock: fn(&File) -> Result<(), TryLockError>) -> Result<Option<File>, Busy> {
     let Ok(file) = File::open(format!("/proc/{pid}/mem")) else { return Ok(None) };
     match try_lock(&file) {
         Ok(()) => Ok(Some(file)),

@@ -10,6 +10,7 @@ use handoff::decide::HomeEvent;
 use handoff::{Incarnation, Location};
 use ipc_home::guest::Terms;
 use ipc_home::protocol::FromBody;
+use machine::pid::LocalPid;
 use transport::channel::Channel;
 use transport::endpoint::{CODE_DONE, Connection, Peer as Caller, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
@@ -86,7 +87,8 @@ impl Guests {
                     Channel::Calls => {
                         let sequence = last_sequence.get() + 1;
                         last_sequence.set(sequence);
-                        let stream_id = StreamId { guest: incarnation, tid: 0, epoch: Epoch(0), sequence };
+                        let stream_id =
+                            StreamId { guest: incarnation, tid: LocalPid::new(0), epoch: Epoch(0), sequence };
                         serve_calls(stream_id, (sender, receiver), stream_backlog.stream(), events.clone());
                     }
                     Channel::Pages => {
@@ -166,7 +168,7 @@ fn serve_calls(
     spawn_reader::<FromBody>(receiver, backlog, move |frame| match frame {
         Some((FromBody::Attach { tid, epoch, .. }, ..)) => {
             if let Some(outbox) = outbox.take() {
-                (stream_id.tid, stream_id.epoch, is_attached) = (tid, epoch, true);
+                (stream_id.tid, stream_id.epoch, is_attached) = (tid.at_home(), epoch, true);
                 drop(events.send(Event::Attached(stream_id, outbox)));
             }
         }

@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use machine::config::home_warden_file;
+use machine::pid::LocalPid;
 use machine::procfs;
 
 use self::backoff::Cooldown;
 use crate::files::write_atomically;
 
 /// Starts a cooldown for this process. It does not apply to any other process, not even its children.
-pub(super) fn begin(wardens_dir: &Path, pid: u32, what: &str) -> io::Result<()> {
+pub(super) fn begin(wardens_dir: &Path, pid: LocalPid, what: &str) -> io::Result<()> {
     remove_stale_files(wardens_dir);
     // A process that has exited needs no cooldown.
     let Some(file) = cooldown_file(wardens_dir, pid) else { return Ok(()) };
@@ -23,7 +24,7 @@ pub(super) fn begin(wardens_dir: &Path, pid: u32, what: &str) -> io::Result<()> 
 }
 
 /// Returns why this process cannot leave yet, if its cooldown is still running.
-pub(super) fn reason(wardens_dir: &Path, pid: u32) -> Option<String> {
+pub(super) fn reason(wardens_dir: &Path, pid: LocalPid) -> Option<String> {
     let (cooldown, what) = read(&cooldown_file(wardens_dir, pid)?)?;
     let remaining = cooldown.remaining(unix_time())?;
     let ago = (cooldown.duration - remaining).as_secs();
@@ -31,9 +32,9 @@ pub(super) fn reason(wardens_dir: &Path, pid: u32) -> Option<String> {
     Some(format!("it came home by itself {ago} s ago, for {what}; it can be moved again in {remaining} s"))
 }
 
-fn cooldown_file(wardens_dir: &Path, pid: u32) -> Option<PathBuf> {
+fn cooldown_file(wardens_dir: &Path, pid: LocalPid) -> Option<PathBuf> {
     let start_ticks = procfs::stat_field(pid, START_TIME_FIELD).ok()?;
-    Some(home_warden_file(wardens_dir, pid, start_ticks, COOLDOWN_FILE))
+    Some(home_warden_file(wardens_dir, pid.get(), start_ticks, COOLDOWN_FILE))
 }
 
 fn remove_stale_files(wardens_dir: &Path) {
@@ -76,9 +77,13 @@ mod tests {
         let (parent, child) = (std::os::unix::process::parent_id(), std::process::id());
         let stale_file = home_warden_file(wardens_dir.path(), child, u64::MAX, COOLDOWN_FILE);
         fs::write(&stale_file, "1 60 mmap").unwrap();
-        begin(wardens_dir.path(), parent, "a fork").unwrap();
-        assert!(reason(wardens_dir.path(), parent).unwrap().contains("for a fork; it can be moved again in"));
-        assert_eq!(reason(wardens_dir.path(), child), None);
+        begin(wardens_dir.path(), LocalPid::new(parent), "a fork").unwrap();
+        assert!(
+            reason(wardens_dir.path(), LocalPid::new(parent))
+                .unwrap()
+                .contains("for a fork; it can be moved again in")
+        );
+        assert_eq!(reason(wardens_dir.path(), LocalPid::new(child)), None);
         assert!(!stale_file.exists());
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use ipc_home::confinement::ConfinementPolicy;
+use machine::pid::LocalPid;
 use machine::sys::signal;
 use migration::cpu::linker;
 use migration::leave::capture::{Injection, capture};
@@ -37,9 +38,8 @@ pub(super) struct Departure {
 }
 
 /// A process that is leaving home.
-#[derive(Default)]
 struct DepartingProcess {
-    pid: u32,
+    pid: LocalPid,
     /// Space for injected code, once it has been found.
     area: Option<RecoveryArea>,
     frozen: Option<FrozenProcess>,
@@ -77,7 +77,7 @@ impl Departure {
             }
             let (tracker, area) = tracked?.map_or((None, None), |(reports, area)| (reports, Some(area)));
             sources.push(Source { reader_uid: family.reader_uid(), ..source(pid, area.as_ref(), tracker) });
-            self.processes.push(DepartingProcess { pid, area, ..DepartingProcess::default() });
+            self.processes.push(DepartingProcess { pid, area, frozen: None, image: None });
         }
         Ok(sources)
     }
@@ -171,7 +171,7 @@ impl Departure {
     /// Turns the processes into deputies once their bodies run at the guest. They drop their memory and execute the
     /// bodies' calls. If that fails, they are killed.
     pub(super) fn become_deputies(&mut self, family: &mut Family) -> Result<(), MoveError> {
-        let pids: Vec<u32> = self.processes.iter().map(|process| process.pid).collect();
+        let pids: Vec<LocalPid> = self.processes.iter().map(|process| process.pid).collect();
         self.deputize(family).inspect_err(|reason| {
             tracing::error!(
                 reason = describe(reason),
@@ -215,15 +215,15 @@ fn check_sharers(family: &Family) -> Result<(), MoveError> {
     reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
 }
 
-pub(super) fn movable_layout(pid: u32, side: &Side) -> Result<Layout, MoveError> {
+pub(super) fn movable_layout(pid: LocalPid, side: &Side) -> Result<Layout, MoveError> {
     let (layout, obstacles) = layout::read(pid, side)?;
     obstacles.into_iter().next().map_or(Ok(layout), |obstacle| Err(MoveError::Mapping(obstacle)))
 }
 
 /// Describes a process at home for the pages thread.
-pub(super) fn source(pid: u32, area: Option<&RecoveryArea>, reports: Option<UffdEvents>) -> Source {
+pub(super) fn source(pid: LocalPid, area: Option<&RecoveryArea>, reports: Option<UffdEvents>) -> Source {
     Source {
-        pid,
+        pid: pid.at_home(),
         host_pid: pid,
         side: Side::HomeTracked,
         changed: DirtyCriterion::Copied,

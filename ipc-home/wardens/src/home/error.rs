@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipc_home::deputy::{OpenForWriting, ProtectError, SignalQueueFull};
+use machine::pid::LocalPid;
 use machine::sys::Errno;
 use migration::arrive::stub::BuildError;
 use migration::cpu::{Level, UnsupportedRegisters};
@@ -27,7 +28,7 @@ use crate::bulk::TransferError;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HomeError {
     #[error("process {0} has ended, and its PID was reused")]
-    PidReused(u32),
+    PidReused(LocalPid),
     #[error("cannot listen on {}", .path.display())]
     Listen { path: PathBuf, source: io::Error },
     #[error(transparent)]
@@ -69,11 +70,11 @@ pub(super) enum MoveError {
     #[error("{0}")]
     Mapping(MappingObstacle),
     #[error("it shares memory with process {pid} ({name}), which cannot leave")]
-    Sharer { pid: u32, name: String, source: Box<MoveError> },
+    Sharer { pid: LocalPid, name: String, source: Box<MoveError> },
     #[error("the process has exited")]
     ProcessExited,
     #[error("process {0} has ended, and its PID was reused")]
-    PidReused(u32),
+    PidReused(LocalPid),
     #[error("{0}, and anyone who controls the guest node could abuse these privileges on the home node")]
     ExtraPrivileges(&'static str),
     #[error("it was started for {}, but is currently using CPU features beyond that level", .0.name())]

@@ -8,6 +8,7 @@ use handoff::decide::HomeEvent;
 use handoff::lease::Contact;
 use ipc_home::deputy::{Deputy, Effect, files};
 use ipc_home::protocol::{FromBody, ToBody};
+use machine::pid::LocalPid;
 use migration::travel::pages::PageRun;
 
 use super::HomeWarden;
@@ -62,11 +63,11 @@ impl HomeWarden {
                 self.on_call(stream, frame);
             }
             Event::Fetch(FetchRequest { pid, pages: PageRun { start, pages } }, replies, _charge) => {
-                match files::read(pid, PageRun { start, pages }, self.family.leases()) {
+                match files::read(pid.at_home(), PageRun { start, pages }, self.family.leases()) {
                     Ok(data) => replies.send(FetchReply { pid, start }, data.into()),
                     Err(error) => {
-                        tracing::error!(pid, start, %error, "cannot read a page of a mapped file");
-                        self.family.on_unreadable_page(pid, &mut self.auto_recall);
+                        tracing::error!(?pid, start, %error, "cannot read a page of a mapped file");
+                        self.family.on_unreadable_page(pid.at_home(), &mut self.auto_recall);
                     }
                 }
             }
@@ -113,7 +114,12 @@ impl HomeWarden {
             ToHome::ComeHome { .. } | ToHome::OutOfMemory | ToHome::Released(_) => {}
             ToHome::Refused(counts) => self.guests.refused.update(incarnation, counts),
             ToHome::RequestChannel(descriptor) => {
-                if self.family.deputy.as_ref().is_some_and(|deputy| deputy.is_alive(descriptor.pid)) {
+                if self
+                    .family
+                    .deputy
+                    .as_ref()
+                    .is_some_and(|deputy| deputy.is_alive(LocalPid::new(descriptor.pid)))
+                {
                     self.offloads.on_request(descriptor, self.offload_target());
                 }
             }
@@ -183,7 +189,7 @@ impl HomeWarden {
                     }
                     self.family.lease_new_files(pid, self.stays_at_home(), &mut self.auto_recall);
                 }
-                Effect::Fork { pid } => self.auto_recall.request(RecallCause::Fork(pid), &self.family),
+                Effect::Fork { pid } => self.auto_recall.request(RecallCause::Fork(pid.get()), &self.family),
                 Effect::ThreadExited { tid } => self.calls.on_thread_exit(tid, &mut self.guests),
                 Effect::ProcessExited { pid } => {
                     self.staging.forget(pid);

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use machine::pid::LocalPid;
 use machine::procfs;
 
 /// The memory of one process. Pages in swap count, since they are sent like all others.
@@ -16,7 +17,7 @@ pub(super) struct Footprint {
 }
 
 impl Footprint {
-    pub(super) fn read(pid: u32) -> io::Result<Footprint> {
+    pub(super) fn read(pid: LocalPid) -> io::Result<Footprint> {
         Ok(Footprint::parse(&procfs::read_text(format!("/proc/{pid}/status"))?))
     }
 
@@ -42,6 +43,6 @@ mod tests {
         let expected =
             Footprint { total_bytes: 66_836 << 10, private_bytes: 65_636 << 10, shared_bytes: 8 << 10 };
         assert_eq!(Footprint::parse(status), expected);
-        assert!(Footprint::read(std::process::id()).unwrap().private_bytes > 0);
+        assert!(Footprint::read(LocalPid::own()).unwrap().private_bytes > 0);
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use handoff::{Incarnation, Location};
 use ipc_home::protocol::ToBody;
+use machine::pid::LocalPid;
 use tokio::time::timeout;
 use transport::endpoint::{Connection, WardenEndpoint};
 use transport::{Epoch, KeyHash};
@@ -45,7 +46,7 @@ pub(super) struct Guest {
     /// Address at which the guest warden receives memory, once it is listening.
     pub(super) pages: Option<SocketAddr>,
     /// Call streams to the body threads, by thread ID.
-    pub(super) call_streams: HashMap<u32, Outbox<ToBody>>,
+    pub(super) call_streams: HashMap<LocalPid, Outbox<ToBody>>,
 }
 
 impl Guest {
@@ -150,7 +151,7 @@ impl Guests {
     }
 
     /// Closes the streams to a thread that has exited or called `execve`.
-    pub(super) fn close_stream(&mut self, tid: u32) {
+    pub(super) fn close_stream(&mut self, tid: LocalPid) {
         self.connected.values_mut().for_each(|guest| drop(guest.call_streams.remove(&tid)));
     }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use ipc_home::confinement::ConfinementPolicy;
+use machine::pid::LocalPid;
 use machine::procfs;
 use migration::leave::sharers;
 use transport::ProcessId;
@@ -18,7 +19,7 @@ use crate::settings::Settings;
 
 pub(super) struct Identity {
     /// PID of the family's first process.
-    pub(super) pid: u32,
+    pub(super) pid: LocalPid,
     pub(super) process: ProcessId,
     pub(super) settings: Settings,
     pub(super) key: Arc<WardenKey>,
@@ -32,17 +33,17 @@ impl Identity {
 
     /// Returns the restrictions that the program was started with, if it is confined.
     pub(super) fn confinement(&self) -> io::Result<Option<ConfinementPolicy>> {
-        confined::bounds(self.wardens_dir(), self.pid)
+        confined::bounds(self.wardens_dir(), self.pid.get())
     }
 
     /// Returns the reasons why a process cannot be in the same family as the first process.
-    pub(super) fn differences(&self, pid: u32) -> io::Result<Vec<String>> {
+    pub(super) fn differences(&self, pid: LocalPid) -> io::Result<Vec<String>> {
         let mut reasons = Vec::new();
         if pid != self.pid {
             if procfs::user_of(pid)? != procfs::user_of(self.pid)? {
                 reasons.push("it belongs to another user".to_owned());
             }
-            if confined::bounds(self.wardens_dir(), pid)? != self.confinement()? {
+            if confined::bounds(self.wardens_dir(), pid.get())? != self.confinement()? {
                 reasons.push("it has different confinement settings".to_owned());
             }
         }
@@ -50,7 +51,7 @@ impl Identity {
     }
 
     /// Adds the name of the process that cannot leave to an error, unless it is the first process.
-    pub(super) fn name_sharer(&self, pid: u32, error: MoveError) -> MoveError {
+    pub(super) fn name_sharer(&self, pid: LocalPid, error: MoveError) -> MoveError {
         if pid == self.pid {
             return error;
         }
@@ -58,12 +59,12 @@ impl Identity {
     }
 
     /// Like [`Identity::name_sharer`], for an entry in a list of obstacles.
-    pub(super) fn sharer_reason(&self, pid: u32, reason: &str) -> String {
+    pub(super) fn sharer_reason(&self, pid: LocalPid, reason: &str) -> String {
         describe(self.name_sharer(pid, MoveError::Obstacle(reason.to_owned())))
     }
 
     /// Returns whether a process other than the first is exiting. The others then migrate without it.
-    pub(super) fn is_exiting_sharer(&self, pid: u32) -> bool {
+    pub(super) fn is_exiting_sharer(&self, pid: LocalPid) -> bool {
         pid != self.pid && sharers::is_exiting(pid)
     }
 

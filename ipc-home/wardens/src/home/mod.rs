@@ -53,6 +53,7 @@ use std::sync::Arc;
 use handoff::Incarnation;
 use ipc_home::deputy::Deputy;
 use machine::config::home_warden_file;
+use machine::pid::LocalPid;
 use machine::procfs;
 use migration::process::tracee::Waiter;
 use transport::ProcessId;
@@ -100,12 +101,12 @@ struct HomeWarden {
 ///
 /// # Errors
 /// Returns the reason for an abnormal exit, for the warden's log.
-pub(super) async fn run(pid: u32, settings: &Settings) -> Result<(), HomeError> {
+pub(super) async fn run(pid: LocalPid, settings: &Settings) -> Result<(), HomeError> {
     let waiter = Rc::new(Waiter::new()?);
     let start_ticks = procfs::stat_field(pid, 22)?;
     // The socket's name includes the start time of the intended process, which detects PID reuse.
     let wardens_dir = settings.control.parent().unwrap_or(Path::new("/"));
-    if settings.control != home_warden_file(wardens_dir, pid, start_ticks, "sock") {
+    if settings.control != home_warden_file(wardens_dir, pid.get(), start_ticks, "sock") {
         return Err(HomeError::PidReused(pid));
     }
     let key = Arc::new(WardenKey::generate()?);
@@ -120,7 +121,7 @@ pub(super) async fn run(pid: u32, settings: &Settings) -> Result<(), HomeError> 
         move |change| drop(connection_events.send(Event::AgentConnection(change))),
     )
     .map_err(|source| HomeError::Listen { path: settings.control.clone(), source })?;
-    let process = ProcessId { home: settings.node_id, pid, start_ticks };
+    let process = ProcessId { home: settings.node_id, pid: pid.get(), start_ticks };
     let identity = Rc::new(Identity { pid, process, settings: settings.clone(), key });
     let mut warden = HomeWarden {
         inbox,

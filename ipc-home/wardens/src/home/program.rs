@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use handoff::Digest;
+use machine::pid::LocalPid;
 use machine::sys::signal;
 use migration::arrive::stub::wait_for_interrupt_stop;
 use migration::back::signals;
@@ -29,13 +30,13 @@ use crate::messages::{ToGuest, ToHome};
 /// Processes of the family that have called `execve` and whose new program has not started yet.
 #[derive(Default)]
 pub(super) struct PendingPrograms {
-    waiting: VecDeque<(u32, Stopped)>,
+    waiting: VecDeque<(LocalPid, Stopped)>,
     /// PID of the program being sent to the guest, and its transfer ID once sending has begun.
-    starting: Option<(u32, Option<u64>)>,
+    starting: Option<(LocalPid, Option<u64>)>,
 }
 
 impl PendingPrograms {
-    pub(super) fn add(&mut self, pid: u32, task: Stopped) {
+    pub(super) fn add(&mut self, pid: LocalPid, task: Stopped) {
         self.waiting.push_back((pid, task));
     }
 
@@ -48,7 +49,7 @@ impl PendingPrograms {
     }
 
     /// Returns whether this process has a new program that has not started yet.
-    pub(super) fn contains(&self, pid: u32) -> bool {
+    pub(super) fn contains(&self, pid: LocalPid) -> bool {
         let starting = self.starting.iter().map(|(pid, _)| pid);
         self.waiting.iter().map(|(pid, _)| pid).chain(starting).any(|started| *started == pid)
     }
@@ -87,11 +88,11 @@ impl HomeWarden {
             match sent {
                 Ok(StartLocation::AtGuest) => continue,
                 Ok(StartLocation::AtHome) => {
-                    tracing::debug!(pid, "the newly executed program leaves its family and stays at home")
+                    tracing::debug!(%pid, "the newly executed program leaves its family and stays at home")
                 }
                 Err(reason) => {
                     tracing::info!(
-                        pid,
+                        %pid,
                         reason = describe(&reason),
                         "the newly executed program cannot follow its family and continues at home"
                     );
@@ -103,14 +104,14 @@ impl HomeWarden {
                 }
             }
             if let Some(guest) = self.guests.at(self.ownership.placement().runs_at()) {
-                guest.control.send(ToGuest::KillBody { pid, transfer }, Bytes::new());
+                guest.control.send(ToGuest::KillBody { pid: pid.at_home(), transfer }, Bytes::new());
             }
         }
     }
 
-    async fn send_program(&mut self, pid: u32, task: Stopped) -> Result<StartLocation, MoveError> {
+    async fn send_program(&mut self, pid: LocalPid, task: Stopped) -> Result<StartLocation, MoveError> {
         tracing::debug!(
-            pid,
+            %pid,
             moving = self.current_move.is_some(),
             "a process of the family executed a new program"
         );

@@ -48,7 +48,7 @@ impl HomeWarden {
         self.family.reap();
         self.apply_effects();
         for pid in std::mem::take(&mut self.calls.exited_pids) {
-            self.guests.send(guest, ToGuest::KillBody { pid, transfer: None })?;
+            self.guests.send(guest, ToGuest::KillBody { pid: pid.at_home(), transfer: None })?;
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fs::File;
 
+use machine::pid::LocalPid;
 use migration::arrive::stub::BuildError;
 use migration::back::homecoming;
 use migration::back::staging::Staging;
@@ -19,7 +20,7 @@ use crate::memory::LayoutPlan;
 
 /// The staging mappings of each deputy, by PID. They receive memory while the body still runs.
 #[derive(Default)]
-pub(super) struct StagingAreas(HashMap<u32, Staging>);
+pub(super) struct StagingAreas(HashMap<LocalPid, Staging>);
 
 impl StagingAreas {
     /// Sets up the mappings that a deputy needs for incoming memory: staging mappings while the body runs, and the
@@ -40,6 +41,7 @@ impl StagingAreas {
             file.map(|file| file.map(|memory| Target { memory, uffd: None, staged: None }))
                 .map_err(MoveError::from)
         } else {
+            let pid = pid.at_home();
             let prepared = self.prepare_target(pid, &plan, family);
             if plan.is_frozen
                 && let Some(deputy) = &mut family.deputy
@@ -49,7 +51,7 @@ impl StagingAreas {
             match prepared {
                 Err(reason) if !plan.is_frozen && has_exited(pid, family, programs) => {
                     tracing::debug!(
-                        pid,
+                        %pid,
                         reason = describe(reason),
                         "skipping the memory of a process that has exited"
                     );
@@ -64,7 +66,7 @@ impl StagingAreas {
 
     fn prepare_target(
         &mut self,
-        pid: u32,
+        pid: LocalPid,
         plan: &LayoutPlan,
         family: &mut Family,
     ) -> Result<Target, MoveError> {
@@ -90,7 +92,7 @@ impl StagingAreas {
     }
 
     /// Forgets the mappings of a process whose address space is gone.
-    pub(super) fn forget(&mut self, pid: u32) {
+    pub(super) fn forget(&mut self, pid: LocalPid) {
         self.0.remove(&pid);
     }
 
@@ -107,7 +109,7 @@ impl StagingAreas {
                 remote.release()
             });
             if let Err(error) = cleared {
-                tracing::warn!(pid, %error, "cannot free the memory of an aborted migration; it stays \
+                tracing::warn!(%pid, %error, "cannot free the memory of an aborted migration; it stays \
                     allocated until the deputy exits");
             }
         }
@@ -115,7 +117,7 @@ impl StagingAreas {
 }
 
 /// Returns whether a process of the family has exited. One that is in the middle of `execve` has not.
-fn has_exited(pid: u32, family: &mut Family, programs: &PendingPrograms) -> bool {
+fn has_exited(pid: LocalPid, family: &mut Family, programs: &PendingPrograms) -> bool {
     family.reap();
     !programs.contains(pid) && family.deputy.as_ref().is_some_and(|deputy| !deputy.is_alive(pid))
 }

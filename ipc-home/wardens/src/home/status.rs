@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use ipc_home::deputy::Deputy;
+use machine::pid::LocalPid;
 use machine::procfs;
 use transport::Epoch;
 
@@ -40,8 +41,8 @@ impl HomeWarden {
             processes: pids
                 .into_iter()
                 .map(|pid| ProcessStatus {
-                    pid,
-                    local_pid: pid,
+                    pid: pid.get(),
+                    local_pid: pid.get(),
                     command: procfs::command(pid).unwrap_or_default(),
                     threads: procfs::threads(pid)
                         .map_or(0, |threads| u32::try_from(threads.len()).unwrap_or(u32::MAX)),
@@ -87,12 +88,12 @@ pub(super) fn move_report(
 }
 
 /// Returns the reason to report for a failed step. If the program has exited, that is the likely cause.
-pub(super) fn explain(pid: u32, reason: String) -> String {
+pub(super) fn explain(pid: LocalPid, reason: String) -> String {
     describe_exit(pid).map_or(reason, |how| format!("process {pid} {how} while it was being moved"))
 }
 
 /// Describes how a process exited, or returns `None` if it is still alive.
-pub(super) fn describe_exit(pid: u32) -> Option<String> {
+pub(super) fn describe_exit(pid: LocalPid) -> Option<String> {
     let Ok(state) = procfs::state(&pid.to_string()) else { return Some("ended".to_owned()) };
     if !matches!(state, 'Z' | 'X') {
         return None;
@@ -115,7 +116,10 @@ mod tests {
     fn the_end_of_the_program_replaces_the_error_that_it_causes() {
         // No process has this number.
         let gone = u32::MAX;
-        assert_eq!(explain(gone, "ENOENT".into()), format!("process {gone} ended while it was being moved"));
-        assert_eq!(explain(std::process::id(), "ENOENT".into()), "ENOENT");
+        assert_eq!(
+            explain(LocalPid::new(gone), "ENOENT".into()),
+            format!("process {gone} ended while it was being moved")
+        );
+        assert_eq!(explain(LocalPid::own(), "ENOENT".into()), "ENOENT");
     }
 }

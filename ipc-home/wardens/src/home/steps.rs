@@ -256,8 +256,8 @@ impl HomeWarden {
         let (family, transfer) = (moving.image.clone(), moving.transfer);
         self.wait_for_matching_threads(&family).await?;
         let restrictions = family.processes.iter().map(|process| Restrictions {
-            limits: Limits::read(process.pid).ok(),
-            read_only: layout::read_only_ranges(process.pid),
+            limits: Limits::read(process.pid.at_home()).ok(),
+            read_only: layout::read_only_ranges(process.pid.at_home()),
         });
         let restrictions = restrictions.collect();
         let accept = ToGuest::Accept { epoch, digest, family, restrictions, transfer };

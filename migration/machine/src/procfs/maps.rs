@@ -3,6 +3,7 @@
 use std::io;
 
 use super::{malformed, read_text};
+use crate::pid::KernelPid;
 
 /// One line of `/proc/PID/maps`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,7 +47,7 @@ impl MapLine {
 ///
 /// # Errors
 /// Fails if the file cannot be read or a line is malformed.
-pub fn maps(pid: u32) -> io::Result<Vec<MapLine>> {
+pub fn maps(pid: impl KernelPid) -> io::Result<Vec<MapLine>> {
     for _ in 0..READS_MAX {
         let maps = parse_maps(&read_text(format!("/proc/{pid}/maps"))?)?;
         if are_disjoint(&maps) {
@@ -70,7 +71,7 @@ fn are_disjoint(maps: &[MapLine]) -> bool {
 ///
 /// # Errors
 /// When the file cannot be read, or is not of the documented form.
-pub fn maps_with_flags(pid: u32) -> io::Result<Vec<(MapLine, Vec<String>)>> {
+pub fn maps_with_flags(pid: impl KernelPid) -> io::Result<Vec<(MapLine, Vec<String>)>> {
     parse_smaps(&read_text(format!("/proc/{pid}/smaps"))?)
 }
 
@@ -97,7 +98,7 @@ pub(crate) fn parse_smaps(text: &str) -> io::Result<Vec<(MapLine, Vec<String>)>>
 ///
 /// # Errors
 /// Fails if `/proc/PID/smaps` cannot be read.
-pub fn may_write_through(pid: u32, map: &MapLine) -> io::Result<bool> {
+pub fn may_write_through(pid: impl KernelPid, map: &MapLine) -> io::Result<bool> {
     if !map.shared || map.protection & libc::PROT_WRITE.unsigned_abs() != 0 {
         return Ok(map.shared);
     }

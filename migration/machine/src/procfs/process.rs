@@ -7,6 +7,7 @@ use super::stat::{
     CSTIME, CUTIME, NUM_THREADS, PGRP, PPID, START_TIME, STIME, UTIME, is_kernel_thread, is_zombie,
 };
 use super::{parse_stat_field, parse_status, read_text, stat, status_bytes};
+use crate::pid::KernelPid;
 
 /// A snapshot of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,15 +78,15 @@ impl Process {
 
 /// Reads a process. Returns `None` if there is no process with this PID.
 #[must_use]
-pub fn process(pid: u32) -> Option<Process> {
+pub fn process(pid: impl KernelPid) -> Option<Process> {
     process_from_stat(pid, &stat(pid)?)
 }
 
 /// Reads a process, reusing the line that [`stat()`] returned for it.
 #[must_use]
-pub fn process_from_stat(pid: u32, stat: &str) -> Option<Process> {
+pub fn process_from_stat(pid: impl KernelPid, stat: &str) -> Option<Process> {
     let status = read_text(format!("/proc/{pid}/status")).ok()?;
-    parse_process(pid, stat, &status)
+    parse_process(pid.local().get(), stat, &status)
 }
 
 pub(crate) fn parse_process(pid: u32, stat: &str, status: &str) -> Option<Process> {
@@ -120,7 +121,7 @@ pub(crate) fn parse_process(pid: u32, stat: &str, status: &str) -> Option<Proces
 
 /// Returns whether a process is gone, a zombie, or so far into its exit that it has no memory any more.
 #[must_use]
-pub fn has_exited(pid: u32) -> bool {
+pub fn has_exited(pid: impl KernelPid) -> bool {
     process(pid).is_none_or(|process| process.zombie || process.has_no_memory && !is_kernel_thread(pid))
 }
 
@@ -128,14 +129,14 @@ pub fn has_exited(pid: u32) -> bool {
 #[must_use]
 pub fn processes() -> Vec<Process> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| process(entry.file_name().to_str()?.parse().ok()?)).collect()
+    entries.filter_map(|entry| process(entry.file_name().to_str()?.parse::<u32>().ok()?)).collect()
 }
 
 /// Returns the thread IDs of a process in ascending order. The leader's ID is the PID.
 ///
 /// # Errors
 /// Fails if the process has exited.
-pub fn threads(pid: u32) -> io::Result<Vec<u32>> {
+pub fn threads<P: KernelPid>(pid: P) -> io::Result<Vec<P>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(format!("/proc/{pid}/task"))? {
         if let Some(tid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) {
@@ -148,7 +149,7 @@ pub fn threads(pid: u32) -> io::Result<Vec<u32>> {
 
 /// Returns the children of all threads of a process, or an empty list if it has exited.
 #[must_use]
-pub fn children(pid: u32) -> Vec<u32> {
+pub fn children<P: KernelPid>(pid: P) -> Vec<P> {
     let children_of_thread = |tid| read_text(format!("/proc/{pid}/task/{tid}/children")).ok();
     let lists: Vec<String> = threads(pid).into_iter().flatten().filter_map(children_of_thread).collect();
     lists.iter().flat_map(|list| list.split_whitespace()).filter_map(|child| child.parse().ok()).collect()
@@ -158,7 +159,7 @@ pub fn children(pid: u32) -> Vec<u32> {
 ///
 /// # Errors
 /// Fails if the process has exited.
-pub fn command(pid: u32) -> io::Result<String> {
+pub fn command(pid: impl KernelPid) -> io::Result<String> {
     Ok(read_text(format!("/proc/{pid}/comm"))?.trim_end().to_owned())
 }
 

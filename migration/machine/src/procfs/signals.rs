@@ -3,6 +3,7 @@
 use std::io;
 
 use super::{malformed, parse_status, read_text};
+use crate::pid::KernelPid;
 
 /// The signals of a thread at one moment, as sets with bit n-1 for signal n.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,7 +38,7 @@ impl SignalSets {
 ///
 /// # Errors
 /// Fails if the thread has exited.
-pub fn signals(tid: u32) -> io::Result<SignalSets> {
+pub fn signals(tid: impl KernelPid) -> io::Result<SignalSets> {
     let status = read_text(format!("/proc/{tid}/status"))?;
     let set = |key| {
         parse_status(&status, key).and_then(|set| u64::from_str_radix(set, 16).ok()).ok_or_else(malformed)

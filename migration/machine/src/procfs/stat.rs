@@ -5,11 +5,12 @@ use std::str::{FromStr, SplitWhitespace};
 use std::time::Duration;
 
 use super::{malformed, read_small_file, read_text};
+use crate::pid::KernelPid;
 use crate::sys::clock;
 
 /// Reads `/proc/PID/stat`. While it stays unchanged, the process has used less than one clock tick of CPU time.
 #[must_use]
-pub fn stat(pid: u32) -> Option<String> {
+pub fn stat(pid: impl KernelPid) -> Option<String> {
     read_small_file(&format!("/proc/{pid}/stat"))
 }
 
@@ -28,7 +29,7 @@ fn fields_after_name(stat: &str) -> Option<SplitWhitespace<'_>> {
 ///
 /// # Errors
 /// Fails if the file cannot be read.
-pub fn stat_numbers(pid: u32) -> io::Result<Vec<u64>> {
+pub fn stat_numbers(pid: impl KernelPid) -> io::Result<Vec<u64>> {
     parse_stat(&read_text(format!("/proc/{pid}/stat"))?).ok_or_else(malformed)
 }
 
@@ -42,19 +43,19 @@ pub(crate) fn parse_stat(stat: &str) -> Option<Vec<u64>> {
 ///
 /// # Errors
 /// Fails if the file cannot be read or lacks the field.
-pub fn stat_field(pid: u32, number: usize) -> io::Result<u64> {
+pub fn stat_field(pid: impl KernelPid, number: usize) -> io::Result<u64> {
     stat_numbers(pid)?.get(number - 4).copied().ok_or_else(malformed)
 }
 
 /// Returns whether a thread is running or runnable (state `R`).
 #[must_use]
-pub fn is_runnable(tid: u32) -> bool {
+pub fn is_runnable(tid: impl KernelPid) -> bool {
     stat(tid).is_some_and(|stat| parse_stat_field(&stat, STATE) == Some('R'))
 }
 
 /// Returns whether the process with this PID and start time is alive. Cheaper than [`process`](super::process()).
 #[must_use]
-pub fn is_alive(pid: u32, start_ticks: u64) -> bool {
+pub fn is_alive(pid: impl KernelPid, start_ticks: u64) -> bool {
     stat(pid)
         .is_some_and(|stat| !is_zombie(&stat) && parse_stat_field(&stat, START_TIME) == Some(start_ticks))
 }
@@ -65,7 +66,7 @@ pub(super) fn is_zombie(stat: &str) -> bool {
 
 /// Returns the parent and the start time of a process. Cheaper than [`process`](super::process()).
 #[must_use]
-pub fn parent_and_start(pid: u32) -> Option<(u32, u64)> {
+pub fn parent_and_start<P: KernelPid>(pid: P) -> Option<(P, u64)> {
     let stat = stat(pid)?;
     Some((parse_stat_field(&stat, PPID)?, parse_stat_field(&stat, START_TIME)?))
 }
@@ -73,11 +74,11 @@ pub fn parent_and_start(pid: u32) -> Option<(u32, u64)> {
 /// Returns whether a process is alive and has not called `exec` since its `fork`. A deputy forks and execs when its
 /// body does, so this works for processes at home and away alike.
 #[must_use]
-pub fn is_forked_worker(pid: u32) -> bool {
+pub fn is_forked_worker(pid: impl KernelPid) -> bool {
     stat_field(pid, FLAGS).is_ok_and(|flags| flags & (PF_FORKNOEXEC | PF_EXITING) == PF_FORKNOEXEC)
 }
 
-pub(super) fn is_kernel_thread(pid: u32) -> bool {
+pub(super) fn is_kernel_thread(pid: impl KernelPid) -> bool {
     stat_field(pid, FLAGS).is_ok_and(|flags| flags & PF_KTHREAD != 0)
 }
 

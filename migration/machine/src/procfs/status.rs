@@ -3,6 +3,7 @@
 use std::io;
 
 use super::{malformed, read_text};
+use crate::pid::KernelPid;
 
 /// Returns the value of a `KEY: VALUE` line, the format of `status` and `fdinfo`.
 #[must_use]
@@ -38,20 +39,20 @@ pub fn state(task: &str) -> io::Result<char> {
 ///
 /// # Errors
 /// When the process is gone.
-pub fn user_of(pid: u32) -> io::Result<u32> {
+pub fn user_of(pid: impl KernelPid) -> io::Result<u32> {
     let uids = status_value(&pid.to_string(), "Uid")?;
     uids.split_whitespace().next().and_then(|uid| uid.parse().ok()).ok_or_else(malformed)
 }
 
 /// Returns the peak resident set size of a process in KiB, or 0 once it has released its memory.
 #[must_use]
-pub fn peak_kib(pid: u32) -> u64 {
+pub fn peak_kib(pid: impl KernelPid) -> u64 {
     let value = status_value(&pid.to_string(), "VmHWM").unwrap_or_default();
     value.trim_end_matches(" kB").parse().unwrap_or(0)
 }
 
 /// Returns how often a thread has slept or stopped (its voluntary context switches).
 #[must_use]
-pub fn sleep_count(pid: u32, tid: u32) -> Option<u64> {
+pub fn sleep_count(pid: impl KernelPid, tid: impl KernelPid) -> Option<u64> {
     status_value(&format!("{pid}/task/{tid}"), "voluntary_ctxt_switches").ok()?.parse().ok()
 }

@@ -3,6 +3,7 @@
 use std::mem;
 
 use super::{Errno, check};
+use crate::pid::KernelPid;
 
 /// Returns CLOCK_MONOTONIC in nanoseconds, in this process's time namespace.
 ///
@@ -24,8 +25,8 @@ pub fn boottime_ns() -> Result<i64, Errno> {
 ///
 /// # Errors
 /// EINVAL if the process has exited.
-pub fn cpu_time_ns(pid: u32) -> Result<i64, Errno> {
-    read(!pid.cast_signed() << 3 | 2)
+pub fn cpu_time_ns(pid: impl KernelPid) -> Result<i64, Errno> {
+    read(!pid.local().raw() << 3 | 2)
 }
 
 fn read(clock: libc::clockid_t) -> Result<i64, Errno> {

@@ -6,12 +6,13 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::ptr;
 
 use super::{Errno, check};
+use crate::pid::LocalPid;
 
 /// A blocked attempt to open a watched file.
 #[derive(Debug)]
 pub struct OpenRequest {
     /// PID of the opening process, or 0 if it is not visible in this PID namespace.
-    pub pid: u32,
+    pub pid: LocalPid,
     /// The file being opened. Its descriptor must stay open until the response is sent.
     file: File,
 }
@@ -77,7 +78,7 @@ pub fn next_request(group: BorrowedFd<'_>) -> Result<Option<OpenRequest>, Errno>
     }
     // SAFETY: the kernel has just installed this descriptor for this process.
     let file = unsafe { File::from_raw_fd(event.fd) };
-    Ok(Some(OpenRequest { pid: event.pid.unsigned_abs(), file }))
+    Ok(Some(OpenRequest { pid: LocalPid::new(event.pid.unsigned_abs()), file }))
 }
 
 /// Allows a blocked open to proceed.
@@ -118,7 +119,7 @@ mod tests {
             }
             thread::yield_now();
         };
-        assert_eq!((request.pid, reader.is_finished()), (std::process::id(), false));
+        assert_eq!((request.pid.get(), reader.is_finished()), (std::process::id(), false));
         allow(group.as_fd(), &request).unwrap();
         assert!(reader.join().unwrap());
     }

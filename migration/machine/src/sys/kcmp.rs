@@ -1,11 +1,13 @@
 //! Checks whether two processes share a kernel resource (kcmp(2)).
 
+use crate::pid::LocalPid;
+
 /// Returns whether two processes share one address space, or false if the kernel cannot compare them.
 #[must_use]
-pub fn have_same_memory(one: u32, other: u32) -> bool {
+pub fn have_same_memory(one: LocalPid, other: LocalPid) -> bool {
     const KCMP_VM: i32 = 1;
     // SAFETY: no memory is passed.
-    unsafe { libc::syscall(libc::SYS_kcmp, one.cast_signed(), other.cast_signed(), KCMP_VM, 0, 0) == 0 }
+    unsafe { libc::syscall(libc::SYS_kcmp, one.raw(), other.raw(), KCMP_VM, 0, 0) == 0 }
 }
 
 /// Returns whether two descriptors, each given as (PID, fd), may refer to the same open file. Returns true if the

@@ -3,14 +3,15 @@
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use super::{Errno, check};
+use crate::pid::KernelPid;
 
 /// Opens a pidfd for a process.
 ///
 /// # Errors
 /// The errno of pidfd_open(2).
-pub fn open(pid: u32) -> Result<OwnedFd, Errno> {
+pub fn open(pid: impl KernelPid) -> Result<OwnedFd, Errno> {
     // SAFETY: no memory is passed.
-    let fd = check(unsafe { libc::syscall(libc::SYS_pidfd_open, pid.cast_signed(), 0) })?;
+    let fd = check(unsafe { libc::syscall(libc::SYS_pidfd_open, pid.local().raw(), 0) })?;
     owned(fd)
 }
 

@@ -4,6 +4,7 @@ use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 
 use super::{Errno, check};
+use crate::pid::LocalPid;
 
 /// Reads memory of this process that a debugger cannot read, such as `[vvar]`, by copying it through a pipe. At most
 /// `PIPE_BUF` bytes.
@@ -29,7 +30,7 @@ pub fn read_own(addr: u64, buffer: &mut [u8]) -> io::Result<()> {
 ///
 /// # Errors
 /// The errno of process_vm_readv(2); EFAULT after a partial read.
-pub fn read(pid: u32, addr: u64, buffer: &mut [u8]) -> Result<(), Errno> {
+pub fn read(pid: LocalPid, addr: u64, buffer: &mut [u8]) -> Result<(), Errno> {
     if buffer.is_empty() {
         return Ok(());
     }
@@ -38,7 +39,7 @@ pub fn read(pid: u32, addr: u64, buffer: &mut [u8]) -> Result<(), Errno> {
     // SAFETY: `local` covers exactly the buffer; `remote` is only interpreted in the other process.
     let done = check(
         i64::try_from(unsafe {
-            libc::process_vm_readv(pid.cast_signed(), &raw const local, 1, &raw const remote, 1, 0)
+            libc::process_vm_readv(pid.raw(), &raw const local, 1, &raw const remote, 1, 0)
         })
         .unwrap_or(-1),
     )?;
@@ -49,7 +50,7 @@ pub fn read(pid: u32, addr: u64, buffer: &mut [u8]) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of process_vm_writev(2); EFAULT after a partial write.
-pub fn write(pid: u32, addr: u64, data: &[u8]) -> Result<(), Errno> {
+pub fn write(pid: LocalPid, addr: u64, data: &[u8]) -> Result<(), Errno> {
     if data.is_empty() {
         return Ok(());
     }
@@ -59,7 +60,7 @@ pub fn write(pid: u32, addr: u64, data: &[u8]) -> Result<(), Errno> {
     // other process.
     let done = check(
         i64::try_from(unsafe {
-            libc::process_vm_writev(pid.cast_signed(), &raw const local, 1, &raw const remote, 1, 0)
+            libc::process_vm_writev(pid.raw(), &raw const local, 1, &raw const remote, 1, 0)
         })
         .unwrap_or(-1),
     )?;

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::signal::bit;
 use super::{Errno, check};
+use crate::pid::LocalPid;
 
 /// The general-purpose registers as `PTRACE_GETREGS` returns them (`struct user_regs_struct`). Also sent over the wire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -192,17 +193,17 @@ const NT_PRSTATUS: u64 = 1;
 const NT_PRFPREG: u64 = 2;
 const NT_X86_XSTATE: u64 = 0x202;
 
-fn request(op: u32, tid: u32, addr: u64, data: u64) -> Result<u64, Errno> {
+fn request(op: u32, tid: LocalPid, addr: u64, data: u64) -> Result<u64, Errno> {
     // SAFETY: each caller passes an `addr`/`data` that is either a plain number for this request or the address of
     // a live local of the size that the request reads or writes.
-    check(unsafe { libc::ptrace(op, tid.cast_signed(), addr, data) })
+    check(unsafe { libc::ptrace(op, tid.raw(), addr, data) })
 }
 
 /// Attaches without stopping the task. Fails with EPERM when the task is already traced.
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn seize(tid: u32, options: u64) -> Result<(), Errno> {
+pub fn seize(tid: LocalPid, options: u64) -> Result<(), Errno> {
     request(libc::PTRACE_SEIZE, tid, 0, options).map(drop)
 }
 
@@ -210,7 +211,7 @@ pub fn seize(tid: u32, options: u64) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn set_options(tid: u32, options: u64) -> Result<(), Errno> {
+pub fn set_options(tid: LocalPid, options: u64) -> Result<(), Errno> {
     request(libc::PTRACE_SETOPTIONS, tid, 0, options).map(drop)
 }
 
@@ -218,7 +219,7 @@ pub fn set_options(tid: u32, options: u64) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn interrupt(tid: u32) -> Result<(), Errno> {
+pub fn interrupt(tid: LocalPid) -> Result<(), Errno> {
     request(libc::PTRACE_INTERRUPT, tid, 0, 0).map(drop)
 }
 
@@ -226,7 +227,7 @@ pub fn interrupt(tid: u32) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn resume(tid: u32, how: Resume, signal: i32) -> Result<(), Errno> {
+pub fn resume(tid: LocalPid, how: Resume, signal: i32) -> Result<(), Errno> {
     let op = match how {
         Resume::Cont => libc::PTRACE_CONT,
         Resume::Syscall => libc::PTRACE_SYSCALL,
@@ -240,7 +241,7 @@ pub fn resume(tid: u32, how: Resume, signal: i32) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2), also if the CPU has no hardware breakpoints.
-pub fn set_breakpoint(tid: u32, address: Option<u64>) -> Result<(), Errno> {
+pub fn set_breakpoint(tid: LocalPid, address: Option<u64>) -> Result<(), Errno> {
     let registers = mem::offset_of!(libc::user, u_debugreg) as u64;
     let register = |number: u64| registers + 8 * number;
     if let Some(address) = address {
@@ -254,7 +255,7 @@ pub fn set_breakpoint(tid: u32, address: Option<u64>) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn detach(tid: u32, signal: i32) -> Result<(), Errno> {
+pub fn detach(tid: LocalPid, signal: i32) -> Result<(), Errno> {
     request(libc::PTRACE_DETACH, tid, 0, u64::from(signal.unsigned_abs())).map(drop)
 }
 
@@ -262,7 +263,7 @@ pub fn detach(tid: u32, signal: i32) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn event_message(tid: u32) -> Result<u64, Errno> {
+pub fn event_message(tid: LocalPid) -> Result<u64, Errno> {
     let mut message = 0u64;
     request(libc::PTRACE_GETEVENTMSG, tid, 0, (&raw mut message) as u64)?;
     Ok(message)
@@ -272,7 +273,7 @@ pub fn event_message(tid: u32) -> Result<u64, Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn registers(tid: u32) -> Result<Registers, Errno> {
+pub fn registers(tid: LocalPid) -> Result<Registers, Errno> {
     let mut regs = Registers::default();
     let mut iov = libc::iovec { iov_base: (&raw mut regs).cast(), iov_len: mem::size_of::<Registers>() };
     request(libc::PTRACE_GETREGSET, tid, NT_PRSTATUS, (&raw mut iov) as u64)?;
@@ -283,7 +284,7 @@ pub fn registers(tid: u32) -> Result<Registers, Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn set_registers(tid: u32, regs: &Registers) -> Result<(), Errno> {
+pub fn set_registers(tid: LocalPid, regs: &Registers) -> Result<(), Errno> {
     let mut copy = *regs;
     let mut iov = libc::iovec { iov_base: (&raw mut copy).cast(), iov_len: mem::size_of::<Registers>() };
     request(libc::PTRACE_SETREGSET, tid, NT_PRSTATUS, (&raw mut iov) as u64).map(drop)
@@ -293,7 +294,7 @@ pub fn set_registers(tid: u32, regs: &Registers) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2); ENODEV if this CPU has no XSAVE.
-pub fn xstate(tid: u32) -> Result<Vec<u8>, Errno> {
+pub fn xstate(tid: LocalPid) -> Result<Vec<u8>, Errno> {
     register_set(tid, NT_X86_XSTATE, XSTATE_BYTES_MAX)
 }
 
@@ -302,7 +303,7 @@ pub fn xstate(tid: u32) -> Result<Vec<u8>, Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2); ENODEV if this CPU has no XSAVE.
-pub fn set_xstate(tid: u32, area: &[u8]) -> Result<(), Errno> {
+pub fn set_xstate(tid: LocalPid, area: &[u8]) -> Result<(), Errno> {
     set_register_set(tid, NT_X86_XSTATE, area)
 }
 
@@ -310,7 +311,7 @@ pub fn set_xstate(tid: u32, area: &[u8]) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn fxstate(tid: u32) -> Result<Vec<u8>, Errno> {
+pub fn fxstate(tid: LocalPid) -> Result<Vec<u8>, Errno> {
     register_set(tid, NT_PRFPREG, FXSTATE_BYTES)
 }
 
@@ -318,11 +319,11 @@ pub fn fxstate(tid: u32) -> Result<Vec<u8>, Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn set_fxstate(tid: u32, area: &[u8]) -> Result<(), Errno> {
+pub fn set_fxstate(tid: LocalPid, area: &[u8]) -> Result<(), Errno> {
     set_register_set(tid, NT_PRFPREG, area.get(..FXSTATE_BYTES).ok_or(Errno(libc::EINVAL))?)
 }
 
-fn register_set(tid: u32, which: u64, bytes_max: usize) -> Result<Vec<u8>, Errno> {
+fn register_set(tid: LocalPid, which: u64, bytes_max: usize) -> Result<Vec<u8>, Errno> {
     let mut area = vec![0u8; bytes_max];
     let mut iov = libc::iovec { iov_base: area.as_mut_ptr().cast(), iov_len: area.len() };
     request(libc::PTRACE_GETREGSET, tid, which, (&raw mut iov) as u64)?;
@@ -330,7 +331,7 @@ fn register_set(tid: u32, which: u64, bytes_max: usize) -> Result<Vec<u8>, Errno
     Ok(area)
 }
 
-fn set_register_set(tid: u32, which: u64, area: &[u8]) -> Result<(), Errno> {
+fn set_register_set(tid: LocalPid, which: u64, area: &[u8]) -> Result<(), Errno> {
     let mut iov = libc::iovec { iov_base: area.as_ptr().cast_mut().cast(), iov_len: area.len() };
     request(libc::PTRACE_SETREGSET, tid, which, (&raw mut iov) as u64).map(drop)
 }
@@ -339,7 +340,7 @@ fn set_register_set(tid: u32, which: u64, area: &[u8]) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn signal_mask(tid: u32) -> Result<u64, Errno> {
+pub fn signal_mask(tid: LocalPid) -> Result<u64, Errno> {
     let mut mask = 0u64;
     request(PTRACE_GETSIGMASK, tid, 8, (&raw mut mask) as u64)?;
     Ok(mask)
@@ -349,7 +350,7 @@ pub fn signal_mask(tid: u32) -> Result<u64, Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn set_signal_mask(tid: u32, mask: u64) -> Result<(), Errno> {
+pub fn set_signal_mask(tid: LocalPid, mask: u64) -> Result<(), Errno> {
     let copy = mask;
     request(PTRACE_SETSIGMASK, tid, 8, (&raw const copy) as u64).map(drop)
 }
@@ -358,7 +359,7 @@ pub fn set_signal_mask(tid: u32, mask: u64) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn signal_info(tid: u32) -> Result<SigInfo, Errno> {
+pub fn signal_info(tid: LocalPid) -> Result<SigInfo, Errno> {
     let mut info = SigInfo([0; 128]);
     request(libc::PTRACE_GETSIGINFO, tid, 0, (&raw mut info.0) as u64)?;
     Ok(info)
@@ -368,7 +369,7 @@ pub fn signal_info(tid: u32) -> Result<SigInfo, Errno> {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn set_signal_info(tid: u32, info: &SigInfo) -> Result<(), Errno> {
+pub fn set_signal_info(tid: LocalPid, info: &SigInfo) -> Result<(), Errno> {
     let copy = *info;
     request(libc::PTRACE_SETSIGINFO, tid, 0, (&raw const copy.0) as u64).map(drop)
 }
@@ -387,7 +388,7 @@ pub enum Queue {
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn pending_signals(tid: u32, queue: Queue, count_max: usize) -> Result<Vec<SigInfo>, Errno> {
+pub fn pending_signals(tid: LocalPid, queue: Queue, count_max: usize) -> Result<Vec<SigInfo>, Errno> {
     #[repr(C)]
     struct Args {
         offset: u64,
@@ -411,7 +412,7 @@ pub fn pending_signals(tid: u32, queue: Queue, count_max: usize) -> Result<Vec<S
 ///
 /// # Errors
 /// The errno of ptrace(2).
-pub fn rseq_area(tid: u32) -> Result<RseqArea, Errno> {
+pub fn rseq_area(tid: LocalPid) -> Result<RseqArea, Errno> {
     #[repr(C)]
     #[derive(Default)]
     struct Configuration {
@@ -431,12 +432,10 @@ pub fn rseq_area(tid: u32) -> Result<RseqArea, Errno> {
 ///
 /// # Errors
 /// The errno of get_robust_list(2).
-pub fn robust_list(tid: u32) -> Result<(u64, u64), Errno> {
+pub fn robust_list(tid: LocalPid) -> Result<(u64, u64), Errno> {
     let (mut head, mut len) = (0u64, 0u64);
     // SAFETY: the kernel writes one word to each of the two locals.
-    check(unsafe {
-        libc::syscall(libc::SYS_get_robust_list, tid.cast_signed(), &raw mut head, &raw mut len)
-    })?;
+    check(unsafe { libc::syscall(libc::SYS_get_robust_list, tid.raw(), &raw mut head, &raw mut len) })?;
     Ok((head, len))
 }
 

@@ -3,6 +3,7 @@
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use super::{Errno, check};
+use crate::pid::LocalPid;
 
 /// A trapped system call that waits for a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,7 +11,7 @@ pub struct Notification {
     /// Notification ID, valid until the reply is sent.
     pub id: u64,
     /// The calling thread, in the reader's pid namespace.
-    pub tid: u32,
+    pub tid: LocalPid,
     /// The system call number.
     pub nr: u32,
     /// Address of the instruction after the `syscall`.
@@ -55,7 +56,7 @@ pub fn receive(listener: BorrowedFd<'_>) -> Result<Option<Notification>, Errno> 
     }
     Ok(Some(Notification {
         id: raw.id,
-        tid: raw.pid,
+        tid: LocalPid::new(raw.pid),
         nr: raw.data.nr.cast_unsigned(),
         rip: raw.data.instruction_pointer,
         args: raw.data.args,

@@ -4,6 +4,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use super::ptrace::SigInfo;
 use super::{Errno, check};
+use crate::pid::{KernelPid, LocalPid};
 
 /// Returns the bit that represents a signal in a signal set.
 #[must_use]
@@ -77,9 +78,9 @@ pub fn drain(fd: BorrowedFd<'_>) {
 ///
 /// # Errors
 /// The errno of kill(2).
-pub fn kill(pid: u32, signal: i32) -> Result<(), Errno> {
+pub fn kill(pid: impl KernelPid, signal: i32) -> Result<(), Errno> {
     // SAFETY: no memory is passed.
-    check(i64::from(unsafe { libc::kill(pid.cast_signed(), signal) })).map(drop)
+    check(i64::from(unsafe { libc::kill(pid.local().raw(), signal) })).map(drop)
 }
 
 /// Sends a signal to a thread whose process is unknown. The thread must be traced and stopped, so that its ID cannot be
@@ -87,18 +88,18 @@ pub fn kill(pid: u32, signal: i32) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of tkill(2).
-pub fn tkill(tid: u32, signal: i32) -> Result<(), Errno> {
+pub fn tkill(tid: LocalPid, signal: i32) -> Result<(), Errno> {
     // SAFETY: no memory is passed.
-    check(unsafe { libc::syscall(libc::SYS_tkill, tid.cast_signed(), signal) }).map(drop)
+    check(unsafe { libc::syscall(libc::SYS_tkill, tid.raw(), signal) }).map(drop)
 }
 
 /// Sends a signal to one thread of a process.
 ///
 /// # Errors
 /// The errno of tgkill(2).
-pub fn tgkill(pid: u32, tid: u32, signal: i32) -> Result<(), Errno> {
+pub fn tgkill(pid: LocalPid, tid: LocalPid, signal: i32) -> Result<(), Errno> {
     // SAFETY: no memory is passed.
-    check(unsafe { libc::syscall(libc::SYS_tgkill, pid.cast_signed(), tid.cast_signed(), signal) }).map(drop)
+    check(unsafe { libc::syscall(libc::SYS_tgkill, pid.raw(), tid.raw(), signal) }).map(drop)
 }
 
 /// Queues a signal to a process, or to one of its threads, with `si_code` SI_QUEUE and an integer value.
@@ -108,7 +109,7 @@ pub fn tgkill(pid: u32, tid: u32, signal: i32) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of rt_sigqueueinfo(2).
-pub fn queue(pid: u32, tid: Option<u32>, signal: i32, value: i32) -> Result<(), Errno> {
+pub fn queue(pid: LocalPid, tid: Option<LocalPid>, signal: i32, value: i32) -> Result<(), Errno> {
     let mut info = SigInfo([0; 128]);
     info.0[0..4].copy_from_slice(&signal.to_ne_bytes());
     info.0[8..12].copy_from_slice(&libc::SI_QUEUE.to_ne_bytes());
@@ -117,14 +118,10 @@ pub fn queue(pid: u32, tid: Option<u32>, signal: i32, value: i32) -> Result<(), 
     // SAFETY: the kernel reads the 128 bytes of the local.
     check(unsafe {
         match tid {
-            Some(tid) => libc::syscall(
-                libc::SYS_rt_tgsigqueueinfo,
-                pid.cast_signed(),
-                tid.cast_signed(),
-                signal,
-                info.0.as_ptr(),
-            ),
-            None => libc::syscall(libc::SYS_rt_sigqueueinfo, pid.cast_signed(), signal, info.0.as_ptr()),
+            Some(tid) => {
+                libc::syscall(libc::SYS_rt_tgsigqueueinfo, pid.raw(), tid.raw(), signal, info.0.as_ptr())
+            }
+            None => libc::syscall(libc::SYS_rt_sigqueueinfo, pid.raw(), signal, info.0.as_ptr()),
         }
     })
     .map(drop)

@@ -11,6 +11,7 @@ use std::process::Command;
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create, openat};
 
 use super::{Errno, check};
+use crate::pid::HomePid;
 
 /// Address of the stub's only page, chosen so that no ordinary program is linked there.
 pub const STUB_PAGE: u64 = 0x1_5a00_0000;
@@ -93,7 +94,7 @@ pub fn kill_on_thread_exit(command: &mut Command) {
 ///
 /// # Errors
 /// Returns the errno of `clone3`: EEXIST if the PID is in use.
-pub fn stub_with_pid(executable: BorrowedFd<'_>, pid: u32) -> Result<OwnedFd, Errno> {
+pub fn stub_with_pid(executable: BorrowedFd<'_>, pid: HomePid) -> Result<OwnedFd, Errno> {
     #[repr(C)]
     #[derive(Default)]
     struct CloneArgs {
@@ -110,7 +111,7 @@ pub fn stub_with_pid(executable: BorrowedFd<'_>, pid: u32) -> Result<OwnedFd, Er
         cgroup: u64,
     }
     let mut pidfd: RawFd = -1;
-    let set_tid = [pid.cast_signed()];
+    let set_tid = [pid.get().cast_signed()];
     let args = CloneArgs {
         flags: (libc::CLONE_VFORK | libc::CLONE_PIDFD) as u64,
         pidfd: (&raw mut pidfd) as u64,

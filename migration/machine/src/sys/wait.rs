@@ -4,6 +4,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use super::{Errno, check};
+use crate::pid::LocalPid;
 
 /// A decoded wait status of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +70,7 @@ impl Event {
 ///
 /// # Errors
 /// Returns the errno of `waitpid`, except that ECHILD (no children) yields `None`.
-pub fn poll_any() -> Result<Option<(u32, Event)>, Errno> {
+pub fn poll_any() -> Result<Option<(LocalPid, Event)>, Errno> {
     match wait(-1) {
         Err(Errno(libc::ECHILD)) => Ok(None),
         other => other,
@@ -80,8 +81,8 @@ pub fn poll_any() -> Result<Option<(u32, Event)>, Errno> {
 ///
 /// # Errors
 /// Returns the errno of `waitpid`: ECHILD if the task no longer exists or is not our child or tracee.
-pub fn poll_task(tid: u32) -> Result<Option<Event>, Errno> {
-    Ok(wait(tid.cast_signed())?.map(|(_, event)| event))
+pub fn poll_task(tid: LocalPid) -> Result<Option<Event>, Errno> {
+    Ok(wait(tid.raw())?.map(|(_, event)| event))
 }
 
 /// Waits for one task's next event until `deadline`, woken by `sigchld`, a signalfd for SIGCHLD.
@@ -91,7 +92,7 @@ pub fn poll_task(tid: u32) -> Result<Option<Event>, Errno> {
 ///
 /// # Errors
 /// Returns ETIMEDOUT at the deadline, ESRCH if the task no longer exists, or the errno of the call that failed.
-pub fn wait_task_until(tid: u32, sigchld: BorrowedFd<'_>, deadline: Instant) -> Result<Event, Errno> {
+pub fn wait_task_until(tid: LocalPid, sigchld: BorrowedFd<'_>, deadline: Instant) -> Result<Event, Errno> {
     loop {
         match poll_task(tid) {
             Ok(Some(event)) => return Ok(event),
@@ -118,11 +119,11 @@ fn poll_readable(fd: BorrowedFd<'_>, limit: Duration) -> Result<(), Errno> {
     }
 }
 
-fn wait(pid: i32) -> Result<Option<(u32, Event)>, Errno> {
+fn wait(pid: i32) -> Result<Option<(LocalPid, Event)>, Errno> {
     let mut status = 0;
     // SAFETY: the kernel writes the status to the local.
     let waited_pid =
         check(i64::from(unsafe { libc::waitpid(pid, &raw mut status, libc::WNOHANG | libc::__WALL) }))?;
     let tid = u32::try_from(waited_pid).map_err(|_| Errno(libc::EIO))?;
-    Ok((tid != 0).then(|| (tid, Event::decode(status))))
+    Ok((tid != 0).then(|| (LocalPid::new(tid), Event::decode(status))))
 }

@@ -5,6 +5,7 @@ use std::io;
 use rustix::process::{Gid, Uid, getegid, geteuid, getgroups};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
+use crate::pid::KernelPid;
 use crate::procfs;
 use crate::sys::confine;
 
@@ -24,7 +25,7 @@ impl Credentials {
     ///
     /// # Errors
     /// When the process is gone.
-    pub fn of_process(pid: u32) -> io::Result<Credentials> {
+    pub fn of_process(pid: impl KernelPid) -> io::Result<Credentials> {
         let status = procfs::read_text(format!("/proc/{pid}/status"))?;
         let ids = |key: &str| -> Option<Vec<u32>> {
             let line = status.lines().find_map(|line| line.strip_prefix(key))?;

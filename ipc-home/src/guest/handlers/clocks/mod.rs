@@ -2,6 +2,7 @@
 
 use std::os::fd::AsFd;
 
+use machine::pid::HomePid;
 use machine::procfs;
 use machine::sys::clock;
 use machine::sys::seccomp::{self, Notification, NotificationReply};
@@ -17,14 +18,15 @@ use crate::syscall::vocabulary::{Class, Special};
 /// The process or thread whose CPU time a clock measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ClockOwner {
-    Process(u32),
-    Thread(u32),
+    Process(HomePid),
+    Thread(HomePid),
 }
 
 impl ClockOwner {
     /// Decodes a clock ID used by thread `tid` of process `pid`. Returns `None` if it is not a CPU-time clock.
-    fn from_clock_id(clock: i32, pid: u32, tid: u32) -> Option<ClockOwner> {
-        let id_or_self = |own| Some((!(clock >> 3)).cast_unsigned()).filter(|id| *id != 0).unwrap_or(own);
+    fn from_clock_id(clock: i32, pid: HomePid, tid: HomePid) -> Option<ClockOwner> {
+        let id_or_self =
+            |own| Some((!(clock >> 3)).cast_unsigned()).filter(|id| *id != 0).map_or(own, HomePid::new);
         match clock {
             libc::CLOCK_PROCESS_CPUTIME_ID => Some(ClockOwner::Process(pid)),
             libc::CLOCK_THREAD_CPUTIME_ID => Some(ClockOwner::Thread(tid)),
@@ -42,12 +44,12 @@ impl ClockOwner {
 pub(in crate::guest) struct Clocks;
 
 impl Handler for Clocks {
-    fn on_call(&mut self, bodies: &mut Bodies, tid: u32, call: &mut PendingCall) -> Option<Verdict> {
+    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
         (call.class == Class::Special(Special::Clock)).then(|| read_cpu_clock(bodies, tid, &call.args))
     }
 }
 
-fn read_cpu_clock(bodies: &Bodies, tid: u32, args: &[u64; 6]) -> Verdict {
+fn read_cpu_clock(bodies: &Bodies, tid: HomePid, args: &[u64; 6]) -> Verdict {
     if matches!(owner(bodies, tid, args[0]), Some(ClockOwner::Process(pid)) if !bodies.processes.contains_key(&pid))
     {
         return Verdict::ComeHome("reading the CPU clock of another process", libc::EINVAL);
@@ -65,7 +67,7 @@ fn read_cpu_clock(bodies: &Bodies, tid: u32, args: &[u64; 6]) -> Verdict {
 /// cannot read itself.
 pub(in crate::guest) fn read_clock_in_vdso(
     bodies: &Bodies,
-    tid: u32,
+    tid: HomePid,
     Notification { id, args, .. }: Notification,
 ) {
     let Some(process) = bodies.process_of(tid) else { return };
@@ -77,7 +79,12 @@ pub(in crate::guest) fn read_clock_in_vdso(
 
 /// Writes the corrected CPU time to the program's buffer. Returns false for other clocks and for all errors, which
 /// are left to the local kernel.
-fn write_cpu_time(bodies: &Bodies, tid: u32, [clock, addr, ..]: &[u64; 6], view: &MemoryView<'_>) -> bool {
+fn write_cpu_time(
+    bodies: &Bodies,
+    tid: HomePid,
+    [clock, addr, ..]: &[u64; 6],
+    view: &MemoryView<'_>,
+) -> bool {
     time_ns(bodies, tid, *clock).is_some_and(|ns| {
         let time = [ns / NANOS_PER_SECOND, ns % NANOS_PER_SECOND].map(u64::to_le_bytes);
         let time = time.as_flattened();
@@ -86,11 +93,11 @@ fn write_cpu_time(bodies: &Bodies, tid: u32, [clock, addr, ..]: &[u64; 6], view:
     })
 }
 
-fn owner(bodies: &Bodies, tid: u32, clock: u64) -> Option<ClockOwner> {
+fn owner(bodies: &Bodies, tid: HomePid, clock: u64) -> Option<ClockOwner> {
     ClockOwner::from_clock_id(low_i32(clock), bodies.threads.get(&tid)?.pid, tid)
 }
 
-fn time_ns(bodies: &Bodies, tid: u32, clock: u64) -> Option<u64> {
+fn time_ns(bodies: &Bodies, tid: HomePid, clock: u64) -> Option<u64> {
     let (before, local_ns) = match owner(bodies, tid, clock)? {
         ClockOwner::Process(pid) => {
             let process = bodies.processes.get(&pid)?;
@@ -124,9 +131,15 @@ mod tests {
 
     #[test]
     fn clock_ids_are_decoded_to_their_owner() {
-        let owner_of = |clock| ClockOwner::from_clock_id(clock, 10, 11);
-        assert_eq!([2, -6, !40 << 3 | 2].map(owner_of), [10, 10, 40].map(ClockOwner::Process).map(Some));
-        assert_eq!([3, -2, !40 << 3 | 6].map(owner_of), [11, 11, 40].map(ClockOwner::Thread).map(Some));
+        let owner_of = |clock| ClockOwner::from_clock_id(clock, HomePid::new(10), HomePid::new(11));
+        assert_eq!(
+            [2, -6, !40 << 3 | 2].map(owner_of),
+            [10, 10, 40].map(HomePid::new).map(ClockOwner::Process).map(Some)
+        );
+        assert_eq!(
+            [3, -2, !40 << 3 | 6].map(owner_of),
+            [11, 11, 40].map(HomePid::new).map(ClockOwner::Thread).map(Some)
+        );
         assert_eq!([libc::CLOCK_BOOTTIME, libc::CLOCK_MONOTONIC_COARSE, -1].map(owner_of), [None; 3]);
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use machine::pid::HomePid;
+
 use super::transfer::direction;
 use super::usage::descriptor;
 use crate::channels::protocol::Descriptor;
@@ -17,7 +19,7 @@ pub(super) struct Demand {
 
 impl Demand {
     /// Counts a forwarded call. Returns its descriptor when the count reaches the threshold, and each time it doubles.
-    pub(super) fn count(&mut self, pid: u32, call: &PendingCall) -> Option<Descriptor> {
+    pub(super) fn count(&mut self, pid: HomePid, call: &PendingCall) -> Option<Descriptor> {
         direction(call.nr)?;
         if self.window_end.is_none_or(|window_end| call.started_at >= window_end) {
             self.window_end = Some(call.started_at + Duration::from_secs(1));
@@ -60,8 +62,8 @@ mod tests {
         };
         for (last_ms, is_busy) in [(999, true), (1000, false)] {
             let mut demand = Demand::default();
-            assert!((0..31).all(|ms| demand.count(7, &read_at(ms)).is_none()));
-            assert_eq!(demand.count(7, &read_at(last_ms)).is_some(), is_busy);
+            assert!((0..31).all(|ms| demand.count(HomePid::new(7), &read_at(ms)).is_none()));
+            assert_eq!(demand.count(HomePid::new(7), &read_at(last_ms)).is_some(), is_busy);
         }
     }
 }

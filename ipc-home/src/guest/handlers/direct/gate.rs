@@ -1,6 +1,8 @@
 //! Gates hold back a thread's messages to home until its direct channels have fallen back and the family's written
 //! bytes have been delivered. To the thread and to home this looks like a slow network.
 
+use machine::pid::HomePid;
+
 use super::DirectCalls;
 use super::usage::channels_of;
 use crate::channels::Probe;
@@ -18,7 +20,7 @@ pub(super) struct Gate {
 
 impl DirectCalls {
     /// Closes the thread's gate if `message` copies or closes descriptors.
-    pub(super) fn close_gate_for(&mut self, bodies: &mut Bodies, tid: u32, message: &FromBody) {
+    pub(super) fn close_gate_for(&mut self, bodies: &mut Bodies, tid: HomePid, message: &FromBody) {
         match message {
             FromBody::Spawn { flags, .. } if is_thread(*flags) => {}
             FromBody::ThreadExit(_) => self.close_gate(bodies, tid, Vec::new(), true),
@@ -35,7 +37,7 @@ impl DirectCalls {
     }
 
     /// Closes the gates of all threads of a process until the channel has fallen back.
-    pub(super) fn close_gates_of(&mut self, bodies: &mut Bodies, pid: u32, channel: ChannelId) {
+    pub(super) fn close_gates_of(&mut self, bodies: &mut Bodies, pid: HomePid, channel: ChannelId) {
         let threads = bodies
             .threads
             .iter()
@@ -49,7 +51,7 @@ impl DirectCalls {
     pub(super) fn close_gate(
         &mut self,
         bodies: &mut Bodies,
-        tid: u32,
+        tid: HomePid,
         channels: Vec<ChannelId>,
         is_visible_to_others: bool,
     ) {
@@ -65,7 +67,7 @@ impl DirectCalls {
 
     pub(super) fn open_gates(&mut self, outbox: &mut Outbox) {
         let channels = &self.channels;
-        let is_due = |_: &u32, gate: &mut Gate| {
+        let is_due = |_: &HomePid, gate: &mut Gate| {
             gate.channels.iter().all(|id| channels.get(*id).is_none())
                 && channels.are_acknowledged(&gate.barrier)
         };

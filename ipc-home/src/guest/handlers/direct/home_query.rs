@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 
 use super::polling::{Poll, PollKind};
 use super::{DirectCalls, Outcome, Progress};
@@ -92,7 +93,7 @@ impl DirectCalls {
     pub(super) fn query_home(
         &mut self,
         bodies: &mut Bodies,
-        tid: u32,
+        tid: HomePid,
         poll: &Poll,
         (is_ready, should_return): (bool, bool),
         progress: &mut Progress,
@@ -171,7 +172,7 @@ impl DirectCalls {
     }
 
     /// Cancels a query without waiting. Its reply is ignored, because its sequence number will be stale.
-    pub(super) fn cancel_query(&mut self, bodies: &mut Bodies, tid: u32, progress: &mut Progress) {
+    pub(super) fn cancel_query(&mut self, bodies: &mut Bodies, tid: HomePid, progress: &mut Progress) {
         progress.reply = None;
         if let (Some(_), Some(thread)) = (progress.query.take(), bodies.threads.get_mut(&tid)) {
             let seq = thread.seq;
@@ -184,7 +185,7 @@ impl DirectCalls {
     pub(super) fn on_query_reply(
         &mut self,
         bodies: &Bodies,
-        tid: u32,
+        tid: HomePid,
         progress: &mut Progress,
         result: i64,
         tail: &[u8],

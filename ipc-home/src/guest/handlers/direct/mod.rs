@@ -14,6 +14,7 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use machine::pid::HomePid;
 use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER};
 use migration::travel::image::RemainingTimeout;
 use transport::KeyHash;
@@ -38,12 +39,12 @@ pub(in crate::guest) struct DirectCalls {
     channels: Channels,
     demand: demand::Demand,
     /// Threads that wait for a channel, each with an optional time at which to retry regardless.
-    waiters: BTreeMap<u32, Option<Instant>>,
-    gates: BTreeMap<u32, gate::Gate>,
+    waiters: BTreeMap<HomePid, Option<Instant>>,
+    gates: BTreeMap<HomePid, gate::Gate>,
     /// Threads whose forwarded calls home was asked to interrupt, so that they can continue on a channel.
-    recalled: BTreeSet<u32>,
+    recalled: BTreeSet<HomePid>,
     /// By TID, for the threads that have polled a channel.
-    poll_caches: HashMap<u32, PollCache>,
+    poll_caches: HashMap<HomePid, PollCache>,
     last_tick: Instant,
     /// Seccomp listener of the thread whose call was last completed on a channel.
     listener: Option<Rc<OwnedFd>>,
@@ -97,7 +98,7 @@ impl DirectCalls {
     fn attempt(
         &mut self,
         bodies: &mut Bodies,
-        (pid, tid): (u32, u32),
+        (pid, tid): (HomePid, HomePid),
         call: &mut PendingCall,
         progress: &mut Progress,
     ) -> Outcome {
@@ -124,7 +125,7 @@ impl DirectCalls {
 
 impl Handler for DirectCalls {
     /// Serves a call on a direct channel, or prepares the channels for its execution at home and passes it on.
-    fn on_call(&mut self, bodies: &mut Bodies, tid: u32, call: &mut PendingCall) -> Option<Verdict> {
+    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
         let Some(pid) = bodies.threads.get(&tid).map(|thread| thread.pid) else {
             return Some(Verdict::ThreadLost);
         };
@@ -180,7 +181,7 @@ impl Handler for DirectCalls {
     fn on_reply(
         &mut self,
         bodies: &mut Bodies,
-        tid: u32,
+        tid: HomePid,
         call: &mut PendingCall,
         result: i64,
         outputs: &[u8],
@@ -192,7 +193,7 @@ impl Handler for DirectCalls {
         self.must_reroute(bodies, tid, call, result).then_some(Verdict::Offer)
     }
 
-    fn observe(&mut self, bodies: &mut Bodies, tid: u32, event: FamilyEvent<'_>) {
+    fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         match event {
             FamilyEvent::Received(ToBody::FallBack(channel)) => self.channels.fall_back(*channel),
             FamilyEvent::Received(ToBody::Reopened(channel))
@@ -253,7 +254,7 @@ impl Guest {
     }
 }
 
-fn waits_for_channel(bodies: &Bodies, tid: u32) -> bool {
+fn waits_for_channel(bodies: &Bodies, tid: HomePid) -> bool {
     let state = bodies.threads.get(&tid).map(|thread| &thread.state);
     matches!(state, Some(ThreadState::Waiting(_, call)) if call.is_held_with::<Progress>())
 }

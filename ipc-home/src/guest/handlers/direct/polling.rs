@@ -3,6 +3,8 @@
 
 use std::time::Instant;
 
+use machine::pid::HomePid;
+
 use super::home_query::{PollEntry, QueryReply};
 use super::usage::{ChannelUse, channels_of, descriptor};
 use super::{DirectCalls, Outcome, Progress};
@@ -33,14 +35,15 @@ pub(super) enum PollKind {
 impl Poll {
     pub(super) fn from_poll_args(
         channels: &Channels,
-        pid: u32,
+        pid: HomePid,
         args: &[u64; 6],
         memory: &impl Memory,
     ) -> Option<ChannelUse> {
         let mut raw = vec![[0; 8]; Some(low_u32(args[1]) as usize).filter(|count| *count <= ENTRIES_MAX)?];
         memory.read(args[0], raw.as_flattened_mut()).ok()?;
-        let with_channel =
-            |entry: PollEntry| (entry, channels.find(Descriptor { pid, fd: entry.fd }).map(|(id, _)| id));
+        let with_channel = |entry: PollEntry| {
+            (entry, channels.find(Descriptor { pid: pid.get(), fd: entry.fd }).map(|(id, _)| id))
+        };
         let entries: Vec<_> = raw.into_iter().map(PollEntry::from_bytes).map(with_channel).collect();
         let at_home: Vec<PollEntry> =
             entries.iter().filter(|(_, channel)| channel.is_none()).map(|(entry, _)| *entry).collect();
@@ -57,7 +60,7 @@ impl Poll {
         }))
     }
 
-    pub(super) fn from_epoll_args(channels: &Channels, pid: u32, args: &[u64; 6]) -> Option<ChannelUse> {
+    pub(super) fn from_epoll_args(channels: &Channels, pid: HomePid, args: &[u64; 6]) -> Option<ChannelUse> {
         let (epoll, max_events) = (descriptor(pid, args[0]), low_u32(args[2]) as usize);
         let channels: Vec<ChannelId> = channels
             .iter()
@@ -97,7 +100,7 @@ impl DirectCalls {
     pub(super) fn poll(
         &mut self,
         bodies: &mut Bodies,
-        tid: u32,
+        tid: HomePid,
         poll: &Poll,
         deadline: Option<Instant>,
         progress: &mut Progress,
@@ -134,7 +137,7 @@ impl DirectCalls {
     }
 
     /// Writes the events of the channels and of home to the program's buffer.
-    fn complete_poll(&mut self, bodies: &Bodies, tid: u32, poll: &Poll, home: &QueryReply) -> Outcome {
+    fn complete_poll(&mut self, bodies: &Bodies, tid: HomePid, poll: &Poll, home: &QueryReply) -> Outcome {
         let (channels, mut count, mut bytes) = (&self.channels, home.count, Vec::new());
         let Some(view) = bodies.process_of(tid).map(MemoryView::new) else {
             return Outcome::Pending;
@@ -184,7 +187,7 @@ pub(super) struct EpollControl {
 impl EpollControl {
     pub(super) fn from_args(
         channels: &Channels,
-        pid: u32,
+        pid: HomePid,
         args: &[u64; 6],
         memory: &impl Memory,
     ) -> Option<EpollControl> {

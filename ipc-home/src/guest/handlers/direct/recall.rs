@@ -2,6 +2,7 @@
 //! guest.
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use machine::sys::ptrace::RESTART_ALWAYS;
 use migration::travel::image::RemainingTimeout;
 
@@ -82,7 +83,7 @@ impl DirectCalls {
     pub(super) fn must_reroute(
         &mut self,
         bodies: &Bodies,
-        tid: u32,
+        tid: HomePid,
         call: &mut PendingCall,
         result: i64,
     ) -> bool {

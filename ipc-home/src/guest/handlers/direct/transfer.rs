@@ -2,6 +2,7 @@
 //! kernel.
 
 use libc::{MSG_CMSG_CLOEXEC, MSG_DONTWAIT, MSG_NOSIGNAL, MSG_PEEK, MSG_TRUNC};
+use machine::pid::HomePid;
 
 use super::usage::{descriptor, read_words};
 use super::{Outcome, Progress};
@@ -84,7 +85,7 @@ pub(super) struct Transfer {
 impl Transfer {
     pub(super) fn from_args(
         channels: &Channels,
-        pid: u32,
+        pid: HomePid,
         (nr, args): (u32, &[u64; 6]),
         memory: &impl Memory,
     ) -> Option<Transfer> {

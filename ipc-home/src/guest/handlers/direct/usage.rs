@@ -1,6 +1,8 @@
 //! Classifies how a call uses the family's direct channels. An unsupported call makes every channel that it refers to
 //! fall back.
 
+use machine::pid::HomePid;
+
 use super::polling::{EpollControl, Poll};
 use super::transfer::Transfer;
 use crate::channels::Channels;
@@ -22,7 +24,7 @@ pub(super) enum ChannelUse {
 impl ChannelUse {
     pub(super) fn classify(
         channels: &Channels,
-        pid: u32,
+        pid: HomePid,
         (nr, args): (u32, &[u64; 6]),
         memory: &impl Memory,
     ) -> ChannelUse {
@@ -55,7 +57,7 @@ impl ChannelUse {
 
 fn conflicting_channels(
     channels: &Channels,
-    pid: u32,
+    pid: HomePid,
     (nr, args): (u32, &[u64; 6]),
     memory: &impl Memory,
 ) -> Vec<ChannelId> {
@@ -64,7 +66,7 @@ fn conflicting_channels(
         || read_words::<6>(memory, args[1]).is_none_or(|[.., control_bytes]| control_bytes != 0);
     let reach = at_home(nr).map(|call| call.reach);
     let signals_another =
-        matches!(reach, Some(Reach::Signal(target_arg)) if low_u32(args[target_arg]) != pid);
+        matches!(reach, Some(Reach::Signal(target_arg)) if low_u32(args[target_arg]) != pid.get());
     match i64::from(nr) {
         // Bytes that are written after a signal must not arrive before it.
         nr if signals_another || nr == libc::SYS_pidfd_send_signal => {
@@ -100,11 +102,15 @@ fn conflicting_channels(
 }
 
 /// Returns the channels for which a process has a matching descriptor, or that a matching epoll descriptor watches.
-pub(super) fn channels_of(channels: &Channels, pid: u32, matches_fd: impl Fn(i32) -> bool) -> Vec<ChannelId> {
+pub(super) fn channels_of(
+    channels: &Channels,
+    pid: HomePid,
+    matches_fd: impl Fn(i32) -> bool,
+) -> Vec<ChannelId> {
     let matching = channels.iter().filter(|(_, channel)| {
         let mut descriptors =
             channel.end.holders.iter().map(|(descriptor, _)| descriptor).chain(&channel.end.epolls);
-        descriptors.any(|descriptor| descriptor.pid == pid && matches_fd(descriptor.fd))
+        descriptors.any(|descriptor| descriptor.pid == pid.get() && matches_fd(descriptor.fd))
     });
     matching.map(|(id, _)| id).collect()
 }
@@ -115,8 +121,8 @@ pub(super) fn is_visible_to_others(nr: u32) -> bool {
     has_side_effects(nr.into()) && !matches!(i64::from(nr), libc::SYS_read | libc::SYS_readv)
 }
 
-pub(super) fn descriptor(pid: u32, argument: u64) -> Descriptor {
-    Descriptor { pid, fd: low_i32(argument) }
+pub(super) fn descriptor(pid: HomePid, argument: u64) -> Descriptor {
+    Descriptor { pid: pid.get(), fd: low_i32(argument) }
 }
 
 pub(super) fn read_words<const N: usize>(memory: &impl Memory, addr: u64) -> Option<[u64; N]> {

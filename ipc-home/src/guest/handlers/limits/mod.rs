@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use machine::pid::{HomePid, LocalPid};
 use migration::process::limits::{Limit, Limits};
 
 use super::{FamilyEvent, Handler, Verdict};
@@ -16,12 +17,12 @@ use crate::syscall::vocabulary::{Class, Special};
 /// The memory limits of each process. They are kept across an exec.
 #[derive(Debug, Default)]
 pub(in crate::guest) struct MemoryLimits {
-    by_pid: HashMap<u32, Limits>,
+    by_pid: HashMap<HomePid, Limits>,
 }
 
 impl Handler for MemoryLimits {
     /// Brings the family home for a call that locks more memory than this guest allows, if home's limit is higher.
-    fn on_call(&mut self, bodies: &mut Bodies, tid: u32, call: &mut PendingCall) -> Option<Verdict> {
+    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
         if call.class != Class::Special(Special::MemLock) {
             return None;
         }
@@ -38,7 +39,7 @@ impl Handler for MemoryLimits {
         })
     }
 
-    fn observe(&mut self, bodies: &mut Bodies, tid: u32, event: FamilyEvent<'_>) {
+    fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         let pid = || bodies.threads.get(&tid).map(|thread| thread.pid);
         match event {
             FamilyEvent::Completed { nr, args, result: 0 } => self.mirror_rlimit(bodies, tid, nr, args),
@@ -58,22 +59,22 @@ impl Handler for MemoryLimits {
 
 impl MemoryLimits {
     /// Applies the stored limits to the body of a process.
-    fn impose_limits(&self, pid: u32, outer_pid: u32) {
+    fn impose_limits(&self, pid: HomePid, outer_pid: LocalPid) {
         let imposed = self.by_pid.get(&pid).map_or(Ok(()), |limits| limits.apply(outer_pid));
         if let Err(error) = imposed {
-            tracing::warn!(pid, %error, "cannot apply the process's memory limits on this guest");
+            tracing::warn!(?pid, %error, "cannot apply the process's memory limits on this guest");
         }
     }
 
     /// If a call that succeeded at home has set a resource limit, applies the limit here too.
-    fn mirror_rlimit(&mut self, bodies: &Bodies, tid: u32, nr: u32, args: &[u64; 6]) {
+    fn mirror_rlimit(&mut self, bodies: &Bodies, tid: HomePid, nr: u32, args: &[u64; 6]) {
         let (target_pid, resource, new) = match i64::from(nr) {
             libc::SYS_setrlimit => (0, args[0], args[1]),
             libc::SYS_prlimit64 => (args[0], args[1], args[2]),
             _ => return,
         };
         let Some(caller_pid) = bodies.threads.get(&tid).map(|thread| thread.pid) else { return };
-        let pid = u32::try_from(target_pid).ok().filter(|pid| *pid != 0).unwrap_or(caller_pid);
+        let pid = u32::try_from(target_pid).ok().filter(|pid| *pid != 0).map_or(caller_pid, HomePid::new);
         let (Some(process), Some(caller)) = (bodies.processes.get(&pid), bodies.processes.get(&caller_pid))
         else {
             return;
@@ -98,7 +99,7 @@ impl MemoryLimits {
 impl Guest {
     /// Applies the limits received from home to a process that is about to become a body. After an exec the previous
     /// program's limits are kept.
-    pub fn set_limits(&mut self, pid: u32, outer_pid: u32, received: Option<Limits>) {
+    pub fn set_limits(&mut self, pid: HomePid, outer_pid: LocalPid, received: Option<Limits>) {
         self.handlers.limits.by_pid.extend(received.map(|limits| (pid, limits)));
         self.handlers.limits.impose_limits(pid, outer_pid);
     }

@@ -3,6 +3,7 @@
 use std::ffi::CStr;
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use machine::procfs;
 
 use super::{Handler, Verdict};
@@ -20,7 +21,7 @@ impl Handler for ProcFiles {
     fn before_forward(
         &mut self,
         bodies: &mut Bodies,
-        tid: u32,
+        tid: HomePid,
         call: &PendingCall,
         image: &[u8],
     ) -> Option<Verdict> {
@@ -51,7 +52,7 @@ impl Handler for ProcFiles {
 
 /// Prepares a call that may open a `/proc` file about a body's memory, by sending home the content that the file
 /// must show. Returns a reason to come home if only the program itself can open the file.
-fn prepare_proc_file(bodies: &mut Bodies, tid: u32, nr: u32, image: &[u8]) -> Option<&'static str> {
+fn prepare_proc_file(bodies: &mut Bodies, tid: HomePid, nr: u32, image: &[u8]) -> Option<&'static str> {
     if !proc_files::is_open_call(nr) || !bodies.can_come_home(tid) {
         return None;
     }

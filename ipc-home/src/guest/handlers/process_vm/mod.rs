@@ -1,6 +1,8 @@
 //! Emulates process_vm_readv(2) and process_vm_writev(2) between processes of the family, as used by MPI and similar
 //! libraries.
 
+use machine::pid::HomePid;
+
 use super::{Handler, Verdict};
 use crate::guest::bodies::Bodies;
 use crate::guest::low_u32;
@@ -22,12 +24,15 @@ struct IoRange {
 pub(in crate::guest) struct ProcessVm;
 
 impl Handler for ProcessVm {
-    fn on_call(&mut self, bodies: &mut Bodies, tid: u32, call: &mut PendingCall) -> Option<Verdict> {
+    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
         if call.class != Class::Special(Special::ProcessVm) {
             return None;
         }
         let come_home = Some(Verdict::ComeHome(name(call.nr), libc::ENOSYS));
-        let other = bodies.processes.get(&low_u32(call.args[0])).filter(|_| bodies.terms.allows_process_vm);
+        let other = bodies
+            .processes
+            .get(&HomePid::new(low_u32(call.args[0])))
+            .filter(|_| bodies.terms.allows_process_vm);
         let (Some(own), Some(other)) = (bodies.process_of(tid), other) else { return come_home };
         let (own, other) = (MemoryView::new(own), MemoryView::new(other));
         let result = copy(&own, &other, call);

@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 
 use super::{Handler, Verdict};
@@ -15,7 +16,7 @@ use crate::syscall::vocabulary::{Class, Special};
 pub(in crate::guest) struct Remap;
 
 impl Handler for Remap {
-    fn on_call(&mut self, bodies: &mut Bodies, tid: u32, call: &mut PendingCall) -> Option<Verdict> {
+    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
         if call.class != Class::Special(Special::Mremap) {
             return None;
         }
@@ -36,7 +37,7 @@ impl Handler for Remap {
     }
 }
 
-fn is_unmapped(outer_pid: u32, range: &Range<u64>) -> bool {
+fn is_unmapped(outer_pid: LocalPid, range: &Range<u64>) -> bool {
     let maps = procfs::maps(outer_pid).unwrap_or_default();
     !maps.iter().any(|map| map.start < range.end && range.start < map.end)
 }

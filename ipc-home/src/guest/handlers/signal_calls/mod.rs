@@ -2,6 +2,7 @@
 //! [mirrored](crate::guest::masks) at home.
 
 use bytes::Bytes;
+use machine::pid::HomePid;
 use machine::sys::ptrace;
 use migration::travel::image::SignalAction;
 
@@ -26,7 +27,7 @@ struct AwaitingSignals;
 impl HeldState for AwaitingSignals {}
 
 impl Handler for SignalCalls {
-    fn on_call(&mut self, bodies: &mut Bodies, tid: u32, call: &mut PendingCall) -> Option<Verdict> {
+    fn on_call(&mut self, bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Option<Verdict> {
         match call.class {
             Class::Special(Special::SigAction) => Some(change_action(bodies, tid, call)),
             Class::Special(Special::SigMask) => Some(change_mask(bodies, tid, call)),
@@ -37,7 +38,7 @@ impl Handler for SignalCalls {
     fn on_reply(
         &mut self,
         bodies: &mut Bodies,
-        tid: u32,
+        tid: HomePid,
         call: &mut PendingCall,
         result: i64,
         _outputs: &[u8],
@@ -53,7 +54,7 @@ impl Handler for SignalCalls {
 }
 
 /// Mirrors an `rt_sigaction` at home, and lets the guest's kernel run it.
-fn change_action(bodies: &mut Bodies, tid: u32, call: &PendingCall) -> Verdict {
+fn change_action(bodies: &mut Bodies, tid: HomePid, call: &PendingCall) -> Verdict {
     let [signal, _, former_at, size, ..] = call.args;
     let action = mirror_action(bodies, tid, &call.args);
     if low_i32(signal) == libc::SIGTRAP
@@ -77,7 +78,7 @@ fn change_action(bodies: &mut Bodies, tid: u32, call: &PendingCall) -> Verdict {
 }
 
 /// Sends the new action home and returns it, if the call sets one.
-fn mirror_action(bodies: &mut Bodies, tid: u32, args: &[u64; 6]) -> Option<SignalAction> {
+fn mirror_action(bodies: &mut Bodies, tid: HomePid, args: &[u64; 6]) -> Option<SignalAction> {
     let process = bodies.process_of(tid).filter(|_| args[1] != 0)?;
     let mut raw = [0; 32];
     MemoryView::new(process).read(args[1], &mut raw).ok()?;
@@ -91,7 +92,7 @@ fn mirror_action(bodies: &mut Bodies, tid: u32, args: &[u64; 6]) -> Option<Signa
 
 /// Handles `rt_sigprocmask`. A mask that only blocks more is mirrored asynchronously. One that unblocks signals
 /// waits until home has forwarded the pending ones.
-fn change_mask(bodies: &mut Bodies, tid: u32, call: &mut PendingCall) -> Verdict {
+fn change_mask(bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Verdict {
     let [how, set, _, size, ..] = call.args;
     let Some(process) = bodies.process_of(tid) else { return Verdict::ThreadLost };
     let mut raw = [0; 8];

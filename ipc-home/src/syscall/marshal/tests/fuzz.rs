@@ -4,6 +4,7 @@
 use std::cell::Cell;
 
 use fuzzing::{Outcome, choice, choice_input, codec, target};
+use machine::pid::HomePid;
 use serde::Serialize;
 use transport::wire::{self, MESSAGE_BYTES_MAX, WireError};
 
@@ -210,7 +211,7 @@ fn fuzz_thread_messages() {
         let plan = gather(7, &[BASE + 256, 2, 100, 0, 0, 0], &fuzz_memory(&memory())).unwrap();
         let action = migration::travel::image::SignalAction { handler: 0x5555, ..Default::default() };
         let from = [
-            FromBody::Attach { pid: 7, tid: 8, epoch: transport::Epoch(3) },
+            FromBody::Attach { pid: HomePid::new(7), tid: HomePid::new(8), epoch: transport::Epoch(3) },
             FromBody::Call { seq: 1, request: plan.request.clone(), attempt: Attempt::Retry },
             FromBody::MapFile { seq: 2, args: [0x7f00, 4096, 1, 18, 3, 0] },
             FromBody::Spawn { seq: 3, flags: 0x1200_0000, exit_signal: 17 },

@@ -2,6 +2,7 @@
 
 use fuzzing::messages::encoded;
 use fuzzing::{Outcome, target};
+use machine::pid::HomePid;
 use migration::back::staging::StagedRange;
 use migration::travel::compression::Compressor;
 use migration::travel::image::{Advice, Backing, Layout, Vma};
@@ -16,7 +17,7 @@ use crate::memory::LayoutPlan;
 fn valid() -> Vec<(&'static str, Vec<u8>)> {
     let runs = vec![PageRun { start: 0x1000, pages: 1 }, PageRun { start: 0x4000, pages: 1 }];
     let data = vec![7; 2 * pages::PAGE_BYTES];
-    let digest = digest::batch(77, &runs, &data);
+    let digest = digest::batch(HomePid::new(77), &runs, &data);
     let (packed, unpacked_bytes) = Compressor::default().compress(data);
     let (start, end) = (0x1000, 0x5000);
     let vma = Vma { start, end, protection: 3, backing: Backing::Zero, advice: Advice::default() };
@@ -26,10 +27,17 @@ fn valid() -> Vec<(&'static str, Vec<u8>)> {
     let frames = [
         (
             "batch",
-            MemoryMessage::Batch { transfer: 1, pid: 77, runs, unpacked_bytes, digest, is_resend: false },
+            MemoryMessage::Batch {
+                transfer: 1,
+                pid: HomePid::new(77),
+                runs,
+                unpacked_bytes,
+                digest,
+                is_resend: false,
+            },
             packed,
         ),
-        ("layout", MemoryMessage::Layout { transfer: 1, pid: 77, plan }, Vec::new()),
+        ("layout", MemoryMessage::Layout { transfer: 1, pid: HomePid::new(77), plan }, Vec::new()),
         ("mark", MemoryMessage::Mark { transfer: 1, number: 2 }, Vec::new()),
         ("complete", MemoryMessage::Complete { transfer: 1, number: 3 }, Vec::new()),
     ];

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use handoff::Incarnation;
 use ipc_home::channels::protocol::{ChannelId, Descriptor, Partner, PartnerMessage};
 use ipc_home::channels::{Channels, Offload, OffloadEvent, partner};
+use machine::pid::LocalPid;
 use machine::sockets::FdTarget;
 use tokio::net::UnixStream;
 
@@ -177,7 +178,7 @@ impl Offloads {
             .examine(descriptor, Some(end.warden))
             .filter(|(candidate, _)| candidate.open.inode() == Some(inode))?;
         // A process in the middle of `execve` may end up staying at home.
-        if candidate.end.holders.iter().any(|(holder, _)| programs.contains(holder.pid)) {
+        if candidate.end.holders.iter().any(|(holder, _)| programs.contains(LocalPid::new(holder.pid))) {
             return None;
         }
         match &end.candidate {

@@ -3,6 +3,7 @@
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
+use machine::pid::LocalPid;
 use migration::back::timeouts;
 use migration::back::timeouts::TimedWait;
 use migration::leave::freeze::FrozenProcess;
@@ -19,7 +20,7 @@ impl Family {
     /// Freezes a process at home, and finds space for injected code unless `area` is given.
     pub(in crate::home) fn stop_at_home(
         &self,
-        pid: u32,
+        pid: LocalPid,
         area: Option<RecoveryArea>,
     ) -> Result<(FrozenProcess, RecoveryArea), MoveError> {
         let frozen = FrozenProcess::new(pid, &self.waiter)?;
@@ -38,7 +39,7 @@ impl Family {
     /// Starts tracking a process's writes, if it has enough memory to justify stopping it for a millisecond.
     pub(in crate::home) fn track_writes(
         &self,
-        pid: u32,
+        pid: LocalPid,
     ) -> Result<Option<(Option<UffdEvents>, RecoveryArea)>, MoveError> {
         if Footprint::read(pid)?.private_bytes < TRACKED_BYTES_MIN {
             return Ok(None);

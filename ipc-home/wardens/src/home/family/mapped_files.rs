@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::io;
 
 use ipc_home::deputy::{Deputy, Leases};
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::procfs::MapLine;
 use migration::pinned::PinnedFile;
@@ -20,7 +21,7 @@ use crate::home::events::Event;
 ///
 /// # Errors
 /// Fails if the process has exited.
-pub(super) fn mapped_file_obstacle(pid: u32) -> io::Result<Option<String>> {
+pub(super) fn mapped_file_obstacle(pid: LocalPid) -> io::Result<Option<String>> {
     // If root can stat a file but not open it, as on NFS, its pages are read through the mapping.
     if let Some(name) = find_denied(pid, |file| file.metadata().map(drop))? {
         return Ok(Some(format!("{name}: a mapped file that root may not read")));
@@ -29,7 +30,7 @@ pub(super) fn mapped_file_obstacle(pid: u32) -> io::Result<Option<String>> {
 }
 
 /// Returns the name of a mapped file for which `access` fails with a permission error.
-fn find_denied(pid: u32, access: impl Fn(PinnedFile) -> io::Result<()>) -> io::Result<Option<String>> {
+fn find_denied(pid: LocalPid, access: impl Fn(PinnedFile) -> io::Result<()>) -> io::Result<Option<String>> {
     let mut seen = HashSet::new();
     let files = procfs::maps(pid)?.into_iter().filter(|map| map.inode != 0);
     let mut unique_files = files.filter(|map| seen.insert((map.device.clone(), map.inode)));
@@ -70,7 +71,7 @@ impl Family {
     /// Takes leases after the program has mapped another file while away.
     pub(in crate::home) fn lease_new_files(
         &mut self,
-        pid: u32,
+        pid: LocalPid,
         stays_at_home: bool,
         recall: &mut AutoRecall,
     ) {
@@ -81,7 +82,7 @@ impl Family {
 
     /// Handles a page that could not be read, because its process has just exited or because only the program may read
     /// the file. The latter triggers a recall.
-    pub(in crate::home) fn on_unreadable_page(&self, pid: u32, recall: &mut AutoRecall) {
+    pub(in crate::home) fn on_unreadable_page(&self, pid: LocalPid, recall: &mut AutoRecall) {
         if self.accepts_recall() && matches!(find_denied(pid, |file| file.open(false).map(drop)), Ok(Some(_)))
         {
             recall.request(RecallCause::Need("a mapped file that root may not read".into()), self);

@@ -11,6 +11,7 @@ use std::io;
 use std::rc::Rc;
 
 use ipc_home::deputy::{Deputy, Leases, SharedMemory};
+use machine::pid::LocalPid;
 use machine::sys::signal;
 use migration::arrive::stub::BuildError;
 use migration::back::{homecoming, timeouts};
@@ -77,13 +78,13 @@ impl Family {
     }
 
     /// Returns the process that represents the family: the first one, or another if the first has exited.
-    pub(super) fn representative_pid(&self) -> u32 {
+    pub(super) fn representative_pid(&self) -> LocalPid {
         let pids = || self.deputy.iter().flat_map(Deputy::pids);
         pids().find(|pid| *pid == self.identity.pid).or_else(|| pids().next()).unwrap_or(self.identity.pid)
     }
 
     /// Returns all processes of the family. At home, these are the processes that would leave together.
-    pub(super) fn pids(&self) -> Vec<u32> {
+    pub(super) fn pids(&self) -> Vec<LocalPid> {
         match &self.deputy {
             Some(deputy) => deputy.pids().collect(),
             None if self.sharers.pids.is_empty() => vec![self.identity.pid],
@@ -163,7 +164,7 @@ impl Family {
     /// if this fails.
     fn release_process(&mut self, mut image: ProcessImage, reserved_region: ReservedRegion) {
         let Some(deputy) = &mut self.deputy else { return };
-        let pid = image.pid;
+        let pid = image.pid.at_home();
         let threads = deputy.take_threads(pid);
         deputy.move_signals_to_image(&mut image);
         match homecoming::restore_and_detach(image, threads, reserved_region, &self.waiter) {
@@ -172,7 +173,7 @@ impl Family {
             Err(BuildError::Trace(TraceError::Died(_))) if describe_exit(pid).is_some() => {}
             Err(error) => {
                 tracing::error!(
-                    pid,
+                    %pid,
                     error = describe(error),
                     "cannot restore the process at home; killing it"
                 );
@@ -191,7 +192,7 @@ impl Family {
 }
 
 /// Returns the CPU level that the processes were started with, if it is the same for all.
-fn common_level(pids: &[u32]) -> io::Result<Option<Level>> {
+fn common_level(pids: &[LocalPid]) -> io::Result<Option<Level>> {
     let mut levels = pids.iter().map(|pid| Level::for_process(*pid));
     let first = levels.next().transpose()?.flatten();
     for level in levels {

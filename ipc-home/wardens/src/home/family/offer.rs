@@ -3,6 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use migration::cpu::{CpuFeatures, Level};
 use migration::leave::obstacles;
@@ -122,7 +123,7 @@ impl Family {
     }
 
     /// Returns the reasons why one process cannot leave home.
-    async fn process_obstacles(&self, pid: u32) -> io::Result<Vec<String>> {
+    async fn process_obstacles(&self, pid: LocalPid) -> io::Result<Vec<String>> {
         // Inspect on another thread, so that progress reports to the agent continue for a large family.
         let inspection = tokio::task::spawn_blocking(move || inspect_obstacles(pid));
         let mut reasons = tokio::time::timeout(INSPECTION_TIMEOUT, inspection).await???;
@@ -147,7 +148,7 @@ impl Family {
     }
 }
 
-fn inspect_obstacles(pid: u32) -> io::Result<Vec<String>> {
+fn inspect_obstacles(pid: LocalPid) -> io::Result<Vec<String>> {
     let mut reasons = obstacles::find(pid)?;
     reasons.extend(layout::read(pid, &Side::Home)?.1.iter().map(ToString::to_string));
     // A file with a writable shared mapping has already been reported above.
@@ -167,8 +168,8 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const VFORK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the nice value of a program's first thread, clamped so that a guest never raises its priority.
-fn nice(pid: u32) -> u8 {
-    let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
+fn nice(pid: LocalPid) -> u8 {
+    let process = i32::try_from(pid.get()).ok().and_then(Pid::from_raw);
     let nice = process.and_then(|process| getpriority_process(Some(process)).ok());
     nice.and_then(|nice| u8::try_from(nice).ok()).unwrap_or(0).min(NICE_MAX)
 }

@@ -2,6 +2,7 @@
 //!
 //! A probe stops the process for about a millisecond, so it is only made when needed.
 
+use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::ptrace;
 use migration::leave::capture::CaptureError;
@@ -24,7 +25,7 @@ impl Family {
 
     /// Returns whether a process runs a CPU-time interval timer. If the probe fails, the migration reports the reason
     /// later.
-    fn runs_timer(&self, pid: u32) -> bool {
+    fn runs_timer(&self, pid: LocalPid) -> bool {
         let Ok((mut frozen, area)) = self.stop_at_home(pid, None) else { return false };
         let runs = timers::probe(&mut frozen, &area, &self.waiter);
         // The process may have exited.
@@ -42,10 +43,10 @@ impl Family {
             None if with_rseq => self.probe_rseq_bytes(self.identity.pid).unwrap_or(0),
             None => 0,
         };
-        Requirements { highest_id: ids.max().unwrap_or(self.identity.pid), rseq_bytes }
+        Requirements { highest_id: ids.max().unwrap_or(self.identity.pid).get(), rseq_bytes }
     }
 
-    fn probe_rseq_bytes(&self, pid: u32) -> Option<u32> {
+    fn probe_rseq_bytes(&self, pid: LocalPid) -> Option<u32> {
         let (frozen, _) = self.stop_at_home(pid, None).ok()?;
         let areas = frozen.threads.iter().filter_map(|thread| ptrace::rseq_area(thread.task.tid()).ok());
         let bytes = areas.map(|area| area.size).max();

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 
 use bytes::Bytes;
 use ipc_home::deputy::{Deputy, ProtectError, SharedMemory};
+use machine::pid::LocalPid;
 use machine::procfs;
 use migration::pinned::PinnedFile;
 use migration::travel::shared;
@@ -37,7 +38,7 @@ impl Drop for OpenWatcher {
 ///
 /// # Errors
 /// Fails if the process has exited.
-pub(super) fn confined_obstacle(pid: u32) -> io::Result<Option<String>> {
+pub(super) fn confined_obstacle(pid: LocalPid) -> io::Result<Option<String>> {
     for map in procfs::maps(pid)?.iter().filter(|map| shared::id_of_mapping(pid, map).is_some()) {
         let file = PinnedFile::from_mapping(pid, map.start..map.end).and_then(|file| file.metadata());
         let has_name = shared::has_file(map) && file.is_ok_and(|file| file.nlink() > 0);
@@ -100,7 +101,7 @@ impl Family {
     /// Handles an open of the shared memory. The family's own processes continue, while any other process triggers a
     /// recall.
     pub(in crate::home) fn on_shared_open(&mut self, is_away: bool, recall: &mut AutoRecall) {
-        let family: Vec<u32> = self.deputy.iter().flat_map(Deputy::pids).collect();
+        let family: Vec<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
         if self.shared().needs_recall(&family) && is_away {
             recall.request(RecallCause::Need("shared memory that others open".into()), self);
         }
@@ -109,7 +110,7 @@ impl Family {
     /// Tells the guest which objects are kept alive only by their mappings. Must not be called while memory is being
     /// sent.
     pub(in crate::home) fn sweep_shared(&mut self, guest: Option<&Guest>) {
-        let family: Vec<u32> = self.deputy.iter().flat_map(Deputy::pids).collect();
+        let family: Vec<LocalPid> = self.deputy.iter().flat_map(Deputy::pids).collect();
         let unreachable = self.shared().unreachable(&family);
         if let Some(guest) = guest.filter(|_| !unreachable.is_empty()) {
             guest.control.send(ToGuest::Release(unreachable), Bytes::new());
