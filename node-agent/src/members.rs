@@ -26,7 +26,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// Reads the list from the state directory. A missing file gives an empty list.
+    /// Reads the member list from the state directory. A missing file gives an empty list.
     ///
     /// # Errors
     /// If the file exists but cannot be read or parsed.
@@ -37,7 +37,7 @@ impl Members {
     pub(crate) fn from_rows(rows: Vec<Row>) -> Members {
         let mut members = Members::default();
         for row in rows.into_iter().take(MEMBERS_MAX) {
-            let Some(id) = node_id_from_hex(&row.id) else { continue };
+            let Ok(id) = row.id.parse() else { continue };
             members.by_id.insert(id, Member { id, name: row.name, addr: row.addr });
             members.machine_identities.extend(row.seen.map(|seen| (id, seen)));
             row.also.into_iter().for_each(|addr| members.add_alternative_addr(id, addr));
@@ -45,17 +45,17 @@ impl Members {
         members
     }
 
-    /// Writes the list to `path`.
+    /// Writes the member list to `path`.
     ///
     /// # Errors
     /// If the file cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), ConfigError> {
         let row = |member: &Member| Row {
-            id: node_id_to_hex(member.id),
+            id: member.id.to_hex(),
             name: member.name.clone(),
             addr: member.addr,
             seen: self.machine_identities.get(&member.id).cloned(),
-            also: self.alternatives(member.id).rev().collect(),
+            also: self.iter_alternative_addrs(member.id).rev().collect(),
         };
         config::write_json(path, &self.by_id.values().map(row).collect::<Vec<_>>())
     }
@@ -74,7 +74,7 @@ impl Members {
         has_capacity
     }
 
-    /// Removes a node from the list. Returns whether it was a member.
+    /// Removes a node from the member list. Returns whether it was a member.
     pub fn remove(&mut self, id: NodeId) -> bool {
         self.machine_identities.remove(&id);
         self.alternative_addrs.remove(&id);
@@ -96,8 +96,9 @@ impl Members {
         }
     }
 
-    /// Iterates over a member's alternative addresses: first its own, then those from other nodes, each newest first.
-    fn alternatives(&self, id: NodeId) -> impl DoubleEndedIterator<Item = SocketAddr> {
+    /// Iterates over a member's alternative addresses: first those that it reported itself, then those that other nodes
+    /// reported, each newest first.
+    fn iter_alternative_addrs(&self, id: NodeId) -> impl DoubleEndedIterator<Item = SocketAddr> {
         let own = self.alternative_addrs.get(&id).map_or(&[][..], Vec::as_slice);
         let third_party = self.third_party_addrs.get(&id).map_or(&[][..], Vec::as_slice);
         let third_party = third_party.iter().rev().filter(move |addr| !own.contains(addr));
@@ -108,10 +109,13 @@ impl Members {
     #[must_use]
     pub fn dial_addrs(&self, id: NodeId) -> Vec<SocketAddr> {
         let advertised = self.by_id.get(&id).map(|member| member.addr);
-        advertised.into_iter().chain(self.alternatives(id).filter(|addr| Some(*addr) != advertised)).collect()
+        advertised
+            .into_iter()
+            .chain(self.iter_alternative_addrs(id).filter(|addr| Some(*addr) != advertised))
+            .collect()
     }
 
-    /// Records which machine a member runs on. Returns whether that changed.
+    /// Records the identity of the machine that a member runs on. Returns whether that changed.
     pub(crate) fn set_presence(&mut self, id: NodeId, presence: MachineIdentity) -> bool {
         let has_changed = self.by_id.contains_key(&id) && self.machine_identities.get(&id) != Some(&presence);
         if has_changed {
@@ -162,23 +166,16 @@ fn push_addr(addrs: &mut Vec<SocketAddr>, addr: SocketAddr) {
 /// Formats a node ID as 64 hexadecimal digits.
 #[must_use]
 pub fn node_id_to_hex(id: NodeId) -> String {
-    id.0.iter().map(|byte| format!("{byte:02x}")).collect()
+    id.to_hex()
 }
 
 /// Parses a node ID from 64 hexadecimal digits.
 #[must_use]
 pub fn node_id_from_hex(text: &str) -> Option<NodeId> {
-    let mut id = [0; 32];
-    if text.len() != 64 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-    for (at, byte) in id.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&text[2 * at..2 * at + 2], 16).ok()?;
-    }
-    Some(NodeId(id))
+    text.parse().ok()
 }
 
-/// A member as it is stored in the file.
+/// A member as it is stored in the member list file.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Row {
     id: String,
@@ -187,6 +184,7 @@ pub(crate) struct Row {
     /// The member's last known machine. Older versions omit this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     seen: Option<MachineIdentity>,
+    /// The member's alternative addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     also: Vec<SocketAddr>,
 }

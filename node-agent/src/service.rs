@@ -23,10 +23,11 @@ pub(crate) fn notify_ready() -> io::Result<()> {
     UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
 }
 
-/// Runs the main process of the unit for guests. It never ends, because systemd removes the group of a unit without processes.
+/// Runs the main process of `homing-guests.service`, which owns the cgroup for guest processes. It never ends, because
+/// systemd removes the cgroup of a unit without processes.
 ///
 /// # Errors
-/// When the unit's groups cannot be prepared.
+/// When the unit's cgroups cannot be prepared.
 pub(crate) fn hold_guest_cgroup() -> io::Result<()> {
     cgroups::accept_delegation()?;
     notify_ready()?;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use protocol::api::Response;
 use protocol::exchange::Message;
-use protocol::peer::{BodySample, NodeSample, Report};
+use protocol::peer::{BodySample, Report};
 use protocol::view::{Flow, LoggedEvent, Node, NodeState, Process, ProcessState, VIEW_VERSION, View};
 use transport::NodeId;
 
@@ -32,7 +32,7 @@ pub struct NodeSnapshot<'a> {
 pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[NodeSnapshot<'_>], events: Vec<LoggedEvent>) -> View {
     let names: HashMap<NodeId, &str> = nodes.iter().map(|node| (node.id, node.name)).collect();
     let reports = || nodes.iter().filter_map(|node| Some((node, node.report?)));
-    let bodies: HashMap<(&str, u32), &BodySample> = reports()
+    let bodies: BodySamples<'_> = reports()
         .flat_map(|(_, report)| &report.bodies)
         .filter_map(|body| Some(((*names.get(&body.family.home)?, body.pid), body)))
         .collect();
@@ -55,7 +55,7 @@ pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[NodeSnapshot<'_>], events
     View {
         v: VIEW_VERSION,
         cluster: cluster.to_owned(),
-        node: nodes.first().map(|node| node.name.to_owned()).unwrap_or_default(),
+        node: local_node.unwrap_or_default().to_owned(),
         taken_at_unix_ms: now_unix_ms,
         nodes: nodes.iter().map(node_row).collect(),
         processes,
@@ -105,11 +105,12 @@ pub fn shorten(command: &str) -> String {
     command.chars().take(COMMAND_CHARS_MAX).collect()
 }
 
-fn merge_body_sample(
-    mut process: Process,
-    bodies: &HashMap<(&str, u32), &BodySample>,
-    is_lost: bool,
-) -> Process {
+/// The guests' measurements of bodies, by the name of the home and the PID there.
+type BodySamples<'a> = HashMap<(&'a str, u32), &'a BodySample>;
+
+/// Completes the entry of a process that is away with what its guest has measured. `is_lost` says that the guest is
+/// unreachable.
+fn merge_body_sample(mut process: Process, bodies: &BodySamples<'_>, is_lost: bool) -> Process {
     if process.at == process.home {
         return process;
     }
@@ -125,11 +126,10 @@ fn merge_body_sample(
 }
 
 fn node_row(node: &NodeSnapshot<'_>) -> Node {
-    let away =
-        |report: &&Report| report.processes.iter().filter(|process| process.at != process.home).count();
-    let count = |number: Option<usize>| number.and_then(|number| u32::try_from(number).ok()).unwrap_or(0);
+    let count = |number: usize| u32::try_from(number).unwrap_or(0);
+    let processes = node.report.into_iter().flat_map(|report| &report.processes);
     let alive = matches!(node.state, NodeState::Ok | NodeState::Suspect);
-    let sample: Option<NodeSample> = node.report.filter(|_| alive).map(|report| report.sample);
+    let sample = node.report.filter(|_| alive).map(|report| report.sample);
     Node {
         name: node.name.to_owned(),
         state: node.state,
@@ -138,8 +138,8 @@ fn node_row(node: &NodeSnapshot<'_>) -> Node {
         cpus: sample.map_or(0, |sample| sample.cpus),
         mem_used_bytes: sample.map(|sample| sample.mem_used_bytes),
         mem_total_bytes: sample.map(|sample| sample.mem_total_bytes),
-        guests: count(node.report.filter(|_| alive).map(|report| report.bodies.len())),
-        away: count(node.report.as_ref().map(away)),
+        guests: node.report.filter(|_| alive).map_or(0, |report| count(report.bodies.len())),
+        away: count(processes.filter(|process| process.at != process.home).count()),
         rtt_ms: node.rtt_ms.filter(|_| alive),
         last_seen_unix_ms: node.last_seen_unix_ms,
         load_history: node.load_history.clone(),
@@ -160,6 +160,7 @@ const COMMAND_CHARS_MAX: usize = 200;
 
 #[cfg(test)]
 mod tests {
+    use protocol::peer::NodeSample;
     use protocol::view::FlowKind;
     use transport::{ProcessId, wire};
 
