@@ -93,7 +93,7 @@ fn networks_do_not_meet() {
 fn default_spec(uplink: &Uplink) -> NodeSpec {
     NodeSpec {
         name: "n2".into(),
-        walls: Isolation::Namespaces { clock_ahead_s: 0 },
+        isolation: Isolation::Namespaces { clock_ahead_s: 0 },
         address: uplink.address(2),
         root: None,
         binds: Vec::new(),

@@ -5,6 +5,7 @@ pub mod agent;
 pub mod cli;
 pub mod dev;
 pub mod doctor;
+mod failure;
 #[cfg(test)]
 mod fuzz;
 mod hardening;

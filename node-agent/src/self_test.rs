@@ -1,28 +1,30 @@
 //! Migration self-test: a separate process, the hidden verb `trial`, tests whether migration really works on this
 //! machine.
 //!
-//! An agent runs it in the background at startup, so that a node that cannot restore bodies refuses offers immediately.
+//! An agent runs it in the background at startup, so that a node that cannot restore bodies refuses migrations to it
+//! immediately.
 
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use ipc_home::syscall::filter::filter;
-use machine::exit::{ExitCode, Failure};
+use machine::exit::Failure;
 use migration::arrive::body::FilterInstruction;
 use migration::arrive::cgroups::FamilyCgroups;
 use migration::causes;
 use migration::trial::{self, SelfTestError, SelfTestReport};
 use protocol::api::Reason;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use transport::NodeId;
 
 use crate::doctor::Check;
+use crate::failure::OrFail;
 use crate::hardening;
 
-/// The problems that the self-test found, with their fixes.
+/// The problems that the migration self-test found, with their fixes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Obstacles {
     /// Why programs cannot migrate away from this machine, if they cannot.
@@ -33,32 +35,25 @@ pub struct Obstacles {
 
 /// The agent's latest self-test result. Until there is one, no obstacles are assumed.
 #[derive(Debug, Default)]
-pub struct SelfTestStatus(Mutex<Obstacles>);
+pub struct SelfTestStatus(watch::Sender<Obstacles>);
 
 impl SelfTestStatus {
     /// Returns the result of the last self-test.
     #[must_use]
     pub fn get(&self) -> Obstacles {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.borrow().clone()
     }
 
-    /// Runs the self-test with `program`, and repeats it as long as it finds obstacles, since they may get fixed.
+    /// Runs the migration self-test in the `homing` binary at `program`, and repeats it as long as it finds obstacles,
+    /// since they may get fixed.
     pub async fn run_until_clear(&self, program: &Path) {
-        loop {
-            let result = run_self_test(tokio::process::Command::from(command(program))).await;
-            let Some(result) = result else { return };
-            let is_clear = result == Obstacles::default();
-            if result
-                != std::mem::replace(
-                    &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner),
-                    result.clone(),
-                )
-            {
+        while let Some(result) = run_self_test(self_test_command(program).into()).await {
+            if self.0.send_replace(result.clone()) != result {
                 for Reason { text, .. } in result.leaving.iter().chain(&result.coming) {
                     tracing::warn!("{text}");
                 }
             }
-            if is_clear {
+            if result == Obstacles::default() {
                 return;
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -74,7 +69,7 @@ async fn run_self_test(mut command: tokio::process::Command) -> Option<Obstacles
     serde_json::from_slice(&output.stdout).ok()
 }
 
-fn command(program: &Path) -> Command {
+fn self_test_command(program: &Path) -> Command {
     let mut command = Command::new(program);
     command.arg(TRIAL_VERB).current_dir("/").stdin(Stdio::null()).stderr(Stdio::null());
     command
@@ -83,25 +78,24 @@ fn command(program: &Path) -> Command {
 /// Runs the self-test for `homing doctor`. It needs root, so other users get no checks. `program` is the `homing`
 /// binary.
 #[must_use]
-pub fn checks(program: &Path) -> Vec<Check> {
+pub fn doctor_checks(program: &Path) -> Vec<Check> {
     if !rustix::process::geteuid().is_root() {
         return Vec::new();
     }
-    let output = command(program).output().ok();
+    let output = self_test_command(program).output().ok();
     let result = output.and_then(|output| serde_json::from_slice::<Obstacles>(&output.stdout).ok());
     let Some(Obstacles { leaving, coming: arriving }) = result else {
         let fix = "run `homing trial` as root and check its output";
         return vec![Check::fail("trial", "the migration self-test produced no result", fix)];
     };
-    [
-        ("leaving", leaving, "programs can migrate away from this machine"),
-        ("coming", arriving, "guest processes can be restored on this machine"),
-    ]
-    .map(|(name, obstacle, ok_detail)| match obstacle {
+    let check = |name, obstacle, ok_detail| match obstacle {
         None => Check::ok(name, ok_detail),
         Some(Reason { text, fix }) => Check::fail(name, text, fix.unwrap_or_default()),
-    })
-    .into()
+    };
+    vec![
+        check("leaving", leaving, "programs can migrate away from this machine"),
+        check("coming", arriving, "guest processes can be restored on this machine"),
+    ]
 }
 
 /// Runs the verb `trial`: performs the self-test and prints the obstacles as JSON.
@@ -109,43 +103,37 @@ pub fn checks(program: &Path) -> Vec<Check> {
 /// # Errors
 /// If this process cannot apply a warden's hardening.
 pub fn main() -> Result<(), Failure> {
-    let failed = |error| Failure::new(ExitCode::Failed, "cannot run the migration self-test", error);
     // Run at the lowest priority, so as not to slow down the node's programs.
     let _ = rustix::process::setpriority_process(None, LOWEST_PRIORITY);
-    hardening::harden_warden().map_err(failed)?;
-    let groups = FamilyCgroups::for_family(NodeId([0; 32]), MEMORY_BYTES, 0);
+    hardening::harden_warden().or_fail("cannot run the migration self-test")?;
+    let groups = FamilyCgroups::for_family(NodeId([0; 32]), CGROUP_MEMORY_BYTES, 0);
     let filter = filter().into_iter();
     let filter: Vec<_> = filter
         .map(|step| FilterInstruction { code: step.code, jt: step.jt, jf: step.jf, k: step.k })
         .collect();
-    let result = obstacles(trial::run_self_test(&groups, &filter));
+    let result = report_to_obstacles(trial::run_self_test(&groups, &filter));
     println!("{}", serde_json::to_string(&result).unwrap_or_default());
     Ok(())
 }
 
-fn obstacles(
-    SelfTestReport { capture_result, restore_result, is_text_protected }: SelfTestReport,
-) -> Obstacles {
-    let hardened = is_text_protected.then(|| Reason {
+/// Converts the self-test's results into reasons with fixes, for the user.
+fn report_to_obstacles(report: SelfTestReport) -> Obstacles {
+    let hardened = report.is_text_protected.then(|| Reason {
         text: "the kernel forbids writing to the code of other processes, which migration requires".into(),
         fix: Some("boot with proc_mem.force_override=ptrace".into()),
     });
-    let reason = |error: SelfTestError, what: &str| Reason {
-        text: format!("{what}: {}", causes::error_chain(&error)),
-        fix: Some(remedy().into()),
+    let reason = |result: Result<(), SelfTestError>, what: &str| {
+        let text = format!("{what}: {}", causes::error_chain(&result.err()?));
+        Some(Reason { text, fix: Some(suggest_fix().into()) })
     };
     Obstacles {
-        leaving: hardened
-            .clone()
-            .or(capture_result.err().map(|error| reason(error, "programs cannot leave this machine"))),
-        coming: hardened.or(restore_result
-            .err()
-            .map(|error| reason(error, "this machine cannot restore guest processes"))),
+        leaving: hardened.clone().or(reason(report.capture_result, "programs cannot leave this machine")),
+        coming: hardened.or(reason(report.restore_result, "this machine cannot restore guest processes")),
     }
 }
 
-/// Returns the suggested fix for a step that only some kernels and containers refuse.
-fn remedy() -> &'static str {
+/// Returns the suggested fix for a failed step of the self-test that only some kernels and containers refuse.
+fn suggest_fix() -> &'static str {
     // This file exists only in kernels with `CONFIG_CHECKPOINT_RESTORE`.
     if !Path::new("/proc/sys/kernel/ns_last_pid").exists() {
         return "use a kernel with CONFIG_CHECKPOINT_RESTORE";
@@ -166,7 +154,7 @@ const SELF_TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Memory limit of the self-test's cgroup; more than its minimal program needs.
-const MEMORY_BYTES: u64 = 64 << 20;
+const CGROUP_MEMORY_BYTES: u64 = 64 << 20;
 
 /// The lowest scheduling priority, as a nice value.
 const LOWEST_PRIORITY: i32 = 19;
@@ -179,10 +167,10 @@ mod tests {
     fn each_failure_is_reported_with_a_fix() {
         let passed =
             || SelfTestReport { capture_result: Ok(()), restore_result: Ok(()), is_text_protected: false };
-        assert_eq!(obstacles(passed()), Obstacles::default());
-        let hardened = obstacles(SelfTestReport { is_text_protected: true, ..passed() });
+        assert_eq!(report_to_obstacles(passed()), Obstacles::default());
+        let hardened = report_to_obstacles(SelfTestReport { is_text_protected: true, ..passed() });
         assert!(hardened.coming.unwrap().fix.unwrap().ends_with("force_override=ptrace"));
-        let result = obstacles(SelfTestReport {
+        let result = report_to_obstacles(SelfTestReport {
             restore_result: Err(std::io::Error::other("cannot make /proc the root").into()),
             ..passed()
         });

@@ -54,7 +54,7 @@ impl LabNode {
         let directory = directory.join(&name);
         let spec = NodeSpec {
             name: name.clone(),
-            walls: Isolation::Container,
+            isolation: Isolation::Container,
             address,
             root: None,
             binds: Vec::new(),
@@ -65,8 +65,8 @@ impl LabNode {
         let failed = |source| LabError::Node { name: name.clone(), source: Box::new(source) };
         let (node, exec_method) = match backend {
             Backend::Namespaces => {
-                let walls = Isolation::Namespaces { clock_ahead_s: CLOCK_STEP_S * i64::from(number) };
-                let spec = NodeSpec { walls, root: Some(private_root(directory)?), ..spec };
+                let isolation = Isolation::Namespaces { clock_ahead_s: CLOCK_STEP_S * i64::from(number) };
+                let spec = NodeSpec { isolation, root: Some(private_root(directory)?), ..spec };
                 (Node::start(&homing()?, &spec, switch).map_err(failed)?, ExecMethod::Namespaces)
             }
             Backend::Containers => {

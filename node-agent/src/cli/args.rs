@@ -10,10 +10,10 @@ use machine::config::{self, Dirs};
 use ports::relay::RELAY_VERB;
 use ports::worker::WORKER_VERB;
 
-use super::jobs::args::{AttachArgs, JobListArgs, JobsArgs, KillArgs, LogsArgs, SubmitArgs, WaitArgs};
+use super::jobs::args::{JobListArgs, JobsArgs, KillArgs, LogsArgs, SubmitArgs};
 use super::port::args::PortVerb;
 use super::values::{self, Memory};
-use super::warden_args::WardenArgs;
+use super::warden_args::WardenSide;
 use crate::dev::daemon::DEV_DAEMON_VERB;
 use crate::dev::spec::NODE_INIT_VERB;
 use crate::self_test::TRIAL_VERB;
@@ -23,9 +23,7 @@ mod cluster;
 mod nodes;
 mod programs;
 
-pub use cluster::{
-    CaVerb, InitArgs, JoinArgs, LeaveArgs, NodeVerb, RaftVerb, RotateArgs, TokenRole, TokenVerb,
-};
+pub use cluster::{CaVerb, InitArgs, JoinArgs, NodeVerb, RaftVerb, TokenRole, TokenVerb};
 pub use nodes::{AgentArgs, DevArgs};
 pub use programs::{MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
 
@@ -54,7 +52,7 @@ pub struct Common {
     #[arg(long, global = true, env = "HOMING_STATE_DIR", value_name = "DIR", default_value = config::STATE_DIR)]
     pub state_dir: PathBuf,
     /// Stop waiting after this time, such as 500ms, 30s or 10m
-    #[arg(long, global = true, value_name = "TIME", value_parser = values::duration)]
+    #[arg(long, global = true, value_name = "TIME", value_parser = values::parse_duration)]
     pub timeout: Option<Duration>,
     /// Print fewer messages
     #[arg(short, long, global = true, conflicts_with = "verbose")]
@@ -100,7 +98,12 @@ pub enum Verb {
     /// Add this machine to a cluster
     Join(JoinArgs),
     /// Remove this machine from its cluster permanently
-    Leave(LeaveArgs),
+    Leave {
+        /// Only delete the local membership data, without notifying the cluster. For a node that was already removed, or
+        /// whose cluster no longer knows it
+        #[arg(long)]
+        force: bool,
+    },
     /// Run this node's agent until SIGTERM or SIGINT
     Agent(AgentArgs),
     /// Start a program that can migrate; it keeps the terminal, PID and exit code
@@ -119,11 +122,18 @@ pub enum Verb {
     Unpin(PinArgs),
     /// Migrate all guest processes off a node, and accept no new ones there
     #[command(alias = "expel")]
-    Drain(DrainArgs),
+    Drain {
+        /// Name of the node
+        #[arg(value_parser = values::parse_node)]
+        node: String,
+        /// Do not wait until the node has no guest processes
+        #[arg(long)]
+        no_wait: bool,
+    },
     /// Let a drained node accept processes again
     Undrain {
         /// Name of the node
-        #[arg(value_parser = values::node)]
+        #[arg(value_parser = values::parse_node)]
         node: String,
     },
     /// Evict all guest processes from this machine, and accept none for a minute
@@ -149,9 +159,17 @@ pub enum Verb {
     /// Print a job's output
     Logs(LogsArgs),
     /// Follow a job's new output, and forward Ctrl-C to the job
-    Attach(AttachArgs),
+    Attach {
+        /// The job, or one of its tasks, such as 71_3
+        #[arg(value_parser = values::parse_job)]
+        job: String,
+    },
     /// Wait for jobs to finish, and exit with the status of the first that failed
-    Wait(WaitArgs),
+    Wait {
+        /// The jobs or tasks to wait for
+        #[arg(required = true, value_parser = values::parse_job)]
+        jobs: Vec<String>,
+    },
     /// Send a signal to a job's running tasks, or with --pid to a process
     Kill(KillArgs),
     /// Keep a job's waiting tasks from starting
@@ -169,7 +187,14 @@ pub enum Verb {
     /// Start a trial cluster on this one machine
     Dev(DevArgs),
     /// Print the event log: what happened, and why
-    Events(EventsArgs),
+    Events {
+        /// Keep printing new events as they happen
+        #[arg(short, long)]
+        follow: bool,
+        /// Print JSON, one object per line
+        #[arg(long)]
+        json: bool,
+    },
     /// Run a test workload that uses CPU, memory and file I/O, to try out migration
     Testload(TestloadArgs),
     /// Use ports (Unix sockets with the same path on every node): share, serve, call, queue
@@ -188,8 +213,8 @@ pub enum Verb {
     #[command(subcommand)]
     Raft(RaftVerb),
     /// Run the warden of one family on this node; started by an agent
-    #[command(hide = true)]
-    Warden(WardenArgs),
+    #[command(hide = true, subcommand)]
+    Warden(WardenSide),
     /// Connect programs to the ports of other nodes; started by an agent
     #[command(hide = true, name = RELAY_VERB)]
     Relay {
@@ -245,28 +270,6 @@ pub enum Verb {
 #[derive(Debug, Args)]
 pub struct ReadArgs {
     /// Print JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// Arguments of `homing drain`.
-#[derive(Debug, Args)]
-pub struct DrainArgs {
-    /// Name of the node
-    #[arg(value_parser = values::node)]
-    pub node: String,
-    /// Do not wait until the node has no guest processes
-    #[arg(long)]
-    pub no_wait: bool,
-}
-
-/// Arguments of `homing events`.
-#[derive(Debug, Args)]
-pub struct EventsArgs {
-    /// Keep printing new events as they happen
-    #[arg(short, long)]
-    pub follow: bool,
-    /// Print JSON, one object per line
     #[arg(long)]
     pub json: bool,
 }

@@ -5,34 +5,30 @@ use std::time::Duration;
 use machine::exit::Failure;
 use protocol::api::client::unexpected;
 use protocol::api::{CaReport, Request, Response, RotationReport};
+use serde_json::json;
 
-use super::args::{Common, RotateArgs};
-use super::{print, print_json, print_status, request_ack, request_agent, table};
-use machine::clock::unix_ms;
+use super::args::Common;
+use super::table::format_time_until;
+use super::{print, print_json, print_status, request_agent, request_and_confirm};
 
-pub(super) async fn show(common: &Common, json: bool) -> Result<(), Failure> {
+pub(super) async fn show_ca(common: &Common, json: bool) -> Result<(), Failure> {
     let report = fetch_report(common).await?;
-    if json {
-        print_json(&serde_json::json!({ "v": 1, "ca": report }))
-    } else {
-        print(&format_report(&report))
-    }
+    if json { print_json(&json!({ "v": 1, "ca": report })) } else { print(&format_report(&report)) }
 }
 
-pub(super) async fn rotate(common: &Common, args: &RotateArgs) -> Result<(), Failure> {
-    request_ack(common, &Request::RotateCa).await?;
+pub(super) async fn rotate_ca(common: &Common, no_wait: bool) -> Result<(), Failure> {
     let message =
         "CA rotation started; unused join tokens become invalid as soon as every node trusts the new CA";
-    print_status(common, message);
-    if args.no_wait {
+    request_and_confirm(common, &Request::RotateCa, message).await?;
+    if no_wait {
         return Ok(());
     }
-    let mut last_progress = None;
+    let mut last_progress = String::new();
     while let Some(rotation) = fetch_report(common).await?.rotation {
         let progress = format_progress(&rotation);
-        if last_progress.as_ref() != Some(&progress) {
+        if progress != last_progress {
             print_status(common, &progress);
-            last_progress = Some(progress);
+            last_progress = progress;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -49,11 +45,9 @@ async fn fetch_report(common: &Common) -> Result<CaReport, Failure> {
 }
 
 fn format_report(report: &CaReport) -> String {
-    let now = unix_ms() / 1000;
     let mut text = String::new();
     for (pin, expires_unix_s) in &report.authorities {
-        let left = Duration::from_secs(expires_unix_s.saturating_sub(now));
-        text.push_str(&format!("CA {pin}, valid for another {}\n", table::duration(left)));
+        text.push_str(&format!("CA {pin}, valid for another {}\n", format_time_until(*expires_unix_s)));
     }
     text.push_str(match report.signs_here {
         true => "its key is here: this node creates join tokens and signs certificates\n",
@@ -68,13 +62,11 @@ fn format_report(report: &CaReport) -> String {
 fn format_progress(rotation: &RotationReport) -> String {
     let step =
         if rotation.shows { "to present a certificate from the new CA" } else { "to trust the new CA" };
-    match rotation.waits_for.as_slice() {
-        [] => "committing the next step of the rotation".into(),
-        names => format!(
-            "waiting for {} {step}; if a node is permanently lost, run: homing node revoke NAME",
-            names.join(", ")
-        ),
+    let names = rotation.waits_for.join(", ");
+    if names.is_empty() {
+        return "committing the next step of the rotation".into();
     }
+    format!("waiting for {names} {step}; if a node is permanently lost, run: homing node revoke NAME")
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

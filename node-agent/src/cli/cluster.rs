@@ -1,28 +1,32 @@
 //! The verbs `init`, `join`, `leave`, `token`, `node` and `raft`.
 
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use cluster::membership::{Node, Role, Token};
 use cluster::{State, member};
+use itertools::Itertools;
 use machine::address::{AddressError, NodeAddresses};
-use machine::config::{default_node_name, write_json};
+use machine::config::{NodeFile, default_node_name, write_json};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::unexpected;
-use protocol::api::{RaftReport, Request, Response, TokenInfo};
+use protocol::api::{RaftReport, Request, Response};
+use serde_json::json;
 use transport::endpoint::{CertificateProblem, EndpointError};
 use transport::identity::{CertificateAuthority, JoinToken, TokenStore};
 use transport::join::{JoinError, JoinOutcome, JoinRefusal};
 
 use super::args::{Common, InitArgs, JoinArgs, NodeVerb, TokenRole, TokenVerb};
-use super::table::{self, Align, Column};
-use super::{connect, doctor, node_file, print, print_json, print_status, request_agent, token, use_colour};
+use super::table::{self, Align, Column, format_duration, format_time_until};
+use super::{
+    connect, doctor, print, print_json, print_status, read_node_file, request_agent, token, use_colour,
+};
 use crate::agent::JoinInfo;
 use crate::doctor::run_checks;
+use crate::failure::OrFail;
 use crate::members::Members;
-use machine::clock::unix_ms;
 
-pub(super) fn init(common: &Common, args: InitArgs) -> Result<(), Failure> {
+pub(super) fn init_cluster(common: &Common, args: InitArgs) -> Result<(), Failure> {
     let what = "cannot create a cluster";
     require_no_membership(common, what)?;
     let name = own_node_name(args.name, what)?;
@@ -31,40 +35,36 @@ pub(super) fn init(common: &Common, args: InitArgs) -> Result<(), Failure> {
     let advertised = addresses.advertised();
     let dirs = common.dirs();
     let now = SystemTime::now();
-    let ca = CertificateAuthority::create(&args.cluster, now).map_err(|error| failed(what, &error))?;
-    let identity = ca.issue(&name, now).map_err(|error| failed(what, &error))?;
-    dirs.create_state_dirs().map_err(|error| failed(what, &error))?;
-    ca.save(&dirs.ca_dir()).map_err(|error| failed(what, &error))?;
-    identity.save(&dirs.identity()).map_err(|error| failed(what, &error))?;
+    let ca = CertificateAuthority::create(&args.cluster, now).or_fail(what)?;
+    let identity = ca.issue(&name, now).or_fail(what)?;
+    dirs.create_state_dirs().or_fail(what)?;
+    ca.save(&dirs.ca_dir()).or_fail(what)?;
+    identity.save(&dirs.identity()).or_fail(what)?;
     let mut tokens = TokenStore::default();
-    let token = tokens.create(ca.pin(), args.ttl, now).map_err(|error| failed(what, &error))?;
+    let token = tokens.create(ca.pin(), args.ttl, now).or_fail(what)?;
     let me = Node { name: name.clone(), addr: Some(advertised), role: Role::Server };
     let tokens = tokens.records().map(|record| Token { record: record.clone(), role: Role::Node }).collect();
     let state = State::bootstrap(vec![(identity.id(), me)], tokens);
-    member::bootstrap_log(&dirs.cluster_log(), identity.id(), &state)
-        .map_err(|error| failed(what, &error))?;
+    member::bootstrap_log(&dirs.cluster_log(), identity.id(), &state).or_fail(what)?;
+    let created = format!("created cluster {}; this node: {name} ({advertised})", args.cluster);
     // Write this file last, since it marks the machine as a node.
-    let node = addresses.to_node_file(args.cluster, name, true);
-    write_json(&dirs.node_file(), &node).map_err(|error| failed(what, &error))?;
+    write_json(&dirs.node_file(), &addresses.to_node_file(args.cluster, name, true)).or_fail(what)?;
 
-    print_status(
-        common,
-        &format!("created cluster {}; this node: {} ({advertised})", node.cluster, node.name),
-    );
+    print_status(common, &created);
     addresses.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
-    print_status(common, &doctor::summary(&run_checks(&doctor::installation(common)?)));
+    print_status(common, &doctor::format_summary(&run_checks(&doctor::find_installation(common)?)));
     print_status(common, "start this node's agent:");
     print_status(common, "  homing agent");
-    let ttl = table::duration(args.ttl);
+    let ttl = format_duration(args.ttl);
     print_status(common, &format!("to add a machine, run this on it (single use, valid for {ttl}):"));
-    print(&join_command(&advertised.to_string(), &token.to_string()))
+    print(&format!("homing join {advertised} {token}\n"))
 }
 
-pub(super) async fn join(common: &Common, args: JoinArgs) -> Result<(), Failure> {
+pub(super) async fn join_cluster(common: &Common, args: JoinArgs) -> Result<(), Failure> {
     let what = format!("cannot join the cluster at {}", args.addr);
     require_no_membership(common, &what)?;
-    let token = token::read(args.token, args.token_file.as_deref(), &what)?;
-    let token: JoinToken = token.parse().map_err(|error| failed(&what, &error).next(TOKEN_HINT))?;
+    let token = token::read_join_token(args.token, args.token_file.as_deref(), &what)?;
+    let token: JoinToken = token.parse().or_fail(&what).map_err(|failure| failure.next(TOKEN_HINT))?;
     // Do all local checks before the single-use token is spent.
     let name = own_node_name(args.name, &what)?;
     let addrs = args.addr.resolve().map_err(|error| address_failure(&what, &error))?;
@@ -72,24 +72,24 @@ pub(super) async fn join(common: &Common, args: JoinArgs) -> Result<(), Failure>
     let addresses = NodeAddresses::choose(args.listen, args.announce, peer_ip)
         .map_err(|error| address_failure(&what, &error))?;
     let dirs = common.dirs();
-    dirs.create_state_dirs().map_err(|error| failed(&what, &error))?;
+    dirs.create_state_dirs().or_fail(&what)?;
     let (joined, addr) =
         join_at_any_address(&addrs, &token, &name).await.map_err(|error| join_failure(&what, &error))?;
     let join_info = JoinInfo::parse(&joined.peers);
     let addresses = addresses.match_ip_family(join_info.members.first().map(|member| member.addr));
     let advertised = addresses.advertised();
-    joined.identity.save(&dirs.identity()).map_err(|error| failed(&what, &error))?;
+    joined.identity.save(&dirs.identity()).or_fail(&what)?;
     let mut members = Members::default();
     // The node that replied lists itself first.
     let host = join_info.members.first().map(|member| member.id);
     let nodes = 1 + join_info.members.into_iter().filter(|member| members.upsert(member.clone())).count();
     host.into_iter().for_each(|id| members.add_alternative_addr(id, addr));
-    members.save(&dirs.members_file()).map_err(|error| failed(&what, &error))?;
+    members.save(&dirs.members_file()).or_fail(&what)?;
     if join_info.server {
-        member::create_empty_log(&dirs.cluster_log()).map_err(|error| failed(&what, &error))?;
+        member::create_empty_log(&dirs.cluster_log()).or_fail(&what)?;
     }
     let node = addresses.to_node_file(join_info.cluster, name, join_info.server);
-    write_json(&dirs.node_file(), &node).map_err(|error| failed(&what, &error))?;
+    write_json(&dirs.node_file(), &node).or_fail(&what)?;
 
     print_status(common, &format!("joined {} as {} ({advertised}); {nodes} nodes", node.cluster, node.name));
     addresses.alternatives_hint(advertised).into_iter().for_each(|line| print_status(common, &line));
@@ -98,52 +98,52 @@ pub(super) async fn join(common: &Common, args: JoinArgs) -> Result<(), Failure>
     Ok(())
 }
 
-pub(super) async fn leave(common: &Common, force: bool) -> Result<(), Failure> {
+pub(super) async fn leave_cluster(common: &Common, force: bool) -> Result<(), Failure> {
     let what = "cannot leave the cluster";
-    let Some(node) = node_file(common)? else {
+    let Some(NodeFile { name, cluster, .. }) = read_node_file(common)? else {
         return Err(Failure::new(ExitCode::NotFound, what, "this machine is in no cluster"));
     };
     if force {
         if connect(common).await.is_ok() {
-            return Err(Failure::new(ExitCode::Refused, what, "its agent is still running")
-                .next("stop the agent first"));
+            let failure = Failure::new(ExitCode::Refused, what, "its agent is still running");
+            return Err(failure.next("stop the agent first"));
         }
-        common.dirs().remove_node_files().map_err(|error| failed(what, &error))?;
-        let next = format!(
-            "if other nodes still list this one, run on one of them: homing node revoke {}",
-            node.name
-        );
-        print_status(common, &format!("this machine has deleted its membership in {}; {next}", node.cluster));
+        common.dirs().remove_node_files().or_fail(what)?;
+        let next =
+            format!("if other nodes still list this one, run on one of them: homing node revoke {name}");
+        print_status(common, &format!("this machine has deleted its membership in {cluster}; {next}"));
         return Ok(());
     }
     request_revocation(common, &Request::Leave).await?;
-    let message = format!("{} has left {}; it can join again with a new token", node.name, node.cluster);
-    print_status(common, &message);
+    print_status(common, &format!("{name} has left {cluster}; it can join again with a new token"));
     Ok(())
 }
 
-pub(super) async fn token(common: &Common, verb: TokenVerb) -> Result<(), Failure> {
+pub(super) async fn run_token_verb(common: &Common, verb: TokenVerb) -> Result<(), Failure> {
     match verb {
         TokenVerb::Create { ttl, role } => {
             let request = Request::TokenCreate { ttl, server: role == TokenRole::Server };
             let response = request_agent(common, &request).await?;
             let Response::Token { token, addr } = response else { return Err(unexpected(&response)) };
-            let ttl = table::duration(ttl);
+            let ttl = format_duration(ttl);
             print_status(common, &format!("run this on the new machine (single use, valid for {ttl}):"));
-            print(&join_command(&addr, &token))
+            print(&format!("homing join {addr} {token}\n"))
         }
-        TokenVerb::List(args) => match request_agent(common, &Request::TokenList).await? {
-            Response::Tokens(tokens) if args.json => {
-                print_json(&serde_json::json!({ "v": 1, "tokens": tokens }))
+        TokenVerb::List(args) => {
+            let response = request_agent(common, &Request::TokenList).await?;
+            let Response::Tokens(tokens) = response else { return Err(unexpected(&response)) };
+            if args.json {
+                return print_json(&json!({ "v": 1, "tokens": tokens }));
             }
-            Response::Tokens(tokens) => print(&token_table(&tokens, use_colour(common.color))),
-            other => Err(unexpected(&other)),
-        },
+            let rows =
+                tokens.into_iter().map(|token| vec![token.id, format_time_until(token.expires_unix_s)]);
+            print(&table::render(TOKEN_COLUMNS, rows, use_colour(common.color)))
+        }
         TokenVerb::Revoke { id } => request_revocation(common, &Request::TokenRevoke { id }).await,
     }
 }
 
-pub(super) async fn node(common: &Common, verb: NodeVerb) -> Result<(), Failure> {
+pub(super) async fn run_node_verb(common: &Common, verb: NodeVerb) -> Result<(), Failure> {
     let NodeVerb::Revoke { name, now } = verb;
     request_revocation(common, &Request::NodeRevoke { name, now }).await
 }
@@ -155,9 +155,9 @@ async fn request_revocation(common: &Common, request: &Request) -> Result<(), Fa
     }
 }
 
-pub(super) async fn raft_status(common: &Common, json: bool) -> Result<(), Failure> {
+pub(super) async fn show_raft_status(common: &Common, json: bool) -> Result<(), Failure> {
     match request_agent(common, &Request::RaftStatus).await? {
-        Response::RaftStatus(report) if json => print_json(&serde_json::json!({ "v": 1, "raft": report })),
+        Response::RaftStatus(report) if json => print_json(&json!({ "v": 1, "raft": report })),
         Response::RaftStatus(report) => print(&raft_table(&report, use_colour(common.color))),
         other => Err(unexpected(&other)),
     }
@@ -165,8 +165,7 @@ pub(super) async fn raft_status(common: &Common, json: bool) -> Result<(), Failu
 
 fn raft_table(report: &RaftReport, colourful: bool) -> table::RenderedTable {
     let Some(status) = &report.status else {
-        let servers = report.servers.values().cloned().collect::<Vec<_>>().join(", ");
-        let applied = report.applied;
+        let (servers, applied) = (report.servers.values().join(", "), report.applied);
         let heading = format!(
             "this node is not a Raft server; the servers are {servers}; committed up to entry {applied}"
         );
@@ -183,23 +182,23 @@ fn raft_table(report: &RaftReport, colourful: bool) -> table::RenderedTable {
     table::render(RAFT_COLUMNS, rows, colourful).with_heading(&heading)
 }
 
+/// Fails if this machine is already a node or has a node's keys. Otherwise, removes any other files of a former node.
 fn require_no_membership(common: &Common, what: &str) -> Result<(), Failure> {
     let dirs = common.dirs();
-    let Some(node) = node_file(common)? else {
-        // Never overwrite an existing CA key or Raft log without an explicit deletion.
-        if let Some(leftover) = [dirs.ca_dir(), dirs.cluster_log()].into_iter().find(|path| path.exists()) {
-            let why = format!(
-                "{} exists, left by another cluster or by an unfinished `homing init`",
-                leftover.display()
-            );
-            let next = format!("if it is not needed any more: rm -r {}", dirs.state.display());
-            return Err(Failure::new(ExitCode::Failed, what, why).next(next));
-        }
-        return dirs.remove_node_files().map_err(|error| failed(what, &error));
-    };
-    let why = format!("this machine is already node {} of cluster {}", node.name, node.cluster);
-    let next = format!("use that cluster, or remove {} to start over", common.dirs().state.display());
-    Err(Failure::new(ExitCode::Failed, what, why).next(next))
+    let state = dirs.state.display();
+    if let Some(node) = read_node_file(common)? {
+        let why = format!("this machine is already node {} of cluster {}", node.name, node.cluster);
+        let next = format!("use that cluster, or remove {state} to start over");
+        return Err(Failure::new(ExitCode::Failed, what, why).next(next));
+    }
+    // Never overwrite an existing CA key or Raft log without an explicit deletion.
+    if let Some(leftover) = [dirs.ca_dir(), dirs.cluster_log()].into_iter().find(|path| path.exists()) {
+        let leftover = leftover.display();
+        let why = format!("{leftover} exists, left by another cluster or by an unfinished `homing init`");
+        let next = format!("if it is not needed any more: rm -r {state}");
+        return Err(Failure::new(ExitCode::Failed, what, why).next(next));
+    }
+    dirs.remove_node_files().or_fail(what)
 }
 
 fn own_node_name(given: Option<String>, what: &str) -> Result<String, Failure> {
@@ -224,12 +223,9 @@ async fn join_at_any_address(
     Err(last)
 }
 
-fn address_failure(what: &str, error: &AddressError) -> Failure {
+/// Converts an error about a network address into a failure with advice. `what` names the operation that failed.
+pub(super) fn address_failure(what: &str, error: &AddressError) -> Failure {
     Failure::from_error(ExitCode::Failed, what, error).next(error.advice())
-}
-
-fn failed(what: &str, error: &dyn std::error::Error) -> Failure {
-    Failure::from_error(ExitCode::Failed, what, error)
 }
 
 fn join_failure(what: &str, error: &JoinError) -> Failure {
@@ -264,17 +260,6 @@ fn join_failure(what: &str, error: &JoinError) -> Failure {
         }
     };
     Failure::from_error(code, what, error).next(next)
-}
-
-fn join_command(addr: &str, token: &str) -> String {
-    format!("homing join {addr} {token}\n")
-}
-
-fn token_table(tokens: &[TokenInfo], colourful: bool) -> table::RenderedTable {
-    let now = unix_ms() / 1000;
-    let remaining = |token: &TokenInfo| Duration::from_secs(token.expires_unix_s.saturating_sub(now));
-    let rows = tokens.iter().map(|token| vec![token.id.clone(), table::duration(remaining(token))]);
-    table::render(TOKEN_COLUMNS, rows, colourful)
 }
 
 const TOKEN_COLUMNS: &[Column] = &[("TOKEN", Align::Left), ("HOLDS FOR", Align::Right)];

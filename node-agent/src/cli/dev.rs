@@ -15,13 +15,14 @@ use tokio::time::sleep;
 
 use super::args::{Common, DevArgs};
 use super::show::event_line;
-use super::{OrFail, block_on, print, table, top};
+use super::table::{format_count, format_time_of_day};
+use super::{OrFail, block_on, print, top};
 use crate::dev::daemon::protocol::FromDaemon;
 use crate::dev::daemon_client::{DaemonClient, daemon_died};
-use crate::dev::demo::{self, Progress, Summary};
+use crate::dev::demo::{self, Summary};
 use crate::dev::paths::{DevPaths, node_name};
 
-pub(super) fn dev(common: &Common, args: &DevArgs) -> Result<(), Failure> {
+pub(super) fn run_dev_cluster(common: &Common, args: &DevArgs) -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
         let why = "creating namespaces and network interfaces requires root";
         return Err(Failure::new(ExitCode::NotAllowed, CREATE_FAILED, why).next("sudo homing dev"));
@@ -33,27 +34,25 @@ pub(super) fn dev(common: &Common, args: &DevArgs) -> Result<(), Failure> {
     let program = std::env::current_exe().or_fail("cannot find the homing program")?;
     // The local UTC offset can be read only while the process is single-threaded.
     let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
-    let session =
-        DevSession { common: common.clone(), args: args.clone(), paths: paths(common), program, offset };
-    block_on(session.run())?
+    block_on(DevSession { common, args, paths: dev_paths(common), program, offset }.run())?
 }
 
 /// Returns the paths of the dev cluster that these options select.
-pub(super) fn paths(common: &Common) -> DevPaths {
+pub(super) fn dev_paths(common: &Common) -> DevPaths {
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    DevPaths::new(&absolute(&common.run_dir), &absolute(&common.agent_socket()))
+    DevPaths { run: absolute(&common.run_dir), socket: absolute(&common.agent_socket()) }
 }
 
 /// One invocation of `homing dev`.
-struct DevSession {
-    common: Common,
-    args: DevArgs,
+struct DevSession<'a> {
+    common: &'a Common,
+    args: &'a DevArgs,
     paths: DevPaths,
     program: PathBuf,
     offset: UtcOffset,
 }
 
-impl DevSession {
+impl DevSession<'_> {
     async fn run(&self) -> Result<(), Failure> {
         let stop = stop_on_signals()?;
         self.clean_up_previous().await?;
@@ -74,8 +73,8 @@ impl DevSession {
         }
         let mut deferred = Vec::new();
         let outcome = tokio::select! {
-            outcome = self.display(&stop) => outcome,
-            () = forward_messages(&mut daemon, |message| match self.has_dashboard() {
+            outcome = self.run_foreground(&stop) => outcome,
+            () = forward_notices(&mut daemon, |message| match self.has_dashboard() {
                 // The dashboard owns the screen, so print these messages after it has closed.
                 true => deferred.push(message),
                 false => self.log(&message),
@@ -99,8 +98,8 @@ impl DevSession {
             );
             return daemon.stop(|message| self.log(message)).await;
         }
-        if !self.paths.root().exists() && Client::connect(self.paths.socket()).await.is_ok() {
-            let why = format!("an agent is already running at {}", self.paths.socket().display());
+        if !self.paths.root().exists() && Client::connect(&self.paths.socket).await.is_ok() {
+            let why = format!("an agent is already running at {}", self.paths.socket.display());
             let next = "use that cluster, stop its agent, or choose another directory with --run-dir";
             return Err(Failure::new(ExitCode::Failed, CREATE_FAILED, why).next(next));
         }
@@ -109,34 +108,36 @@ impl DevSession {
 
     /// Runs the demo, dashboard or event log until the user or a signal stops it. Returns the outcome of the demo, if
     /// there was one.
-    async fn display(&self, stop: &watch::Sender<bool>) -> Result<Option<Summary>, Failure> {
+    async fn run_foreground(&self, stop: &watch::Sender<bool>) -> Result<Option<Summary>, Failure> {
+        if !self.args.demo {
+            let shown =
+                if self.args.tui { self.show_dashboard(stop).await } else { self.print_events(stop).await };
+            return shown.map(|()| None);
+        }
+        let report = |line: &str| {
+            if !self.has_dashboard() {
+                self.log(line);
+            }
+        };
         let demo = async {
-            if !self.args.demo {
-                return Ok(None);
-            }
-            let result = self.demo(stop).await;
+            let result =
+                demo::run(&self.program, &self.paths, self.args.nodes, stop.subscribe(), report).await;
             stop.send_replace(true);
-            result.map(Some)
+            result
         };
-        let output = async {
-            match (self.has_dashboard(), self.args.demo) {
-                (true, _) => self.dashboard(stop).await,
-                (false, true) => Ok(()),
-                (false, false) => self.print_events(stop).await,
-            }
-        };
+        let output = async { if self.has_dashboard() { self.show_dashboard(stop).await } else { Ok(()) } };
         let (demo, output) = tokio::join!(demo, output);
-        demo.and_then(|summary| output.map(|()| summary))
+        demo.and_then(|summary| output.map(|()| Some(summary)))
     }
 
     fn has_dashboard(&self) -> bool {
         self.args.tui || (self.args.demo && std::io::stdout().is_terminal())
     }
 
-    async fn dashboard(&self, stop: &watch::Sender<bool>) -> Result<(), Failure> {
+    async fn show_dashboard(&self, stop: &watch::Sender<bool>) -> Result<(), Failure> {
         let (common, offset, mut stopped) = (self.common.clone(), self.offset, stop.subscribe());
         let task = tokio::task::spawn_blocking(move || {
-            top::show(&common, offset, async move {
+            top::show_dashboard(&common, offset, async move {
                 // A dropped sender also means stop.
                 let _ = stopped.wait_for(|&stop| stop).await;
             })
@@ -146,15 +147,6 @@ impl DevSession {
         result
     }
 
-    async fn demo(&self, stop: &watch::Sender<bool>) -> Result<Summary, Failure> {
-        let report = |progress: Progress| {
-            if !self.has_dashboard() {
-                self.log(&demo_line(&progress));
-            }
-        };
-        demo::run(&self.program, &self.paths, self.args.nodes, stop.subscribe(), report).await
-    }
-
     fn print_summary(&self, summary: &Summary) {
         let Summary { output, primes, below, results, moves } = summary;
         self.log("the workers have finished with this output:");
@@ -162,7 +154,7 @@ impl DevSession {
         let _ = print(&format!("{}\n", output.join("\n")));
         self.log(&format!(
             "{primes} primes below {below}, as a sieve confirms; {results} results came by pipe and by TCP, across {}",
-            table::count(*moves, "migration", "s")
+            format_count(*moves, "migration", "s")
         ));
     }
 
@@ -172,7 +164,7 @@ impl DevSession {
         let mut after = 0;
         loop {
             // Keep going if the agent was killed: the daemon reports that, and migrated programs continue to run.
-            if let Ok(mut client) = Client::connect(self.paths.socket()).await {
+            if let Ok(mut client) = Client::connect(&self.paths.socket).await {
                 match client.request(&Request::Events { after }, |_, _| {}).await {
                     Ok(Response::Events { events, next }) => {
                         after = next;
@@ -192,9 +184,9 @@ impl DevSession {
     fn welcome_text(&self, took: Duration) -> String {
         let others: String = (2..=self.args.nodes).map(|number| format!(", {}", node_name(number))).collect();
         let homing = std::env::args().next().unwrap_or_else(|| "homing".into());
-        let socket = match self.paths.socket() == Path::new(RUN_DIR).join("agent.sock") {
+        let socket = match self.paths.socket == Path::new(RUN_DIR).join("agent.sock") {
             true => String::new(),
-            false => format!(" --socket {}", self.paths.socket().display()),
+            false => format!(" --socket {}", self.paths.socket.display()),
         };
         format!(
             "{} nodes ready in {:.2} s: n1 (this machine){others}; from another terminal:\n\x20 {homing}{socket} run -- \
@@ -209,12 +201,12 @@ impl DevSession {
 
     fn log(&self, message: &str) {
         // Ignore a closed standard output: the nodes must still be shut down.
-        let time = table::time_of_day(OffsetDateTime::now_utc(), self.offset);
+        let time = format_time_of_day(OffsetDateTime::now_utc(), self.offset);
         let _ = print(&format!("{time}  {message}\n"));
     }
 }
 
-async fn forward_messages(daemon: &mut DaemonClient, mut on_message: impl FnMut(String)) {
+async fn forward_notices(daemon: &mut DaemonClient, mut on_message: impl FnMut(String)) {
     while let Some(update) = daemon.recv().await {
         if let FromDaemon::Notice(message) = update {
             on_message(message);
@@ -234,21 +226,6 @@ pub(super) fn stop_on_signals() -> Result<watch::Sender<bool>, Failure> {
         });
     }
     Ok(stop)
-}
-
-fn demo_line(progress: &Progress) -> String {
-    match progress {
-        Progress::Started { workers } => format!(
-            "a shell script starts {workers} workers at n1; each has a TCP connection and writes to a pipe"
-        ),
-        Progress::Event(event) => tui::escape::line(&event.text),
-        Progress::Status { placement, results } => {
-            let nodes: Vec<String> =
-                placement.iter().map(|(node, count)| format!("{count} at {node}")).collect();
-            let nodes = if nodes.is_empty() { "starting".to_owned() } else { nodes.join(", ") };
-            format!("workers: {nodes}; {results} results checked")
-        }
-    }
 }
 
 const CREATE_FAILED: &str = "cannot create nodes on this machine";

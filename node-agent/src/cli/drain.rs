@@ -5,24 +5,25 @@ use std::time::{Duration, Instant};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::unexpected;
 use protocol::api::{MoveRequest, Request, Response, Target};
-use protocol::view::{Closed, NodeState, View};
+use protocol::view::{Closed, NodeState, Process, View};
 
-use super::args::{Common, DrainArgs};
-use super::{connect, fetch_view, print, print_status, request_ack, request_agent, show};
+use super::args::Common;
+use super::values::Memory;
+use super::{connect, fetch_view, print, print_status, request_agent, request_and_confirm, show};
 
-pub(super) async fn drain(common: &Common, args: &DrainArgs) -> Result<(), Failure> {
-    request_ack(common, &Request::Drain { node: args.node.clone(), drains: true }).await?;
+pub(super) async fn drain_node(common: &Common, name: &str, no_wait: bool) -> Result<(), Failure> {
     let effect = "it accepts no new guest processes, and the current ones are leaving";
-    print_status(common, &format!("{} is draining: {effect}", args.node));
-    if args.no_wait {
+    let request = Request::Drain { node: name.to_owned(), drains: true };
+    request_and_confirm(common, &request, &format!("{name} is draining: {effect}")).await?;
+    if no_wait {
         return Ok(());
     }
     let mut was_drained = false;
     let mut empty_since = None;
     loop {
         let view = fetch_view(common).await?;
-        let Some(node) = view.nodes.iter().find(|one| one.name == args.node) else {
-            let what = format!("cannot determine whether {} is empty", args.node);
+        let Some(node) = view.nodes.iter().find(|one| one.name == name) else {
+            let what = format!("cannot determine whether {name} is empty");
             return Err(Failure::new(ExitCode::NotFound, what, "the node has left the cluster"));
         };
         let is_drained = (node.state == NodeState::Ok).then_some(node.closed == Some(Closed::Drained));
@@ -30,41 +31,37 @@ pub(super) async fn drain(common: &Common, args: &DrainArgs) -> Result<(), Failu
         let is_confirmed = is_drained.unwrap_or(node.state != NodeState::Suspect);
         was_drained |= is_drained == Some(true);
         if was_drained && is_drained == Some(false) {
-            let what = format!("{} is not empty yet", args.node);
+            let what = format!("{name} is not empty yet");
             return Err(Failure::new(ExitCode::Failed, what, "the drain was cancelled by `homing undrain`"));
         }
-        empty_since = (is_confirmed && count_guests(&view, &args.node) == 0)
+        empty_since = (is_confirmed && count_guests(&view, name) == 0)
             .then(|| empty_since.unwrap_or_else(Instant::now));
         if empty_since.is_some_and(|since| since.elapsed() > max_report_age(&view)) {
-            drained_message(&view, &args.node).lines().for_each(|line| print_status(common, line));
+            drained_message(&view, name).lines().for_each(|line| print_status(common, line));
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-pub(super) async fn undrain(common: &Common, node: &str) -> Result<(), Failure> {
-    request_ack(common, &Request::Drain { node: node.to_owned(), drains: false }).await?;
-    print_status(common, &format!("{node} accepts programs again"));
-    Ok(())
+pub(super) async fn undrain_node(common: &Common, node: &str) -> Result<(), Failure> {
+    let request = Request::Drain { node: node.to_owned(), drains: false };
+    request_and_confirm(common, &request, &format!("{node} accepts programs again")).await
 }
 
-pub(super) async fn reclaim(common: &Common) -> Result<(), Failure> {
-    request_ack(common, &Request::Reclaim).await?;
-    print_status(common, "evicting the guest processes; they get almost no CPU time until they have left");
-    Ok(())
+pub(super) async fn evict_guests(common: &Common) -> Result<(), Failure> {
+    let message = "evicting the guest processes; they get almost no CPU time until they have left";
+    request_and_confirm(common, &Request::Reclaim, message).await
 }
 
-pub(super) async fn block(common: &Common, blocks: bool) -> Result<(), Failure> {
-    request_ack(common, &Request::Block { blocks }).await?;
-    match blocks {
-        true => print_status(common, "this node accepts no new guest processes; the current ones stay"),
-        false => print_status(common, "this node accepts guest processes again"),
-    }
-    Ok(())
+pub(super) async fn set_guests_blocked(common: &Common, blocks: bool) -> Result<(), Failure> {
+    let accepts =
+        if blocks { "no new guest processes; the current ones stay" } else { "guest processes again" };
+    request_and_confirm(common, &Request::Block { blocks }, &format!("this node accepts {accepts}")).await
 }
 
-pub(super) async fn best(common: &Common, memory_bytes: Option<u64>) -> Result<(), Failure> {
+pub(super) async fn print_best_node(common: &Common, memory: Option<Memory>) -> Result<(), Failure> {
+    let memory_bytes = memory.map(|memory| memory.in_bytes(common));
     let response = request_agent(common, &Request::BestNodes { memory_bytes }).await?;
     let Response::BestNodes { nodes } = response else { return Err(unexpected(&response)) };
     let Some(node) = nodes.first() else {
@@ -75,15 +72,16 @@ pub(super) async fn best(common: &Common, memory_bytes: Option<u64>) -> Result<(
 }
 
 /// Migrates this node's processes home one at a time, and reports the first failure only after trying them all.
-pub(super) async fn bring(common: &Common) -> Result<(), Failure> {
+pub(super) async fn bring_all_home(common: &Common) -> Result<(), Failure> {
     let mut client = connect(common).await?;
-    let view = show::view(&mut client, false).await?;
+    let view = show::request_view(&mut client, false).await?;
     let mut result = Ok(());
-    for process in view.processes.iter().filter(|one| one.home == view.node && one.at != view.node) {
-        let request = MoveRequest { pid: process.pid, to: Target::Home, dry_run: false, wait: true };
+    let away = view.processes.iter().filter(|one| one.home == view.node && one.at != view.node);
+    for pid in away.map(|process| process.pid) {
+        let request = MoveRequest { pid, to: Target::Home, dry_run: false, wait: true };
         match client.request(&Request::Move(request), |_, _| {}).await {
             Ok(Response::Moved { from, .. }) => {
-                print_status(common, &format!("{} is home again from {from}", process.pid))
+                print_status(common, &format!("{pid} is home again from {from}"))
             }
             Ok(Response::AlreadyThere { .. }) => {}
             Ok(other) => return Err(unexpected(&other)),
@@ -93,16 +91,15 @@ pub(super) async fn bring(common: &Common) -> Result<(), Failure> {
     result
 }
 
-/// Counts the processes of other homes that are on `node` or migrating to it, according to their homes or the node
+/// Counts the guest processes that are on `node` or migrating to it, according to their homes or the node
 /// itself. Processes whose home is lost are not counted, since they end with it.
 fn count_guests(view: &View, node: &str) -> usize {
     let is_lost = |name: &str| view.nodes.iter().any(|one| one.name == name && one.state == NodeState::Lost);
     let reported_by_node =
         view.nodes.iter().find(|one| one.name == node).map_or(0, |one| one.guests as usize);
     let orphans = view.processes.iter().filter(|one| one.at == node && is_lost(&one.home)).count();
-    let is_incoming = |process: &&protocol::view::Process| {
-        view.moves.iter().any(|one| one.process == process.id() && one.to == node)
-    };
+    let is_incoming =
+        |process: &Process| view.moves.iter().any(|one| one.process == process.id() && one.to == node);
     let foreign = view.processes.iter().filter(|process| process.home != node && !is_lost(&process.home));
     let reported_by_homes = foreign.filter(|process| process.at == node || is_incoming(process)).count();
     reported_by_homes.max(reported_by_node.saturating_sub(orphans))
@@ -121,15 +118,15 @@ fn drained_message(view: &View, node: &str) -> String {
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Returns the maximum age of any node's report: each node reports to 24 others per second. A restarted agent has also
-/// found its wardens within this time.
+/// Returns how old a node's status report in the view can be, given that each node sends it to 24 others per second. A
+/// restarted agent has also found its wardens within this time.
 fn max_report_age(view: &View) -> Duration {
     Duration::from_secs(3 + view.nodes.len() as u64 / 24)
 }
 
 #[cfg(test)]
 mod tests {
-    use protocol::view::{Process, ProcessState};
+    use protocol::view::ProcessState;
 
     use super::*;
 

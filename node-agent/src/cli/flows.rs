@@ -13,10 +13,10 @@ use protocol::view::{Conversation, ConversationEnd, Process};
 use serde_json::json;
 
 use super::args::Common;
-use super::table::{self, Align, Column};
+use super::table::{self, Align, Column, format_bytes};
 use super::{connect, print, print_json, show, use_colour};
 
-pub(super) async fn flows(common: &Common, is_json: bool) -> Result<(), Failure> {
+pub(super) async fn list_flows(common: &Common, is_json: bool) -> Result<(), Failure> {
     let mut meter = FlowMeter::default();
     meter.sample(common).await?;
     tokio::time::sleep(SAMPLE_INTERVAL).await;
@@ -26,29 +26,29 @@ pub(super) async fn flows(common: &Common, is_json: bool) -> Result<(), Failure>
     }
     let rows = flows.iter().map(|flow| {
         #[allow(clippy::cast_possible_truncation, reason = "fractions of a byte are not shown")]
-        let rate = flow.bytes_per_s.map_or("unknown".into(), |rate| table::bytes(rate as u64));
+        let rate = flow.bytes_per_s.map_or("unknown".into(), |rate| format_bytes(rate as u64));
         let crosses = if flow.crosses_nodes { "yes" } else { "no" };
         let (from, to) = (flow.from.to_string(), flow.to.to_string());
         vec![from, to, flow.kind_label(), flow.connections.to_string(), crosses.into(), rate]
     });
-    print(&table::render(COLUMNS, rows, use_colour(common.color)))
+    print(&table::render(FLOW_COLUMNS, rows, use_colour(common.color)))
 }
 
 /// Computes transfer rates from the byte counters of consecutive samples.
 #[derive(Default)]
 pub(super) struct FlowMeter {
+    /// The byte count of each connection and the time of that sample, by home and by the inodes of its two ends.
     last_counters: HashMap<(String, [u64; 2]), (u64, Instant)>,
 }
 
 impl FlowMeter {
-    /// Returns the current flows, sorted by rate, highest first, and then by whether they cross nodes.
+    /// Returns the current data flows between programs, sorted by rate, highest first, and then by whether they cross
+    /// nodes.
     pub(super) async fn sample(&mut self, common: &Common) -> Result<Vec<Conversation>, Failure> {
         let mut agent = connect(common).await?;
-        let processes = show::view(&mut agent, false).await?.processes;
-        let mut connections = match agent.request(&Request::Connections, |_, _| {}).await? {
-            Response::Connections(connections) => connections,
-            other => return Err(unexpected(&other)),
-        };
+        let processes = show::request_view(&mut agent, false).await?.processes;
+        let response = agent.request(&Request::Connections, |_, _| {}).await?;
+        let Response::Connections(mut connections) = response else { return Err(unexpected(&response)) };
         // An error means that the relay has just exited, so there are no port connections.
         let ports = control::list(&common.dirs().ports()).await.unwrap_or_default();
         for port in ports.into_iter().filter_map(port_connections).flatten() {
@@ -56,12 +56,12 @@ impl FlowMeter {
                 .retain(|other| other.to.home != port.to.home || !other.inodes.contains(&port.inodes[0]));
             connections.push(port);
         }
-        // An agent that lacks this request has no offloaded ends.
+        // An agent that lacks this request has offloaded no ends of direct channels.
         let offloaded = match agent.request(&Request::OffloadedEnds, |_, _| {}).await {
             Ok(Response::OffloadedEnds(offloaded)) => offloaded,
             _ => Vec::new(),
         };
-        let mut flows = self.aggregate(connections, &processes, &offloaded);
+        let mut flows = self.sum_connections(connections, &processes, &offloaded);
         let away = processes.iter().filter(|process| process.at != process.home);
         flows.extend(away.filter(|process| process.calls_per_s > 0.0).map(forwarded_calls_flow));
         let rate = |conversation: &Conversation| conversation.bytes_per_s.unwrap_or(0.0);
@@ -71,18 +71,19 @@ impl FlowMeter {
         Ok(flows)
     }
 
-    fn aggregate(
+    /// Sums the connections between the same two programs into one flow each. `offloaded` lists, for each home, the
+    /// inodes of its direct channels.
+    fn sum_connections(
         &mut self,
         connections: Vec<Connection>,
         processes: &[Process],
         offloaded: &[(String, Vec<u64>)],
     ) -> Vec<Conversation> {
-        let (before, now, mut flows) =
-            (std::mem::take(&mut self.last_counters), Instant::now(), BTreeMap::new());
+        let (before, now) = (std::mem::take(&mut self.last_counters), Instant::now());
+        let mut flows = BTreeMap::new();
         for Connection { mut from, mut to, by, inodes, bytes } in connections {
             for end in [&mut from, &mut to] {
-                let process =
-                    processes.iter().find(|process| process.pid == end.pid && process.home == end.home);
+                let process = processes.iter().find(|one| one.pid == end.pid && one.home == end.home);
                 process.inspect(|process| end.at.clone_from(&process.at));
             }
             let is_direct =
@@ -94,16 +95,10 @@ impl FlowMeter {
             self.last_counters.extend(bytes.map(|bytes| (key, (bytes, now))));
             let crosses_nodes =
                 from.at != to.at || !is_direct && (from.home != from.at || to.home != from.at);
-            let sum = flows.entry((from.clone(), to.clone(), by.clone(), is_direct));
-            let sum = sum.or_insert(Conversation {
-                from,
-                to,
-                by,
-                connections: 0,
-                is_direct,
-                crosses_nodes,
-                bytes_per_s: None,
-            });
+            let flow_key = (from.clone(), to.clone(), by.clone(), is_direct);
+            let empty =
+                Conversation { from, to, by, connections: 0, is_direct, crosses_nodes, bytes_per_s: None };
+            let sum = flows.entry(flow_key).or_insert(empty);
             sum.connections += 1;
             sum.bytes_per_s = sum.bytes_per_s.into_iter().chain(rate).reduce(|one, other| one + other);
         }
@@ -149,7 +144,7 @@ fn forwarded_calls_flow(process: &Process) -> Conversation {
     }
 }
 
-const COLUMNS: &[Column] = &[
+const FLOW_COLUMNS: &[Column] = &[
     ("PROGRAM", Align::Left),
     ("TALKS TO", Align::Left),
     ("BY", Align::Left),

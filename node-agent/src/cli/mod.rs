@@ -17,11 +17,14 @@ use transport::version::Versions;
 use wardens::Side;
 
 use crate::agent::{self, AgentError};
-use crate::hardening;
+use crate::dev::{daemon, init};
+use crate::failure::OrFail;
 use crate::mover::place::Reserve;
+use crate::{hardening, self_test, service};
 use args::{AgentArgs, CaVerb, Cli, Common, RaftVerb, Verb};
 use output::{print, print_json, print_status, print_table, start_logging, use_colour};
-use warden_args::WardenArgs;
+use table::format_duration;
+use warden_args::WardenSide;
 
 pub mod args;
 mod ca;
@@ -49,87 +52,82 @@ pub mod warden_args;
 /// Runs `homing` with these arguments, starting with the program name, and returns the exit code.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> process::ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
-    let cli = match Cli::try_parse_from(&args) {
+    let Cli { common, verb } = match Cli::try_parse_from(&args) {
         Ok(cli) => cli,
-        Err(error) => return usage::report(&error, &args).into(),
+        Err(error) => return usage::report_parse_error(&error, &args).into(),
     };
-    // These verbs report errors to their parent process themselves, because standard error belongs to the parent.
-    match &cli.verb {
-        Verb::NodeInit { spec } => return crate::dev::init::main(spec).into(),
-        Verb::JobProgram { record } => return ::jobs::program::main(record).into(),
-        Verb::DevDaemon { nodes, balance } => {
-            return crate::dev::daemon::main(&dev::paths(&cli.common), *nodes, *balance).into();
-        }
-        _ => {}
-    }
-    dispatch(cli)
-        .inspect_err(output::print_failure)
-        .map_or_else(|failure| failure.code, |()| ExitCode::Done)
-        .into()
+    let status = dispatch_verb(&common, verb).inspect_err(output::print_failure);
+    status.unwrap_or_else(|failure| failure.code as u8).into()
 }
 
-fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
-    match verb {
-        Verb::Init(args) => cluster::init(&common, args),
-        Verb::Join(args) => run_verb(&common, cluster::join(&common, args)),
-        Verb::Leave(args) => run_verb(&common, cluster::leave(&common, args.force)),
-        Verb::Agent(args) => run_agent(&common, args),
+/// Runs a verb and returns the exit status. That is a number because it may be a job's, which `ExitCode` cannot
+/// represent.
+fn dispatch_verb(common: &Common, verb: Verb) -> Result<u8, Failure> {
+    let result = match verb {
+        Verb::Init(args) => cluster::init_cluster(common, args),
+        Verb::Join(args) => run_verb(common, cluster::join_cluster(common, args)),
+        Verb::Leave { force } => run_verb(common, cluster::leave_cluster(common, force)),
+        Verb::Agent(args) => run_agent(common, args),
         Verb::Run(args) => {
-            let registered = run_verb(&common, run::register(&common, &args));
+            let registered = run_verb(common, run::register_run(common, &args));
             registered.map_err(|failure| Failure { code: ExitCode::NotStarted, ..failure })?;
             Err(::jobs::start::exec_program(&args.command, args.cpu_baseline))
         }
-        Verb::Ps(args) => show::ps(&common, &args),
-        Verb::Nodes(args) => run_verb(&common, show::nodes(&common, args.json)),
-        Verb::Move(args) => run_verb(&common, movement::migrate(&common, &args)),
-        Verb::Pin(args) => run_verb(&common, movement::pin(&common, args.pid, true)),
-        Verb::Unpin(args) => run_verb(&common, movement::pin(&common, args.pid, false)),
-        Verb::Drain(args) => run_verb(&common, drain::drain(&common, &args)),
-        Verb::Undrain { node } => run_verb(&common, drain::undrain(&common, &node)),
-        Verb::Reclaim => run_verb(&common, drain::reclaim(&common)),
-        Verb::Block => run_verb(&common, drain::block(&common, true)),
-        Verb::Unblock => run_verb(&common, drain::block(&common, false)),
-        Verb::Bring => run_verb(&common, drain::bring(&common)),
-        Verb::Best { mem } => run_verb(&common, drain::best(&common, mem.map(|mem| mem.in_bytes(&common)))),
-        Verb::Why(args) => run_verb(&common, movement::why(&common, &args)),
-        Verb::Submit(args) => run_verb(&common, jobs::submit(&common, *args)),
-        Verb::Jobs(args) => jobs::jobs(&common, &args),
-        Verb::Logs(args) => run_verb(&common, jobs::logs(&common, args)),
-        Verb::Attach(args) => run_verb(&common, exit_with_status(jobs::attach(&common, args))),
-        Verb::Wait(args) => run_verb(&common, exit_with_status(jobs::wait(&common, args))),
-        Verb::Kill(args) => run_verb(&common, jobs::kill(&common, args)),
-        Verb::Hold(args) => run_verb(&common, jobs::hold(&common, args)),
-        Verb::Resume(args) => run_verb(&common, jobs::resume(&common, args)),
-        Verb::Cancel(args) => run_verb(&common, jobs::cancel(&common, args)),
+        Verb::Ps(args) => show::list_processes(common, &args),
+        Verb::Nodes(args) => run_verb(common, show::list_nodes(common, args.json)),
+        Verb::Move(args) => run_verb(common, movement::migrate(common, &args)),
+        Verb::Pin(args) => run_verb(common, movement::set_pinned(common, args.pid, true)),
+        Verb::Unpin(args) => run_verb(common, movement::set_pinned(common, args.pid, false)),
+        Verb::Drain { node, no_wait } => run_verb(common, drain::drain_node(common, &node, no_wait)),
+        Verb::Undrain { node } => run_verb(common, drain::undrain_node(common, &node)),
+        Verb::Reclaim => run_verb(common, drain::evict_guests(common)),
+        Verb::Block => run_verb(common, drain::set_guests_blocked(common, true)),
+        Verb::Unblock => run_verb(common, drain::set_guests_blocked(common, false)),
+        Verb::Bring => run_verb(common, drain::bring_all_home(common)),
+        Verb::Best { mem } => run_verb(common, drain::print_best_node(common, mem)),
+        Verb::Why(args) => run_verb(common, movement::explain_placement(common, &args)),
+        Verb::Submit(args) => run_verb(common, jobs::submit_job(common, *args)),
+        Verb::Jobs(args) => jobs::list_jobs(common, &args),
+        Verb::Logs(args) => run_verb(common, jobs::print_job_output(common, args)),
+        Verb::Attach { job } => return run_verb(common, jobs::attach_to_job(common, &job)),
+        Verb::Wait { jobs } => return run_verb(common, jobs::wait_for_jobs(common, jobs)),
+        Verb::Kill(args) => run_verb(common, jobs::signal_jobs(common, args)),
+        Verb::Hold(args) => run_verb(common, jobs::hold_jobs(common, args)),
+        Verb::Resume(args) => run_verb(common, jobs::resume_jobs(common, args)),
+        Verb::Cancel(args) => run_verb(common, jobs::cancel_jobs(common, args)),
         Verb::JobParent { record } => {
             start_logging(false, true);
             priority::reset();
             rustix::process::setsid().or_fail("cannot create a new session (setsid)")?;
             ::jobs::parent::main(&record, run::notify_task_changed)
         }
-        Verb::Doctor(args) => doctor::doctor(&common, args.json),
-        Verb::Flows(args) => run_verb(&common, flows::flows(&common, args.json)),
-        Verb::Top => top::top(&common),
-        Verb::Dev(args) => dev::dev(&common, &args),
-        Verb::Events(args) => show::events(&common, &args),
-        Verb::Testload(args) => testload::testload(&args),
-        Verb::Token(verb) => run_verb(&common, cluster::token(&common, verb)),
-        Verb::Node(verb) => run_verb(&common, cluster::node(&common, verb)),
-        Verb::Ca(CaVerb::Show(args)) => run_verb(&common, ca::show(&common, args.json)),
-        Verb::Ca(CaVerb::Rotate(args)) => run_verb(&common, ca::rotate(&common, &args)),
-        Verb::Raft(RaftVerb::Status(args)) => run_verb(&common, cluster::raft_status(&common, args.json)),
-        Verb::Port(verb) => port::port(&common, verb),
+        Verb::Doctor(args) => doctor::run_doctor(common, args.json),
+        Verb::Flows(args) => run_verb(common, flows::list_flows(common, args.json)),
+        Verb::Top => top::run_top(common),
+        Verb::Dev(args) => dev::run_dev_cluster(common, &args),
+        Verb::Events { follow, json } => show::print_events(common, follow, json),
+        Verb::Testload(args) => testload::run_testload(&args),
+        Verb::Token(verb) => run_verb(common, cluster::run_token_verb(common, verb)),
+        Verb::Node(verb) => run_verb(common, cluster::run_node_verb(common, verb)),
+        Verb::Ca(CaVerb::Show(args)) => run_verb(common, ca::show_ca(common, args.json)),
+        Verb::Ca(CaVerb::Rotate { no_wait }) => run_verb(common, ca::rotate_ca(common, no_wait)),
+        Verb::Raft(RaftVerb::Status(args)) => run_verb(common, cluster::show_raft_status(common, args.json)),
+        Verb::Port(verb) => port::port(common, verb),
         Verb::Relay { settings } => port::relay(&settings),
         Verb::PortWorker => ports::worker::main().or_fail("the relay's port worker failed"),
-        Verb::Warden(args) => run_warden(&args),
+        Verb::Warden(side) => run_warden(side),
         Verb::EndWaits { waits } => migration::back::timeouts::enforce_deadlines(&waits)
             .or_fail("cannot enforce the timeouts of pending system calls"),
-        Verb::GuestCgroup => {
-            crate::service::hold_guest_cgroup().or_fail("cannot hold the control group for guests")
+        Verb::GuestCgroup => service::hold_guest_cgroup().or_fail("cannot hold the control group for guests"),
+        Verb::Trial => self_test::main(),
+        // These verbs report errors to their parent process themselves, because standard error belongs to the parent.
+        Verb::NodeInit { spec } => return Ok(init::main(&spec) as u8),
+        Verb::JobProgram { record } => return Ok(::jobs::program::main(&record) as u8),
+        Verb::DevDaemon { nodes, balance } => {
+            return Ok(block_on(daemon::run(&dev::dev_paths(common), nodes, balance))? as u8);
         }
-        Verb::Trial => crate::self_test::main(),
-        Verb::NodeInit { .. } | Verb::DevDaemon { .. } | Verb::JobProgram { .. } => Ok(()),
-    }
+    };
+    result.map(|()| ExitCode::Done as u8)
 }
 
 fn run_agent(common: &Common, args: AgentArgs) -> Result<(), Failure> {
@@ -138,13 +136,11 @@ fn run_agent(common: &Common, args: AgentArgs) -> Result<(), Failure> {
     priority::raise();
     hardening::harden_agent().or_fail("the agent cannot protect its memory by becoming non-dumpable")?;
 
-    let saved_listen = node_file(common)?.map(|node| node.listen);
+    let saved_listen = read_node_file(common)?.map(|node| node.listen);
     // Check only a new address. The agent waits for its saved address to come up.
     if let Some(listen) = args.listen.filter(|listen| saved_listen.is_some_and(|saved| saved != *listen)) {
-        address::check_listen(listen, None).map_err(|error| {
-            Failure::from_error(ExitCode::Failed, "the agent cannot listen on this address", &error)
-                .next(error.advice())
-        })?;
+        let what = "the agent cannot listen on this address";
+        address::check_listen(listen, None).map_err(|error| cluster::address_failure(what, &error))?;
     }
     let program = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/proc/self/exe"));
     let options = agent::Options {
@@ -185,8 +181,8 @@ fn run_agent(common: &Common, args: AgentArgs) -> Result<(), Failure> {
 }
 
 /// Runs this process as a warden, in a separate session and cgroup so that it survives whatever terminates its agent.
-fn run_warden(args: &WardenArgs) -> Result<(), Failure> {
-    let (side, settings) = args.settings();
+fn run_warden(side: WardenSide) -> Result<(), Failure> {
+    let (side, settings) = side.into_settings();
     let what = match side {
         Side::Home { pid } => format!("the home warden of process {pid} failed"),
         Side::Guest => "the guest warden failed".to_owned(),
@@ -195,49 +191,39 @@ fn run_warden(args: &WardenArgs) -> Result<(), Failure> {
     rustix::process::setsid().or_fail(&what)?;
     hardening::harden_warden().or_fail(&what)?;
     let _cgroup_guard = cgroup::leave_agent_cgroup(settings.control.parent().unwrap_or(Path::new("/")));
-    wardens::run(side, settings).map_err(|error| Failure::from_error(ExitCode::Failed, what, &error))
+    wardens::run(side, settings).or_fail(what)
 }
 
 /// Runs a verb until it completes or `--timeout` expires.
-fn run_verb(common: &Common, verb: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+fn run_verb<T>(common: &Common, verb: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     block_on(async {
         let Some(limit) = common.timeout else { return verb.await };
         tokio::time::timeout(limit, verb).await.unwrap_or_else(|_| {
-            let why = format!("--timeout of {} has expired", table::duration(limit));
+            let why = format!("--timeout of {} has expired", format_duration(limit));
             let failure = Failure::new(ExitCode::UnderWay, "the operation is still under way", why);
             Err(failure.next("the operation may continue; check with: homing ps, homing events"))
         })
     })?
 }
 
-/// Exits with a job's status, which `ExitCode` cannot represent.
-async fn exit_with_status(status: impl Future<Output = Result<u8, Failure>>) -> Result<(), Failure> {
-    match status.await? {
-        0 => Ok(()),
-        status => process::exit(status.into()),
-    }
-}
-
-/// Repeats a verb forever, or until `--timeout` expires.
-fn repeat<F: Future<Output = Result<(), Failure>>>(
+/// Runs a verb that prints something: once, or with an `interval` repeatedly until `--timeout` expires.
+fn run_or_repeat_verb(
     common: &Common,
-    pause: Duration,
-    mut verb: impl FnMut() -> F,
+    interval: Option<Duration>,
+    mut verb: impl AsyncFnMut() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    block_on(async {
-        let forever = async {
-            loop {
-                verb().await?;
-                tokio::time::sleep(pause).await;
-            }
-        };
-        match common.timeout {
-            None => forever.await,
-            Some(limit) => tokio::time::timeout(limit, forever).await.unwrap_or(Ok(())),
+    let Some(interval) = interval else { return run_verb(common, verb()) };
+    let forever = async {
+        loop {
+            verb().await?;
+            tokio::time::sleep(interval).await;
         }
-    })?
+    };
+    let Some(limit) = common.timeout else { return block_on(forever)? };
+    block_on(async { tokio::time::timeout(limit, forever).await.unwrap_or(Ok(())) })?
 }
 
+/// Runs a future to completion on a new single-threaded runtime.
 fn block_on<F: Future>(future: F) -> Result<F::Output, Failure> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().max_blocking_threads(DISK_THREADS_MAX).build();
@@ -248,6 +234,7 @@ fn block_on<F: Future>(future: F) -> Result<F::Output, Failure> {
 /// limit the number of threads, which the jobs need.
 const DISK_THREADS_MAX: usize = 16;
 
+/// Connects to the agent of this node.
 async fn connect(common: &Common) -> Result<Client, Failure> {
     Client::connect(&common.agent_socket()).await
 }
@@ -257,35 +244,22 @@ async fn request_agent(common: &Common, request: &Request) -> Result<Response, F
     connect(common).await?.request(request, |_, _| {}).await
 }
 
-/// Sends a request whose only valid reply is `Ack`.
-async fn request_ack(common: &Common, request: &Request) -> Result<(), Failure> {
-    match request_agent(common, request).await? {
-        Response::Ack => Ok(()),
-        other => Err(unexpected(&other)),
-    }
+/// Sends a request whose only valid reply is `Ack`, and then prints `confirmation` for the user.
+async fn request_and_confirm(common: &Common, request: &Request, confirmation: &str) -> Result<(), Failure> {
+    let response = request_agent(common, request).await?;
+    let Response::Ack = response else { return Err(unexpected(&response)) };
+    print_status(common, confirmation);
+    Ok(())
 }
 
 /// Fetches the nodes and managed processes of the cluster, on a new connection.
 async fn fetch_view(common: &Common) -> Result<View, Failure> {
-    show::view(&mut connect(common).await?, false).await
-}
-
-trait OrFail<T> {
-    /// Converts an error into a failure with exit code 1. `what` names the operation, and the error is the reason.
-    fn or_fail(self, what: &str) -> Result<T, Failure>;
-}
-
-impl<T, E: std::fmt::Display> OrFail<T> for Result<T, E> {
-    fn or_fail(self, what: &str) -> Result<T, Failure> {
-        self.map_err(|error| Failure::new(ExitCode::Failed, what, error))
-    }
+    show::request_view(&mut connect(common).await?, false).await
 }
 
 /// Reads the node's configuration file. Returns `None` if this machine is not a node.
-fn node_file(common: &Common) -> Result<Option<NodeFile>, Failure> {
-    read_json(&common.dirs().node_file()).map_err(|error| {
-        Failure::from_error(ExitCode::Failed, "cannot read this node's configuration", &error)
-    })
+fn read_node_file(common: &Common) -> Result<Option<NodeFile>, Failure> {
+    read_json(&common.dirs().node_file()).or_fail("cannot read this node's configuration")
 }
 
 /// Refresh interval of `--watch`.

@@ -16,7 +16,7 @@ use super::{connect, jobs, show, values};
 /// Migrates as many of the job's processes as possible, and returns the first failure.
 pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), Failure> {
     let mut client = connect(common).await?;
-    let Ok(job) = values::job(&args.what);
+    let Ok(job) = values::parse_job(&args.what);
     let tasks = jobs::running_tasks_with_home_here(common, &mut client, &job).await?;
     let (mut result, mut handled) = (Ok(()), HashSet::new());
     // Migrate each task's main process first, so that its next children are forked at the target.
@@ -32,20 +32,20 @@ pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), 
                 result = result.and(moved);
             }
         }
-        pids = descendants(&show::view(&mut client, false).await?, &tasks);
+        pids = task_pids_by_cpu_usage(&show::request_view(&mut client, false).await?, &tasks);
         pids.retain(|pid| !handled.contains(pid));
     }
     result
 }
 
-/// Returns the processes of these tasks, highest CPU usage first.
-fn descendants(view: &View, tasks: &[(String, u32)]) -> Vec<u32> {
+/// Returns the PIDs of all processes of these tasks, highest CPU usage first. Each task is its ID and its main PID.
+fn task_pids_by_cpu_usage(view: &View, tasks: &[(String, u32)]) -> Vec<u32> {
     let labels: HashSet<&String> = tasks.iter().map(|(label, _)| label).collect();
     let is_in_job = |process: &Process| Some(labels.contains(process.lineage.as_ref()?.job.as_ref()?));
     let mut processes: Vec<_> = view.processes.iter().filter(|process| process.home == view.node).collect();
     processes.retain(|process| is_in_job(process) == Some(true));
-    processes
-        .sort_by(|one, other| other.cpu_percent.unwrap_or(0.0).total_cmp(&one.cpu_percent.unwrap_or(0.0)));
+    let cpu_percent = |process: &Process| process.cpu_percent.unwrap_or(0.0);
+    processes.sort_by(|one, other| cpu_percent(other).total_cmp(&cpu_percent(one)));
     processes.into_iter().map(|process| process.pid).collect()
 }
 
@@ -53,7 +53,7 @@ fn descendants(view: &View, tasks: &[(String, u32)]) -> Vec<u32> {
 async fn is_at_target(client: &mut Client, pid: u32, args: &MoveArgs) -> Result<bool, Failure> {
     let started = Instant::now();
     loop {
-        let view = show::view(client, false).await?;
+        let view = show::request_view(client, false).await?;
         let target = if Target::parse(&args.to) == Target::Home { &view.node } else { &args.to };
         let process = view.processes.iter().find(|process| process.home == view.node && process.pid == pid);
         let Some(process) = process else { return Ok(false) };
@@ -74,7 +74,7 @@ async fn has_ended(client: &mut Client, pid: u32) -> bool {
     client.request(&probe, |_, _| {}).await.is_err_and(|failure| failure.code == ExitCode::NotFound)
 }
 
-/// One pass each for the main processes, their descendants, and the children that were started in the meantime.
+/// Number of passes over a job's processes: one each for the main processes, their descendants, and the children that were started in the meantime.
 const MIGRATION_PASSES: usize = 3;
 
 const MIGRATION_WAIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,7 +10,8 @@ use protocol::control::MoveReport;
 use tui::escape;
 
 use super::args::{Common, MoveArgs, WhyArgs};
-use super::{connect, move_job, print, print_json, print_status, request_agent, table};
+use super::table::{format_bytes, format_count, format_duration};
+use super::{OrFail, connect, move_job, print, print_json, print_status, request_agent};
 
 pub(super) async fn migrate(common: &Common, args: &MoveArgs) -> Result<(), Failure> {
     if args.job {
@@ -38,7 +39,7 @@ pub(super) async fn migrate_one(
         if shows_progress {
             progress_shown = true;
             // There is no way to report a failure to write to standard error.
-            let _ = write!(std::io::stderr(), "\rround {round}, {} sent \x1b[K", table::bytes(bytes_sent));
+            let _ = write!(std::io::stderr(), "\rround {round}, {} sent \x1b[K", format_bytes(bytes_sent));
         }
     });
     let response = response.await;
@@ -56,32 +57,24 @@ pub(super) async fn migrate_one(
     Ok(())
 }
 
-pub(super) async fn pin(common: &Common, pid: u32, pinned: bool) -> Result<(), Failure> {
-    match request_agent(common, &Request::Pin { pid, pinned }).await? {
-        Response::Pinned { at } if pinned => print_status(common, &format!("{pid} stays at {at}")),
-        Response::Pinned { at } => {
-            print_status(common, &format!("{pid} is at {at} and is load-balanced again"))
-        }
-        other => return Err(unexpected(&other)),
+pub(super) async fn set_pinned(common: &Common, pid: u32, pinned: bool) -> Result<(), Failure> {
+    let response = request_agent(common, &Request::Pin { pid, pinned }).await?;
+    let Response::Pinned { at } = response else { return Err(unexpected(&response)) };
+    match pinned {
+        true => print_status(common, &format!("{pid} stays at {at}")),
+        false => print_status(common, &format!("{pid} is at {at} and is load-balanced again")),
     }
     Ok(())
 }
 
-pub(super) async fn why(common: &Common, args: &WhyArgs) -> Result<(), Failure> {
+pub(super) async fn explain_placement(common: &Common, args: &WhyArgs) -> Result<(), Failure> {
     let request = Request::Why { pid: args.pid, node: args.node.clone() };
     match request_agent(common, &request).await? {
-        Response::Why(report) if args.json => print_json(&serde_json::json!({
-            "v": 1,
-            "pid": report.pid,
-            "command": report.command,
-            "home": report.home,
-            "at": report.at,
-            "holds": report.holds,
-            "pinned": report.pinned,
-            "nodes": report.nodes,
-            "confined": report.confined,
-            "refused_calls": report.refused_calls,
-        })),
+        Response::Why(report) if args.json => {
+            let mut json = serde_json::to_value(report).or_fail("cannot print JSON")?;
+            json["v"] = 1.into();
+            print_json(&json)
+        }
         Response::Why(report) => print(&format_why_report(&report)),
         other => Err(unexpected(&other)),
     }
@@ -116,7 +109,7 @@ pub(super) fn format_why_report(report: &WhyReport) -> String {
         text.push_str(&format!("  confined away from home to {}\n", escape::line(confinement)));
     }
     for (call, count) in &report.refused_calls {
-        text.push_str(&format!("  refused away from home: {call}, {}\n", table::count(*count, "time", "s")));
+        text.push_str(&format!("  refused away from home: {call}, {}\n", format_count(*count, "time", "s")));
     }
     text
 }
@@ -127,15 +120,11 @@ fn reason_line(reason: &Reason) -> String {
 }
 
 fn format_move_report(pid: u32, from: &str, report: &MoveReport) -> String {
-    let (total, pause) = (Duration::from_micros(report.total_us), Duration::from_micros(report.pause_us));
-    format!(
-        "moved {pid} {from} -> {}  epoch {}  sent {} in {}  pause {}\n",
-        report.at,
-        report.epoch,
-        table::bytes(report.bytes_sent),
-        table::duration(total),
-        table::duration(pause),
-    )
+    let MoveReport { at, epoch, .. } = report;
+    let sent = format_bytes(report.bytes_sent);
+    let [total, pause] =
+        [report.total_us, report.pause_us].map(|us| format_duration(Duration::from_micros(us)));
+    format!("moved {pid} {from} -> {at}  epoch {epoch}  sent {sent} in {total}  pause {pause}\n")
 }
 
 fn format_plan(pid: u32, plan: &Plan) -> String {
@@ -143,8 +132,8 @@ fn format_plan(pid: u32, plan: &Plan) -> String {
     if let (Some(memory), Some(processes), Some(threads)) = (plan.memory_bytes, plan.processes, plan.threads)
     {
         let (processes, threads) =
-            (table::count(processes, "process", "es"), table::count(threads, "thread", "s"));
-        text.push_str(&format!("  {} of memory, {processes}, {threads}", table::bytes(memory)));
+            (format_count(processes, "process", "es"), format_count(threads, "thread", "s"));
+        text.push_str(&format!("  {} of memory, {processes}, {threads}", format_bytes(memory)));
     }
     text + "\n"
 }

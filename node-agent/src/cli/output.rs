@@ -16,13 +16,13 @@ use tui::escape;
 use super::OrFail;
 use super::args::{Color, Common};
 
-/// Text that [`print()`] accepts.
+/// Text that [`print()`] can write to a terminal safely, because its control characters are escaped.
 pub(super) trait Printable {
     /// Returns the text with its control characters escaped.
     fn escaped(&self) -> String;
 }
 
-/// Newlines are not escaped, so any part that could contain one needs [`escape::line`] first.
+/// Newlines in a string are printed as they are, so any part of it that a user controls needs [`escape::line`] first.
 impl Printable for String {
     fn escaped(&self) -> String {
         escape::lines(self)
@@ -34,7 +34,8 @@ pub(super) fn print(text: &impl Printable) -> Result<(), Failure> {
     print_bytes(text.escaped().as_bytes())
 }
 
-/// Prints data that must arrive unchanged, such as the body of a message or a name that the caller has chosen.
+/// Writes bytes to standard output without escaping. It is for data that must stay unchanged, such as the body of a
+/// message or a name that the caller has chosen.
 pub(super) fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
     let written = std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush());
     written.or_fail("cannot write to standard output")

@@ -4,14 +4,9 @@ use std::collections::{HashMap, HashSet};
 
 use protocol::view::{Process, ProcessRef, View};
 
-/// A process and its depth in the tree.
-pub(super) struct TreeRow<'a> {
-    pub(super) process: &'a Process,
-    pub(super) depth: usize,
-}
-
-/// Returns every process once, each followed by its descendants. Siblings keep their order.
-pub(super) fn rows(view: &View) -> Vec<TreeRow<'_>> {
+/// Returns every process once, with its depth in the process tree and followed by its descendants. Siblings keep their
+/// order.
+pub(super) fn in_tree_order(view: &View) -> Vec<(&Process, usize)> {
     let listed: HashSet<ProcessRef> = view.processes.iter().map(Process::id).collect();
     let mut children: HashMap<Option<ProcessRef>, Vec<&Process>> = HashMap::new();
     for process in &view.processes {
@@ -25,7 +20,7 @@ pub(super) fn rows(view: &View) -> Vec<TreeRow<'_>> {
     let (mut rows, mut shown) = (Vec::new(), HashSet::new());
     while let Some((process, depth)) = stack.pop() {
         if shown.insert(process.id()) {
-            rows.push(TreeRow { process, depth });
+            rows.push((process, depth));
             let below = children.remove(&Some(process.id())).unwrap_or_default();
             stack.extend(below.into_iter().rev().map(|child| (child, depth + 1)));
         }
@@ -66,7 +61,8 @@ mod tests {
             };
             view.processes.push(process);
         }
-        let shown: Vec<_> = rows(&view).iter().map(|row| (row.process.pid, row.depth)).collect();
+        let shown: Vec<_> =
+            in_tree_order(&view).iter().map(|(process, depth)| (process.pid, *depth)).collect();
         assert_eq!(shown, [(3, 0), (8, 0), (9, 0), (2, 1), (5, 2), (6, 0), (7, 1)]);
     }
 }

@@ -13,8 +13,9 @@ use protocol::api::{Request, Response};
 use super::args::{Common, RunArgs};
 use super::output::warn;
 
-/// Starts a run with this process, and confines it if `--confine` is given.
-pub(super) async fn register(common: &Common, args: &RunArgs) -> Result<(), Failure> {
+/// Registers this process with the agent, which then manages it and its descendants, and confines it if `--confine` is
+/// given.
+pub(super) async fn register_run(common: &Common, args: &RunArgs) -> Result<(), Failure> {
     let mut client = super::connect(common).await?;
     let response = client.request(&Request::Register { alone: args.alone }, |_, _| {}).await?;
     let Response::Registered { mark, unmanaged } = response else { return Err(unexpected(&response)) };

@@ -1,36 +1,38 @@
 //! The verbs `ps`, `nodes` and `events`.
 
-use std::cell::Cell;
 use std::time::Duration;
 
+use itertools::Itertools;
 use machine::exit::Failure;
 use protocol::api::client::{Client, unexpected};
 use protocol::api::{Request, Response};
-use protocol::view::{Confinement, EventKind, LoggedEvent, Node, ProcessState, View, came_home_text};
+use protocol::view::{
+    Confinement, EventKind, LoggedEvent, Node, Process, ProcessState, View, came_home_text,
+};
 use time::{OffsetDateTime, UtcOffset};
 use tui::escape;
 
-use super::args::{Common, EventsArgs, PsArgs};
-use super::process_tree::{self, TreeRow};
-use super::table::{self, Align, Column};
+use super::args::{Common, PsArgs};
+use super::process_tree::in_tree_order;
+use super::table::{self, Align, Column, format_bytes, format_count, format_duration, format_time_of_day};
 use super::{
-    WATCH_INTERVAL, connect, fetch_view, print, print_json, print_table, repeat, request_agent, run_verb,
+    WATCH_INTERVAL, connect, fetch_view, print, print_json, print_table, request_agent, run_or_repeat_verb,
     use_colour,
 };
 
-pub(super) fn ps(common: &Common, args: &PsArgs) -> Result<(), Failure> {
-    let print_once = || async {
-        let view = view(&mut connect(common).await?, args.all).await?;
+pub(super) fn list_processes(common: &Common, args: &PsArgs) -> Result<(), Failure> {
+    run_or_repeat_verb(common, args.watch.then_some(WATCH_INTERVAL), async || {
+        let view = request_view(&mut connect(common).await?, args.all).await?;
         if args.json {
             return print_json(&view.as_json());
         }
-        let rows = process_tree::rows(&view).into_iter().map(|row| process_row(&view, &row));
+        let rows =
+            in_tree_order(&view).into_iter().map(|(process, depth)| process_row(&view, process, depth));
         print_table(common, args.watch, &table::render(PROCESS_COLUMNS, rows, use_colour(common.color)))
-    };
-    if args.watch { repeat(common, WATCH_INTERVAL, print_once) } else { run_verb(common, print_once()) }
+    })
 }
 
-pub(super) async fn nodes(common: &Common, json: bool) -> Result<(), Failure> {
+pub(super) async fn list_nodes(common: &Common, json: bool) -> Result<(), Failure> {
     let view = fetch_view(common).await?;
     if json {
         return print_json(&view.as_json());
@@ -38,45 +40,41 @@ pub(super) async fn nodes(common: &Common, json: bool) -> Result<(), Failure> {
     print(&table::render(NODE_COLUMNS, view.nodes.iter().map(node_row), use_colour(common.color)))
 }
 
-pub(super) fn events(common: &Common, args: &EventsArgs) -> Result<(), Failure> {
-    let last = Cell::new(0);
-    let print_once = || async {
-        let response = request_agent(common, &Request::Events { after: last.get() }).await?;
+pub(super) fn print_events(common: &Common, follow: bool, json: bool) -> Result<(), Failure> {
+    let mut after = 0;
+    run_or_repeat_verb(common, follow.then_some(FOLLOW_INTERVAL), async || {
+        let response = request_agent(common, &Request::Events { after }).await?;
         let Response::Events { events, next } = response else { return Err(unexpected(&response)) };
-        last.set(next);
+        after = next;
         // Fall back to UTC if the local offset cannot be determined.
         let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
         for event in &events {
-            if args.json { print_json(event)? } else { print(&event_line(event, offset))? }
+            if json { print_json(event)? } else { print(&event_line(event, offset))? }
         }
         Ok(())
-    };
-    if args.follow { repeat(common, FOLLOW_INTERVAL, print_once) } else { run_verb(common, print_once()) }
+    })
 }
 
-/// Fetches the agent's view of the cluster.
-pub(super) async fn view(client: &mut Client, all: bool) -> Result<View, Failure> {
+/// Fetches the agent's view of the cluster. With `all`, it includes the processes that homing does not manage.
+pub(super) async fn request_view(client: &mut Client, all: bool) -> Result<View, Failure> {
     match client.request(&Request::View { all }, |_, _| {}).await? {
         Response::View(view) => Ok(*view),
         other => Err(unexpected(&other)),
     }
 }
 
-fn process_row(view: &View, &TreeRow { process, depth }: &TreeRow<'_>) -> Vec<String> {
+fn process_row(view: &View, process: &Process, depth: usize) -> Vec<String> {
     let active_move = view.moves.iter().find(|moving| moving.process == process.id());
     let at = active_move.map_or_else(|| process.at.clone(), |moving| format!(">{}", moving.to));
-    let pause = process.last_pause_us.map(|micros| table::duration(Duration::from_micros(micros)));
-    let last_move = match (active_move, pause) {
-        (Some(moving), _) => Some(format!("round {}, {}", moving.round, table::bytes(moving.bytes_sent))),
-        (None, Some(pause)) => {
-            Some(format!("moved {}, last pause {pause}", table::count(process.moves, "time", "s")))
-        }
-        (None, None) => None,
-    };
+    let progress =
+        active_move.map(|moving| format!("round {}, {}", moving.round, format_bytes(moving.bytes_sent)));
+    let last_move = process.last_pause_us.map(Duration::from_micros).map(|pause| {
+        format!("moved {}, last pause {}", format_count(process.moves, "time", "s"), format_duration(pause))
+    });
     let confined =
         process.confinement.as_ref().map(|Confinement { profile, refused_calls }| match refused_calls {
             0 => format!("confined to {profile}"),
-            count => format!("confined to {profile}, {} refused", table::count(*count, "call", "s")),
+            count => format!("confined to {profile}, {} refused", format_count(*count, "call", "s")),
         });
     let last_event = view.events.iter().rfind(|event| event.process.as_ref() == Some(&process.id()));
     let returned = match last_event.map(|event| &event.kind) {
@@ -86,9 +84,8 @@ fn process_row(view: &View, &TreeRow { process, depth }: &TreeRow<'_>) -> Vec<St
     let lineage = process.lineage.as_ref();
     let pinned = lineage.filter(|lineage| lineage.pinned).map(|_| "pinned".to_owned());
     let obstacle =
-        lineage.and_then(|lineage| Some(format!("cannot migrate: {}", lineage.obstacle.as_ref()?)));
-    let notes: Vec<String> =
-        last_move.into_iter().chain(returned).chain(confined).chain(pinned).chain(obstacle).collect();
+        lineage.and_then(|lineage| lineage.obstacle.as_ref()).map(|why| format!("cannot migrate: {why}"));
+    let notes = [progress.or(last_move), returned, confined, pinned, obstacle];
     let indent = "  ".repeat(depth.min(TREE_DEPTH_MAX));
     let away = process.state != ProcessState::Home;
     vec![
@@ -100,11 +97,11 @@ fn process_row(view: &View, &TreeRow { process, depth }: &TreeRow<'_>) -> Vec<St
         process.state.label().into(),
         process.cpu_percent.map_or("-".into(), |percent| format!("{percent:.0}")),
         process.threads.to_string(),
-        process.rss_bytes.map_or("-".into(), table::bytes),
+        process.rss_bytes.map_or("-".into(), format_bytes),
         if away { format!("{:.0}", process.calls_per_s) } else { "-".into() },
         if away { process.effects.to_string() } else { "-".into() },
         table::cell(lineage.and_then(|lineage| lineage.job.as_ref())),
-        notes.join("; "),
+        notes.iter().flatten().join("; "),
     ]
 }
 
@@ -115,8 +112,7 @@ fn node_row(node: &Node) -> Vec<String> {
         node.label().into(),
         node.cpu_percent.map_or("-".into(), |percent| format!("{percent:.0}%")),
         node.cpus.to_string(),
-        memory
-            .map_or("-".into(), |(used, total)| format!("{} of {}", table::bytes(used), table::bytes(total))),
+        table::cell(memory.map(|(used, total)| format!("{} of {}", format_bytes(used), format_bytes(total)))),
         node.guests.to_string(),
         node.away.to_string(),
         node.rtt_ms.map_or("-".into(), |rtt| format!("{rtt:.1} ms")),
@@ -125,7 +121,7 @@ fn node_row(node: &Node) -> Vec<String> {
 
 pub(super) fn event_line(event: &LoggedEvent, offset: UtcOffset) -> String {
     let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(event.at_unix_ms) * 1_000_000);
-    let clock = time.map_or("--:--:--".into(), |time| table::time_of_day(time, offset));
+    let clock = time.map_or("--:--:--".into(), |time| format_time_of_day(time, offset));
     format!("{clock}  {}\n", escape::line(&event.text))
 }
 

@@ -62,9 +62,8 @@ pub(super) fn cell(value: Option<impl ToString>) -> String {
 
 /// Formats a size, such as `212 MiB`.
 #[expect(clippy::cast_precision_loss, reason = "at most one decimal place is shown")]
-pub(super) fn bytes(bytes: u64) -> String {
-    let mut value = bytes as f64;
-    let mut unit = "B";
+pub(super) fn format_bytes(bytes: u64) -> String {
+    let (mut value, mut unit) = (bytes as f64, "B");
     for next in ["KiB", "MiB", "GiB", "TiB"] {
         if value < 1024.0 {
             break;
@@ -75,19 +74,24 @@ pub(super) fn bytes(bytes: u64) -> String {
 }
 
 /// Formats a time of day in the time zone with this UTC offset.
-pub(super) fn time_of_day(time: OffsetDateTime, offset: UtcOffset) -> String {
+pub(super) fn format_time_of_day(time: OffsetDateTime, offset: UtcOffset) -> String {
     let (hour, minute, second) = time.to_offset(offset).to_hms();
     format!("{hour:02}:{minute:02}:{second:02}")
 }
 
+/// Formats the time from now until `unix_s`, which is in seconds since 1970-01-01 UTC.
+pub(super) fn format_time_until(unix_s: u64) -> String {
+    format_duration(Duration::from_secs(unix_s.saturating_sub(machine::clock::unix_ms() / 1000)))
+}
+
 /// Formats a count, such as `1 process` or `2 processes`. `plural_suffix` is appended unless the count is 1.
-pub(super) fn count(number: impl Into<u64>, noun: &str, plural_suffix: &str) -> String {
+pub(super) fn format_count(number: impl Into<u64>, noun: &str, plural_suffix: &str) -> String {
     let number = number.into();
     format!("{number} {noun}{}", if number == 1 { "" } else { plural_suffix })
 }
 
 /// Formats a duration, such as `12 ms`, `1.9 s`, `2 m 03 s` or `1 h 05 m`.
-pub(super) fn duration(time: Duration) -> String {
+pub(super) fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
         0 if time.subsec_millis() < 10 => format!("{:.1} ms", time.as_secs_f64() * 1000.0),
@@ -115,12 +119,12 @@ mod tests {
         for (count, text) in
             [(0, "0 B"), (1536, "1.5 KiB"), (212 << 20, "212 MiB"), (u64::MAX, "16777216 TiB")]
         {
-            assert_eq!(bytes(count), text);
+            assert_eq!(format_bytes(count), text);
         }
         for (millis, text) in
             [(0, "0.0 ms"), (12, "12 ms"), (1900, "1.9 s"), (123_000, "2 m 03 s"), (3_900_000, "1 h 05 m")]
         {
-            assert_eq!(duration(Duration::from_millis(millis)), text);
+            assert_eq!(format_duration(Duration::from_millis(millis)), text);
         }
     }
 }

@@ -14,139 +14,128 @@ use machine::exit::{ExitCode, Failure};
 use rustix::thread::set_name;
 
 use super::args::TestloadArgs;
-use super::{OrFail, print, table};
+use super::table::{format_bytes, format_duration};
+use super::{OrFail, print};
 use crate::agent::TESTLOAD_COMM;
 
-pub(super) fn testload(args: &TestloadArgs) -> Result<(), Failure> {
+pub(super) fn run_testload(args: &TestloadArgs) -> Result<(), Failure> {
     // The process name lets `homing move` distinguish it from agents and wardens, which run the same binary.
     let name = std::ffi::CString::new(TESTLOAD_COMM).unwrap_or_default();
     set_name(&name).or_fail("the test workload cannot set its process name")?;
     let mut memory = TestMemory::new(args.mem);
-    let mut file = ScratchFile::new().or_fail("the test workload cannot create its scratch file")?;
+    let mut block = vec![1; BLOCK_BYTES];
+    let file = create_scratch_file(&block).or_fail("the test workload cannot create its scratch file")?;
     let (started, mut changed, mut read, mut written) = (Instant::now(), 0, 0, 0);
     // The kernel restarts a process's CPU time at each node, so count the work here.
-    let (slice, mut computed) = (measure_compute_time(), Duration::ZERO);
+    let (slice, mut computed) = (measure_slice_time(), Duration::ZERO);
     loop {
         let elapsed = started.elapsed();
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let due = |per_s: u64| per_s.saturating_mul(elapsed_ms) / 1000;
         while changed < due(args.dirty) {
-            memory.change_next()?;
+            memory.dirty_next_page()?;
             changed += PAGE_BYTES as u64;
         }
         while written < due(args.write) {
-            written += file.write().or_fail("the test workload cannot write to its scratch file")?;
+            file.write_all_at(&block, 0).or_fail("the test workload cannot write to its scratch file")?;
+            written += BLOCK_BYTES as u64;
         }
         while read < due(args.read) {
-            read += file.read().or_fail("the test workload cannot read from its scratch file")?;
+            file.read_exact_at(&mut block, 0)
+                .or_fail("the test workload cannot read from its scratch file")?;
+            read += BLOCK_BYTES as u64;
         }
         if args.cpu.is_some_and(|cpu| computed >= cpu) || args.limit.is_some_and(|limit| elapsed >= limit) {
             break;
         }
-        match args.cpu {
-            Some(_) => {
-                compute();
-                computed += slice;
-            }
-            None => sleep(IDLE_SLEEP),
+        if args.cpu.is_some() {
+            burn_cpu_slice();
+            computed += slice;
+        } else {
+            sleep(IDLE_SLEEP);
         }
         memory.check_next_pages()?;
     }
-    (0..memory.pages()).try_for_each(|page| memory.check_page(page))?;
+    (0..memory.page_count()).try_for_each(|page| memory.check_page(page))?;
     print(&format!(
         "work of {} in {}; changed {} of memory, read {}, wrote {}; all {} of memory verified\n",
-        table::duration(computed),
-        table::duration(started.elapsed()),
-        table::bytes(changed),
-        table::bytes(read),
-        table::bytes(written),
-        table::bytes(args.mem),
+        format_duration(computed),
+        format_duration(started.elapsed()),
+        format_bytes(changed),
+        format_bytes(read),
+        format_bytes(written),
+        format_bytes(args.mem),
     ))
 }
 
 /// Test memory in which every word encodes its page number and how often that page was changed.
 struct TestMemory {
     words: Vec<u64>,
+    /// How often each page has been changed.
     changes: Vec<u32>,
-    next_change: usize,
-    next_check: usize,
+    next_page_to_dirty: usize,
+    next_page_to_check: usize,
 }
 
 impl TestMemory {
     fn new(bytes: u64) -> TestMemory {
         let pages = usize::try_from(bytes).unwrap_or(usize::MAX).div_ceil(PAGE_BYTES);
-        let words = (0..pages).flat_map(|page| [pattern(page, 0); WORDS_PER_PAGE]).collect();
-        TestMemory { words, changes: vec![0; pages], next_change: 0, next_check: 0 }
+        let words = (0..pages).flat_map(|page| [page_pattern(page, 0); WORDS_PER_PAGE]).collect();
+        TestMemory { words, changes: vec![0; pages], next_page_to_dirty: 0, next_page_to_check: 0 }
     }
 
-    fn pages(&self) -> usize {
+    fn page_count(&self) -> usize {
         self.changes.len()
     }
 
     fn check_page(&self, page: usize) -> Result<(), Failure> {
-        let expected = pattern(page, self.changes[page]);
+        let expected = page_pattern(page, self.changes[page]);
         if self.words[page * WORDS_PER_PAGE..][..WORDS_PER_PAGE].iter().all(|word| *word == expected) {
             return Ok(());
         }
-        let why = format!("page {page} of {} does not contain the expected pattern", self.pages());
+        let why = format!("page {page} of {} does not contain the expected pattern", self.page_count());
         Err(Failure::new(ExitCode::Failed, "the memory of this testload is corrupted", why))
     }
 
-    fn change_next(&mut self) -> Result<(), Failure> {
-        let page = self.next_change;
-        if self.pages() == 0 {
+    fn dirty_next_page(&mut self) -> Result<(), Failure> {
+        let page = self.next_page_to_dirty;
+        if self.page_count() == 0 {
             return Ok(());
         }
         self.check_page(page)?;
         self.changes[page] = self.changes[page].wrapping_add(1);
-        self.words[page * WORDS_PER_PAGE..][..WORDS_PER_PAGE].fill(pattern(page, self.changes[page]));
-        self.next_change = (page + 1) % self.pages();
+        self.words[page * WORDS_PER_PAGE..][..WORDS_PER_PAGE].fill(page_pattern(page, self.changes[page]));
+        self.next_page_to_dirty = (page + 1) % self.page_count();
         Ok(())
     }
 
     fn check_next_pages(&mut self) -> Result<(), Failure> {
-        for _ in 0..self.pages().min(PAGES_PER_CHECK) {
-            self.check_page(self.next_check)?;
-            self.next_check = (self.next_check + 1) % self.pages();
+        for _ in 0..self.page_count().min(PAGES_PER_CHECK) {
+            self.check_page(self.next_page_to_check)?;
+            self.next_page_to_check = (self.next_page_to_check + 1) % self.page_count();
         }
         Ok(())
     }
 }
 
-fn pattern(page: usize, changes: u32) -> u64 {
+fn page_pattern(page: usize, changes: u32) -> u64 {
     (page as u64) << 32 ^ u64::from(changes).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// An unlinked temporary file, which disappears with the process.
-struct ScratchFile {
-    file: File,
-    block: Vec<u8>,
+/// Creates a temporary file with this content. The file is unlinked, so it disappears with the process.
+fn create_scratch_file(content: &[u8]) -> io::Result<File> {
+    let path = std::env::temp_dir().join(format!("homing-{TESTLOAD_COMM}-{}", std::process::id()));
+    let file = File::options().read(true).write(true).create_new(true).open(&path)?;
+    std::fs::remove_file(&path)?;
+    file.write_all_at(content, 0)?;
+    Ok(file)
 }
 
-impl ScratchFile {
-    fn new() -> io::Result<ScratchFile> {
-        let path = std::env::temp_dir().join(format!("homing-{TESTLOAD_COMM}-{}", std::process::id()));
-        let file = File::options().read(true).write(true).create_new(true).open(&path)?;
-        std::fs::remove_file(&path)?;
-        let scratch = ScratchFile { file, block: vec![1; BLOCK_BYTES] };
-        scratch.file.write_all_at(&scratch.block, 0)?;
-        Ok(scratch)
-    }
-
-    fn write(&mut self) -> io::Result<u64> {
-        self.file.write_all_at(&self.block, 0).map(|()| BLOCK_BYTES as u64)
-    }
-
-    fn read(&mut self) -> io::Result<u64> {
-        self.file.read_exact_at(&mut self.block, 0).map(|()| BLOCK_BYTES as u64)
-    }
-}
-
-/// Measures the CPU time that one call of [`compute`] takes on this machine.
-fn measure_compute_time() -> Duration {
+/// Measures the CPU time that one call of [`burn_cpu_slice`] takes on this machine.
+fn measure_slice_time() -> Duration {
     let slice = |_| {
         let before = thread_cpu_time();
-        compute();
+        burn_cpu_slice();
         thread_cpu_time().saturating_sub(before)
     };
     // Use the median: other processes disturb some samples, and a migration invalidates one.
@@ -156,7 +145,7 @@ fn measure_compute_time() -> Duration {
 }
 
 /// Burns about a millisecond of CPU time.
-fn compute() {
+fn burn_cpu_slice() {
     let mut value = 1_u64;
     for step in 0..STEPS_PER_SLICE {
         value = black_box(value.rotate_left(7) ^ step).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -168,10 +157,10 @@ const PAGE_BYTES: usize = 4096;
 const WORDS_PER_PAGE: usize = PAGE_BYTES / size_of::<u64>();
 const PAGES_PER_CHECK: usize = 16;
 
-/// Bytes that one call reads or writes.
+/// Bytes that the test workload reads or writes in one system call.
 const BLOCK_BYTES: usize = 64 << 10;
 
-/// Arithmetic steps between two reads of the clock.
+/// Number of arithmetic steps that the test workload does between two reads of the clock.
 const STEPS_PER_SLICE: u64 = 500_000;
 
 const CALIBRATION_SLICES: usize = 9;
@@ -187,7 +176,7 @@ mod tests {
     fn corrupted_memory_is_detected() {
         let mut memory = TestMemory::new(10 * PAGE_BYTES as u64);
         for _ in 0..25 {
-            memory.change_next().unwrap();
+            memory.dirty_next_page().unwrap();
         }
         assert_eq!((memory.changes[0], memory.changes[9]), (3, 2));
         memory.check_next_pages().unwrap();

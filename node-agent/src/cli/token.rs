@@ -9,7 +9,11 @@ use machine::exit::{ExitCode, Failure};
 use super::cluster::TOKEN_HINT;
 
 /// Returns the token from the argument, from a file or from standard input.
-pub(super) fn read(given: Option<String>, file: Option<&Path>, what: &str) -> Result<String, Failure> {
+pub(super) fn read_join_token(
+    given: Option<String>,
+    file: Option<&Path>,
+    what: &str,
+) -> Result<String, Failure> {
     let (from, source): (&str, Box<dyn Read>) = match (given, file) {
         (Some(token), _) if token != "-" => return Ok(token),
         (_, Some(path)) => {

@@ -8,7 +8,7 @@ use machine::exit::{ExitCode, Failure};
 use protocol::api::client::unexpected;
 use protocol::api::{MoveRequest, Request, Response, Target};
 use protocol::view::ProcessRef;
-use rustix::process::{Pid, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 use time::UtcOffset;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{interval, sleep, timeout};
@@ -18,13 +18,13 @@ use tui::{App, Event, Outcome, Request as DashboardCommand, Theme};
 use super::args::{Color, Common};
 use super::flows::FlowMeter;
 use super::movement::format_why_report;
-use super::show::view;
-use super::{block_on, connect, fetch_view, request_agent};
+use super::show::request_view;
+use super::{OrFail, block_on, connect, fetch_view, request_agent};
 
-pub(super) fn top(common: &Common) -> Result<(), Failure> {
+pub(super) fn run_top(common: &Common) -> Result<(), Failure> {
     // The local UTC offset can be read only while the process is single-threaded.
     let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
-    show(common, offset, async {
+    show_dashboard(common, offset, async {
         match signal(SignalKind::terminate()) {
             Ok(mut terminate) => drop(terminate.recv().await),
             Err(_) => std::future::pending().await,
@@ -33,7 +33,7 @@ pub(super) fn top(common: &Common) -> Result<(), Failure> {
 }
 
 /// Shows the dashboard until the user quits or `stop` completes.
-pub(super) fn show(
+pub(super) fn show_dashboard(
     common: &Common,
     offset: UtcOffset,
     stop: impl Future<Output = ()> + Send + 'static,
@@ -60,7 +60,7 @@ pub(super) fn show(
     let on_command = |command: DashboardCommand| {
         let (common, events, node) = (common.clone(), events.clone(), node.clone());
         std::thread::spawn(move || {
-            let outcome = execute(&common, &node, &command)
+            let outcome = execute_command(&common, &node, &command)
                 .map_or_else(|failure| Outcome::Failed(failure.to_string()), Outcome::Done);
             // The dashboard may have exited in the meantime.
             let _ = events.send(Event::RequestDone(command, outcome));
@@ -76,7 +76,7 @@ fn feed_views(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Se
         let mut stop = pin!(async {
             tokio::select! {
                 () = stop => {}
-                () = feed_conversations(common, events) => {}
+                () = feed_flows(common, events) => {}
             }
         });
         let mut ticker = interval(VIEW_INTERVAL);
@@ -91,7 +91,7 @@ fn feed_views(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Se
                     Some(connected) => connected,
                     None => connect(common).await?,
                 };
-                view(client.insert(connected), false).await
+                request_view(client.insert(connected), false).await
             });
             let event = match fetched.await {
                 Ok(Ok(view)) => Event::View(view),
@@ -110,9 +110,9 @@ fn feed_views(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Se
     }
 }
 
-/// Sends the dashboard the flows between programs until it exits. Forwarded calls are omitted, since it shows them
-/// separately.
-async fn feed_conversations(common: &Common, events: &mpsc::Sender<Event>) {
+/// Periodically sends the dashboard the data flows between programs, until it exits. Forwarded system calls are
+/// omitted, since the dashboard shows them separately.
+async fn feed_flows(common: &Common, events: &mpsc::Sender<Event>) {
     let mut meter = FlowMeter::default();
     loop {
         // Ignore errors: the view feed already reports an unresponsive agent.
@@ -125,14 +125,16 @@ async fn feed_conversations(common: &Common, events: &mpsc::Sender<Event>) {
     }
 }
 
-fn execute(common: &Common, node: &str, command: &DashboardCommand) -> Result<String, Failure> {
+/// Executes a command that the user has given in the dashboard on `node`. Returns the text to show as its result.
+fn execute_command(common: &Common, node: &str, command: &DashboardCommand) -> Result<String, Failure> {
+    let what = format!("cannot execute the command: {command}");
     let local_pid = |process: &ProcessRef| {
         if process.home == node {
             return Ok(process.pid);
         }
-        let what = format!("cannot execute the command: {command}");
         let why = format!("its home is {}, but this node is {node}", process.home);
-        Err(Failure::new(ExitCode::NotFound, what, why).next(format!("run `homing top` at {}", process.home)))
+        Err(Failure::new(ExitCode::NotFound, &what, why)
+            .next(format!("run `homing top` at {}", process.home)))
     };
     let request = match command {
         DashboardCommand::Move { process, node } => {
@@ -141,7 +143,8 @@ fn execute(common: &Common, node: &str, command: &DashboardCommand) -> Result<St
         DashboardCommand::Home { process } => move_request(local_pid(process)?, Target::Home),
         DashboardCommand::Why { process } => Request::Why { pid: local_pid(process)?, node: None },
         DashboardCommand::Signal { process, signal } => {
-            return send_signal(local_pid(process)?, signal.number(), command);
+            return send_signal(local_pid(process)?, signal.number(), &what)
+                .map(|()| format!("done: {command}"));
         }
         DashboardCommand::Quit => return Ok(String::new()),
     };
@@ -159,21 +162,18 @@ fn move_request(pid: u32, to: Target) -> Request {
     Request::Move(MoveRequest { pid, to, dry_run: false, wait: true })
 }
 
-/// Sends a signal to the PID at home, like any other sender, with the user's own permissions.
-fn send_signal(pid: u32, number: i32, command: &DashboardCommand) -> Result<String, Failure> {
+/// Sends a signal to a process by its PID at home, with the user's own permissions. `what` heads any failure.
+fn send_signal(pid: u32, number: i32, what: &str) -> Result<(), Failure> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-    let signal = rustix::process::Signal::from_named_raw(number);
-    let failed = |why: &dyn std::fmt::Display| {
-        Failure::new(ExitCode::Failed, format!("cannot execute the command: {command}"), why)
-    };
-    let (Some(pid), Some(signal)) = (pid, signal) else { return Err(failed(&"there is no such process")) };
-    kill_process(pid, signal).map_err(|error| failed(&error))?;
-    Ok(format!("done: {command}"))
+    match pid.zip(Signal::from_named_raw(number)) {
+        Some((pid, signal)) => kill_process(pid, signal).or_fail(what),
+        None => Err(Failure::new(ExitCode::Failed, what, "there is no such process")),
+    }
 }
 
 const VIEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Refresh interval of the flows. Each refresh makes the homes read their programs' descriptors.
+/// Refresh interval of the dashboard's data flows. Each refresh makes the homes read their programs' descriptors.
 const FLOWS_INTERVAL: Duration = Duration::from_secs(5);
 
 const VIEW_TIMEOUT: Duration = Duration::from_secs(3);

@@ -11,8 +11,8 @@ use tui::escape;
 
 use super::args::Cli;
 
-/// Prints the error, or the help or version that it stands for, and returns the exit code.
-pub(super) fn report(error: &clap::Error, args: &[OsString]) -> ExitCode {
+/// Prints a command-line error, or the help or version text, which clap also returns as errors. Returns the exit code.
+pub(super) fn report_parse_error(error: &clap::Error, args: &[OsString]) -> ExitCode {
     let is_safe = args.iter().map(|arg| arg.to_string_lossy()).all(|arg| escape::line(&arg) == arg);
     // If standard error is closed, the error cannot be reported.
     let _ = if is_safe || !error.use_stderr() {

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
 use machine::accounts::user_id;
 use machine::config::{self, NodeNameError};
@@ -9,7 +10,7 @@ use migration::cpu::Level;
 
 mod amounts;
 
-pub(super) use amounts::{Memory, duration, size};
+pub(super) use amounts::{Memory, parse_duration, size};
 
 /// Why a value on the command line or in a job file is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,7 +22,7 @@ pub enum ValueError {
         "other nodes cannot reach `{0}`; give a specific address of this machine and a non-zero UDP port"
     )]
     UnspecificAddress(String),
-    #[error("`{0}` is not a number between {min} and {max}", min = CPU_NUMBER_RANGE.0, max = CPU_NUMBER_RANGE.1)]
+    #[error("`{0}` is not a number between {min} and {max}", min = CPU_NUMBER_RANGE.start(), max = CPU_NUMBER_RANGE.end())]
     Amount(String),
     #[error(
         "`{0}` is not a valid time; use a form such as 500ms, 30s, 10m, 1h30m or 1:30:00, up to one year"
@@ -41,14 +42,12 @@ pub enum ValueError {
     NoJob,
     #[error("a mode must be three octal digits, such as 660")]
     Mode,
-    #[error("a node ID must have 64 hexadecimal digits")]
-    NodeId,
     #[error("a string must not contain a NUL byte")]
     NulByte,
 }
 
 /// Parses an address at which other nodes can reach this machine. The UDP port defaults to the agent's.
-pub(super) fn listen_address(text: &str) -> Result<SocketAddr, ValueError> {
+pub(super) fn parse_listen_address(text: &str) -> Result<SocketAddr, ValueError> {
     let addr = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, config::AGENT_PORT).into()));
     let addr: SocketAddr = addr.map_err(|_| ValueError::Address(text.to_owned()))?;
     if addr.ip().is_unspecified() || addr.port() == 0 {
@@ -58,51 +57,48 @@ pub(super) fn listen_address(text: &str) -> Result<SocketAddr, ValueError> {
 }
 
 /// Parses a node name. A host name is converted to the corresponding node name.
-pub(super) fn node(text: &str) -> Result<String, Infallible> {
+pub(super) fn parse_node(text: &str) -> Result<String, Infallible> {
     let is_host = text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
     // Pass anything else through: the agent, which knows the nodes, reports the error.
     Ok(if is_host { config::node_name_from_host(text) } else { text.to_owned() })
 }
 
-/// Like [`node`], but rejects anything that is not a valid node name.
-pub(super) fn valid_node(text: &str) -> Result<String, NodeNameError> {
-    let Ok(name) = node(text);
+/// Parses a node name or a host name, and rejects anything that does not give a valid node name.
+pub(super) fn parse_valid_node(text: &str) -> Result<String, NodeNameError> {
+    let Ok(name) = parse_node(text);
     config::parse_node_name(&name)
 }
 
-/// Parses a positive number, with or without decimals.
-pub(super) fn positive_number(text: &str) -> Result<f64, ValueError> {
-    let parsed =
-        text.parse::<f64>().ok().filter(|amount| (CPU_NUMBER_RANGE.0..=CPU_NUMBER_RANGE.1).contains(amount));
-    parsed.ok_or_else(|| ValueError::Amount(text.to_owned()))
+/// Parses a CPU count or a CPU speed, with or without decimals.
+pub(super) fn parse_cpu_number(text: &str) -> Result<f64, ValueError> {
+    let number = text.parse().ok().filter(|number| CPU_NUMBER_RANGE.contains(number));
+    number.ok_or_else(|| ValueError::Amount(text.to_owned()))
 }
 
 /// Parses a job number or name.
-pub(super) fn job(text: &str) -> Result<String, Infallible> {
+pub(super) fn parse_job(text: &str) -> Result<String, Infallible> {
     // Keep the underscore in a task ID such as `71_3`.
     let is_name = text.starts_with(|c: char| c.is_ascii_alphabetic());
-    Ok(if is_name { job_name(text) } else { text.to_owned() })
+    Ok(if is_name { normalize_job_name(text) } else { text.to_owned() })
 }
 
 /// Normalizes a job name. As in node names, `_` becomes `-`, because `_` separates the task index.
-pub(super) fn job_name(text: &str) -> String {
+pub(super) fn normalize_job_name(text: &str) -> String {
     text.replace('_', "-")
 }
 
 /// Parses the name or UID of a local user.
-pub(super) fn user(text: &str) -> Result<u32, ValueError> {
+pub(super) fn parse_user(text: &str) -> Result<u32, ValueError> {
     text.parse().ok().or_else(|| user_id(text)).ok_or_else(|| ValueError::User(text.to_owned()))
 }
 
 /// Valid range for a CPU count or a CPU speed.
-const CPU_NUMBER_RANGE: (f64, f64) = (0.01, 10_000.0);
+const CPU_NUMBER_RANGE: RangeInclusive<f64> = 0.01..=10_000.0;
 
 /// Parses an x86-64 microarchitecture level, such as `x86-64-v3` or `v3`.
-pub(super) fn cpu_level(text: &str) -> Result<Level, ValueError> {
-    let has_name =
-        |level: &Level| level.name().strip_prefix("x86-64-") == Some(text.trim_start_matches("x86-64-"));
-
-    Level::ALL.into_iter().find(has_name).ok_or(ValueError::Level)
+pub(super) fn parse_cpu_level(text: &str) -> Result<Level, ValueError> {
+    let name = format!("x86-64-{}", text.trim_start_matches("x86-64-"));
+    Level::ALL.into_iter().find(|level| level.name() == name).ok_or(ValueError::Level)
 }
 
 #[cfg(test)]
@@ -111,39 +107,39 @@ mod tests {
 
     #[test]
     fn users_have_names_and_numbers() {
-        assert_eq!([user("root"), user("64123")], [Ok(0), Ok(64_123)]);
-        assert!(user("nobody-of-this-name").is_err() && user("").is_err());
+        assert_eq!([parse_user("root"), parse_user("64123")], [Ok(0), Ok(64_123)]);
+        assert!(parse_user("nobody-of-this-name").is_err() && parse_user("").is_err());
     }
 
     #[test]
     fn amounts_are_positive_numbers() {
-        assert_eq!(["1", "0.5", "64"].map(positive_number), [Ok(1.0), Ok(0.5), Ok(64.0)]);
+        assert_eq!(["1", "0.5", "64"].map(parse_cpu_number), [Ok(1.0), Ok(0.5), Ok(64.0)]);
         for bad in ["", "0", "-1", "nan", "inf", "2 cores"] {
-            assert!(positive_number(bad).is_err(), "{bad}");
+            assert!(parse_cpu_number(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn host_names_are_converted_to_node_names() {
         for (text, name) in [("bravo", "bravo"), ("bravo.lab.example", "bravo"), ("home", "home"), ("", "")] {
-            assert_eq!(node(text).as_deref(), Ok(name));
+            assert_eq!(parse_node(text).as_deref(), Ok(name));
         }
-        assert!(valid_node("a b").is_err() && valid_node("home").is_err());
+        assert!(parse_valid_node("a b").is_err() && parse_valid_node("home").is_err());
     }
 
     #[test]
     fn a_job_is_found_by_the_name_that_was_typed() {
         for (text, name) in [("my_job", "my-job"), ("render", "render"), ("71_3", "71_3"), ("71", "71")] {
-            assert_eq!(job(text).as_deref(), Ok(name));
+            assert_eq!(parse_job(text).as_deref(), Ok(name));
         }
     }
 
     #[test]
     fn listen_address_must_be_specific() {
-        assert_eq!(listen_address("10.0.0.1"), Ok(([10, 0, 0, 1], 7749).into()));
-        assert_eq!(listen_address("[::1]:9").map(|addr| addr.port()), Ok(9));
+        assert_eq!(parse_listen_address("10.0.0.1"), Ok(([10, 0, 0, 1], 7749).into()));
+        assert_eq!(parse_listen_address("[::1]:9").map(|addr| addr.port()), Ok(9));
         for bad in ["", "alpha", "0.0.0.0", "10.0.0.1:0", "10.0.0.1:x"] {
-            assert!(listen_address(bad).is_err(), "{bad}");
+            assert!(parse_listen_address(bad).is_err(), "{bad}");
         }
     }
 }

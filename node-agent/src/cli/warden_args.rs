@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -10,18 +9,7 @@ use machine::config::{self, UdpPortRange};
 use transport::NodeId;
 use wardens::{Settings, Side};
 
-use super::values::ValueError;
-use crate::members::node_id_from_hex;
-
-/// Arguments of `homing warden`.
-#[derive(Clone, Debug, Args)]
-pub struct WardenArgs {
-    /// Whether to run a home warden or a guest warden.
-    #[command(subcommand)]
-    pub side: WardenSide,
-}
-
-/// The end of a family that a warden manages: home or guest.
+/// Subcommands of `homing warden`: whether to run the home warden or the guest warden of a family.
 #[derive(Clone, Debug, Subcommand)]
 pub enum WardenSide {
     /// Run a home warden, which traces the deputies and grants epochs
@@ -59,7 +47,7 @@ pub struct WardenCommon {
     pub node_name: String,
     /// This node's ID, as 64 hexadecimal digits
     #[arg(long, value_name = "HEX")]
-    pub node_id: NodeIdArg,
+    pub node_id: NodeId,
     /// Let processes of uid 0 migrate
     #[arg(long)]
     pub allow_root: bool,
@@ -71,30 +59,17 @@ pub struct WardenCommon {
     pub family_memory: u64,
 }
 
-impl WardenArgs {
+impl WardenSide {
     /// Converts the arguments to the types of the `wardens` crate.
-    #[must_use]
-    pub fn settings(&self) -> (Side, Settings) {
-        let (side, common) = match &self.side {
-            WardenSide::Home { pid, common } => (Side::Home { pid: *pid }, common),
+    pub(super) fn into_settings(self) -> (Side, Settings) {
+        let (side, common) = match self {
+            WardenSide::Home { pid, common } => (Side::Home { pid }, common),
             WardenSide::Guest { common } => (Side::Guest, common),
         };
         let WardenCommon { control, ip, ports, node_name, node_id, allow_root, lease, family_memory } =
-            common.clone();
-        let (ports, node_id, lease) = (ports.0, node_id.0, Duration::from_secs(lease.into()));
+            common;
+        let (ports, lease) = (ports.0, Duration::from_secs(lease.into()));
         (side, Settings { control, ip, ports, node_name, node_id, allow_root, lease, family_memory })
-    }
-}
-
-/// A full node ID as a command-line argument.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NodeIdArg(pub NodeId);
-
-impl FromStr for NodeIdArg {
-    type Err = ValueError;
-
-    fn from_str(text: &str) -> Result<NodeIdArg, ValueError> {
-        node_id_from_hex(text).map(NodeIdArg).ok_or(ValueError::NodeId)
     }
 }
 
@@ -112,10 +87,10 @@ mod tests {
             "homing warden home --pid 7 --control /r/wardens/7.sock --ip 10.0.0.1 --ports 1-2 --node-name a --node-id {id}"
         );
         let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
-        let Verb::Warden(WardenArgs { side: WardenSide::Home { pid: 7, common } }) = cli.verb else {
+        let Verb::Warden(WardenSide::Home { pid: 7, common }) = cli.verb else {
             panic!("expected the arguments of a home warden")
         };
-        assert_eq!(common.node_id.0.0, [0xab; 32]);
+        assert_eq!(common.node_id.0, [0xab; 32]);
         assert!(!common.allow_root);
     }
 }

@@ -11,11 +11,11 @@ use protocol::api::client::Client;
 use protocol::api::{Request, Response};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::paths::DevPaths;
+use super::paths::{DevPaths, FIRST_NODE};
 
 /// Returns the command line of a node's agent. Uid 0 may migrate and use ports, since all nodes are on this machine.
 /// With load balancing, `cpus` is the node's share of the machine's CPUs.
-pub(super) fn arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> Vec<String> {
+pub(super) fn agent_arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> Vec<String> {
     let [run, state, socket] =
         [&dirs.run, &dirs.state, socket].map(|path| path.to_string_lossy().into_owned());
     let flags = ["agent", "--allow-root", "--run-dir", &run, "--state-dir", &state, "--socket", &socket];
@@ -35,14 +35,9 @@ pub(super) struct FirstAgent {
 }
 
 impl FirstAgent {
-    pub(super) fn start(
-        program: &Path,
-        paths: &DevPaths,
-        name: &str,
-        cpus: Option<f64>,
-    ) -> io::Result<FirstAgent> {
-        let arguments = arguments(&paths.node(name), paths.socket(), cpus);
-        let log = paths.agent_log(name);
+    pub(super) fn start(program: &Path, paths: &DevPaths, cpus: Option<f64>) -> io::Result<FirstAgent> {
+        let arguments = agent_arguments(&paths.node(FIRST_NODE), &paths.socket, cpus);
+        let log = paths.agent_log(FIRST_NODE);
         let output = File::options().create(true).append(true).open(&log)?;
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(output);

@@ -10,15 +10,15 @@ use std::process::Child;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use machine::procfs;
+use itertools::Itertools;
+use machine::{cgroup, procfs};
 use migration::arrive::cgroups;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::paths::{DevPaths, node_name};
-use machine::cgroup;
+use super::paths::{DevPaths, FIRST_NODE};
 
-/// Removes what a killed daemon left: cgroups, the first node's agent and wardens, and all files.
+/// Removes what a killed daemon of `homing dev` left: cgroups, the first node's agent and wardens, and all files.
 ///
 /// The other nodes and their processes exited with the daemon, when its pipes closed.
 pub(super) fn remove_leftovers(paths: &DevPaths) -> io::Result<()> {
@@ -27,29 +27,29 @@ pub(super) fn remove_leftovers(paths: &DevPaths) -> io::Result<()> {
         return Ok(());
     }
     cgroups::remove_stale();
-    let first = paths.node(&node_name(1));
+    let first = paths.node(FIRST_NODE);
     stop_wardens(&first.wardens(), Duration::ZERO);
-    if let Some(agent) = listener_pid(paths.socket()).filter(|&pid| has_argument(pid, &first.state)) {
+    if let Some(agent) = listener_pid(&paths.socket).filter(|&pid| has_argument(pid, &first.state)) {
         terminate(agent);
     }
-    remove(paths)
+    remove_relay_and_files(paths)
 }
 
 /// Terminates the wardens that still listen in a node's directory, after giving them `grace` to exit on their own.
 pub(super) fn stop_wardens(directory: &Path, grace: Duration) {
     let listening =
-        || warden_sockets(directory).iter().filter_map(|socket| listener_pid(socket)).collect::<Vec<u32>>();
+        || warden_sockets(directory).iter().filter_map(|socket| listener_pid(socket)).collect_vec();
     wait_until(grace, || listening().is_empty());
     listening().into_iter().for_each(terminate);
 }
 
 /// Terminates the first node's relay and removes all files, including the run directory if it is then empty.
-pub(super) fn remove(paths: &DevPaths) -> io::Result<()> {
+pub(super) fn remove_relay_and_files(paths: &DevPaths) -> io::Result<()> {
     let ignore_not_found = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    let first_ports = paths.node(&node_name(1)).ports();
+    let first_ports = paths.node(FIRST_NODE).ports();
     listener_pid(&ports::control::socket_path(&first_ports)).into_iter().for_each(terminate);
     // The mounts of the other nodes disappear with their namespaces.
     ports::registrar::unmount_all(&first_ports);
@@ -59,11 +59,11 @@ pub(super) fn remove(paths: &DevPaths) -> io::Result<()> {
     let nodes = fs::read_dir(paths.root()).into_iter().flatten().flatten();
     nodes.for_each(|node| cgroup::remove_empty(&paths.node(&node.file_name().to_string_lossy()).wardens()));
     ignore_not_found(fs::remove_dir_all(paths.root()))?;
-    if listener_pid(paths.socket()).is_none() {
-        ignore_not_found(fs::remove_file(paths.socket()))?;
+    if listener_pid(&paths.socket).is_none() {
+        ignore_not_found(fs::remove_file(&paths.socket))?;
     }
     // This fails harmlessly if other programs keep files there.
-    let _ = fs::remove_dir(paths.run());
+    let _ = fs::remove_dir(&paths.run);
     Ok(())
 }
 
@@ -88,12 +88,10 @@ fn has_argument(pid: u32, path: &Path) -> bool {
 fn terminate(pid: u32) {
     let Some(original) = procfs::process(pid) else { return };
     let Some(id) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
-    let is_alive =
-        || procfs::process(pid).is_some_and(|now| now.start_ticks == original.start_ticks && !now.zombie);
     for signal in [Signal::TERM, Signal::KILL] {
         // The process may have exited already.
         let _ = kill_process(id, signal);
-        if wait_until(TERMINATE_TIMEOUT, || !is_alive()) {
+        if wait_until(TERMINATE_TIMEOUT, || !procfs::is_alive(pid, original.start_ticks)) {
             return;
         }
     }

@@ -16,10 +16,10 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep};
 use transport::identity::{CertificateAuthority, IdentityError, NodeIdentity};
 
-use super::agents::{self, FirstAgent, query_agent};
+use super::agents::{FirstAgent, agent_arguments, query_agent};
 use super::cleanup;
 use super::node::{Node, NodeError};
-use super::paths::{DevPaths, node_name};
+use super::paths::{DevPaths, FIRST_NODE, node_name};
 use super::spec::{CommandSpec, Isolation, NodeSpec};
 use super::switch::{Switch, SwitchError};
 use super::uplink::{Uplink, UplinkError};
@@ -31,7 +31,7 @@ use crate::members::{Member, Members};
 #[derive(Debug)]
 pub struct Cluster {
     // Fields are listed in the order in which they must be dropped.
-    first: FirstAgent,
+    first_agent: FirstAgent,
     others: Vec<(String, Node)>,
     _uplink: Uplink,
     _switch: Switch,
@@ -45,56 +45,47 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError`]. Everything that was created is removed again.
-    pub fn start(
-        program: &Path,
-        paths: &DevPaths,
-        count: u8,
-        balance: bool,
-    ) -> Result<Cluster, ClusterError> {
+    pub fn start(program: &Path, paths: &DevPaths, count: u8, balance: bool) -> Result<Self, ClusterError> {
         let cpus = balance.then(|| cpu_count() / f64::from(count.max(1)));
-        let lock = lock(paths.run())?;
+        let lock = lock_run_dir(&paths.run)?;
         cleanup::remove_leftovers(paths)
             .map_err(|source| ClusterError::Leftovers { root: paths.root(), source })?;
         let files = RemoveFilesOnDrop(paths.clone());
         make_dir(&paths.root())?;
         // This fails harmlessly if an earlier agent on this machine left its own ports directory there.
-        let _ = std::os::unix::fs::symlink(paths.node(&node_name(1)).ports(), paths.ports());
+        let _ = std::os::unix::fs::symlink(paths.node(FIRST_NODE).ports(), paths.ports());
         let switch = Switch::new()?;
         let uplink = Uplink::new(&switch)?;
-        let numbers: Vec<u8> = (1..=count).collect();
-        numbers.iter().try_for_each(|&number| make_node_dir(paths, &node_name(number)))?;
-        write_state_dirs(paths, &uplink, &numbers)?;
+        (1..=count).try_for_each(|number| make_node_dir(paths, &node_name(number)))?;
+        write_state_dirs(paths, &uplink, count)?;
         let start = |number: u8| {
             let name = node_name(number);
-            let command = CommandSpec {
-                args: std::iter::once(program.to_string_lossy().into_owned())
-                    .chain(agents::arguments(&paths.node(&name), &paths.node(&name).agent_socket(), cpus))
-                    .collect(),
-                env: vec![(ports::registrar::NO_MOUNTS_VARIABLE.into(), "1".into())],
-                log: paths.agent_log(&name),
-            };
+            let dirs = paths.node(&name);
+            let mut args = agent_arguments(&dirs, &dirs.agent_socket(), cpus);
+            args.insert(0, program.to_string_lossy().into_owned());
+            let env = vec![(ports::registrar::NO_MOUNTS_VARIABLE.into(), "1".into())];
             let spec = NodeSpec {
                 name: name.clone(),
-                walls: Isolation::Namespaces { clock_ahead_s: 0 },
+                isolation: Isolation::Namespaces { clock_ahead_s: 0 },
                 address: uplink.address(number),
                 root: None,
                 binds: run_dir_binds(paths, &name)?,
                 files: Vec::new(),
                 name_port: None,
-                command: Some(command),
+                command: Some(CommandSpec { args, env, log: paths.agent_log(&name) }),
             };
-            let node = Node::start(program, &spec, &switch);
-            node.map(|node| (name.clone(), node))
-                .map_err(|error| ClusterError::Node { name, source: Box::new(error) })
+            match Node::start(program, &spec, &switch) {
+                Ok(node) => Ok((name, node)),
+                Err(error) => Err(ClusterError::Node { name, source: Box::new(error) }),
+            }
         };
         let others = thread::scope(|scope| {
-            let starts: Vec<_> =
-                numbers.iter().skip(1).map(|&number| scope.spawn(move || start(number))).collect();
+            let starts: Vec<_> = (2..=count).map(|number| scope.spawn(move || start(number))).collect();
             let nodes = starts.into_iter().map(|start| start.join().expect("starting a node does not panic"));
             nodes.collect::<Result<Vec<_>, _>>()
         })?;
-        let first = FirstAgent::start(program, paths, &node_name(1), cpus).map_err(ClusterError::Agent)?;
-        Ok(Cluster { first, others, _uplink: uplink, _switch: switch, files, _lock: lock })
+        let first_agent = FirstAgent::start(program, paths, cpus).map_err(ClusterError::Agent)?;
+        Ok(Cluster { first_agent, others, _uplink: uplink, _switch: switch, files, _lock: lock })
     }
 
     /// Waits until every agent is connected to every other one, as reported by both ends of each connection.
@@ -104,10 +95,10 @@ impl Cluster {
     pub async fn wait_until_ready(&mut self) -> Result<(), ClusterError> {
         let deadline = Instant::now() + READY_TIMEOUT;
         loop {
-            if self.first.take_exit_status().is_some() {
-                return Err(ClusterError::AgentExited { last_log_line: self.first.last_log_line() });
+            if self.first_agent.take_exit_status().is_some() {
+                return Err(ClusterError::AgentExited { last_log_line: self.first_agent.last_log_line() });
             }
-            let up = self.connected_nodes().await;
+            let up = self.count_connected_nodes().await;
             if up > self.others.len() {
                 return Ok(());
             }
@@ -120,19 +111,22 @@ impl Cluster {
 
     /// Counts the nodes that are connected to all others. Two agents that dial each other at the same time keep only one of
     /// the connections, so the view of one end is not enough.
-    async fn connected_nodes(&self) -> usize {
+    async fn count_connected_nodes(&self) -> usize {
         let paths = &self.files.0;
         let others = self.others.iter().map(|(name, _)| paths.node(name).agent_socket());
         let mut connected = 0;
-        for socket in others.chain([paths.socket().to_owned()]) {
-            connected += usize::from(count_nodes_up(&socket).await.unwrap_or(0) > self.others.len());
+        for socket in others.chain([paths.socket.clone()]) {
+            if let Some(Response::View(view)) = query_agent(&socket, Request::View { all: false }).await {
+                let up = view.nodes.iter().filter(|node| node.state == NodeState::Ok).count();
+                connected += usize::from(up > self.others.len());
+            }
         }
         connected
     }
 
     /// Returns a message for each agent that has exited since the last call.
-    pub fn exited_agents(&mut self) -> Vec<String> {
-        let first = self.first.take_exit_status().map(|status| exit_message(&node_name(1), status));
+    pub fn take_agent_exit_messages(&mut self) -> Vec<String> {
+        let first = self.first_agent.take_exit_status().map(|status| exit_message(FIRST_NODE, status));
         let others = self.others.iter().filter_map(|(name, node)| {
             node.wait_for_command(Duration::ZERO).map(|code| exit_message(name, format_args!("code {code}")))
         });
@@ -143,7 +137,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         // This also terminates wardens whose families are away. Those of processes at home exit on their own.
-        cleanup::stop_wardens(&self.files.0.node(&node_name(1)).wardens(), WARDEN_EXIT_GRACE);
+        cleanup::stop_wardens(&self.files.0.node(FIRST_NODE).wardens(), WARDEN_EXIT_GRACE);
         let others = std::mem::take(&mut self.others);
         thread::scope(|scope| {
             for node in others {
@@ -158,7 +152,7 @@ struct RemoveFilesOnDrop(DevPaths);
 
 impl Drop for RemoveFilesOnDrop {
     fn drop(&mut self) {
-        if let Err(error) = cleanup::remove(&self.0) {
+        if let Err(error) = cleanup::remove_relay_and_files(&self.0) {
             tracing::warn!(%error, "cannot remove {}; the next `homing dev` will try again", self.0.root().display());
         }
     }
@@ -200,7 +194,7 @@ fn cpu_count() -> f64 {
 }
 
 /// Locks the run directory until the returned file is closed, so that each directory has only one cluster.
-fn lock(run: &Path) -> Result<File, ClusterError> {
+fn lock_run_dir(run: &Path) -> Result<File, ClusterError> {
     let failed = |source| ClusterError::Directory { path: run.to_owned(), source };
     make_dir(run)?;
     let directory = File::open(run).map_err(failed)?;
@@ -212,10 +206,10 @@ fn lock(run: &Path) -> Result<File, ClusterError> {
 }
 
 /// Writes each node's certificate, its name and the other nodes' addresses.
-fn write_state_dirs(paths: &DevPaths, uplink: &Uplink, numbers: &[u8]) -> Result<(), ClusterError> {
+fn write_state_dirs(paths: &DevPaths, uplink: &Uplink, count: u8) -> Result<(), ClusterError> {
     let now = SystemTime::now();
     let ca = CertificateAuthority::create(CLUSTER_NAME, now)?;
-    let nodes = numbers.iter().map(|&number| {
+    let nodes = (1..=count).map(|number| {
         let name = node_name(number);
         let listen = (uplink.address(number).ip, AGENT_PORT).into();
         let (cluster, server) = (CLUSTER_NAME.into(), number == 1);
@@ -223,10 +217,9 @@ fn write_state_dirs(paths: &DevPaths, uplink: &Uplink, numbers: &[u8]) -> Result
         ca.issue(&file.name, now).map(|identity| (identity, file))
     });
     let nodes: Vec<(NodeIdentity, NodeFile)> = nodes.collect::<Result<_, _>>()?;
-    let role = |file: &NodeFile| if file.server { Role::Server } else { Role::Node };
     let initial_state = nodes.iter().map(|(identity, file)| {
-        let (name, addr, role) = (file.name.clone(), Some(file.listen), role(file));
-        (identity.id(), membership::Node { name, addr, role })
+        let role = if file.server { Role::Server } else { Role::Node };
+        (identity.id(), membership::Node { name: file.name.clone(), addr: Some(file.listen), role })
     });
     let initial_state = State::bootstrap(initial_state.collect(), Vec::new());
     for (identity, node) in &nodes {
@@ -246,14 +239,8 @@ fn write_state_dirs(paths: &DevPaths, uplink: &Uplink, numbers: &[u8]) -> Result
     Ok(())
 }
 
-/// Counts the nodes that an agent is connected to, including its own. Returns `None` if it does not reply yet.
-async fn count_nodes_up(socket: &Path) -> Option<usize> {
-    let Response::View(view) = query_agent(socket, Request::View { all: false }).await? else { return None };
-    Some(view.nodes.iter().filter(|node| node.state == NodeState::Ok).count())
-}
-
-/// Creates the directory of a node. Every user must be able to traverse it to reach the ports, so the log gets a
-/// stricter mode.
+/// Creates the directory of a dev node and its agent's log. Every user must be able to traverse the directory to reach
+/// the ports, so the log itself is readable only by root.
 fn make_node_dir(paths: &DevPaths, name: &str) -> Result<(), ClusterError> {
     make_dir(&paths.root().join(name))?;
     let log = paths.agent_log(name);
@@ -261,14 +248,14 @@ fn make_node_dir(paths: &DevPaths, name: &str) -> Result<(), ClusterError> {
     made.map(drop).map_err(|source| ClusterError::Directory { path: log, source })
 }
 
-/// Returns the binds that put a node's run directory at the usual path, so that programs there find that node's agent and
+/// Returns the bind mounts that put a node's run directory at the usual path, so that programs there find that node's agent and
 /// ports. The directories of all nodes stay visible below it.
 fn run_dir_binds(paths: &DevPaths, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, ClusterError> {
     let run = paths.node(name).run;
-    let nodes = DevPaths::new(&run, paths.socket()).root();
+    let nodes = DevPaths { run: run.clone(), ..paths.clone() }.root();
     make_dir(&run)?;
     make_dir(&nodes)?;
-    Ok(vec![(paths.root(), nodes), (run, paths.run().to_owned())])
+    Ok(vec![(paths.root(), nodes), (run, paths.run.clone())])
 }
 
 /// Creates a directory that every user can enter, regardless of the umask. An existing one keeps its mode.

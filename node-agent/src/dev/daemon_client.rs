@@ -1,4 +1,5 @@
-//! The frontend's connection to the daemon, the process that owns the dev nodes.
+//! The connection from the frontend, which is the `homing dev` command in the user's terminal, to the daemon,
+//! the process that owns the dev nodes.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream as StdUnixStream;
@@ -16,6 +17,7 @@ use transport::frame::Writer;
 use super::daemon::DEV_DAEMON_VERB;
 use super::daemon::protocol::{FromDaemon, ToDaemon, spawn_receiver};
 use super::paths::DevPaths;
+use crate::failure::OrFail;
 
 /// A connection that controls the dev nodes. If it is dropped, the nodes keep running until the next `homing dev` stops
 /// them.
@@ -32,31 +34,24 @@ impl DaemonClient {
     ///
     /// # Errors
     /// When the daemon cannot be started.
-    pub fn start(
-        program: &Path,
-        paths: &DevPaths,
-        count: u8,
-        balance: bool,
-    ) -> Result<DaemonClient, Failure> {
-        let failed = |error| {
-            Failure::new(ExitCode::Failed, "cannot start the process that supervises the nodes", error)
-        };
-        let (frontend_end, daemon_end) = StdUnixStream::pair().map_err(failed)?;
-        frontend_end.set_nonblocking(true).map_err(failed)?;
+    pub fn start(program: &Path, paths: &DevPaths, count: u8, balance: bool) -> Result<Self, Failure> {
+        let what = "cannot start the process that supervises the nodes";
+        let (frontend_end, daemon_end) = StdUnixStream::pair().or_fail(what)?;
+        frontend_end.set_nonblocking(true).or_fail(what)?;
         let mut command = Command::new(program);
         command.args([DEV_DAEMON_VERB, "--nodes", &count.to_string()]);
         command.args(balance.then_some("--balance"));
-        command.arg("--run-dir").arg(paths.run()).arg("--socket").arg(paths.socket()).current_dir("/");
+        command.arg("--run-dir").arg(&paths.run).arg("--socket").arg(&paths.socket).current_dir("/");
         command.stdin(OwnedFd::from(daemon_end)).stdout(Stdio::null()).stderr(Stdio::null());
-        let child = command.spawn().map_err(failed)?;
-        let stream = UnixStream::from_std(frontend_end).map_err(failed)?;
+        let child = command.spawn().or_fail(what)?;
+        let stream = UnixStream::from_std(frontend_end).or_fail(what)?;
         Ok(DaemonClient { child: Some(child), ..DaemonClient::new(stream) })
     }
 
-    /// Takes over the daemon of a frontend that has died. Returns `None` if no daemon is running.
+    /// Takes over the daemon of a `homing dev` command that has died. Returns `None` if no daemon is running.
     ///
     /// # Errors
-    /// If another frontend controls the nodes, or the daemon does not reply.
+    /// If another `homing dev` controls the nodes, or the daemon does not reply.
     pub async fn take_over(paths: &DevPaths) -> Result<Option<DaemonClient>, Failure> {
         let Ok(stream) = UnixStream::connect(paths.daemon_socket()).await else { return Ok(None) };
         let mut client = DaemonClient::new(stream);
@@ -71,10 +66,8 @@ impl DaemonClient {
             // The daemon was shutting down and has now exited.
             Ok(_) => Ok(None),
             Err(_) => {
-                let why = format!(
-                    "the supervisor process of a previous `homing dev` has not replied for {} s",
-                    STOP_TIMEOUT.as_secs()
-                );
+                let supervisor = "the supervisor process of a previous `homing dev`";
+                let why = format!("{supervisor} has not replied for {} s", STOP_TIMEOUT.as_secs());
                 let next = "find that process with `ps -C homing`, and kill it";
                 Err(Failure::new(ExitCode::Failed, what, why).next(next))
             }

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::Mutex;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
@@ -19,9 +19,8 @@ use super::switch::{Switch, SwitchError};
 #[derive(Debug)]
 pub struct Node {
     child: Child,
-    stdin_pipe: Option<ChildStdin>,
     reports: Mutex<Receiver<Report>>,
-    init: u32,
+    init_pid: u32,
 }
 
 impl Node {
@@ -51,16 +50,15 @@ impl Node {
     ) -> Result<Node, NodeError> {
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(NodeError::Start)?;
-        let stdin_pipe = child.stdin.take();
         let stdout = child.stdout.take().expect("standard output was configured as a pipe");
         let reports = Mutex::new(spawn_report_reader(stdout));
-        let mut node = Node { child, stdin_pipe, reports, init: 0 };
+        let mut node = Node { child, reports, init_pid: 0 };
         match node.expect_report()? {
-            Report::Created { init } => node.init = locate(init).map_err(NodeError::Locate)?,
+            Report::Created { init } => node.init_pid = locate(init).map_err(NodeError::Locate)?,
             other => return Err(NodeError::Protocol(other)),
         }
-        switch.plug(node.init, NODE_INTERFACE).map_err(NodeError::Switch)?;
-        let stdin_pipe = node.stdin_pipe.as_mut().expect("the pipe is taken only by drop");
+        switch.plug(node.init_pid, NODE_INTERFACE)?;
+        let stdin_pipe = node.child.stdin.as_mut().expect("the pipe is taken only by drop");
         // The line tells the node that its interface exists.
         stdin_pipe.write_all(b"\n").map_err(NodeError::Start)?;
         match node.expect_report()? {
@@ -73,7 +71,7 @@ impl Node {
     /// `/proc` entry.
     #[must_use]
     pub fn init_pid(&self) -> u32 {
-        self.init
+        self.init_pid
     }
 
     /// Returns the exit code of the node's command if it exits within `timeout`.
@@ -100,8 +98,8 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        drop(self.stdin_pipe.take());
-        // The init dies with the namespace holder, which is the child.
+        drop(self.child.stdin.take());
+        // The node's init process dies with its parent, which is this child.
         super::cleanup::reap_or_kill(&mut self.child, STOP_TIMEOUT);
     }
 }
@@ -121,7 +119,7 @@ pub enum NodeError {
     #[error("cannot find the node's init process")]
     Locate(#[source] io::Error),
     #[error("cannot connect the node to the network")]
-    Switch(#[source] SwitchError),
+    Switch(#[from] SwitchError),
     #[error("the node could not be created: {reason}")]
     Failed { reason: String },
     #[error("the node's first process exited without reporting an error")]

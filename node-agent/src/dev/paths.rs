@@ -1,36 +1,21 @@
 //! The file locations of `homing dev`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use machine::config::Dirs;
 
 /// The paths of one `homing dev`. They are all below the run directory, so that the next invocation finds them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DevPaths {
-    run: PathBuf,
-    socket: PathBuf,
+    /// The run directory, as given by `--run-dir`.
+    pub run: PathBuf,
+    /// The socket of the first node's agent, which every verb uses by default.
+    pub socket: PathBuf,
 }
 
 impl DevPaths {
-    /// Creates the paths for a run directory. `socket` is the socket of the first node's agent.
-    #[must_use]
-    pub fn new(run: &Path, socket: &Path) -> DevPaths {
-        DevPaths { run: run.to_owned(), socket: socket.to_owned() }
-    }
-
-    /// Returns the run directory.
-    #[must_use]
-    pub fn run(&self) -> &Path {
-        &self.run
-    }
-
-    /// Returns the socket of the first node's agent, which every verb uses by default.
-    #[must_use]
-    pub fn socket(&self) -> &Path {
-        &self.socket
-    }
-
-    /// Returns the directory that contains everything except that socket. It is removed with the cluster.
+    /// Returns the directory that contains all files of the dev cluster except the first agent's socket. It is
+    /// removed with the cluster.
     #[must_use]
     pub fn root(&self) -> PathBuf {
         self.run.join("dev")
@@ -62,7 +47,10 @@ impl DevPaths {
     }
 }
 
-/// Returns the name of node `number`, counting from 1.
+/// Name of the dev node that is this machine itself.
+pub const FIRST_NODE: &str = "n1";
+
+/// Returns the name of dev node `number`, counting from 1.
 #[must_use]
 pub fn node_name(number: u8) -> String {
     format!("n{number}")

@@ -10,11 +10,11 @@ use thiserror::Error;
 
 use super::spec::RootSpec;
 
-/// Builds the root that `spec` describes and makes it the root of this mount namespace.
+/// Builds the root file system that `spec` describes and makes it the root of this mount namespace.
 ///
 /// # Errors
 /// [`RootError`]. The mount namespace is then partly set up and unusable.
-pub fn enter(spec: &RootSpec) -> Result<(), RootError> {
+pub fn build_and_enter_root(spec: &RootSpec) -> Result<(), RootError> {
     let root = &spec.at;
     namespaces::mount("tmpfs", root, "mode=755")?;
     populate(root)?;
@@ -47,7 +47,7 @@ pub fn populate(root: &Path) -> Result<(), RootError> {
     for name in ["bin", "sbin", "lib", "lib32", "lib64", "libx32"] {
         // These are symlinks on merged-/usr systems, which are the only supported ones.
         if let Ok(target) = fs::read_link(Path::new("/").join(name)) {
-            link(&target, &root.join(name))?;
+            create_symlink(&target, &root.join(name))?;
         }
     }
     copy_tree(Path::new("/etc"), &root.join("etc"))
@@ -89,7 +89,7 @@ fn create_devices(root: &Path) -> Result<(), RootError> {
         ("stderr", "/proc/self/fd/2"),
         ("ptmx", "pts/ptmx"),
     ] {
-        link(Path::new(target), &dev.join(name))?;
+        create_symlink(Path::new(target), &dev.join(name))?;
     }
     for (name, kind, options) in [
         ("pts", "devpts", "newinstance,ptmxmode=0666,mode=0620,gid=5"),
@@ -114,7 +114,7 @@ fn copy_tree(from: &Path, to: &Path) -> Result<(), RootError> {
             make_dir(&at, mode)?;
             copy_tree(&path, &at)?;
         } else if kind.is_symlink() {
-            link(&fs::read_link(&path).map_err(unreadable)?, &at)?;
+            create_symlink(&fs::read_link(&path).map_err(unreadable)?, &at)?;
         } else if kind.is_file() {
             fs::copy(&path, &at).map_err(|source| RootError::Write { path: at, source })?;
         }
@@ -129,7 +129,7 @@ fn make_dir(path: &Path, mode: u32) -> Result<(), RootError> {
     fs::set_permissions(path, Permissions::from_mode(mode)).map_err(failed)
 }
 
-fn link(target: &Path, at: &Path) -> Result<(), RootError> {
+fn create_symlink(target: &Path, at: &Path) -> Result<(), RootError> {
     symlink(target, at).map_err(|source| RootError::Write { path: at.to_owned(), source })
 }
 

@@ -9,23 +9,25 @@ use std::path::PathBuf;
 use machine::interface::Address;
 use serde::{Deserialize, Serialize};
 
-/// The specification of a node to create.
+/// The specification of a node to create in namespaces or in a container on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSpec {
     /// The node's name, which is also its host name.
     pub name: String,
     /// How the node's namespaces are created.
-    pub walls: Isolation,
+    #[serde(rename = "walls")]
+    pub isolation: Isolation,
     /// The address of the node's interface [`NODE_INTERFACE`].
     pub address: Address,
     /// A private root file system. Without one, the node sees this machine's files through its own mount namespace.
     pub root: Option<RootSpec>,
-    /// Directories to bind, in this order, each from the first path to the second. Only for [`Isolation::Namespaces`].
+    /// Directories to bind-mount, in this order, each from the first path to the second. Only for [`Isolation::Namespaces`].
     #[serde(default)]
     pub binds: Vec<(PathBuf, PathBuf)>,
     /// Files to write once the root file system is set up.
     pub files: Vec<FileSpec>,
-    /// A TCP port on the node's 127.0.0.1 where it sends its name to every client.
+    /// A TCP port on the node's 127.0.0.1 where it sends its name to every client, so that a test can tell on which node
+    /// a connection was made.
     pub name_port: Option<u16>,
     /// The command to start on the node.
     pub command: Option<CommandSpec>,
@@ -52,7 +54,7 @@ pub struct RootSpec {
     pub shared: Vec<PathBuf>,
 }
 
-/// A file to be written.
+/// A file to write into the file system of a new node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileSpec {
     /// Path of the file. Its directory must exist.
@@ -72,7 +74,7 @@ pub struct CommandSpec {
     pub log: PathBuf,
 }
 
-/// A status report from a node to its parent.
+/// A status message from the first process of a dev node to the process that started it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
     /// The node's namespaces exist.

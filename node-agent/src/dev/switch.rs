@@ -14,7 +14,7 @@ use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, ne
 use thiserror::Error;
 use tokio::runtime::Runtime;
 
-/// A bridge that nodes are plugged into.
+/// The network bridge that connects the dev nodes, and the thread that owns it.
 #[derive(Debug)]
 pub struct Switch {
     plug_sender: Option<mpsc::Sender<PlugRequest>>,
@@ -30,10 +30,10 @@ impl Switch {
         let (result_sender, outcome) = mpsc::channel();
         let (plug_sender, requests) = mpsc::channel();
         let serve = move || match Bridge::new() {
-            Ok(mut bridge) => {
+            Ok(bridge) => {
                 // If the creator is already gone, the request channel closes immediately.
                 let _ = result_sender.send(Ok(()));
-                requests.into_iter().for_each(|plug| bridge.plug(plug));
+                (1..).zip(requests).for_each(|(number, request)| bridge.add_veth_pair(number, request));
             }
             Err(error) => drop(result_sender.send(Err(error))),
         };
@@ -94,6 +94,7 @@ impl SwitchError {
     }
 }
 
+/// A request to the switch's thread to connect the network namespace of a process to the bridge.
 struct PlugRequest {
     pid: u32,
     interface: String,
@@ -105,7 +106,6 @@ struct Bridge {
     runtime: Runtime,
     handle: Handle,
     index: u32,
-    veth_count: u32,
 }
 
 impl Bridge {
@@ -124,15 +124,15 @@ impl Bridge {
             drop(links);
             Ok((handle, bridge.header.index))
         })?;
-        Ok(Bridge { runtime, handle, index, veth_count: 0 })
+        Ok(Bridge { runtime, handle, index })
     }
 
-    fn plug(&mut self, PlugRequest { pid, interface, reply }: PlugRequest) {
-        self.veth_count += 1;
+    /// Connects a process to the bridge with a new veth pair, whose end at the bridge is named after `number`.
+    fn add_veth_pair(&self, number: u32, PlugRequest { pid, interface, reply }: PlugRequest) {
         let node_end =
             LinkMessageBuilder::<LinkUnspec>::new().name(interface.clone()).setns_by_pid(pid).build();
         let bridge_end = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
-            .name(format!("port{}", self.veth_count))
+            .name(format!("port{number}"))
             .controller(self.index)
             // Use the largest MTU here, so that only the node's own end limits the frame size.
             .mtu(MTU_BYTES)

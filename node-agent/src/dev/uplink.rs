@@ -32,12 +32,11 @@ impl Uplink {
             match switch.plug(process::id(), &interface) {
                 Ok(()) => {
                     let uplink = Uplink { interface, number };
-                    let address = uplink.address(1);
-                    interface::configure(&uplink.interface, Some(address))?;
+                    interface::configure(&uplink.interface, Some(uplink.address(1)))?;
                     return Ok(uplink);
                 }
                 Err(error) if error.is_name_taken() => {}
-                Err(error) => return Err(UplinkError::Switch(error)),
+                Err(error) => return Err(error.into()),
             }
         }
         Err(UplinkError::NoFreeNetwork)
@@ -69,7 +68,7 @@ impl Drop for Uplink {
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum UplinkError {
     #[error("cannot attach this machine to the nodes' bridge")]
-    Switch(#[source] SwitchError),
+    Switch(#[from] SwitchError),
     #[error("cannot set up this machine's end of the nodes' network")]
     Interface(#[from] InterfaceError),
     #[error(

@@ -1,47 +1,38 @@
 //! Checks whether cgroups can limit guest processes.
 
-use migration::arrive::cgroups::{self, CONTROLLERS, Delegation, GUESTS_UNIT};
+use migration::arrive::cgroups::{CONTROLLERS, Delegation, GUESTS_UNIT};
 
 use super::Check;
 
-pub(super) fn check() -> Check {
-    check_cgroups(&Delegation::current(), &cgroups::controllers())
-}
-
-fn check_cgroups(delegation: &Delegation, controllers: &[&str]) -> Check {
+pub(super) fn check_cgroups(delegation: &Delegation, controllers: &[&str]) -> Check {
     let missing: Vec<&str> = CONTROLLERS.into_iter().filter(|wanted| !controllers.contains(wanted)).collect();
-    let detail = if missing.is_empty() {
+    let mut detail = if missing.is_empty() {
         format!("guests are limited in {}", controllers.join(", "))
     } else {
         format!("none for {}: guests have only per-process limits", missing.join(", "))
     };
-    match delegation {
-        Delegation::Missing => Check::note(
-            CHECK_NAME,
-            format!("{detail}; {GUESTS_UNIT} is not running, so systemd may undo their groups"),
+    let fix = match delegation {
+        Delegation::Unit(_) if missing.is_empty() => {
+            return Check::ok("cgroups", format!("{detail}, below {GUESTS_UNIT}"));
+        }
+        Delegation::Unmanaged if missing.is_empty() => return Check::ok("cgroups", detail),
+        Delegation::Missing => {
+            detail += &format!("; {GUESTS_UNIT} is not running, so systemd may undo their groups");
             format!(
                 "install {GUESTS_UNIT} in /etc/systemd/system, then: systemctl enable --now homing-guests"
-            ),
-        ),
-        Delegation::Unit(_) if missing.is_empty() => {
-            Check::ok(CHECK_NAME, format!("{detail}, below {GUESTS_UNIT}"))
+            )
         }
-        Delegation::Unit(_) => Check::note(
-            CHECK_NAME,
-            detail,
-            format!("run as root; check Delegate= of {GUESTS_UNIT}, and cgroup_disable= in /proc/cmdline"),
-        ),
-        Delegation::Unmanaged if missing.is_empty() => Check::ok(CHECK_NAME, detail),
-        Delegation::Unmanaged => Check::note(
-            CHECK_NAME,
-            detail,
-            "mount /sys/fs/cgroup writable, which most containers do not have; with cgroup v2, start the agent below a \
-             group that has these controllers and no processes",
-        ),
-    }
+        Delegation::Unit(_) => {
+            format!("run as root; check Delegate= of {GUESTS_UNIT}, and cgroup_disable= in /proc/cmdline")
+        }
+        Delegation::Unmanaged => {
+            "mount /sys/fs/cgroup writable, which most containers do not have; with cgroup v2, \
+            start the agent below a group that has these controllers and no processes"
+                .into()
+        }
+    };
+    Check::note("cgroups", detail, fix)
 }
-
-const CHECK_NAME: &str = "cgroups";
 
 #[cfg(test)]
 mod tests {

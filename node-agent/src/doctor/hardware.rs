@@ -4,16 +4,18 @@ use std::path::Path;
 
 use machine::config::Dirs;
 use machine::procfs;
+use migration::arrive::cgroups::{Delegation, controllers};
 use rustix::fs::{Access, access};
 
-use super::{Check, cgroups, read_trimmed};
+use super::cgroups::check_cgroups;
+use super::{Check, read_trimmed};
 
 pub(super) fn checks(dirs: &Dirs) -> Vec<Check> {
     vec![
         check_cpu_features(),
         check_memory(procfs::memory_free_bytes()),
         check_clock_source(&read_trimmed("/sys/devices/system/clocksource/clocksource0/current_clocksource")),
-        cgroups::check(),
+        check_cgroups(&Delegation::current(), &controllers()),
         check_directory("run directory", &dirs.run),
         check_directory("state directory", &dirs.state),
         check_directory("/dev/shm", Path::new("/dev/shm")),
@@ -36,27 +38,21 @@ fn check_memory(free_bytes: u64) -> Check {
 }
 
 fn check_clock_source(source: &str) -> Check {
+    let fix = "check why the kernel rejected tsc: dmesg | grep -i tsc";
     match source {
         "" => Check::ok("clock", "unknown source"),
         "tsc" | "kvm-clock" => Check::ok("clock", source),
-        slow => Check::note(
-            "clock",
-            format!("{slow}: reading the time costs a system call here"),
-            "check why the kernel rejected tsc: dmesg | grep -i tsc",
-        ),
+        slow => Check::note("clock", format!("{slow}: reading the time costs a system call here"), fix),
     }
 }
 
 /// Checks that the directory is writable or, if it does not exist, its nearest existing ancestor.
 fn check_directory(name: &'static str, path: &Path) -> Check {
     let existing = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new("/"));
+    let fix = "run as root, or choose other directories with --run-dir and --state-dir";
     match access(existing, Access::WRITE_OK | Access::EXEC_OK) {
         Ok(()) => Check::ok(name, format!("{} is writable", path.display())),
-        Err(error) => Check::fail(
-            name,
-            format!("{} is not writable: {error}", existing.display()),
-            "run as root, or choose other directories with --run-dir and --state-dir",
-        ),
+        Err(error) => Check::fail(name, format!("{} is not writable: {error}", existing.display()), fix),
     }
 }
 

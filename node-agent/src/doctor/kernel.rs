@@ -2,16 +2,18 @@
 
 use std::path::Path;
 
+use machine::procfs::parse_status;
+
 use super::{Check, read_trimmed};
 use crate::mover::limits::Limits;
 
 pub(super) fn checks() -> Vec<Check> {
     let status = read_trimmed("/proc/self/status");
     vec![
-        check_release(&read_trimmed("/proc/sys/kernel/osrelease")),
+        check_kernel_release(&read_trimmed("/proc/sys/kernel/osrelease")),
         check_userfaultfd(&read_trimmed("/proc/sys/vm/unprivileged_userfaultfd")),
         check_seccomp(&read_trimmed("/proc/sys/kernel/seccomp/actions_avail")),
-        check_own_filter(&status),
+        check_own_seccomp_filter(&status),
         check_namespaces(|name| Path::new("/proc/self/ns").join(name).exists()),
         check_user_namespaces(&read_trimmed("/proc/sys/user/max_user_namespaces")),
         check_capabilities(&status),
@@ -20,7 +22,7 @@ pub(super) fn checks() -> Vec<Check> {
     ]
 }
 
-fn check_release(release: &str) -> Check {
+fn check_kernel_release(release: &str) -> Check {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     if version >= KERNEL_WITH_WRITE_TRACKING {
@@ -60,9 +62,8 @@ fn check_seccomp(actions: &str) -> Check {
 
 /// Checks that this process has no seccomp filter. Wardens suspend a body's filter for the calls that they inject,
 /// which the kernel does not allow to a tracer that has a filter itself.
-fn check_own_filter(status: &str) -> Check {
-    let mode = status.lines().find_map(|line| line.strip_prefix("Seccomp:")).map_or("0", str::trim);
-    if mode == "0" {
+fn check_own_seccomp_filter(status: &str) -> Check {
+    if parse_status(status, "Seccomp").is_none_or(|mode| mode == "0") {
         return Check::ok("own filter", "none");
     }
     let fix = "run a container with seccomp=unconfined; in a systemd unit, remove SystemCallFilter";
@@ -92,8 +93,7 @@ fn check_user_namespaces(max: &str) -> Check {
 }
 
 fn check_capabilities(status: &str) -> Check {
-    let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let set = line.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(0);
+    let set = parse_status(status, "CapEff").and_then(|hex| u64::from_str_radix(hex, 16).ok()).unwrap_or(0);
     let missing: Vec<&str> =
         CAPABILITIES.into_iter().filter(|(bit, _)| set & (1 << bit) == 0).map(|(_, name)| name).collect();
     let fix = "run as root; run a container with --cap-add SYS_PTRACE --cap-add SYS_ADMIN --cap-add NET_ADMIN \
@@ -101,7 +101,7 @@ fn check_capabilities(status: &str) -> Check {
     if !missing.is_empty() {
         return Check::fail("capabilities", format!("missing: {}", missing.join(", ")), fix);
     }
-    if set & (1 << SYS_NICE) == 0 {
+    if set & (1 << CAP_SYS_NICE) == 0 {
         let detail = "missing: CAP_SYS_NICE; on a busy node, migrations get no scheduling priority";
         return Check::note("capabilities", detail, fix);
     }
@@ -109,16 +109,12 @@ fn check_capabilities(status: &str) -> Check {
 }
 
 fn check_ptrace_scope(scope: &str) -> Check {
+    let fix = "set kernel.yama.ptrace_scope to 1 in /etc/sysctl.d and reboot";
+    let setting = format!("kernel.yama.ptrace_scope is {scope}");
     match scope {
         "" => Check::ok("ptrace", "not restricted"),
-        "3" => Check::fail(
-            "ptrace",
-            "kernel.yama.ptrace_scope is 3: ptrace is disabled until the next boot",
-            "set kernel.yama.ptrace_scope to 1 in /etc/sysctl.d and reboot",
-        ),
-        scope => {
-            Check::ok("ptrace", format!("kernel.yama.ptrace_scope is {scope}, which does not restrict root"))
-        }
+        "3" => Check::fail("ptrace", format!("{setting}: ptrace is disabled until the next boot"), fix),
+        _ => Check::ok("ptrace", format!("{setting}, which does not restrict root")),
     }
 }
 
@@ -151,7 +147,7 @@ const CAPABILITIES: [(u32, &str); 6] = [
 ];
 
 /// Number of `CAP_SYS_NICE`, which lets agents and wardens raise their priority.
-const SYS_NICE: u32 = 23;
+const CAP_SYS_NICE: u32 = 23;
 
 #[cfg(test)]
 mod tests {
@@ -168,7 +164,7 @@ mod tests {
             ("5.15.0", State::Fail),
             ("", State::Fail),
         ] {
-            assert_eq!(check_release(text).state, state, "{text}");
+            assert_eq!(check_kernel_release(text).state, state, "{text}");
         }
     }
 
@@ -183,8 +179,8 @@ mod tests {
         assert!(check_capabilities("CapEff:\t0000000000000000").detail.contains("CAP_SYS_PTRACE"));
         assert_eq!(check_capabilities("CapEff:\t000001ffffffffff").state, State::Ok);
         assert_eq!(check_capabilities("CapEff:\t000001ffff7fffff").state, State::Note);
-        assert_eq!(check_own_filter("Seccomp:\t0\nSeccomp_filters:\t0").state, State::Ok);
-        assert_eq!(check_own_filter("Seccomp:\t2\nSeccomp_filters:\t1").state, State::Fail);
+        assert_eq!(check_own_seccomp_filter("Seccomp:\t0\nSeccomp_filters:\t0").state, State::Ok);
+        assert_eq!(check_own_seccomp_filter("Seccomp:\t2\nSeccomp_filters:\t1").state, State::Fail);
         assert_eq!(check_ptrace_scope("3").state, State::Fail);
         assert_eq!(check_ptrace_scope("1").state, State::Ok);
         assert_eq!(check_user_namespaces("0").state, State::Fail);
@@ -192,7 +188,8 @@ mod tests {
         assert_eq!(check_pid_max(Limits::for_kernel("6.12.0", "32768")).state, State::Note);
         assert_eq!(check_pid_max(Limits::for_kernel("6.12.0", "4194304")).state, State::Ok);
         assert!(
-            check_release("6.1.0").detail.contains("rseq") && !check_release("6.3.0").detail.contains("rseq")
+            check_kernel_release("6.1.0").detail.contains("rseq")
+                && !check_kernel_release("6.3.0").detail.contains("rseq")
         );
     }
 }

@@ -14,7 +14,7 @@ mod network;
 
 pub use network::connectivity_checks;
 
-/// The result of one check.
+/// The result of one check of `homing doctor`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Check {
     /// Name of the check.
@@ -27,31 +27,21 @@ pub struct Check {
     pub fix: Option<String>,
 }
 
-/// The outcome of a check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+/// Whether this machine meets the requirement that a check tests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum State {
     /// The requirement is met.
     Ok,
     /// Migration works, but with a limitation worth knowing.
     Note,
     /// Migrations will fail.
+    #[strum(serialize = "FAIL")]
     Fail,
 }
 
-impl State {
-    /// Returns the label that is shown in tables.
-    #[must_use]
-    pub fn label(self) -> &'static str {
-        match self {
-            State::Ok => "ok",
-            State::Note => "note",
-            State::Fail => "FAIL",
-        }
-    }
-}
-
-/// The directories and addresses that the node uses or will use.
+/// The directories and addresses that this machine's node uses or will use, which `homing doctor` checks.
 #[derive(Clone, Debug)]
 pub struct Installation {
     /// The node's state and run directories.
@@ -66,13 +56,10 @@ pub struct Installation {
     pub agent_runs: bool,
 }
 
-/// Runs all local checks.
+/// Checks this machine's kernel, hardware and network, without contacting other nodes.
 #[must_use]
 pub fn run_checks(installation: &Installation) -> Vec<Check> {
-    let mut checks = kernel::checks();
-    checks.extend(hardware::checks(&installation.dirs));
-    checks.extend(network::checks(installation));
-    checks
+    [kernel::checks(), hardware::checks(&installation.dirs), network::checks(installation)].concat()
 }
 
 impl Check {

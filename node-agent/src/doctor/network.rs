@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
+use itertools::Itertools;
 use machine::config::UdpPortRange;
 use protocol::api::{ConnectivityReport, Reachability};
 
@@ -10,51 +11,41 @@ use super::{Check, Installation, read_trimmed};
 
 pub(super) fn checks(installation: &Installation) -> Vec<Check> {
     let ip = installation.ip.unwrap_or([0, 0, 0, 0].into());
+    let buffer_limit = |name| read_trimmed(&format!("/proc/sys/net/core/{name}"));
     vec![
-        check_interfaces(&mtus()),
+        check_interfaces(&interface_mtus()),
         check_agent_port(ip, installation.agent_port, installation.agent_runs),
         check_warden_ports(ip, &installation.ports),
-        check_buffers(
-            &read_trimmed("/proc/sys/net/core/rmem_max"),
-            &read_trimmed("/proc/sys/net/core/wmem_max"),
-        ),
+        check_buffers(&buffer_limit("rmem_max"), &buffer_limit("wmem_max")),
     ]
 }
 
 /// Returns the interfaces other than loopback, with their MTU in bytes.
-fn mtus() -> Vec<(String, u32)> {
+fn interface_mtus() -> Vec<(String, u32)> {
     let entries = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| name != "lo");
     let mtu = |name: &str| read_trimmed(&format!("/sys/class/net/{name}/mtu")).parse::<u32>().ok();
-    let mut mtus: Vec<_> = names.filter_map(|name| mtu(&name).map(|mtu| (name, mtu))).collect();
-    mtus.sort_unstable();
-    mtus
+    names.filter_map(|name| mtu(&name).map(|mtu| (name, mtu))).sorted().collect()
 }
 
 fn check_interfaces(mtus: &[(String, u32)]) -> Check {
     if mtus.is_empty() {
         return Check::note("interfaces", "only loopback", "connect this machine to the others");
     }
-    let list: Vec<String> = mtus.iter().map(|(name, mtu)| format!("{name} {mtu}")).collect();
-    match mtus.iter().find(|(_, mtu)| *mtu < MTU_MIN) {
-        Some((name, mtu)) => Check::note(
-            "interfaces",
-            format!("{name} has an MTU of {mtu}: QUIC needs {MTU_MIN}"),
-            format!("ip link set {name} mtu 1500, unless no node is reached through this interface"),
-        ),
-        None => Check::ok("interfaces", format!("MTU: {}", list.join(", "))),
+    if let Some((name, mtu)) = mtus.iter().find(|(_, mtu)| *mtu < MTU_MIN) {
+        let fix = format!("ip link set {name} mtu 1500, unless no node is reached through this interface");
+        return Check::note("interfaces", format!("{name} has an MTU of {mtu}: QUIC needs {MTU_MIN}"), fix);
     }
+    let list = mtus.iter().map(|(name, mtu)| format!("{name} {mtu}")).join(", ");
+    Check::ok("interfaces", format!("MTU: {list}"))
 }
 
 fn check_agent_port(ip: IpAddr, port: u16, agent_runs: bool) -> Check {
+    let fix = "check what is using it (ss -ulpn), or choose another UDP port with --listen";
     match UdpSocket::bind((ip, port)) {
         Ok(_) => Check::ok("agent port", format!("UDP {port} is free")),
         Err(_) if agent_runs => Check::ok("agent port", format!("UDP {port} is held by the agent")),
-        Err(error) => Check::fail(
-            "agent port",
-            format!("UDP {ip}:{port}: {error}"),
-            "check what is using it (ss -ulpn), or choose another UDP port with --listen",
-        ),
+        Err(error) => Check::fail("agent port", format!("UDP {ip}:{port}: {error}"), fix),
     }
 }
 
@@ -87,8 +78,7 @@ pub fn connectivity_checks(report: &ConnectivityReport) -> Vec<Check> {
     };
     let names_where = |wanted: fn(&Reachability) -> bool| {
         let matching = nodes.iter().filter(|(_, reachability)| wanted(reachability));
-        let names: Vec<&str> = matching.map(|(name, _)| name.as_str()).collect();
-        (!names.is_empty()).then(|| names.join(", "))
+        Some(matching.map(|(name, _)| name).join(", ")).filter(|names| !names.is_empty())
     };
     let first_error = nodes.iter().find_map(|(_, reachability)| match reachability {
         Reachability::Unreachable(reason) => Some(reason.as_str()),
@@ -113,7 +103,7 @@ pub fn connectivity_checks(report: &ConnectivityReport) -> Vec<Check> {
             .map(|names| format!("agents and wardens get through to {names}"));
         let unknown = names_where(|node| *node == Reachability::Unknown)
             .map(|names| format!("{names} cannot be probed, because of an older homing version"));
-        let parts = open.into_iter().chain(unknown).collect::<Vec<_>>().join("; ");
+        let parts = open.into_iter().chain(unknown).join("; ");
         Check::ok("ways", if parts.is_empty() { "there is no other node yet".into() } else { parts })
     };
     vec![address, connectivity]

@@ -101,7 +101,7 @@ impl EmulatedMachine {
         let serve = [emulated.shell.display().to_string(), "serve".to_owned(), PORT.to_string()];
         let log = "/var/log/lab-shell.log".into();
         let command = Some(CommandSpec { args: serve.into(), env: Vec::new(), log });
-        let inner = NodeSpec { walls: Isolation::Container, root: None, command, ..spec.clone() };
+        let inner = NodeSpec { isolation: Isolation::Container, root: None, command, ..spec.clone() };
         initrd::pack(&kernel, &inner, directory)?;
 
         // The newer kernel restricts `/proc/PID/mem` as Linux 7.1 does by default.
@@ -130,7 +130,7 @@ impl EmulatedMachine {
             log: console.clone(),
         };
         let outer = NodeSpec {
-            walls: Isolation::Namespaces { clock_ahead_s: 0 },
+            isolation: Isolation::Namespaces { clock_ahead_s: 0 },
             root: None,
             binds: Vec::new(),
             files: Vec::new(),

@@ -21,13 +21,13 @@ pub struct InitArgs {
     #[arg(long, default_value = "lab", value_parser = config::parse_node_name)]
     pub cluster: String,
     /// UDP address that the agent listens on and advertises, such as 10.0.0.1:7749 [default: every address]
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::parse_listen_address)]
     pub listen: Option<SocketAddr>,
     /// Address to advertise to other nodes instead, such as that of a NAT router that forwards this node's UDP ports
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::parse_listen_address)]
     pub announce: Option<SocketAddr>,
     /// How long the printed join token is valid
-    #[arg(long, value_name = "TIME", value_parser = values::duration, default_value = "1h")]
+    #[arg(long, value_name = "TIME", value_parser = values::parse_duration, default_value = "1h")]
     pub ttl: Duration,
 }
 
@@ -48,10 +48,10 @@ pub struct JoinArgs {
     #[arg(long, value_parser = config::parse_node_name)]
     pub name: Option<String>,
     /// UDP address that the agent listens on and advertises [default: every address]
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::parse_listen_address)]
     pub listen: Option<SocketAddr>,
     /// Address to advertise to other nodes instead, such as that of a NAT router that forwards this node's UDP ports
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::parse_listen_address)]
     pub announce: Option<SocketAddr>,
 }
 
@@ -61,7 +61,7 @@ pub enum TokenVerb {
     /// Print a single-use token that lets one machine join
     Create {
         /// How long the token is valid
-        #[arg(long, value_name = "TIME", value_parser = values::duration, default_value = "1h")]
+        #[arg(long, value_name = "TIME", value_parser = values::parse_duration, default_value = "1h")]
         ttl: Duration,
         /// Role of the machine that joins with this token
         #[arg(long, value_enum, default_value_t = TokenRole::Node)]
@@ -91,21 +91,12 @@ pub enum NodeVerb {
     /// Remove a node permanently; it can return only by joining again
     Revoke {
         /// Name of the node
-        #[arg(value_parser = values::node)]
+        #[arg(value_parser = values::parse_node)]
         name: String,
         /// Remove the node even if that terminates programs or jobs, such as when the machine was stolen
         #[arg(long)]
         now: bool,
     },
-}
-
-/// Arguments of `homing leave`.
-#[derive(Debug, Args)]
-pub struct LeaveArgs {
-    /// Only delete the local membership data, without notifying the cluster. For a node that was already removed, or
-    /// whose cluster no longer knows it
-    #[arg(long)]
-    pub force: bool,
 }
 
 /// Subcommands of `homing ca`.
@@ -115,15 +106,11 @@ pub enum CaVerb {
     Show(ReadArgs),
     /// Replace the CA, such as after its key was stolen; running programs are not affected. If a node's own key was
     /// stolen, revoke that node instead
-    Rotate(RotateArgs),
-}
-
-/// Arguments of `homing ca rotate`.
-#[derive(Debug, Args)]
-pub struct RotateArgs {
-    /// Do not wait until every node has switched to the new CA
-    #[arg(long)]
-    pub no_wait: bool,
+    Rotate {
+        /// Do not wait until every node has switched to the new CA
+        #[arg(long)]
+        no_wait: bool,
+    },
 }
 
 /// Subcommands of `homing raft`.

@@ -14,11 +14,11 @@ use crate::cli::values::{self, Memory};
 pub struct AgentArgs {
     /// UDP address to listen on and advertise; saved for later starts [default: the saved address from `init` or
     /// `join`]
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::parse_listen_address)]
     pub listen: Option<SocketAddr>,
     /// Address to advertise instead, such as that of a NAT router that forwards this node's UDP ports; saved for later
     /// starts
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen_address)]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::parse_listen_address)]
     pub announce: Option<SocketAddr>,
     /// UDP port range for this node's wardens and relay
     #[arg(long, value_name = "A-B", default_value = config::WARDEN_PORTS)]
@@ -44,17 +44,17 @@ pub struct AgentArgs {
     #[arg(long)]
     pub no_balance: bool,
     /// Number of CPUs that programs may use on this node, such as 4 or 0.5 [default: the limit of the node's cgroup]
-    #[arg(long, value_name = "N", value_parser = values::positive_number)]
+    #[arg(long, value_name = "N", value_parser = values::parse_cpu_number)]
     pub cpus: Option<f64>,
     /// Ignore the machine-wide load, because several nodes share this machine
     #[arg(long, hide = true)]
     pub part: bool,
     /// Relative speed of one core, where 1 is a server core from 2023 [default: measured at startup]
-    #[arg(long, value_name = "S", value_parser = values::positive_number)]
+    #[arg(long, value_name = "S", value_parser = values::parse_cpu_number)]
     pub speed: Option<f64>,
     /// Owner of this machine, by user name or UID. Guest processes are evicted as soon as this user types on it or
     /// their programs use the CPU. Can be given several times
-    #[arg(long, value_name = "USER", value_parser = values::user)]
+    #[arg(long, value_name = "USER", value_parser = values::parse_user)]
     pub owner: Vec<u32>,
     /// Act like a build whose newest protocol version is N, to test upgrades
     #[arg(long, hide = true, value_name = "N")]
@@ -77,6 +77,6 @@ pub struct DevArgs {
     #[arg(long)]
     pub tui: bool,
     /// Exit after this time, such as 30s or 2m [default: 20s with --demo, otherwise never]
-    #[arg(long = "for", value_name = "TIME", value_parser = values::duration)]
+    #[arg(long = "for", value_name = "TIME", value_parser = values::parse_duration)]
     pub limit: Option<Duration>,
 }

@@ -21,7 +21,7 @@ pub struct RunArgs {
     /// Hide CPU features above this level, x86-64-v2 or x86-64-v3, so that the program can migrate to older machines.
     /// This covers the C library and code that relies on it, but not static programs. Code that queries CPUID itself
     /// (OpenSSL, numpy, Go, Java) needs its own setting, or it may die of SIGILL there
-    #[arg(long, value_name = "LEVEL", value_parser = values::cpu_level)]
+    #[arg(long, value_name = "LEVEL", value_parser = values::parse_cpu_level)]
     pub cpu_baseline: Option<Level>,
     /// Manage this one process only, not the processes that it starts
     #[arg(long)]
@@ -52,7 +52,7 @@ pub struct MoveArgs {
     #[arg(value_name = "PID|JOB")]
     pub what: String,
     /// Name of the destination node, or `home`
-    #[arg(value_name = "NODE|home", value_parser = values::node)]
+    #[arg(value_name = "NODE|home", value_parser = values::parse_node)]
     pub to: String,
     /// Only show what would be done
     #[arg(long)]
@@ -69,10 +69,10 @@ pub struct MoveArgs {
 #[derive(Clone, Debug, Args)]
 pub struct TestloadArgs {
     /// Do the amount of work that takes this much CPU time on this machine, such as 30s, then exit
-    #[arg(long, value_name = "TIME", value_parser = values::duration)]
+    #[arg(long, value_name = "TIME", value_parser = values::parse_duration)]
     pub cpu: Option<Duration>,
     /// Exit after this time, even if the work is not finished
-    #[arg(long = "for", value_name = "TIME", value_parser = values::duration)]
+    #[arg(long = "for", value_name = "TIME", value_parser = values::parse_duration)]
     pub limit: Option<Duration>,
     /// Allocate this much memory and read it repeatedly
     #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0")]
@@ -101,7 +101,7 @@ pub struct WhyArgs {
     /// PID of the process at its home
     pub pid: u32,
     /// Check only this node
-    #[arg(value_parser = values::node)]
+    #[arg(value_parser = values::parse_node)]
     pub node: Option<String>,
     /// Print JSON
     #[arg(long)]

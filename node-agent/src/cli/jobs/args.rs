@@ -23,10 +23,10 @@ pub struct SubmitArgs {
     #[arg(long, value_name = "0-100", value_parser = clap::value_parser!(u8).range(0..=i64::from(PRIORITY_MAX)))]
     pub priority: Option<u8>,
     /// Start after these jobs have succeeded; if one fails, this job is cancelled
-    #[arg(long, value_name = "JOB", value_delimiter = ',', value_parser = values::job)]
+    #[arg(long, value_name = "JOB", value_delimiter = ',', value_parser = values::parse_job)]
     pub after: Vec<String>,
     /// Start after these jobs have finished, whether or not they succeeded
-    #[arg(long, value_name = "JOB", value_delimiter = ',', value_parser = values::job)]
+    #[arg(long, value_name = "JOB", value_delimiter = ',', value_parser = values::parse_job)]
     pub after_any: Vec<String>,
     /// Number of cores that each task keeps busy, or 0 if it mostly waits; passed to it in HOMING_CPUS [default: 1]
     #[arg(long, value_name = "N")]
@@ -38,16 +38,16 @@ pub struct SubmitArgs {
     #[arg(long, value_name = "SIZE")]
     pub mem_limit: Option<Memory>,
     /// Node where the job starts and has its files, or `any` for any node with free capacity [default: this node]
-    #[arg(long, value_name = "NODE|any", value_parser = values::node)]
+    #[arg(long, value_name = "NODE|any", value_parser = values::parse_node)]
     pub home: Option<String>,
     /// Run the job only on these nodes
-    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::valid_node)]
+    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::parse_valid_node)]
     pub node: Vec<String>,
     /// Never run the job on these nodes
-    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::valid_node)]
+    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::parse_valid_node)]
     pub not_node: Vec<String>,
     /// Terminate a task after this time, such as 30s, 10m, 1h30m or 1:30:00
-    #[arg(long, value_name = "TIME", value_parser = values::duration)]
+    #[arg(long, value_name = "TIME", value_parser = values::parse_duration)]
     pub time_limit: Option<Duration>,
     /// Retry a failed task up to this many times
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=i64::from(RETRIES_MAX)))]
@@ -91,7 +91,7 @@ pub struct SubmitArgs {
 #[derive(Clone, Debug, Args)]
 pub struct JobsArgs {
     /// List the tasks of this job
-    #[arg(value_parser = values::job)]
+    #[arg(value_parser = values::parse_job)]
     pub job: Option<String>,
     /// Include finished jobs
     #[arg(long)]
@@ -108,7 +108,7 @@ pub struct JobsArgs {
 #[derive(Clone, Debug, Args)]
 pub struct LogsArgs {
     /// The job, or one of its tasks, such as 71_3
-    #[arg(value_parser = values::job)]
+    #[arg(value_parser = values::parse_job)]
     pub job: String,
     /// Keep printing new output until the job finishes
     #[arg(short, long)]
@@ -116,22 +116,6 @@ pub struct LogsArgs {
     /// Show only the last attempt of a job that was retried
     #[arg(long)]
     pub last: bool,
-}
-
-/// Arguments of `homing attach`.
-#[derive(Clone, Debug, Args)]
-pub struct AttachArgs {
-    /// The job, or one of its tasks, such as 71_3
-    #[arg(value_parser = values::job)]
-    pub job: String,
-}
-
-/// Arguments of `homing wait`.
-#[derive(Clone, Debug, Args)]
-pub struct WaitArgs {
-    /// The jobs or tasks to wait for
-    #[arg(required = true, value_parser = values::job)]
-    pub jobs: Vec<String>,
 }
 
 /// Arguments of `homing kill`.
@@ -144,7 +128,7 @@ pub struct KillArgs {
     #[arg(long)]
     pub pid: bool,
     /// The jobs or tasks to signal, or with --pid the processes
-    #[arg(required = true, value_name = "JOB|PID", value_parser = values::job, allow_negative_numbers = true)]
+    #[arg(required = true, value_name = "JOB|PID", value_parser = values::parse_job, allow_negative_numbers = true)]
     pub jobs: Vec<String>,
 }
 
@@ -170,7 +154,7 @@ impl KillArgs {
 #[derive(Clone, Debug, Args)]
 pub struct JobListArgs {
     /// Numbers or names of the jobs
-    #[arg(required = true, value_parser = values::job)]
+    #[arg(required = true, value_parser = values::parse_job)]
     pub jobs: Vec<String>,
 }
 

@@ -7,12 +7,10 @@ use cluster::queue::{ARRAY_TASKS_MAX, Array, Bytes};
 pub(super) enum BatchError {
     #[error("line {line}, column 1: a command must not contain a NUL byte")]
     NulByte { line: usize },
-    #[error("the batch file has too many lines")]
-    TooManyLines,
     #[error("line 1, column 1: the file contains no commands")]
     Empty,
     #[error("the file has {0} commands, but a job can have at most {ARRAY_TASKS_MAX}: split the file")]
-    TooManyCommands(u32),
+    TooManyCommands(usize),
 }
 
 /// Parses a batch file into its commands and an array with one task per command. Empty lines and comments are skipped.
@@ -23,12 +21,12 @@ pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<Bytes>, Ar
     let is_command = |line: &&[u8]| !line.is_empty() && !line.starts_with(b"#");
     let trimmed = text.split(|byte| *byte == b'\n').map(|line| line.trim_ascii());
     let lines: Vec<Bytes> = trimmed.filter(is_command).map(<[u8]>::to_vec).collect();
-    let count = u32::try_from(lines.len()).map_err(|_| BatchError::TooManyLines)?;
-    if count == 0 {
+    if lines.is_empty() {
         return Err(BatchError::Empty);
     }
-    let array = Array::with_count(count, at_most).ok_or(BatchError::TooManyCommands(count))?;
-    Ok((lines, array))
+    let count = lines.len();
+    let array = u32::try_from(count).ok().and_then(|count| Array::with_count(count, at_most));
+    Ok((lines, array.ok_or(BatchError::TooManyCommands(count))?))
 }
 
 #[cfg(test)]

@@ -55,24 +55,24 @@ pub(super) struct JobFileError {
 /// Parses and validates a job file.
 pub(super) fn parse(text: &str) -> Result<JobFile, JobFileError> {
     let file: JobFile = toml::from_str(text)
-        .map_err(|error| error_at(text, error.span().map_or(0, |span| span.start), error.message()))?;
+        .map_err(|error| error_at_offset(text, error.span().map_or(0, |span| span.start), error.message()))?;
     for output in [&file.stdout, &file.stderr].into_iter().flatten() {
         let path = &output.get_ref().0;
-        if file.array.is_some() && !path.contains("%a") && !super::outputs::is_device(path.as_ref()) {
+        if file.array.is_some() && !path.contains("%a") && !super::outputs::is_shared_device(path.as_ref()) {
             let message =
                 "the tasks of an array would overwrite each other's output: put %a in the file name";
-            return Err(error_at(text, output.span().start, message));
+            return Err(error_at_offset(text, output.span().start, message));
         }
     }
     for node in &file.not_node {
         let name = &node.get_ref().0;
         if file.node.iter().any(|allowed| allowed.0 == *name) {
             let message = format!("node {name} is listed in both `node` and `not-node`");
-            return Err(error_at(text, node.span().start, &message));
+            return Err(error_at_offset(text, node.span().start, &message));
         }
         if file.home.as_ref().is_some_and(|home| home.0 == *name) {
             let message = format!("the job's home, {name}, must not be listed in `not-node`");
-            return Err(error_at(text, node.span().start, &message));
+            return Err(error_at_offset(text, node.span().start, &message));
         }
     }
     Ok(file)
@@ -83,8 +83,8 @@ pub(super) fn is_job_file(command: &[std::ffi::OsString]) -> bool {
     matches!(command, [only] if Path::new(only).extension().is_some_and(|extension| extension == "toml"))
 }
 
-/// Creates an error at byte offset `at` of `text`.
-pub(super) fn error_at(text: impl AsRef<[u8]>, at: usize, message: &str) -> JobFileError {
+/// Creates an error with the line and column of byte offset `at` in the job file `text`.
+pub(super) fn error_at_offset(text: impl AsRef<[u8]>, at: usize, message: &str) -> JobFileError {
     let text = text.as_ref();
     let before = &text[..at.min(text.len())];
     let line_start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |newline| newline + 1);
@@ -117,8 +117,9 @@ macro_rules! checked {
     };
 }
 
-checked!(JobName, String, String, |text| queue::check_name(&values::job_name(&text)).map(|()| text));
-checked!(TimeLimit, Duration, String, |text| values::duration(&text));
+checked!(JobName, String, String, |text| queue::check_name(&values::normalize_job_name(&text))
+    .map(|()| text));
+checked!(TimeLimit, Duration, String, |text| values::parse_duration(&text));
 checked!(NodeName, String, String, |text| config::parse_node_name(&text));
 checked!(NulFreeString, String, String, reject_nul);
 checked!(VariableName, String, String, |text| {
@@ -127,7 +128,7 @@ checked!(VariableName, String, String, |text| {
 });
 checked!(JobRef, String, NumberOrName, |text| match text {
     NumberOrName::Number(number) => Ok(number.to_string()),
-    NumberOrName::Name(name) => values::job(&name),
+    NumberOrName::Name(name) => values::parse_job(&name),
 });
 
 /// A reference to a job, by number or by name.
@@ -142,7 +143,7 @@ fn reject_nul(text: String) -> Result<String, ValueError> {
     if text.contains('\0') { Err(ValueError::NulByte) } else { Ok(text) }
 }
 
-/// A value that is deserialized from a string with `FromStr`.
+/// A value in a job file that is written as a string and parsed with `FromStr`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Parsed<T>(pub(super) T);
 
@@ -152,7 +153,7 @@ impl<'de, T: std::str::FromStr<Err: fmt::Display>> Deserialize<'de> for Parsed<T
     }
 }
 
-/// A number with an upper limit.
+/// A number in a job file that is rejected if it exceeds `MAX`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct AtMost<const MAX: u32>(pub(super) u32);
 

@@ -17,33 +17,33 @@ use crate::cli::args::Common;
 use crate::cli::output::{print_status, warn};
 use jobs::output::Stream;
 
-pub(in crate::cli) async fn logs(common: &Common, args: LogsArgs) -> Result<(), Failure> {
+pub(in crate::cli) async fn print_job_output(common: &Common, args: LogsArgs) -> Result<(), Failure> {
     let mut agent = RetryingClient::new(common).await?;
-    let row = agent.find(&args.job).await?;
+    let row = agent.find_job(&args.job).await?;
     // If standard error is redirected, it should contain only the job's own output.
     if std::io::stderr().is_terminal() {
         print_status(common, &describe_job(&row));
     }
     let last = last_attempt(&mut agent, &row).await?;
     let attempts = if args.last { last } else { 0 }..=last;
-    show(common, &mut agent, &row, attempts, 0, args.follow).await
+    show_attempts(common, &mut agent, &row, attempts, 0, args.follow).await
 }
 
 /// Shows what a task writes from now on.
-pub(super) async fn show_from_now(common: &Common, row: &JobRow) -> Result<(), Failure> {
+pub(super) async fn follow_new_output(common: &Common, row: &JobRow) -> Result<(), Failure> {
     let mut agent = RetryingClient::new(common).await?;
     let last = last_attempt(&mut agent, row).await?;
-    show(common, &mut agent, row, last..=last, u64::MAX, true).await
+    show_attempts(common, &mut agent, row, last..=last, u64::MAX, true).await
 }
 
-/// Returns the number of the last attempt that has started.
+/// Returns the number of a task's last attempt that has started. Each retry of a task is a new attempt.
 async fn last_attempt(agent: &mut RetryingClient<'_>, row: &JobRow) -> Result<u32, Failure> {
     Ok(OutputReader::new(row, Stream::Out, 0).fetch(agent, None, u64::MAX).await?.attempt)
 }
 
 /// Prints the output of `attempts`, starting at byte `offset` of each stream of the first one. With `follow`, also
 /// prints what the last attempt still writes, and the output of later attempts.
-async fn show(
+async fn show_attempts(
     common: &Common,
     agent: &mut RetryingClient<'_>,
     row: &JobRow,
@@ -87,18 +87,18 @@ async fn show_attempt(
     if !follow {
         // Stop at the current end of the output, since the job could keep writing forever.
         for reader in &mut readers {
-            reader.until = Some(reader.fetch(agent, Some(attempt), u64::MAX).await?.piece.offset);
+            reader.stop_offset = Some(reader.fetch(agent, Some(attempt), u64::MAX).await?.piece.offset);
         }
     }
     loop {
         let mut has_new_output = false;
         let mut will_retry = false;
-        for reader in readers.iter_mut().filter(|reader| !reader.done) {
+        for reader in readers.iter_mut().filter(|reader| !reader.is_done) {
             let output = reader.fetch(agent, Some(attempt), reader.offset).await?;
             will_retry |= output.will_retry;
-            has_new_output |= reader.show(common, output)?;
+            has_new_output |= reader.print_chunk(common, output)?;
         }
-        if readers.iter().all(|reader| reader.done) {
+        if readers.iter().all(|reader| reader.is_done) {
             return Ok(will_retry);
         }
         if !has_new_output {
@@ -107,15 +107,15 @@ async fn show_attempt(
     }
 }
 
-/// One output stream of an attempt, with the current read position.
+/// One output stream of one attempt to run a task, with the current read position.
 struct OutputReader<'a> {
     /// The task's numeric ID. Its name could be reused by another job before all output is shown.
     job: &'a str,
     stream: Stream,
     offset: u64,
     /// Offset at which to stop, even if there is more output.
-    until: Option<u64>,
-    done: bool,
+    stop_offset: Option<u64>,
+    is_done: bool,
     /// Whether to print a notice if the output goes to a file.
     reports_file: bool,
     /// Whether to escape control characters: another user's job must not control the reader's terminal.
@@ -130,7 +130,15 @@ impl<'a> OutputReader<'a> {
         };
         let is_escaped = is_terminal && row.user != user_name(rustix::process::geteuid().as_raw());
         let job = &row.id;
-        OutputReader { job, stream, offset, until: None, done: false, reports_file: true, is_escaped }
+        OutputReader {
+            job,
+            stream,
+            offset,
+            stop_offset: None,
+            is_done: false,
+            reports_file: true,
+            is_escaped,
+        }
     }
 
     async fn fetch(
@@ -146,22 +154,25 @@ impl<'a> OutputReader<'a> {
         }
     }
 
-    /// Prints the next chunk. Returns whether it contained any bytes.
-    fn show(&mut self, common: &Common, output: Output) -> Result<bool, Failure> {
+    /// Prints the next chunk of the job's output. Returns whether it contained any bytes.
+    fn print_chunk(&mut self, common: &Common, output: Output) -> Result<bool, Failure> {
         let Output { piece, is_finished, file, dropped_bytes, .. } = output;
         if let Some(path) = file.filter(|_| self.reports_file) {
-            print_status(common, &format!("{} goes to {}", self.name(), String::from_utf8_lossy(&path)));
+            print_status(
+                common,
+                &format!("{} goes to {}", self.stream_name(), String::from_utf8_lossy(&path)),
+            );
             self.reports_file = false;
         }
         if piece.offset > self.offset {
-            let (gap, name) = (piece.offset - self.offset, self.name());
+            let (gap, name) = (piece.offset - self.offset, self.stream_name());
             print_status(common, &format!("{gap} bytes of {name} were dropped: only the last are kept"));
         }
         if is_finished && dropped_bytes > 0 {
             let why = "the disk of the job's home was full";
             print_status(common, &format!("{dropped_bytes} bytes of output could not be kept: {why}"));
         }
-        self.done = is_finished || self.until.is_some_and(|until| self.offset >= until);
+        self.is_done = is_finished || self.stop_offset.is_some_and(|until| self.offset >= until);
         self.offset = piece.offset + piece.bytes.len() as u64;
         self.write(&piece.bytes)?;
         Ok(!piece.bytes.is_empty())
@@ -177,7 +188,7 @@ impl<'a> OutputReader<'a> {
         written.or_fail("cannot write the output")
     }
 
-    fn name(&self) -> &'static str {
+    fn stream_name(&self) -> &'static str {
         match self.stream {
             Stream::Out => "standard output",
             Stream::Err => "standard error",

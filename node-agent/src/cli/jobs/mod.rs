@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep};
 use super::args::Common;
 use super::output::warn;
 use super::{
-    OrFail, WATCH_INTERVAL, connect, print_json, print_status, print_table, repeat, run_verb, use_colour,
+    OrFail, WATCH_INTERVAL, connect, print_json, print_status, print_table, run_or_repeat_verb, use_colour,
 };
-use args::{AttachArgs, JobListArgs, JobsArgs, KillArgs, WaitArgs};
+use args::{JobListArgs, JobsArgs, KillArgs};
 use render::render_jobs;
 
 pub mod args;
@@ -26,12 +26,12 @@ mod render;
 mod submit;
 mod targets;
 
-pub(super) use logs::logs;
-pub(super) use submit::submit;
+pub(super) use logs::print_job_output;
+pub(super) use submit::submit_job;
 use targets::{Effect, apply_to_jobs, describe_job};
 
-pub(super) fn jobs(common: &Common, args: &JobsArgs) -> Result<(), Failure> {
-    let print_once = || async {
+pub(super) fn list_jobs(common: &Common, args: &JobsArgs) -> Result<(), Failure> {
+    run_or_repeat_verb(common, args.watch.then_some(WATCH_INTERVAL), async || {
         let request = JobRequest::List { job: args.job.clone(), all: args.all };
         let response = send_job_request(&mut connect(common).await?, request).await?;
         let JobResponse::Rows { rows, more } = response else { return Err(unexpected(&response)) };
@@ -43,30 +43,28 @@ pub(super) fn jobs(common: &Common, args: &JobsArgs) -> Result<(), Failure> {
             print_status(common, &format!("and {more} more, not shown"));
         }
         Ok(())
-    };
-    if args.watch { repeat(common, WATCH_INTERVAL, print_once) } else { run_verb(common, print_once()) }
+    })
 }
 
-pub(super) async fn kill(common: &Common, args: KillArgs) -> Result<(), Failure> {
-    let args = args.with_leading_signal().map_err(|why| {
-        Failure::new(ExitCode::Usage, "cannot send a signal", why).next("see homing kill --help")
-    })?;
-    let signal = args.signal;
-    if args.pid {
-        return targets::kill_processes(common, &args.jobs, signal).await;
+pub(super) async fn signal_jobs(common: &Common, args: KillArgs) -> Result<(), Failure> {
+    let invalid =
+        |why| Failure::new(ExitCode::Usage, "cannot send a signal", why).next("see homing kill --help");
+    let KillArgs { signal, pid, jobs } = args.with_leading_signal().map_err(invalid)?;
+    if pid {
+        return targets::kill_processes(common, &jobs, signal).await;
     }
-    apply_to_jobs(common, args.jobs, Effect::Irreversible, |job| JobRequest::Kill { job, signal }).await
+    apply_to_jobs(common, jobs, Effect::Irreversible, |job| JobRequest::Kill { job, signal }).await
 }
 
-pub(super) async fn hold(common: &Common, args: JobListArgs) -> Result<(), Failure> {
+pub(super) async fn hold_jobs(common: &Common, args: JobListArgs) -> Result<(), Failure> {
     apply_to_jobs(common, args.jobs, Effect::Reversible, |job| JobRequest::Hold { job }).await
 }
 
-pub(super) async fn resume(common: &Common, args: JobListArgs) -> Result<(), Failure> {
+pub(super) async fn resume_jobs(common: &Common, args: JobListArgs) -> Result<(), Failure> {
     apply_to_jobs(common, args.jobs, Effect::Reversible, |job| JobRequest::Resume { job }).await
 }
 
-pub(super) async fn cancel(common: &Common, args: JobListArgs) -> Result<(), Failure> {
+pub(super) async fn cancel_jobs(common: &Common, args: JobListArgs) -> Result<(), Failure> {
     apply_to_jobs(common, args.jobs, Effect::Irreversible, |job| JobRequest::Cancel { job }).await
 }
 
@@ -76,9 +74,9 @@ pub(super) async fn running_tasks_with_home_here(
     client: &mut Client,
     job: &str,
 ) -> Result<Vec<(String, u32)>, Failure> {
-    let here = super::show::view(client, false).await?.node;
-    let list = JobRequest::List { job: Some(job.to_owned()), all: false };
-    let response = send_job_request(client, list).await?;
+    let here = super::show::request_view(client, false).await?.node;
+    let response =
+        send_job_request(client, JobRequest::List { job: Some(job.to_owned()), all: false }).await?;
     let JobResponse::Rows { rows, more } = response else { return Err(unexpected(&response)) };
     let running: Vec<&JobRow> = rows.iter().filter(|row| row.pid.is_some()).collect();
     let own = running.iter().filter(|row| row.home.as_ref() == Some(&here));
@@ -104,45 +102,44 @@ pub(super) async fn running_tasks_with_home_here(
 }
 
 /// Waits for jobs to finish. Returns the exit status of the first one that failed, or 0.
-pub(super) async fn wait(common: &Common, args: WaitArgs) -> Result<u8, Failure> {
+pub(super) async fn wait_for_jobs(common: &Common, jobs: Vec<String>) -> Result<u8, Failure> {
     let mut agent = RetryingClient::new(common).await?;
     let mut status = 0;
-    for job in args.jobs {
-        let row = match agent.wait(&job, |row| print_status(common, &describe_job(row))).await {
+    for job in jobs {
+        let code = match agent.wait_for_job(&job, |row| print_status(common, &describe_job(row))).await {
+            Ok(JobRow { code: None | Some(0), .. }) => 0,
+            Ok(JobRow { code: Some(code), id, state, note, .. }) => {
+                print_status(common, &format!("{id} {state}: {note}"));
+                code
+            }
             // An unknown job does not stop the wait for the others.
             Err(failure) if failure.code == ExitCode::NotFound => {
                 warn(common, &failure);
-                status = if status == 0 { failure.code as u8 } else { status };
-                continue;
+                failure.code as u8
             }
-            row => row?,
+            Err(failure) => return Err(failure),
         };
-        let code = row.code.unwrap_or(0);
-        if code != 0 {
-            print_status(common, &format!("{} {}: {}", row.id, row.state, row.note));
-        }
         status = if status == 0 { code } else { status };
     }
     Ok(status)
 }
 
 /// Follows a job's new output and forwards Ctrl-C to it. Returns the job's exit status, or 0 if the user detaches.
-pub(super) async fn attach(common: &Common, args: AttachArgs) -> Result<u8, Failure> {
+pub(super) async fn attach_to_job(common: &Common, job: &str) -> Result<u8, Failure> {
     let mut interrupts = signal(SignalKind::interrupt()).or_fail("cannot install signal handlers")?;
     let mut quits = signal(SignalKind::quit()).or_fail("cannot install signal handlers")?;
     let mut agent = RetryingClient::new(common).await?;
-    let row = agent.find(&args.job).await?;
+    let row = agent.find_job(job).await?;
     print_status(common, &format!("Ctrl-C goes to {}; Ctrl-\\ detaches", describe_job(&row)));
-    let job = row.id.clone();
-    let mut showing = std::pin::pin!(logs::show_from_now(common, &row));
+    let mut showing = std::pin::pin!(logs::follow_new_output(common, &row));
     loop {
         tokio::select! {
             shown = &mut showing => {
                 shown?;
-                return Ok(agent.wait(&job, |_| {}).await?.code.unwrap_or(0));
+                return Ok(agent.wait_for_job(&row.id, |_| {}).await?.code.unwrap_or(0));
             }
             _ = interrupts.recv() => {
-                let kill = JobRequest::Kill { job: job.clone(), signal: libc::SIGINT };
+                let kill = JobRequest::Kill { job: row.id.clone(), signal: libc::SIGINT };
                 send_job_request(&mut connect(common).await?, kill).await?;
             }
             _ = quits.recv() => return Ok(0),
@@ -150,7 +147,7 @@ pub(super) async fn attach(common: &Common, args: AttachArgs) -> Result<u8, Fail
     }
 }
 
-/// A client that reconnects for a while if the agent restarts.
+/// A connection to the agent that is reopened if the agent restarts within `AGENT_RESTART_TIMEOUT`.
 pub(super) struct RetryingClient<'a> {
     common: &'a Common,
     client: Option<Client>,
@@ -167,7 +164,7 @@ impl<'a> RetryingClient<'a> {
         }
     }
 
-    /// Sends a request, retrying until an agent replies or `AGENT_RESTART_TIMEOUT` expires.
+    /// Sends a job request, retrying until an agent replies or `AGENT_RESTART_TIMEOUT` expires.
     async fn request(&mut self, request: &JobRequest) -> Result<JobResponse, Failure> {
         let deadline = Instant::now() + AGENT_RESTART_TIMEOUT;
         loop {
@@ -180,19 +177,15 @@ impl<'a> RetryingClient<'a> {
             };
             let result = result.await;
             self.client.take_if(|client| client.is_disconnected());
-            if self.client.is_some() {
+            let is_agent_gone = result.as_ref().is_err_and(|failure| failure.code == ExitCode::NoAgent);
+            if self.client.is_some() || !is_agent_gone || Instant::now() >= deadline {
                 return result;
             }
-            match result {
-                Err(failure) if failure.code == ExitCode::NoAgent && Instant::now() < deadline => {
-                    sleep(RECONNECT_INTERVAL).await;
-                }
-                result => return result,
-            }
+            sleep(RECONNECT_INTERVAL).await;
         }
     }
 
-    async fn find(&mut self, job: &str) -> Result<JobRow, Failure> {
+    async fn find_job(&mut self, job: &str) -> Result<JobRow, Failure> {
         match self.request(&JobRequest::Find { job: job.to_owned() }).await? {
             JobResponse::Row(row) => Ok(*row),
             other => Err(unexpected(&other)),
@@ -200,16 +193,16 @@ impl<'a> RetryingClient<'a> {
     }
 
     /// Looks up a job, passes it to `on_found`, and waits for it to finish.
-    async fn wait(&mut self, job: &str, on_found: impl FnOnce(&JobRow)) -> Result<JobRow, Failure> {
+    async fn wait_for_job(&mut self, job: &str, on_found: impl FnOnce(&JobRow)) -> Result<JobRow, Failure> {
         let mut pause = WAIT_POLL_MIN;
-        let mut row = self.find(job).await?;
+        let mut row = self.find_job(job).await?;
         on_found(&row);
         let mut last_reply = Instant::now();
         while row.code.is_none() {
             sleep(pause).await;
             pause = (pause * 2).min(WAIT_POLL_MAX);
             // Poll by ID, since the name may have been reused by another job.
-            match self.find(&row.id).await {
+            match self.find_job(&row.id).await {
                 Ok(now) => (row, last_reply) = (now, Instant::now()),
                 // A restarted agent may not know the queue until it has reached a Raft server.
                 Err(failure)

@@ -14,7 +14,7 @@ type OutputPaths = [Option<PathBuf>; 2];
 
 /// Replaces paths that name the job's own standard streams with those streams' destinations. `dir` is the job's working
 /// directory.
-pub(super) fn resolve(dir: &Path, outputs: OutputPaths) -> Result<OutputPaths, Failure> {
+pub(super) fn resolve_output_paths(dir: &Path, outputs: OutputPaths) -> Result<OutputPaths, Failure> {
     let [stdout, stderr] = outputs.map(|path| path.map(|path| normalize_device_path(dir, path)).transpose());
     // `logs` reads the output that homing keeps only if the job has no path for it.
     let stdout = stdout?.filter(|path| path != Path::new(STDOUT));
@@ -29,8 +29,8 @@ pub(super) fn resolve(dir: &Path, outputs: OutputPaths) -> Result<OutputPaths, F
     })
 }
 
-/// Returns whether the tasks of an array can share a path.
-pub(super) fn is_device(path: &Path) -> bool {
+/// Returns whether a path names a device such as `/dev/null`, to which all tasks of an array may write.
+pub(super) fn is_shared_device(path: &Path) -> bool {
     let path = normalize_device_path(Path::new(""), path.to_owned());
     path.is_ok_and(|path| SHARED_DEVICES.iter().any(|device| path == Path::new(device)))
 }

@@ -2,22 +2,20 @@
 
 use std::time::Duration;
 
+use itertools::Itertools;
 use machine::clock::unix_ms;
 use protocol::api::jobs::JobRow;
 
-use super::super::table::{self, Align, Column};
+use crate::cli::table::{self, Align, Column, format_bytes, format_duration};
 
 pub(super) fn render_jobs(rows: &[JobRow], colourful: bool) -> table::RenderedTable {
     let now = unix_ms();
-    table::render(COLUMNS, rows.iter().map(|row| job_row(row, now)), colourful)
+    table::render(JOB_COLUMNS, rows.iter().map(|row| job_row(row, now)), colourful)
 }
 
 fn job_row(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
     let id = row.array.as_ref().map_or_else(|| row.id.clone(), |array| format!("{}[{array}]", row.id));
-    let command_text = match &row.name {
-        Some(name) => format!("{name}: {}", row.command),
-        None => row.command.clone(),
-    };
+    let name = row.name.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
     let (finished, running) = (row.done + row.failed, row.running);
     let total = row.waiting + running + finished;
     let tasks = row.array.as_ref().map(|_| format!("{finished} of {total} finished, {running} running"));
@@ -25,7 +23,7 @@ fn job_row(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
     let notes = [tasks.unwrap_or_default(), row.note.clone()];
     vec![
         id,
-        command_text.chars().take(COMMAND_CHARS_MAX).collect(),
+        name.chars().chain(row.command.chars()).take(COMMAND_CHARS_MAX).collect(),
         row.user.clone(),
         table::cell(row.home.as_ref()),
         nodes_cell(row),
@@ -33,10 +31,10 @@ fn job_row(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
         row.state.clone(),
         table::cell(row.code),
         row.priority.to_string(),
-        table::duration(Duration::from_millis(now_unix_ms.saturating_sub(since))),
-        row.cpu_time_ms.map_or("-".into(), |cpu_ms| table::duration(Duration::from_millis(cpu_ms))),
-        row.memory_used_bytes.map_or("-".into(), table::bytes),
-        notes.iter().filter(|note| !note.is_empty()).cloned().collect::<Vec<_>>().join("; "),
+        format_duration(Duration::from_millis(now_unix_ms.saturating_sub(since))),
+        row.cpu_time_ms.map_or("-".into(), |cpu_ms| format_duration(Duration::from_millis(cpu_ms))),
+        row.memory_used_bytes.map_or("-".into(), format_bytes),
+        notes.iter().filter(|note| !note.is_empty()).join("; "),
     ]
 }
 
@@ -52,7 +50,7 @@ fn nodes_cell(row: &JobRow) -> String {
 
 const NODES_SHOWN_MAX: usize = 3;
 
-const COLUMNS: &[Column] = &[
+const JOB_COLUMNS: &[Column] = &[
     ("JOB", Align::Right),
     ("COMMAND", Align::Left),
     ("USER", Align::Left),

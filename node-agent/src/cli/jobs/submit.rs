@@ -6,6 +6,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use cluster::queue::{Bytes, ExecEnvironment, Home, Owner, ProgramSpec, Spec};
+use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
 use rustix::fs::Mode;
@@ -16,7 +17,10 @@ use super::{RetryingClient, batch, outputs};
 use crate::cli::args::Common;
 use crate::cli::{OrFail, print, print_status, values};
 
-pub(in crate::cli) async fn submit(common: &Common, args: SubmitArgs) -> Result<(), Failure> {
+/// Environment variables, as names and values.
+type Variables = Vec<(Bytes, Bytes)>;
+
+pub(in crate::cli) async fn submit_job(common: &Common, args: SubmitArgs) -> Result<(), Failure> {
     let job = Box::new(build_job(common, args)?);
     // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
     let encoded = transport::wire::check(&*job).and_then(|()| transport::wire::extensible::encode(&job));
@@ -29,17 +33,16 @@ pub(in crate::cli) async fn submit(common: &Common, args: SubmitArgs) -> Result<
     let JobResponse::SubmissionId(submission_id) = response else { return Err(super::unexpected(&response)) };
     // An agent that is killed before it replies may have queued the job. The retry uses the same submission ID, so the
     // job is queued only once.
-    match agent.request(&JobRequest::Submit { submission_id, job }).await? {
-        JobResponse::Submitted { job } => print(&format!("{job}\n")),
-        other => Err(super::unexpected(&other)),
-    }
+    let response = agent.request(&JobRequest::Submit { submission_id, job }).await?;
+    let JobResponse::Submitted { job } = response else { return Err(super::unexpected(&response)) };
+    print(&format!("{job}\n"))
 }
 
 fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
     let current_dir = std::env::current_dir().or_fail("cannot determine the working directory")?;
     let (program, file_env) = match &args.batch {
         Some(path) => {
-            let text = fs::read(path).map_err(|error| read_failure(path, &error))?;
+            let text = fs::read(path).or_fail(format!("cannot read {}", path.display()))?;
             let (lines, array) = batch::parse(&text, args.at_most).map_err(|why| invalid_file(path, &why))?;
             args.array = Some(array);
             (ProgramSpec::Lines(lines), Vec::new())
@@ -51,19 +54,17 @@ fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
         }
         None => (ProgramSpec::Command(args.command.drain(..).map(OsString::into_vec).collect()), Vec::new()),
     };
-    let home = match args.home.as_deref() {
-        Some("any") | None => Home::Any,
-        Some(name) => Home::Node(name.into()),
-    };
+    let home =
+        args.home.as_deref().filter(|name| *name != "any").map_or(Home::Any, |name| Home::Node(name.into()));
     let dir = args.workdir.map_or_else(|| current_dir.clone(), |dir| current_dir.join(dir));
-    let files = outputs::resolve(&dir, [args.stdout, args.stderr])?;
+    let files = outputs::resolve_output_paths(&dir, [args.stdout, args.stderr])?;
     if let Some(array) = args.array {
         outputs::check_distinct(&dir, array, &files)?;
     }
     let [stdout, stderr] = files;
     let defaults = Spec::new(Vec::new(), dir.into_os_string().into_vec(), home);
     let name = args.name.map(|typed| {
-        let name = values::job_name(&typed);
+        let name = values::normalize_job_name(&typed);
         if name != typed {
             let why = "because `_` separates task indices";
             print_status(common, &format!("the job is named {name}, {why}; {typed} also refers to it"));
@@ -87,30 +88,24 @@ fn build_job(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
             stdin: path(args.stdin),
             stdout: path(stdout),
             stderr: path(stderr),
-            env: environment(args.env_all, file_env, &args.env)?,
+            env: job_environment(args.env_all, file_env, &args.env)?,
             umask: own_umask(),
             ..defaults.setting
         },
         ..defaults
     };
+    // The agent replaces the owner with the credentials that the kernel reports for this process.
     let owner = Owner { uid: 0, gid: 0, groups: Vec::new() };
     let memory_limit_bytes = args.mem_limit.map(|limit| limit.in_bytes(common));
-    Ok(NewJob {
-        owner,
-        spec,
-        usual_home: args.home.is_none(),
-        memory_limit_bytes,
-        after: args.after,
-        after_any: args.after_any,
-    })
+    let (usual_home, after, after_any) = (args.home.is_none(), args.after, args.after_any);
+    Ok(NewJob { owner, spec, usual_home, memory_limit_bytes, after, after_any })
 }
 
 /// Fills in the settings that no flag has set from a job file. Returns its program and environment variables.
-fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, Vec<(Bytes, Bytes)>) {
-    let text = |text: String| text.into_bytes();
+fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, Variables) {
     let command = match file.command {
-        CommandLine::Words(words) => words.into_iter().map(text).collect(),
-        CommandLine::Line(line) => vec![b"/bin/sh".to_vec(), b"-c".to_vec(), text(line)],
+        CommandLine::Words(words) => words.into_iter().map(String::into_bytes).collect(),
+        CommandLine::Line(line) => vec![b"/bin/sh".to_vec(), b"-c".to_vec(), line.into_bytes()],
     };
     args.name = args.name.take().or(file.name.map(|name| name.0));
     args.array = args.array.or(file.array.map(|array| array.0));
@@ -135,57 +130,46 @@ fn merge_job_file(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, Vec<(By
     fill_if_empty(&mut args.after_any, file.after_any.into_iter().map(|job| job.0).collect());
     fill_if_empty(&mut args.node, file.node.into_iter().map(|name| name.0).collect());
     fill_if_empty(&mut args.not_node, file.not_node.into_iter().map(|name| name.into_inner().0).collect());
-    let env = file.env.into_iter().map(|(key, value)| (text(key.0), text(value.0))).collect();
+    let env = file.env.into_iter().map(|(key, value)| (key.0.into(), value.0.into())).collect();
     (ProgramSpec::Command(command), env)
 }
 
-/// Builds the job's environment. Later definitions of a variable replace earlier ones.
-fn environment(
-    all: bool,
-    file_env: Vec<(Bytes, Bytes)>,
-    flags: &[OsString],
-) -> Result<Vec<(Bytes, Bytes)>, Failure> {
+/// Builds the job's environment. It has this process's basic variables (or `all` of them), those of the job file and
+/// those of the `--env` flags. Later definitions of a variable replace earlier ones.
+fn job_environment(all: bool, file_env: Variables, flags: &[OsString]) -> Result<Variables, Failure> {
     let is_basic = |key: &OsStr| {
         let key = key.to_string_lossy();
         INHERITED_VARIABLES.contains(&key.as_ref()) || key.starts_with("LC_")
     };
     let own = std::env::vars_os().filter(|(key, _)| all || is_basic(key));
-    let mut env: Vec<(Bytes, Bytes)> =
-        own.map(|(key, value)| (key.into_vec(), value.into_vec())).chain(file_env).collect();
+    let mut env = own.map(|(key, value)| (key.into_vec(), value.into_vec())).chain(file_env).collect_vec();
     for flag in flags {
         let text = flag.as_bytes();
-        let variable = match text.iter().position(|byte| *byte == b'=') {
-            Some(at) => (text[..at].to_vec(), text[at + 1..].to_vec()),
-            None => {
-                let value = std::env::var_os(flag).ok_or_else(|| {
-                    let what = format!("cannot copy the environment variable {}", flag.to_string_lossy());
-                    Failure::new(ExitCode::Usage, what, "the variable is not set")
-                        .next("give it as KEY=VALUE")
-                })?;
-                (text.to_vec(), value.into_vec())
-            }
-        };
-        env.push(variable);
+        if let Some(at) = text.iter().position(|byte| *byte == b'=') {
+            env.push((text[..at].to_vec(), text[at + 1..].to_vec()));
+        } else if let Some(value) = std::env::var_os(flag) {
+            env.push((text.to_vec(), value.into_vec()));
+        } else {
+            let what = format!("cannot copy the environment variable {}", flag.display());
+            let failure = Failure::new(ExitCode::Usage, what, "the variable is not set");
+            return Err(failure.next("give it as KEY=VALUE"));
+        }
     }
     let is_last = |at: &usize| !env[at + 1..].iter().any(|(later, _)| *later == env[*at].0);
     Ok((0..env.len()).filter(is_last).map(|at| env[at].clone()).collect())
 }
 
 fn read_job_file(path: &Path) -> Result<String, Failure> {
-    let length = fs::metadata(path).map_err(|error| read_failure(path, &error))?.len();
+    let length = fs::metadata(path).or_fail(format!("cannot read {}", path.display()))?.len();
     if length > JOB_FILE_BYTES_MAX {
         let why = format!("line 1, column 1: a job file must have at most {JOB_FILE_BYTES_MAX} bytes");
         return Err(invalid_file(path, &why));
     }
-    let bytes = fs::read(path).map_err(|error| read_failure(path, &error))?;
+    let bytes = fs::read(path).or_fail(format!("cannot read {}", path.display()))?;
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
-        invalid_file(path, &file::error_at(error.as_bytes(), at, "the file is not valid UTF-8"))
+        invalid_file(path, &file::error_at_offset(error.as_bytes(), at, "the file is not valid UTF-8"))
     })
-}
-
-fn read_failure(path: &Path, error: &std::io::Error) -> Failure {
-    Failure::new(ExitCode::Failed, format!("cannot read {}", path.display()), error)
 }
 
 fn invalid_file(path: &Path, why: &impl std::fmt::Display) -> Failure {

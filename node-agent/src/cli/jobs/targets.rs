@@ -30,7 +30,8 @@ pub(super) enum Effect {
     Irreversible,
 }
 
-/// Sends the request for each job and prints which job it was. Continues after a failure, and returns the last one.
+/// Sends the agent a request for each job, and prints which job each number or name stood for.
+/// Continues after a failure, and returns the last one.
 pub(super) async fn apply_to_jobs(
     common: &Common,
     jobs: Vec<String>,
@@ -41,13 +42,13 @@ pub(super) async fn apply_to_jobs(
     let mut result = Ok(());
     for job in jobs {
         let applied = apply_to_job(common, &mut client, &job, effect, &request).await;
-        applied.unwrap_or_else(|failure| record_failure(common, &mut result, failure));
+        applied.unwrap_or_else(|failure| replace_failure(common, &mut result, failure));
     }
     result
 }
 
-/// Stores `failure` as the result, and prints the previously stored one.
-fn record_failure(common: &Common, result: &mut Result<(), Failure>, failure: Failure) {
+/// Makes `failure` the command's result. An earlier failure is printed now, since only the last one is printed at exit.
+fn replace_failure(common: &Common, result: &mut Result<(), Failure>, failure: Failure) {
     if let Err(earlier) = std::mem::replace(result, Err(failure)) {
         warn(common, &earlier);
     }
@@ -65,9 +66,8 @@ async fn apply_to_job(
         Ok(other) => return Err(unexpected(&other)),
         Err(failure) if failure.code == ExitCode::NotFound && effect == Effect::Irreversible => {
             let Some(process) = process_with_same_number(client, job).await? else { return Err(failure) };
-            return Err(
-                failure.next(format!("that number is {process}; to signal it: homing kill --pid {job}"))
-            );
+            let next = format!("that number is {process}; to signal it: homing kill --pid {job}");
+            return Err(failure.next(next));
         }
         Err(failure) => return Err(failure),
     };
@@ -91,7 +91,7 @@ async fn apply_to_job(
 /// Describes the managed process of this node whose PID equals the job number, if there is one.
 async fn process_with_same_number(client: &mut Client, job: &str) -> Result<Option<String>, Failure> {
     let Ok(pid) = job.parse::<u32>() else { return Ok(None) };
-    let view = show::view(client, false).await?;
+    let view = show::request_view(client, false).await?;
     let process = view.processes.iter().find(|process| process.pid == pid && process.home == view.node);
     Ok(process.map(|process| format!("process {pid}, {}", process.command)))
 }
@@ -99,32 +99,32 @@ async fn process_with_same_number(client: &mut Client, job: &str) -> Result<Opti
 /// Sends a signal to processes of this node, with the caller's own permissions.
 pub(super) async fn kill_processes(common: &Common, pids: &[String], signal: i32) -> Result<(), Failure> {
     let mut client = connect(common).await?;
-    let node = show::view(&mut client, false).await?.node;
+    let node = show::request_view(&mut client, false).await?.node;
     let mut result = Ok(());
     for pid in pids {
         let what = format!("cannot send a signal to process {pid} of {node}");
         let killed = if client.shares_pid_namespace() {
-            kill_local(pid, signal, &what)
+            signal_local_process(pid, signal, &what)
         } else {
             let why = "its PID is different here, because the node runs in a separate PID namespace";
             Err(Failure::new(ExitCode::NotFound, what, why).next("run the command on that node"))
         };
         match killed {
             Ok(description) => print_status(common, &description),
-            Err(failure) => record_failure(common, &mut result, failure),
+            Err(failure) => replace_failure(common, &mut result, failure),
         }
     }
     result
 }
 
 /// Sends a signal to a local process and returns a description of that process.
-fn kill_local(pid: &str, signal: i32, what: &str) -> Result<String, Failure> {
+fn signal_local_process(pid: &str, signal: i32, what: &str) -> Result<String, Failure> {
     let failed = |code, why: &str| Failure::new(code, what, why);
     let missing =
         || failed(ExitCode::NotFound, "there is no such process").next("list all processes: homing ps --all");
-    let number = pid
-        .parse::<u32>()
-        .map_err(|_| failed(ExitCode::Usage, "the argument is not a PID").next("homing ps"))?;
+    let Ok(number) = pid.parse::<u32>() else {
+        return Err(failed(ExitCode::Usage, "the argument is not a PID").next("homing ps"));
+    };
     let process = procfs::process(number).filter(|process| !process.zombie).ok_or_else(missing)?;
     let description = format!("process {pid}, {}", procfs::command_line(&process));
     let target = i32::try_from(number).ok().and_then(Pid::from_raw).ok_or_else(missing)?;

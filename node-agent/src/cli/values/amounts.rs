@@ -8,7 +8,7 @@ use crate::cli::args::Common;
 use crate::cli::print_status;
 
 /// Parses a duration: with units (`1h30m`, `10 min`), in Slurm's format (`1:30:00`, `1-00:00:00`), or as plain seconds.
-pub(in crate::cli) fn duration(text: &str) -> Result<Duration, ValueError> {
+pub(in crate::cli) fn parse_duration(text: &str) -> Result<Duration, ValueError> {
     let parsed = match text.trim() {
         digits if is_number(digits) => digits.parse().ok().map(Duration::from_secs),
         clock if clock.contains(':') => parse_clock_format(clock),
@@ -84,6 +84,7 @@ fn is_number(text: &str) -> bool {
 
 const DURATION_MAX: Duration = Duration::from_secs(366 * 86_400);
 
+/// A memory size without a unit that is below this one was probably meant as MiB.
 const SMALLEST_PROGRAM_BYTES: u64 = 1 << 20;
 
 #[cfg(test)]
@@ -114,7 +115,7 @@ mod tests {
             ("2 days", 172_800.0),
             ("1w", 604_800.0),
         ] {
-            assert_eq!(duration(text), Ok(Duration::from_secs_f64(seconds)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_secs_f64(seconds)), "{text}");
         }
         for bad in [
             "",
@@ -144,7 +145,7 @@ mod tests {
             "1:+1:00",
             "1.5",
         ] {
-            assert!(duration(bad).is_err(), "{bad}: {:?}", duration(bad));
+            assert!(parse_duration(bad).is_err(), "{bad}: {:?}", parse_duration(bad));
         }
     }
 

@@ -43,8 +43,9 @@ impl Frontend {
         let _ = self.outgoing.try_send(message);
     }
 
-    /// Waits until all queued messages are written, then closes the connection.
-    pub(super) async fn flush_and_close(self) {
+    /// Sends a last message to the frontend, waits until all messages are written, and closes the connection.
+    pub(super) async fn send_and_close(self, message: FromDaemon) {
+        self.send(message);
         drop(self.outgoing);
         // Give up if the frontend is not reading.
         let _ = timeout(FLUSH_TIMEOUT, self.writer_task).await;

@@ -11,6 +11,7 @@
 //! - If the daemon itself is killed, the nodes and the bodies on them end immediately. The next daemon terminates the
 //!   first node's agent and wardens.
 
+use std::error::Error;
 use std::fs;
 use std::io;
 use std::os::fd::AsFd;
@@ -19,13 +20,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
-use thiserror::Error;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::interval;
 
-use super::cluster::{Cluster, ClusterError};
-use super::paths::{DevPaths, node_name};
+use super::cluster::Cluster;
+use super::paths::{DevPaths, FIRST_NODE};
+use crate::failure::OrFail;
 use frontend::Frontend;
 use protocol::{FromDaemon, ToDaemon};
 
@@ -33,54 +34,46 @@ mod frontend;
 pub mod protocol;
 mod recall;
 
-/// Runs the verb: creates `count` nodes and keeps them running until it is asked to stop.
+/// Runs the daemon of `homing dev`: creates `count` nodes and keeps them running until it is asked to stop.
 ///
 /// Errors are sent to the frontend, so standard error is not needed.
-#[must_use]
-pub fn main(paths: &DevPaths, count: u8, balance: bool) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let result = runtime
-        .map_err(DaemonError::EventLoop)
-        .and_then(|runtime| runtime.block_on(run(paths, count, balance)));
-    if result.is_ok() { ExitCode::Done } else { ExitCode::Failed }
-}
-
-async fn run(paths: &DevPaths, count: u8, balance: bool) -> Result<(), DaemonError> {
-    let frontend = stdin_connection().and_then(Frontend::new).map_err(DaemonError::Frontend)?;
-    match start_daemon(paths, count, balance).await {
+pub async fn run(paths: &DevPaths, count: u8, balance: bool) -> ExitCode {
+    let Ok(frontend) = stdin_connection().and_then(Frontend::new) else { return ExitCode::Failed };
+    match Daemon::start(paths, count, balance).await {
         Ok(daemon) => {
             frontend.send(FromDaemon::Ready);
-            daemon.serve(frontend).await
+            daemon.serve(paths, frontend).await;
+            ExitCode::Done
         }
         Err(error) => {
             let what = "cannot create the nodes on this machine";
-            let failure = Failure::from_error(ExitCode::Failed, what, &error).next("homing doctor");
-            frontend.send(FromDaemon::Failed(failure));
-            frontend.flush_and_close().await;
-            Err(error)
+            let failure = Failure::from_error(ExitCode::Failed, what, &*error).next("homing doctor");
+            frontend.send_and_close(FromDaemon::Failed(failure)).await;
+            ExitCode::Failed
         }
     }
 }
 
-async fn start_daemon(paths: &DevPaths, count: u8, balance: bool) -> Result<Daemon, DaemonError> {
-    rustix::process::setsid().map_err(|error| DaemonError::Session(error.into()))?;
-    let program = std::env::current_exe().map_err(DaemonError::Program)?;
-    let terminate = signal(SignalKind::terminate()).map_err(DaemonError::EventLoop)?;
-    let mut cluster = Cluster::start(&program, paths, count, balance)?;
-    cluster.wait_until_ready().await?;
-    let listener = listen(&paths.daemon_socket()).map_err(DaemonError::Listen)?;
-    Ok(Daemon { cluster, paths: paths.clone(), listener, terminate })
-}
-
+/// The running dev nodes, and the sources of the requests to stop them.
 struct Daemon {
     cluster: Cluster,
-    paths: DevPaths,
     listener: UnixListener,
     terminate: Signal,
 }
 
 impl Daemon {
-    async fn serve(mut self, frontend: Frontend) -> Result<(), DaemonError> {
+    async fn start(paths: &DevPaths, count: u8, balance: bool) -> Result<Daemon, Box<dyn Error>> {
+        rustix::process::setsid().or_fail("cannot leave the terminal's session")?;
+        let program = std::env::current_exe().or_fail("cannot find the homing program")?;
+        let terminate = signal(SignalKind::terminate()).or_fail("cannot run the dev daemon's event loop")?;
+        let mut cluster = Cluster::start(&program, paths, count, balance)?;
+        cluster.wait_until_ready().await?;
+        let listener = listen(&paths.daemon_socket()).or_fail("cannot listen for the next `homing dev`")?;
+        Ok(Daemon { cluster, listener, terminate })
+    }
+
+    /// Serves frontends until a request to stop or SIGTERM arrives, then brings all processes home and stops the nodes.
+    async fn serve(mut self, paths: &DevPaths, frontend: Frontend) {
         let mut frontend = Some(frontend);
         let mut ticker = interval(Duration::from_secs(1));
         loop {
@@ -97,25 +90,19 @@ impl Daemon {
                         None => frontend.insert(new_frontend).send(FromDaemon::Orphaned),
                     }
                 }
-                _ = ticker.tick() => for text in self.cluster.exited_agents() {
+                _ = ticker.tick() => for text in self.cluster.take_agent_exit_messages() {
                     send_notice(frontend.as_ref(), text);
                 },
                 _ = self.terminate.recv() => break,
             }
         }
-        self.stop(frontend).await
-    }
-
-    async fn stop(self, frontend: Option<Frontend>) -> Result<(), DaemonError> {
-        let wardens = self.paths.node(&node_name(1)).wardens();
-        recall::recall(&wardens, |text| send_notice(frontend.as_ref(), text)).await;
+        let wardens = paths.node(FIRST_NODE).wardens();
+        recall::recall_all_families(&wardens, |text| send_notice(frontend.as_ref(), text)).await;
         // Release everything before sending `Stopped`: its receiver may start the next daemon immediately.
         drop(self);
         if let Some(frontend) = frontend {
-            frontend.send(FromDaemon::Stopped);
-            frontend.flush_and_close().await;
+            frontend.send_and_close(FromDaemon::Stopped).await;
         }
-        Ok(())
     }
 }
 
@@ -144,21 +131,5 @@ fn listen(socket: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-#[derive(Debug, Error)]
-enum DaemonError {
-    #[error("cannot run the dev daemon's event loop")]
-    EventLoop(#[source] io::Error),
-    #[error("cannot communicate with the `homing dev` command that started the nodes")]
-    Frontend(#[source] io::Error),
-    #[error("cannot leave the terminal's session")]
-    Session(#[source] io::Error),
-    #[error("cannot find the homing program")]
-    Program(#[source] io::Error),
-    #[error(transparent)]
-    Cluster(#[from] ClusterError),
-    #[error("cannot listen for the next `homing dev`")]
-    Listen(#[source] io::Error),
-}
-
-/// The hidden verb of the `homing` command that runs [`main`].
+/// The hidden verb of the `homing` command that runs [`run`].
 pub const DEV_DAEMON_VERB: &str = "dev-keeper";

@@ -7,18 +7,18 @@ use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::mpsc;
 use transport::frame::Reader;
 
-/// A message from the daemon to a frontend. A frontend that connects to the socket first receives `InUse` or
-/// `Orphaned`.
+/// A message from the daemon that owns the dev nodes to a frontend, a `homing dev` command in a terminal. A frontend that
+/// connects to the daemon's socket first receives `InUse` or `Orphaned`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromDaemon {
-    /// Another frontend controls the nodes.
+    /// Another `homing dev` command controls the nodes.
     InUse {
-        /// PID of that frontend.
+        /// PID of the `homing dev` command that controls the nodes.
         pid: u32,
     },
-    /// The previous frontend is gone, so the receiver now controls the nodes.
+    /// The previous `homing dev` command is gone, so the receiver now controls the nodes.
     Orphaned,
-    /// The nodes that this frontend requested are up.
+    /// The nodes that this `homing dev` command requested are up.
     Ready,
     /// The nodes could not be created, and everything was cleaned up.
     Failed(Failure),
@@ -28,7 +28,7 @@ pub enum FromDaemon {
     Stopped,
 }
 
-/// A request from a frontend to the daemon.
+/// A request from the `homing dev` command to the daemon that owns the dev nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToDaemon {
     /// Bring every process home, then stop the nodes and exit.

@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use itertools::Itertools;
 use machine::exit::error_chain;
 use machine::procfs;
 use protocol::control::{FromWarden, ToWarden, WardenRole, WardenStatus};
@@ -19,7 +20,7 @@ use super::super::cleanup;
 
 /// Brings home the families whose home wardens have their sockets in `wardens`. Each success or failure is passed to
 /// `report`.
-pub(super) async fn recall(wardens: &Path, report: impl Fn(String)) {
+pub(super) async fn recall_all_families(wardens: &Path, report: impl Fn(String)) {
     let deadline = Instant::now() + RECALL_TIMEOUT;
     for socket in cleanup::warden_sockets(wardens) {
         let status = match fetch_status(&socket, deadline).await {
@@ -37,10 +38,8 @@ pub(super) async fn recall(wardens: &Path, report: impl Fn(String)) {
             Ok(true) => report(format!("{pid} is home again from {from} and keeps running")),
             Err(_) if procfs::process(pid).is_none_or(|process| process.zombie) => {}
             Err(error) => {
-                let why = error_chain(&error);
-                report(format!(
-                    "cannot bring {pid} home from {from}: {why}; it will be killed when that node stops"
-                ));
+                let what = format!("cannot bring {pid} home from {from}");
+                report(format!("{what}: {}; it will be killed when that node stops", error_chain(&error)));
             }
         }
     }
@@ -55,13 +54,10 @@ async fn bring_home(socket: &Path, mut status: WardenStatus, deadline: Instant) 
         match send_request(socket, ToWarden::Recall, deadline).await? {
             FromWarden::Moved(_) => return Ok(true),
             // The family may be migrating, and can come home once that has finished.
-            FromWarden::Failed { reason, .. } => match Instant::now() + RETRY_DELAY < deadline {
-                true => sleep(RETRY_DELAY).await,
-                false => return Err(RecallError::Refused(reason.into())),
-            },
+            FromWarden::Failed { .. } if Instant::now() + RETRY_DELAY < deadline => sleep(RETRY_DELAY).await,
+            FromWarden::Failed { reason, .. } => return Err(RecallError::Refused(reason.into())),
             FromWarden::Refused(reasons) => {
-                let reasons: Vec<String> = reasons.into_iter().map(Into::into).collect();
-                return Err(RecallError::Refused(reasons.join("; ")));
+                return Err(RecallError::Refused(reasons.into_iter().map(String::from).join("; ")));
             }
             _ => return Err(RecallError::UnexpectedReply),
         }
@@ -70,11 +66,7 @@ async fn bring_home(socket: &Path, mut status: WardenStatus, deadline: Instant) 
 }
 
 /// Sends a request to a warden and returns its final reply, skipping progress messages.
-async fn send_request(
-    socket: &Path,
-    request: ToWarden,
-    deadline: Instant,
-) -> Result<FromWarden, RecallError> {
+async fn send_request(socket: &Path, request: ToWarden, until: Instant) -> Result<FromWarden, RecallError> {
     let exchange = async {
         let stream = UnixStream::connect(socket).await.map_err(RecallError::Connect)?;
         let (reader, writer) = stream.into_split();
@@ -89,7 +81,7 @@ async fn send_request(
             }
         }
     };
-    timeout_at(deadline, exchange).await.unwrap_or(Err(RecallError::Timeout))
+    timeout_at(until, exchange).await.unwrap_or(Err(RecallError::Timeout))
 }
 
 async fn fetch_status(socket: &Path, deadline: Instant) -> Result<WardenStatus, RecallError> {

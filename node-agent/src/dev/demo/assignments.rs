@@ -10,8 +10,8 @@ use super::Summary;
 /// The work assigned to all workers, which are identified by their PIDs.
 #[derive(Debug, Default)]
 pub(super) struct Assignments {
-    /// Every number below this one has been assigned.
-    next: u64,
+    /// Every number below this one has been assigned to a worker.
+    next_number: u64,
     workers: BTreeMap<u32, Worker>,
     results: u64,
     last_lines: Vec<String>,
@@ -21,47 +21,47 @@ pub(super) struct Assignments {
 struct Worker {
     ranges: u64,
     primes: usize,
-    largest: u64,
+    largest_prime: u64,
     has_last_range: bool,
     /// Lines that have yet to come through the pipe, in order.
     expected_lines: VecDeque<String>,
 }
 
-/// One range of numbers for a worker.
+/// One range of numbers that a worker of the demo searches for primes.
 #[derive(Debug)]
 pub(super) struct RangeTask {
-    /// The line to send, with its newline.
+    /// The line that assigns the range to the worker, with its newline.
     pub(super) request: String,
-    /// The correct reply, without its newline.
+    /// The reply that the worker must send, without its newline.
     pub(super) expected: String,
 }
 
 impl Assignments {
-    /// Assigns the next range to a worker.
+    /// Assigns the next range of numbers to the worker with this PID, which searches it for primes.
     pub(super) fn assign(&mut self, pid: u32) -> RangeTask {
-        let (from, to) = (self.next, self.next + RANGE_LENGTH - 1);
-        self.next = to + 1;
-        let primes = sieve(from..self.next);
+        let (from, to) = (self.next_number, self.next_number + RANGE_LENGTH - 1);
+        self.next_number = to + 1;
+        let primes = sieve(from..self.next_number);
         let expected = format!("worker {pid}: {} primes from {from} to {to}", primes.len());
         let worker = self.workers.entry(pid).or_default();
         worker.ranges += 1;
         worker.primes += primes.len();
-        worker.largest = primes.last().copied().unwrap_or(worker.largest);
+        worker.largest_prime = primes.last().copied().unwrap_or(worker.largest_prime);
         worker.expected_lines.push_back(expected.clone());
         RangeTask { request: format!("{from} {to}\n"), expected }
     }
 
-    /// Records that a worker gets no more ranges, so that its next output is its totals.
+    /// Records that a worker gets no more ranges of numbers, so that it must write its totals after its last result.
     pub(super) fn stop_assigning(&mut self, pid: u32) {
         let worker = self.workers.entry(pid).or_default();
-        let Worker { ranges, primes, largest, .. } = *worker;
+        let Worker { ranges, primes, largest_prime: largest, .. } = *worker;
         worker.has_last_range = true;
         let totals = format!("worker {pid}: {primes} primes in {ranges} ranges, the largest is {largest}");
         worker.expected_lines.push_back(totals);
     }
 
-    /// Checks a line from the pipe. Returns false unless it is the next line of some worker.
-    pub(super) fn accept(&mut self, line: &str) -> bool {
+    /// Checks a line from the workers' shared standard output. Returns false unless it is the next line of some worker.
+    pub(super) fn check_output_line(&mut self, line: &str) -> bool {
         let is_next = |worker: &&mut Worker| worker.expected_lines.front().is_some_and(|next| next == line);
         let Some(worker) = self.workers.values_mut().find(is_next) else { return false };
         worker.expected_lines.pop_front();
@@ -79,12 +79,12 @@ impl Assignments {
     }
 
     /// Returns the number of results that have come through the pipe.
-    pub(super) fn results(&self) -> u64 {
+    pub(super) fn result_count(&self) -> u64 {
         self.results
     }
 
     /// Returns the number of workers whose output is complete.
-    pub(super) fn finished(&self) -> usize {
+    pub(super) fn finished_worker_count(&self) -> usize {
         self.last_lines.len()
     }
 
@@ -92,7 +92,7 @@ impl Assignments {
     pub(super) fn into_summary(mut self, moves: u32) -> Summary {
         self.last_lines.sort();
         let primes = self.workers.values().map(|worker| worker.primes).sum();
-        Summary { output: self.last_lines, primes, below: self.next, results: self.results, moves }
+        Summary { output: self.last_lines, primes, below: self.next_number, results: self.results, moves }
     }
 }
 
@@ -129,16 +129,19 @@ mod tests {
         let mut assignments = Assignments::default();
         let (first, second) = (assignments.assign(7).expected, assignments.assign(7).expected);
         assert_eq!(first, "worker 7: 1229 primes from 0 to 9999");
-        assert!(!assignments.accept(&second), "a lost line should be rejected");
-        assert!(!assignments.accept(&first.replace("1229", "1228")), "a wrong line should be rejected");
-        assert!(assignments.accept(&first));
-        assert!(!assignments.accept(&first), "a repeated line should be rejected");
+        assert!(!assignments.check_output_line(&second), "a lost line should be rejected");
+        assert!(
+            !assignments.check_output_line(&first.replace("1229", "1228")),
+            "a wrong line should be rejected"
+        );
+        assert!(assignments.check_output_line(&first));
+        assert!(!assignments.check_output_line(&first), "a repeated line should be rejected");
         assignments.stop_assigning(7);
-        assert!(assignments.accept(&second));
-        assert_eq!(assignments.finished(), 0);
+        assert!(assignments.check_output_line(&second));
+        assert_eq!(assignments.finished_worker_count(), 0);
 
         let totals = "worker 7: 2262 primes in 2 ranges, the largest is 19997";
-        assert!(assignments.accept(totals));
+        assert!(assignments.check_output_line(totals));
         let output = vec![totals.to_owned()];
         assert_eq!(
             assignments.into_summary(1),

@@ -4,13 +4,12 @@
 //! `assignments` computes their expected output, and this module reports where they run.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::{Request, Response};
-use protocol::view::LoggedEvent;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -21,25 +20,6 @@ use script::{Script, ScriptError};
 
 mod assignments;
 mod script;
-
-/// A progress update from the running demo.
-#[derive(Clone, Debug)]
-pub enum Progress {
-    /// The script has started.
-    Started {
-        /// Number of workers that the script starts.
-        workers: usize,
-    },
-    /// The agent has logged an event about a process, such as a migration.
-    Event(LoggedEvent),
-    /// A periodic report.
-    Status {
-        /// The number of workers at each node, by the node's name.
-        placement: BTreeMap<String, usize>,
-        /// Number of results that have been checked so far.
-        results: u64,
-    },
-}
 
 /// The outcome of a demo in which all output was correct.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +36,8 @@ pub struct Summary {
     pub moves: u32,
 }
 
-/// Runs the demo until `stop` becomes true and each worker has finished its current range.
+/// Runs the demo until `stop` becomes true and each worker has finished its current range of numbers. Lines about
+/// its progress are passed to `report`.
 ///
 /// # Errors
 /// When the script cannot be started, or a worker fails or writes anything wrong.
@@ -65,19 +46,21 @@ pub async fn run(
     paths: &DevPaths,
     nodes: u8,
     stop: watch::Receiver<bool>,
-    mut report: impl FnMut(Progress),
+    report: impl Fn(&str),
 ) -> Result<Summary, Failure> {
     let failed = |error: ScriptError| {
         Failure::from_error(ExitCode::Failed, "the demo failed", &error)
             .next("to see its progress line by line: homing dev --demo | cat")
     };
     let workers = worker_count(nodes);
-    let script = Script::start(homing, paths, workers).await.map_err(failed)?;
-    report(Progress::Started { workers });
+    let script = Script::start(homing, paths, workers).await.map_err(ScriptError::Start).map_err(failed)?;
+    report(&format!(
+        "a shell script starts {workers} workers at n1; each has a TCP connection and writes to a pipe"
+    ));
     let (assignments, moves) = (RefCell::new(Assignments::default()), Cell::new(0));
     tokio::select! {
         served = script.serve(&assignments, &stop) => served.map_err(failed)?,
-        () = observe(paths.socket(), &assignments, &moves, &mut report) => {}
+        () = report_progress(&paths.socket, &assignments, &moves, report) => {}
     }
     Ok(assignments.into_inner().into_summary(moves.get()))
 }
@@ -90,11 +73,11 @@ fn worker_count(nodes: u8) -> usize {
 }
 
 /// Reports the agent's events and the placement of the workers. It never returns, even if the agent does not reply.
-async fn observe(
+async fn report_progress(
     socket: &Path,
     assignments: &RefCell<Assignments>,
     moves: &Cell<u32>,
-    report: &mut impl FnMut(Progress),
+    report: impl Fn(&str),
 ) {
     let (mut after, mut last_status) = (0, Instant::now());
     loop {
@@ -104,20 +87,19 @@ async fn observe(
             after = next;
             for event in events.into_iter().filter(|event| event.process.is_some()) {
                 moves.set(moves.get() + u32::from(event.text.contains(": moved ")));
-                report(Progress::Event(event));
+                report(&tui::escape::line(&event.text));
             }
         }
         if last_status.elapsed() >= STATUS_INTERVAL
             && let Some(Response::View(view)) = query_agent(socket, Request::View { all: false }).await
         {
             last_status = Instant::now();
-            let mut placement = BTreeMap::new();
-            for worker in view.processes.iter().filter(|process| assignments.borrow().has_worker(process.pid))
-            {
-                *placement.entry(worker.at.clone()).or_default() += 1;
-            }
-            let results = assignments.borrow().results();
-            report(Progress::Status { placement, results });
+            let assignments = assignments.borrow();
+            let workers = view.processes.iter().filter(|process| assignments.has_worker(process.pid));
+            let counts = workers.map(|worker| &worker.at).sorted().dedup_with_count();
+            let nodes = counts.map(|(count, node)| format!("{count} at {node}")).join(", ");
+            let nodes = if nodes.is_empty() { "starting" } else { &nodes };
+            report(&format!("workers: {nodes}; {} results checked", assignments.result_count()));
         }
     }
 }

@@ -30,23 +30,19 @@ pub(super) struct Script {
 
 impl Script {
     /// Starts the script with `homing run`, as a user would.
-    pub(super) async fn start(
-        homing: &Path,
-        paths: &DevPaths,
-        workers: usize,
-    ) -> Result<Script, ScriptError> {
+    pub(super) async fn start(homing: &Path, paths: &DevPaths, workers: usize) -> io::Result<Script> {
         let directory = paths.root();
-        for (name, text) in [("workers.sh", SCRIPT), ("primes.pl", WORKER)] {
-            fs::write(directory.join(name), text).map_err(ScriptError::Start)?;
+        for (name, text) in [("workers.sh", SCRIPT), ("primes.pl", WORKER_PROGRAM)] {
+            fs::write(directory.join(name), text)?;
         }
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(ScriptError::Start)?;
-        let port = listener.local_addr().map_err(ScriptError::Start)?.port();
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let port = listener.local_addr()?.port();
         let mut command = Command::new(homing);
-        command.arg("--socket").arg(paths.socket()).args(["run", "--", "sh", "workers.sh"]);
+        command.arg("--socket").arg(&paths.socket).args(["run", "--", "sh", "workers.sh"]);
         command.current_dir(directory).env("WORKERS", workers.to_string()).env("PORT", port.to_string());
         // A separate process group keeps Ctrl-C from the workers, so they can finish and print their totals.
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped());
-        Ok(Script { child: command.spawn().map_err(ScriptError::Start)?, listener, workers })
+        Ok(Script { child: command.spawn()?, listener, workers })
     }
 
     /// Assigns ranges until `stop` becomes true, checks all output, and waits for the script to exit.
@@ -129,11 +125,15 @@ async fn check_pipe(
 ) -> Result<(), ScriptError> {
     let mut lines = BufReader::new(pipe).lines();
     while let Some(line) = with_timeout(lines.next_line()).await? {
-        if !assignments.borrow_mut().accept(&line) {
+        if !assignments.borrow_mut().check_output_line(&line) {
             return Err(ScriptError::WrongOutput(line));
         }
     }
-    if assignments.borrow().finished() == workers { Ok(()) } else { Err(ScriptError::WorkerExited) }
+    if assignments.borrow().finished_worker_count() == workers {
+        Ok(())
+    } else {
+        Err(ScriptError::WorkerExited)
+    }
 }
 
 async fn with_timeout<T>(operation: impl Future<Output = io::Result<T>>) -> Result<T, ScriptError> {
@@ -146,7 +146,7 @@ done
 wait
 "#;
 
-const WORKER: &str = include_str!("primes.pl");
+const WORKER_PROGRAM: &str = include_str!("primes.pl");
 
 /// Timeout for a worker's response. It is longer than one range plus one migration, even on an emulated machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
