@@ -15,7 +15,7 @@ use crate::arrive::sharing::SharedMemory;
 use crate::arrive::stub::{BuildError, Stub, take_fd};
 use crate::cpu;
 use crate::process::remote::Remote;
-use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
+use crate::process::tracee::{Running, Stopped, Waiter};
 use crate::travel::image::{ProcessImage, ThreadImage};
 use crate::travel::uffd_events::UffdEvents;
 use crate::vdso::{Vdso, VvarField};
@@ -105,10 +105,9 @@ impl Body {
         let mut threads = Vec::new();
         for thread in &image.threads {
             let task = if thread.tid == pid {
-                leader.take().ok_or(TraceError::Died(LocalPid::new(pid.get())))?
+                leader.take().ok_or(BuildError::MissingThread(pid))?
             } else {
-                let outer_tid =
-                    outer_tids.get(&thread.tid).ok_or(TraceError::Died(LocalPid::new(thread.tid.get())))?;
+                let outer_tid = outer_tids.get(&thread.tid).ok_or(BuildError::MissingThread(thread.tid))?;
                 waiter.next(Running::attached(*outer_tid))?.0
             };
             let remote = Remote::unfiltered(waiter, task, (&memory, reserved_region.code()))?;

@@ -40,6 +40,9 @@ pub enum BuildError {
         #[source]
         errno: Errno,
     },
+    /// The image has a thread, given by its home TID, that the body lacks.
+    #[error("thread {0:?} of the new process has died")]
+    MissingThread(HomePid),
     /// Accessing a file under `/proc` or the new process's memory failed.
     #[error("preparing the memory of the new process")]
     Memory(#[source] io::Error),
