@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use machine::pid::LocalPid;
+use machine::remote_addr::RemoteAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::syscall::at_home::{Flags, Last, Reach};
@@ -123,7 +124,7 @@ impl Confinement {
     /// Returns the (positive) errno with which the call must fail.
     pub fn authorize(
         &mut self,
-        (pid, slot): (LocalPid, std::ops::Range<u64>),
+        (pid, slot): (LocalPid, std::ops::Range<RemoteAddr>),
         nr: u32,
         placed: &mut PlacedCall,
         is_family: impl Fn(LocalPid) -> bool,

@@ -102,7 +102,7 @@ fn process_images() {
     let existing: Vec<ExistingMapping> = own_layout().vmas.iter().map(ExistingMapping::from).collect();
     let reserved_region = |reserved_region: ReservedRegion| {
         assert!(
-            reserved_region.slot(crate::process::reserved_region::SLOTS_MAX - 1)
+            reserved_region.slot(crate::process::reserved_region::SLOTS_MAX - 1).get()
                 < reserved_region.range().end
         );
         assert!(reserved_region.code() < reserved_region.scratch());

@@ -2,12 +2,13 @@ use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 
 use machine::pid::LocalPid;
+use machine::remote_addr::RemoteAddr;
 
 use super::*;
 use crate::syscall::marshal::{Fixup, PointerSite, Request, SLOT_BYTES, place};
 use crate::syscall::table::NR_END;
 
-const SLOT: u64 = 0x5500_0000_0000;
+const SLOT: RemoteAddr = RemoteAddr::new(0x5500_0000_0000);
 
 fn policy(profile: Profile, directory: &Path) -> ConfinementPolicy {
     ConfinementPolicy { profile, directory: directory.to_owned() }
@@ -199,7 +200,7 @@ fn some_commands_are_allowed() {
     assert!(allowed(16, [0, 0x5413, 0, 0, 0, 0]) && !allowed(16, [0, 0x5412, 0, 0, 0, 0]));
     assert!(allowed(72, [0, 0, 0, 0, 0, 0]) && !allowed(72, [0, 8, 1, 0, 0, 0]));
     assert!(allowed(157, [15, 0, 0, 0, 0, 0]) && !allowed(157, [0x5961_6d61, 0, 0, 0, 0, 0]));
-    assert!(allowed(44, [0; 6]) && !allowed(44, [0, 0, 0, 0, SLOT, 16]));
+    assert!(allowed(44, [0; 6]) && !allowed(44, [0, 0, 0, 0, SLOT.get(), 16]));
 }
 
 #[test]

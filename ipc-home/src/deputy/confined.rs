@@ -1,6 +1,7 @@
 //! Applies confinement to the calls of a family before the deputy executes them.
 
 use machine::pid::LocalPid;
+use machine::remote_addr::RemoteAddr;
 use migration::process::reserved_region::SLOT_BYTES;
 
 use super::Deputy;
@@ -28,7 +29,7 @@ impl Deputy {
     pub(super) fn authorize(
         &mut self,
         (pid, tid): (LocalPid, LocalPid),
-        buffer: u64,
+        buffer: RemoteAddr,
         nr: u32,
         placed: &mut PlacedCall,
     ) -> Result<(), i32> {

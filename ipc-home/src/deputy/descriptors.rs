@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::remote_addr::RemoteAddr;
 use rustix::fs::{getxattr, major, minor};
 
 use super::work::Call;
@@ -80,7 +81,7 @@ pub(super) fn is_open_call(nr: u32) -> bool {
 
 /// Returns the descriptors whose file content a call can read, change or pass to another process. The call's buffers
 /// are at address `slot`.
-pub(super) fn used_for_content(nr: u32, placed: &PlacedCall, slot: u64) -> Vec<u64> {
+pub(super) fn used_for_content(nr: u32, placed: &PlacedCall, slot: RemoteAddr) -> Vec<u64> {
     if ignores_file_content(nr, &placed.args) {
         return Vec::new();
     }

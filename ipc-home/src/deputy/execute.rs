@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use machine::pid::LocalPid;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::Errno;
 use migration::process::deadline::Deadline;
 use migration::process::reserved_region::SLOT_BYTES;
@@ -31,7 +32,7 @@ pub(super) trait Executor {
     type Error;
 
     /// Returns the address of the [`SLOT_BYTES`] that will hold the buffers of the next call.
-    fn prepare_buffer(&mut self) -> Result<u64, Self::Error>;
+    fn prepare_buffer(&mut self) -> Result<RemoteAddr, Self::Error>;
 
     /// Starts a call. Returns the number of the system call that runs, which differs for `restart_syscall`.
     fn start(&mut self, call: AuthorizedCall, process: Option<&mut Process>) -> Result<i64, Self::Error>;

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io;
 
 use machine::pid::LocalPid;
+use machine::remote_addr::RemoteAddr;
 use migration::pinned::PinnedFile;
 use migration::process::tracee::TraceError;
 use migration::travel::layout::is_jvm_perf_data;
@@ -102,7 +103,7 @@ impl MappedObjects {
         pid: LocalPid,
         nr: u32,
         placed: &PlacedCall,
-        slot: u64,
+        slot: RemoteAddr,
         can_come_home: bool,
     ) -> bool {
         let checks_memory = self.shared.has_files();

@@ -1,9 +1,11 @@
 //! Finds the descriptors that a call passes in its control messages (unix(7), SCM_RIGHTS).
 
+use machine::remote_addr::RemoteAddr;
+
 use crate::syscall::marshal::PlacedCall;
 
 /// Returns the descriptors that a call is about to pass. Its buffers are placed at address `slot`.
-pub(super) fn in_call(nr: u32, placed: &PlacedCall, slot: u64) -> Vec<u32> {
+pub(super) fn in_call(nr: u32, placed: &PlacedCall, slot: RemoteAddr) -> Vec<u32> {
     let headers = match i64::from(nr) {
         libc::SYS_sendmsg => 1,
         libc::SYS_sendmmsg => placed.args[2] & u64::from(u32::MAX),
@@ -11,27 +13,27 @@ pub(super) fn in_call(nr: u32, placed: &PlacedCall, slot: u64) -> Vec<u32> {
     };
     let buffers = CallBuffers { bytes: &placed.bytes, slot };
     (0..headers)
-        .map_while(|index| buffers.control_of(placed.args[1] + index * MMSGHDR_BYTES))
+        .map_while(|index| buffers.control_of(RemoteAddr::new(placed.args[1]) + index * MMSGHDR_BYTES))
         .flat_map(parse_scm_rights)
         .collect()
 }
 
 struct CallBuffers<'a> {
     bytes: &'a [u8],
-    slot: u64,
+    slot: RemoteAddr,
 }
 
 impl<'a> CallBuffers<'a> {
-    fn part(&self, address: u64, length: u64) -> Option<&'a [u8]> {
-        let start = usize::try_from(address.checked_sub(self.slot)?).ok()?;
+    fn part(&self, address: RemoteAddr, length: u64) -> Option<&'a [u8]> {
+        let start = usize::try_from(address.offset_from(self.slot)?).ok()?;
         self.bytes.get(start..start.checked_add(usize::try_from(length).ok()?)?)
     }
 
     /// Returns the control messages of the `struct msghdr` at address `header`.
-    fn control_of(&self, header: u64) -> Option<&'a [u8]> {
+    fn control_of(&self, header: RemoteAddr) -> Option<&'a [u8]> {
         let word = |at| Some(u64::from_le_bytes(self.part(header + at, 8)?.try_into().ok()?));
         let (address, length) = (word(CONTROL_OFFSET)?, word(CONTROL_LENGTH_OFFSET)?);
-        if length == 0 { Some(&[]) } else { self.part(address, length) }
+        if length == 0 { Some(&[]) } else { self.part(RemoteAddr::new(address), length) }
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::clock;
 use machine::sys::ptrace::Resume;
 use machine::sys::wait::Event;
@@ -105,24 +106,29 @@ impl Accounts {
             libc::SYS_wait4 if result > 0 => {
                 let usage =
                     self.collect_child_usage(bodies, tid, HomePid::new(u32::try_from(result).ok()?))?;
-                add_usage(bodies, tid, args[3], usage)
+                add_usage(bodies, tid, RemoteAddr::new(args[3]), usage)
             }
             libc::SYS_waitid if result == 0 && low_i32(args[3]) & libc::WNOWAIT == 0 => {
                 let mut pid = [0; 4];
-                MemoryView::new(process).read(args[2].wrapping_add(PID_IN_SIGINFO), &mut pid).ok()?;
+                MemoryView::new(process)
+                    .read(RemoteAddr::new(args[2]).wrapping_add(PID_IN_SIGINFO), &mut pid)
+                    .ok()?;
                 let usage = self.collect_child_usage(bodies, tid, HomePid::new(u32::from_le_bytes(pid)))?;
-                add_usage(bodies, tid, args[4], usage)
+                add_usage(bodies, tid, RemoteAddr::new(args[4]), usage)
             }
-            libc::SYS_getrusage if result == 0 => {
-                add_usage(bodies, tid, args[1], (process.account.children, process.account.peaks.children))
-            }
+            libc::SYS_getrusage if result == 0 => add_usage(
+                bodies,
+                tid,
+                RemoteAddr::new(args[1]),
+                (process.account.children, process.account.peaks.children),
+            ),
             libc::SYS_times if result >= 0 => {
-                let (view, mut raw) = (MemoryView::new(process), [0; 32]);
-                view.read(args[0], &mut raw).ok()?;
+                let (view, addr, mut raw) = (MemoryView::new(process), RemoteAddr::new(args[0]), [0; 32]);
+                view.read(addr, &mut raw).ok()?;
                 for (word, more) in raw.as_chunks_mut().0.iter_mut().zip(process.ticks_away()) {
                     *word = u64::from_le_bytes(*word).wrapping_add(more).to_le_bytes();
                 }
-                view.write(args[0], &raw).ok()
+                view.write(addr, &raw).ok()
             }
             _ => None,
         }
@@ -167,7 +173,7 @@ impl Guest {
                 libc::RUSAGE_THREAD => thread.earlier_cpu_time,
                 _ => process.account.at_home + process.account.away,
             };
-            add_usage(&self.bodies, tid, registers.rsi, (before, process.account.peaks.own));
+            add_usage(&self.bodies, tid, RemoteAddr::new(registers.rsi), (before, process.account.peaks.own));
         }
         // A freeze does not wait for threads in this state, so this thread must stop by itself.
         state_after_resume(if self.freeze.is_active {
@@ -191,7 +197,12 @@ pub(super) fn complete_account(bodies: &Bodies, pid: HomePid, captured: &mut Cpu
 }
 
 /// Adds to the times of the `struct rusage` at this address, if there is one, and raises `ru_maxrss`, which follows them.
-fn add_usage(bodies: &Bodies, tid: HomePid, addr: u64, (cpu_time, peak): (CpuUsage, u64)) -> Option<()> {
+fn add_usage(
+    bodies: &Bodies,
+    tid: HomePid,
+    addr: RemoteAddr,
+    (cpu_time, peak): (CpuUsage, u64),
+) -> Option<()> {
     let (view, mut raw) = (MemoryView::new(bodies.process_of(tid)?), [0; 40]);
     view.read(addr, &mut raw).ok()?;
     let mut usage = (CpuUsage::from_usage(raw.first_chunk()?) + cpu_time).to_usage();

@@ -1,5 +1,6 @@
 //! Reads and adjusts the system call arguments that the guest must interpret: timeouts and signal masks.
 
+use machine::remote_addr::RemoteAddr;
 use migration::travel::image::RemainingTimeout;
 
 use crate::syscall::marshal::Memory;
@@ -19,16 +20,16 @@ pub(super) fn with_remaining_timeout(nr: u32, args: [u64; 6], remaining: Remaini
 
 /// Returns the temporary signal mask that a call such as `ppoll` applies while it runs.
 pub(super) fn mask_argument(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Option<u64> {
-    let word = |addr: u64| {
+    let word = |addr: RemoteAddr| {
         let mut raw = [0; 8];
-        (addr != 0 && memory.read(addr, &mut raw).is_ok()).then(|| u64::from_le_bytes(raw))
+        (!addr.is_null() && memory.read(addr, &mut raw).is_ok()).then(|| u64::from_le_bytes(raw))
     };
     let pointer = |(arg, addr): (&Arg, &u64)| match arg {
         Arg::Mask => Some(*addr),
-        Arg::SigsetPair => word(*addr),
+        Arg::SigsetPair => word(RemoteAddr::new(*addr)),
         _ => None,
     };
-    row(nr)?.args.iter().zip(args).find_map(pointer).and_then(word)
+    row(nr)?.args.iter().zip(args).find_map(pointer).map(RemoteAddr::new).and_then(word)
 }
 
 const NS_PER_MS: u64 = 1_000_000;

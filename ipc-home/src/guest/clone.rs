@@ -1,5 +1,6 @@
 //! Decodes the arguments of `clone`, `clone3`, `fork` and `vfork`.
 
+use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::Registers;
 
 use super::low_u32;
@@ -34,7 +35,7 @@ pub(super) fn decode_clone(
             let (stack, stack_size) = if r.rsi == 0 { (0, 0) } else { (r.rsi - STACK_STEP, STACK_STEP) };
             let flags = r.rdi & !EXIT_SIGNAL_BITS;
             // clone(2) uses the same argument for the parent TID and the pidfd.
-            let pidfd = (flags & CLONE_PIDFD != 0).then_some(r.rdx);
+            let pidfd = (flags & CLONE_PIDFD != 0).then_some(RemoteAddr::new(r.rdx));
             let (child_tid, tls) = (r.r10, r.r8);
             let pending_clone = PendingClone {
                 flags,
@@ -67,7 +68,7 @@ fn from_clone_args(
     if r.rsi < raw.len() as u64 {
         return Err(libc::EINVAL);
     }
-    memory.read(r.rdi, &mut raw).map_err(|_| libc::EFAULT)?;
+    memory.read(RemoteAddr::new(r.rdi), &mut raw).map_err(|_| libc::EFAULT)?;
     let mut words = [0u64; 8];
     for (word, bytes) in words.iter_mut().zip(raw.chunks_exact(8)) {
         let mut part = [0; 8];
@@ -75,7 +76,7 @@ fn from_clone_args(
         *word = u64::from_le_bytes(part);
     }
     let [flags, pidfd, child_tid, parent_tid, exit_signal, stack, stack_size, tls] = words;
-    let pidfd = (flags & CLONE_PIDFD != 0).then_some(pidfd);
+    let pidfd = (flags & CLONE_PIDFD != 0).then_some(RemoteAddr::new(pidfd));
     let pending_clone =
         PendingClone { flags, stack, stack_size, parent_tid, child_tid, tls, pidfd, ..defaults };
     Ok((pending_clone, low_u32(exit_signal)))

@@ -8,6 +8,7 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 
 use machine::pid::{HomePid, LocalPid};
+use machine::remote_addr::RemoteAddr;
 use machine::sys::{Errno, kernel, procvm, uffd};
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 
@@ -28,7 +29,7 @@ pub(super) struct MemoryView<'a> {
     pagemap: Option<&'a File>,
     uffd: BorrowedFd<'a>,
     from_home: &'a [Range<u64>],
-    missing_page: Cell<Option<u64>>,
+    missing_page: Cell<Option<RemoteAddr>>,
 }
 
 impl<'a> MemoryView<'a> {
@@ -45,14 +46,14 @@ impl<'a> MemoryView<'a> {
     }
 
     /// Returns the page that an access found missing, if any.
-    pub(super) fn missing_page(&self) -> Option<u64> {
+    pub(super) fn missing_page(&self) -> Option<RemoteAddr> {
         self.missing_page.get()
     }
 
     /// Writes as the kernel would for the program, which fails for read-only file pages.
-    pub(super) fn store(&self, addr: u64, data: &[u8]) -> Result<(), Fault> {
-        let len = data.len() as u64;
-        if self.is_from_home(addr, addr.saturating_add(len)) && self.writable_len(addr, len)? < len {
+    pub(super) fn store(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
+        let (start, len) = (addr.get(), data.len() as u64);
+        if self.is_from_home(start, start.saturating_add(len)) && self.writable_len(addr, len)? < len {
             return Err(Fault { addr });
         }
         if data.is_empty() { Ok(()) } else { self.write(addr, data) }
@@ -77,7 +78,7 @@ impl<'a> MemoryView<'a> {
             return self.allowed_end(start..end, Access::Write);
         }
         protection::query(self.maps, start..end, Access::Write)
-            .unwrap_or_else(|| if self.read(start, &mut [0]).is_ok() { end } else { start })
+            .unwrap_or_else(|| if self.read(RemoteAddr::new(start), &mut [0]).is_ok() { end } else { start })
     }
 
     /// Returns the first page in the range that cannot be read.
@@ -93,72 +94,73 @@ impl<'a> MemoryView<'a> {
         None
     }
 
-    fn record_fault(&self, addr: u64, len: usize) -> Fault {
-        if let Some(page) = self.first_absent(addr, addr.saturating_add(len as u64))
+    fn record_fault(&self, addr: RemoteAddr, len: usize) -> Fault {
+        if let Some(page) = self.first_absent(addr.get(), addr.get().saturating_add(len as u64))
             && self.is_from_home(page, page + PAGE)
             && protection::first_guard(self.pagemap, page..page + PAGE).is_none()
         {
-            self.missing_page.set(Some(page));
+            self.missing_page.set(Some(RemoteAddr::new(page)));
         }
         Fault { addr }
     }
 }
 
 impl Memory for MemoryView<'_> {
-    fn read(&self, addr: u64, buf: &mut [u8]) -> Result<(), Fault> {
-        let end = addr.checked_add(buf.len() as u64).ok_or(Fault { addr })?;
+    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault> {
+        let (start, end) = (addr.get(), addr.checked_add(buf.len() as u64).ok_or(Fault { addr })?.get());
         // This fails for write-only memory, although the program's own call could read it, so fall through on an error.
-        if !self.is_from_home(addr, end) && procvm::read(self.outer_pid, addr, buf).is_ok() {
+        if !self.is_from_home(start, end) && procvm::read(self.outer_pid, addr, buf).is_ok() {
             return Ok(());
         }
-        if self.allowed_end(addr..end, Access::Read) < end {
+        if self.allowed_end(start..end, Access::Read) < end {
             return Err(Fault { addr });
         }
         // /proc/PID/mem fails with EIO on a missing page, whereas process_vm_readv would block until this warden
         // supplies it.
-        self.file.read_exact_at(buf, addr).map_err(|_| self.record_fault(addr, buf.len()))
+        self.file.read_exact_at(buf, start).map_err(|_| self.record_fault(addr, buf.len()))
     }
 
-    fn writable_len(&self, addr: u64, len: u64) -> Result<u64, Fault> {
-        let Some(end) = addr.checked_add(len) else { return Ok(0) };
-        let end = self.writable_end(addr, end).min(end);
-        let end = protection::first_guard(self.pagemap, addr..end).map_or(end, |guard| guard.max(addr));
+    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, Fault> {
+        let start = addr.get();
+        let Some(end) = start.checked_add(len) else { return Ok(0) };
+        let end = self.writable_end(start, end).min(end);
+        let end = protection::first_guard(self.pagemap, start..end).map_or(end, |guard| guard.max(start));
         // The reply is written without waiting for pages, so all of them must be present beforehand.
-        if self.is_from_home(addr, end)
-            && let Some(page) = self.first_absent(addr, end)
+        if self.is_from_home(start, end)
+            && let Some(page) = self.first_absent(start, end)
         {
-            let fault = self.record_fault(page, 1);
-            return if self.is_waiting_for_page() { Err(fault) } else { Ok(page.saturating_sub(addr)) };
+            let fault = self.record_fault(RemoteAddr::new(page), 1);
+            return if self.is_waiting_for_page() { Err(fault) } else { Ok(page.saturating_sub(start)) };
         }
-        Ok(end - addr)
+        Ok(end - start)
     }
 
     fn is_waiting_for_page(&self) -> bool {
         self.missing_page.get().is_some()
     }
 
-    fn write(&self, addr: u64, data: &[u8]) -> Result<(), Fault> {
-        let end = addr.checked_add(data.len() as u64).ok_or(Fault { addr })?;
-        if !self.is_from_home(addr, end) {
+    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
+        let (start, end) = (addr.get(), addr.checked_add(data.len() as u64).ok_or(Fault { addr })?.get());
+        if !self.is_from_home(start, end) {
             return procvm::write(self.outer_pid, addr, data).map_err(|_| Fault { addr });
         }
-        let allowed = self.allowed_end(addr..end, Access::Write);
+        let allowed = self.allowed_end(start..end, Access::Write);
         if allowed < end {
             // As the kernel does, write up to the first byte that faults.
-            let part = &data[..usize::try_from(allowed - addr).map_err(|_| Fault { addr })?];
+            let part = &data[..usize::try_from(allowed - start).map_err(|_| Fault { addr })?];
             return self.write(addr, part).and(Err(Fault { addr }));
         }
         if !kernel::tracks_writes() {
             // A write through /proc/PID/mem fails on a write-protected page instead of waiting, so remove the
             // protection.
-            let mut page = addr & !(PAGE - 1);
+            let mut page = start & !(PAGE - 1);
             while page < end {
                 // This fails for an unregistered mapping, which has no protected pages anyway.
                 let _ = uffd::protect(self.uffd, page, PAGE, false);
                 page += PAGE;
             }
         }
-        self.file.write_all_at(data, addr).map_err(|_| self.record_fault(addr, data.len()))
+        self.file.write_all_at(data, start).map_err(|_| self.record_fault(addr, data.len()))
     }
 }
 
@@ -167,7 +169,7 @@ impl Guest {
     pub fn handle_uffd_events(&mut self, pid: HomePid) {
         while let Some(process) = self.bodies.processes.get_mut(&pid) {
             match process.uffd_events.next() {
-                Ok(Some(uffd::Event::Missing(addr))) => self.on_page_fault(pid, addr),
+                Ok(Some(uffd::Event::Missing(addr))) => self.on_page_fault(pid, RemoteAddr::new(addr)),
                 Ok(Some(uffd::Event::Fork(raw))) => process.forked_uffd = Some(uffd::adopt(raw)),
                 // These events reach this point only with asynchronous write tracking, which never generates them.
                 Ok(Some(uffd::Event::Protected(_))) => {}
@@ -227,10 +229,10 @@ impl Guest {
             .filter(|(_, thread)| thread.pid == pid)
             .filter(|(_, thread)| match &thread.state {
                 ThreadState::Waiting(_, call) => {
-                    matches!(call.kind, PendingKind::AwaitingPage(page) if (start..end).contains(&page))
+                    matches!(call.kind, PendingKind::AwaitingPage(page) if (start..end).contains(&page.get()))
                 }
                 ThreadState::Trapped(_, TrapWait::ExecStrings(page) | TrapWait::OutputPage(_, page)) => {
-                    (start..end).contains(page)
+                    (start..end).contains(&page.get())
                 }
                 _ => false,
             })
@@ -243,9 +245,9 @@ impl Guest {
 }
 
 /// Requests a missing page from home for a body thread or one of its calls.
-pub(super) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: u64) {
+pub(super) fn request_page(bodies: &mut Bodies, pid: HomePid, addr: RemoteAddr) {
     let Some(process) = bodies.processes.get_mut(&pid) else { return };
-    let page = addr & !(PAGE - 1);
+    let page = addr.get() & !(PAGE - 1);
     let Some(range) = process.mappings.from_home.iter().find(|range| range.contains(&page)) else {
         // Another thread has replaced the mapping since the fault.
         let _ = uffd::wake(process.uffd_events.uffd(), page, PAGE);

@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use machine::pid::HomePid;
 use machine::procfs;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{NO_CALL, RESTART_ALWAYS, Registers, Resume};
 use machine::sys::signal::{IGNORED_BY_DEFAULT, is_in};
 use migration::process::tracee::{Stopped, TraceError};
@@ -22,7 +23,7 @@ use crate::syscall::marshal::{Memory, Plan, gather_piece};
 enum Awaited {
     Reply,
     /// A page that the call's outputs are written to.
-    Page(u64),
+    Page(RemoteAddr),
 }
 
 impl Guest {
@@ -125,9 +126,9 @@ fn in_flight_at_home(bodies: &Bodies, tid: HomePid, task: &Stopped) -> Option<In
 fn is_at_syscall(bodies: &Bodies, tid: HomePid, rip: u64) -> bool {
     let mut code = [0; 2];
     // If the page has not been fetched yet, the thread cannot have executed anything since it was rewound.
-    bodies
-        .process_of(tid)
-        .is_some_and(|process| MemoryView::new(process).read(rip, &mut code).is_err() || code == [0x0f, 0x05])
+    bodies.process_of(tid).is_some_and(|process| {
+        MemoryView::new(process).read(RemoteAddr::new(rip), &mut code).is_err() || code == [0x0f, 0x05]
+    })
 }
 
 /// Returns the signal to resume with if this one only stops the program or is ignored. An ignored signal is replaced by 0,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
+use machine::remote_addr::RemoteAddr;
 use migration::travel::clean;
 use migration::travel::pages::PAGE;
 
@@ -30,7 +31,7 @@ pub(super) struct Pressure {
     is_high: bool,
     /// Page faults (PID and address) that are deferred until then, because serving them would exhaust memory before the
     /// migration completes.
-    deferred_faults: Vec<(HomePid, u64)>,
+    deferred_faults: Vec<(HomePid, RemoteAddr)>,
     dropping: Dropping,
 }
 
@@ -134,7 +135,7 @@ impl Guest {
     }
 
     /// Handles a fault on a missing page, or defers it under memory pressure.
-    pub(super) fn on_page_fault(&mut self, pid: HomePid, addr: u64) {
+    pub(super) fn on_page_fault(&mut self, pid: HomePid, addr: RemoteAddr) {
         if self.defers_faults() {
             self.pressure.deferred_faults.push((pid, addr))
         } else {

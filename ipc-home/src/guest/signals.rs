@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use machine::pid::HomePid;
 use machine::procfs;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{Registers, Resume, SigInfo};
 use machine::sys::{procvm, signal};
 use migration::process::tracee::Stopped;
@@ -186,7 +187,7 @@ pub(super) fn after_interrupt(bodies: &mut Bodies, tid: HomePid, task: Stopped) 
 /// Handles the stop at a handler's first instruction, by writing the mask to restore into the signal frame.
 pub(super) fn on_handler_entry(task: Stopped, mask: u64) -> ThreadState {
     if let Ok(registers) = task.registers() {
-        let mask_address = registers.rsp + FRAME_MASK_OFFSET;
+        let mask_address = RemoteAddr::new(registers.rsp) + FRAME_MASK_OFFSET;
         if procvm::write(task.tid(), mask_address, &mask.to_le_bytes()).is_err() {
             tracing::warn!(tid = %task.tid(), "cannot write the signal mask into the signal frame");
         }
@@ -204,7 +205,7 @@ pub(super) fn on_sigreturn(
     let Some(process) = bodies.process_of(tid) else { return ThreadState::Lost };
     let mut raw = [0; 8];
     // The return address has already been popped off the stack.
-    let mask_address = registers.rsp.wrapping_add(FRAME_MASK_OFFSET - 8);
+    let mask_address = RemoteAddr::new(registers.rsp).wrapping_add(FRAME_MASK_OFFSET - 8);
     // A frame that the kernel wrote cannot be on a missing page, so a read error can be ignored.
     if MemoryView::new(process).read(mask_address, &mut raw).is_ok() {
         // Home may have held signals back, for example if a migration happened during the handler. They must be

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use machine::pid::HomePid;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use migration::process::tracee::{Running, Stopped};
 use migration::travel::image::RemainingTimeout;
@@ -130,7 +131,7 @@ pub(super) enum PendingKind {
     /// The call is being offered to the handlers.
     New,
     /// This page must be fetched before the arguments can be read.
-    AwaitingPage(u64),
+    AwaitingPage(RemoteAddr),
     /// Home executes the call. Its outputs are then written to the body and the result is returned.
     Forwarded { scatter: Scatter, split: Option<Split> },
     /// Home executes the call first. If it succeeds, the guest's kernel executes it too.
@@ -159,11 +160,11 @@ pub(super) enum TrapWait {
     /// Home executing an `execve`. A reply means that it failed; on success this body is killed.
     Exec,
     /// The fetch of this page, which holds strings of an `execve`.
-    ExecStrings(u64),
+    ExecStrings(RemoteAddr),
     /// The outcome of an open call (one that was in progress during a migration), before this signal is delivered.
     CallOutcome(i32),
     /// Like `CallOutcome`, but first the fetch of this page, to which the call's outputs go.
-    OutputPage(i32, u64),
+    OutputPage(i32, RemoteAddr),
     /// Home's `RLIMIT_CORE`, before this fatal signal is delivered.
     CoreLimit(i32),
     /// The migration home. The thread is rewound to before its call.
@@ -181,7 +182,7 @@ pub(super) struct PendingClone {
     pub(super) tls: u64,
     pub(super) registers: Registers,
     /// Address at which to store the child's pidfd, if requested.
-    pub(super) pidfd: Option<u64>,
+    pub(super) pidfd: Option<RemoteAddr>,
     /// The ID that home has assigned; 0 until home replies.
     pub(super) tid: HomePid,
 }

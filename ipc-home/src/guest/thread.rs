@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use machine::pid::{HomePid, LocalPid};
+use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::SigInfo;
 use migration::travel::usage::CpuUsage;
 
@@ -62,7 +63,7 @@ pub(super) struct ThreadSignals {
     /// The signal that was about to be delivered when the thread was frozen.
     pub(super) held: Option<SigInfo>,
     /// Address at which the thread's `rt_sigaction` stores the old action of an ignored SIGTRAP.
-    pub(super) former_trap_at: Option<u64>,
+    pub(super) former_trap_at: Option<RemoteAddr>,
 }
 
 impl Thread {

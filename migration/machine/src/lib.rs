@@ -16,6 +16,7 @@ pub mod mark;
 pub mod pid;
 pub mod priority;
 pub mod procfs;
+pub mod remote_addr;
 pub mod shares;
 pub mod sockets;
 pub mod spin;

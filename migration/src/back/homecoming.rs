@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
+use machine::remote_addr::RemoteAddr;
 use machine::sys::procvm;
 use machine::sys::ptrace::OPTIONS;
 
@@ -176,7 +177,8 @@ fn unmap_reserved_region(
         let mut remote = Remote::stepping(waiter, task, at)?;
         // Every earlier injected call ends in a trap, which resets an ignored SIGTRAP to its default action.
         if let Some((_, action)) = image.actions.iter().find(|(signal, _)| *signal == libc::SIGTRAP) {
-            procvm::write(pid, reserved_region.scratch(), &action.to_bytes()).map_err(io::Error::from)?;
+            procvm::write(pid, RemoteAddr::new(reserved_region.scratch()), &action.to_bytes())
+                .map_err(io::Error::from)?;
             let args = [libc::SIGTRAP as u64, reserved_region.scratch(), 0, 8, 0, 0];
             remote.call_checked("setting the action of SIGTRAP", libc::SYS_rt_sigaction, args)?;
         }

@@ -6,6 +6,7 @@ use std::io;
 
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::procvm;
 use machine::sys::ptrace::{self, Queue, SigInfo};
 use machine::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
@@ -29,7 +30,9 @@ pub fn ignore_trap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildError
     // No code of the program has run, so nothing below its stack pointer is in use.
     let (pid, at) = (task.tid(), task.registers()?.rsp - 64);
     let action = SignalAction { handler: libc::SIG_IGN as u64, ..SignalAction::default() };
-    let (Ok(area), Ok(())) = (RecoveryArea::find(pid), procvm::write(pid, at, &action.to_bytes())) else {
+    let (Ok(area), Ok(())) =
+        (RecoveryArea::find(pid), procvm::write(pid, RemoteAddr::new(at), &action.to_bytes()))
+    else {
         tracing::warn!(%pid, "the new program does not inherit an ignored SIGTRAP");
         return Ok(task);
     };

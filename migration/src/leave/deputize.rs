@@ -94,7 +94,7 @@ pub fn map_slot(
 ) -> Result<(), TraceError> {
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE | libc::MAP_NORESERVE;
     let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
-    let args = [reserved_region.slot(index), SLOT_BYTES, protection, flags as u64, u64::MAX, 0];
+    let args = [reserved_region.slot(index).get(), SLOT_BYTES, protection, flags as u64, u64::MAX, 0];
     match remote.call(libc::SYS_mmap, args)? {
         // A slot left by an earlier thread with this index can be reused.
         Ok(_) | Err(machine::sys::Errno(libc::EEXIST)) => Ok(()),

@@ -9,6 +9,7 @@
 
 use std::ops::Range;
 
+use machine::remote_addr::RemoteAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::travel::image::{InvalidMemoryRange, Layout, check_range};
@@ -56,14 +57,14 @@ impl ReservedRegion {
 
     /// Returns the address of one shadow thread's call buffer.
     #[must_use]
-    pub fn slot(self, index: u32) -> u64 {
-        self.base + SLOTS_OFFSET + u64::from(index) * SLOT_BYTES
+    pub fn slot(self, index: u32) -> RemoteAddr {
+        RemoteAddr::new(self.base + SLOTS_OFFSET + u64::from(index) * SLOT_BYTES)
     }
 
     /// Returns where a body keeps the guest's own vDSO if it differs from home's. This reuses the slots, which a body
     /// does not need.
     pub(crate) fn guest_vdso(self) -> u64 {
-        self.slot(0)
+        self.slot(0).get()
     }
 
     /// Returns the address range of the whole region.

@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::pagemap::{self, Query};
 use machine::sys::{Errno, procvm, uffd};
 use serde::{Deserialize, Serialize};
@@ -144,7 +145,9 @@ pub fn batches(runs: &[PageRun], pages_max: u32) -> impl Iterator<Item = Vec<Pag
 /// Fails if the process has exited or a page is no longer mapped.
 pub fn read(pid: LocalPid, memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>> {
     // process_vm_readv is faster but respects page protection, so fall back to /proc/PID/mem for unreadable pages.
-    gather(runs, |start, part| procvm::read(pid, start, part).or_else(|_| memory.read_exact_at(part, start)))
+    gather(runs, |start, part| {
+        procvm::read(pid, RemoteAddr::new(start), part).or_else(|_| memory.read_exact_at(part, start))
+    })
 }
 
 /// Reads the pages of a batch through `/proc/PID/mem` alone, which never waits for a userfaultfd.

@@ -45,7 +45,7 @@ impl DeputyMemory {
         if procvm::write(task.tid(), anchor.addr, &content).is_err() {
             return Ok((task, None));
         }
-        placed.args[usize::from(anchor.arg)] = anchor.addr;
+        placed.args[usize::from(anchor.arg)] = anchor.addr.get();
         Ok((task, Some(anchor)))
     }
 }
@@ -73,8 +73,8 @@ fn map_pages(tracer: &Tracer, task: Stopped, pages: &[u64]) -> Result<Stopped, T
 /// Returns the pages that hold the anchored buffer, or `None` if they are outside user space or in the reserved region.
 fn anchor_pages(anchor: Anchor, reserved_region: ReservedRegion) -> Option<impl Iterator<Item = u64>> {
     let reserved = reserved_region.range();
-    let end = anchor.addr.checked_add(u64::from(anchor.len))?;
-    let pages = (anchor.addr & !(PAGE - 1))..end.checked_next_multiple_of(PAGE)?;
+    let end = anchor.addr.checked_add(u64::from(anchor.len))?.get();
+    let pages = (anchor.addr.get() & !(PAGE - 1))..end.checked_next_multiple_of(PAGE)?;
     let is_free = pages.start > 0
         && pages.end <= USER_END
         && (pages.end <= reserved.start || reserved.end <= pages.start);

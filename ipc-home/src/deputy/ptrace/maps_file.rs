@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::{pidfd, procvm};
 use migration::process::remote::Remote;
 use migration::process::tracee::{Stopped, TraceError};
@@ -35,7 +36,7 @@ impl Deputy {
         };
         let Some(text) = self.merged_maps_text(thread.pid, fd, (pid, &guest_list)) else { return Ok(task) };
         let name = self.tracer.reserved_region.scratch();
-        procvm::write(task.tid(), name, format!("{COPY_NAME}{pid}\0").as_bytes())
+        procvm::write(task.tid(), RemoteAddr::new(name), format!("{COPY_NAME}{pid}\0").as_bytes())
             .map_err(|_| TraceError::Died(task.tid()))?;
         let mut remote = self.tracer.remote(task)?;
         // If no descriptor is available, the program sees the deputy's mappings.
@@ -63,7 +64,7 @@ impl Deputy {
         }
         if let Some(pid) = path_of(thread.pid, fd).as_deref().and_then(pid_of_maps_copy) {
             let path = self.tracer.reserved_region.scratch();
-            procvm::write(tid, path, format!("/proc/{pid}/maps\0").as_bytes())
+            procvm::write(tid, RemoteAddr::new(path), format!("/proc/{pid}/maps\0").as_bytes())
                 .map_err(|_| TraceError::Died(tid))?;
             let mut remote = self.tracer.remote(thread.shadow.take_parked()?)?;
             let flags = (libc::O_RDONLY | libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use machine::pid::LocalPid;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{Registers, Resume};
 use machine::sys::{Errno, procvm};
 use migration::leave::deputize::map_slot;
@@ -158,7 +159,7 @@ impl Shadow {
         Ok(base)
     }
 
-    fn slot_address(&self) -> u64 {
+    fn slot_address(&self) -> RemoteAddr {
         self.tracer.reserved_region.slot(self.slot)
     }
 }
@@ -166,7 +167,7 @@ impl Shadow {
 impl Executor for Shadow {
     type Error = TraceError;
 
-    fn prepare_buffer(&mut self) -> Result<u64, TraceError> {
+    fn prepare_buffer(&mut self) -> Result<RemoteAddr, TraceError> {
         if !self.slot_mapped {
             let task = self.take_parked()?;
             let mask = task.mask()?;

@@ -14,6 +14,7 @@ pub(super) use clocks::read_clock_in_vdso;
 
 use bytes::Bytes;
 use machine::pid::HomePid;
+use machine::remote_addr::RemoteAddr;
 use transport::KeyHash;
 
 use super::bodies::Bodies;
@@ -137,7 +138,7 @@ pub(super) enum Verdict {
     /// The thread keeps waiting. The handler has set the call's `kind` to `Held`.
     Wait,
     /// This page is fetched from home, and the call is then offered again.
-    FetchPage(u64),
+    FetchPage(RemoteAddr),
     /// The family comes home for this reason. If it may not, the call fails with this errno.
     ComeHome(&'static str, i32),
     /// The call is offered to the handlers from the start.

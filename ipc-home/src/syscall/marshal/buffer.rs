@@ -1,10 +1,12 @@
 //! Marshals buffer arguments: which bytes are sent home, and which are sent back.
 
+use machine::remote_addr::RemoteAddr;
+
 use super::PAYLOAD_BYTES;
 use super::gather::{Gather, GatherError};
 use super::layout::SlotPosition;
 use super::length::{LONG_BYTES, Window, to_usize};
-use super::memory::{Fault, Memory, read_bytes, read_u64};
+use super::memory::{Fault, Memory, read_bytes, read_pointer, read_u64};
 use super::padding::RecordKind;
 use super::request::{Anchor, OutputCondition, OutputLength, PointerSite};
 use super::scatter::Sink;
@@ -16,7 +18,7 @@ use crate::syscall::vocabulary::Len;
 
 impl<M: Memory> Gather<'_, M> {
     /// Gathers a buffer that the kernel reads.
-    pub(super) fn input(&mut self, i: usize, addr: u64, len: Len) -> Result<(), GatherError> {
+    pub(super) fn input(&mut self, i: usize, addr: RemoteAddr, len: Len) -> Result<(), GatherError> {
         let (skip, bytes) = self.length(i, len)?;
         let from = Segment { addr: addr.wrapping_add(skip), len: bytes as u64 };
         let (payload, usable) = vector::put(&mut self.layout, self.memory, &[from])?;
@@ -42,7 +44,7 @@ impl<M: Memory> Gather<'_, M> {
     }
 
     /// Reserves space for a buffer that the kernel writes.
-    pub(super) fn output(&mut self, i: usize, addr: u64, len: Len) -> Result<(), GatherError> {
+    pub(super) fn output(&mut self, i: usize, addr: RemoteAddr, len: Len) -> Result<(), GatherError> {
         if let Len::Arg(count) = len
             && self.exceeds_user_space(addr, count)
         {
@@ -124,7 +126,7 @@ impl<M: Memory> Gather<'_, M> {
     pub(super) fn in_out(
         &mut self,
         i: usize,
-        addr: u64,
+        addr: RemoteAddr,
         len: Len,
         when: OutputCondition,
     ) -> Result<(), GatherError> {
@@ -158,7 +160,7 @@ impl<M: Memory> Gather<'_, M> {
         Ok(())
     }
 
-    fn anchor(&mut self, i: usize, addr: u64, position: SlotPosition, len: usize) {
+    fn anchor(&mut self, i: usize, addr: RemoteAddr, position: SlotPosition, len: usize) {
         if let (Ok(arg), Ok(len)) = (u8::try_from(i), u32::try_from(len)) {
             self.layout.anchor(position, Anchor { arg, addr, offset: 0, len });
         }
@@ -166,13 +168,13 @@ impl<M: Memory> Gather<'_, M> {
 
     /// Gathers a timeout that the kernel updates with the remaining time. The kernel ignores a fault while writing it
     /// back.
-    pub(super) fn timeout(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
+    pub(super) fn timeout(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
         self.put_in_out(i, addr, TIMESPEC_BYTES, OutputCondition::Always)?.1.ignore_faults();
         Ok(())
     }
 
     /// Reserves space for the remaining time of an interrupted sleep.
-    pub(super) fn reserve_remaining_time(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
+    pub(super) fn reserve_remaining_time(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
         let to = vec![Segment { addr, len: TIMESPEC_BYTES as u64 }];
         if vector::writable_len(self.memory, &to)? == 0 {
             self.args[i] = invalid_address(addr, TIMESPEC_BYTES as u64);
@@ -188,7 +190,7 @@ impl<M: Memory> Gather<'_, M> {
     fn put_in_out(
         &mut self,
         i: usize,
-        addr: u64,
+        addr: RemoteAddr,
         len: usize,
         when: OutputCondition,
     ) -> Result<(SlotPosition, &mut Sink), GatherError> {
@@ -202,7 +204,7 @@ impl<M: Memory> Gather<'_, M> {
     pub(super) fn vector(
         &mut self,
         i: usize,
-        addr: u64,
+        addr: RemoteAddr,
         count: usize,
         sends: bool,
     ) -> Result<(), GatherError> {
@@ -224,12 +226,12 @@ impl<M: Memory> Gather<'_, M> {
     }
 
     /// Gathers the last argument of `pselect6`: a pointer to a signal set, and the set's size.
-    pub(super) fn sigset_pair(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
-        let (set, size) = (read_u64(self.memory, addr)?, read_u64(self.memory, addr.wrapping_add(8))?);
+    pub(super) fn sigset_pair(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
+        let (set, size) = (read_pointer(self.memory, addr)?, read_u64(self.memory, addr.wrapping_add(8))?);
         let mut pair = [0; 16];
         pair[8..].copy_from_slice(&size.to_le_bytes());
         let pair = self.put(i, &pair)?;
-        if let (SlotPosition::Image(cell), true) = (pair, set != 0) {
+        if let (SlotPosition::Image(cell), true) = (pair, !set.is_null()) {
             let offset = self.layout.put(&read_bytes(self.memory, set, SIGSET_BYTES)?)?;
             self.layout.point(PointerSite::Cell(cell), SlotPosition::Image(offset));
         }

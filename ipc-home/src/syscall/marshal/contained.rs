@@ -6,6 +6,8 @@
 
 use std::ops::Range;
 
+use machine::remote_addr::RemoteAddr;
+
 use super::home::PlacedCall;
 use super::unusable::is_invalid_address;
 use super::vector::IOVECS_MAX;
@@ -16,13 +18,13 @@ use crate::syscall::vocabulary::{Arg, Len, Row};
 #[derive(Debug)]
 pub struct ContainedCall<'p> {
     placed: &'p mut PlacedCall,
-    slot: Range<u64>,
+    slot: Range<RemoteAddr>,
 }
 
 impl<'p> ContainedCall<'p> {
     /// Checks every pointer of a call. Returns `None` if one points outside the slot.
     #[must_use]
-    pub fn check(nr: u32, placed: &'p mut PlacedCall, slot: Range<u64>) -> Option<ContainedCall<'p>> {
+    pub fn check(nr: u32, placed: &'p mut PlacedCall, slot: Range<RemoteAddr>) -> Option<ContainedCall<'p>> {
         let kinds = arguments(nr, &placed.args)?;
         let contained = ContainedCall { placed, slot };
         let all = kinds.into_iter().enumerate().all(|(i, kind)| contained.is_argument_contained(i, kind));
@@ -38,7 +40,7 @@ impl<'p> ContainedCall<'p> {
     /// Returns the string that argument `i` points to, or `None` if the pointer is null or the string is unterminated.
     #[must_use]
     pub fn text(&self, i: usize) -> Option<&[u8]> {
-        let text = self.image(self.placed.args[i])?;
+        let text = self.image(self.pointer(i))?;
         let end = text.iter().position(|byte| *byte == 0)?;
         Some(&text[..end])
     }
@@ -53,7 +55,7 @@ impl<'p> ContainedCall<'p> {
         self.placed.bytes.resize(start, 0);
         self.placed.bytes.extend_from_slice(text);
         self.placed.bytes.push(0);
-        self.placed.args[i] = self.slot.start + start as u64;
+        self.placed.args[i] = (self.slot.start + start as u64).get();
         true
     }
 
@@ -67,13 +69,18 @@ impl<'p> ContainedCall<'p> {
             Arg::MsgsIn(messages) => args[messages] & u64::from(u32::MAX),
             _ => return args[i] != 0,
         };
-        (0..messages).any(|index| self.read_u64(args[i].wrapping_add(index * ARRAY_STRIDE)) != Some(0))
+        (0..messages)
+            .any(|index| self.read_u64(self.pointer(i).wrapping_add(index * ARRAY_STRIDE)) != Some(0))
+    }
+
+    fn pointer(&self, i: usize) -> RemoteAddr {
+        RemoteAddr::new(self.placed.args[i])
     }
 
     fn is_argument_contained(&self, i: usize, kind: Arg) -> bool {
         let args = &self.placed.args;
-        let (addr, count) = (args[i], |i: usize| args[i] & u64::from(u32::MAX));
-        if addr == 0 || is_invalid_address(addr) {
+        let (addr, count) = (self.pointer(i), |i: usize| args[i] & u64::from(u32::MAX));
+        if addr.is_null() || is_invalid_address(addr) {
             return true;
         }
         match kind {
@@ -108,7 +115,7 @@ impl<'p> ContainedCall<'p> {
     }
 
     /// Returns the maximum number of bytes that the kernel writes to a buffer.
-    fn length(&self, addr: u64, len: Len) -> Option<u64> {
+    fn length(&self, addr: RemoteAddr, len: Len) -> Option<u64> {
         let args = &self.placed.args;
         let low = |i: usize| args[i] & u64::from(u32::MAX);
         Some(match len {
@@ -117,7 +124,7 @@ impl<'p> ContainedCall<'p> {
             Len::Items(i, size) => low(i) * u64::from(size),
             Len::UpTo(i) | Len::CpuSet(i) => low(i),
             Len::Bits(i) => low(i).div_ceil(64) * 8,
-            Len::Deref(i) => self.read_u32(args[i])?,
+            Len::Deref(i) => self.read_u32(self.pointer(i))?,
             Len::MsgBuf(i) => args[i].saturating_add(LONG_BYTES),
             Len::SchedAttr => self.read_u32(addr)?,
             Len::MountId(i) => 4 << (args[i] & 1),
@@ -126,45 +133,47 @@ impl<'p> ContainedCall<'p> {
     }
 
     /// Checks a `struct msghdr` for receiving, including its address, iovecs and control messages.
-    fn is_message_contained(&self, header: u64) -> bool {
+    fn is_message_contained(&self, header: RemoteAddr) -> bool {
         let word = |at| self.read_u64(header.wrapping_add(at));
         let buffer = |addr: Option<u64>, len: Option<u64>| match (addr, len) {
             (Some(0), Some(_)) => true,
-            (Some(addr), Some(len)) => self.is_range_contained(addr, len),
+            (Some(addr), Some(len)) => self.is_range_contained(RemoteAddr::new(addr), len),
             _ => false,
         };
         self.is_range_contained(header, HEADER_BYTES)
             && buffer(word(0), self.read_u32(header.wrapping_add(8)))
             && buffer(word(32), word(40))
-            && word(16).zip(word(24)).is_some_and(|(vector, count)| self.is_vector_contained(vector, count))
+            && word(16)
+                .zip(word(24))
+                .is_some_and(|(vector, count)| self.is_vector_contained(RemoteAddr::new(vector), count))
     }
 
-    fn is_vector_contained(&self, addr: u64, count: u64) -> bool {
+    fn is_vector_contained(&self, addr: RemoteAddr, count: u64) -> bool {
         let entry = |index: u64| {
             let at = addr.wrapping_add(index * IOVEC_BYTES);
             self.read_u64(at)
                 .zip(self.read_u64(at.wrapping_add(8)))
-                .is_some_and(|(addr, len)| self.is_range_contained(addr, len))
+                .is_some_and(|(addr, len)| self.is_range_contained(RemoteAddr::new(addr), len))
         };
         count <= IOVECS_MAX && (0..count).all(entry)
     }
 
-    fn is_range_contained(&self, addr: u64, len: u64) -> bool {
+    fn is_range_contained(&self, addr: RemoteAddr, len: u64) -> bool {
         is_invalid_address(addr)
             || self.slot.start <= addr && addr.checked_add(len).is_some_and(|end| end <= self.slot.end)
     }
 
     /// Returns the slot's input bytes starting at `addr`.
-    fn image(&self, addr: u64) -> Option<&[u8]> {
-        let offset = usize::try_from(addr.checked_sub(self.slot.start)?).ok()?;
+    fn image(&self, addr: RemoteAddr) -> Option<&[u8]> {
+        let offset = usize::try_from(addr.offset_from(self.slot.start)?).ok()?;
         self.placed.bytes.get(offset..)
     }
 
-    fn read_u64(&self, addr: u64) -> Option<u64> {
+    fn read_u64(&self, addr: RemoteAddr) -> Option<u64> {
         self.image(addr)?.first_chunk().map(|word| u64::from_le_bytes(*word))
     }
 
-    fn read_u32(&self, addr: u64) -> Option<u64> {
+    fn read_u32(&self, addr: RemoteAddr) -> Option<u64> {
         self.image(addr)?.first_chunk().map(|bytes| u32::from_le_bytes(*bytes).into())
     }
 }

@@ -1,5 +1,7 @@
 //! Gathers a call at the guest, in one pass that marshals each argument according to its kind.
 
+use machine::remote_addr::RemoteAddr;
+
 use super::layout::{Layout, SlotPosition};
 use super::memory::{Fault, Memory, TrackedMemory};
 use super::message;
@@ -197,8 +199,8 @@ impl<'m, M: Memory> Gather<'m, M> {
         if let Arg::Out(Len::Deref(cell)) | Arg::InOut(Len::Deref(cell)) = kind {
             return self.value_result(i, cell, matches!(kind, Arg::InOut(_)));
         }
-        let addr = self.original_args[i];
-        if addr == 0 {
+        let addr = self.pointer(i);
+        if addr.is_null() {
             return Ok(());
         }
         match kind {
@@ -245,6 +247,11 @@ impl<'m, M: Memory> Gather<'m, M> {
             PointerSite::Arg(u8::try_from(i).expect("a system call has at most six arguments")),
             position,
         );
+    }
+
+    /// Returns argument `i`, as the program passed it, as an address.
+    pub(super) fn pointer(&self, i: usize) -> RemoteAddr {
+        RemoteAddr::new(self.original_args[i])
     }
 
     /// Returns argument `i` as a non-negative `int` count.

@@ -4,6 +4,8 @@
 //! own memory, as the program itself could. It cannot make the warden access anything outside the slot, allocate more
 //! than the slot's size, or execute a call that the table does not allow in the deputy.
 
+use machine::remote_addr::RemoteAddr;
+
 use super::request::{Anchor, FIXUPS_MAX, OUTPUTS_MAX, Output, OutputLength, PointerSite, Request};
 use crate::syscall::classify::{classify, is_forwardable};
 
@@ -71,7 +73,12 @@ pub enum Refusal {
 ///
 /// # Errors
 /// Returns [`Refusal`], without side effects, if gathering could not have produced the request.
-pub fn place(request: Request, image: &[u8], slot_base: u64, slot_len: u32) -> Result<PlacedCall, Refusal> {
+pub fn place(
+    request: Request,
+    image: &[u8],
+    slot_base: RemoteAddr,
+    slot_len: u32,
+) -> Result<PlacedCall, Refusal> {
     let Request { nr, mut args, fixups, slot_bytes, outputs, anchor } = request;
     if !is_forwardable(classify(nr, &args)) {
         return Err(Refusal::NotForwarded { nr });
@@ -91,7 +98,7 @@ pub fn place(request: Request, image: &[u8], slot_base: u64, slot_len: u32) -> R
         if fixup.target > slot_bytes {
             return Err(outside);
         }
-        let pointer = slot_base + u64::from(fixup.target);
+        let pointer = (slot_base + u64::from(fixup.target)).get();
         match fixup.place {
             PointerSite::Arg(arg) => *args.get_mut(usize::from(arg)).ok_or(outside)? = pointer,
             PointerSite::Cell(offset) => {

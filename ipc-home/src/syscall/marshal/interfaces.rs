@@ -1,20 +1,22 @@
 //! Marshals the network interface `ioctl` commands whose structure contains a pointer (see netdevice(7)).
 
+use machine::remote_addr::RemoteAddr;
+
 use super::PAYLOAD_BYTES;
 use super::gather::{Gather, GatherError};
 use super::layout::SlotPosition;
 use super::length::to_usize;
-use super::memory::{Fault, Memory, read_bytes, read_u32, read_u64};
+use super::memory::{Fault, Memory, read_bytes, read_pointer, read_u32};
 use super::request::{OutputCondition, OutputLength, PointerSite};
 use super::unusable::invalid_address;
 use super::vector::{self, Segment};
 
 impl<M: Memory> Gather<'_, M> {
     /// Gathers a `struct ifconf`. Only its length field and that many bytes of the array are written back.
-    pub(super) fn interfaces(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
+    pub(super) fn interfaces(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
         let length = read_u32(self.memory, addr)?;
-        let array = read_u64(self.memory, addr.wrapping_add(IFC_BUF.into()))?;
-        let capacity = if length.cast_signed() < 0 || array == 0 { 0 } else { length };
+        let array = read_pointer(self.memory, addr.wrapping_add(IFC_BUF.into()))?;
+        let capacity = if length.cast_signed() < 0 || array.is_null() { 0 } else { length };
         if capacity > PAYLOAD_BYTES {
             return Err(GatherError::TooMany);
         }
@@ -34,9 +36,9 @@ impl<M: Memory> Gather<'_, M> {
 
     /// Gathers a `struct ifreq` with an ethtool query for link state or driver information. Other ethtool commands are
     /// not forwarded.
-    pub(super) fn ethtool(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
+    pub(super) fn ethtool(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
         let request = read_bytes(self.memory, addr, IFREQ_BYTES)?;
-        let data = read_u64(self.memory, addr.wrapping_add(IFR_DATA.into()))?;
+        let data = read_pointer(self.memory, addr.wrapping_add(IFR_DATA.into()))?;
         let len = match read_u32(self.memory, data)? {
             ETHTOOL_GSET => 44,
             ETHTOOL_GDRVINFO => 196,

@@ -157,7 +157,7 @@ impl Layout {
             }
             _ => return Ok(image),
         };
-        let skew = u32::try_from(program_addr % u64::from(SECTOR)).unwrap_or(0);
+        let skew = u32::try_from(program_addr.offset_in(SECTOR.into())).unwrap_or(0);
         let aligned = image.next_multiple_of(SECTOR) + skew;
         let fits = aligned + self.output_bytes <= SLOT_BYTES;
         Ok(if fits { aligned } else { image })

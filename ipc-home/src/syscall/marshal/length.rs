@@ -33,12 +33,11 @@ impl<M: Memory> Gather<'_, M> {
                 u64::from(LONG_BYTES) + text_len.unsigned_abs()
             }
             Len::Handle => {
-                u64::from(LONG_BYTES)
-                    + u64::from(read_u32(self.memory, self.original_args[i])?.min(HANDLE_BYTES))
+                u64::from(LONG_BYTES) + u64::from(read_u32(self.memory, self.pointer(i))?.min(HANDLE_BYTES))
             }
-            Len::SchedAttr => read_u32(self.memory, self.original_args[i])?
-                .clamp(SCHED_ATTR_BYTES.0, SCHED_ATTR_BYTES.1)
-                .into(),
+            Len::SchedAttr => {
+                read_u32(self.memory, self.pointer(i))?.clamp(SCHED_ATTR_BYTES.0, SCHED_ATTR_BYTES.1).into()
+            }
             Len::MountId(flags) => 4 << (self.original_args[flags] & 1),
             Len::BytesUnless(bytes, arg, value) => {
                 if self.original_args[arg] & u64::from(u32::MAX) == u64::from(value) {

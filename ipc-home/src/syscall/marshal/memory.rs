@@ -2,25 +2,27 @@
 
 use std::cell::Cell;
 
+use machine::remote_addr::RemoteAddr;
+
 /// The memory of a stopped or waiting body thread.
 pub trait Memory {
     /// Fills `buf` with the bytes at `addr`.
     ///
     /// # Errors
     /// [`Fault`] if any byte cannot be read; `buf` is then unspecified.
-    fn read(&self, addr: u64, buf: &mut [u8]) -> Result<(), Fault>;
+    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault>;
 
     /// Writes `data` at `addr`.
     ///
     /// # Errors
     /// [`Fault`] if any byte cannot be written. Some bytes may have been written already.
-    fn write(&self, addr: u64, data: &[u8]) -> Result<(), Fault>;
+    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault>;
 
     /// Returns how many of the `len` bytes at `addr` are writable, up to the first that is not.
     ///
     /// # Errors
     /// [`Fault`] if a page in the range must be fetched first.
-    fn writable_len(&self, addr: u64, len: u64) -> Result<u64, Fault>;
+    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, Fault>;
 
     /// Returns whether the last access failed only because a page must be fetched first.
     fn is_waiting_for_page(&self) -> bool {
@@ -30,10 +32,10 @@ pub trait Memory {
 
 /// The program passed an inaccessible address, which it sees as `EFAULT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the process has no accessible memory at {addr:#x}")]
+#[error("the process has no accessible memory at {addr:?}")]
 pub struct Fault {
     /// Start of the access that failed.
-    pub addr: u64,
+    pub addr: RemoteAddr,
 }
 
 /// A wrapper that records whether an access started in readable memory but could not be completed.
@@ -53,7 +55,7 @@ impl<'m, M: Memory> TrackedMemory<'m, M> {
         self.had_partial_access.get()
     }
 
-    fn note_short_access(&self, addr: u64) {
+    fn note_short_access(&self, addr: RemoteAddr) {
         if self.memory.read(addr, &mut [0]).is_ok() {
             self.had_partial_access.set(true);
         }
@@ -61,15 +63,15 @@ impl<'m, M: Memory> TrackedMemory<'m, M> {
 }
 
 impl<M: Memory> Memory for TrackedMemory<'_, M> {
-    fn read(&self, addr: u64, buf: &mut [u8]) -> Result<(), Fault> {
+    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault> {
         self.memory.read(addr, buf).inspect_err(|_| self.note_short_access(addr))
     }
 
-    fn write(&self, addr: u64, data: &[u8]) -> Result<(), Fault> {
+    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
         self.memory.write(addr, data)
     }
 
-    fn writable_len(&self, addr: u64, len: u64) -> Result<u64, Fault> {
+    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, Fault> {
         let writable = self.memory.writable_len(addr, len)?;
         if writable < len && (writable > 0 || !self.is_output.get()) {
             self.note_short_access(addr);
@@ -82,39 +84,48 @@ impl<M: Memory> Memory for TrackedMemory<'_, M> {
     }
 }
 
-pub(super) fn read_bytes(memory: &impl Memory, addr: u64, len: usize) -> Result<Vec<u8>, Fault> {
+pub(super) fn read_bytes(memory: &impl Memory, addr: RemoteAddr, len: usize) -> Result<Vec<u8>, Fault> {
     let mut bytes = vec![0; len];
     read_into(memory, addr, &mut bytes)?;
     Ok(bytes)
 }
 
 /// Fills a buffer. As in the kernel, an empty read succeeds at any address.
-pub(super) fn read_into(memory: &impl Memory, addr: u64, buf: &mut [u8]) -> Result<(), Fault> {
+pub(super) fn read_into(memory: &impl Memory, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault> {
     if buf.is_empty() { Ok(()) } else { memory.read(addr, buf) }
 }
 
-pub(super) fn read_u32(memory: &impl Memory, addr: u64) -> Result<u32, Fault> {
+pub(super) fn read_u32(memory: &impl Memory, addr: RemoteAddr) -> Result<u32, Fault> {
     let mut bytes = [0; 4];
     memory.read(addr, &mut bytes)?;
     Ok(u32::from_le_bytes(bytes))
 }
 
-pub(super) fn read_u64(memory: &impl Memory, addr: u64) -> Result<u64, Fault> {
+pub(super) fn read_u64(memory: &impl Memory, addr: RemoteAddr) -> Result<u64, Fault> {
     let mut bytes = [0; 8];
     memory.read(addr, &mut bytes)?;
     Ok(u64::from_le_bytes(bytes))
 }
 
+/// Reads a pointer that the process has stored at `addr`.
+pub(super) fn read_pointer(memory: &impl Memory, addr: RemoteAddr) -> Result<RemoteAddr, Fault> {
+    read_u64(memory, addr).map(RemoteAddr::new)
+}
+
 /// Reads a string without its NUL. Returns `None` if there is no NUL within `max` bytes.
 ///
 /// A read crosses a page boundary only if the string does, so a string at the end of a mapping can be read in full.
-pub(super) fn read_string(memory: &impl Memory, addr: u64, max: usize) -> Result<Option<Vec<u8>>, Fault> {
+pub(super) fn read_string(
+    memory: &impl Memory,
+    addr: RemoteAddr,
+    max: usize,
+) -> Result<Option<Vec<u8>>, Fault> {
     let mut text = Vec::new();
     let mut buf = [0; STRING_CHUNK_BYTES];
     while text.len() < max {
         let at = addr.checked_add(text.len() as u64).ok_or(Fault { addr })?;
-        let offset_in_chunk =
-            usize::try_from(at % STRING_CHUNK_BYTES as u64).expect("a remainder is smaller than its divisor");
+        let offset_in_chunk = usize::try_from(at.offset_in(STRING_CHUNK_BYTES as u64))
+            .expect("a remainder is smaller than its divisor");
         let chunk = &mut buf[..(STRING_CHUNK_BYTES - offset_in_chunk).min(max - text.len())];
         memory.read(at, chunk)?;
         if let Some(end) = chunk.iter().position(|&byte| byte == 0) {

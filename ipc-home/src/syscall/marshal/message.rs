@@ -2,6 +2,8 @@
 //!
 //! Descriptors in control messages need no translation, because both sides use home's descriptor numbers.
 
+use machine::remote_addr::RemoteAddr;
+
 use super::PAYLOAD_BYTES;
 use super::gather::{Gather, GatherError};
 use super::layout::SlotPosition;
@@ -12,11 +14,15 @@ use super::unusable::{PayloadAccess, invalid_address};
 use super::vector::{self, Segment};
 
 /// Gathers the message of a `sendmsg`.
-pub(super) fn send<M: Memory>(gather: &mut Gather<'_, M>, i: usize, addr: u64) -> Result<(), GatherError> {
+pub(super) fn send<M: Memory>(
+    gather: &mut Gather<'_, M>,
+    i: usize,
+    addr: RemoteAddr,
+) -> Result<(), GatherError> {
     let mut message = Message::read(gather.memory, addr)?;
     if gather.from > 0 {
         // Control messages were sent with the first piece. Repeating them would pass descriptors twice.
-        message.control = Segment { addr: 0, len: 0 };
+        message.control = Segment { addr: RemoteAddr::new(0), len: 0 };
     }
     let window = gather.window(vector::total(&message.payload)).ok_or(GatherError::NotForwarded)?;
     message.payload = vector::slice(&message.payload, window.skip, window.len);
@@ -26,7 +32,11 @@ pub(super) fn send<M: Memory>(gather: &mut Gather<'_, M>, i: usize, addr: u64) -
 }
 
 /// Gathers the message of a `recvmsg`.
-pub(super) fn receive<M: Memory>(gather: &mut Gather<'_, M>, i: usize, addr: u64) -> Result<(), GatherError> {
+pub(super) fn receive<M: Memory>(
+    gather: &mut Gather<'_, M>,
+    i: usize,
+    addr: RemoteAddr,
+) -> Result<(), GatherError> {
     let message = Message::read(gather.memory, addr)?;
     let waits_for_all = gather.original_args[FLAGS_ARG] & MSG_WAITALL != 0;
     if waits_for_all && vector::total(&message.payload) > u64::from(PAYLOAD_BYTES) {
@@ -49,7 +59,7 @@ pub(super) fn receive<M: Memory>(gather: &mut Gather<'_, M>, i: usize, addr: u64
 pub(super) fn send_many<M: Memory>(
     gather: &mut Gather<'_, M>,
     i: usize,
-    addr: u64,
+    addr: RemoteAddr,
     count: usize,
 ) -> Result<(), GatherError> {
     let messages = read_fitting_messages(gather, addr, count)?;
@@ -71,7 +81,7 @@ pub(super) fn send_many<M: Memory>(
 pub(super) fn receive_many<M: Memory>(
     gather: &mut Gather<'_, M>,
     i: usize,
-    addr: u64,
+    addr: RemoteAddr,
     count: usize,
 ) -> Result<(), GatherError> {
     let messages = read_fitting_messages(gather, addr, count)?;
@@ -90,7 +100,7 @@ pub(super) fn receive_many<M: Memory>(
 /// A message as the program describes it, with the kernel's limits applied.
 struct Message {
     /// Address of the header in the program's memory.
-    addr: u64,
+    addr: RemoteAddr,
     name: Segment,
     control: Segment,
     payload: Vec<Segment>,
@@ -98,9 +108,10 @@ struct Message {
 }
 
 impl Message {
-    fn read(memory: &impl Memory, addr: u64) -> Result<Message, GatherError> {
+    fn read(memory: &impl Memory, addr: RemoteAddr) -> Result<Message, GatherError> {
         let bytes = read_bytes(memory, addr, HEADER_BYTES)?;
         let word = |at: u32| bytes[at as usize..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
+        let pointer = |at| RemoteAddr::new(word(at));
         let half = |at: u32| bytes[at as usize..].first_chunk().map_or(0, |half| u32::from_le_bytes(*half));
         let name_len = u64::from(half(NAME_LEN_OFFSET));
         if name_len > i32::MAX.unsigned_abs().into() {
@@ -110,11 +121,12 @@ impl Message {
         if count > vector::IOVECS_MAX {
             return Err(GatherError::Refused(libc::EMSGSIZE));
         }
-        let payload = if count == 0 { Vec::new() } else { vector::read(memory, word(VECTOR_OFFSET), count)? };
+        let payload =
+            if count == 0 { Vec::new() } else { vector::read(memory, pointer(VECTOR_OFFSET), count)? };
         Ok(Message {
             addr,
-            name: Segment { addr: word(0), len: name_len.min(NAME_BYTES) },
-            control: Segment { addr: word(CONTROL_OFFSET), len: word(CONTROL_LEN_OFFSET) },
+            name: Segment { addr: pointer(0), len: name_len.min(NAME_BYTES) },
+            control: Segment { addr: pointer(CONTROL_OFFSET), len: word(CONTROL_LEN_OFFSET) },
             payload,
             flags: half(FLAGS_OFFSET),
         })
@@ -131,7 +143,7 @@ impl Message {
 /// Reads as many leading messages of an array as fit in one slot, but at least one.
 fn read_fitting_messages<M: Memory>(
     gather: &Gather<'_, M>,
-    addr: u64,
+    addr: RemoteAddr,
     count: usize,
 ) -> Result<Vec<Message>, GatherError> {
     let mut messages = Vec::new();
@@ -162,7 +174,7 @@ fn lay_out_send<M: Memory>(
         return Err(GatherError::ControlTooLong);
     }
     for (part, offset) in [(message.name, 0), (message.control, CONTROL_OFFSET)] {
-        if part.addr != 0 {
+        if !part.addr.is_null() {
             let (position, usable) = vector::put(&mut gather.layout, gather.memory, &[part])?;
             point(gather, header + offset, part, (usable == part.len).then_some(position));
         }
@@ -174,7 +186,7 @@ fn lay_out_send<M: Memory>(
 fn lay_out_receive<M: Memory>(
     gather: &mut Gather<'_, M>,
     header: u32,
-    addr: u64,
+    addr: RemoteAddr,
     message: &Message,
     filled: OutputLength,
     when: OutputCondition,
@@ -182,7 +194,7 @@ fn lay_out_receive<M: Memory>(
     let name = (message.name, 0, NAME_LEN_OFFSET);
     let control = Segment { len: message.control.len.min(CONTROL_BYTES), ..message.control };
     for (part, offset, len_offset) in [name, (control, CONTROL_OFFSET, CONTROL_LEN_OFFSET)] {
-        if part.addr != 0 {
+        if !part.addr.is_null() {
             let filled = OutputLength::Cell { offset: header + len_offset };
             let is_usable = part.len == 0 || vector::writable_len(gather.memory, &[part])? > 0;
             let mut position = None;

@@ -1,5 +1,6 @@
 //! The wire format of a forwarded call, which home can execute without interpreting it.
 
+use machine::remote_addr::RemoteAddr;
 use serde::{Deserialize, Serialize};
 
 /// Everything that home needs to execute one call, except the image (the input bytes), which follows as the frame's
@@ -39,7 +40,7 @@ pub struct Anchor {
     /// Index of the argument, 0 to 5.
     pub arg: u8,
     /// Address of the buffer in the program.
-    pub addr: u64,
+    pub addr: RemoteAddr,
     /// Offset of the buffer in the slot.
     pub offset: u32,
     /// Length of the buffer in bytes.
@@ -49,7 +50,7 @@ pub struct Anchor {
 impl Anchor {
     /// Translates a range of the slot to the program's address, if the range lies within this anchor.
     #[must_use]
-    pub fn address_of(&self, offset: u32, len: usize) -> Option<u64> {
+    pub fn address_of(&self, offset: u32, len: usize) -> Option<RemoteAddr> {
         let end = u64::from(offset) + len as u64;
         let inside = self.offset <= offset && end <= u64::from(self.offset) + u64::from(self.len);
         inside.then(|| self.addr + u64::from(offset - self.offset))

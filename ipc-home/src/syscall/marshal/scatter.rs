@@ -1,5 +1,7 @@
 //! Copies the outputs of a forwarded call into the program's buffers.
 
+use machine::remote_addr::RemoteAddr;
+
 use super::memory::Memory;
 use super::padding::RecordKind;
 use super::request::OutputCondition;
@@ -28,7 +30,7 @@ impl Sink {
     }
 
     /// Returns the address of the first destination segment, if any.
-    pub(super) fn start(&self) -> Option<u64> {
+    pub(super) fn start(&self) -> Option<RemoteAddr> {
         self.to.first().map(|segment| segment.addr)
     }
 

@@ -1,5 +1,7 @@
 use std::cell::RefCell;
 
+use machine::remote_addr::RemoteAddr;
+
 use super::*;
 
 mod buffers;
@@ -38,12 +40,12 @@ impl Body {
 
     fn get(&self, addr: u64, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
-        self.read(addr, &mut bytes).unwrap();
+        self.read(RemoteAddr::new(addr), &mut bytes).unwrap();
         bytes
     }
 
-    fn range(addr: u64, len: usize) -> Result<std::ops::Range<usize>, Fault> {
-        let start = addr.checked_sub(BODY_BASE).ok_or(Fault { addr })?;
+    fn range(addr: RemoteAddr, len: usize) -> Result<std::ops::Range<usize>, Fault> {
+        let start = addr.get().checked_sub(BODY_BASE).ok_or(Fault { addr })?;
         let start = usize::try_from(start).map_err(|_| Fault { addr })?;
         let end = start.checked_add(len).filter(|&end| end <= BODY_BYTES).ok_or(Fault { addr })?;
         Ok(start..end)
@@ -51,12 +53,12 @@ impl Body {
 }
 
 impl Memory for Body {
-    fn read(&self, addr: u64, buf: &mut [u8]) -> Result<(), Fault> {
+    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault> {
         buf.copy_from_slice(&self.bytes.borrow()[Body::range(addr, buf.len())?]);
         Ok(())
     }
 
-    fn write(&self, addr: u64, data: &[u8]) -> Result<(), Fault> {
+    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
         let range = Body::range(addr, data.len())?;
         if !self.writable {
             return Err(Fault { addr });
@@ -65,9 +67,9 @@ impl Memory for Body {
         Ok(())
     }
 
-    fn writable_len(&self, addr: u64, len: u64) -> Result<u64, Fault> {
-        let available = (BODY_BASE + BODY_BYTES as u64).saturating_sub(addr);
-        Ok(if self.writable && addr >= BODY_BASE { len.min(available) } else { 0 })
+    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, Fault> {
+        let available = (BODY_BASE + BODY_BYTES as u64).saturating_sub(addr.get());
+        Ok(if self.writable && addr.get() >= BODY_BASE { len.min(available) } else { 0 })
     }
 }
 
@@ -116,7 +118,7 @@ fn forward(nr: i64, args: [u64; 6], body: &Body, kernel: impl FnOnce([u64; 6], &
 }
 
 fn run(plan: Plan, body: &Body, kernel: impl FnOnce([u64; 6], &mut Slot) -> i64) -> i64 {
-    let placed = place(plan.request, &plan.image, SLOT_BASE, SLOT_BYTES).unwrap();
+    let placed = place(plan.request, &plan.image, RemoteAddr::new(SLOT_BASE), SLOT_BYTES).unwrap();
     let mut slot = Slot { bytes: vec![STALE; SLOT_BYTES as usize] };
     slot.write(SLOT_BASE, &placed.bytes);
     let result = kernel(placed.args, &mut slot);

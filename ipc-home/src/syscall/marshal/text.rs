@@ -1,14 +1,16 @@
 //! Marshals string arguments.
 
+use machine::remote_addr::RemoteAddr;
+
 use super::SLOT_BYTES;
 use super::gather::{Gather, GatherError};
 use super::layout::SlotPosition;
-use super::memory::{Memory, read_bytes, read_string, read_u64};
+use super::memory::{Memory, read_bytes, read_pointer, read_string};
 use super::request::{FIXUPS_MAX, PointerSite};
 
 impl<M: Memory> Gather<'_, M> {
     /// Gathers a string of at most `PATH_MAX` bytes.
-    pub(super) fn string(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
+    pub(super) fn string(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
         let text = match read_string(self.memory, addr, PATH_BYTES)? {
             Some(text) => text,
             // Forward an overlong string anyway: the kernel decides whether it is too long and which error comes first.
@@ -18,7 +20,12 @@ impl<M: Memory> Gather<'_, M> {
     }
 
     /// Gathers a string of which the kernel reads at most `len` bytes.
-    pub(super) fn truncated_string(&mut self, i: usize, addr: u64, len: usize) -> Result<(), GatherError> {
+    pub(super) fn truncated_string(
+        &mut self,
+        i: usize,
+        addr: RemoteAddr,
+        len: usize,
+    ) -> Result<(), GatherError> {
         let text = match read_string(self.memory, addr, len)? {
             Some(text) => text,
             None => read_bytes(self.memory, addr, len)?,
@@ -27,12 +34,12 @@ impl<M: Memory> Gather<'_, M> {
     }
 
     /// Gathers a null-terminated array of strings.
-    pub(super) fn strings(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
+    pub(super) fn strings(&mut self, i: usize, addr: RemoteAddr) -> Result<(), GatherError> {
         let mut strings = Vec::new();
         let mut bytes = 0;
         loop {
-            let pointer = read_u64(self.memory, addr.wrapping_add(8 * strings.len() as u64))?;
-            if pointer == 0 {
+            let pointer = read_pointer(self.memory, addr.wrapping_add(8 * strings.len() as u64))?;
+            if pointer.is_null() {
                 break;
             }
             let mut text = read_string(self.memory, pointer, STRING_BYTES)?.ok_or(GatherError::TooLarge)?;

@@ -5,6 +5,8 @@
 //! the call runs normally. Arguments that are too large for the slot are passed the same way, and the resulting
 //! `EFAULT` is translated into the appropriate error.
 
+use machine::remote_addr::RemoteAddr;
+
 use super::gather::{Gather, GatherError};
 use super::layout::SlotPosition;
 use super::memory::{Fault, Memory};
@@ -18,8 +20,8 @@ use crate::syscall::vocabulary::{Class, Special};
 ///
 /// The kernel rejects addresses beyond user space up front, but unmapped addresses only when it accesses them. The
 /// substitute preserves that difference.
-pub(super) fn invalid_address(addr: u64, len: u64) -> u64 {
-    match addr {
+pub(super) fn invalid_address(addr: RemoteAddr, len: u64) -> u64 {
+    match addr.get() {
         0 => 0,
         _ if is_beyond_user_space(addr, len) => NON_USER_ADDR,
         _ => UNMAPPED_ADDR,
@@ -27,13 +29,13 @@ pub(super) fn invalid_address(addr: u64, len: u64) -> u64 {
 }
 
 /// Returns whether the range extends beyond the user address space.
-pub(super) fn is_beyond_user_space(addr: u64, len: u64) -> bool {
-    addr.checked_add(len).is_none_or(|end| end > USER_END)
+pub(super) fn is_beyond_user_space(addr: RemoteAddr, len: u64) -> bool {
+    addr.checked_add(len).is_none_or(|end| end.get() > USER_END)
 }
 
 /// Returns whether `addr` is one of the substitutes from `invalid_address`, which no process can map.
-pub(super) fn is_invalid_address(addr: u64) -> bool {
-    [NON_USER_ADDR, UNMAPPED_ADDR].contains(&addr)
+pub(super) fn is_invalid_address(addr: RemoteAddr) -> bool {
+    [NON_USER_ADDR, UNMAPPED_ADDR].contains(&addr.get())
 }
 
 impl<M: Memory> Gather<'_, M> {
@@ -49,7 +51,7 @@ impl<M: Memory> Gather<'_, M> {
         if is_certain || self.memory.is_waiting_for_page() || class == Class::Special(Special::Exec) {
             return Err(error);
         }
-        let addr = self.original_args[i];
+        let addr = self.pointer(i);
         self.args[i] = invalid_address(addr, 1);
         if self.memory.read(addr, &mut [0]).is_ok() {
             self.layout.set_fault_errno(error.errno());
@@ -58,7 +60,7 @@ impl<M: Memory> Gather<'_, M> {
     }
 
     /// Returns whether the kernel will reject a transfer because its buffer extends beyond user space.
-    pub(super) fn exceeds_user_space(&self, addr: u64, count: usize) -> bool {
+    pub(super) fn exceeds_user_space(&self, addr: RemoteAddr, count: usize) -> bool {
         let requested = self.original_args[count];
         match at_home(self.nr).map(|call| call.pieces) {
             None | Some(Pieces::Whole) => false,
@@ -141,14 +143,14 @@ impl PayloadAccess {
 }
 
 /// Reads into `buf` up to the first inaccessible page, and returns the number of bytes read.
-pub(super) fn read_usable(memory: &impl Memory, addr: u64, buf: &mut [u8]) -> Result<usize, Fault> {
+pub(super) fn read_usable(memory: &impl Memory, addr: RemoteAddr, buf: &mut [u8]) -> Result<usize, Fault> {
     if buf.is_empty() || memory.read(addr, buf).is_ok() {
         return Ok(buf.len());
     }
     let mut done = 0;
     while done < buf.len() && !memory.is_waiting_for_page() {
         let Some(at) = addr.checked_add(done as u64) else { break };
-        let in_page = usize::try_from(PAGE - at % PAGE).map_err(|_| Fault { addr })?;
+        let in_page = usize::try_from(PAGE - at.offset_in(PAGE)).map_err(|_| Fault { addr })?;
         let end = (done + in_page).min(buf.len());
         if memory.read(at, &mut buf[done..end]).is_err() {
             break;

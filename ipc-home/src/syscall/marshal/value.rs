@@ -12,7 +12,7 @@ impl<M: Memory> Gather<'_, M> {
     ///
     /// The length field is read once and capped to fit the slot, so home's kernel never sees a larger capacity.
     pub(super) fn value_result(&mut self, i: usize, cell: usize, reads: bool) -> Result<(), GatherError> {
-        let (addr, cell_addr) = (self.original_args[i], self.original_args[cell]);
+        let (addr, cell_addr) = (self.pointer(i), self.pointer(cell));
         self.is_arg_handled[cell] = true;
         let read = read_u32(self.memory, cell_addr);
         let is_writable = vector::writable_len(self.memory, &[Segment { addr: cell_addr, len: 4 }])? == 4;
@@ -28,7 +28,7 @@ impl<M: Memory> Gather<'_, M> {
         let mut passed_len = if is_negative { capacity } else { capacity.min(VALUE_BYTES) };
         let mut to = Segment { addr, len: if is_negative { 0 } else { passed_len.into() } };
         let mut value = None;
-        if addr != 0 {
+        if !addr.is_null() {
             let writable = vector::writable_len(self.memory, &[to])?;
             if reads {
                 // The value may be shorter than the declared capacity, and the program's buffer may be too.

@@ -4,6 +4,8 @@
 //! because some files handle each one separately, plus one for any inaccessible remainder. The result is a byte count
 //! either way.
 
+use machine::remote_addr::RemoteAddr;
+
 use super::gather::{Gather, GatherError};
 use super::layout::{Layout, SlotPosition};
 use super::memory::{Fault, Memory, read_bytes};
@@ -15,13 +17,13 @@ use super::unusable::{PayloadAccess, invalid_address, is_beyond_user_space, read
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Segment {
     /// Start address.
-    pub(crate) addr: u64,
+    pub(crate) addr: RemoteAddr,
     /// Length in bytes.
     pub(crate) len: u64,
 }
 
 /// Reads an array of `count` iovecs.
-pub(crate) fn read(memory: &impl Memory, addr: u64, count: u64) -> Result<Vec<Segment>, GatherError> {
+pub(crate) fn read(memory: &impl Memory, addr: RemoteAddr, count: u64) -> Result<Vec<Segment>, GatherError> {
     if count > IOVECS_MAX {
         return Err(GatherError::Invalid);
     }
@@ -30,7 +32,7 @@ pub(crate) fn read(memory: &impl Memory, addr: u64, count: u64) -> Result<Vec<Se
     let word = |bytes: &[u8], at| bytes[at..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
     let segments: Vec<_> = bytes
         .chunks_exact(IOVEC_BYTES)
-        .map(|iovec| Segment { addr: word(iovec, 0), len: word(iovec, 8) })
+        .map(|iovec| Segment { addr: RemoteAddr::new(word(iovec, 0)), len: word(iovec, 8) })
         .collect();
     if segments.iter().any(|segment| i64::try_from(segment.len).is_err()) {
         return Err(GatherError::Invalid);

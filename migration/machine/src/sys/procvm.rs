@@ -5,6 +5,7 @@ use std::os::fd::AsRawFd;
 
 use super::{Errno, check};
 use crate::pid::LocalPid;
+use crate::remote_addr::RemoteAddr;
 
 /// Reads memory of this process that a debugger cannot read, such as `[vvar]`, by copying it through a pipe. At most
 /// `PIPE_BUF` bytes.
@@ -30,12 +31,12 @@ pub fn read_own(addr: u64, buffer: &mut [u8]) -> io::Result<()> {
 ///
 /// # Errors
 /// The errno of process_vm_readv(2); EFAULT after a partial read.
-pub fn read(pid: LocalPid, addr: u64, buffer: &mut [u8]) -> Result<(), Errno> {
+pub fn read(pid: LocalPid, addr: RemoteAddr, buffer: &mut [u8]) -> Result<(), Errno> {
     if buffer.is_empty() {
         return Ok(());
     }
     let local = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
-    let remote = libc::iovec { iov_base: addr as *mut libc::c_void, iov_len: buffer.len() };
+    let remote = libc::iovec { iov_base: addr.get() as *mut libc::c_void, iov_len: buffer.len() };
     // SAFETY: `local` covers exactly the buffer; `remote` is only interpreted in the other process.
     let done = check(
         i64::try_from(unsafe {
@@ -50,12 +51,12 @@ pub fn read(pid: LocalPid, addr: u64, buffer: &mut [u8]) -> Result<(), Errno> {
 ///
 /// # Errors
 /// The errno of process_vm_writev(2); EFAULT after a partial write.
-pub fn write(pid: LocalPid, addr: u64, data: &[u8]) -> Result<(), Errno> {
+pub fn write(pid: LocalPid, addr: RemoteAddr, data: &[u8]) -> Result<(), Errno> {
     if data.is_empty() {
         return Ok(());
     }
     let local = libc::iovec { iov_base: data.as_ptr().cast_mut().cast(), iov_len: data.len() };
-    let remote = libc::iovec { iov_base: addr as *mut libc::c_void, iov_len: data.len() };
+    let remote = libc::iovec { iov_base: addr.get() as *mut libc::c_void, iov_len: data.len() };
     // SAFETY: `local` covers exactly the data, which the kernel only reads; `remote` is only interpreted in the
     // other process.
     let done = check(

@@ -4,6 +4,7 @@ use std::os::fd::AsFd;
 
 use machine::pid::HomePid;
 use machine::procfs;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::clock;
 use machine::sys::seccomp::{self, Notification, NotificationReply};
 
@@ -87,9 +88,8 @@ fn write_cpu_time(
 ) -> bool {
     time_ns(bodies, tid, *clock).is_some_and(|ns| {
         let time = [ns / NANOS_PER_SECOND, ns % NANOS_PER_SECOND].map(u64::to_le_bytes);
-        let time = time.as_flattened();
-        view.writable_len(*addr, time.len() as u64) == Ok(time.len() as u64)
-            && view.write(*addr, time).is_ok()
+        let (addr, time) = (RemoteAddr::new(*addr), time.as_flattened());
+        view.writable_len(addr, time.len() as u64) == Ok(time.len() as u64) && view.write(addr, time).is_ok()
     })
 }
 

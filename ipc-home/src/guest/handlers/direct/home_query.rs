@@ -146,7 +146,7 @@ impl DirectCalls {
                 let view = MemoryView::new(bodies.process_of(tid).ok_or(Outcome::Pending)?);
                 let call = Request::plain(
                     libc::SYS_epoll_wait,
-                    [epoll.fd.unsigned_abs().into(), poll.addr, share as u64, 0, 0, 0],
+                    [epoll.fd.unsigned_abs().into(), poll.addr.get(), share as u64, 0, 0, 0],
                 );
                 let plan = gather(call.nr, &call.args, &view).ok().filter(|plan| plan.inexact.is_none());
                 let plan = plan.ok_or_else(|| {

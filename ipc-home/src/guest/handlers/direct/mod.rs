@@ -15,6 +15,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use machine::pid::HomePid;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{RESTART_ALWAYS, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER};
 use migration::travel::image::RemainingTimeout;
 use transport::KeyHash;
@@ -76,7 +77,7 @@ enum Outcome {
     /// The call waits for a reply from a warden.
     Pending,
     /// The call waits for this page to be fetched.
-    Missing(u64),
+    Missing(RemoteAddr),
     /// The call must run at home, once these channels have fallen back.
     Home(Vec<ChannelId>),
 }

@@ -4,6 +4,7 @@
 use std::time::Instant;
 
 use machine::pid::HomePid;
+use machine::remote_addr::RemoteAddr;
 
 use super::home_query::{PollEntry, QueryReply};
 use super::usage::{ChannelUse, channels_of, descriptor};
@@ -21,7 +22,7 @@ pub(super) struct Poll {
     /// events.
     pub(super) at_home: Vec<PollEntry>,
     /// Address of the program's buffer for the events.
-    pub(super) addr: u64,
+    pub(super) addr: RemoteAddr,
     pub(super) kind: PollKind,
 }
 
@@ -40,7 +41,8 @@ impl Poll {
         memory: &impl Memory,
     ) -> Option<ChannelUse> {
         let mut raw = vec![[0; 8]; Some(low_u32(args[1]) as usize).filter(|count| *count <= ENTRIES_MAX)?];
-        memory.read(args[0], raw.as_flattened_mut()).ok()?;
+        let addr = RemoteAddr::new(args[0]);
+        memory.read(addr, raw.as_flattened_mut()).ok()?;
         let with_channel = |entry: PollEntry| {
             (entry, channels.find(Descriptor { pid: pid.get(), fd: entry.fd }).map(|(id, _)| id))
         };
@@ -55,7 +57,7 @@ impl Poll {
         Some(ChannelUse::Poll(Poll {
             channels: polled_channels,
             at_home,
-            addr: args[0],
+            addr,
             kind: PollKind::Array(entries),
         }))
     }
@@ -72,7 +74,7 @@ impl Poll {
         is_supported.then_some(ChannelUse::Poll(Poll {
             channels,
             at_home,
-            addr: args[1],
+            addr: RemoteAddr::new(args[1]),
             kind: PollKind::Epoll(epoll, max_events),
         }))
     }
@@ -160,7 +162,7 @@ impl DirectCalls {
                 let last_fd = &mut self.poll_caches.entry(tid).or_default().last_fd;
                 // Round-robin, as the kernel does when not all events fit.
                 ready.sort_by_key(|(watch, _)| (watch.fd <= *last_fd, watch.fd));
-                addr += (count * EVENT_BYTES) as u64;
+                addr = addr + (count * EVENT_BYTES) as u64;
                 for (watch, events) in ready.into_iter().take(max_events.saturating_sub(count)) {
                     bytes.extend(u32::from(events).to_le_bytes().into_iter().chain(watch.data.to_le_bytes()));
                     (*last_fd, count) = (watch.fd, count + 1);
@@ -197,7 +199,9 @@ impl EpollControl {
             channels.find(watched).filter(|(_, channel)| channel.end.epolls.contains(&epoll))?;
         let mut event = [0; EVENT_BYTES];
         match operation {
-            libc::EPOLL_CTL_ADD | libc::EPOLL_CTL_MOD => memory.read(args[3], &mut event).ok()?,
+            libc::EPOLL_CTL_ADD | libc::EPOLL_CTL_MOD => {
+                memory.read(RemoteAddr::new(args[3]), &mut event).ok()?
+            }
             libc::EPOLL_CTL_DEL => {}
             _ => return None,
         }

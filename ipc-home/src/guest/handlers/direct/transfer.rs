@@ -3,6 +3,7 @@
 
 use libc::{MSG_CMSG_CLOEXEC, MSG_DONTWAIT, MSG_NOSIGNAL, MSG_PEEK, MSG_TRUNC};
 use machine::pid::HomePid;
+use machine::remote_addr::RemoteAddr;
 
 use super::usage::{descriptor, read_words};
 use super::{Outcome, Progress};
@@ -34,23 +35,29 @@ pub(super) struct Buffers {
     /// The `MSG_*` flags; `None` for the calls that also work on pipes.
     flags: Option<i32>,
     /// Address of the `msghdr` of a `recvmsg`, and its buffer for the sender's address.
-    header: Option<(u64, Segment)>,
+    header: Option<(RemoteAddr, Segment)>,
 }
 
 impl Buffers {
     pub(super) fn from_args((nr, args): (u32, &[u64; 6]), memory: &impl Memory) -> Option<Buffers> {
-        let plain = || vec![Segment { addr: args[1], len: args[2] }];
+        let addr = RemoteAddr::new(args[1]);
+        let plain = || vec![Segment { addr, len: args[2] }];
         let (segments, flags, header) = match i64::from(nr) {
             libc::SYS_read | libc::SYS_write => (plain(), None, None),
-            libc::SYS_readv | libc::SYS_writev => (vector::read(memory, args[1], args[2]).ok()?, None, None),
+            libc::SYS_readv | libc::SYS_writev => (vector::read(memory, addr, args[2]).ok()?, None, None),
             libc::SYS_recvfrom | libc::SYS_sendto if args[4] == 0 => (plain(), Some(args[3]), None),
             nr @ (libc::SYS_recvmsg | libc::SYS_sendmsg) => {
-                let [name, name_bytes, entries, count, _, control_bytes, _] = read_words(memory, args[1])?;
+                let [name, name_bytes, entries, count, _, control_bytes, _] = read_words(memory, addr)?;
                 if nr == libc::SYS_sendmsg && (name != 0 || control_bytes != 0) {
                     return None;
                 }
-                let name = Segment { addr: name, len: u64::try_from(low_i32(name_bytes)).ok()? };
-                (vector::read(memory, entries, count).ok()?, Some(args[2]), Some((args[1], name)))
+                let name =
+                    Segment { addr: RemoteAddr::new(name), len: u64::try_from(low_i32(name_bytes)).ok()? };
+                (
+                    vector::read(memory, RemoteAddr::new(entries), count).ok()?,
+                    Some(args[2]),
+                    Some((addr, name)),
+                )
             }
             _ => return None,
         };
@@ -67,7 +74,7 @@ impl Buffers {
 
     /// Splits `bytes` bytes after offset `skip` into pieces. Yields each piece's address in the body and its range
     /// within those bytes.
-    fn pieces(&self, skip: u64, bytes: usize) -> impl Iterator<Item = (u64, std::ops::Range<usize>)> {
+    fn pieces(&self, skip: u64, bytes: usize) -> impl Iterator<Item = (RemoteAddr, std::ops::Range<usize>)> {
         vector::slice(&self.segments, skip, bytes as u64).into_iter().scan(0, |end, Segment { addr, len }| {
             let start = std::mem::replace(end, *end + to_usize(len));
             Some((addr, start..*end))
@@ -141,7 +148,7 @@ impl Transfer {
         let bytes = front.len().min(to_usize(self.buffers.total()));
         self.buffers.pieces(0, bytes).try_for_each(|(addr, piece)| view.store(addr, &front[piece]))?;
         if let Some((header, name)) = self.buffers.header {
-            if name.addr != 0 {
+            if !name.addr.is_null() {
                 let sender = &channel.end.sender;
                 view.store(name.addr, &sender[..sender.len().min(to_usize(name.len))])?;
                 view.store(header + NAMELEN_OFFSET, &sender.len().to_le_bytes()[..4])?;

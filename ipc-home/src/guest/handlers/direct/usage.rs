@@ -2,6 +2,7 @@
 //! fall back.
 
 use machine::pid::HomePid;
+use machine::remote_addr::RemoteAddr;
 
 use super::polling::{EpollControl, Poll};
 use super::transfer::Transfer;
@@ -62,8 +63,9 @@ fn conflicting_channels(
     memory: &impl Memory,
 ) -> Vec<ChannelId> {
     let [first, second, third, ..] = args.map(low_i32);
-    let has_control =
-        || read_words::<6>(memory, args[1]).is_none_or(|[.., control_bytes]| control_bytes != 0);
+    let has_control = || {
+        read_words::<6>(memory, RemoteAddr::new(args[1])).is_none_or(|[.., control_bytes]| control_bytes != 0)
+    };
     let reach = at_home(nr).map(|call| call.reach);
     let signals_another =
         matches!(reach, Some(Reach::Signal(target_arg)) if low_u32(args[target_arg]) != pid.get());
@@ -125,7 +127,7 @@ pub(super) fn descriptor(pid: HomePid, argument: u64) -> Descriptor {
     Descriptor { pid: pid.get(), fd: low_i32(argument) }
 }
 
-pub(super) fn read_words<const N: usize>(memory: &impl Memory, addr: u64) -> Option<[u64; N]> {
+pub(super) fn read_words<const N: usize>(memory: &impl Memory, addr: RemoteAddr) -> Option<[u64; N]> {
     let mut raw = [[0; 8]; N];
     memory.read(addr, raw.as_flattened_mut()).ok()?;
     Some(raw.map(u64::from_le_bytes))

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use machine::pid::{HomePid, LocalPid};
+use machine::remote_addr::RemoteAddr;
 use migration::process::limits::{Limit, Limits};
 
 use super::{FamilyEvent, Handler, Verdict};
@@ -80,7 +81,7 @@ impl MemoryLimits {
             return;
         };
         let mut raw = [0; 16];
-        if new == 0 || MemoryView::new(caller).read(new, &mut raw).is_err() {
+        if new == 0 || MemoryView::new(caller).read(RemoteAddr::new(new), &mut raw).is_err() {
             return;
         }
         let (soft, hard) = raw.split_at(8);

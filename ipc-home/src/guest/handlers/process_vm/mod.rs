@@ -2,6 +2,7 @@
 //! libraries.
 
 use machine::pid::HomePid;
+use machine::remote_addr::RemoteAddr;
 
 use super::{Handler, Verdict};
 use crate::guest::bodies::Bodies;
@@ -15,7 +16,7 @@ use crate::syscall::vocabulary::{Class, Special};
 /// A range of memory, decoded from a `struct iovec`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct IoRange {
-    start: u64,
+    start: RemoteAddr,
     bytes: u64,
 }
 
@@ -50,8 +51,8 @@ fn copy(own: &impl Memory, other: &impl Memory, call: &PendingCall) -> Result<u6
         return Err(libc::EINVAL);
     }
     let reads = i64::from(call.nr) == libc::SYS_process_vm_readv;
-    let mut local_ranges = read_iovecs(own, own_vector, own_count)?.into_iter();
-    let mut remote_ranges = read_iovecs(own, other_vector, other_count)?.into_iter();
+    let mut local_ranges = read_iovecs(own, RemoteAddr::new(own_vector), own_count)?.into_iter();
+    let mut remote_ranges = read_iovecs(own, RemoteAddr::new(other_vector), other_count)?.into_iter();
     let (mut buffer, mut done) = (Vec::new(), 0);
     let (mut local_range, mut remote_range) = (local_ranges.next(), remote_ranges.next());
     while let (Some(local), Some(remote)) = (&mut local_range, &mut remote_range) {
@@ -78,7 +79,7 @@ fn copy(own: &impl Memory, other: &impl Memory, call: &PendingCall) -> Result<u6
 }
 
 /// Reads an iovec array and returns its non-empty ranges.
-fn read_iovecs(memory: &impl Memory, address: u64, count: u64) -> Result<Vec<IoRange>, i32> {
+fn read_iovecs(memory: &impl Memory, address: RemoteAddr, count: u64) -> Result<Vec<IoRange>, i32> {
     if count > IOVECS_MAX {
         return Err(libc::EINVAL);
     }
@@ -87,7 +88,11 @@ fn read_iovecs(memory: &impl Memory, address: u64, count: u64) -> Result<Vec<IoR
         memory.read(address, &mut bytes).map_err(|_| libc::EFAULT)?;
     }
     let words: Vec<u64> = bytes.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
-    let all = words.as_chunks::<2>().0.iter().map(|[start, bytes]| IoRange { start: *start, bytes: *bytes });
+    let all = words
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .map(|[start, bytes]| IoRange { start: RemoteAddr::new(*start), bytes: *bytes });
     let all: Vec<IoRange> = all.filter(|range| range.bytes > 0).collect();
     let is_valid = all.iter().all(|range| i64::try_from(range.bytes).is_ok());
     is_valid.then_some(all).ok_or(libc::EINVAL)

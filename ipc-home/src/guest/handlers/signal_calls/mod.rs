@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use machine::pid::HomePid;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace;
 use migration::travel::image::SignalAction;
 
@@ -68,7 +69,7 @@ fn change_action(bodies: &mut Bodies, tid: HomePid, call: &PendingCall) -> Verdi
                 return Verdict::ThreadLost;
             }
             wait_until_asleep(thread.outer_tid);
-            thread.signals.former_trap_at = Some(former_at);
+            thread.signals.former_trap_at = Some(RemoteAddr::new(former_at));
         }
         if let Some(action) = action {
             process.ignored_trap = Some(action).filter(SignalAction::is_ignored);
@@ -81,7 +82,7 @@ fn change_action(bodies: &mut Bodies, tid: HomePid, call: &PendingCall) -> Verdi
 fn mirror_action(bodies: &mut Bodies, tid: HomePid, args: &[u64; 6]) -> Option<SignalAction> {
     let process = bodies.process_of(tid).filter(|_| args[1] != 0)?;
     let mut raw = [0; 32];
-    MemoryView::new(process).read(args[1], &mut raw).ok()?;
+    MemoryView::new(process).read(RemoteAddr::new(args[1]), &mut raw).ok()?;
     let action = SignalAction::from_bytes(&raw);
     bodies.outbox.send(tid, FromBody::SignalAction(low_i32(args[0]), action), Bytes::new());
     if action.is_ignored() {
@@ -97,7 +98,7 @@ fn change_mask(bodies: &mut Bodies, tid: HomePid, call: &mut PendingCall) -> Ver
     let Some(process) = bodies.process_of(tid) else { return Verdict::ThreadLost };
     let mut raw = [0; 8];
     let is_valid = (libc::SIG_BLOCK..=libc::SIG_SETMASK).contains(&low_i32(how)) && size == raw.len() as u64;
-    if set == 0 || !is_valid || MemoryView::new(process).read(set, &mut raw).is_err() {
+    if set == 0 || !is_valid || MemoryView::new(process).read(RemoteAddr::new(set), &mut raw).is_err() {
         return Verdict::RunLocally;
     }
     let Some(thread) = bodies.threads.get(&tid) else { return Verdict::ThreadLost };

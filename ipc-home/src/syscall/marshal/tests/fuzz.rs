@@ -5,6 +5,7 @@ use std::cell::Cell;
 
 use fuzzing::{Outcome, choice, choice_input, codec, target};
 use machine::pid::HomePid;
+use machine::remote_addr::RemoteAddr;
 use serde::Serialize;
 use transport::wire::{self, MESSAGE_BYTES_MAX, WireError};
 
@@ -21,31 +22,34 @@ pub(super) struct FuzzMemory {
 const BASE: u64 = 0x1_0000;
 
 impl FuzzMemory {
-    fn range(&self, addr: u64, len: usize) -> Result<std::ops::Range<usize>, Fault> {
-        let start =
-            addr.checked_sub(BASE).and_then(|start| usize::try_from(start).ok()).ok_or(Fault { addr })?;
+    fn range(&self, addr: RemoteAddr, len: usize) -> Result<std::ops::Range<usize>, Fault> {
+        let start = addr
+            .get()
+            .checked_sub(BASE)
+            .and_then(|start| usize::try_from(start).ok())
+            .ok_or(Fault { addr })?;
         let end = start.checked_add(len).filter(|end| *end <= self.bytes.borrow().len());
         end.map(|end| start..end).ok_or(Fault { addr })
     }
 }
 
 impl Memory for FuzzMemory {
-    fn read(&self, addr: u64, buf: &mut [u8]) -> Result<(), Fault> {
+    fn read(&self, addr: RemoteAddr, buf: &mut [u8]) -> Result<(), Fault> {
         let range = self.range(addr, buf.len())?;
         buf.copy_from_slice(&self.bytes.borrow()[range]);
         Ok(())
     }
 
-    fn write(&self, addr: u64, data: &[u8]) -> Result<(), Fault> {
+    fn write(&self, addr: RemoteAddr, data: &[u8]) -> Result<(), Fault> {
         let range = self.range(addr, data.len())?;
         self.written.set(self.written.get() + data.len());
         self.bytes.borrow_mut()[range].copy_from_slice(data);
         Ok(())
     }
 
-    fn writable_len(&self, addr: u64, len: u64) -> Result<u64, Fault> {
+    fn writable_len(&self, addr: RemoteAddr, len: u64) -> Result<u64, Fault> {
         let end = BASE + self.bytes.borrow().len() as u64;
-        Ok(if addr < BASE { 0 } else { end.saturating_sub(addr).min(len) })
+        Ok(if addr.get() < BASE { 0 } else { end.saturating_sub(addr.get()).min(len) })
     }
 }
 
@@ -137,7 +141,7 @@ fn fuzz_call_arguments_and_replies() {
             plan.request.fixups.len().min(8),
             plan.split.map(|split| split.kind),
         );
-        let placed = place(plan.request, &plan.image, SLOT_BASE, SLOT_BYTES)
+        let placed = place(plan.request, &plan.image, RemoteAddr::new(SLOT_BASE), SLOT_BYTES)
             .expect("home must accept every gathered request");
         let result = i64::from(content.len().to_le_bytes()[0]) - 4;
         // Apply a malformed reply first, then a valid one.
@@ -181,7 +185,7 @@ fn fuzz_guest_requests() {
             Err(error) => return Outcome::refused(&error),
         };
         let fixups = request.fixups.clone();
-        let placed = match place(request, image, SLOT_BASE, SLOT_BYTES) {
+        let placed = match place(request, image, RemoteAddr::new(SLOT_BASE), SLOT_BYTES) {
             Ok(placed) => placed,
             Err(refusal) => return Outcome::refused(&refusal),
         };

@@ -1,3 +1,4 @@
+use machine::remote_addr::RemoteAddr;
 use proptest::prelude::*;
 
 use super::*;
@@ -12,7 +13,7 @@ fn output(offset: u32, capacity: u32) -> Output {
 }
 
 fn refusal(request: Request) -> Refusal {
-    place(request, &[0; 64], SLOT_BASE, SLOT_BYTES).unwrap_err()
+    place(request, &[0; 64], RemoteAddr::new(SLOT_BASE), SLOT_BYTES).unwrap_err()
 }
 
 #[test]
@@ -28,7 +29,9 @@ fn calls_that_stay_at_the_guest_are_not_executed_at_home() {
 #[test]
 fn pointers_stay_in_the_slot() {
     let fixup = |place, target| request(vec![], vec![Fixup { place, target }]);
-    assert!(place(fixup(PointerSite::Cell(56), 4096), &[0; 64], SLOT_BASE, SLOT_BYTES).is_ok());
+    assert!(
+        place(fixup(PointerSite::Cell(56), 4096), &[0; 64], RemoteAddr::new(SLOT_BASE), SLOT_BYTES).is_ok()
+    );
     let outside = Refusal::FixupOutside { index: 0 };
     for place in
         [PointerSite::Cell(57), PointerSite::Cell(u32::MAX), PointerSite::Arg(6), PointerSite::Arg(255)]
@@ -134,7 +137,7 @@ proptest! {
     ) {
         let body = Body::new();
         for (i, arg) in args.iter().enumerate() {
-            if let Ok(range) = Body::range(*arg, 512) {
+            if let Ok(range) = Body::range(RemoteAddr::new(*arg), 512) {
                 body.put(range.start, &words(&content[i..])[..400]);
             }
         }
@@ -159,7 +162,7 @@ proptest! {
     ) {
         let fixups = fixups.into_iter().map(|(place, target)| Fixup { place, target }).collect();
         let request = Request { nr, args: [1; 6], fixups, slot_bytes, outputs, anchor: None };
-        if let Ok(placed) = place(request, &vec![0; image_len], SLOT_BASE, 4096) {
+        if let Ok(placed) = place(request, &vec![0; image_len], RemoteAddr::new(SLOT_BASE), 4096) {
             prop_assert!(placed.bytes.len() <= 4096);
             let reply = placed.collect(result, |offset, buf: &mut [u8]| {
                 let end = offset as usize + buf.len();
