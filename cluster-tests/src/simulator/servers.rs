@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cluster::membership::{Node, Role, raft_id};
 use cluster::observer::Observer;
-use cluster::raft::{ElectionTimeout, RaftCore, TICK_MS, bootstrap_batch};
+use cluster::raft::{RaftCore, TICK_MS, bootstrap_batch};
 use cluster::raft_types::{Batch, Disk, Message, StoredLog};
 use cluster::{Command, Proposal, ProposalId, State};
 use transport::NodeId;
@@ -59,7 +59,7 @@ impl Servers {
         if let Some(snapshot) = &mut batch.snapshot {
             (snapshot.conf.voters, snapshot.conf.learners) = (voters.to_vec(), learners.to_vec());
         }
-        let mut saved = StoredLog::empty();
+        let mut saved = StoredLog::default();
         saved.write(&batch);
         let server = || Server { core: None, disk: MemoryDisk(saved.clone()), generation: 0, starts: 0 };
         let servers = (0..nodes).map(|_| server()).collect();
@@ -130,7 +130,7 @@ impl Servers {
         (server.generation, server.starts) = (generation, server.starts + 1);
         // Use a fixed timeout that differs per start, so that the raft crate's own randomness cannot affect the run.
         let election_ticks = 10 + (node * 7 + server.starts * 3) % 10;
-        let pace = ElectionTimeout { election_ticks, election_ticks_max: election_ticks + 1 };
+        let pace = election_ticks..election_ticks + 1;
         match RaftCore::open(raft_id(node_id(node)), &server.disk.0, pace) {
             Ok(core) => {
                 self.observer.on_start(raft_id(node_id(node)), &core);

@@ -42,19 +42,10 @@ impl Drains {
         self.0.get(&node)
     }
 
-    /// Iterates over all draining nodes.
-    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Drain)> {
-        self.0.iter().map(|(node, drain)| (*node, drain))
-    }
-
     pub(super) fn apply(&mut self, command: Command) {
         match command {
-            Command::Start { node, drain } => drop(self.0.insert(node, drain)),
-            Command::Stop { node } => self.remove(node),
-        }
-    }
-
-    pub(super) fn remove(&mut self, node: NodeId) {
-        self.0.remove(&node);
+            Command::Start { node, drain } => self.0.insert(node, drain),
+            Command::Stop { node } => self.0.remove(&node),
+        };
     }
 }

@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -11,10 +12,15 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use transport::wire;
 
-use super::handle::{COMMAND_BYTES_MAX, DriverChannels, PROPOSE_TIMEOUT, ProposalRequest, ProposeError};
+use super::handle::{
+    self, COMMAND_BYTES_MAX, DriverChannels, PROPOSE_TIMEOUT, ProposalRequest, ProposeError,
+};
+use super::member::open_log;
 use super::raft::{CommittedEntry, FatalError, RaftCore, RaftOutput, Status, TICK_MS};
-use super::raft_types::{Disk, Message};
+use super::raft_types::Message;
 use super::request::{Proposal, ProposalId};
+use super::state::Outcome;
+use super::storage::Storage;
 
 /// An input from the network to the Raft server.
 #[derive(Debug)]
@@ -29,47 +35,23 @@ pub(super) enum Input {
     Status(oneshot::Sender<Status>),
 }
 
-/// The output channels of a Raft server.
-#[derive(Clone, Debug)]
-pub(super) struct Outputs {
+/// Runs a [`RaftCore`]: feeds it ticks, messages and proposals, and distributes its output.
+pub(super) struct Driver {
+    pub(super) core: RaftCore,
+    /// The log storage; `None` after a failed write, while its content is unknown.
+    pub(super) disk: Option<Storage>,
+    /// Path of the Raft log, which is reopened after each disk failure.
+    pub(super) log_path: PathBuf,
+    pub(super) channels: DriverChannels,
+    pub(super) inputs: mpsc::Receiver<Input>,
     /// Messages for other servers. They are dropped when the channel is full, which Raft tolerates.
     pub(super) messages: mpsc::Sender<Message>,
     /// All committed entries in order, for nodes that follow the log. A receiver that lags too far must start over.
     pub(super) committed: broadcast::Sender<Arc<CommittedEntry>>,
-    /// The reason why this server has stopped participating, if it has.
+    /// The reason why this server has stopped participating in Raft, if it has.
     pub(super) fault: watch::Sender<Option<String>>,
-}
-
-/// A function that reopens the log from disk.
-pub(super) type ReopenLog = Box<dyn Fn() -> Result<(RaftCore, Box<dyn Disk + Send>), FatalError> + Send>;
-
-/// Runs a Raft server on its own thread until it is no longer needed or fails permanently. `open` reopens the log after
-/// each disk failure.
-pub(super) fn spawn(
-    (core, disk): (RaftCore, Box<dyn Disk + Send>),
-    open: ReopenLog,
-    channels: DriverChannels,
-    inputs: mpsc::Receiver<Input>,
-    outputs: Outputs,
-) -> std::io::Result<()> {
-    let thread_main = move || {
-        let fault = outputs.fault.clone();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-        let result = match runtime {
-            Ok(runtime) => {
-                let waiting = BTreeMap::new();
-                let driver = Driver { core, disk: Some(disk), open, channels, inputs, outputs, waiting };
-                let run = AssertUnwindSafe(|| runtime.block_on(driver.run()));
-                catch_unwind(run).unwrap_or_else(|panic| Err(FatalError::Panic(panic_message(&*panic))))
-            }
-            Err(error) => Err(FatalError::Disk(error.to_string())),
-        };
-        if let Err(broken) = result {
-            tracing::error!("this Raft server has stopped permanently: {broken}");
-            fault.send_replace(Some(broken.to_string()));
-        }
-    };
-    thread::Builder::new().name("agreement".into()).spawn(thread_main).map(drop)
+    /// Proposals that were submitted to Raft and are not yet committed.
+    pub(super) waiting: BTreeMap<ProposalId, PendingProposal>,
 }
 
 /// Extracts the message of a panic.
@@ -78,25 +60,41 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("unknown panic").to_owned()
 }
 
-struct Driver {
-    core: RaftCore,
-    /// The log storage; `None` after a failed write, while its content is unknown.
-    disk: Option<Box<dyn Disk + Send>>,
-    open: ReopenLog,
-    channels: DriverChannels,
-    inputs: mpsc::Receiver<Input>,
-    outputs: Outputs,
-    waiting: BTreeMap<ProposalId, PendingProposal>,
-}
-
-struct PendingProposal {
+/// An uncommitted proposal, with the channels of the proposers that wait for its outcome.
+pub(super) struct PendingProposal {
     encoded: Vec<u8>,
-    replies: Vec<oneshot::Sender<Result<super::Outcome, ProposeError>>>,
+    replies: Vec<oneshot::Sender<Result<Outcome, ProposeError>>>,
     retry_at: Instant,
     deadline: Instant,
 }
 
+impl PendingProposal {
+    fn reply_to_proposers(self, result: &Result<Outcome, ProposeError>) {
+        for reply in self.replies {
+            // The proposer may have stopped waiting.
+            let _ = reply.send(result.clone());
+        }
+    }
+}
+
 impl Driver {
+    /// Runs the Raft server on its own thread until it is no longer needed or fails permanently.
+    pub(super) fn spawn(self) -> std::io::Result<()> {
+        let thread_main = move || {
+            let fault = self.fault.clone();
+            let result = match tokio::runtime::Builder::new_current_thread().enable_time().build() {
+                Ok(runtime) => catch_unwind(AssertUnwindSafe(|| runtime.block_on(self.run())))
+                    .unwrap_or_else(|panic| Err(FatalError::Panic(panic_message(&*panic)))),
+                Err(error) => Err(FatalError::Disk(error.to_string())),
+            };
+            if let Err(error) = result {
+                tracing::error!("this Raft server has stopped permanently: {error}");
+                fault.send_replace(Some(error.to_string()));
+            }
+        };
+        thread::Builder::new().name("agreement".into()).spawn(thread_main).map(drop)
+    }
+
     async fn run(mut self) -> Result<(), FatalError> {
         let mut ticks = interval(Duration::from_millis(TICK_MS));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -105,12 +103,6 @@ impl Driver {
         self.process_ready().await?;
         loop {
             let next = self.waiting.values().map(|waiting| waiting.retry_at.min(waiting.deadline)).min();
-            let due = async {
-                match next {
-                    Some(next) => sleep_until(next).await,
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
                 _ = ticks.tick() => self.core.tick(),
                 input = self.inputs.recv() => match input {
@@ -118,7 +110,7 @@ impl Driver {
                     Some(input) => self.handle_input(input),
                 },
                 Some(incoming) = self.channels.proposals.recv() => self.propose(incoming),
-                () = due => self.retry_pending(),
+                () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => self.retry_pending(),
             }
             // Batch other pending inputs into the same disk write.
             for _ in 0..BATCH_MAX {
@@ -169,17 +161,10 @@ impl Driver {
     /// Proposes again what may have been lost, and fails proposals that have timed out.
     fn retry_pending(&mut self) {
         let now = Instant::now();
-        let reason = self.describe_missing_quorum();
-        self.waiting.retain(|_, waiting| {
-            if waiting.deadline > now {
-                return true;
-            }
-            for reply in waiting.replies.drain(..) {
-                let error = ProposeError::NoQuorum { waited: PROPOSE_TIMEOUT, reason: reason.clone() };
-                let _ = reply.send(Err(error));
-            }
-            false
-        });
+        let timed_out = Err(ProposeError::NoQuorum(self.describe_missing_quorum()));
+        for (_, waiting) in self.waiting.extract_if(.., |_, waiting| waiting.deadline <= now) {
+            waiting.reply_to_proposers(&timed_out);
+        }
         for waiting in self.waiting.values_mut().filter(|waiting| waiting.retry_at <= now) {
             waiting.retry_at = now + REPROPOSE_AFTER;
             waiting.replies.retain(|reply| !reply.is_closed());
@@ -214,9 +199,9 @@ impl Driver {
             let text = format!("its log cannot be written: {reason}");
             tracing::error!("this Raft server is paused until the problem is fixed: {text}");
             let stopped = Err(ProposeError::Stopped(text.clone()));
-            self.outputs.fault.send_replace(Some(text));
-            for reply in std::mem::take(&mut self.waiting).into_values().flat_map(|waiting| waiting.replies) {
-                let _ = reply.send(stopped.clone());
+            self.fault.send_replace(Some(text));
+            for waiting in std::mem::take(&mut self.waiting).into_values() {
+                waiting.reply_to_proposers(&stopped);
             }
             let retry = sleep_until(Instant::now() + DISK_RETRY_INTERVAL);
             tokio::pin!(retry);
@@ -227,65 +212,60 @@ impl Driver {
                     input = self.inputs.recv() => if input.is_none() { return Ok(()) },
                 }
             }
-            match (self.open)() {
-                Ok((core, disk)) => {
-                    (self.core, self.disk) = (core, Some(disk));
-                    match self.step() {
-                        Ok(()) => {
-                            tracing::info!("the Raft log can be written again");
-                            self.outputs.fault.send_replace(None);
-                            return Ok(());
-                        }
-                        Err(FatalError::Disk(new_reason)) => reason = new_reason,
-                        Err(broken) => return Err(broken),
-                    }
-                }
+            match self.reopen_log() {
+                Ok(()) => break,
                 Err(FatalError::Disk(new_reason)) => reason = new_reason,
-                Err(broken) => return Err(broken),
+                Err(error) => return Err(error),
             }
         }
+        tracing::info!("the Raft log can be written again");
+        self.fault.send_replace(None);
+        Ok(())
     }
 
+    /// Restarts Raft from the log on disk after a failed write. Any error in opening the log counts as a disk failure.
+    fn reopen_log(&mut self) -> Result<(), FatalError> {
+        let opened = open_log(self.core.id(), &self.log_path);
+        let (core, disk) = opened.map_err(|error| FatalError::Disk(error.to_string()))?;
+        (self.core, self.disk) = (core, Some(disk));
+        self.step()
+    }
+
+    /// Writes new entries to disk, sends Raft's messages, and publishes the newly committed entries and their outcomes.
     fn step(&mut self) -> Result<(), FatalError> {
-        let Some(disk) = &mut self.disk else {
-            return Err(FatalError::Disk("the Raft log is not open".into()));
-        };
+        let disk = self.disk.as_mut().ok_or_else(|| FatalError::Disk("the Raft log is not open".into()))?;
         let before = self.core.state().applied();
-        let RaftOutput { messages, committed, snapshot_installed } =
-            self.core.process_ready(disk.as_mut())?;
+        let RaftOutput { messages, committed, snapshot_installed } = self.core.process_ready(disk)?;
         for message in messages {
             let (to, is_snapshot) = (message.to, message.snapshot.is_some());
-            if self.outputs.messages.try_send(message).is_err() && is_snapshot {
+            if self.messages.try_send(message).is_err() && is_snapshot {
                 self.core.snapshot_sent(to, false);
             }
         }
         if self.core.state().applied() == before {
             return Ok(());
         }
-        // A reopened log may at first be behind the state that this node has already published.
-        if self.core.state().applied() >= self.channels.state.borrow().applied() {
-            self.channels.state.send_replace(Arc::new(self.core.state().clone()));
-        }
+        handle::publish_state(&self.channels.state, self.core.state());
         if snapshot_installed {
-            let state = self.core.state();
-            let resolved: Vec<_> =
-                self.waiting.keys().filter_map(|key| Some((*key, state.outcome(key)?))).collect();
-            resolved.into_iter().for_each(|(request, outcome)| self.send_outcome(&request, &outcome));
+            for request in self.waiting.keys().copied().collect::<Vec<_>>() {
+                if let Some(outcome) = self.core.state().outcome(&request) {
+                    self.send_outcome(&request, outcome);
+                }
+            }
         }
         for committed in committed {
             if let Some((request, outcome)) = &committed.outcome {
-                self.send_outcome(request, outcome);
+                self.send_outcome(request, outcome.clone());
             }
             // Sending fails if no node is currently following.
-            let _ = self.outputs.committed.send(Arc::new(committed));
+            let _ = self.committed.send(Arc::new(committed));
         }
         Ok(())
     }
 
-    fn send_outcome(&mut self, request: &ProposalId, outcome: &super::Outcome) {
-        for reply in self.waiting.remove(request).into_iter().flat_map(|waiting| waiting.replies) {
-            // The proposer may have stopped waiting.
-            let _ = reply.send(Ok(outcome.clone()));
+    fn send_outcome(&mut self, request: &ProposalId, outcome: Outcome) {
+        if let Some(waiting) = self.waiting.remove(request) {
+            waiting.reply_to_proposers(&Ok(outcome));
         }
     }
 }

@@ -11,7 +11,7 @@ use transport::endpoint::Connection;
 use transport::frame::FrameError;
 
 use super::connections::{ConsensusMessage, PeerConnections};
-use super::handle::{DriverChannels, PROPOSE_TIMEOUT, ProposalRequest, ProposeError};
+use super::handle::{DriverChannels, PROPOSE_TIMEOUT, ProposalRequest, ProposeError, publish_state};
 use super::membership::Role;
 use super::raft::decode;
 use super::request::Proposal;
@@ -41,10 +41,8 @@ fn servers(connections: &PeerConnections, state: &State, turn: usize) -> Vec<(No
     let unknown = state.membership.nodes().is_empty();
     let mut all = connections.all();
     all.retain(|(id, _)| unknown || role(id) == Some(Role::Server));
-    if !all.is_empty() {
-        let first = turn % all.len();
-        all.rotate_left(first);
-    }
+    let first = turn % all.len().max(1);
+    all.rotate_left(first);
     all
 }
 
@@ -81,10 +79,7 @@ async fn follow_one(
             },
             _ => return Ok(()),
         }
-        // Ignore state from a server that lags behind what this node already knows.
-        if state.applied() >= state_sender.borrow().applied() {
-            state_sender.send_replace(Arc::new(state.clone()));
-        }
+        publish_state(state_sender, &state);
     }
     Ok(())
 }
@@ -120,7 +115,7 @@ pub(super) async fn forward_proposal(
         }
         sleep(RETRY_DELAY).await;
     }
-    Err(ProposeError::NoQuorum { waited: PROPOSE_TIMEOUT, reason })
+    Err(ProposeError::NoQuorum(reason))
 }
 
 /// Delay before retrying after following or proposing has failed.

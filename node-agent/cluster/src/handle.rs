@@ -39,20 +39,27 @@ pub enum ProposeError {
     #[error(transparent)]
     Refused(#[from] Refused),
     /// No quorum of voters responded in time. The command may still be applied later; proposing it again with the same
-    /// [`ProposalId`] applies it only once.
-    #[error("no majority of the cluster's Raft servers responded within {} s: {reason}", waited.as_secs())]
-    NoQuorum {
-        /// How long the proposer waited.
-        waited: Duration,
-        /// The cause, as far as this node knows.
-        reason: String,
-    },
+    /// [`ProposalId`] applies it only once. The text is the cause, as far as this node knows.
+    #[error("no majority of the cluster's Raft servers responded within {s} s: {0}", s = PROPOSE_TIMEOUT.as_secs())]
+    NoQuorum(String),
     /// The command exceeds the maximum size of a log entry.
     #[error("the command is larger than {} KiB", COMMAND_BYTES_MAX / 1024)]
     TooLarge,
     /// This node no longer participates in consensus.
     #[error("this node does not participate in Raft consensus: {0}")]
     Stopped(String),
+}
+
+/// Makes `state` visible through every [`Handle`], unless they already see a later one. A reopened log, or the server
+/// that this node follows, may be behind what this node has published.
+pub(super) fn publish_state(sender: &watch::Sender<Arc<State>>, state: &State) {
+    if state.applied() >= sender.borrow().applied() {
+        sender.send_replace(Arc::new(state.clone()));
+    }
+}
+
+fn driver_gone_error() -> ProposeError {
+    ProposeError::Stopped("it has no Raft log, or its agent is shutting down".into())
 }
 
 impl Handle {
@@ -79,16 +86,12 @@ impl Handle {
     pub async fn new_request_id(&self) -> Result<ProposalId, ProposeError> {
         let mut state = self.state();
         let initialized = state.wait_for(|state| state.applied() > 0);
-        match timeout(PROPOSE_TIMEOUT, initialized).await {
-            Ok(Ok(state)) => Ok(ProposalId::new(state.applied())),
-            Ok(Err(_)) => {
-                Err(ProposeError::Stopped("it has no Raft log, or its agent is shutting down".into()))
-            }
-            Err(_) => {
-                let reason = "this node has not received the replicated state from any of them yet".into();
-                Err(ProposeError::NoQuorum { waited: PROPOSE_TIMEOUT, reason })
-            }
-        }
+        let Ok(state) = timeout(PROPOSE_TIMEOUT, initialized).await else {
+            let reason = "this node has not received the replicated state from any of them yet";
+            return Err(ProposeError::NoQuorum(reason.into()));
+        };
+        let applied = state.map_err(|_| driver_gone_error())?.applied();
+        Ok(ProposalId::new(applied))
     }
 
     /// Proposes a command with an idempotency key. However often this is called, the command is applied once.
@@ -96,20 +99,16 @@ impl Handle {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose_as(&self, request: ProposalId, command: Command) -> Result<Reply, ProposeError> {
-        let stopped = || ProposeError::Stopped("it has no Raft log, or its agent is shutting down".into());
         let (reply, outcome) = oneshot::channel();
         let proposal_request = ProposalRequest { proposal: Proposal { request, command }, reply };
         let exchange = async {
-            self.proposals.send(proposal_request).await.map_err(|_| stopped())?;
-            outcome.await.map_err(|_| stopped())?
+            self.proposals.send(proposal_request).await.map_err(|_| driver_gone_error())?;
+            outcome.await.map_err(|_| driver_gone_error())?
         };
         // Wait a little longer than the driver, which can report a more precise reason.
         match timeout(PROPOSE_TIMEOUT + Duration::from_secs(1), exchange).await {
             Ok(result) => Ok(result??),
-            Err(_) => Err(ProposeError::NoQuorum {
-                waited: PROPOSE_TIMEOUT,
-                reason: "this node is too busy".into(),
-            }),
+            Err(_) => Err(ProposeError::NoQuorum("this node is too busy".into())),
         }
     }
 

@@ -1,5 +1,6 @@
 //! This node's role in consensus: either a Raft server or a node that follows the log.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -8,11 +9,11 @@ use transport::NodeId;
 use transport::frame::{FrameReceiver, FrameSender};
 
 use super::connections::PeerConnections;
-use super::driver::{self, Outputs};
+use super::driver::Driver;
 use super::handle::{Handle, ProposeError};
 use super::membership::raft_id;
-use super::raft::{ElectionTimeout, FatalError, RaftCore, Status, bootstrap_batch};
-use super::raft_types::{Batch, Disk, StoredHardState, StoredLog};
+use super::raft::{ELECTION_TICKS, FatalError, RaftCore, Status, bootstrap_batch};
+use super::raft_types::{Batch, StoredHardState};
 use super::request::{Proposal, ProposalId};
 use super::serve::{self, ServerContext};
 use super::state::{Command, Reply, State};
@@ -80,23 +81,26 @@ impl Participant {
     }
 
     fn start_server(id: NodeId, log: &Path) -> Result<Participant, ParticipantError> {
-        let (core, disk) = open_core(id, Storage::open(log)?)?;
+        let (core, disk) = open_log(raft_id(id), log)?;
         let (handle, channels) = Handle::new(core.state().clone());
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);
         let (messages, sending) = mpsc::channel(MESSAGES_MAX);
         let (committed, _) = broadcast::channel(FOLLOWER_LAG_MAX);
         let (fault_sender, fault) = watch::channel(None);
-        let outputs = Outputs { messages, committed: committed.clone(), fault: fault_sender };
         let connections = PeerConnections::default();
         tokio::spawn(send::dispatch_messages(sending, connections.clone(), inputs.clone()));
-        let path = log.to_owned();
-        // After a failed write, treat any error in reopening the log as a disk failure.
-        let reopen = Box::new(move || {
-            let storage = Storage::open(&path).map_err(|error| FatalError::Disk(error.to_string()))?;
-            open_core(id, storage).map_err(|error| FatalError::Disk(error.to_string()))
-        });
-        driver::spawn((core, disk), reopen, channels, queue, outputs)
-            .map_err(|error| FatalError::Disk(error.to_string()))?;
+        let driver = Driver {
+            core,
+            disk: Some(disk),
+            log_path: log.to_owned(),
+            channels,
+            inputs: queue,
+            messages,
+            committed: committed.clone(),
+            fault: fault_sender,
+            waiting: BTreeMap::new(),
+        };
+        driver.spawn().map_err(|error| FatalError::Disk(error.to_string()))?;
         let server = ServerContext { handle: handle.clone(), inputs, committed };
         Ok(Participant { handle, connections, server: Some(server), fault })
     }
@@ -140,10 +144,8 @@ impl Participant {
     /// Waits until a retiring server has left the Raft configuration. Returns false on timeout. A node that is not a
     /// server cannot observe this and returns true.
     pub async fn wait_until_removed(&self, id: NodeId, limit: Duration) -> bool {
-        match &self.server {
-            Some(server) => server.wait_until_deconfigured(id, limit).await,
-            None => true,
-        }
+        let Some(server) = &self.server else { return true };
+        server.wait_until_deconfigured(id, limit).await
     }
 
     /// Proposes a command through other servers, because this one may have left the Raft configuration.
@@ -160,12 +162,10 @@ impl Participant {
     }
 }
 
-fn open_core(
-    id: NodeId,
-    (disk, saved): (Storage, StoredLog),
-) -> Result<(RaftCore, Box<dyn Disk + Send>), FatalError> {
-    let core = RaftCore::open(raft_id(id), &saved, ElectionTimeout::default())?;
-    Ok((core, Box::new(disk)))
+/// Opens the Raft log at `path` and resumes the server with this Raft ID from it.
+pub(super) fn open_log(raft_id: u64, path: &Path) -> Result<(RaftCore, Storage), ParticipantError> {
+    let (disk, saved) = Storage::open(path)?;
+    Ok((RaftCore::open(raft_id, &saved, ELECTION_TICKS)?, disk))
 }
 
 /// Capacity of the queue of incoming Raft messages.

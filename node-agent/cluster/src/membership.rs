@@ -103,8 +103,9 @@ impl Membership {
             Command::Retire { id } => self.retire(id),
             Command::Rotate { authority_pem } => self.rotate(authority_pem),
             Command::ConfirmRotationStep { id, number, step } => {
-                let rotation = self.rotation.as_mut();
-                rotation.into_iter().for_each(|rotation| rotation.confirm(id, number, step));
+                if let Some(rotation) = &mut self.rotation {
+                    rotation.confirm(id, number, step);
+                }
                 self.advance_rotation();
                 Ok(())
             }
@@ -151,25 +152,23 @@ impl Membership {
         Ok(())
     }
 
+    /// Refuses to demote or remove the only Raft server, without which nothing could be committed.
+    fn check_not_last_server(&self, id: NodeId) -> Result<(), Refused> {
+        if self.servers().map(|(server, _)| server).eq([id]) { Err(Refused::LastServer) } else { Ok(()) }
+    }
+
     fn retire(&mut self, id: NodeId) -> Result<(), Refused> {
-        let servers = self.servers().count();
-        let node = self.nodes.get_mut(&id).ok_or(Refused::UnknownNode)?;
-        if node.role == Role::Server && servers == 1 {
-            return Err(Refused::LastServer);
-        }
-        node.role = Role::Node;
+        self.check_not_last_server(id)?;
+        self.nodes.get_mut(&id).ok_or(Refused::UnknownNode)?.role = Role::Node;
         Ok(())
     }
 
     fn remove(&mut self, id: NodeId) -> Result<(), Refused> {
-        match self.nodes.get(&id) {
-            Some(node) if node.role == Role::Server && self.servers().count() == 1 => {
-                return Err(Refused::LastServer);
-            }
-            // An unknown node is still recorded as removed: it may hold a certificate if the log was restored from a
-            // backup older than its admission.
-            None if self.removed.contains(&id) => return Err(Refused::UnknownNode),
-            _ => {}
+        self.check_not_last_server(id)?;
+        // Any other unknown node is still recorded as removed: it may hold a certificate if the log was restored from a
+        // backup older than its admission.
+        if !self.nodes.contains_key(&id) && self.removed.contains(&id) {
+            return Err(Refused::UnknownNode);
         }
         self.nodes.remove(&id);
         self.removed.insert(id);

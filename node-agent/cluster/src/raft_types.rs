@@ -127,16 +127,8 @@ pub struct Batch {
     pub hard_state: Option<StoredHardState>,
 }
 
-impl Batch {
-    /// Returns whether there is nothing to write.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Batch::default()
-    }
-}
-
 /// The Raft state that a server reads from its disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredLog {
     /// Latest snapshot; `None` on a server that has just joined.
     pub snapshot: Option<Snapshot>,
@@ -149,17 +141,6 @@ pub struct StoredLog {
 }
 
 impl StoredLog {
-    /// Returns the contents of an empty disk.
-    #[must_use]
-    pub fn empty() -> StoredLog {
-        StoredLog {
-            snapshot: None,
-            start: (0, 0),
-            entries: Vec::new(),
-            hard_state: StoredHardState::default(),
-        }
-    }
-
     /// Applies a batch in memory, with the same result as writing it to disk.
     pub fn write(&mut self, batch: &Batch) {
         if batch.clear {

@@ -1,7 +1,6 @@
 //! Idempotent proposals: each has a unique ID and is applied once, however often it is retried.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 
 use rustix::rand::{GetRandomFlags, getrandom};
 use serde::{Deserialize, Serialize};
@@ -9,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::state::{Command, Outcome};
 
 /// Unique ID of a proposal, the same in all retries.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, derive_more::Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[debug("Request({:032x}, {base_index})", u128::from_le_bytes(*id))]
 pub struct ProposalId {
     id: [u8; 16],
     /// Length of the log that the proposer had seen. A retry that reaches the log more than [`DEDUP_WINDOW`] entries
@@ -41,11 +41,11 @@ impl ProposalId {
     pub fn from_number(number: u128, base_index: u64) -> ProposalId {
         ProposalId { id: number.to_le_bytes(), base_index }
     }
-}
 
-impl fmt::Debug for ProposalId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Request({:032x}, {})", u128::from_le_bytes(self.id), self.base_index)
+    /// Returns whether log entry `index` is beyond this proposal's deduplication window, so that the outcome of an
+    /// earlier copy may have been forgotten.
+    pub(super) fn is_expired_at(&self, index: u64) -> bool {
+        index > self.base_index.saturating_add(DEDUP_WINDOW)
     }
 }
 
@@ -57,32 +57,16 @@ pub(super) struct RecentOutcomes {
     order: VecDeque<(u64, ProposalId)>,
 }
 
-/// Result of checking whether a proposal is a duplicate.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum DedupResult {
-    /// The proposal has not been applied before.
-    New,
-    /// The proposal was already applied, with this result.
-    Applied(Outcome),
-    /// The proposal is older than the deduplication window, so it may or may not have been applied.
-    TooOld,
-}
-
 impl RecentOutcomes {
-    /// Checks whether the proposal at log position `index` was applied before.
-    pub(super) fn lookup(&self, index: u64, request: &ProposalId) -> DedupResult {
-        match self.outcomes.get(request) {
-            Some(outcome) => DedupResult::Applied(outcome.clone()),
-            None if index > request.base_index.saturating_add(DEDUP_WINDOW) => DedupResult::TooOld,
-            None => DedupResult::New,
-        }
+    /// Returns the outcome of a proposal that was applied within the deduplication window.
+    pub(super) fn get(&self, request: &ProposalId) -> Option<&Outcome> {
+        self.outcomes.get(request)
     }
 
-    pub(super) fn remember(&mut self, index: u64, request: ProposalId, outcome: Outcome) {
-        while self.order.front().is_some_and(|(applied, _)| *applied + DEDUP_WINDOW < index) {
-            if let Some((_, old)) = self.order.pop_front() {
-                self.outcomes.remove(&old);
-            }
+    /// Records the outcome of the proposal in log entry `index`, and drops those that have left the window.
+    pub(super) fn insert(&mut self, index: u64, request: ProposalId, outcome: Outcome) {
+        while let Some((_, old)) = self.order.pop_front_if(|(applied, _)| *applied + DEDUP_WINDOW < index) {
+            self.outcomes.remove(&old);
         }
         self.order.push_back((index, request));
         self.outcomes.insert(request, outcome);

@@ -60,13 +60,11 @@ async fn send_to_server(
         let frame = ConsensusMessage::Message(Box::new(message));
         let sent = async {
             // A stream on a replaced connection fails here; the next message opens one on the new connection.
-            if stream.is_none() {
-                stream = Some(connection.open(Channel::Cluster).await?.0);
-            }
-            match stream.as_mut() {
-                Some(open) => open.send(&frame, &[]).await,
-                None => Ok(()),
-            }
+            let sender = match &mut stream {
+                Some(sender) => sender,
+                None => stream.insert(connection.open(Channel::Cluster).await?.0),
+            };
+            sender.send(&frame, &[]).await
         };
         if !matches!(timeout(MESSAGE_SEND_TIMEOUT, sent).await, Ok(Ok(()))) {
             stream = None;

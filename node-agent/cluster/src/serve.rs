@@ -28,6 +28,14 @@ pub(super) struct ServerContext {
     pub(super) committed: broadcast::Sender<Arc<CommittedEntry>>,
 }
 
+/// How a Raft server closes a stream that it has served.
+enum StreamEnd {
+    /// The exchange is over, and the peer receives all frames that were sent.
+    Finish,
+    /// The server does not accept the peer or its request, and aborts the stream.
+    Reset,
+}
+
 /// Serves one stream opened by node `from`. `server` is `None` if this node is not a Raft server.
 pub(super) async fn serve(
     from: NodeId,
@@ -44,23 +52,22 @@ pub(super) async fn serve(
         let _ = sender.send(&ConsensusMessage::NotServer, &[]).await;
         return sender.finish();
     };
-    // Errors are ignored: the peer reopens a broken stream if it still needs it.
-    let _ = match first {
+    let end = match first {
         ConsensusMessage::Message(message) => {
-            server.receive_raft_messages(from, *message, sender, receiver).await
+            server.receive_raft_messages(from, *message, &mut sender, &mut receiver).await
         }
         ConsensusMessage::Propose(proposal) => {
-            let reply_frame = server.propose(from, *proposal).await;
-            let sent = sender.send(&reply_frame, &[]).await;
-            sender.finish();
-            sent
+            let reply = server.propose(from, *proposal).await;
+            sender.send(&reply, &[]).await.map(|()| StreamEnd::Finish)
         }
-        ConsensusMessage::Follow => server.stream_commits(from, sender).await,
-        _ => {
-            sender.reset(CODE_DONE);
-            Ok(())
-        }
+        ConsensusMessage::Follow => server.stream_commits(from, &mut sender).await,
+        _ => Ok(StreamEnd::Reset),
     };
+    match end {
+        Ok(StreamEnd::Reset) => sender.reset(CODE_DONE),
+        // Errors are ignored: the peer reopens a broken stream if it still needs it.
+        Ok(StreamEnd::Finish) | Err(_) => sender.finish(),
+    }
 }
 
 impl ServerContext {
@@ -94,42 +101,35 @@ impl ServerContext {
     async fn receive_raft_messages(
         &self,
         from: NodeId,
-        first: Message,
-        mut sender: FrameSender,
-        mut receiver: FrameReceiver,
-    ) -> Result<(), FrameError> {
-        let mut message = first;
+        mut message: Message,
+        sender: &mut FrameSender,
+        receiver: &mut FrameReceiver,
+    ) -> Result<StreamEnd, FrameError> {
         // A retiring server has lost its role but may still be in the Raft configuration. Any other non-server would
         // only use up resources.
         let role = self.state().membership.nodes().get(&from).map(|node| node.role);
         if role == Some(Role::Node)
             && !self.status().await.is_some_and(|status| status.conf.contains(raft_id(from)))
         {
-            sender.reset(CODE_DONE);
-            return Ok(());
+            return Ok(StreamEnd::Reset);
         }
         loop {
             if message.from != raft_id(from) || self.state().membership.removed().contains(&from) {
-                sender.reset(CODE_DONE);
-                return Ok(());
+                return Ok(StreamEnd::Reset);
             }
             let is_snapshot = message.snapshot.is_some();
             if let Some(snapshot) = &mut message.snapshot {
-                snapshot.state = receive_chunks(&mut receiver).await?;
+                snapshot.state = receive_chunks(receiver).await?;
             }
             if self.inputs.send(Input::Message(Box::new(message))).await.is_err() {
-                sender.reset(CODE_DONE);
-                return Ok(());
+                return Ok(StreamEnd::Reset);
             }
             if is_snapshot {
                 sender.send(&ConsensusMessage::SnapshotEnd, &[]).await?;
             }
             match receiver.recv::<ConsensusMessage>().await? {
                 Some((ConsensusMessage::Message(next), _)) => message = *next,
-                _ => {
-                    sender.finish();
-                    return Ok(());
-                }
+                _ => return Ok(StreamEnd::Finish),
             }
         }
     }
@@ -146,35 +146,32 @@ impl ServerContext {
         match self.handle.propose_as(request, command).await {
             Ok(reply) => ConsensusMessage::Done(Ok(reply)),
             Err(ProposeError::Refused(refused)) => ConsensusMessage::Done(Err(refused)),
-            Err(ProposeError::NoQuorum { reason, .. }) => ConsensusMessage::NoQuorum(reason),
+            Err(ProposeError::NoQuorum(reason)) => ConsensusMessage::NoQuorum(reason),
             Err(ProposeError::TooLarge | ProposeError::Stopped(_)) => ConsensusMessage::NotServer,
         }
     }
 
     /// Sends the whole replicated state to a subscriber, and then each newly committed entry.
-    async fn stream_commits(&self, from: NodeId, mut sender: FrameSender) -> Result<(), FrameError> {
-        let is_removed = |state: &State| state.membership.removed().contains(&from);
-        'anew: loop {
+    async fn stream_commits(&self, from: NodeId, sender: &mut FrameSender) -> Result<StreamEnd, FrameError> {
+        'resend_state: loop {
             let mut committed = self.committed.subscribe();
             let state = self.state();
-            if is_removed(&state) {
-                sender.reset(CODE_DONE);
-                return Ok(());
+            if state.membership.removed().contains(&from) {
+                return Ok(StreamEnd::Reset);
             }
             let mut bytes = Vec::new();
             wire::encode_long(&*state, &mut bytes).map_err(FrameError::Message)?;
             let mut sent_index = state.applied();
             sender.send(&ConsensusMessage::State(sent_index), &[]).await?;
-            send_chunks(&mut sender, &bytes).await?;
+            send_chunks(sender, &bytes).await?;
             loop {
                 let Ok(next) = timeout(LEADER_CHECK_INTERVAL, committed.recv()).await else {
                     if !self.has_leader_contact().await {
                         // Close the stream, so that the subscriber tries another server, which may be more up to date.
-                        sender.finish();
-                        return Ok(());
+                        return Ok(StreamEnd::Finish);
                     }
                     if self.state().applied() > sent_index {
-                        continue 'anew;
+                        continue 'resend_state;
                     }
                     continue;
                 };
@@ -186,8 +183,8 @@ impl ServerContext {
                         sender.send(&ConsensusMessage::Entry(sent_index, proposal), &[]).await?;
                     }
                     // The subscriber is too slow, or this server has installed a snapshot: send the whole state again.
-                    Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => continue 'anew,
-                    Err(broadcast::error::RecvError::Closed) => return Ok(()),
+                    Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => continue 'resend_state,
+                    Err(broadcast::error::RecvError::Closed) => return Ok(StreamEnd::Finish),
                 }
             }
         }

@@ -11,7 +11,7 @@ use transport::identity::TokenRecord;
 
 use super::membership::{self, Node, Role, Token};
 use super::observer::Observer;
-use super::raft::{ElectionTimeout, RaftCore, TICK_MS, bootstrap_batch};
+use super::raft::{RaftCore, TICK_MS, bootstrap_batch};
 use super::raft_types::{Batch, Disk, Message, StoredLog};
 use super::request::{Proposal, ProposalId};
 use super::state::{Command, State};
@@ -122,7 +122,7 @@ impl Simulation {
             commands: 0,
             snapshots: 0,
         };
-        let mut saved = StoredLog::empty();
+        let mut saved = StoredLog::default();
         saved.write(&bootstrap_batch(1, &state).unwrap());
         world.add(1, saved);
         world
@@ -167,7 +167,7 @@ impl Simulation {
         let token = u32::try_from(id).unwrap().to_le_bytes();
         let admit = membership::Command::Admit { token, id: node_id(id), name: format!("s{id}") };
         self.propose_command(Command::Membership(admit));
-        self.add(id, StoredLog::empty());
+        self.add(id, StoredLog::default());
     }
 
     /// Proposes the permanent removal of a server. The server is not notified and keeps running.
@@ -197,8 +197,7 @@ impl Simulation {
         server.starts += 1;
         // Use a different fixed timeout for each start. The raft crate's own randomness would make runs irreproducible.
         let election_ticks = 10 + usize::try_from((id * 7 + server.starts * 3) % 10).unwrap();
-        let timeout = ElectionTimeout { election_ticks, election_ticks_max: election_ticks + 1 };
-        let core = RaftCore::open(id, &server.disk.saved, timeout).unwrap();
+        let core = RaftCore::open(id, &server.disk.saved, election_ticks..election_ticks + 1).unwrap();
         self.observer.on_start(id, &core);
         server.core = Some(core);
         server.next_tick_ms = now + jitter;

@@ -6,7 +6,7 @@ use transport::NodeId;
 
 use super::drain::{self, Drains};
 use super::membership::{self, Membership, Node, Role, Token};
-use super::request::{DedupResult, Proposal, ProposalId, RecentOutcomes};
+use super::request::{Proposal, ProposalId, RecentOutcomes};
 use crate::queue::{self, Queue};
 
 /// The replicated state: the result of the first [`State::applied`] entries of the Raft log, identical on every node.
@@ -86,12 +86,14 @@ impl State {
     /// Returns the reason if the command is rejected; the state is then unchanged.
     pub fn apply(&mut self, index: u64, Proposal { request, command }: Proposal) -> Outcome {
         self.skip_to(index);
-        let outcome = match self.recent.lookup(index, &request) {
-            DedupResult::Applied(outcome) => return outcome,
-            DedupResult::TooOld => return Err(Refused::Late),
-            DedupResult::New => self.execute_command(command),
-        };
-        self.recent.remember(index, request, outcome.clone());
+        if let Some(outcome) = self.outcome(&request) {
+            return outcome;
+        }
+        if request.is_expired_at(index) {
+            return Err(Refused::Late);
+        }
+        let outcome = self.execute_command(command);
+        self.recent.insert(index, request, outcome.clone());
         outcome
     }
 
@@ -128,39 +130,30 @@ impl State {
     /// Returns the result of a proposal, if it is still within the deduplication window.
     #[must_use]
     pub fn outcome(&self, request: &ProposalId) -> Option<Outcome> {
-        match self.recent.lookup(0, request) {
-            DedupResult::Applied(outcome) => Some(outcome),
-            DedupResult::New | DedupResult::TooOld => None,
-        }
+        self.recent.get(request).cloned()
     }
 
     fn execute_command(&mut self, command: Command) -> Outcome {
         match command {
-            Command::Membership(command) => {
-                let removed = match &command {
-                    membership::Command::Remove { id } => Some(*id),
-                    _ => None,
-                };
+            Command::Membership(command @ membership::Command::Remove { id }) => {
                 self.membership.apply(command).map_err(Refused::Membership)?;
-                if let Some(id) = removed {
-                    self.drains.remove(id);
-                    self.queue.lose_node(id);
-                }
-                Ok(Reply::Done)
+                self.drains.apply(drain::Command::Stop { node: id });
+                self.queue.lose_node(id);
             }
-            Command::Drain(command) => {
-                self.drains.apply(command);
-                Ok(Reply::Done)
-            }
+            Command::Membership(command) => self.membership.apply(command).map_err(Refused::Membership)?,
+            Command::Drain(command) => self.drains.apply(command),
             // A leader keeps running briefly after its removal. If it took a task then, the task's result would never
             // be reported.
             Command::Queue(queue::Command::Take { node, .. })
                 if self.membership.removed().contains(&node) =>
             {
-                Err(Refused::Membership(membership::Refused::UnknownNode))
+                return Err(Refused::Membership(membership::Refused::UnknownNode));
             }
-            Command::Queue(command) => self.queue.apply(command).map(Reply::Queue).map_err(Refused::Queue),
+            Command::Queue(command) => {
+                return self.queue.apply(command).map(Reply::Queue).map_err(Refused::Queue);
+            }
         }
+        Ok(Reply::Done)
     }
 }
 

@@ -1,15 +1,17 @@
 //! The Raft log on disk: one redb file, with one durable transaction per batch.
 
+use std::error::Error;
+use std::fmt::Display;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::{io, panic};
 
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use rustix::fs::{Advice, fadvise};
-use thiserror::Error;
+use serde::Serialize;
 use transport::wire;
 
-use super::raft_types::{Batch, Disk, Entry, StoredHardState, StoredLog};
+use super::raft_types::{Batch, Disk, Entry, StoredLog};
 
 /// A server's on-disk Raft log.
 #[derive(Debug)]
@@ -18,7 +20,7 @@ pub struct Storage {
 }
 
 /// Error creating or opening the Raft log.
-#[derive(Debug, Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     /// The log file is missing. The server must not vote again, because it has forgotten its votes and
     /// acknowledgements.
@@ -52,10 +54,9 @@ impl Storage {
         if path.exists() {
             return Err(StorageError::Exists { path: path.to_owned() });
         }
-        let unusable = |reason: String| StorageError::Unusable { path: path.to_owned(), reason };
-        let database = Database::create(path).map_err(|error| unusable(error.to_string()))?;
+        let database = Database::create(path).map_err(|error| unusable_error(path, error))?;
         let mut storage = Storage { database };
-        storage.write_batch(first).map_err(|error| unusable(error.to_string()))?;
+        storage.write_batch(first).map_err(|error| unusable_error(path, error))?;
         Ok(storage)
     }
 
@@ -68,31 +69,28 @@ impl Storage {
         if !path.exists() {
             return Err(StorageError::Missing { path: path.to_owned() });
         }
-        let unusable =
-            |error: io::Error| StorageError::Unusable { path: path.to_owned(), reason: error.to_string() };
-        drop_page_cache(path).map_err(unusable)?;
         // redb can panic on a corrupt file, because it uses some values before validating them.
-        panic::catch_unwind(|| Storage::read_from(path)).unwrap_or_else(|_| {
-            Err(StorageError::Unusable { path: path.to_owned(), reason: CORRUPT_LOG_MESSAGE.into() })
-        })
+        panic::catch_unwind(|| Storage::open_and_verify(path))
+            .unwrap_or_else(|_| Err(CORRUPT_LOG_MESSAGE.into()))
+            .map_err(|error| unusable_error(path, error))
     }
 
-    fn read_from(path: &Path) -> Result<(Storage, StoredLog), StorageError> {
-        let unusable = |reason: String| StorageError::Unusable { path: path.to_owned(), reason };
+    fn open_and_verify(path: &Path) -> Result<(Storage, StoredLog), Box<dyn Error>> {
+        drop_page_cache(path)?;
         // Opening rolls back a write torn by a crash. That is safe: the write was never acknowledged.
-        let mut database = Database::open(path).map_err(|error| unusable(error.to_string()))?;
+        let mut database = Database::open(path)?;
         // Any other inconsistency is corruption, and repairing it would lose acknowledged data.
-        if !database.check_integrity().map_err(|error| unusable(error.to_string()))? {
-            return Err(unusable(CORRUPT_LOG_MESSAGE.into()));
+        if !database.check_integrity()? {
+            return Err(CORRUPT_LOG_MESSAGE.into());
         }
         let storage = Storage { database };
-        let saved = storage.read().map_err(|error| unusable(error.to_string()))?;
+        let saved = storage.read_log()?;
         Ok((storage, saved))
     }
 
-    fn read(&self) -> Result<StoredLog, redb::Error> {
+    fn read_log(&self) -> Result<StoredLog, redb::Error> {
         let corrupt = |error: wire::WireError| redb::Error::Corrupted(error.to_string());
-        let mut saved = StoredLog::empty();
+        let mut saved = StoredLog::default();
         let transaction = self.database.begin_read()?;
         let meta = transaction.open_table(META_TABLE)?;
         if let Some(bytes) = meta.get(HARD_STATE_KEY)? {
@@ -112,18 +110,11 @@ impl Storage {
     }
 
     fn write_batch(&mut self, batch: &Batch) -> Result<(), redb::Error> {
-        let unencodable = |error: wire::WireError| redb::Error::Io(std::io::Error::other(error));
-        let encoded = |value: &StoredHardState| {
-            let mut bytes = Vec::new();
-            wire::encode(value, &mut bytes).map(|()| bytes).map_err(unencodable)
-        };
         let mut transaction = self.database.begin_write()?;
         // Without two-phase commit, a corrupt page in the last batch looks like a torn write after a crash, and that
         // batch would be silently discarded although it was acknowledged.
         transaction.set_two_phase_commit(true);
-        transaction
-            .set_durability(Durability::Immediate)
-            .map_err(|error| redb::Error::Io(std::io::Error::other(error)))?;
+        transaction.set_durability(Durability::Immediate).map_err(io::Error::other)?;
         {
             let mut meta = transaction.open_table(META_TABLE)?;
             let mut log = transaction.open_table(LOG_TABLE)?;
@@ -132,25 +123,21 @@ impl Storage {
             }
             if let Some(snapshot) = &batch.snapshot {
                 let mut bytes = Vec::new();
-                wire::encode_long(snapshot, &mut bytes).map_err(unencodable)?;
+                wire::encode_long(snapshot, &mut bytes).map_err(io::Error::other)?;
                 meta.insert(SNAPSHOT_KEY, bytes.as_slice())?;
             }
             if let Some(start) = batch.start {
-                let mut bytes = Vec::new();
-                wire::encode(&start, &mut bytes).map_err(unencodable)?;
-                meta.insert(START_KEY, bytes.as_slice())?;
+                meta.insert(START_KEY, encode_row(&start)?.as_slice())?;
                 log.retain_in(..=start.0, |_, _| false)?;
             }
             if let Some(first) = batch.append.first() {
                 log.retain_in(first.index.., |_, _| false)?;
             }
             for entry in &batch.append {
-                let mut bytes = Vec::new();
-                wire::encode(entry, &mut bytes).map_err(unencodable)?;
-                log.insert(entry.index, bytes.as_slice())?;
+                log.insert(entry.index, encode_row(entry)?.as_slice())?;
             }
             if let Some(hard) = &batch.hard_state {
-                meta.insert(HARD_STATE_KEY, encoded(hard)?.as_slice())?;
+                meta.insert(HARD_STATE_KEY, encode_row(hard)?.as_slice())?;
             }
         }
         transaction.commit()?;
@@ -162,6 +149,16 @@ impl Disk for Storage {
     fn write(&mut self, batch: &Batch) -> io::Result<()> {
         self.write_batch(batch).map_err(io::Error::other)
     }
+}
+
+fn unusable_error(path: &Path, reason: impl Display) -> StorageError {
+    StorageError::Unusable { path: path.to_owned(), reason: reason.to_string() }
+}
+
+fn encode_row(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    wire::encode(value, &mut bytes).map_err(io::Error::other)?;
+    Ok(bytes)
 }
 
 /// Syncs the file and drops it from the page cache. After a failed write, possibly by an earlier agent, the cache may

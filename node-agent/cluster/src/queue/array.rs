@@ -92,37 +92,31 @@ impl FromStr for Array {
     type Err = ArrayError;
 
     fn from_str(text: &str) -> Result<Array, ArrayError> {
-        let parse = || {
-            let (range, max_concurrent) = match text.split_once('%') {
-                Some((range, max_concurrent)) => (range, Some(parse_number(max_concurrent)?)),
-                None => (text, None),
-            };
-            let (range, step) = match range.split_once(':') {
-                Some((range, step)) => (range, parse_number(step)?),
-                None => (range, 1),
-            };
-            let Some((first, last)) = range.split_once('-') else {
-                return Some((parse_list(range).filter(|_| step == 1)?, max_concurrent));
-            };
-            Some((Ok((parse_number(first)?, parse_number(last)?, step)), max_concurrent))
+        let malformed = || ArrayError::Malformed(text.to_owned());
+        let number = |digits: &str| parse_number(digits).ok_or_else(malformed);
+        let (range, max_concurrent) = match text.split_once('%') {
+            Some((range, max_concurrent)) => (range, Some(number(max_concurrent)?)),
+            None => (text, None),
         };
-        let (range, max_concurrent) = parse().ok_or_else(|| ArrayError::Malformed(text.to_owned()))?;
-        let (first, last, step) = range?;
+        let (range, step) = range.split_once(':').unwrap_or((range, "1"));
+        let (first, last, step) = match (range.split_once('-'), number(step)?) {
+            (Some((first, last)), step) => (number(first)?, number(last)?, step),
+            (None, 1) => {
+                let indices: Vec<u32> = range.split(',').map(number).collect::<Result<_, _>>()?;
+                list_as_range(&indices).ok_or_else(|| ArrayError::UnevenSteps(range.to_owned()))?
+            }
+            (None, _) => return Err(malformed()),
+        };
         Array { first, last, step, max_concurrent }.validated()
     }
 }
 
-/// Parses comma-separated indices into first, last and step. The outer `None` means that the text is not such a list.
-fn parse_list(text: &str) -> Option<Result<(u32, u32, u32), ArrayError>> {
-    let indices = text.split(',').map(parse_number).collect::<Option<Vec<u32>>>()?;
+/// Returns the first index, the last index and the step of a list of task indices, if they ascend by a constant step.
+fn list_as_range(indices: &[u32]) -> Option<(u32, u32, u32)> {
     let (first, last) = (*indices.first()?, *indices.last()?);
     let step = indices.get(1).map_or(1, |second| second.saturating_sub(first));
     let is_evenly_spaced = indices.windows(2).all(|pair| pair[0].checked_add(step) == Some(pair[1]));
-    Some(if is_evenly_spaced && step > 0 {
-        Ok((first, last, step))
-    } else {
-        Err(ArrayError::UnevenSteps(text.to_owned()))
-    })
+    (is_evenly_spaced && step > 0).then_some((first, last, step))
 }
 
 impl fmt::Display for Array {

@@ -2,9 +2,9 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
@@ -25,8 +25,9 @@ pub struct Owner {
     pub groups: Vec<u32>,
 }
 
-/// Identifies a task. It is written as `71`, or `71_3` in an array.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// Identifies a task of a job. It is displayed as `71_3`; [`Job::label`] omits the index for a job that is not an array.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[display("{job}_{index}")]
 pub struct TaskId {
     /// Job number.
     pub job: u64,
@@ -69,7 +70,7 @@ pub struct Job {
 }
 
 /// The state of one task of a job.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
     /// Number of the current attempt, counted from 0.
     pub attempt: u32,
@@ -86,9 +87,10 @@ pub struct Task {
 }
 
 /// The lifecycle state of a task.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
     /// The task is waiting to be started.
+    #[default]
     Waiting,
     /// A home node has claimed the task and is running it.
     Running {
@@ -226,12 +228,6 @@ impl Job {
     }
 }
 
-impl Task {
-    pub(super) fn fresh() -> Task {
-        Task { attempt: 0, losses: 0, state: State::Waiting, cancel: None, last_end: None, node_before: None }
-    }
-}
-
 impl State {
     /// Returns the home of a running task.
     #[must_use]
@@ -285,13 +281,6 @@ fn task_bytes(count: u32) -> usize {
 /// Returns the maximum length of a task's stored reason in a job with `count` tasks.
 fn reason_bytes_max(count: u32) -> usize {
     (REASONS_BYTES / count.max(1) as usize).clamp(REASON_BYTES.0, REASON_BYTES.1)
-}
-
-impl fmt::Display for TaskId {
-    /// Always includes the index. Use [`Job::label`] to omit it for a job that is not an array.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}_{}", self.job, self.index)
-    }
 }
 
 impl FromStr for TaskId {

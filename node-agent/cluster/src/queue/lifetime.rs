@@ -62,11 +62,8 @@ impl Queue {
             .map_err(|why| Refused::InvalidSpec(why.to_string().chars().take(REASON_CHARS_MAX).collect()))?;
         let (spec_bytes, needed) = submission.bytes_needed()?;
         let user = self.users.get(&owner.uid);
-        if self.live.len() >= JOBS_MAX {
-            return Err(Refused::Full);
-        }
-        let live_bytes: usize = self.users.values().map(|user| user.live_bytes).sum();
-        if live_bytes + needed > BYTES_MAX {
+        let total = self.total_usage();
+        if total.jobs >= JOBS_MAX || total.bytes + needed > BYTES_MAX {
             return Err(Refused::Full);
         }
         let is_full = |user: &UserAccount| {
@@ -96,10 +93,8 @@ impl Queue {
     pub(super) fn finish_if_done(&mut self, id: u64, at_unix_ms: u64) {
         let mut to_check = vec![id];
         while let Some(id) = to_check.pop() {
-            let Some(job) = self.job_mut(id).filter(|job| job.is_finished()) else { continue };
-            if job.finished_at_unix_ms.is_some() {
-                continue;
-            }
+            let has_just_finished = |job: &&mut Job| job.is_finished() && job.finished_at_unix_ms.is_none();
+            let Some(job) = self.job_mut(id).filter(has_just_finished) else { continue };
             job.finished_at_unix_ms = Some(at_unix_ms);
             let failure = job.end().filter(|end| !end.is_success()).map(|end| describe_failure(job, end));
             let (uid, name, live_bytes, bytes) =
@@ -194,13 +189,11 @@ impl Submission {
 
 /// Describes how a job failed, as a phrase that follows the job's number.
 fn describe_failure(job: &Job, end: &AttemptEnd) -> String {
-    match (job.failed_count(), job.task_count()) {
-        (_, 1) => match end {
-            AttemptEnd::Cancelled { reason } => format!("was cancelled ({reason})"),
-            AttemptEnd::Lost { reason } => format!("was lost ({reason})"),
-            end => format!("has failed ({end})"),
-        },
-        (failed, count) => format!("has failed ({failed} of {count} tasks)"),
+    match (end, job.task_count()) {
+        (AttemptEnd::Cancelled { reason }, 1) => format!("was cancelled ({reason})"),
+        (AttemptEnd::Lost { reason }, 1) => format!("was lost ({reason})"),
+        (end, 1) => format!("has failed ({end})"),
+        (_, count) => format!("has failed ({} of {count} tasks)", job.failed_count()),
     }
 }
 

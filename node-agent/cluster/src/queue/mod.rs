@@ -87,16 +87,24 @@ impl Queue {
     /// Returns the reason as [`Refused`].
     pub fn apply(&mut self, command: Command) -> Result<Reply, Refused> {
         match command {
-            Command::Submit(submission) => self.submit(*submission),
-            Command::Take { task, attempt, node, at_unix_ms } => self.claim(task, attempt, node, at_unix_ms),
-            Command::Started { task, attempt, node, pid } => self.on_started(task, attempt, node, pid),
-            Command::Ended { task, attempt, node, end, at_unix_ms } => {
-                self.on_ended(task, attempt, node, end, at_unix_ms)
+            Command::Submit(submission) => return self.submit(*submission),
+            Command::Take { task, attempt, node, at_unix_ms } => {
+                self.claim(task, attempt, node, at_unix_ms)?
             }
-            Command::Hold { job, by: uid } => self.set_held(job, uid, true),
-            Command::Resume { job, by: uid } => self.set_held(job, uid, false),
-            Command::Cancel { job, index, by: uid, at_unix_ms } => self.cancel(job, index, uid, at_unix_ms),
+            Command::Started { task, attempt, node, pid } => self.on_started(task, attempt, node, pid)?,
+            Command::Ended { task, attempt, node, end, at_unix_ms } => {
+                let job = self.job_with_task(task)?;
+                let will_retry = job.will_retry(job.running_attempt(task, attempt, node)?, &end);
+                let end = end.shortened(job.task_count());
+                self.finish(task, end, will_retry, at_unix_ms);
+            }
+            Command::Hold { job, by: uid } => self.set_held(job, uid, true)?,
+            Command::Resume { job, by: uid } => self.set_held(job, uid, false)?,
+            Command::Cancel { job, index, by: uid, at_unix_ms } => {
+                self.cancel(job, index, uid, at_unix_ms)?
+            }
         }
+        Ok(Reply::Done)
     }
 
     /// Looks up a job by number.
@@ -177,7 +185,7 @@ impl Queue {
         Ok(job)
     }
 
-    fn set_held(&mut self, id: u64, uid: u32, held: bool) -> Result<Reply, Refused> {
+    fn set_held(&mut self, id: u64, uid: u32, held: bool) -> Result<(), Refused> {
         let job = self.owned_job(id, uid)?;
         if job.is_finished() {
             return Err(Refused::AlreadyFinished { job: id });
@@ -188,7 +196,7 @@ impl Queue {
         if let Some(job) = self.job_mut(id) {
             job.held = held;
         }
-        Ok(Reply::Done)
+        Ok(())
     }
 
     fn job_mut(&mut self, id: u64) -> Option<&mut Job> {

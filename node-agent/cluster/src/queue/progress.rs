@@ -2,7 +2,7 @@
 
 use transport::NodeId;
 
-use super::command::{Refused, Reply};
+use super::command::Refused;
 use super::job::{AttemptEnd, Job, State, Task, TaskId};
 use super::spec::Restart;
 use super::{Queue, RETRIES_MAX};
@@ -15,66 +15,40 @@ impl Queue {
         attempt: u32,
         node: NodeId,
         at_unix_ms: u64,
-    ) -> Result<Reply, Refused> {
+    ) -> Result<(), Refused> {
         let job = self.job_with_task(id)?;
-        let task = job.tasks.get(&id.index);
-        if task.is_some_and(|task| task.attempt == attempt && task.state.node() == Some(node)) {
-            return Ok(Reply::Done);
+        if job.running_attempt(id, attempt, node).is_ok() {
+            return Ok(());
         }
+        let task = job.tasks.get(&id.index);
         let is_next = job.retry_queue.contains(&id.index) || task.is_none() && job.next_unstarted.is_some();
         let current_attempt = task.map_or(0, |task| task.attempt);
-        if !is_next
-            || current_attempt != attempt
-            || job.held
-            || !job.waits_for.is_empty()
-            || job.startable_count() == 0
-        {
+        let may_start = !job.held && job.waits_for.is_empty() && job.startable_count() > 0;
+        if !is_next || current_attempt != attempt || !may_start {
             return Err(stale_error(job, id, attempt));
         }
         job.retry_queue.remove(&id.index);
-        job.tasks.entry(id.index).or_insert_with(Task::fresh).state =
-            State::Running { node, pid: None, at_unix_ms };
+        job.tasks.entry(id.index).or_default().state = State::Running { node, pid: None, at_unix_ms };
         job.active_count += 1;
         job.advance();
         self.active.insert(id);
-        Ok(Reply::Done)
+        Ok(())
     }
 
+    /// Records the PID that a task's home reports for a running attempt.
     pub(super) fn on_started(
         &mut self,
         id: TaskId,
         attempt: u32,
         node: NodeId,
-        started_pid: u32,
-    ) -> Result<Reply, Refused> {
+        pid: u32,
+    ) -> Result<(), Refused> {
         let job = self.job_with_task(id)?;
-        match job.tasks.get_mut(&id.index).filter(|task| task.attempt == attempt).map(|task| &mut task.state)
-        {
-            Some(State::Running { node: home, pid, .. }) if *home == node => {
-                *pid = Some(started_pid);
-                Ok(Reply::Done)
-            }
-            _ => Err(stale_error(job, id, attempt)),
+        job.running_attempt(id, attempt, node)?;
+        if let Some(Task { state: State::Running { pid: stored, .. }, .. }) = job.tasks.get_mut(&id.index) {
+            *stored = Some(pid);
         }
-    }
-
-    pub(super) fn on_ended(
-        &mut self,
-        id: TaskId,
-        attempt: u32,
-        node: NodeId,
-        end: AttemptEnd,
-        at_unix_ms: u64,
-    ) -> Result<Reply, Refused> {
-        let job = self.job_with_task(id)?;
-        let is_running_there = |task: &Task| task.attempt == attempt && task.state.node() == Some(node);
-        let Some(task) = job.tasks.get(&id.index).filter(|task| is_running_there(task)) else {
-            return Err(stale_error(job, id, attempt));
-        };
-        let will_retry = job.will_retry(task, &end);
-        let end = end.shortened(job.task_count());
-        self.finish(id, end, will_retry, at_unix_ms);
-        Ok(Reply::Done)
+        Ok(())
     }
 
     /// Marks the tasks of a permanently removed node as lost. They are not restarted, because they may still be running
@@ -94,7 +68,7 @@ impl Queue {
     }
 
     /// Ends the current attempt of a running task, and queues a retry if `will_retry` is set.
-    fn finish(&mut self, id: TaskId, end: AttemptEnd, will_retry: bool, at_unix_ms: u64) {
+    pub(super) fn finish(&mut self, id: TaskId, end: AttemptEnd, will_retry: bool, at_unix_ms: u64) {
         let Some(job) = self.job_mut(id.job) else { return };
         let Some(task) = job.tasks.get_mut(&id.index) else { return };
         job.active_count -= 1;
@@ -110,10 +84,7 @@ impl Queue {
                 Some(reason) if !end.is_success() => AttemptEnd::Cancelled { reason: reason.clone() },
                 _ => end,
             };
-            job.ended_count += 1;
-            job.failed_count += u32::from(!end.is_success());
-            task.state = State::Ended { node: task.state.node(), end, at_unix_ms };
-            task.last_end = None;
+            job.end_task(id.index, end, at_unix_ms);
         }
         self.active.remove(&id);
         self.finish_if_done(id.job, at_unix_ms);
@@ -125,7 +96,7 @@ impl Queue {
         index: Option<u32>,
         uid: u32,
         at_unix_ms: u64,
-    ) -> Result<Reply, Refused> {
+    ) -> Result<(), Refused> {
         let job = self.owned_job(id, uid)?;
         if let Some(index) = index.filter(|index| !job.has_task(*index)) {
             return Err(Refused::NoSuchTask { job: id, index });
@@ -149,10 +120,11 @@ impl Queue {
             Some(_) => {}
         }
         self.finish_if_done(id, at_unix_ms);
-        Ok(Reply::Done)
+        Ok(())
     }
 
-    fn job_with_task(&mut self, id: TaskId) -> Result<&mut Job, Refused> {
+    /// Returns the job of a task for modification. Refuses a task that does not exist.
+    pub(super) fn job_with_task(&mut self, id: TaskId) -> Result<&mut Job, Refused> {
         let job = self.job_mut(id.job).ok_or(Refused::NoSuchJob { job: id.job })?;
         if !job.has_task(id.index) {
             return Err(Refused::NoSuchTask { job: id.job, index: id.index });
@@ -162,12 +134,18 @@ impl Queue {
 }
 
 impl Job {
-    /// Ends a waiting task.
+    /// Returns a task of this job if it is running this attempt at home `node`. Otherwise that node's report is stale.
+    pub(super) fn running_attempt(&self, id: TaskId, attempt: u32, node: NodeId) -> Result<&Task, Refused> {
+        let is_running_there = |task: &&Task| task.attempt == attempt && task.state.node() == Some(node);
+        self.tasks.get(&id.index).filter(is_running_there).ok_or_else(|| stale_error(self, id, attempt))
+    }
+
+    /// Records the final result of a waiting or running task.
     pub(super) fn end_task(&mut self, index: u32, end: AttemptEnd, at_unix_ms: u64) {
         self.ended_count += 1;
         self.failed_count += u32::from(!end.is_success());
-        let task = self.tasks.entry(index).or_insert_with(Task::fresh);
-        task.state = State::Ended { node: None, end, at_unix_ms };
+        let task = self.tasks.entry(index).or_default();
+        task.state = State::Ended { node: task.state.node(), end, at_unix_ms };
         task.last_end = None;
     }
 

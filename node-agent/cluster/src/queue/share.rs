@@ -46,9 +46,8 @@ impl Queue {
     /// Returns the capacity used by one user.
     #[must_use]
     pub fn usage_of_user(&self, uid: u32) -> QueueUsage {
-        self.users
-            .get(&uid)
-            .map_or_else(QueueUsage::default, |user| QueueUsage { jobs: user.live, bytes: user.live_bytes })
+        let Some(user) = self.users.get(&uid) else { return QueueUsage::default() };
+        QueueUsage { jobs: user.live, bytes: user.live_bytes }
     }
 }
 

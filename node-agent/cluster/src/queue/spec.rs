@@ -143,11 +143,8 @@ impl Spec {
     /// Sets the limit that [`Spec::memory_limit_bytes`] returns.
     pub fn limit_memory(&mut self, bytes: u64) {
         self.setting.limits.retain(|limit| limit.resource != TREE_MEMORY_RESOURCE);
-        self.setting.limits.push(ResourceLimit {
-            resource: TREE_MEMORY_RESOURCE,
-            soft: Some(bytes),
-            hard: Some(bytes),
-        });
+        let limit = ResourceLimit { resource: TREE_MEMORY_RESOURCE, soft: Some(bytes), hard: Some(bytes) };
+        self.setting.limits.push(limit);
     }
 
     /// Creates a description that runs `command` in `dir` at `home`, with defaults for everything else.
@@ -224,18 +221,13 @@ impl Spec {
         if let Some(array) = self.array {
             array.validated()?;
         }
+        let tasks = self.array.map_or(0, |array| array.count());
         match &self.program {
-            ProgramSpec::Command(command) if command.first().is_none_or(Vec::is_empty) => {
-                Err(SpecError::NoProgram)
+            ProgramSpec::Command(argv) if argv.first().is_none_or(Vec::is_empty) => Err(SpecError::NoProgram),
+            ProgramSpec::Lines(lines) if lines.is_empty() || usize::try_from(tasks) != Ok(lines.len()) => {
+                Err(SpecError::LineCount { lines: lines.len(), tasks })
             }
-            ProgramSpec::Lines(lines) => {
-                let tasks = self.array.map_or(0, |array| array.count());
-                if lines.is_empty() || usize::try_from(tasks) != Ok(lines.len()) {
-                    return Err(SpecError::LineCount { lines: lines.len(), tasks });
-                }
-                Ok(())
-            }
-            ProgramSpec::Command(_) => Ok(()),
+            _ => Ok(()),
         }
     }
 

@@ -18,35 +18,23 @@ pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> Entry {
 }
 
 pub(super) fn entry_to_raft(entry: &Entry) -> eraftpb::Entry {
-    let kind = match entry.kind {
+    let entry_type = match entry.kind {
         EntryKind::Normal => EntryType::EntryNormal,
         EntryKind::Change => EntryType::EntryConfChange,
         EntryKind::ChangeV2 => EntryType::EntryConfChangeV2,
     };
-    let mut converted = eraftpb::Entry::default();
-    converted.set_entry_type(kind);
-    (converted.term, converted.index, converted.data) = (entry.term, entry.index, entry.data.clone().into());
-    converted
+    let data = entry.data.clone().into();
+    eraftpb::Entry { entry_type, term: entry.term, index: entry.index, data, ..Default::default() }
 }
 
 pub(super) fn conf_from_raft(conf: &ConfState) -> VoterConfig {
-    VoterConfig {
-        voters: conf.voters.clone(),
-        learners: conf.learners.clone(),
-        voters_outgoing: conf.voters_outgoing.clone(),
-        learners_next: conf.learners_next.clone(),
-        auto_leave: conf.auto_leave,
-    }
+    let ConfState { voters, learners, voters_outgoing, learners_next, auto_leave, .. } = conf.clone();
+    VoterConfig { voters, learners, voters_outgoing, learners_next, auto_leave }
 }
 
 pub(super) fn conf_to_raft(conf: &VoterConfig) -> ConfState {
-    let mut converted = ConfState::default();
-    converted.set_voters(conf.voters.clone());
-    converted.set_learners(conf.learners.clone());
-    converted.set_voters_outgoing(conf.voters_outgoing.clone());
-    converted.set_learners_next(conf.learners_next.clone());
-    converted.auto_leave = conf.auto_leave;
-    converted
+    let VoterConfig { voters, learners, voters_outgoing, learners_next, auto_leave } = conf.clone();
+    ConfState { voters, learners, voters_outgoing, learners_next, auto_leave, ..ConfState::default() }
 }
 
 pub(super) fn hard_state_from_raft(hard: &HardState) -> StoredHardState {
@@ -54,9 +42,7 @@ pub(super) fn hard_state_from_raft(hard: &HardState) -> StoredHardState {
 }
 
 pub(super) fn hard_state_to_raft(hard: &StoredHardState) -> HardState {
-    let mut converted = HardState::default();
-    (converted.term, converted.vote, converted.commit) = (hard.term, hard.vote, hard.commit);
-    converted
+    HardState { term: hard.term, vote: hard.vote, commit: hard.commit, ..HardState::default() }
 }
 
 pub(super) fn snapshot_from_raft(snapshot: &eraftpb::Snapshot) -> Snapshot {
@@ -115,21 +101,18 @@ pub(super) fn message_to_raft(message: &Message) -> Option<eraftpb::Message> {
 /// automatically.
 pub(super) fn changes_to_raft(changes: &[Change]) -> ConfChangeV2 {
     let single = |change: &Change| {
-        let (kind, id) = match *change {
+        let (change_type, node_id) = match *change {
             Change::Voter(id) => (ConfChangeType::AddNode, id),
             Change::Learner(id) => (ConfChangeType::AddLearnerNode, id),
             Change::Remove(id) => (ConfChangeType::RemoveNode, id),
         };
-        let mut converted = ConfChangeSingle { node_id: id, ..ConfChangeSingle::default() };
-        converted.set_change_type(kind);
-        converted
+        ConfChangeSingle { change_type, node_id, ..ConfChangeSingle::default() }
     };
-    let mut converted = ConfChangeV2::default();
-    converted.set_transition(ConfChangeTransition::Auto);
-    converted.set_changes(changes.iter().map(single).collect::<Vec<_>>().into());
-    converted
+    let changes = changes.iter().map(single).collect();
+    ConfChangeV2 { transition: ConfChangeTransition::Auto, changes, ..ConfChangeV2::default() }
 }
 
+/// The Raft message types that peers may send. The others are local to a server.
 const ALLOWED_MESSAGE_TYPES: &[MessageType] = &[
     MessageType::MsgPropose,
     MessageType::MsgAppend,

@@ -86,10 +86,7 @@ impl Log {
 
 impl Storage for Log {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState {
-            hard_state: hard_state_to_raft(&self.hard_state),
-            conf_state: conf_to_raft(&self.conf),
-        })
+        Ok(RaftState::new(hard_state_to_raft(&self.hard_state), conf_to_raft(&self.conf)))
     }
 
     fn entries(
@@ -127,17 +124,14 @@ impl Storage for Log {
 
     /// Returns a snapshot for server `to`. It must list `to` as a voter or learner, or that server ignores it.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<eraftpb::Snapshot> {
-        match &self.cached_snapshot {
-            Some(snapshot)
-                if snapshot.index >= request_index.max(self.start.0) && snapshot.conf.contains(to) =>
-            {
-                Ok(snapshot_to_raft(snapshot))
-            }
-            _ => {
-                self.snapshot_requested.set(true);
-                // This is the only error that the raft crate accepts here without panicking; it retries later.
-                Err(StorageError::SnapshotTemporarilyUnavailable.into())
-            }
+        if let Some(snapshot) = &self.cached_snapshot
+            && snapshot.index >= request_index.max(self.start.0)
+            && snapshot.conf.contains(to)
+        {
+            return Ok(snapshot_to_raft(snapshot));
         }
+        self.snapshot_requested.set(true);
+        // This is the only error that the raft crate accepts here without panicking; it retries later.
+        Err(StorageError::SnapshotTemporarilyUnavailable.into())
     }
 }

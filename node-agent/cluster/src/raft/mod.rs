@@ -38,6 +38,7 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
+use std::ops::Range;
 
 use protobuf::Message as _;
 use raft::eraftpb::{self, ConfChange, ConfChangeV2, EntryType, MessageType};
@@ -60,13 +61,14 @@ mod plan;
 mod snapshot;
 mod voters;
 
-pub use output::{CommittedEntry, ElectionTimeout, FatalError, RaftOutput};
+pub use output::{CommittedEntry, FatalError, RaftOutput};
 pub use snapshot::{bootstrap_batch, decode};
 pub use voters::{CAUGHT_UP_LAG_MAX, Status};
 
 /// The Raft state machine of one server.
+#[derive(derive_more::Debug)]
+#[debug("Core({:?})", self.status())]
 pub struct RaftCore {
-    id: u64,
     node: RawNode<Log>,
     state: State,
     /// Voter configuration as of the last applied entry.
@@ -81,21 +83,22 @@ pub struct RaftCore {
 
 impl RaftCore {
     /// Resumes Raft from a stored log. `id` must never have been used by another server, even one removed long ago.
+    /// The election timeout is drawn from `election_ticks`, normally [`ELECTION_TICKS`].
     ///
     /// # Errors
     /// [`FatalError`] if the stored log is inconsistent or its snapshot cannot be decoded.
-    pub fn open(id: u64, saved: &StoredLog, timeout: ElectionTimeout) -> Result<RaftCore, FatalError> {
+    pub fn open(id: u64, saved: &StoredLog, election_ticks: Range<usize>) -> Result<RaftCore, FatalError> {
         let (applied, state, conf) = match &saved.snapshot {
             None => (0, State::default(), VoterConfig::default()),
             Some(Snapshot { index, conf, state, .. }) => (*index, decode(*index, state)?, conf.clone()),
         };
-        validate_log(saved).map_err(|error| FatalError::Corrupt(error.to_string()))?;
+        validate_log(saved)?;
         let config = Config {
             id,
             applied,
-            election_tick: timeout.election_ticks,
-            min_election_tick: timeout.election_ticks,
-            max_election_tick: timeout.election_ticks_max,
+            election_tick: election_ticks.start,
+            min_election_tick: election_ticks.start,
+            max_election_tick: election_ticks.end,
             heartbeat_tick: HEARTBEAT_TICKS,
             pre_vote: true,
             check_quorum: true,
@@ -109,7 +112,6 @@ impl RaftCore {
             .map_err(|error| FatalError::Corrupt(error.to_string()))?;
         let last_message_tick = BTreeMap::new();
         Ok(RaftCore {
-            id,
             node,
             state,
             conf,
@@ -132,10 +134,9 @@ impl RaftCore {
         self.node.raft.state == StateRole::Leader
     }
 
-    /// Returns the Raft ID of the leader, or 0 if no leader is known.
-    #[must_use]
-    pub fn leader(&self) -> u64 {
-        self.node.raft.leader_id
+    /// Returns the Raft ID of this server.
+    pub(super) fn id(&self) -> u64 {
+        self.node.raft.id
     }
 
     /// Advances the Raft clock by one tick. Call this every [`TICK_MS`] milliseconds.
@@ -149,7 +150,7 @@ impl RaftCore {
 
     /// Starts an election immediately if this server is the only voter, instead of waiting for the election timeout.
     pub fn campaign_if_sole_voter(&mut self) {
-        if self.conf.voters == [self.id] && self.conf.voters_outgoing.is_empty() {
+        if self.conf.voters == [self.id()] && self.conf.voters_outgoing.is_empty() {
             // This fails while entries remain to be applied; the normal election timeout then takes over.
             let _ = self.node.campaign();
         }
@@ -157,10 +158,10 @@ impl RaftCore {
 
     /// Handles a Raft message from another server.
     pub fn step(&mut self, message: &Message) {
-        if message.to != self.id || message.entries.len() > MESSAGE_ENTRIES_MAX {
+        if message.to != self.id() || message.entries.len() > MESSAGE_ENTRIES_MAX {
             return;
         }
-        if self.is_leader() && self.node.raft.prs().get(self.id).is_none() {
+        if self.is_leader() && self.node.raft.prs().get(self.id()).is_none() {
             // This leader has committed its own removal. The raft crate would panic on a reply now; the others will
             // elect a new leader.
             return;
@@ -221,11 +222,7 @@ impl RaftCore {
         if let Some(fatal_error) = &self.fatal_error {
             return Err(fatal_error.clone());
         }
-        let result = self.drain_ready(disk);
-        if let Err(fatal_error) = &result {
-            self.fatal_error = Some(fatal_error.clone());
-        }
-        result
+        self.drain_ready(disk).inspect_err(|error| self.fatal_error = Some(error.clone()))
     }
 
     fn drain_ready(&mut self, disk: &mut dyn Disk) -> Result<RaftOutput, FatalError> {
@@ -243,11 +240,10 @@ impl RaftCore {
             batch.append = ready.entries().iter().map(entry_from_raft).collect();
             // A new commit index alone need not be persisted, because it is learned again. It is written with any other
             // change, so that a server that acknowledges the end of a joint configuration cannot forget its start.
-            let hard_state = ready.hs().map(hard_state_from_raft);
-            if let Some(hard_state) = hard_state {
-                self.node.mut_store().hard_state = hard_state;
+            if let Some(hard_state) = ready.hs() {
+                self.node.mut_store().hard_state = hard_state_from_raft(hard_state);
             }
-            if ready.must_sync() || !batch.is_empty() {
+            if ready.must_sync() || batch != Batch::default() {
                 batch.hard_state = Some(self.node.store().hard_state.clone());
                 self.write(&batch, disk)?;
             }
@@ -275,57 +271,47 @@ impl RaftCore {
         Ok(())
     }
 
+    /// Applies committed log entries to the replicated state or to the voter configuration, and adds them to `out`.
     fn apply(&mut self, entries: Vec<eraftpb::Entry>, out: &mut RaftOutput) -> Result<(), FatalError> {
         for entry in entries {
             let index = entry.index;
             let undecodable =
-                |error: &dyn Error| FatalError::Undecodable { index, reason: error.to_string() };
-            // Match on the type first: the entry that ends a joint configuration has no data either.
-            match entry.get_entry_type() {
-                EntryType::EntryNormal if entry.data.is_empty() => self.skip_entry(index, out),
-                EntryType::EntryNormal => {
-                    let proposal: Proposal =
-                        transport::wire::decode(&entry.data).map_err(|error| undecodable(&error))?;
-                    let outcome = self.state.apply(index, proposal.clone());
-                    let outcome = Some((proposal.request, outcome));
-                    out.committed.push(CommittedEntry { index, proposal: Some(proposal), outcome });
-                }
-                EntryType::EntryConfChange => {
-                    let change =
-                        ConfChange::parse_from_bytes(&entry.data).map_err(|error| undecodable(&error))?;
-                    let conf = self.node.apply_conf_change(&change);
-                    self.conf = conf_from_raft(&conf.map_err(|error| undecodable(&error))?);
-                    self.skip_entry(index, out);
-                }
-                EntryType::EntryConfChangeV2 => {
-                    let change =
-                        ConfChangeV2::parse_from_bytes(&entry.data).map_err(|error| undecodable(&error))?;
-                    let conf = self.node.apply_conf_change(&change);
-                    self.conf = conf_from_raft(&conf.map_err(|error| undecodable(&error))?);
-                    self.skip_entry(index, out);
-                }
-            }
+                |error: Box<dyn Error>| FatalError::Undecodable { index, reason: error.to_string() };
+            out.committed.push(self.apply_entry(&entry).map_err(undecodable)?);
         }
         Ok(())
     }
 
-    fn skip_entry(&mut self, index: u64, out: &mut RaftOutput) {
+    fn apply_entry(&mut self, entry: &eraftpb::Entry) -> Result<CommittedEntry, Box<dyn Error>> {
+        let index = entry.index;
+        // Match on the type first: the entry that ends a joint configuration has no data either.
+        match entry.get_entry_type() {
+            EntryType::EntryNormal if entry.data.is_empty() => {}
+            EntryType::EntryNormal => {
+                let proposal: Proposal = transport::wire::decode(&entry.data)?;
+                let outcome = Some((proposal.request, self.state.apply(index, proposal.clone())));
+                return Ok(CommittedEntry { index, proposal: Some(proposal), outcome });
+            }
+            EntryType::EntryConfChange => {
+                let change = ConfChange::parse_from_bytes(&entry.data)?;
+                self.conf = conf_from_raft(&self.node.apply_conf_change(&change)?);
+            }
+            EntryType::EntryConfChangeV2 => {
+                let change = ConfChangeV2::parse_from_bytes(&entry.data)?;
+                self.conf = conf_from_raft(&self.node.apply_conf_change(&change)?);
+            }
+        }
         self.state.skip_to(index);
-        out.committed.push(CommittedEntry { index, proposal: None, outcome: None });
-    }
-}
-
-impl std::fmt::Debug for RaftCore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Core({:?})", self.status())
+        Ok(CommittedEntry { index, proposal: None, outcome: None })
     }
 }
 
 /// Length of one Raft tick, in milliseconds.
 pub const TICK_MS: u64 = 100;
 
-/// Minimum election timeout, in ticks. The actual timeout is random, between one and two seconds.
-const ELECTION_TICKS: usize = 10;
+/// Range of the election timeout, in ticks. Each timeout is drawn from it at random, so that two servers rarely
+/// campaign at once.
+pub const ELECTION_TICKS: Range<usize> = 10..20;
 
 const HEARTBEAT_TICKS: usize = 2;
 

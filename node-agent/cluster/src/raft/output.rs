@@ -1,12 +1,11 @@
-//! Output, errors and timing parameters of the Raft state machine.
+//! Output and errors of the Raft state machine.
 
 use raft::eraftpb;
 
-use super::super::raft_types::Message;
-use super::super::request::{Proposal, ProposalId};
-use super::super::state::Outcome;
-use super::ELECTION_TICKS;
 use super::convert::message_from_raft;
+use crate::raft_types::Message;
+use crate::request::{Proposal, ProposalId};
+use crate::state::Outcome;
 
 /// Output of one round of Raft processing.
 #[derive(Debug, Default)]
@@ -61,20 +60,5 @@ pub enum FatalError {
 impl RaftOutput {
     pub(super) fn add_messages(&mut self, messages: &[eraftpb::Message]) {
         self.messages.extend(messages.iter().map(message_from_raft));
-    }
-}
-
-/// Range of the election timeout. Each timeout is drawn from it at random, so that two servers rarely campaign at once.
-#[derive(Clone, Copy, Debug)]
-pub struct ElectionTimeout {
-    /// Minimum number of ticks without a leader before a server starts an election.
-    pub election_ticks: usize,
-    /// Exclusive upper bound of the election timeout, in ticks.
-    pub election_ticks_max: usize,
-}
-
-impl Default for ElectionTimeout {
-    fn default() -> ElectionTimeout {
-        ElectionTimeout { election_ticks: ELECTION_TICKS, election_ticks_max: 2 * ELECTION_TICKS }
     }
 }

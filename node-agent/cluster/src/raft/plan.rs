@@ -67,7 +67,7 @@ pub(super) fn next_step(view: &LeaderView) -> Option<Step> {
         |id: &u64| id == me || conf.voters.contains(id) || (caught_up.contains(id) && alive.contains(id));
     let mut candidates: Vec<u64> = servers.iter().copied().filter(is_eligible).collect();
     candidates.sort_by_key(|id| (rank(id), !caught_up.contains(id), *id));
-    let voter_count = match servers.len().min(candidates.len()) {
+    let voter_count = match candidates.len() {
         0 => return None,
         1 | 2 => 1,
         3 | 4 => 3,

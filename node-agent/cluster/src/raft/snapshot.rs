@@ -1,7 +1,7 @@
 //! Raft snapshots: creation, installation, log compaction, and validation of the stored log.
 
 use super::{FatalError, RaftCore};
-use crate::raft_types::{Batch, Disk, Entry, Snapshot, StoredHardState, StoredLog, VoterConfig};
+use crate::raft_types::{Batch, Disk, Snapshot, StoredHardState, StoredLog, VoterConfig};
 use crate::state::State;
 
 impl RaftCore {
@@ -48,11 +48,8 @@ impl RaftCore {
             );
             return Ok(None);
         }
-        let term = self
-            .node
-            .store()
-            .term_at(index)
-            .ok_or(FatalError::Corrupt(format!("log entry {index} is missing")))?;
+        let missing = || FatalError::Corrupt(format!("log entry {index} is missing"));
+        let term = self.node.store().term_at(index).ok_or_else(missing)?;
         Ok(Some(Snapshot { index, term, conf: self.conf.clone(), state }))
     }
 }
@@ -68,14 +65,9 @@ pub fn bootstrap_batch(id: u64, state: &State) -> Result<Batch, FatalError> {
     let mut encoded = Vec::new();
     transport::wire::encode_long(state, &mut encoded).map_err(|error| FatalError::Disk(error.to_string()))?;
     let conf = VoterConfig { voters: vec![id], ..VoterConfig::default() };
-    let hard_state = StoredHardState { term, vote: 0, commit: index };
-    let snapshot = Snapshot { index, term, conf, state: encoded };
-    Ok(Batch {
-        snapshot: Some(snapshot),
-        start: Some((index, term)),
-        hard_state: Some(hard_state),
-        ..Batch::default()
-    })
+    let hard_state = Some(StoredHardState { term, vote: 0, commit: index });
+    let snapshot = Some(Snapshot { index, term, conf, state: encoded });
+    Ok(Batch { snapshot, start: Some((index, term)), hard_state, ..Batch::default() })
 }
 
 /// Decodes the replicated state from the snapshot taken at `index`.
@@ -92,37 +84,25 @@ pub fn decode(index: u64, encoded: &[u8]) -> Result<State, FatalError> {
     Ok(state)
 }
 
-/// An inconsistency of the stored log.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum LogCorruption {
-    #[error("entry {index} is missing")]
-    Gap { index: u64 },
-    #[error("snapshot index {index} is outside the stored entries {first} to {last}")]
-    SnapshotIndex { index: u64, first: u64, last: u64 },
-    #[error("commit index {index} is out of range; the last stored index is {last}")]
-    CommitIndex { index: u64, last: u64 },
-}
-
 /// Checks the stored log for gaps and out-of-range indices, on which the raft crate would panic and kill the agent.
-pub(super) fn validate_log(saved: &StoredLog) -> Result<(), LogCorruption> {
-    let StoredLog { snapshot, start, entries, hard_state } = saved;
-    let mut expected = start.0;
-    for Entry { index, .. } in entries {
-        expected += 1;
-        if *index != expected {
-            return Err(LogCorruption::Gap { index: expected });
+pub(super) fn validate_log(saved: &StoredLog) -> Result<(), FatalError> {
+    let (start, commit) = (saved.start.0, saved.hard_state.commit);
+    let mut last = start;
+    for entry in &saved.entries {
+        last += 1;
+        if entry.index != last {
+            return Err(FatalError::Corrupt(format!("entry {last} is missing")));
         }
     }
-    let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
-    if snapshot_index < start.0 || snapshot_index > expected {
-        return Err(LogCorruption::SnapshotIndex {
-            index: snapshot_index,
-            first: start.0 + 1,
-            last: expected,
-        });
+    let snapshot = saved.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+    if !(start..=last).contains(&snapshot) {
+        let reason =
+            format!("snapshot index {snapshot} is outside the stored entries {} to {last}", start + 1);
+        return Err(FatalError::Corrupt(reason));
     }
-    if hard_state.commit < snapshot_index || hard_state.commit > expected {
-        return Err(LogCorruption::CommitIndex { index: hard_state.commit, last: expected });
+    if !(snapshot..=last).contains(&commit) {
+        let reason = format!("commit index {commit} is out of range; the last stored index is {last}");
+        return Err(FatalError::Corrupt(reason));
     }
     Ok(())
 }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft::eraftpb::ConfChangeV2;
 use raft::{ProgressState, StateRole};
 
 use super::RaftCore;
@@ -39,40 +38,27 @@ pub struct Status {
 impl RaftCore {
     /// Takes one step towards making the voters match the replicated membership. Only the leader calls this.
     pub(super) fn reconfigure_voters(&mut self) {
-        let result = match next_step(&self.leader_view()) {
+        let changes = match next_step(&self.leader_view()) {
             None => return,
-            Some(Step::LeaveJoint) => self.node.propose_conf_change(Vec::new(), ConfChangeV2::default()),
-            Some(Step::Change(changes)) => {
-                self.node.propose_conf_change(Vec::new(), changes_to_raft(&changes))
-            }
-            Some(Step::TransferLeadership(successor)) => {
-                self.node.transfer_leader(successor);
-                Ok(())
-            }
+            Some(Step::TransferLeadership(successor)) => return self.node.transfer_leader(successor),
+            // An empty change ends the joint configuration.
+            Some(Step::LeaveJoint) => Vec::new(),
+            Some(Step::Change(changes)) => changes,
         };
-        if let Err(error) = result {
+        if let Err(error) = self.node.propose_conf_change(Vec::new(), changes_to_raft(&changes)) {
             tracing::debug!("Raft configuration change postponed: {error}");
         }
     }
 
     fn leader_view(&self) -> LeaderView {
-        let status = self.status();
+        let Status { id: me, conf, alive, .. } = self.status();
         let servers = self.state.membership.servers().map(|(id, _)| raft_id(id)).collect();
-        let progress = self.node.raft.prs().iter();
         let last = self.node.store().last();
-        let caught_up = progress
-            .filter(|(id, progress)| {
-                let is_caught_up = progress.matched + CAUGHT_UP_LAG_MAX >= last;
-                **id == self.id || (is_caught_up && progress.state == ProgressState::Replicate)
-            })
-            .map(|(id, _)| *id);
-        LeaderView {
-            me: self.id,
-            conf: status.conf,
-            servers,
-            caught_up: caught_up.collect(),
-            alive: status.alive,
-        }
+        let caught_up = self.node.raft.prs().iter().filter(|(id, progress)| {
+            let is_caught_up = progress.matched + CAUGHT_UP_LAG_MAX >= last;
+            **id == me || (is_caught_up && progress.state == ProgressState::Replicate)
+        });
+        LeaderView { me, conf, servers, caught_up: caught_up.map(|(id, _)| *id).collect(), alive }
     }
 
     /// Returns the Raft status of this server.
@@ -82,7 +68,7 @@ impl RaftCore {
         let role = match raft.state {
             StateRole::Leader => "leader",
             StateRole::Candidate | StateRole::PreCandidate => "candidate",
-            StateRole::Follower if self.conf.voters.contains(&self.id) => "follower",
+            StateRole::Follower if self.conf.voters.contains(&raft.id) => "follower",
             StateRole::Follower => "learner",
         };
         let is_leader = self.is_leader();
@@ -90,9 +76,9 @@ impl RaftCore {
         let recent = |tick: &u64| self.ticks - tick < VOTER_TIMEOUT_TICKS;
         let mut alive: BTreeSet<u64> =
             self.last_message_tick.iter().filter(|(_, tick)| recent(tick)).map(|(id, _)| *id).collect();
-        alive.insert(self.id);
+        alive.insert(raft.id);
         Status {
-            id: self.id,
+            id: raft.id,
             role: role.to_owned(),
             leader: raft.leader_id,
             term: raft.term,

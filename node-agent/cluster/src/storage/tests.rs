@@ -1,5 +1,5 @@
 use super::*;
-use crate::raft_types::{EntryKind, Snapshot, VoterConfig};
+use crate::raft_types::{EntryKind, Snapshot, StoredHardState, VoterConfig};
 
 fn entry(index: u64, term: u64) -> Entry {
     Entry { kind: EntryKind::Normal, term, index, data: vec![7; 100] }
@@ -19,7 +19,7 @@ fn initial_batch() -> Batch {
 fn storage_matches_the_in_memory_model() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
-    let (mut model, mut disk) = (StoredLog::empty(), Storage::create(&path, &initial_batch()).unwrap());
+    let (mut model, mut disk) = (StoredLog::default(), Storage::create(&path, &initial_batch()).unwrap());
     model.write(&initial_batch());
     let batches = [
         Batch { append: (2..=9).map(|index| entry(index, 1)).collect(), ..Batch::default() },

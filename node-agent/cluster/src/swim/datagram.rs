@@ -41,7 +41,7 @@ pub enum DatagramError {
     Version,
     /// The header or an update is malformed.
     #[error("cannot encode or decode the datagram's header or updates")]
-    Wire(#[source] WireError),
+    Wire(#[from] WireError),
     /// The length does not match the message kind and the update count.
     #[error("datagram length does not match its header")]
     Length,
@@ -130,7 +130,7 @@ impl Codec<MemberId> for WireCodec {
             Message::Broadcast => return Err(DatagramError::UnknownCode(0)),
         };
         let (sender, receiver, refutations) = (header.src, header.dst, header.src_incarnation);
-        encode_part(&WireHeader { sender, refutations, receiver, kind, subject, probe }, HEADER_BYTES, buffer)
+        encode_part(&WireHeader { sender, refutations, receiver, kind, subject, probe }, buffer)
     }
 
     fn decode_header(&mut self, buffer: impl Buf) -> Result<Header<MemberId>, DatagramError> {
@@ -158,11 +158,7 @@ impl Codec<MemberId> for WireCodec {
             State::Suspect => 2,
             State::Down => 3,
         };
-        encode_part(
-            &WireUpdate { start: *member.id(), refutations: member.incarnation(), state },
-            UPDATE_BYTES,
-            buffer,
-        )
+        encode_part(&WireUpdate { member: *member.id(), refutations: member.incarnation(), state }, buffer)
     }
 
     fn decode_member(&mut self, buffer: impl Buf) -> Result<Member<MemberId>, DatagramError> {
@@ -173,7 +169,7 @@ impl Codec<MemberId> for WireCodec {
             3 => State::Down,
             unknown => return Err(DatagramError::UnknownCode(unknown)),
         };
-        Ok(Member::new(update.start, update.refutations, state))
+        Ok(Member::new(update.member, update.refutations, state))
     }
 }
 
@@ -193,15 +189,15 @@ struct WireHeader {
 /// A membership update about one node.
 #[derive(Serialize, Deserialize)]
 struct WireUpdate {
-    start: MemberId,
+    member: MemberId,
     refutations: u16,
     state: u8,
 }
 
 /// Appends an encoded part to `buffer`. Fails without writing if it does not fit.
-fn encode_part<T: Serialize>(part: &T, length: usize, mut buffer: impl BufMut) -> Result<(), DatagramError> {
-    let mut bytes = Vec::with_capacity(length);
-    wire::encode_fixed(part, &mut bytes).map_err(DatagramError::Wire)?;
+fn encode_part<T: Serialize>(part: &T, mut buffer: impl BufMut) -> Result<(), DatagramError> {
+    let mut bytes = Vec::with_capacity(HEADER_BYTES);
+    wire::encode_fixed(part, &mut bytes)?;
     if buffer.remaining_mut() < bytes.len() {
         return Err(DatagramError::Length);
     }

@@ -25,8 +25,7 @@ mod member_id;
 mod params;
 
 pub use event::{Action, Event, Liveness};
-use std::collections::BTreeMap;
-use std::fmt;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use foca::{AccumulatingRuntime, Foca, Member, Message, NoCustomBroadcast, OwnedNotification, State, Timer};
@@ -38,6 +37,8 @@ pub use member_id::MemberId;
 use params::{PROBE_PERIOD, config, suspicion_timeout};
 
 /// The SWIM failure detector of one node.
+#[derive(derive_more::Debug)]
+#[debug("Swim({:?})", foca.identity())]
 pub struct Swim {
     foca: Foca<MemberId, WireCodec, Random, NoCustomBroadcast>,
     random: Random,
@@ -111,19 +112,7 @@ impl Swim {
             Event::Members(members) => self.set_members(members),
             Event::Tick { now } => {
                 self.advance_clock(now);
-                while let Some(alarm) = self.alarms.first_entry().filter(|alarm| alarm.key().0 <= self.clock)
-                {
-                    match alarm.remove() {
-                        Alarm::Foca(
-                            timer @ (Timer::ProbeRandomMember(_) | Timer::ChangeSuspectToDown { .. }),
-                        ) if self.is_isolated() => self.deferred_timers.push(timer),
-                        Alarm::Foca(timer) => {
-                            log_foca_error(self.foca.handle_timer(timer, &mut self.runtime))
-                        }
-                        Alarm::Announce => self.announce_to_missing_member(),
-                    }
-                    self.schedule_foca_timers();
-                }
+                self.fire_due_alarms();
             }
             Event::Received { now, datagram } => {
                 self.advance_clock(now);
@@ -132,6 +121,21 @@ impl Swim {
         }
         self.schedule_foca_timers();
         self.drain_actions()
+    }
+
+    fn fire_due_alarms(&mut self) {
+        while let Some(alarm) = self.alarms.first_entry().filter(|alarm| alarm.key().0 <= self.clock) {
+            match alarm.remove() {
+                Alarm::Foca(timer @ (Timer::ProbeRandomMember(_) | Timer::ChangeSuspectToDown { .. }))
+                    if self.is_isolated() =>
+                {
+                    self.deferred_timers.push(timer)
+                }
+                Alarm::Foca(timer) => log_foca_error(self.foca.handle_timer(timer, &mut self.runtime)),
+                Alarm::Announce => self.announce_to_missing_member(),
+            }
+            self.schedule_foca_timers();
+        }
     }
 
     fn find_member(&self, node: NodeNumber) -> Option<&Member<MemberId>> {
@@ -177,10 +181,9 @@ impl Swim {
     fn announce_to_missing_member(&mut self) {
         self.set_alarm(Alarm::Announce, PROBE_PERIOD);
         let living = self.foca.iter_members().map(|member| member.id().node);
-        let mut living: Vec<NodeNumber> = living.filter(|_| !self.is_isolated()).collect();
-        living.sort_unstable();
-        let others = self.members.iter().filter(|node| living.binary_search(node).is_err());
-        let others: Vec<NodeNumber> = others.copied().collect();
+        let living: BTreeSet<NodeNumber> = living.filter(|_| !self.is_isolated()).collect();
+        let others: Vec<NodeNumber> =
+            self.members.iter().copied().filter(|node| !living.contains(node)).collect();
         if others.is_empty() {
             return;
         }
@@ -202,11 +205,10 @@ impl Swim {
             self.set_alarm(Alarm::Foca(timer), after);
         }
         let me = *self.foca.identity();
-        let mentioned_ids = datagram.updates.iter().map(|update| *update.id()).chain([datagram.header.dst]);
-        if let Some(former) = mentioned_ids
-            .filter(|member_id| member_id.incarnation != 0)
-            .find(|member_id| member_id.is_after(me))
-        {
+        let mut mentioned_ids =
+            datagram.updates.iter().map(|update| *update.id()).chain([datagram.header.dst]);
+        let is_newer = |member_id: &MemberId| member_id.incarnation != 0 && member_id.is_after(me);
+        if let Some(former) = mentioned_ids.find(is_newer) {
             // The clock went back between two agent starts, and peers still know the earlier start's higher
             // incarnation.
             log_foca_error(self.foca.change_identity(former.next(), &mut self.runtime));
@@ -251,12 +253,6 @@ impl Swim {
             }
         }
         actions
-    }
-}
-
-impl fmt::Debug for Swim {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Swim").field("me", self.foca.identity()).finish_non_exhaustive()
     }
 }
 

@@ -54,8 +54,7 @@ impl AttemptEnd {
         | AttemptEnd::Cancelled { reason }
         | AttemptEnd::Lost { reason } = &mut self
         {
-            let end = (0..=reason_bytes_max(count)).rev().find(|at| reason.is_char_boundary(*at));
-            reason.truncate(end.unwrap_or(0));
+            reason.truncate(reason.floor_char_boundary(reason_bytes_max(count)));
         }
         self
     }
