@@ -34,7 +34,7 @@ struct MemoryDisk(StoredLog);
 
 impl Disk for MemoryDisk {
     fn write(&mut self, batch: &Batch) -> std::io::Result<()> {
-        self.0.write(batch);
+        self.0.apply_batch(batch);
         Ok(())
     }
 }
@@ -60,7 +60,7 @@ impl Servers {
             (snapshot.conf.voters, snapshot.conf.learners) = (voters.to_vec(), learners.to_vec());
         }
         let mut saved = StoredLog::default();
-        saved.write(&batch);
+        saved.apply_batch(&batch);
         let server = || Server { core: None, disk: MemoryDisk(saved.clone()), generation: 0, starts: 0 };
         let servers = (0..nodes).map(|_| server()).collect();
         Servers { servers, observer: Observer::default(), waiting: BTreeMap::new(), commands: 0 }

@@ -20,20 +20,20 @@ pub(super) enum ConsensusMessage {
     /// the tails of this frame and the following ones, and the receiver replies `SnapshotEnd` when it has all of it.
     Message(Box<Message>),
     /// A chunk of a snapshot's state, in the tail.
-    Chunk,
+    SnapshotChunk,
     /// Marks the end of a snapshot, and also acknowledges it.
     SnapshotEnd,
-    /// A proposal from any node to a server. The reply is `Done`, `NoQuorum` or `NotServer`.
+    /// A proposal from any node to a server. The reply is `Outcome`, `NoQuorum` or `NotServer`.
     Propose(Box<Proposal>),
-    /// The outcome of a proposal.
-    Done(Outcome),
+    /// The reply to `Propose`: the result of applying the command, or why it was refused.
+    Outcome(Outcome),
     /// No quorum committed the proposal in time, for this reason.
     NoQuorum(String),
     /// The receiving node is not a Raft server, or no longer participates.
     NotServer,
     /// Subscribes any node to a server's committed log. The reply is `State`, followed by an endless stream of `Entry`.
-    Follow,
-    /// The replicated state up to this index, in the tails of this frame and the following `Chunk` frames, up to
+    FollowLog,
+    /// The replicated state up to this index, in the tails of this frame and the following `SnapshotChunk` frames, up to
     /// `SnapshotEnd`.
     State(u64),
     /// The next committed entry, with its index.
@@ -45,7 +45,7 @@ pub(super) enum ConsensusMessage {
 pub struct PeerConnections(Arc<Mutex<BTreeMap<NodeId, Connection>>>);
 
 impl PeerConnections {
-    /// Sets the connection to a node.
+    /// Makes consensus use this connection to node `id`, instead of any earlier one.
     pub fn set(&self, id: NodeId, connection: Connection) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, connection);
     }
@@ -61,7 +61,8 @@ impl PeerConnections {
         connections.iter().find(|(id, _)| raft_id(**id) == number).map(|(_, connection)| connection.clone())
     }
 
-    pub(super) fn all(&self) -> Vec<(NodeId, Connection)> {
+    /// Returns every connected node with its connection.
+    pub(super) fn list(&self) -> Vec<(NodeId, Connection)> {
         let connections = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         connections.iter().map(|(id, connection)| (*id, connection.clone())).collect()
     }

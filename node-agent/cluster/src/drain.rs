@@ -42,6 +42,7 @@ impl Drains {
         self.0.get(&node)
     }
 
+    /// Starts or stops the drain of one node.
     pub(super) fn apply(&mut self, command: Command) {
         match command {
             Command::Start { node, drain } => self.0.insert(node, drain),

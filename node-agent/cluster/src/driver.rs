@@ -24,26 +24,26 @@ use super::storage::Storage;
 
 /// An input from the network to the Raft server.
 #[derive(Debug)]
-pub(super) enum Input {
+pub(super) enum RaftInput {
     /// A Raft message from another server.
     Message(Box<Message>),
     /// A message to the server with this Raft ID was lost.
-    Lost(u64),
+    Unreachable(u64),
     /// The result of sending a snapshot to another server.
-    Snapshot { to: u64, arrived: bool },
+    SnapshotSent { to: u64, delivered: bool },
     /// A request for the Raft status.
     Status(oneshot::Sender<Status>),
 }
 
 /// Runs a [`RaftCore`]: feeds it ticks, messages and proposals, and distributes its output.
-pub(super) struct Driver {
+pub(super) struct RaftDriver {
     pub(super) core: RaftCore,
     /// The log storage; `None` after a failed write, while its content is unknown.
     pub(super) disk: Option<Storage>,
     /// Path of the Raft log, which is reopened after each disk failure.
     pub(super) log_path: PathBuf,
     pub(super) channels: DriverChannels,
-    pub(super) inputs: mpsc::Receiver<Input>,
+    pub(super) inputs: mpsc::Receiver<RaftInput>,
     /// Messages for other servers. They are dropped when the channel is full, which Raft tolerates.
     pub(super) messages: mpsc::Sender<Message>,
     /// All committed entries in order, for nodes that follow the log. A receiver that lags too far must start over.
@@ -51,7 +51,7 @@ pub(super) struct Driver {
     /// The reason why this server has stopped participating in Raft, if it has.
     pub(super) fault: watch::Sender<Option<String>>,
     /// Proposals that were submitted to Raft and are not yet committed.
-    pub(super) waiting: BTreeMap<ProposalId, PendingProposal>,
+    pub(super) pending: BTreeMap<ProposalId, PendingProposal>,
 }
 
 /// Extracts the message of a panic.
@@ -62,6 +62,7 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
 
 /// An uncommitted proposal, with the channels of the proposers that wait for its outcome.
 pub(super) struct PendingProposal {
+    /// The proposal as it is stored in a log entry.
     encoded: Vec<u8>,
     replies: Vec<oneshot::Sender<Result<Outcome, ProposeError>>>,
     retry_at: Instant,
@@ -77,7 +78,7 @@ impl PendingProposal {
     }
 }
 
-impl Driver {
+impl RaftDriver {
     /// Runs the Raft server on its own thread until it is no longer needed or fails permanently.
     pub(super) fn spawn(self) -> std::io::Result<()> {
         let thread_main = move || {
@@ -102,7 +103,7 @@ impl Driver {
         self.core.campaign_if_sole_voter();
         self.process_ready().await?;
         loop {
-            let next = self.waiting.values().map(|waiting| waiting.retry_at.min(waiting.deadline)).min();
+            let next = self.pending.values().map(|pending| pending.retry_at.min(pending.deadline)).min();
             tokio::select! {
                 _ = ticks.tick() => self.core.tick(),
                 input = self.inputs.recv() => match input {
@@ -110,14 +111,14 @@ impl Driver {
                     Some(input) => self.handle_input(input),
                 },
                 Some(incoming) = self.channels.proposals.recv() => self.propose(incoming),
-                () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => self.retry_pending(),
+                () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => self.retry_proposals(),
             }
             // Batch other pending inputs into the same disk write.
-            for _ in 0..BATCH_MAX {
+            for _ in 0..INPUTS_PER_WRITE_MAX {
                 let Ok(input) = self.inputs.try_recv() else { break };
                 self.handle_input(input);
             }
-            for _ in 0..BATCH_MAX {
+            for _ in 0..INPUTS_PER_WRITE_MAX {
                 let Ok(incoming) = self.channels.proposals.try_recv() else { break };
                 self.propose(incoming);
             }
@@ -125,16 +126,17 @@ impl Driver {
         }
     }
 
-    fn handle_input(&mut self, input: Input) {
+    fn handle_input(&mut self, input: RaftInput) {
         match input {
-            Input::Message(message) => self.core.step(&message),
-            Input::Lost(to) => self.core.report_unreachable(to),
-            Input::Snapshot { to, arrived } => self.core.snapshot_sent(to, arrived),
+            RaftInput::Message(message) => self.core.step(&message),
+            RaftInput::Unreachable(to) => self.core.report_unreachable(to),
+            RaftInput::SnapshotSent { to, delivered } => self.core.report_snapshot_sent(to, delivered),
             // The requester may have stopped waiting.
-            Input::Status(reply) => drop(reply.send(self.core.status())),
+            RaftInput::Status(reply) => drop(reply.send(self.core.status())),
         }
     }
 
+    /// Submits a proposal to Raft, unless it is already applied or too large. The reply is sent once it is committed.
     fn propose(&mut self, ProposalRequest { proposal, reply }: ProposalRequest) {
         let request = proposal.request;
         if let Some(outcome) = self.core.state().outcome(&request) {
@@ -153,25 +155,26 @@ impl Driver {
         let now = Instant::now();
         self.core.propose(encoded.clone());
         let fresh = PendingProposal { encoded, replies: Vec::new(), retry_at: now, deadline: now };
-        let waiting = self.waiting.entry(request).or_insert(fresh);
-        (waiting.retry_at, waiting.deadline) = (now + REPROPOSE_AFTER, now + PROPOSE_TIMEOUT);
-        waiting.replies.push(reply);
+        let pending = self.pending.entry(request).or_insert(fresh);
+        (pending.retry_at, pending.deadline) = (now + REPROPOSE_AFTER, now + PROPOSE_TIMEOUT);
+        pending.replies.push(reply);
     }
 
-    /// Proposes again what may have been lost, and fails proposals that have timed out.
-    fn retry_pending(&mut self) {
+    /// Fails the pending proposals that have timed out, and resubmits those that may have been lost.
+    fn retry_proposals(&mut self) {
         let now = Instant::now();
         let timed_out = Err(ProposeError::NoQuorum(self.describe_missing_quorum()));
-        for (_, waiting) in self.waiting.extract_if(.., |_, waiting| waiting.deadline <= now) {
-            waiting.reply_to_proposers(&timed_out);
+        for (_, pending) in self.pending.extract_if(.., |_, pending| pending.deadline <= now) {
+            pending.reply_to_proposers(&timed_out);
         }
-        for waiting in self.waiting.values_mut().filter(|waiting| waiting.retry_at <= now) {
-            waiting.retry_at = now + REPROPOSE_AFTER;
-            waiting.replies.retain(|reply| !reply.is_closed());
-            self.core.propose(waiting.encoded.clone());
+        for pending in self.pending.values_mut().filter(|pending| pending.retry_at <= now) {
+            pending.retry_at = now + REPROPOSE_AFTER;
+            pending.replies.retain(|reply| !reply.is_closed());
+            self.core.propose(pending.encoded.clone());
         }
     }
 
+    /// Explains to the user why a proposal has timed out, from how many voters have responded recently.
     fn describe_missing_quorum(&self) -> String {
         let status = self.core.status();
         let voters = status.conf.voters.len();
@@ -184,14 +187,14 @@ impl Driver {
 
     /// Processes Raft's pending output. If the disk cannot be written, waits until it can.
     async fn process_ready(&mut self) -> Result<(), FatalError> {
-        match self.step() {
+        match self.persist_and_publish() {
             Err(FatalError::Disk(reason)) => self.wait_for_disk(reason).await,
             result => result,
         }
     }
 
-    /// Stays silent and rejects proposals until the log is writable again. The effect of a failed write is unknown, so
-    /// the log is reopened as after a crash.
+    /// Sends no Raft messages and rejects proposals until the log is writable again. The effect of a failed write is
+    /// unknown, so the log is reopened as after a crash.
     async fn wait_for_disk(&mut self, mut reason: String) -> Result<(), FatalError> {
         loop {
             // Close the log before reopening it.
@@ -200,8 +203,8 @@ impl Driver {
             tracing::error!("this Raft server is paused until the problem is fixed: {text}");
             let stopped = Err(ProposeError::Stopped(text.clone()));
             self.fault.send_replace(Some(text));
-            for waiting in std::mem::take(&mut self.waiting).into_values() {
-                waiting.reply_to_proposers(&stopped);
+            for pending in std::mem::take(&mut self.pending).into_values() {
+                pending.reply_to_proposers(&stopped);
             }
             let retry = sleep_until(Instant::now() + DISK_RETRY_INTERVAL);
             tokio::pin!(retry);
@@ -228,18 +231,18 @@ impl Driver {
         let opened = open_log(self.core.id(), &self.log_path);
         let (core, disk) = opened.map_err(|error| FatalError::Disk(error.to_string()))?;
         (self.core, self.disk) = (core, Some(disk));
-        self.step()
+        self.persist_and_publish()
     }
 
     /// Writes new entries to disk, sends Raft's messages, and publishes the newly committed entries and their outcomes.
-    fn step(&mut self) -> Result<(), FatalError> {
+    fn persist_and_publish(&mut self) -> Result<(), FatalError> {
         let disk = self.disk.as_mut().ok_or_else(|| FatalError::Disk("the Raft log is not open".into()))?;
         let before = self.core.state().applied();
         let RaftOutput { messages, committed, snapshot_installed } = self.core.process_ready(disk)?;
         for message in messages {
             let (to, is_snapshot) = (message.to, message.snapshot.is_some());
             if self.messages.try_send(message).is_err() && is_snapshot {
-                self.core.snapshot_sent(to, false);
+                self.core.report_snapshot_sent(to, false);
             }
         }
         if self.core.state().applied() == before {
@@ -247,7 +250,7 @@ impl Driver {
         }
         handle::publish_state(&self.channels.state, self.core.state());
         if snapshot_installed {
-            for request in self.waiting.keys().copied().collect::<Vec<_>>() {
+            for request in self.pending.keys().copied().collect::<Vec<_>>() {
                 if let Some(outcome) = self.core.state().outcome(&request) {
                     self.send_outcome(&request, outcome);
                 }
@@ -263,9 +266,10 @@ impl Driver {
         Ok(())
     }
 
+    /// Replies to the proposers that wait for this proposal, if there are any.
     fn send_outcome(&mut self, request: &ProposalId, outcome: Outcome) {
-        if let Some(waiting) = self.waiting.remove(request) {
-            waiting.reply_to_proposers(&Ok(outcome));
+        if let Some(pending) = self.pending.remove(request) {
+            pending.reply_to_proposers(&Ok(outcome));
         }
     }
 }
@@ -273,8 +277,8 @@ impl Driver {
 /// Time after which an uncommitted proposal is repeated, because it may have been lost with a leader.
 const REPROPOSE_AFTER: Duration = Duration::from_millis(500);
 
-/// Interval between attempts to reopen a failed disk.
+/// Interval between attempts to reopen the Raft log after a failed write.
 const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum number of messages, and of proposals, that share one disk write.
-const BATCH_MAX: usize = 256;
+/// Maximum number of further Raft messages, and of proposals, that are batched into one write of the log.
+const INPUTS_PER_WRITE_MAX: usize = 256;

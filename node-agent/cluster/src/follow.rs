@@ -13,7 +13,7 @@ use transport::frame::FrameError;
 use super::connections::{ConsensusMessage, PeerConnections};
 use super::handle::{DriverChannels, PROPOSE_TIMEOUT, ProposalRequest, ProposeError, publish_state};
 use super::membership::Role;
-use super::raft::decode;
+use super::raft::decode_state;
 use super::request::Proposal;
 use super::serve::receive_chunks;
 use super::state::{Outcome, State};
@@ -22,7 +22,7 @@ use super::state::{Outcome, State};
 pub(super) async fn run(channels: DriverChannels, connections: PeerConnections) {
     let DriverChannels { mut proposals, state } = channels;
     let state_receiver = state.subscribe();
-    let following = tokio::spawn(follow(state, connections.clone()));
+    let following = tokio::spawn(follow_any_server(state, connections.clone()));
     while let Some(ProposalRequest { proposal, mut reply }) = proposals.recv().await {
         let (connections, state_receiver) = (connections.clone(), state_receiver.clone());
         tokio::spawn(async move {
@@ -36,21 +36,22 @@ pub(super) async fn run(channels: DriverChannels, connections: PeerConnections) 
 }
 
 /// Returns the connected Raft servers, or all peers while the membership is unknown. `turn` rotates the order.
-fn servers(connections: &PeerConnections, state: &State, turn: usize) -> Vec<(NodeId, Connection)> {
+fn connected_servers(connections: &PeerConnections, state: &State, turn: usize) -> Vec<(NodeId, Connection)> {
     let role = |id: &NodeId| state.membership.nodes().get(id).map(|node| node.role);
     let unknown = state.membership.nodes().is_empty();
-    let mut all = connections.all();
+    let mut all = connections.list();
     all.retain(|(id, _)| unknown || role(id) == Some(Role::Server));
     let first = turn % all.len().max(1);
     all.rotate_left(first);
     all
 }
 
-async fn follow(state_sender: watch::Sender<Arc<State>>, connections: PeerConnections) {
+/// Keeps this node's copy of the replicated state current, and switches to the next Raft server when a stream ends.
+async fn follow_any_server(state_sender: watch::Sender<Arc<State>>, connections: PeerConnections) {
     for turn in 0.. {
         let current = state_sender.borrow().clone();
-        for (_, connection) in servers(&connections, &current, turn).into_iter().take(1) {
-            if let Err(error) = follow_one(&connection, &state_sender).await {
+        for (_, connection) in connected_servers(&connections, &current, turn).into_iter().take(1) {
+            if let Err(error) = follow_server(&connection, &state_sender).await {
                 tracing::debug!("lost the stream of committed entries: {error}");
             }
         }
@@ -58,18 +59,19 @@ async fn follow(state_sender: watch::Sender<Arc<State>>, connections: PeerConnec
     }
 }
 
-async fn follow_one(
+/// Subscribes to one Raft server's log, and applies its snapshot and entries until the stream ends or has a gap.
+async fn follow_server(
     connection: &Connection,
     state_sender: &watch::Sender<Arc<State>>,
 ) -> Result<(), FrameError> {
     let (mut sender, mut receiver) = connection.open(Channel::Cluster).await?;
-    sender.send(&ConsensusMessage::Follow, &[]).await?;
+    sender.send(&ConsensusMessage::FollowLog, &[]).await?;
     let mut state = State::default();
     while let Some((message, _)) = receiver.recv::<ConsensusMessage>().await? {
         match message {
             ConsensusMessage::State(index) => {
                 let bytes = receive_chunks(&mut receiver).await?;
-                let Ok(snapshot) = decode(index, &bytes) else { return Ok(()) };
+                let Ok(snapshot) = decode_state(index, &bytes) else { return Ok(()) };
                 state = snapshot;
             }
             ConsensusMessage::Entry(index, proposal) if index == state.applied() + 1 => match proposal {
@@ -94,7 +96,7 @@ pub(super) async fn forward_proposal(
     let mut reason = "no Raft server is connected".to_owned();
     for turn in 0.. {
         let state = state_receiver.borrow().clone();
-        for (id, connection) in servers(connections, &state, turn) {
+        for (id, connection) in connected_servers(connections, &state, turn) {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let exchange = async {
                 let (mut sender, mut receiver) = connection.open(Channel::Cluster).await?;
@@ -103,7 +105,7 @@ pub(super) async fn forward_proposal(
                 receiver.recv::<ConsensusMessage>().await
             };
             match timeout(remaining.min(SERVER_TIMEOUT), exchange).await {
-                Ok(Ok(Some((ConsensusMessage::Done(outcome), _)))) => return Ok(outcome),
+                Ok(Ok(Some((ConsensusMessage::Outcome(outcome), _)))) => return Ok(outcome),
                 Ok(Ok(Some((ConsensusMessage::NoQuorum(why), _)))) => reason = why,
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => reason = format!("server {id}: {error}"),
@@ -118,7 +120,7 @@ pub(super) async fn forward_proposal(
     Err(ProposeError::NoQuorum(reason))
 }
 
-/// Delay before retrying after following or proposing has failed.
+/// Delay before a node that is not a Raft server retries a failed log subscription or proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Time to wait for one server before sending the proposal to another.

@@ -43,7 +43,7 @@ pub enum ProposeError {
     #[error("no majority of the cluster's Raft servers responded within {s} s: {0}", s = PROPOSE_TIMEOUT.as_secs())]
     NoQuorum(String),
     /// The command exceeds the maximum size of a log entry.
-    #[error("the command is larger than {} KiB", COMMAND_BYTES_MAX / 1024)]
+    #[error("the change to the cluster's state is larger than the limit of {} KiB", COMMAND_BYTES_MAX / 1024)]
     TooLarge,
     /// This node no longer participates in consensus.
     #[error("this node does not participate in Raft consensus: {0}")]

@@ -9,7 +9,7 @@ use transport::NodeId;
 use transport::frame::{FrameReceiver, FrameSender};
 
 use super::connections::PeerConnections;
-use super::driver::Driver;
+use super::driver::RaftDriver;
 use super::handle::{Handle, ProposeError};
 use super::membership::raft_id;
 use super::raft::{ELECTION_TICKS, FatalError, RaftCore, Status, bootstrap_batch};
@@ -25,6 +25,7 @@ use super::{follow, send};
 pub struct Participant {
     handle: Handle,
     connections: PeerConnections,
+    /// The channels to the Raft driver; `None` unless this node runs a Raft server.
     server: Option<ServerContext>,
     /// The reason why this server has stopped, permanently or until its disk is writable again.
     fault: watch::Receiver<Option<String>>,
@@ -60,8 +61,8 @@ pub fn create_empty_log(log: &Path) -> Result<(), ParticipantError> {
 }
 
 impl Participant {
-    /// Starts participating. `log` is the path of the Raft log if this node is a server. Must be called within a tokio
-    /// runtime.
+    /// Starts this node's part in Raft consensus. `log` is the path of the Raft log if this node is a server. Must be
+    /// called within a tokio runtime.
     ///
     /// A server whose log is unusable does not participate and reports why, but the node keeps running.
     #[must_use]
@@ -83,22 +84,22 @@ impl Participant {
     fn start_server(id: NodeId, log: &Path) -> Result<Participant, ParticipantError> {
         let (core, disk) = open_log(raft_id(id), log)?;
         let (handle, channels) = Handle::new(core.state().clone());
-        let (inputs, queue) = mpsc::channel(INPUTS_MAX);
-        let (messages, sending) = mpsc::channel(MESSAGES_MAX);
+        let (inputs, input_receiver) = mpsc::channel(INCOMING_MESSAGES_MAX);
+        let (messages, message_receiver) = mpsc::channel(OUTGOING_MESSAGES_MAX);
         let (committed, _) = broadcast::channel(FOLLOWER_LAG_MAX);
         let (fault_sender, fault) = watch::channel(None);
         let connections = PeerConnections::default();
-        tokio::spawn(send::dispatch_messages(sending, connections.clone(), inputs.clone()));
-        let driver = Driver {
+        tokio::spawn(send::dispatch_messages(message_receiver, connections.clone(), inputs.clone()));
+        let driver = RaftDriver {
             core,
             disk: Some(disk),
             log_path: log.to_owned(),
             channels,
-            inputs: queue,
+            inputs: input_receiver,
             messages,
             committed: committed.clone(),
             fault: fault_sender,
-            waiting: BTreeMap::new(),
+            pending: BTreeMap::new(),
         };
         driver.spawn().map_err(|error| FatalError::Disk(error.to_string()))?;
         let server = ServerContext { handle: handle.clone(), inputs, committed };
@@ -111,7 +112,7 @@ impl Participant {
         &self.handle
     }
 
-    /// Returns the connections that consensus uses.
+    /// Returns the connections to other agents, over which Raft messages and proposals are sent.
     #[must_use]
     pub fn connections(&self) -> &PeerConnections {
         &self.connections
@@ -122,7 +123,7 @@ impl Participant {
         serve::serve(from, sender, receiver, self.server).await;
     }
 
-    /// Returns the reason why this server has stopped, if it has.
+    /// Returns why this Raft server takes no part in consensus, such as an unwritable log, or `None` if it does.
     #[must_use]
     pub fn fault(&self) -> Option<String> {
         self.fault.borrow().clone()
@@ -169,10 +170,10 @@ pub(super) fn open_log(raft_id: u64, path: &Path) -> Result<(RaftCore, Storage),
 }
 
 /// Capacity of the queue of incoming Raft messages.
-const INPUTS_MAX: usize = 1024;
+const INCOMING_MESSAGES_MAX: usize = 1024;
 
 /// Capacity of the queue of outgoing Raft messages, before they are distributed to peers.
-const MESSAGES_MAX: usize = 1024;
+const OUTGOING_MESSAGES_MAX: usize = 1024;
 
 /// Number of entries by which a following node may lag before it needs a full snapshot.
 const FOLLOWER_LAG_MAX: usize = 1024;

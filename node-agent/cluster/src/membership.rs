@@ -28,14 +28,14 @@ pub struct Node {
     pub name: String,
     /// UDP address of the node's agent; unknown until the agent has started once.
     pub addr: Option<SocketAddr>,
-    /// The node's role.
+    /// Whether the node is a Raft server or only follows the log.
     pub role: Role,
 }
 
 /// A join token and the role that it grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// The token's data, without the secret.
+    /// The join token's ID, expiry time and used flag, without its secret.
     pub record: TokenRecord,
     /// The role of the node that joins with this token.
     pub role: Role,
@@ -89,19 +89,20 @@ impl Membership {
         self.nodes.iter().find(|(_, node)| node.name == name).map(|(id, node)| (*id, node))
     }
 
+    /// Applies a committed membership command, or returns why it is refused.
     pub(super) fn apply(&mut self, command: Command) -> Result<(), Refused> {
         match command {
             Command::Bootstrap { nodes, tokens } => self.bootstrap(nodes, tokens),
             Command::AddToken { now_s, token } => self.add_token(now_s, token),
             Command::RevokeToken { id } => self.tokens.remove(&id).map(drop).ok_or(Refused::UnknownToken),
-            Command::Admit { token, id, name } => self.admit(token, id, name),
+            Command::Admit { token, id, name } => self.admit_node(token, id, name),
             Command::SetAddress { id, addr } => {
                 self.nodes.get_mut(&id).ok_or(Refused::UnknownNode)?.addr = Some(addr);
                 Ok(())
             }
-            Command::Remove { id } => self.remove(id),
-            Command::Retire { id } => self.retire(id),
-            Command::Rotate { authority_pem } => self.rotate(authority_pem),
+            Command::Remove { id } => self.remove_node(id),
+            Command::Retire { id } => self.retire_server(id),
+            Command::Rotate { authority_pem } => self.start_rotation(authority_pem),
             Command::ConfirmRotationStep { id, number, step } => {
                 if let Some(rotation) = &mut self.rotation {
                     rotation.confirm(id, number, step);
@@ -132,7 +133,8 @@ impl Membership {
         Ok(())
     }
 
-    fn admit(&mut self, token: [u8; 4], id: NodeId, name: String) -> Result<(), Refused> {
+    /// Adds a node that joins with an unused token, and marks the token as used.
+    fn admit_node(&mut self, token: [u8; 4], id: NodeId, name: String) -> Result<(), Refused> {
         let token = self.tokens.get_mut(&token).ok_or(Refused::UnknownToken)?;
         if token.record.used {
             return Err(Refused::TokenUsed);
@@ -157,13 +159,15 @@ impl Membership {
         if self.servers().map(|(server, _)| server).eq([id]) { Err(Refused::LastServer) } else { Ok(()) }
     }
 
-    fn retire(&mut self, id: NodeId) -> Result<(), Refused> {
+    /// Demotes a Raft server to a plain node. The leader then removes it from the Raft configuration.
+    fn retire_server(&mut self, id: NodeId) -> Result<(), Refused> {
         self.check_not_last_server(id)?;
         self.nodes.get_mut(&id).ok_or(Refused::UnknownNode)?.role = Role::Node;
         Ok(())
     }
 
-    fn remove(&mut self, id: NodeId) -> Result<(), Refused> {
+    /// Removes a node permanently: its ID is never admitted again.
+    fn remove_node(&mut self, id: NodeId) -> Result<(), Refused> {
         self.check_not_last_server(id)?;
         // Any other unknown node is still recorded as removed: it may hold a certificate if the log was restored from a
         // backup older than its admission.
@@ -176,7 +180,7 @@ impl Membership {
         Ok(())
     }
 
-    fn rotate(&mut self, authority_pem: String) -> Result<(), Refused> {
+    fn start_rotation(&mut self, authority_pem: String) -> Result<(), Refused> {
         if self.rotation.as_ref().is_some_and(|rotation| !rotation.is_complete()) {
             return Err(Refused::Rotating);
         }
@@ -184,6 +188,7 @@ impl Membership {
         Ok(())
     }
 
+    /// Moves the CA rotation to its next step if every node has confirmed the current one.
     fn advance_rotation(&mut self) {
         let Some(rotation) = &mut self.rotation else { return };
         if rotation.advance(self.nodes.keys()) && rotation.step == RotationStep::Show {

@@ -78,10 +78,10 @@ impl Observer {
                 Violation::WrongEntries { id, applied: expected, reported: out.committed.clone() }.into()
             );
         }
-        out.committed.iter().try_for_each(|entry| self.compare(id, entry))
+        out.committed.iter().try_for_each(|entry| self.check_entry(id, entry))
     }
 
-    fn compare(&mut self, id: u64, entry: &CommittedEntry) -> Result<(), Box<Violation>> {
+    fn check_entry(&mut self, id: u64, entry: &CommittedEntry) -> Result<(), Box<Violation>> {
         let CommittedEntry { index, proposal, outcome } = entry;
         let previous = self.history.entry(*index).or_insert_with(|| proposal.clone());
         if previous != proposal {

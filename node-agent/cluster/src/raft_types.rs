@@ -25,9 +25,9 @@ pub enum EntryKind {
     /// A proposal, or the empty entry with which a new leader starts its term.
     Normal,
     /// A configuration change for one server.
-    Change,
+    ConfChange,
     /// A configuration change for several servers or, if empty, the end of a joint configuration.
-    ChangeV2,
+    ConfChangeV2,
 }
 
 /// The Raft configuration: voters and learners, by Raft ID.
@@ -106,9 +106,9 @@ pub struct Message {
     pub reject: bool,
     /// Log index from which the leader should retry after a rejection.
     pub reject_hint: u64,
-    /// Opaque data that the recipient echoes in its reply.
+    /// Opaque data of the raft crate, which the recipient echoes in its reply.
     pub context: Vec<u8>,
-    /// The candidate's priority.
+    /// The sender's priority in leader elections, in a request for a vote.
     pub priority: i64,
 }
 
@@ -120,7 +120,7 @@ pub struct Batch {
     /// Index and term after which the log now starts; earlier entries are deleted.
     pub start: Option<(u64, u64)>,
     /// Whether all stored entries are deleted first.
-    pub clear: bool,
+    pub clear_log: bool,
     /// Entries to append. They replace stored entries with the same or a later index.
     pub append: Vec<Entry>,
     /// New hard state, which replaces the stored one.
@@ -141,9 +141,9 @@ pub struct StoredLog {
 }
 
 impl StoredLog {
-    /// Applies a batch in memory, with the same result as writing it to disk.
-    pub fn write(&mut self, batch: &Batch) {
-        if batch.clear {
+    /// Applies a batch to this in-memory copy of the log, with the same result as writing it to disk.
+    pub fn apply_batch(&mut self, batch: &Batch) {
+        if batch.clear_log {
             self.entries.clear();
         }
         if let Some(snapshot) = &batch.snapshot {

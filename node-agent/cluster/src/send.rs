@@ -10,14 +10,14 @@ use transport::endpoint::Connection;
 use transport::frame::{FrameError, FrameSender};
 
 use super::connections::{ConsensusMessage, PeerConnections, SNAPSHOT_CHUNK_BYTES};
-use super::driver::Input;
+use super::driver::RaftInput;
 use super::raft_types::Message;
 
 /// Dispatches each message to a per-recipient task, so that a slow server does not delay the others.
 pub(super) async fn dispatch_messages(
     mut messages: mpsc::Receiver<Message>,
     connections: PeerConnections,
-    inputs: mpsc::Sender<Input>,
+    inputs: mpsc::Sender<RaftInput>,
 ) {
     let mut queues: BTreeMap<u64, mpsc::Sender<Message>> = BTreeMap::new();
     while let Some(message) = messages.recv().await {
@@ -38,7 +38,7 @@ async fn send_to_server(
     to: u64,
     mut queued: mpsc::Receiver<Message>,
     connections: PeerConnections,
-    inputs: mpsc::Sender<Input>,
+    inputs: mpsc::Sender<RaftInput>,
 ) {
     let mut stream: Option<FrameSender> = None;
     while let Some(message) = queued.recv().await {
@@ -51,9 +51,9 @@ async fn send_to_server(
             let inputs = inputs.clone();
             tokio::spawn(async move {
                 let sent = timeout(SNAPSHOT_SEND_TIMEOUT, send_snapshot(&connection, message)).await;
-                let arrived = matches!(sent, Ok(Ok(())));
+                let delivered = matches!(sent, Ok(Ok(())));
                 // If the driver has stopped, the result no longer matters.
-                let _ = inputs.send(Input::Snapshot { to, arrived }).await;
+                let _ = inputs.send(RaftInput::SnapshotSent { to, delivered }).await;
             });
             continue;
         }
@@ -73,6 +73,7 @@ async fn send_to_server(
     }
 }
 
+/// Sends a snapshot message on a stream of its own, and waits for the receiver's acknowledgement.
 async fn send_snapshot(connection: &Connection, mut message: Message) -> Result<(), FrameError> {
     let state = message.snapshot.as_mut().map(|snapshot| std::mem::take(&mut snapshot.state));
     let (mut sender, mut receiver) = connection.open(Channel::Cluster).await?;
@@ -88,13 +89,18 @@ async fn send_snapshot(connection: &Connection, mut message: Message) -> Result<
 /// Sends a large value in chunks, followed by an end marker.
 pub(super) async fn send_chunks(sender: &mut FrameSender, bytes: &[u8]) -> Result<(), FrameError> {
     for chunk in bytes.chunks(SNAPSHOT_CHUNK_BYTES) {
-        sender.send(&ConsensusMessage::Chunk, chunk).await?;
+        sender.send(&ConsensusMessage::SnapshotChunk, chunk).await?;
     }
     sender.send(&ConsensusMessage::SnapshotEnd, &[]).await
 }
 
-fn report_undelivered(to: u64, is_snapshot: bool, inputs: &mpsc::Sender<Input>) {
-    let input = if is_snapshot { Input::Snapshot { to, arrived: false } } else { Input::Lost(to) };
+/// Notifies the Raft driver that a message or snapshot for server `to` was dropped.
+fn report_undelivered(to: u64, is_snapshot: bool, inputs: &mpsc::Sender<RaftInput>) {
+    let input = if is_snapshot {
+        RaftInput::SnapshotSent { to, delivered: false }
+    } else {
+        RaftInput::Unreachable(to)
+    };
     // If the driver's queue is full, Raft detects the loss from the missing reply.
     let _ = inputs.try_send(input);
 }
@@ -105,4 +111,5 @@ const SEND_QUEUE_MAX: usize = 256;
 /// Timeout for sending one message; after that the message is stale.
 const MESSAGE_SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Timeout for sending a whole snapshot to another Raft server.
 const SNAPSHOT_SEND_TIMEOUT: Duration = Duration::from_secs(60);

@@ -11,7 +11,7 @@ use transport::frame::{FrameError, FrameReceiver, FrameSender};
 use transport::wire::{self, LONG_BYTES_MAX};
 
 use super::connections::ConsensusMessage;
-use super::driver::Input;
+use super::driver::RaftInput;
 use super::handle::{Handle, ProposeError};
 use super::membership::{self, Role, raft_id};
 use super::raft::{CommittedEntry, Status};
@@ -20,11 +20,11 @@ use super::request::Proposal;
 use super::send::send_chunks;
 use super::state::{Command, Refused, State};
 
-/// The handles that a Raft server needs to serve other nodes.
+/// A Raft server's channels to its driver, with which it serves the streams of other nodes.
 #[derive(Clone, Debug)]
 pub(super) struct ServerContext {
     pub(super) handle: Handle,
-    pub(super) inputs: mpsc::Sender<Input>,
+    pub(super) inputs: mpsc::Sender<RaftInput>,
     pub(super) committed: broadcast::Sender<Arc<CommittedEntry>>,
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn serve(
             let reply = server.propose(from, *proposal).await;
             sender.send(&reply, &[]).await.map(|()| StreamEnd::Finish)
         }
-        ConsensusMessage::Follow => server.stream_commits(from, &mut sender).await,
+        ConsensusMessage::FollowLog => server.stream_commits(from, &mut sender).await,
         _ => Ok(StreamEnd::Reset),
     };
     match end {
@@ -78,7 +78,7 @@ impl ServerContext {
     /// Returns this server's Raft status, or `None` if its Raft driver is not running.
     pub(super) async fn status(&self) -> Option<Status> {
         let (reply, status) = oneshot::channel();
-        self.inputs.send(Input::Status(reply)).await.ok()?;
+        self.inputs.send(RaftInput::Status(reply)).await.ok()?;
         status.await.ok()
     }
 
@@ -98,6 +98,7 @@ impl ServerContext {
         timeout(limit, deconfigured).await.is_ok()
     }
 
+    /// Passes the Raft messages on a stream to the driver, starting with `message`, while node `from` may send them.
     async fn receive_raft_messages(
         &self,
         from: NodeId,
@@ -121,7 +122,7 @@ impl ServerContext {
             if let Some(snapshot) = &mut message.snapshot {
                 snapshot.state = receive_chunks(receiver).await?;
             }
-            if self.inputs.send(Input::Message(Box::new(message))).await.is_err() {
+            if self.inputs.send(RaftInput::Message(Box::new(message))).await.is_err() {
                 return Ok(StreamEnd::Reset);
             }
             if is_snapshot {
@@ -134,9 +135,10 @@ impl ServerContext {
         }
     }
 
+    /// Proposes a command for node `from`, if that node is allowed to, and returns the reply for it.
     async fn propose(&self, from: NodeId, Proposal { request, command }: Proposal) -> ConsensusMessage {
         if !self.state().may_propose(from, &command) {
-            return ConsensusMessage::Done(Err(Refused::NotAllowed));
+            return ConsensusMessage::Outcome(Err(Refused::NotAllowed));
         }
         if let Command::Membership(membership::Command::Remove { id }) = &command
             && !self.wait_until_deconfigured(*id, RETIRE_TIMEOUT).await
@@ -144,8 +146,8 @@ impl ServerContext {
             return ConsensusMessage::NoQuorum("no other server has replaced it yet".into());
         }
         match self.handle.propose_as(request, command).await {
-            Ok(reply) => ConsensusMessage::Done(Ok(reply)),
-            Err(ProposeError::Refused(refused)) => ConsensusMessage::Done(Err(refused)),
+            Ok(reply) => ConsensusMessage::Outcome(Ok(reply)),
+            Err(ProposeError::Refused(refused)) => ConsensusMessage::Outcome(Err(refused)),
             Err(ProposeError::NoQuorum(reason)) => ConsensusMessage::NoQuorum(reason),
             Err(ProposeError::TooLarge | ProposeError::Stopped(_)) => ConsensusMessage::NotServer,
         }
@@ -196,7 +198,7 @@ pub(super) async fn receive_chunks(receiver: &mut FrameReceiver) -> Result<Vec<u
     let mut all = Vec::new();
     loop {
         match receiver.recv::<ConsensusMessage>().await? {
-            Some((ConsensusMessage::Chunk, tail)) if all.len() + tail.len() <= LONG_BYTES_MAX => {
+            Some((ConsensusMessage::SnapshotChunk, tail)) if all.len() + tail.len() <= LONG_BYTES_MAX => {
                 all.extend_from_slice(&tail)
             }
             Some((ConsensusMessage::SnapshotEnd, _)) => return Ok(all),
@@ -208,6 +210,7 @@ pub(super) async fn receive_chunks(receiver: &mut FrameReceiver) -> Result<Vec<u
 /// Time to wait for a retiring server to be replaced. After that the requester retries the removal.
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Interval at which a server checks whether a retiring server has left the Raft configuration.
 const RETIRE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time without a new commit after which a server checks that it is still in contact with a leader.

@@ -62,11 +62,11 @@ impl Disk for SimulatedDisk {
         if self.random.with_probability(self.write_failure_per_mille) {
             // A failed write may or may not have reached the disk.
             if self.random.with_probability(500) {
-                self.saved.write(batch);
+                self.saved.apply_batch(batch);
             }
             return Err(std::io::ErrorKind::StorageFull.into());
         }
-        self.saved.write(batch);
+        self.saved.apply_batch(batch);
         Ok(())
     }
 }
@@ -123,7 +123,7 @@ impl Simulation {
             snapshots: 0,
         };
         let mut saved = StoredLog::default();
-        saved.write(&bootstrap_batch(1, &state).unwrap());
+        saved.apply_batch(&bootstrap_batch(1, &state).unwrap());
         world.add(1, saved);
         world
     }
@@ -307,7 +307,7 @@ impl Simulation {
         }
         if let Some(sender) = self.servers.get_mut(&message.from).and_then(|server| server.core.as_mut()) {
             if is_snapshot {
-                sender.snapshot_sent(message.to, arrived);
+                sender.report_snapshot_sent(message.to, arrived);
             } else if !arrived {
                 sender.report_unreachable(message.to);
             }
@@ -341,7 +341,7 @@ impl Simulation {
             if self.random.with_probability(self.faults.loss_per_mille) {
                 let sender = self.servers.get_mut(&message.from).and_then(|server| server.core.as_mut());
                 if let Some(sender) = sender.filter(|_| message.snapshot.is_some()) {
-                    sender.snapshot_sent(message.to, false);
+                    sender.report_snapshot_sent(message.to, false);
                 }
                 continue;
             }

@@ -18,7 +18,9 @@ pub struct State {
     pub drains: Drains,
     /// The job queue.
     pub queue: Queue,
+    /// Index of the last Raft log entry that was applied.
     applied: u64,
+    /// Outcomes of the latest proposals, by which retries are deduplicated.
     recent: RecentOutcomes,
 }
 
@@ -52,14 +54,14 @@ pub enum Refused {
     #[error(transparent)]
     Queue(queue::Refused),
     /// The proposer is not a Raft server, and the command does not concern the proposer itself.
-    #[error("only a server may do that; other nodes may only make changes that concern themselves")]
+    #[error("only a server may make this change; other nodes may only make changes that concern themselves")]
     NotAllowed,
     /// The command reached the log too late to determine whether an earlier copy of it was applied.
     #[error("the command was retried too late to determine whether it had already been applied")]
     Late,
 }
 
-/// Result of applying a command.
+/// Result of applying a command to the replicated state.
 pub type Outcome = Result<Reply, Refused>;
 
 impl State {
@@ -138,7 +140,7 @@ impl State {
             Command::Membership(command @ membership::Command::Remove { id }) => {
                 self.membership.apply(command).map_err(Refused::Membership)?;
                 self.drains.apply(drain::Command::Stop { node: id });
-                self.queue.lose_node(id);
+                self.queue.mark_tasks_lost(id);
             }
             Command::Membership(command) => self.membership.apply(command).map_err(Refused::Membership)?,
             Command::Drain(command) => self.drains.apply(command),

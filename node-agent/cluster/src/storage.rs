@@ -118,7 +118,7 @@ impl Storage {
         {
             let mut meta = transaction.open_table(META_TABLE)?;
             let mut log = transaction.open_table(LOG_TABLE)?;
-            if batch.clear {
+            if batch.clear_log {
                 log.retain(|_, _| false)?;
             }
             if let Some(snapshot) = &batch.snapshot {
@@ -171,9 +171,11 @@ fn drop_page_cache(path: &Path) -> io::Result<()> {
 }
 
 const CORRUPT_LOG_MESSAGE: &str =
-    "the file is corrupt; remove this node (homing node revoke) and let it join again";
+    "the Raft log is corrupt; remove this node (homing node revoke) and let it join again";
 
+/// The Raft log entries by index.
 const LOG_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+/// The hard state, the start of the log and the snapshot, each under its key.
 const META_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const HARD_STATE_KEY: &str = "hard";
 const START_KEY: &str = "start";

@@ -61,7 +61,7 @@ pub enum Command {
     ConfirmRotationStep {
         /// Node ID.
         id: NodeId,
-        /// Number of the rotation.
+        /// Sequence number of the CA rotation that the confirmation is for.
         number: u32,
         /// The completed step.
         step: RotationStep,
@@ -102,7 +102,7 @@ pub enum Refused {
     #[error("the cluster already has the maximum of {NODES_MAX} nodes")]
     TooManyNodes,
     /// The node is the last Raft server, without which nothing could be committed.
-    #[error("it is the only server: add another one first (homing token create --role server)")]
+    #[error("the node is the only server: add another one first (homing token create --role server)")]
     LastServer,
     /// Only one CA rotation can be in progress at a time.
     #[error("a CA rotation is already in progress")]

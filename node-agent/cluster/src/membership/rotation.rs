@@ -20,6 +20,7 @@ pub struct Rotation {
     pub authority_pem: String,
     /// The step that every node must complete now.
     pub step: RotationStep,
+    /// The nodes that have completed the current step.
     confirmed: BTreeSet<NodeId>,
 }
 
@@ -35,7 +36,7 @@ pub enum RotationStep {
 }
 
 impl Rotation {
-    /// Starts the rotation that follows `last`, which must be complete.
+    /// Starts a rotation to the CA `authority_pem`. The previous rotation, `last`, must be complete.
     pub(super) fn start(last: Option<Rotation>, authority_pem: String) -> Rotation {
         let (number, former_pem) = last.map_or((1, None), |last| (last.number + 1, Some(last.authority_pem)));
         Rotation { number, former_pem, authority_pem, step: RotationStep::Trust, confirmed: BTreeSet::new() }
@@ -59,7 +60,7 @@ impl Rotation {
         }
     }
 
-    /// Returns whether a node has confirmed the current step.
+    /// Returns whether a node has reported that it has completed the current step of the CA rotation.
     #[must_use]
     pub fn has_confirmed(&self, id: NodeId) -> bool {
         self.confirmed.contains(&id)

@@ -137,7 +137,7 @@ pub enum Refused {
         BYTES_PER_UID_MAX >> 20
     )]
     TooMany,
-    /// The limit for all users together is reached.
+    /// The queue's limit on the number or total size of all users' jobs is reached.
     #[error("the cluster's queue is full")]
     Full,
     /// The job description is too long.
@@ -150,7 +150,7 @@ pub enum Refused {
     #[error("{0}")]
     InvalidSpec(String),
     /// A job that this one depends on has failed.
-    #[error("job {job}, which it is to wait for, {how}")]
+    #[error("the new job would wait for job {job}, which {how}")]
     DependencyFailed {
         /// Number of the failed job.
         job: u64,
@@ -169,7 +169,8 @@ pub enum Refused {
         /// Job number.
         job: u64,
     },
-    /// The report is for another attempt or node, or does not fit the task's current state.
+    /// A node's claim or report names another attempt or home than the task has, or does not fit the task's current
+    /// state.
     #[error("task {task} is not in attempt {attempt} on that node: it is {state}")]
     Stale {
         /// The task named in the report.

@@ -6,11 +6,12 @@
 
 use super::{Bytes, ExecEnvironment, ResourceLimit, Spec};
 
-/// The devices that tasks can share. The index is stored, so entries are only appended.
+/// The device paths to which all tasks of an array may write their output. The index is stored, so entries are only
+/// appended.
 pub const SHARED_DEVICES: [&str; 3] = ["/dev/null", "/dev/stdout", "/dev/stderr"];
 
-/// The resource numbers for standard output and standard error.
-const RESOURCES: [u32; 2] = [(1 << 16) + 1, (1 << 16) + 2];
+/// The unused rlimit numbers under which the devices for standard output and standard error are stored.
+const DEVICE_RESOURCES: [u32; 2] = [(1 << 16) + 1, (1 << 16) + 2];
 
 impl Spec {
     /// Moves the [`SHARED_DEVICES`] of an array out of its output paths, so that [`Spec::check`] accepts them.
@@ -19,7 +20,7 @@ impl Spec {
             return;
         }
         let ExecEnvironment { stdout, stderr, limits, .. } = &mut self.setting;
-        for (path, resource) in [stdout, stderr].into_iter().zip(RESOURCES) {
+        for (path, resource) in [stdout, stderr].into_iter().zip(DEVICE_RESOURCES) {
             let found =
                 (0..).zip(SHARED_DEVICES).find(|(_, device)| path.as_deref() == Some(device.as_bytes()));
             if let Some((index, _)) = found {
@@ -37,7 +38,8 @@ impl Spec {
             let index = limits.iter().find(|limit| limit.resource == resource)?.hard?;
             Some(SHARED_DEVICES.get(usize::try_from(index).ok()?)?.as_bytes().to_vec())
         };
-        [stdout.clone().or_else(|| device(RESOURCES[0])), stderr.clone().or_else(|| device(RESOURCES[1]))]
+        let [stdout_device, stderr_device] = DEVICE_RESOURCES.map(device);
+        [stdout.clone().or(stdout_device), stderr.clone().or(stderr_device)]
     }
 }
 

@@ -54,7 +54,8 @@ pub struct Job {
     pub waits_for: BTreeSet<u64>,
     /// Time at which the last task ended.
     pub finished_at_unix_ms: Option<u64>,
-    /// Tasks that have left their initial state. All others are waiting for their first attempt.
+    /// The tasks that were ever claimed or were cancelled individually, by index. All others are waiting for their
+    /// first attempt.
     pub(super) tasks: BTreeMap<u32, Task>,
     /// Index of the first task that was never started, if any. Later tasks may have been cancelled individually.
     pub(super) next_unstarted: Option<u32>,
@@ -62,8 +63,11 @@ pub struct Job {
     pub(super) unstarted_end: Option<(AttemptEnd, u64)>,
     /// Indices of the tasks that wait for a retry.
     pub(super) retry_queue: BTreeSet<u32>,
+    /// Number of running tasks.
     pub(super) active_count: u32,
+    /// Number of tasks that have ended and will not be retried.
     pub(super) ended_count: u32,
+    /// Number of ended tasks whose result is not status 0.
     pub(super) failed_count: u32,
     /// Encoded size of the job description.
     pub(super) spec_bytes: usize,
@@ -74,9 +78,9 @@ pub struct Job {
 pub struct Task {
     /// Number of the current attempt, counted from 0.
     pub attempt: u32,
-    /// Number of attempts that were lost.
+    /// Number of attempts whose result is unknown because their home or guest failed. They do not count as retries.
     pub losses: u32,
-    /// Lifecycle state.
+    /// Whether the task is waiting, running or has ended.
     pub state: State,
     /// The reason for cancellation, if the task is being cancelled.
     pub cancel: Option<String>,
@@ -149,13 +153,13 @@ impl Job {
         }
     }
 
-    /// Returns a task if it has left its initial state.
+    /// Returns the task with this index, unless it was never claimed or cancelled individually and so is not stored.
     #[must_use]
     pub fn stored_task(&self, index: u32) -> Option<&Task> {
         self.tasks.get(&index)
     }
 
-    /// Iterates in index order over the tasks that have left their initial state.
+    /// Iterates in index order over the tasks that were ever claimed or were cancelled individually.
     pub fn stored_tasks(&self) -> impl Iterator<Item = (u32, &Task)> {
         self.tasks.iter().map(|(index, task)| (*index, task))
     }
@@ -191,13 +195,13 @@ impl Job {
     }
 
     /// Returns an upper bound for the job's current size in the replicated state.
-    pub(super) fn bytes(&self) -> usize {
-        JOB_BYTES + self.spec_bytes + self.tasks.len() * task_bytes(self.task_count())
+    pub(super) fn stored_bytes(&self) -> usize {
+        JOB_OVERHEAD_BYTES + self.spec_bytes + self.tasks.len() * task_bytes(self.task_count())
     }
 
     /// Returns an upper bound for the job's size once all its tasks have run.
-    pub(super) fn bytes_max(&self) -> usize {
-        bytes_max(self.spec_bytes, self.task_count())
+    pub(super) fn reserved_bytes(&self) -> usize {
+        reserved_bytes(self.spec_bytes, self.task_count())
     }
 
     /// Returns how many tasks may start now under the array's concurrency limit.
@@ -269,18 +273,19 @@ impl State {
 }
 
 /// Returns an upper bound for the size of a job with `count` tasks once all have run.
-pub(super) fn bytes_max(spec_bytes: usize, count: u32) -> usize {
-    (count as usize).saturating_mul(task_bytes(count)).saturating_add(JOB_BYTES + spec_bytes)
+pub(super) fn reserved_bytes(spec_bytes: usize, count: u32) -> usize {
+    (count as usize).saturating_mul(task_bytes(count)).saturating_add(JOB_OVERHEAD_BYTES + spec_bytes)
 }
 
 /// Returns an upper bound for the size of one task in a job with `count` tasks.
 fn task_bytes(count: u32) -> usize {
-    TASK_BYTES + reason_bytes_max(count)
+    TASK_OVERHEAD_BYTES + reason_bytes_max(count)
 }
 
-/// Returns the maximum length of a task's stored reason in a job with `count` tasks.
+/// Returns the maximum length of the text that says why a task was cancelled, lost or not started, in a job with
+/// `count` tasks.
 fn reason_bytes_max(count: u32) -> usize {
-    (REASONS_BYTES / count.max(1) as usize).clamp(REASON_BYTES.0, REASON_BYTES.1)
+    (REASON_BYTES_PER_JOB / count.max(1) as usize).clamp(REASON_BYTES_RANGE.0, REASON_BYTES_RANGE.1)
 }
 
 impl FromStr for TaskId {
@@ -292,15 +297,15 @@ impl FromStr for TaskId {
     }
 }
 
-/// Total size budget for the stored reasons of all tasks of a job.
-const REASONS_BYTES: usize = 32 * 1024;
+/// Total bytes for the texts that say why the tasks of one job were cancelled, lost or not started.
+const REASON_BYTES_PER_JOB: usize = 32 * 1024;
 
-/// Lower and upper bound of the size limit for one reason. Reasons can get long, because dependent jobs quote why the
-/// first one was cancelled.
-const REASON_BYTES: (usize, usize) = (40, 400);
+/// Lower and upper bound of the size limit for the text that says why one task has ended. Such texts can get long,
+/// because dependent jobs quote why the first one was cancelled.
+const REASON_BYTES_RANGE: (usize, usize) = (40, 400);
 
-/// Size of a job without its description and tasks.
-const JOB_BYTES: usize = 128;
+/// Bytes that a job takes in the replicated state, without its description and tasks.
+const JOB_OVERHEAD_BYTES: usize = 128;
 
-/// Size of a stored task without its reason.
-const TASK_BYTES: usize = 128;
+/// Bytes that a task takes in the replicated state, without the text that says why it has ended.
+const TASK_OVERHEAD_BYTES: usize = 128;

@@ -6,20 +6,24 @@ use std::sync::Arc;
 use transport::wire;
 
 use super::command::{Refused, Reply, Submission};
-use super::job::{AttemptEnd, Job, bytes_max};
+use super::job::{AttemptEnd, Job, reserved_bytes};
 use super::{
     BYTES_MAX, BYTES_PER_UID_MAX, FINISHED_PER_UID_MAX, JOBS_MAX, QUEUED_PER_UID_MAX, Queue, SPEC_BYTES_MAX,
     UserAccount,
 };
 
 impl Queue {
+    /// Adds a valid job to the queue under the next job number, after evicting finished jobs to make room.
     pub(super) fn submit(&mut self, submission: Submission) -> Result<Reply, Refused> {
-        let spec_bytes = self.check(&submission)?;
-        self.evict_finished(submission.owner.uid, bytes_max(spec_bytes, submission.spec.task_count()));
+        let spec_bytes = self.check_submission(&submission)?;
+        self.evict_finished_jobs(
+            submission.owner.uid,
+            reserved_bytes(spec_bytes, submission.spec.task_count()),
+        );
         let Submission { owner, origin, spec, at_unix_ms } = submission;
         self.last_job_id += 1;
         let id = self.last_job_id;
-        let live = |after: &u64| self.live.contains(after);
+        let live = |after: &u64| self.unfinished.contains(after);
         let waits_for: BTreeSet<u64> = spec.after.iter().map(|after| after.job).filter(live).collect();
         for after in &waits_for {
             self.dependents.entry(*after).or_default().insert(id);
@@ -44,18 +48,18 @@ impl Queue {
             spec_bytes,
         };
         let user = self.users.entry(job.owner.uid).or_default();
-        user.live += 1;
-        user.live_bytes += job.bytes_max();
+        user.unfinished_count += 1;
+        user.unfinished_bytes += job.reserved_bytes();
         if let Some(name) = &job.spec.name {
-            user.names.insert(name.clone(), id);
+            user.job_by_name.insert(name.clone(), id);
         }
         self.jobs.insert(id, Arc::new(job));
-        self.live.insert(id);
+        self.unfinished.insert(id);
         Ok(Reply::Submitted { job: id })
     }
 
     /// Validates a submission and returns the encoded size of its description.
-    fn check(&self, submission: &Submission) -> Result<usize, Refused> {
+    fn check_submission(&self, submission: &Submission) -> Result<usize, Refused> {
         let Submission { owner, spec, .. } = submission;
         // Truncate the reason: refusals are stored for a while, and may quote part of the submission.
         spec.check()
@@ -67,13 +71,13 @@ impl Queue {
             return Err(Refused::Full);
         }
         let is_full = |user: &UserAccount| {
-            user.live >= QUEUED_PER_UID_MAX || user.live_bytes + needed > BYTES_PER_UID_MAX
+            user.unfinished_count >= QUEUED_PER_UID_MAX || user.unfinished_bytes + needed > BYTES_PER_UID_MAX
         };
         if user.is_some_and(is_full) {
             return Err(Refused::TooMany);
         }
         if let Some(name) = &spec.name
-            && let Some(&job) = user.and_then(|user| user.names.get(name))
+            && let Some(&job) = user.and_then(|user| user.job_by_name.get(name))
         {
             return Err(Refused::NameTaken { name: name.clone(), job });
         }
@@ -90,23 +94,23 @@ impl Queue {
 
     /// Updates a job after one of its tasks has ended. If the job has finished, its dependents are released or
     /// cancelled.
-    pub(super) fn finish_if_done(&mut self, id: u64, at_unix_ms: u64) {
+    pub(super) fn finish_job_if_done(&mut self, id: u64, at_unix_ms: u64) {
         let mut to_check = vec![id];
         while let Some(id) = to_check.pop() {
             let has_just_finished = |job: &&mut Job| job.is_finished() && job.finished_at_unix_ms.is_none();
             let Some(job) = self.job_mut(id).filter(has_just_finished) else { continue };
             job.finished_at_unix_ms = Some(at_unix_ms);
             let failure = job.end().filter(|end| !end.is_success()).map(|end| describe_failure(job, end));
-            let (uid, name, live_bytes, bytes) =
-                (job.owner.uid, job.spec.name.clone(), job.bytes_max(), job.bytes());
-            self.live.remove(&id);
+            let (uid, name, unfinished_bytes, bytes) =
+                (job.owner.uid, job.spec.name.clone(), job.reserved_bytes(), job.stored_bytes());
+            self.unfinished.remove(&id);
             if let Some(user) = self.users.get_mut(&uid) {
-                user.live -= 1;
-                user.live_bytes = user.live_bytes.saturating_sub(live_bytes);
+                user.unfinished_count -= 1;
+                user.unfinished_bytes = user.unfinished_bytes.saturating_sub(unfinished_bytes);
                 user.finished_bytes += bytes;
                 user.finished.insert((at_unix_ms, id));
                 if let Some(name) = &name {
-                    user.names.remove(name);
+                    user.job_by_name.remove(name);
                 }
             }
             for waiting in self.dependents.remove(&id).unwrap_or_default() {
@@ -116,7 +120,7 @@ impl Queue {
                     dependent.spec.after.iter().any(|after| after.job == id && !after.any_end);
                 if let Some(how) = failure.as_ref().filter(|_| needs_success) {
                     let reason = format!("job {id}, which it waits for, {how}");
-                    self.cancel_waiting(waiting, &reason, at_unix_ms);
+                    self.cancel_waiting_tasks(waiting, &reason, at_unix_ms);
                     to_check.push(waiting);
                 }
             }
@@ -124,9 +128,9 @@ impl Queue {
     }
 
     /// Cancels all waiting tasks of a job.
-    pub(super) fn cancel_waiting(&mut self, id: u64, reason: &str, at_unix_ms: u64) {
+    pub(super) fn cancel_waiting_tasks(&mut self, id: u64, reason: &str, at_unix_ms: u64) {
         let Some(job) = self.job_mut(id) else { return };
-        let end = AttemptEnd::Cancelled { reason: reason.into() }.shortened(job.task_count());
+        let end = AttemptEnd::Cancelled { reason: reason.into() }.with_short_reason(job.task_count());
         for index in std::mem::take(&mut job.retry_queue) {
             job.end_task(index, end.clone(), at_unix_ms);
         }
@@ -146,29 +150,29 @@ impl Queue {
 
     /// Frees capacity for a new job by evicting finished jobs: first the same user's oldest, then the oldest of all
     /// users.
-    fn evict_finished(&mut self, uid: u32, new_bytes: usize) {
+    fn evict_finished_jobs(&mut self, uid: u32, new_bytes: usize) {
         while let Some(user) = self.users.get(&uid)
             && (user.finished.len() >= FINISHED_PER_UID_MAX
-                || user.live_bytes + user.finished_bytes + new_bytes > BYTES_PER_UID_MAX)
+                || user.unfinished_bytes + user.finished_bytes + new_bytes > BYTES_PER_UID_MAX)
             && !user.finished.is_empty()
         {
-            self.evict_oldest(uid);
+            self.evict_oldest_job(uid);
         }
-        let bytes = |user: &UserAccount| user.live_bytes + user.finished_bytes;
+        let bytes = |user: &UserAccount| user.unfinished_bytes + user.finished_bytes;
         while (self.jobs.len() >= JOBS_MAX
             || self.users.values().map(bytes).sum::<usize>() + new_bytes > BYTES_MAX)
             && let Some((_, uid)) =
                 self.users.iter().filter_map(|(uid, user)| Some((*user.finished.first()?, *uid))).min()
         {
-            self.evict_oldest(uid);
+            self.evict_oldest_job(uid);
         }
     }
 
     /// Evicts the user's job that finished earliest.
-    fn evict_oldest(&mut self, uid: u32) {
+    fn evict_oldest_job(&mut self, uid: u32) {
         let Some(user) = self.users.get_mut(&uid) else { return };
         if let Some((_, id)) = user.finished.pop_first() {
-            let bytes = self.jobs.remove(&id).map_or(0, |job| job.bytes());
+            let bytes = self.jobs.remove(&id).map_or(0, |job| job.stored_bytes());
             user.finished_bytes = user.finished_bytes.saturating_sub(bytes);
         }
     }
@@ -183,7 +187,7 @@ impl Submission {
         {
             return Err(Refused::TooLong { bytes: bytes.len() });
         }
-        Ok((bytes.len(), bytes_max(bytes.len(), self.spec.task_count())))
+        Ok((bytes.len(), reserved_bytes(bytes.len(), self.spec.task_count())))
     }
 }
 
@@ -197,5 +201,5 @@ fn describe_failure(job: &Job, end: &AttemptEnd) -> String {
     }
 }
 
-/// Maximum length of the reason why a description is invalid.
+/// Maximum length of the stored error text for an invalid job description, in characters.
 const REASON_CHARS_MAX: usize = 400;

@@ -25,14 +25,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
+mod arc_map;
 mod array;
 mod command;
 mod device;
 mod job;
 mod lifetime;
 mod progress;
-mod share;
-mod shared;
+mod reserve;
 mod spec;
 mod spec_error;
 #[cfg(test)]
@@ -42,7 +42,7 @@ pub use array::{ARRAY_TASKS_MAX, Array, ArrayError};
 pub use command::{Command, Refused, Reply, Submission};
 pub use device::SHARED_DEVICES;
 pub use job::{AttemptEnd, CANCELLED_CODE, Job, Owner, State, TIME_LIMIT_CODE, Task, TaskId};
-pub use share::{QueueUsage, respects_reserve};
+pub use reserve::{QueueUsage, respects_reserve};
 pub use spec::check_name;
 pub use spec::{Bytes, Dependency, ExecEnvironment, Home, ProgramSpec, ResourceLimit, Restart, Spec};
 pub use spec_error::SpecError;
@@ -52,16 +52,17 @@ pub use spec_error::SpecError;
 pub struct Queue {
     /// Jobs by number. They are shared between copies of the queue, because each change makes a copy and most jobs stay
     /// unchanged.
-    #[serde(with = "shared")]
+    #[serde(with = "arc_map")]
     jobs: BTreeMap<u64, Arc<Job>>,
     /// Number of the most recently submitted job.
     last_job_id: u64,
     /// Numbers of the unfinished jobs.
-    live: BTreeSet<u64>,
+    unfinished: BTreeSet<u64>,
     /// The running tasks.
-    active: BTreeSet<TaskId>,
+    running: BTreeSet<TaskId>,
     /// For each job, the jobs that depend on it.
     dependents: BTreeMap<u64, BTreeSet<u64>>,
+    /// The accounting of each user that has submitted a job, by user ID.
     users: BTreeMap<u32, UserAccount>,
 }
 
@@ -69,11 +70,11 @@ pub struct Queue {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct UserAccount {
     /// Number of unfinished jobs.
-    live: usize,
+    unfinished_count: usize,
     /// Numbers of the unfinished jobs by name.
-    names: BTreeMap<String, u64>,
-    /// Size reserved for the unfinished jobs.
-    live_bytes: usize,
+    job_by_name: BTreeMap<String, u64>,
+    /// Bytes of the replicated state that are reserved for the user's unfinished jobs.
+    unfinished_bytes: usize,
     /// Finished jobs, as (end time, job number).
     finished: BTreeSet<(u64, u64)>,
     /// Total size of the finished jobs that are still stored.
@@ -81,7 +82,7 @@ struct UserAccount {
 }
 
 impl Queue {
-    /// Applies a command. A refused command leaves the queue unchanged.
+    /// Applies a committed command to the job queue. A refused command leaves the queue unchanged.
     ///
     /// # Errors
     /// Returns the reason as [`Refused`].
@@ -89,14 +90,14 @@ impl Queue {
         match command {
             Command::Submit(submission) => return self.submit(*submission),
             Command::Take { task, attempt, node, at_unix_ms } => {
-                self.claim(task, attempt, node, at_unix_ms)?
+                self.claim_task(task, attempt, node, at_unix_ms)?
             }
-            Command::Started { task, attempt, node, pid } => self.on_started(task, attempt, node, pid)?,
+            Command::Started { task, attempt, node, pid } => self.set_pid(task, attempt, node, pid)?,
             Command::Ended { task, attempt, node, end, at_unix_ms } => {
                 let job = self.job_with_task(task)?;
                 let will_retry = job.will_retry(job.running_attempt(task, attempt, node)?, &end);
-                let end = end.shortened(job.task_count());
-                self.finish(task, end, will_retry, at_unix_ms);
+                let end = end.with_short_reason(job.task_count());
+                self.end_attempt(task, end, will_retry, at_unix_ms);
             }
             Command::Hold { job, by: uid } => self.set_held(job, uid, true)?,
             Command::Resume { job, by: uid } => self.set_held(job, uid, false)?,
@@ -120,14 +121,14 @@ impl Queue {
 
     /// Iterates over the unfinished jobs, oldest first.
     pub fn live(&self) -> impl Iterator<Item = &Arc<Job>> {
-        self.live.iter().filter_map(|id| self.job(*id))
+        self.unfinished.iter().filter_map(|id| self.job(*id))
     }
 
     /// Returns the latest job of user `uid` with this name. An unfinished job takes precedence.
     #[must_use]
     pub fn by_name(&self, name: &str, uid: u32) -> Option<&Arc<Job>> {
         let is_match = |job: &&Arc<Job>| job.spec.name.as_deref() == Some(name) && job.owner.uid == uid;
-        let live = self.users.get(&uid).and_then(|user| self.job(*user.names.get(name)?));
+        let live = self.users.get(&uid).and_then(|user| self.job(*user.job_by_name.get(name)?));
         live.or_else(|| self.jobs().rev().find(is_match))
     }
 
@@ -139,7 +140,7 @@ impl Queue {
 
     /// Iterates over the running tasks, with their jobs.
     pub fn active(&self) -> impl Iterator<Item = (TaskId, &Arc<Job>, &Task)> {
-        self.active.iter().filter_map(|id| {
+        self.running.iter().filter_map(|id| {
             let job = self.job(id.job)?;
             Some((*id, job, job.tasks.get(&id.index)?))
         })
@@ -177,6 +178,7 @@ impl Queue {
         }
     }
 
+    /// Returns a job if user `uid` owns it or is root.
     fn owned_job(&self, id: u64, uid: u32) -> Result<&Arc<Job>, Refused> {
         let job = self.job(id).ok_or(Refused::NoSuchJob { job: id })?;
         if uid != 0 && uid != job.owner.uid {
@@ -185,6 +187,7 @@ impl Queue {
         Ok(job)
     }
 
+    /// Holds a job so that none of its waiting tasks starts, or releases it, on behalf of user `uid`.
     fn set_held(&mut self, id: u64, uid: u32, held: bool) -> Result<(), Refused> {
         let job = self.owned_job(id, uid)?;
         if job.is_finished() {

@@ -9,7 +9,7 @@ use super::{Queue, RETRIES_MAX};
 
 impl Queue {
     /// Lets a home claim a task. Repeating the claim succeeds, because the home may have restarted or missed the reply.
-    pub(super) fn claim(
+    pub(super) fn claim_task(
         &mut self,
         id: TaskId,
         attempt: u32,
@@ -30,13 +30,13 @@ impl Queue {
         job.retry_queue.remove(&id.index);
         job.tasks.entry(id.index).or_default().state = State::Running { node, pid: None, at_unix_ms };
         job.active_count += 1;
-        job.advance();
-        self.active.insert(id);
+        job.advance_next_unstarted();
+        self.running.insert(id);
         Ok(())
     }
 
     /// Records the PID that a task's home reports for a running attempt.
-    pub(super) fn on_started(
+    pub(super) fn set_pid(
         &mut self,
         id: TaskId,
         attempt: u32,
@@ -53,7 +53,7 @@ impl Queue {
 
     /// Marks the tasks of a permanently removed node as lost. They are not restarted, because they may still be running
     /// there.
-    pub(crate) fn lose_node(&mut self, node: NodeId) {
+    pub(crate) fn mark_tasks_lost(&mut self, node: NodeId) {
         let tasks_on_node: Vec<(TaskId, u64)> = self
             .active()
             .filter_map(|(id, _, task)| match task.state {
@@ -63,12 +63,12 @@ impl Queue {
             .collect();
         for (id, since_unix_ms) in tasks_on_node {
             let end = AttemptEnd::Lost { reason: "its home node has left the cluster".into() };
-            self.finish(id, end, false, since_unix_ms);
+            self.end_attempt(id, end, false, since_unix_ms);
         }
     }
 
     /// Ends the current attempt of a running task, and queues a retry if `will_retry` is set.
-    pub(super) fn finish(&mut self, id: TaskId, end: AttemptEnd, will_retry: bool, at_unix_ms: u64) {
+    pub(super) fn end_attempt(&mut self, id: TaskId, end: AttemptEnd, will_retry: bool, at_unix_ms: u64) {
         let Some(job) = self.job_mut(id.job) else { return };
         let Some(task) = job.tasks.get_mut(&id.index) else { return };
         job.active_count -= 1;
@@ -86,10 +86,12 @@ impl Queue {
             };
             job.end_task(id.index, end, at_unix_ms);
         }
-        self.active.remove(&id);
-        self.finish_if_done(id.job, at_unix_ms);
+        self.running.remove(&id);
+        self.finish_job_if_done(id.job, at_unix_ms);
     }
 
+    /// Cancels job `id`, or only its task `index`. Waiting tasks end now; running ones are marked for their homes to
+    /// stop.
     pub(super) fn cancel(
         &mut self,
         id: u64,
@@ -111,15 +113,15 @@ impl Queue {
             task.cancel.get_or_insert_with(|| reason.clone());
         }
         match index {
-            None => self.cancel_waiting(id, &reason, at_unix_ms),
+            None => self.cancel_waiting_tasks(id, &reason, at_unix_ms),
             Some(index) if job.tasks.get(&index).is_none_or(|task| task.state == State::Waiting) => {
                 job.retry_queue.remove(&index);
                 job.end_task(index, AttemptEnd::Cancelled { reason }, at_unix_ms);
-                job.advance();
+                job.advance_next_unstarted();
             }
             Some(_) => {}
         }
-        self.finish_if_done(id, at_unix_ms);
+        self.finish_job_if_done(id, at_unix_ms);
         Ok(())
     }
 
@@ -149,7 +151,7 @@ impl Job {
         task.last_end = None;
     }
 
-    /// Returns whether another attempt follows if the current one ends this way.
+    /// Returns whether `task` is started again if its current attempt has the result `end`.
     #[must_use]
     pub fn will_retry(&self, task: &Task, end: &AttemptEnd) -> bool {
         match end {
@@ -161,7 +163,7 @@ impl Job {
     }
 
     /// Advances to the next task that was never started, if the current one has been started or cancelled.
-    fn advance(&mut self) {
+    fn advance_next_unstarted(&mut self) {
         let array = self.spec.array;
         while let Some(index) = self.next_unstarted.filter(|index| self.tasks.contains_key(index)) {
             self.next_unstarted = array.and_then(|array| array.next(index));
@@ -169,6 +171,7 @@ impl Job {
     }
 }
 
+/// Builds the refusal for a claim or report that does not fit the task's current attempt and state.
 fn stale_error(job: &Job, task: TaskId, attempt: u32) -> Refused {
     let state = match job.tasks.get(&task.index) {
         Some(stored) => format!("{} in attempt {}", stored.state.name(), stored.attempt),

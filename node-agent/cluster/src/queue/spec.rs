@@ -93,10 +93,10 @@ pub enum Home {
 /// Restart policy for a task whose home or body was lost. Its external side effects may or may not have happened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Restart {
-    /// The task ends with status 75.
+    /// A lost task is not restarted, and ends with status 75.
     #[default]
     Never,
-    /// The task is restarted from the beginning.
+    /// A lost task is restarted from the beginning.
     Always,
 }
 
@@ -107,7 +107,7 @@ impl FromStr for Restart {
         match text {
             "never" => Ok(Restart::Never),
             "always" => Ok(Restart::Always),
-            _ => Err(SpecError::Restart(text.to_owned())),
+            _ => Err(SpecError::UnknownRestartPolicy(text.to_owned())),
         }
     }
 }
@@ -176,7 +176,7 @@ impl Spec {
         self.name.as_deref().map_or(Ok(()), check_name)?;
         self.check_program()?;
         if self.priority > PRIORITY_MAX {
-            return Err(SpecError::Priority(self.priority));
+            return Err(SpecError::PriorityTooHigh(self.priority));
         }
         if self.after.len() > DEPENDENCIES_MAX {
             return Err(SpecError::TooManyDependencies(self.after.len()));
@@ -201,7 +201,7 @@ impl Spec {
         if self.setting.dir.first() != Some(&b'/') {
             return Err(SpecError::RelativeDirectory);
         }
-        self.check_texts()
+        self.check_strings()
     }
 
     /// Returns whether the job may run on this node.
@@ -225,13 +225,14 @@ impl Spec {
         match &self.program {
             ProgramSpec::Command(argv) if argv.first().is_none_or(Vec::is_empty) => Err(SpecError::NoProgram),
             ProgramSpec::Lines(lines) if lines.is_empty() || usize::try_from(tasks) != Ok(lines.len()) => {
-                Err(SpecError::LineCount { lines: lines.len(), tasks })
+                Err(SpecError::LineCountMismatch { lines: lines.len(), tasks })
             }
             _ => Ok(()),
         }
     }
 
-    fn check_texts(&self) -> Result<(), SpecError> {
+    /// Rejects NUL bytes, invalid variable names, and output files that the tasks of an array would share.
+    fn check_strings(&self) -> Result<(), SpecError> {
         let (ProgramSpec::Command(argv) | ProgramSpec::Lines(argv)) = &self.program;
         let ExecEnvironment { dir, stdin, stdout, stderr, env, .. } = &self.setting;
         let files = [Some(dir), stdin.as_ref(), stdout.as_ref(), stderr.as_ref()];
@@ -269,7 +270,7 @@ impl ExecEnvironment {
 /// Validates a job name, which must not look like a job number.
 ///
 /// # Errors
-/// [`SpecError::Name`].
+/// [`SpecError::InvalidName`].
 pub fn check_name(name: &str) -> Result<(), SpecError> {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '+');
     if name.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -278,5 +279,5 @@ pub fn check_name(name: &str) -> Result<(), SpecError> {
     {
         return Ok(());
     }
-    Err(SpecError::Name(name.chars().take(NAME_BYTES_MAX).collect()))
+    Err(SpecError::InvalidName(name.chars().take(NAME_BYTES_MAX).collect()))
 }

@@ -4,6 +4,8 @@ use super::array::ArrayError;
 use super::{DEPENDENCIES_MAX, NAME_BYTES_MAX, PRIORITY_MAX, RETRIES_MAX};
 
 /// Why a [`Spec`](super::Spec), or a part of one, is invalid.
+///
+/// These texts are stored in the replicated state when a submission is refused, so they must not change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum SpecError {
@@ -11,15 +13,15 @@ pub enum SpecError {
         "a job name must be a letter followed by at most {max} of a-z, A-Z, 0-9, `-`, `.` and `+`, not `{0}`",
         max = NAME_BYTES_MAX - 1
     )]
-    Name(String),
+    InvalidName(String),
     #[error(transparent)]
     Array(#[from] ArrayError),
     #[error("no program was given")]
     NoProgram,
     #[error("the batch has {lines} lines but {tasks} tasks")]
-    LineCount { lines: usize, tasks: u32 },
+    LineCountMismatch { lines: usize, tasks: u32 },
     #[error("the priority must be 0 to {PRIORITY_MAX}, not {0}")]
-    Priority(u8),
+    PriorityTooHigh(u8),
     #[error("a job can depend on at most {DEPENDENCIES_MAX} other jobs, not {0}")]
     TooManyDependencies(usize),
     #[error("a time limit must be greater than 0")]
@@ -29,7 +31,7 @@ pub enum SpecError {
     #[error("a job can be retried at most {RETRIES_MAX} times, not {0}")]
     TooManyRetries(u32),
     #[error("the restart policy must be never or always, not `{0}`")]
-    Restart(String),
+    UnknownRestartPolicy(String),
     #[error("node {0} is both allowed and excluded")]
     AllowedAndExcluded(String),
     #[error("the job's home {0} is not among the nodes that it may use")]

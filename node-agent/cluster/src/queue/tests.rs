@@ -300,7 +300,7 @@ fn the_total_queue_size_fits_in_a_snapshot() {
     while submit_as(&mut queue, 2).is_ok() {}
     while submit_as(&mut queue, 3).is_ok() {}
     assert_eq!(submit_as(&mut queue, 4), Err(Refused::Full));
-    let bytes: usize = queue.jobs().map(|job| job.bytes()).sum();
+    let bytes: usize = queue.jobs().map(|job| job.stored_bytes()).sum();
     assert!(bytes <= BYTES_MAX, "{bytes}");
 }
 
@@ -335,7 +335,7 @@ fn a_stored_job_is_no_larger_than_its_estimate() {
         let mut queue = Queue::default();
         let array = Array::with_count(count, None);
         let job = submit(&mut queue, Spec { array, retries: 1, ..spec() }).unwrap();
-        let estimate = queue.job(job).unwrap().bytes_max();
+        let estimate = queue.job(job).unwrap().reserved_bytes();
         for attempt in 0..2 {
             for index in 0..count {
                 take(&mut queue, job, index, attempt).unwrap();
@@ -357,9 +357,9 @@ fn tasks_of_a_removed_node_are_lost_and_not_restarted() {
     for job in jobs {
         take(&mut queue, job, 0, 0).unwrap();
     }
-    queue.lose_node(NODES[1]);
+    queue.mark_tasks_lost(NODES[1]);
     assert_eq!(queue.active().count(), 2);
-    queue.lose_node(NODES[0]);
+    queue.mark_tasks_lost(NODES[0]);
     assert!(jobs.iter().all(|job| queue.job(*job).unwrap().end().map(AttemptEnd::code) == Some(75)));
     assert!(queue.ready().is_empty());
 }
@@ -464,9 +464,9 @@ fn check(queue: &Queue) {
             "each waiting task is listed exactly once"
         );
         assert_eq!(job.waiting().count(), waiting.len());
-        assert_eq!(job.is_finished(), !queue.live.contains(&job.id));
+        assert_eq!(job.is_finished(), !queue.unfinished.contains(&job.id));
         assert_eq!(job.is_finished(), job.finished_at_unix_ms.is_some());
-        assert!(job.waits_for.iter().all(|after| queue.live.contains(after)));
+        assert!(job.waits_for.iter().all(|after| queue.unfinished.contains(after)));
         for after in &job.waits_for {
             assert!(queue.dependents[after].contains(&job.id));
         }

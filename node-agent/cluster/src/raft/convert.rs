@@ -5,14 +5,14 @@ use raft::eraftpb::{
     MessageType,
 };
 
-use super::{eraftpb, plan::Change};
+use super::{eraftpb, plan::RoleChange};
 use crate::raft_types::{Entry, EntryKind, Message, Snapshot, StoredHardState, VoterConfig};
 
 pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> Entry {
     let kind = match entry.get_entry_type() {
         EntryType::EntryNormal => EntryKind::Normal,
-        EntryType::EntryConfChange => EntryKind::Change,
-        EntryType::EntryConfChangeV2 => EntryKind::ChangeV2,
+        EntryType::EntryConfChange => EntryKind::ConfChange,
+        EntryType::EntryConfChangeV2 => EntryKind::ConfChangeV2,
     };
     Entry { kind, term: entry.term, index: entry.index, data: entry.data.to_vec() }
 }
@@ -20,8 +20,8 @@ pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> Entry {
 pub(super) fn entry_to_raft(entry: &Entry) -> eraftpb::Entry {
     let entry_type = match entry.kind {
         EntryKind::Normal => EntryType::EntryNormal,
-        EntryKind::Change => EntryType::EntryConfChange,
-        EntryKind::ChangeV2 => EntryType::EntryConfChangeV2,
+        EntryKind::ConfChange => EntryType::EntryConfChange,
+        EntryKind::ConfChangeV2 => EntryType::EntryConfChangeV2,
     };
     let data = entry.data.clone().into();
     eraftpb::Entry { entry_type, term: entry.term, index: entry.index, data, ..Default::default() }
@@ -99,12 +99,12 @@ pub(super) fn message_to_raft(message: &Message) -> Option<eraftpb::Message> {
 
 /// Builds one configuration change. Several changes are applied together by joint consensus, which is left
 /// automatically.
-pub(super) fn changes_to_raft(changes: &[Change]) -> ConfChangeV2 {
-    let single = |change: &Change| {
+pub(super) fn changes_to_raft(changes: &[RoleChange]) -> ConfChangeV2 {
+    let single = |change: &RoleChange| {
         let (change_type, node_id) = match *change {
-            Change::Voter(id) => (ConfChangeType::AddNode, id),
-            Change::Learner(id) => (ConfChangeType::AddLearnerNode, id),
-            Change::Remove(id) => (ConfChangeType::RemoveNode, id),
+            RoleChange::Voter(id) => (ConfChangeType::AddNode, id),
+            RoleChange::Learner(id) => (ConfChangeType::AddLearnerNode, id),
+            RoleChange::Remove(id) => (ConfChangeType::RemoveNode, id),
         };
         ConfChangeSingle { change_type, node_id, ..ConfChangeSingle::default() }
     };

@@ -11,7 +11,7 @@ use crate::raft_types::{Batch, Snapshot, StoredHardState, StoredLog, VoterConfig
 
 /// In-memory copy of the Raft log and of the hard state.
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct MemoryLog {
     entries: Vec<Entry>,
     /// Index and term of the entry that precedes the first stored entry.
     start: (u64, u64),
@@ -24,9 +24,9 @@ pub(super) struct Log {
     snapshot_requested: Cell<bool>,
 }
 
-impl Log {
-    pub(super) fn new(saved: &StoredLog) -> Log {
-        Log {
+impl MemoryLog {
+    pub(super) fn new(saved: &StoredLog) -> MemoryLog {
+        MemoryLog {
             entries: saved.entries.iter().map(entry_to_raft).collect(),
             start: saved.start,
             hard_state: saved.hard_state.clone(),
@@ -38,7 +38,7 @@ impl Log {
 
     /// Applies a batch that was written to disk to the in-memory log.
     pub(super) fn apply_batch(&mut self, batch: &Batch) {
-        if batch.clear {
+        if batch.clear_log {
             self.entries.clear();
         }
         if let Some(start) = batch.start {
@@ -55,7 +55,7 @@ impl Log {
         }
     }
 
-    /// Returns whether the raft crate is waiting for [`Log::set_snapshot`], and clears that flag.
+    /// Returns whether the raft crate is waiting for [`MemoryLog::set_snapshot`], and clears that flag.
     pub(super) fn take_snapshot_request(&self) -> bool {
         self.snapshot_requested.take()
     }
@@ -66,11 +66,12 @@ impl Log {
     }
 
     /// Returns the index of the entry that precedes the first stored entry.
-    pub(super) fn start(&self) -> u64 {
+    pub(super) fn start_index(&self) -> u64 {
         self.start.0
     }
 
-    pub(super) fn last(&self) -> u64 {
+    /// Returns the index of the last log entry, or the start index if no entry is stored.
+    pub(super) fn last_stored_index(&self) -> u64 {
         self.entries.last().map_or(self.start.0, |entry| entry.index)
     }
 
@@ -84,7 +85,7 @@ impl Log {
     }
 }
 
-impl Storage for Log {
+impl Storage for MemoryLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
         Ok(RaftState::new(hard_state_to_raft(&self.hard_state), conf_to_raft(&self.conf)))
     }
@@ -99,7 +100,7 @@ impl Storage for Log {
         if low <= self.start.0 {
             return Err(StorageError::Compacted.into());
         }
-        if high > self.last() + 1 {
+        if high > self.last_stored_index() + 1 {
             return Err(StorageError::Unavailable.into());
         }
         let mut entries: Vec<Entry> = (low..high).filter_map(|index| self.entry_at(index).cloned()).collect();
@@ -119,7 +120,7 @@ impl Storage for Log {
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.last())
+        Ok(self.last_stored_index())
     }
 
     /// Returns a snapshot for server `to`. It must list `to` as a voter or learner, or that server ignores it.

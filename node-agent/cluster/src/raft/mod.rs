@@ -20,7 +20,7 @@
 //! - A server ignores a snapshot that does not list it as a voter or learner.
 //!   - A snapshot is only sent if it lists its recipient (`log`).
 //! - After sending a snapshot it sends that server nothing else until the result is reported.
-//!   - [`RaftCore::snapshot_sent`] is always called, even when the snapshot was dropped.
+//!   - [`RaftCore::report_snapshot_sent`] is always called, even when the snapshot was dropped.
 //! - It panics on a log with gaps, on most errors of its `Storage`, and on replies to a leader that was removed.
 //!   - The log is validated before it is opened (`snapshot`), such replies are dropped, and the driver turns any other
 //!     panic into [`FatalError::Panic`].
@@ -49,7 +49,7 @@ use super::raft_types::{Batch, Disk, Message, Snapshot, StoredLog, VoterConfig};
 use super::request::Proposal;
 use super::state::State;
 use convert::{conf_from_raft, entry_from_raft, hard_state_from_raft, message_to_raft, snapshot_from_raft};
-use log::Log;
+use log::MemoryLog;
 use logger::logger;
 use snapshot::validate_log;
 
@@ -62,14 +62,14 @@ mod snapshot;
 mod voters;
 
 pub use output::{CommittedEntry, FatalError, RaftOutput};
-pub use snapshot::{bootstrap_batch, decode};
+pub use snapshot::{bootstrap_batch, decode_state};
 pub use voters::{CAUGHT_UP_LAG_MAX, Status};
 
 /// The Raft state machine of one server.
 #[derive(derive_more::Debug)]
 #[debug("Core({:?})", self.status())]
 pub struct RaftCore {
-    node: RawNode<Log>,
+    node: RawNode<MemoryLog>,
     state: State,
     /// Voter configuration as of the last applied entry.
     conf: VoterConfig,
@@ -78,6 +78,7 @@ pub struct RaftCore {
     ticks: u64,
     /// Tick of the last message from each peer that has sent one since this server started.
     last_message_tick: BTreeMap<u64, u64>,
+    /// The error that has stopped this server, which [`RaftCore::process_ready`] returns from then on.
     fatal_error: Option<FatalError>,
 }
 
@@ -90,7 +91,7 @@ impl RaftCore {
     pub fn open(id: u64, saved: &StoredLog, election_ticks: Range<usize>) -> Result<RaftCore, FatalError> {
         let (applied, state, conf) = match &saved.snapshot {
             None => (0, State::default(), VoterConfig::default()),
-            Some(Snapshot { index, conf, state, .. }) => (*index, decode(*index, state)?, conf.clone()),
+            Some(Snapshot { index, conf, state, .. }) => (*index, decode_state(*index, state)?, conf.clone()),
         };
         validate_log(saved)?;
         let config = Config {
@@ -108,7 +109,7 @@ impl RaftCore {
             max_committed_size_per_ready: APPLY_BATCH_BYTES_MAX,
             ..Config::default()
         };
-        let node = RawNode::new(&config, Log::new(saved), &logger())
+        let node = RawNode::new(&config, MemoryLog::new(saved), &logger())
             .map_err(|error| FatalError::Corrupt(error.to_string()))?;
         let last_message_tick = BTreeMap::new();
         Ok(RaftCore {
@@ -208,7 +209,7 @@ impl RaftCore {
     }
 
     /// Reports whether a snapshot was delivered to server `id`.
-    pub fn snapshot_sent(&mut self, id: u64, delivered: bool) {
+    pub fn report_snapshot_sent(&mut self, id: u64, delivered: bool) {
         let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.node.report_snapshot(id, status);
     }
@@ -225,6 +226,7 @@ impl RaftCore {
         self.drain_ready(disk).inspect_err(|error| self.fatal_error = Some(error.clone()))
     }
 
+    /// Handles every pending `Ready` of the raft crate, and then compacts the log or creates a snapshot if one is due.
     fn drain_ready(&mut self, disk: &mut dyn Disk) -> Result<RaftOutput, FatalError> {
         let mut out = RaftOutput::default();
         while self.node.has_ready() {
@@ -232,11 +234,11 @@ impl RaftCore {
             let mut batch = Batch::default();
             out.add_messages(&ready.take_messages());
             if !ready.snapshot().is_empty() {
-                self.install(&snapshot_from_raft(ready.snapshot()), &mut batch)?;
+                batch = self.install_snapshot(snapshot_from_raft(ready.snapshot()))?;
                 out.snapshot_installed = true;
                 out.committed.clear();
             }
-            self.apply(ready.take_committed_entries(), &mut out)?;
+            self.apply_committed(ready.take_committed_entries(), &mut out)?;
             batch.append = ready.entries().iter().map(entry_from_raft).collect();
             // A new commit index alone need not be persisted, because it is learned again. It is written with any other
             // change, so that a server that acknowledges the end of a joint configuration cannot forget its start.
@@ -245,7 +247,7 @@ impl RaftCore {
             }
             if ready.must_sync() || batch != Batch::default() {
                 batch.hard_state = Some(self.node.store().hard_state.clone());
-                self.write(&batch, disk)?;
+                self.persist_batch(&batch, disk)?;
             }
             out.add_messages(&ready.take_persisted_messages());
             let mut light_ready = self.node.advance_append(ready);
@@ -253,26 +255,31 @@ impl RaftCore {
                 self.node.mut_store().hard_state.commit = commit;
             }
             out.add_messages(&light_ready.take_messages());
-            self.apply(light_ready.take_committed_entries(), &mut out)?;
+            self.apply_committed(light_ready.take_committed_entries(), &mut out)?;
             self.node.advance_apply_to(self.state.applied());
         }
-        self.compact(disk)?;
+        self.compact_log(disk)?;
         if self.node.store().take_snapshot_request()
-            && let Some(snapshot) = self.snapshot()?
+            && let Some(snapshot) = self.create_snapshot()?
         {
             self.node.mut_store().set_snapshot(snapshot);
         }
         Ok(out)
     }
 
-    fn write(&mut self, batch: &Batch, disk: &mut dyn Disk) -> Result<(), FatalError> {
+    /// Writes a batch to disk, and only then to the in-memory copy of the log.
+    fn persist_batch(&mut self, batch: &Batch, disk: &mut dyn Disk) -> Result<(), FatalError> {
         disk.write(batch).map_err(|error| FatalError::Disk(error.to_string()))?;
         self.node.mut_store().apply_batch(batch);
         Ok(())
     }
 
     /// Applies committed log entries to the replicated state or to the voter configuration, and adds them to `out`.
-    fn apply(&mut self, entries: Vec<eraftpb::Entry>, out: &mut RaftOutput) -> Result<(), FatalError> {
+    fn apply_committed(
+        &mut self,
+        entries: Vec<eraftpb::Entry>,
+        out: &mut RaftOutput,
+    ) -> Result<(), FatalError> {
         for entry in entries {
             let index = entry.index;
             let undecodable =
@@ -313,6 +320,7 @@ pub const TICK_MS: u64 = 100;
 /// campaign at once.
 pub const ELECTION_TICKS: Range<usize> = 10..20;
 
+/// Interval between the leader's heartbeats, in ticks.
 const HEARTBEAT_TICKS: usize = 2;
 
 /// Interval at which the leader checks whether the voter configuration must change, in ticks.
@@ -330,4 +338,5 @@ const MESSAGES_IN_FLIGHT: usize = 64;
 /// Maximum total size of uncommitted proposals, in bytes. Further proposals are rejected.
 const UNCOMMITTED_BYTES: u64 = 16 * 1024 * 1024;
 
+/// Maximum total size of the committed entries that the raft crate hands over at once, in bytes.
 const APPLY_BATCH_BYTES_MAX: u64 = 4 * 1024 * 1024;

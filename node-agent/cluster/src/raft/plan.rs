@@ -9,7 +9,7 @@ use crate::raft_types::VoterConfig;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LeaderView {
     /// Raft ID of the leader.
-    pub(super) me: u64,
+    pub(super) leader: u64,
     /// Current voters and learners.
     pub(super) conf: VoterConfig,
     /// Raft IDs of the members that have the server role.
@@ -22,18 +22,18 @@ pub(super) struct LeaderView {
 
 /// The leader's next reconfiguration step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum ConfigStep {
     /// Leave the current joint configuration.
     LeaveJoint,
-    /// Apply these changes atomically.
-    Change(Vec<Change>),
+    /// Change the Raft roles of these servers atomically.
+    Change(Vec<RoleChange>),
     /// Transfer leadership to this server.
     TransferLeadership(u64),
 }
 
 /// A change to the Raft role of one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Change {
+pub(super) enum RoleChange {
     /// Make the server a voter.
     Voter(u64),
     /// Make the server a non-voting learner.
@@ -47,24 +47,24 @@ pub(super) enum Change {
 /// One, three or five servers vote, as many as are available: an even number would tolerate no more failures and make
 /// each commit more expensive. A new server starts as a learner and becomes a voter once it has caught up. A voter that
 /// has been silent for a long time is replaced by a learner.
-pub(super) fn next_step(view: &LeaderView) -> Option<Step> {
-    let LeaderView { me, conf, servers, caught_up, alive } = view;
+pub(super) fn next_config_step(view: &LeaderView) -> Option<ConfigStep> {
+    let LeaderView { leader, conf, servers, caught_up, alive } = view;
     if !conf.voters_outgoing.is_empty() {
         // The leader that entered the joint configuration may be gone, and the raft crate then never leaves it.
-        return Some(Step::LeaveJoint);
+        return Some(ConfigStep::LeaveJoint);
     }
     if let Some(newcomer) = servers.iter().find(|server| !conf.contains(**server)) {
-        return Some(Step::Change(vec![Change::Learner(*newcomer)]));
+        return Some(ConfigStep::Change(vec![RoleChange::Learner(*newcomer)]));
     }
     let rank = |id: &u64| match (conf.voters.contains(id), alive.contains(id)) {
-        _ if id == me => 0,
+        _ if id == leader => 0,
         (true, true) => 1,
         (false, true) => 2,
         (true, false) => 3,
         (false, false) => 4,
     };
     let is_eligible =
-        |id: &u64| id == me || conf.voters.contains(id) || (caught_up.contains(id) && alive.contains(id));
+        |id: &u64| id == leader || conf.voters.contains(id) || (caught_up.contains(id) && alive.contains(id));
     let mut candidates: Vec<u64> = servers.iter().copied().filter(is_eligible).collect();
     candidates.sort_by_key(|id| (rank(id), !caught_up.contains(id), *id));
     let voter_count = match candidates.len() {
@@ -76,20 +76,20 @@ pub(super) fn next_step(view: &LeaderView) -> Option<Step> {
     let chosen: BTreeSet<u64> = candidates.into_iter().take(voter_count).collect();
     let successor =
         chosen.iter().find(|id| conf.voters.contains(id) && caught_up.contains(id) && alive.contains(id));
-    let leader_retires = !chosen.contains(me);
+    let leader_retires = !chosen.contains(leader);
     if leader_retires && let Some(successor) = successor {
-        return Some(Step::TransferLeadership(*successor));
+        return Some(ConfigStep::TransferLeadership(*successor));
     }
     let is_removed = |id: &&u64| !servers.contains(id);
-    let mut changes: Vec<Change> = Vec::new();
-    changes.extend(chosen.iter().filter(|id| !conf.voters.contains(id)).map(|id| Change::Voter(*id)));
+    let mut changes: Vec<RoleChange> = Vec::new();
+    changes.extend(chosen.iter().filter(|id| !conf.voters.contains(id)).map(|id| RoleChange::Voter(*id)));
     // The leader stays a voter until leadership is transferred: once it has applied its own removal, it cannot announce
     // the commit.
-    let retired = conf.voters.iter().filter(|id| !chosen.contains(id) && (!leader_retires || *id != me));
-    changes
-        .extend(retired.map(|id| if is_removed(&id) { Change::Remove(*id) } else { Change::Learner(*id) }));
-    changes.extend(conf.learners.iter().filter(is_removed).map(|id| Change::Remove(*id)));
-    (!changes.is_empty()).then_some(Step::Change(changes))
+    let retired = conf.voters.iter().filter(|id| !chosen.contains(id) && (!leader_retires || *id != leader));
+    let demote = |id: &u64| if is_removed(&id) { RoleChange::Remove(*id) } else { RoleChange::Learner(*id) };
+    changes.extend(retired.map(demote));
+    changes.extend(conf.learners.iter().filter(is_removed).map(|id| RoleChange::Remove(*id)));
+    (!changes.is_empty()).then_some(ConfigStep::Change(changes))
 }
 
 /// Maximum number of voters. More would make each commit slower and hardly safer.
@@ -105,28 +105,28 @@ mod tests {
         servers: &[u64],
         lagging: &[u64],
         dead: &[u64],
-        expected: Option<Step>,
+        expected: Option<ConfigStep>,
     ) {
         let conf =
             VoterConfig { voters: voters.to_vec(), learners: learners.to_vec(), ..VoterConfig::default() };
         let all = || voters.iter().chain(learners).copied();
         let view = LeaderView {
-            me: voters[0],
+            leader: voters[0],
             conf,
             servers: servers.iter().copied().collect(),
             caught_up: all().filter(|id| !lagging.contains(id)).collect(),
             alive: all().filter(|id| !dead.contains(id)).collect(),
         };
-        assert_eq!(next_step(&view), expected, "{view:?}");
+        assert_eq!(next_config_step(&view), expected, "{view:?}");
     }
 
-    fn change(changes: &[Change]) -> Option<Step> {
-        Some(Step::Change(changes.to_vec()))
+    fn change(changes: &[RoleChange]) -> Option<ConfigStep> {
+        Some(ConfigStep::Change(changes.to_vec()))
     }
 
     #[test]
     fn new_servers_start_as_learners_and_voter_count_stays_odd() {
-        use Change::{Learner, Voter};
+        use RoleChange::{Learner, Voter};
         check(&[1], &[], &[1], &[], &[], None);
         check(&[1], &[], &[1, 2], &[], &[], change(&[Learner(2)]));
         check(&[1], &[2], &[1, 2], &[], &[], None);
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn dead_voter_is_replaced_by_a_learner() {
-        use Change::{Learner, Remove, Voter};
+        use RoleChange::{Learner, Remove, Voter};
         check(&[1, 2, 3], &[4], &[1, 2, 3, 4], &[], &[3], change(&[Voter(4), Learner(3)]));
         check(&[1, 2, 3], &[4], &[1, 2, 3, 4], &[4], &[3], None);
         check(&[1, 2, 3], &[], &[1, 2, 3], &[], &[3], None);
@@ -148,22 +148,22 @@ mod tests {
 
     #[test]
     fn two_servers_have_a_single_voter() {
-        use Change::{Learner, Remove};
+        use RoleChange::{Learner, Remove};
         check(&[1, 2, 3], &[], &[1, 2], &[], &[], change(&[Learner(2), Remove(3)]));
         check(&[1, 2, 3], &[4, 5], &[1, 2, 3, 4], &[], &[], change(&[Remove(5)]));
     }
 
     #[test]
     fn removed_leader_transfers_leadership() {
-        check(&[1, 2, 3], &[], &[2, 3], &[], &[], Some(Step::TransferLeadership(2)));
-        check(&[1], &[2], &[2], &[], &[], change(&[Change::Voter(2)]));
+        check(&[1, 2, 3], &[], &[2, 3], &[], &[], Some(ConfigStep::TransferLeadership(2)));
+        check(&[1], &[2], &[2], &[], &[], change(&[RoleChange::Voter(2)]));
     }
 
     #[test]
     fn joint_configuration_is_left_first() {
         let conf = VoterConfig { voters: vec![1, 2, 3], voters_outgoing: vec![1], ..VoterConfig::default() };
         let all: BTreeSet<u64> = [1, 2, 3, 4].into();
-        let view = LeaderView { me: 1, conf, servers: all.clone(), caught_up: all.clone(), alive: all };
-        assert_eq!(next_step(&view), Some(Step::LeaveJoint));
+        let view = LeaderView { leader: 1, conf, servers: all.clone(), caught_up: all.clone(), alive: all };
+        assert_eq!(next_config_step(&view), Some(ConfigStep::LeaveJoint));
     }
 }

@@ -5,41 +5,39 @@ use crate::raft_types::{Batch, Disk, Snapshot, StoredHardState, StoredLog, Voter
 use crate::state::State;
 
 impl RaftCore {
-    /// Installs a snapshot from the leader, replacing the whole log.
-    pub(super) fn install(&mut self, snapshot: &Snapshot, batch: &mut Batch) -> Result<(), FatalError> {
-        self.state = decode(snapshot.index, &snapshot.state)?;
+    /// Installs a snapshot from the leader, replacing the whole log. Returns the batch that does the same on disk.
+    pub(super) fn install_snapshot(&mut self, snapshot: Snapshot) -> Result<Batch, FatalError> {
+        self.state = decode_state(snapshot.index, &snapshot.state)?;
         self.conf = snapshot.conf.clone();
         self.snapshot_index = snapshot.index;
-        batch.clear = true;
-        batch.start = Some((snapshot.index, snapshot.term));
-        batch.snapshot = Some(snapshot.clone());
-        Ok(())
+        let start = Some((snapshot.index, snapshot.term));
+        Ok(Batch { clear_log: true, start, snapshot: Some(snapshot), ..Batch::default() })
     }
 
     /// Replaces old entries with a snapshot once enough have accumulated. Keeps the most recent ones, so that a server
     /// that was down briefly needs no snapshot.
-    pub(super) fn compact(&mut self, disk: &mut dyn Disk) -> Result<(), FatalError> {
+    pub(super) fn compact_log(&mut self, disk: &mut dyn Disk) -> Result<(), FatalError> {
         let applied = self.state.applied();
         if applied < self.snapshot_index + COMPACT_AFTER_ENTRIES {
             return Ok(());
         }
-        let Some(snapshot) = self.snapshot()? else {
+        let Some(snapshot) = self.create_snapshot()? else {
             // Let the log grow. Failing here would stop all commits, including those that delete jobs and shrink the
             // state.
             self.snapshot_index = applied;
             return Ok(());
         };
-        let start = applied.saturating_sub(ENTRIES_KEPT).max(self.node.store().start());
+        let start = applied.saturating_sub(ENTRIES_KEPT_BY_COMPACTION).max(self.node.store().start_index());
         let term = self.node.store().term_at(start).unwrap_or(snapshot.term);
         let hard_state = Some(self.node.store().hard_state.clone());
         let batch =
             Batch { snapshot: Some(snapshot), start: Some((start, term)), hard_state, ..Batch::default() };
         self.snapshot_index = applied;
-        self.write(&batch, disk)
+        self.persist_batch(&batch, disk)
     }
 
     /// Returns a snapshot of the replicated state, or `None` if the state is too large to encode.
-    pub(super) fn snapshot(&self) -> Result<Option<Snapshot>, FatalError> {
+    pub(super) fn create_snapshot(&self) -> Result<Option<Snapshot>, FatalError> {
         let index = self.state.applied();
         let mut state = Vec::new();
         if let Err(error) = transport::wire::encode_long(&self.state, &mut state) {
@@ -74,7 +72,7 @@ pub fn bootstrap_batch(id: u64, state: &State) -> Result<Batch, FatalError> {
 ///
 /// # Errors
 /// [`FatalError::Undecodable`] if the state is malformed or belongs to another index.
-pub fn decode(index: u64, encoded: &[u8]) -> Result<State, FatalError> {
+pub fn decode_state(index: u64, encoded: &[u8]) -> Result<State, FatalError> {
     let state: State = transport::wire::decode_long(encoded)
         .map_err(|error| FatalError::Undecodable { index, reason: error.to_string() })?;
     if state.applied() != index {
@@ -111,4 +109,4 @@ pub(super) fn validate_log(saved: &StoredLog) -> Result<(), FatalError> {
 const COMPACT_AFTER_ENTRIES: u64 = 1024;
 
 /// Number of recent entries that compaction keeps.
-const ENTRIES_KEPT: u64 = 256;
+const ENTRIES_KEPT_BY_COMPACTION: u64 = 256;

@@ -6,7 +6,7 @@ use raft::{ProgressState, StateRole};
 
 use super::RaftCore;
 use super::convert::changes_to_raft;
-use super::plan::{LeaderView, Step, next_step};
+use super::plan::{ConfigStep, LeaderView, next_config_step};
 use crate::membership::raft_id;
 use crate::raft_types::VoterConfig;
 
@@ -38,12 +38,12 @@ pub struct Status {
 impl RaftCore {
     /// Takes one step towards making the voters match the replicated membership. Only the leader calls this.
     pub(super) fn reconfigure_voters(&mut self) {
-        let changes = match next_step(&self.leader_view()) {
+        let changes = match next_config_step(&self.leader_view()) {
             None => return,
-            Some(Step::TransferLeadership(successor)) => return self.node.transfer_leader(successor),
+            Some(ConfigStep::TransferLeadership(successor)) => return self.node.transfer_leader(successor),
             // An empty change ends the joint configuration.
-            Some(Step::LeaveJoint) => Vec::new(),
-            Some(Step::Change(changes)) => changes,
+            Some(ConfigStep::LeaveJoint) => Vec::new(),
+            Some(ConfigStep::Change(changes)) => changes,
         };
         if let Err(error) = self.node.propose_conf_change(Vec::new(), changes_to_raft(&changes)) {
             tracing::debug!("Raft configuration change postponed: {error}");
@@ -51,14 +51,14 @@ impl RaftCore {
     }
 
     fn leader_view(&self) -> LeaderView {
-        let Status { id: me, conf, alive, .. } = self.status();
+        let Status { id: leader, conf, alive, .. } = self.status();
         let servers = self.state.membership.servers().map(|(id, _)| raft_id(id)).collect();
-        let last = self.node.store().last();
+        let last = self.node.store().last_stored_index();
         let caught_up = self.node.raft.prs().iter().filter(|(id, progress)| {
             let is_caught_up = progress.matched + CAUGHT_UP_LAG_MAX >= last;
-            **id == me || (is_caught_up && progress.state == ProgressState::Replicate)
+            **id == leader || (is_caught_up && progress.state == ProgressState::Replicate)
         });
-        LeaderView { me, conf, servers, caught_up: caught_up.map(|(id, _)| *id).collect(), alive }
+        LeaderView { leader, conf, servers, caught_up: caught_up.map(|(id, _)| *id).collect(), alive }
     }
 
     /// Returns the Raft status of this server.
@@ -84,7 +84,7 @@ impl RaftCore {
             term: raft.term,
             commit: raft.raft_log.committed,
             applied: self.state.applied(),
-            first: self.node.store().start() + 1,
+            first: self.node.store().start_index() + 1,
             conf: self.conf.clone(),
             matched: matched.collect(),
             alive,

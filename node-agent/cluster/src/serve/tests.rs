@@ -24,7 +24,7 @@ struct Follower {
 impl Follower {
     /// Starts a server and subscribes to it. Also returns the driver's input queue and the state sender, which the test
     /// controls.
-    async fn start() -> (Follower, mpsc::Receiver<Input>, watch::Sender<Arc<State>>) {
+    async fn start() -> (Follower, mpsc::Receiver<RaftInput>, watch::Sender<Arc<State>>) {
         let ca = CertificateAuthority::create("lab", SystemTime::now()).unwrap();
         let ephemeral_addr: SocketAddr = ([127, 0, 0, 1], 0).into();
         let [server, node] = ["server", "node"].map(|name| {
@@ -38,7 +38,7 @@ impl Follower {
         let (inputs, driver_inputs) = mpsc::channel(1);
         let context = ServerContext { handle, inputs, committed: broadcast::channel(1).0 };
         let (mut sender, from_server) = to_server.open(Channel::Cluster).await.unwrap();
-        sender.send(&ConsensusMessage::Follow, &[]).await.unwrap();
+        sender.send(&ConsensusMessage::FollowLog, &[]).await.unwrap();
         let (_, to_follower, from_follower) = to_node.accept().await.unwrap();
         tokio::spawn(serve(node.0, to_follower, from_follower, Some(context)));
         let (_connections, _endpoints) = ([to_server, to_node], [server.1, node.1]);
@@ -79,7 +79,7 @@ async fn installed_snapshot_reaches_subscribers() {
     state.skip_to(7);
     state_sender.send_replace(Arc::new(state));
     let driver_inputs = timeout(TEST_TIMEOUT, driver_inputs.recv()).await;
-    let Ok(Some(Input::Status(reply))) = driver_inputs else {
+    let Ok(Some(RaftInput::Status(reply))) = driver_inputs else {
         panic!("the driver received no status request")
     };
     reply.send(status_with_live_leader()).unwrap();

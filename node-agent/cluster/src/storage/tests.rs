@@ -20,7 +20,7 @@ fn storage_matches_the_in_memory_model() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
     let (mut model, mut disk) = (StoredLog::default(), Storage::create(&path, &initial_batch()).unwrap());
-    model.write(&initial_batch());
+    model.apply_batch(&initial_batch());
     let batches = [
         Batch { append: (2..=9).map(|index| entry(index, 1)).collect(), ..Batch::default() },
         Batch { append: (5..=6).map(|index| entry(index, 2)).collect(), ..Batch::default() },
@@ -30,7 +30,7 @@ fn storage_matches_the_in_memory_model() {
             ..Batch::default()
         },
         Batch {
-            clear: true,
+            clear_log: true,
             start: Some((20, 3)),
             snapshot: Some(Snapshot {
                 index: 20,
@@ -43,7 +43,7 @@ fn storage_matches_the_in_memory_model() {
         },
     ];
     for batch in batches {
-        model.write(&batch);
+        model.apply_batch(&batch);
         disk.write(&batch).unwrap();
         drop(disk);
         let (reopened, saved) = Storage::open(&path).unwrap();

@@ -34,19 +34,19 @@ pub struct Datagram {
 #[derive(Debug, thiserror::Error)]
 pub enum DatagramError {
     /// The datagram exceeds the maximum size.
-    #[error("datagram of {0} bytes exceeds the limit of {MESSAGE_BYTES}")]
+    #[error("SWIM datagram of {0} bytes exceeds the limit of {MESSAGE_BYTES}")]
     TooLong(usize),
     /// The datagram belongs to another version or protocol.
-    #[error("datagram does not start with version {VERSION:#x}")]
-    Version,
+    #[error("SWIM datagram does not start with version {VERSION:#x}")]
+    WrongVersion,
     /// The header or an update is malformed.
-    #[error("cannot encode or decode the datagram's header or updates")]
+    #[error("cannot encode or decode a SWIM datagram's header or updates")]
     Wire(#[from] WireError),
     /// The length does not match the message kind and the update count.
-    #[error("datagram length does not match its header")]
-    Length,
+    #[error("the length of a SWIM datagram does not match its header")]
+    BadLength,
     /// The message kind or member state has an unknown code.
-    #[error("unknown message kind or member state {0}")]
+    #[error("SWIM datagram has the unknown message kind or member state {0}")]
     UnknownCode(u8),
 }
 
@@ -65,19 +65,19 @@ impl Datagram {
         if bytes.len() > MESSAGE_BYTES {
             return Err(DatagramError::TooLong(bytes.len()));
         }
-        let mut rest = bytes.strip_prefix(&VERSION.to_le_bytes()).ok_or(DatagramError::Version)?;
+        let mut rest = bytes.strip_prefix(&VERSION.to_le_bytes()).ok_or(DatagramError::WrongVersion)?;
         let header = WireCodec.decode_header(&mut rest)?;
         let mut updates = Vec::new();
         if has_updates(&header.message) {
-            let count = rest.try_get_u16().map_err(|_| DatagramError::Length)?;
+            let count = rest.try_get_u16().map_err(|_| DatagramError::BadLength)?;
             if rest.len() != usize::from(count) * UPDATE_BYTES {
-                return Err(DatagramError::Length);
+                return Err(DatagramError::BadLength);
             }
             while !rest.is_empty() {
                 updates.push(WireCodec.decode_member(&mut rest)?);
             }
         }
-        if rest.is_empty() { Ok(Datagram { header, updates }) } else { Err(DatagramError::Length) }
+        if rest.is_empty() { Ok(Datagram { header, updates }) } else { Err(DatagramError::BadLength) }
     }
 
     /// Encodes the datagram.
@@ -88,7 +88,7 @@ impl Datagram {
         let mut bytes = Vec::from(VERSION.to_le_bytes());
         WireCodec.encode_header(&self.header, &mut bytes)?;
         if has_updates(&self.header.message) {
-            bytes.put_u16(u16::try_from(self.updates.len()).map_err(|_| DatagramError::Length)?);
+            bytes.put_u16(u16::try_from(self.updates.len()).map_err(|_| DatagramError::BadLength)?);
             self.updates.iter().try_for_each(|update| WireCodec.encode_member(update, &mut bytes))?;
         }
         if bytes.len() > MESSAGE_BYTES { Err(DatagramError::TooLong(bytes.len())) } else { Ok(bytes) }
@@ -199,7 +199,7 @@ fn encode_part<T: Serialize>(part: &T, mut buffer: impl BufMut) -> Result<(), Da
     let mut bytes = Vec::with_capacity(HEADER_BYTES);
     wire::encode_fixed(part, &mut bytes)?;
     if buffer.remaining_mut() < bytes.len() {
-        return Err(DatagramError::Length);
+        return Err(DatagramError::BadLength);
     }
     buffer.put_slice(&bytes);
     Ok(())
@@ -208,7 +208,7 @@ fn encode_part<T: Serialize>(part: &T, mut buffer: impl BufMut) -> Result<(), Da
 /// Decodes a part of `LENGTH` bytes from the front of `buffer`.
 fn decode_part<const LENGTH: usize, T: DeserializeOwned>(mut buffer: impl Buf) -> Result<T, DatagramError> {
     let mut bytes = [0; LENGTH];
-    buffer.try_copy_to_slice(&mut bytes).map_err(|_| DatagramError::Length)?;
+    buffer.try_copy_to_slice(&mut bytes).map_err(|_| DatagramError::BadLength)?;
     wire::decode_fixed(&bytes).map_err(DatagramError::Wire)
 }
 
@@ -216,7 +216,7 @@ const HEADER_BYTES: usize = 28;
 const UPDATE_BYTES: usize = 11;
 
 /// Maximum number of bytes that `foca` may write: the datagram size minus the version.
-pub(super) const CONTENT_BYTES: usize = MESSAGE_BYTES - size_of_val(&VERSION);
+pub(super) const FOCA_PAYLOAD_BYTES: usize = MESSAGE_BYTES - size_of_val(&VERSION);
 
 #[cfg(test)]
 mod tests {
@@ -251,19 +251,19 @@ mod tests {
     fn malformed_datagrams_are_rejected() {
         let good = datagram(Message::Ping(1), 2).encode().unwrap();
         let decode_error = |bytes: &[u8]| Datagram::decode(bytes).unwrap_err();
-        assert!(matches!(decode_error(&good[..good.len() - 1]), DatagramError::Length));
-        assert!(matches!(decode_error(&[good.clone(), vec![0]].concat()), DatagramError::Length));
-        assert!(matches!(decode_error(&good[..30]), DatagramError::Length));
-        assert!(matches!(decode_error(&good[..9]), DatagramError::Length));
+        assert!(matches!(decode_error(&good[..good.len() - 1]), DatagramError::BadLength));
+        assert!(matches!(decode_error(&[good.clone(), vec![0]].concat()), DatagramError::BadLength));
+        assert!(matches!(decode_error(&good[..30]), DatagramError::BadLength));
+        assert!(matches!(decode_error(&good[..9]), DatagramError::BadLength));
         assert!(matches!(decode_error(&[0; 1163]), DatagramError::TooLong(1163)));
-        assert!(matches!(decode_error(&[0; 40]), DatagramError::Version));
+        assert!(matches!(decode_error(&[0; 40]), DatagramError::WrongVersion));
         for (offset, number) in [(20, 0), (20, 11), (42, 4)] {
             let mut other = good.clone();
             other[offset] = number;
             assert!(matches!(decode_error(&other), DatagramError::UnknownCode(code) if code == number));
         }
         let announce = datagram(Message::Announce, 0).encode().unwrap();
-        assert!(matches!(decode_error(&[announce, vec![0, 0]].concat()), DatagramError::Length));
+        assert!(matches!(decode_error(&[announce, vec![0, 0]].concat()), DatagramError::BadLength));
     }
 
     /// Agents that only know the gossip protocol drop SWIM datagrams, and current agents can distinguish the two.

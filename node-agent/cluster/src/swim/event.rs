@@ -11,7 +11,7 @@ use super::datagram::Datagram;
 pub enum Event<'a> {
     /// The current member list, which may include this node. All other nodes are forgotten.
     Members(&'a [NodeNumber]),
-    /// Time has passed.
+    /// The clock has advanced, so that timers of the failure detector may be due.
     Tick {
         /// Current time.
         now: Duration,

@@ -46,17 +46,20 @@ pub struct Swim {
     members: Vec<NodeNumber>,
     /// Datagrams, timers and notifications that `foca` has queued.
     runtime: AccumulatingRuntime<MemberId>,
+    /// Pending timers by virtual due time and sequence number.
     alarms: BTreeMap<(Duration, u64), Alarm>,
     alarm_sequence: u64,
     /// Virtual time. It follows the node's clock, but skips periods in which the node was paused.
-    clock: Duration,
-    last_now: Duration,
+    virtual_time: Duration,
+    /// The node's monotonic clock at the latest event.
+    last_real_time: Duration,
     /// Virtual time at which the last datagram was received.
     last_received: Duration,
     /// Timers deferred until the next datagram arrives, because this node may itself be the one that is cut off.
     deferred_timers: Vec<Timer<MemberId>>,
 }
 
+/// A pending timer of the failure detector.
 #[derive(Clone, Debug)]
 enum Alarm {
     Foca(Timer<MemberId>),
@@ -76,8 +79,8 @@ impl Swim {
             runtime: AccumulatingRuntime::new(),
             alarms: BTreeMap::new(),
             alarm_sequence: 0,
-            clock: now,
-            last_now: now,
+            virtual_time: now,
+            last_real_time: now,
             last_received: now,
             deferred_timers: Vec::new(),
             random,
@@ -102,8 +105,8 @@ impl Swim {
     /// Returns the time at which the caller must send the next tick.
     #[must_use]
     pub fn next_due(&self) -> Duration {
-        let next = self.alarms.keys().next().map_or(self.clock + PROBE_PERIOD, |(due, _)| *due);
-        self.last_now + next.saturating_sub(self.clock)
+        let next = self.alarms.keys().next().map_or(self.virtual_time + PROBE_PERIOD, |(due, _)| *due);
+        self.last_real_time + next.saturating_sub(self.virtual_time)
     }
 
     /// Handles an event and returns the resulting actions. This is the only method that changes the state.
@@ -123,8 +126,9 @@ impl Swim {
         self.drain_actions()
     }
 
+    /// Runs the timers that are due. While this node seems cut off, those that would suspect a peer are deferred.
     fn fire_due_alarms(&mut self) {
-        while let Some(alarm) = self.alarms.first_entry().filter(|alarm| alarm.key().0 <= self.clock) {
+        while let Some(alarm) = self.alarms.first_entry().filter(|alarm| alarm.key().0 <= self.virtual_time) {
             match alarm.remove() {
                 Alarm::Foca(timer @ (Timer::ProbeRandomMember(_) | Timer::ChangeSuspectToDown { .. }))
                     if self.is_isolated() =>
@@ -145,17 +149,18 @@ impl Swim {
     /// Advances the virtual clock, but never past the next timer: a node that was paused has received nothing in that
     /// time and must not suspect its peers because of it.
     fn advance_clock(&mut self, now: Duration) {
-        let elapsed = now.saturating_sub(self.last_now);
-        self.last_now += elapsed;
+        let elapsed = now.saturating_sub(self.last_real_time);
+        self.last_real_time += elapsed;
         let due = self.alarms.keys().next().map_or(Duration::MAX, |(due, _)| *due);
-        self.clock = (self.clock + elapsed).min(due.max(self.clock));
+        self.virtual_time = (self.virtual_time + elapsed).min(due.max(self.virtual_time));
     }
 
     /// Returns whether this node has received nothing for so long that it is probably cut off itself.
     fn is_isolated(&self) -> bool {
-        self.clock.saturating_sub(self.last_received) >= ISOLATION_TIMEOUT
+        self.virtual_time.saturating_sub(self.last_received) >= ISOLATION_TIMEOUT
     }
 
+    /// Replaces the list of nodes to monitor, and makes `foca` forget those that are no longer in it.
     fn set_members(&mut self, members: &[NodeNumber]) {
         let me = self.foca.identity().node;
         let mut members: Vec<NodeNumber> = members.iter().copied().filter(|node| *node != me).collect();
@@ -197,7 +202,7 @@ impl Swim {
         if self.members.binary_search(&datagram.sender()).is_err() {
             return;
         }
-        self.last_received = self.clock;
+        self.last_received = self.virtual_time;
         for timer in std::mem::take(&mut self.deferred_timers) {
             let is_suspicion_timeout = matches!(timer, Timer::ChangeSuspectToDown { .. });
             let after =
@@ -233,7 +238,7 @@ impl Swim {
 
     fn set_alarm(&mut self, alarm: Alarm, after: Duration) {
         self.alarm_sequence += 1;
-        self.alarms.insert((self.clock + after, self.alarm_sequence), alarm);
+        self.alarms.insert((self.virtual_time + after, self.alarm_sequence), alarm);
     }
 
     fn schedule_foca_timers(&mut self) {

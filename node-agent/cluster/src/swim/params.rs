@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use foca::Config;
 
-use super::datagram::CONTENT_BYTES;
+use super::datagram::FOCA_PAYLOAD_BYTES;
 
 /// Returns log2 of the cluster size plus one, for a cluster with `others` other nodes.
 fn log2_cluster_size(others: usize) -> f64 {
@@ -51,7 +51,7 @@ const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).expect("3 is not zero
 const SUSPICION_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(20));
 
 const PACKET_BYTES_MAX: NonZeroUsize =
-    NonZeroUsize::new(CONTENT_BYTES).expect("datagram payload size is not zero");
+    NonZeroUsize::new(FOCA_PAYLOAD_BYTES).expect("datagram payload size is not zero");
 
 #[cfg(test)]
 mod tests {

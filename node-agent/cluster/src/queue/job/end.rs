@@ -48,8 +48,8 @@ impl AttemptEnd {
         AttemptEnd::NotStarted { code: OUT_OF_MEMORY_CODE, reason }
     }
 
-    /// Truncates the reason to the size that is allowed in a job with `count` tasks.
-    pub(in crate::queue) fn shortened(mut self, count: u32) -> AttemptEnd {
+    /// Truncates the text that says why the attempt ended to the length allowed in a job with `count` tasks.
+    pub(in crate::queue) fn with_short_reason(mut self, count: u32) -> AttemptEnd {
         if let AttemptEnd::NotStarted { reason, .. }
         | AttemptEnd::Cancelled { reason }
         | AttemptEnd::Lost { reason } = &mut self
@@ -89,6 +89,7 @@ impl AttemptEnd {
     }
 }
 
+/// This text is stored in the replicated state when a failed job cancels its dependents, so it must not change.
 impl fmt::Display for AttemptEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -5,7 +5,7 @@
 
 use super::{BYTES_MAX, JOBS_MAX, Queue, Submission};
 
-/// An amount of queue capacity.
+/// An amount of the job queue's capacity: a number of jobs and their size in the replicated state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueUsage {
     /// Number of unfinished jobs.
@@ -29,7 +29,7 @@ impl QueueUsage {
 }
 
 impl Submission {
-    /// Returns the capacity that this submission needs. The size is 0 if it is too long to be accepted at all.
+    /// Returns the queue capacity that this submission needs. The size is 0 if it is too long to be accepted at all.
     #[must_use]
     pub fn usage(&self) -> QueueUsage {
         QueueUsage { jobs: 1, bytes: self.bytes_needed().map_or(0, |(_, needed)| needed) }
@@ -37,37 +37,40 @@ impl Submission {
 }
 
 impl Queue {
-    /// Returns the capacity used by all users.
+    /// Returns the queue capacity used by all users.
     #[must_use]
     pub fn total_usage(&self) -> QueueUsage {
-        QueueUsage { jobs: self.live.len(), bytes: self.users.values().map(|user| user.live_bytes).sum() }
+        let bytes = self.users.values().map(|user| user.unfinished_bytes).sum();
+        QueueUsage { jobs: self.unfinished.len(), bytes }
     }
 
-    /// Returns the capacity used by one user.
+    /// Returns the queue capacity used by one user.
     #[must_use]
     pub fn usage_of_user(&self, uid: u32) -> QueueUsage {
         let Some(user) = self.users.get(&uid) else { return QueueUsage::default() };
-        QueueUsage { jobs: user.live, bytes: user.live_bytes }
+        QueueUsage { jobs: user.unfinished_count, bytes: user.unfinished_bytes }
     }
 }
 
-/// Returns whether a user may use the capacity `own` when all users together use `all`.
+/// Returns whether user `uid` may occupy `own` of the job queue when all users together occupy `all`. The last part of
+/// the queue is reserved for users with few jobs, and for root.
 #[must_use]
 pub fn respects_reserve(uid: u32, own: QueueUsage, all: QueueUsage) -> bool {
     let reserve = match uid {
         0 => QueueUsage::default(),
-        _ if own.is_within(SMALL_USER_MAX) => ROOT_RESERVE,
-        _ => SMALL_USER_RESERVE,
+        _ if own.is_within(LIGHT_USAGE_MAX) => ROOT_RESERVE,
+        _ => LIGHT_USER_RESERVE,
     };
     (all + reserve).is_within(QueueUsage { jobs: JOBS_MAX, bytes: BYTES_MAX })
 }
 
-/// A user whose usage is at most this may use the reserve for small users.
-const SMALL_USER_MAX: QueueUsage = QueueUsage { jobs: 500, bytes: 512 << 10 };
+/// A user who occupies at most this much of the job queue may use [`LIGHT_USER_RESERVE`].
+const LIGHT_USAGE_MAX: QueueUsage = QueueUsage { jobs: 500, bytes: 512 << 10 };
 
-/// The reserve for small users: a sixth of the total capacity.
-const SMALL_USER_RESERVE: QueueUsage = QueueUsage { jobs: JOBS_MAX / 6, bytes: BYTES_MAX / 6 };
+/// The last sixth of the job queue's capacity, which only root and users with few jobs may use.
+const LIGHT_USER_RESERVE: QueueUsage = QueueUsage { jobs: JOBS_MAX / 6, bytes: BYTES_MAX / 6 };
 
+/// The very last part of the job queue's capacity, which only root may use.
 const ROOT_RESERVE: QueueUsage = QueueUsage { jobs: JOBS_MAX / 48, bytes: BYTES_MAX / 48 };
 
 #[cfg(test)]
