@@ -30,13 +30,13 @@ pub enum Event {
     WardenMessage(FromWarden),
     /// The warden could not be started or reached, or its socket closed.
     WardenLost(String),
-    /// The warden was lost or has refused, and the process has exited.
+    /// The process has exited. The agent sends this in place of the lost connection or refusal that the exit has caused.
     ProcessExited,
     /// The target's agent has started a guest warden.
     Placed(Accept),
     /// The target's agent has replied to a dry run, or has refused the family.
     Checked(Vec<Refusal>),
-    /// Time has passed.
+    /// Time has passed, so the mover must check its deadline.
     Tick,
 }
 

@@ -15,7 +15,7 @@ pub struct Limits {
     pub pid_max: Option<u32>,
     /// Whether the kernel accepts only rseq areas of the original 32 bytes, as before Linux 6.3.
     pub has_fixed_rseq: bool,
-    /// The version of the protocol between its wardens. The first releases do not advertise it.
+    /// The version of the protocol that the node's wardens speak. The first releases do not advertise it.
     pub family_protocol: Option<u16>,
 }
 
@@ -33,18 +33,25 @@ impl Limits {
         let mut numbers =
             release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
         let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-        let pid_max =
-            pid_max.trim().parse().ok().filter(|max| version < PID_MAX_PER_NAMESPACE && *max < PID_MAX_LIMIT);
-        Limits { pid_max, has_fixed_rseq: version < EXTENSIBLE_RSEQ, family_protocol: Some(FAMILY_PROTOCOL) }
+        let pid_max = pid_max
+            .trim()
+            .parse()
+            .ok()
+            .filter(|max| version < PID_MAX_PER_NAMESPACE_SINCE && *max < PID_MAX_LIMIT);
+        Limits {
+            pid_max,
+            has_fixed_rseq: version < EXTENSIBLE_RSEQ_SINCE,
+            family_protocol: Some(FAMILY_PROTOCOL),
+        }
     }
 
     /// Reads the limits that another node has advertised in its capabilities.
     #[must_use]
     pub fn from_capabilities(capabilities: &Capabilities) -> Limits {
         Limits {
-            pid_max: capabilities.get(PID_MAX).flatten(),
-            has_fixed_rseq: capabilities.get(FIXED_RSEQ) == Some(true),
-            family_protocol: capabilities.get(FAMILY_PROTOCOL_NAME).flatten(),
+            pid_max: capabilities.get(PID_MAX_KEY).flatten(),
+            has_fixed_rseq: capabilities.get(FIXED_RSEQ_KEY) == Some(true),
+            family_protocol: capabilities.get(FAMILY_PROTOCOL_KEY).flatten(),
         }
     }
 
@@ -52,9 +59,9 @@ impl Limits {
     #[must_use]
     pub fn publish(self, capabilities: Capabilities) -> Capabilities {
         capabilities
-            .with(PID_MAX, &self.pid_max)
-            .with(FIXED_RSEQ, &self.has_fixed_rseq)
-            .with(FAMILY_PROTOCOL_NAME, &self.family_protocol)
+            .with(PID_MAX_KEY, &self.pid_max)
+            .with(FIXED_RSEQ_KEY, &self.has_fixed_rseq)
+            .with(FAMILY_PROTOCOL_KEY, &self.family_protocol)
     }
 
     /// Returns whether [`Limits::check`] needs the family's kernel requirements.
@@ -75,12 +82,8 @@ impl Limits {
         }
         // A node that advertises its protocol checks the offer itself.
         if self.family_protocol.is_none() && has_current_wardens(needs) {
-            refusals.insert(
-                0,
-                Refusal::Version {
-                    reason: "it runs an older version of homing than the program's wardens".into(),
-                },
-            );
+            let reason = "it runs an older version of homing than the program's wardens".into();
+            refusals.insert(0, Refusal::Version { reason });
         }
         refusals
     }
@@ -97,23 +100,22 @@ pub fn has_current_wardens(needs: &Needs) -> bool {
 pub fn has_large_rseq() -> bool {
     let auxv = std::fs::read("/proc/self/auxv").unwrap_or_default();
     let words: Vec<u64> = auxv.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
-    words
-        .as_chunks()
-        .0
-        .iter()
-        .any(|[key, value]| *key == AT_RSEQ_FEATURE_SIZE && *value > ORIGINAL_RSEQ_BYTES.into())
+    let mut entries = words.as_chunks().0.iter();
+    entries.any(|[key, value]| *key == AT_RSEQ_FEATURE_SIZE && *value > ORIGINAL_RSEQ_BYTES.into())
 }
 
-const PID_MAX: &str = "pid-max";
-const FIXED_RSEQ: &str = "fixed-rseq";
-const FAMILY_PROTOCOL_NAME: &str = "family-protocol";
+// The names under which a node advertises its limits in its capabilities.
+const PID_MAX_KEY: &str = "pid-max";
+const FIXED_RSEQ_KEY: &str = "fixed-rseq";
+const FAMILY_PROTOCOL_KEY: &str = "family-protocol";
 
 /// The highest possible `kernel.pid_max`. Since Linux 6.14, each new PID namespace has this limit, regardless of the
 /// machine's.
 const PID_MAX_LIMIT: u32 = 1 << 22;
-const PID_MAX_PER_NAMESPACE: (u32, u32) = (6, 14);
+const PID_MAX_PER_NAMESPACE_SINCE: (u32, u32) = (6, 14);
 
-const EXTENSIBLE_RSEQ: (u32, u32) = (6, 3);
+/// The first Linux version that accepts rseq areas larger than `ORIGINAL_RSEQ_BYTES`.
+const EXTENSIBLE_RSEQ_SINCE: (u32, u32) = (6, 3);
 const ORIGINAL_RSEQ_BYTES: u32 = 32;
 const AT_RSEQ_FEATURE_SIZE: u64 = 27;
 

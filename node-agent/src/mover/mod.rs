@@ -1,11 +1,11 @@
 //! One migration as the home's agent drives it: a state machine without clocks or sockets.
 //!
 //! ```text
-//!          FindWarden           Prepare           Place             Move
-//!   [new] ───────▶ Finding ────▶ Preparing ──────▶ Placing ────────▶ Moving ────▶ [over]
-//!     │                              │ Refused        │ refused         │ Failed
-//!     │ home          Recall         ▼                ▼                 ▼
-//!     └──────────────────────▶    [over]           [over]            [over]
+//!          FindWarden                 Prepare           Place             Move
+//!   [new] ───────▶ FindingWarden ────▶ Preparing ──────▶ Placing ────────▶ Moving ────▶ Finished
+//!     │                                    │ Refused        │ refused         │ Failed
+//!     │ home          Recall               ▼                ▼                 ▼
+//!     └────────────────────────────▶   Finished         Finished          Finished
 //! ```
 //!
 //! Nothing is frozen before `Moving`, so until then a missing reply aborts the migration without side effects. After
@@ -36,7 +36,7 @@ pub struct Mover {
 #[derive(Debug)]
 enum State {
     /// The home warden is being started.
-    Finding,
+    FindingWarden,
     /// The home warden is inspecting the process.
     Preparing,
     /// The target's agent is checking the offer.
@@ -44,14 +44,14 @@ enum State {
     /// The two wardens are performing the migration.
     Moving,
     /// The outcome has been reported.
-    Over,
+    Finished,
 }
 
 impl Mover {
     /// Starts a migration. `now` and all later times are measured from any fixed instant.
     #[must_use]
     pub fn start(command: MoveCommand, now: Duration) -> (Mover, Vec<Action>) {
-        let state = State::Finding;
+        let state = State::FindingWarden;
         let mover = Mover { command, state, deadline: now + PREPARE_TIMEOUT, is_refused_by_target: false };
         (mover, vec![Action::FindWarden])
     }
@@ -65,7 +65,7 @@ impl Mover {
     /// Returns whether the outcome has been reported.
     #[must_use]
     pub fn is_finished(&self) -> bool {
-        matches!(self.state, State::Over)
+        matches!(self.state, State::Finished)
     }
 
     /// Returns whether the target refused the family, in which case another node may accept it.
@@ -82,53 +82,60 @@ impl Mover {
 
     /// Handles an event and returns the actions to perform. This is the only place where a migration's state changes.
     pub fn step(&mut self, now: Duration, event: Event) -> Vec<Action> {
-        if let Event::WardenLost(reason) = event {
-            return self.on_warden_lost(&reason);
-        }
-        if matches!(event, Event::Tick) {
-            return if now < self.deadline { Vec::new() } else { self.on_deadline() };
-        }
-        match (std::mem::replace(&mut self.state, State::Over), event) {
-            (State::Over, _) => Vec::new(),
+        let MoveCommand { pid, home, to, .. } = &self.command;
+        match (&self.state, event) {
+            (State::Finished, _) => Vec::new(),
+            (_, Event::Tick) if now >= self.deadline => self.on_deadline(),
+            (_, Event::WardenMessage(message)) => self.on_warden_message(now, message),
+            (State::Moving, Event::WardenLost(reason)) => {
+                let reason = format!("its home warden exited during the move: {reason}");
+                self.fail(ExitCode::Failed, [reason], "check where the process is: homing ps")
+            }
+            (_, Event::WardenLost(reason)) => {
+                let reason = format!("its home warden at {home} is not available: {reason}");
+                self.fail(ExitCode::Failed, [reason], "homing doctor")
+            }
             (State::Moving, Event::ProcessExited) => {
-                let reason = format!("process {} has ended during the move", self.command.pid);
-                self.fail(ExitCode::Failed, vec![reason], "check what happened to the process: homing events")
+                let reason = format!("process {pid} has ended during the move");
+                self.fail(ExitCode::Failed, [reason], "check what happened to the process: homing events")
             }
             (_, Event::ProcessExited) => {
-                let reason = format!("process {} has ended", self.command.pid);
-                self.fail(ExitCode::NotFound, vec![reason], "list all processes: homing ps --all")
+                let reason = format!("process {pid} has ended");
+                self.fail(ExitCode::NotFound, [reason], "list all processes: homing ps --all")
             }
-            (State::Preparing, Event::WardenMessage(FromWarden::Progress { .. })) => {
-                self.state = State::Preparing;
-                self.deadline = now + PREPARE_TIMEOUT;
-                Vec::new()
-            }
-            (State::Finding, Event::WardenFound) if self.command.to == self.command.home => {
-                self.start_recall(now)
-            }
-            (State::Finding, Event::WardenFound) => {
+            (State::FindingWarden, Event::WardenFound) if to == home => self.start_recall(now),
+            (State::FindingWarden, Event::WardenFound) => {
                 self.state = State::Preparing;
                 vec![Action::SendToWarden(ToWarden::Prepare)]
             }
-            (State::Preparing, Event::WardenMessage(FromWarden::Offer(offer))) => self.on_offer(now, offer),
-            (State::Preparing, Event::WardenMessage(FromWarden::Refused(reasons))) => {
-                self.fail(ExitCode::Refused, reasons, &format!("homing why {}", self.command.pid))
-            }
             (State::Placing { .. }, Event::Placed(accept)) => {
-                self.state = State::Moving;
-                self.deadline = now + PROGRESS_TIMEOUT;
-                vec![Action::SendToWarden(ToWarden::Move { node: self.command.to.clone(), accept })]
+                self.start_moving(now, ToWarden::Move { node: to.clone(), accept })
             }
-            (State::Placing { plan }, Event::Checked(refusals)) => self.on_checked(plan, &refusals),
-            (State::Moving, Event::WardenMessage(message)) => self.on_moving(now, message),
-            (state, Event::WardenMessage(FromWarden::Failed { reason, still_runs: keeps_running })) => {
-                self.on_warden_failure(&state, &reason, keeps_running)
+            (State::Placing { plan }, Event::Checked(refusals)) => {
+                self.on_target_reply(plan.clone(), &refusals)
             }
-            // Ignore late or duplicate events, which belong to a step that has finished.
-            (state, _) => {
-                self.state = state;
+            // Ignore early ticks, and late or duplicate events, which belong to a step that has finished.
+            _ => Vec::new(),
+        }
+    }
+
+    fn on_warden_message(&mut self, now: Duration, message: FromWarden) -> Vec<Action> {
+        match (&self.state, message) {
+            (State::Preparing, FromWarden::Progress { .. }) => {
+                self.deadline = now + PREPARE_TIMEOUT;
                 Vec::new()
             }
+            (State::Preparing, FromWarden::Offer(offer)) => self.on_offer(now, offer),
+            (State::Preparing | State::Moving, FromWarden::Refused(reasons)) => {
+                self.fail(ExitCode::Refused, reasons, &format!("homing why {}", self.command.pid))
+            }
+            (State::Moving, FromWarden::Progress { round, bytes }) => {
+                self.deadline = now + PROGRESS_TIMEOUT;
+                vec![Action::Progress { round, bytes_sent: bytes }]
+            }
+            (State::Moving, FromWarden::Moved(report)) => self.finish(Outcome::Moved(report)),
+            (_, FromWarden::Failed { reason, still_runs }) => self.on_warden_failure(&reason, still_runs),
+            _ => Vec::new(),
         }
     }
 
@@ -136,11 +143,16 @@ impl Mover {
         if self.command.dry_run {
             let (from, to) = (self.command.from.clone(), self.command.to.clone());
             let plan = Plan { from, to, memory_bytes: None, processes: None, threads: None };
-            return vec![Action::Finish(Outcome::Possible(plan))];
+            return self.finish(Outcome::Possible(plan));
         }
+        self.start_moving(now, ToWarden::Recall)
+    }
+
+    /// Sends the home warden the request that starts the migration itself.
+    fn start_moving(&mut self, now: Duration, request: ToWarden) -> Vec<Action> {
         self.state = State::Moving;
         self.deadline = now + PROGRESS_TIMEOUT;
-        vec![Action::SendToWarden(ToWarden::Recall)]
+        vec![Action::SendToWarden(request)]
     }
 
     fn on_offer(&mut self, now: Duration, offer: Offer) -> Vec<Action> {
@@ -157,85 +169,38 @@ impl Mover {
         vec![if self.command.dry_run { Action::Check { node, offer } } else { Action::Place { node, offer } }]
     }
 
-    fn on_checked(&mut self, plan: Plan, refusals: &[Refusal]) -> Vec<Action> {
+    /// Handles a reply of the target's agent that has not started a guest warden.
+    fn on_target_reply(&mut self, plan: Plan, refusals: &[Refusal]) -> Vec<Action> {
         match refusals.first() {
-            None if self.command.dry_run => vec![Action::Finish(Outcome::Possible(plan))],
-            None => {
-                self.fail(ExitCode::Failed, vec!["the target node replied without starting a warden"], "")
-            }
+            None if self.command.dry_run => self.finish(Outcome::Possible(plan)),
+            None => self.fail(ExitCode::Failed, ["the target node replied without starting a warden"], ""),
             Some(first) => {
                 self.is_refused_by_target = true;
-                let next = first.reason().fix.unwrap_or_default();
-                let reasons = refusals
-                    .iter()
-                    .map(|refusal| format!("{}: {refusal}", self.command.to))
-                    .collect::<Vec<_>>();
-                self.fail(first.code(), reasons, &next)
+                let reasons = refusals.iter().map(|refusal| format!("{}: {refusal}", plan.to));
+                self.fail(first.code(), reasons, &first.reason().fix.unwrap_or_default())
             }
         }
     }
 
-    fn on_moving(&mut self, now: Duration, message: FromWarden) -> Vec<Action> {
-        match message {
-            FromWarden::Moved(report) => vec![Action::Finish(Outcome::Moved(report))],
-            FromWarden::Failed { reason, still_runs: keeps_running } => {
-                self.on_warden_failure(&State::Moving, &reason, keeps_running)
-            }
-            FromWarden::Progress { round, bytes } => {
-                self.state = State::Moving;
-                self.deadline = now + PROGRESS_TIMEOUT;
-                vec![Action::Progress { round, bytes_sent: bytes }]
-            }
-            FromWarden::Refused(reasons) => {
-                self.fail(ExitCode::Refused, reasons, &format!("homing why {}", self.command.pid))
-            }
-            FromWarden::Offer(_)
-            | FromWarden::Status(_)
-            | FromWarden::Partners(_)
-            | FromWarden::Requirements(_) => {
-                self.state = State::Moving;
-                Vec::new()
-            }
-        }
-    }
-
-    fn on_warden_failure(&mut self, state: &State, reason: &str, keeps_running: bool) -> Vec<Action> {
-        let phase = match state {
-            State::Finding | State::Preparing => "while inspecting the process",
+    fn on_warden_failure(&mut self, reason: &str, still_runs: bool) -> Vec<Action> {
+        let phase = match self.state {
+            State::FindingWarden | State::Preparing => "while inspecting the process",
             State::Placing { .. } => "while waiting for the target",
-            State::Moving | State::Over => "during the move",
+            State::Moving | State::Finished => "during the move",
         };
         let reason = format!("{phase}: {reason}");
-        if !keeps_running {
-            return self.fail(
-                ExitCode::Failed,
-                vec![reason],
-                "check what happened to the process: homing ps",
-            );
+        if !still_runs {
+            return self.fail(ExitCode::Failed, [reason], "check what happened to the process: homing ps");
         }
         let reason = format!("{reason}; the program continues at {}", self.command.from);
-        self.fail(ExitCode::Failed, vec![reason], "try again, or run `homing why`")
-    }
-
-    fn on_warden_lost(&mut self, reason: &str) -> Vec<Action> {
-        match std::mem::replace(&mut self.state, State::Over) {
-            State::Over => Vec::new(),
-            State::Moving => {
-                let reason = format!("its home warden exited during the move: {reason}");
-                self.fail(ExitCode::Failed, vec![reason], "check where the process is: homing ps")
-            }
-            _ => {
-                let reason = format!("its home warden at {} is not available: {reason}", self.command.home);
-                self.fail(ExitCode::Failed, vec![reason], "homing doctor")
-            }
-        }
+        self.fail(ExitCode::Failed, [reason], "try again, or run `homing why`")
     }
 
     fn on_deadline(&mut self) -> Vec<Action> {
         let home = &self.command.home;
-        let (code, reason) = match std::mem::replace(&mut self.state, State::Over) {
-            State::Over => return Vec::new(),
-            State::Finding | State::Preparing => {
+        let (code, reason) = match self.state {
+            State::Finished => return Vec::new(),
+            State::FindingWarden | State::Preparing => {
                 let limit = PREPARE_TIMEOUT.as_secs();
                 (ExitCode::Failed, format!("its home warden at {home} did not reply within {limit} s"))
             }
@@ -249,15 +214,26 @@ impl Mover {
                 (ExitCode::UnderWay, format!("no reply from its home warden at {home} for {limit} s"))
             }
         };
-        self.fail(code, vec![reason], "check where the process is: homing ps")
+        self.fail(code, [reason], "check where the process is: homing ps")
     }
 
-    fn fail<T: Into<String>>(&self, code: ExitCode, why: Vec<T>, next: &str) -> Vec<Action> {
+    /// Ends the migration with a failure. `next` is advice for the user, or empty if there is none.
+    fn fail(
+        &mut self,
+        code: ExitCode,
+        why: impl IntoIterator<Item: Into<String>>,
+        next: &str,
+    ) -> Vec<Action> {
         let MoveCommand { pid, from, to, .. } = &self.command;
         let next = (!next.is_empty()).then(|| next.to_owned());
         let what = format!("cannot move {pid} from {from} to {to}");
         let why = why.into_iter().map(Into::into).collect();
-        vec![Action::Finish(Outcome::Failed(Failure { code, what, why, next }))]
+        self.finish(Outcome::Failed(Failure { code, what, why, next }))
+    }
+
+    fn finish(&mut self, outcome: Outcome) -> Vec<Action> {
+        self.state = State::Finished;
+        vec![Action::Finish(outcome)]
     }
 }
 
