@@ -2,13 +2,14 @@
 //!
 //! The dashboard, the command line, its JSON and the logs all pass their text through this module.
 
-/// Returns text for one line, with `?` for each unsafe character.
+/// Makes untrusted text safe to print on one line, by replacing each control or invisible character with `?`.
 #[must_use]
 pub fn line(text: &str) -> String {
     escape(text, |_, escaped| escaped.push('?'))
 }
 
-/// Like [`line()`], but keeps newlines and tabs.
+/// Makes untrusted text safe to print, by replacing each control or invisible character, except newlines and tabs,
+/// with `?`.
 #[must_use]
 pub fn lines(text: &str) -> String {
     escape(text, |character, escaped| {
@@ -16,7 +17,8 @@ pub fn lines(text: &str) -> String {
     })
 }
 
-/// Returns compact JSON with `\uXXXX` for each unsafe character, so that a parser reads the same values.
+/// Makes compact JSON safe to print, by replacing each control or invisible character with `\uXXXX`. A parser reads the
+/// same values.
 #[must_use]
 pub fn json(text: &str) -> String {
     escape(text, |character, escaped| {
@@ -29,7 +31,7 @@ pub fn json(text: &str) -> String {
 fn escape(text: &str, replace: impl Fn(char, &mut String)) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        if is_unsafe(character) {
+        if is_control_or_invisible(character) {
             replace(character, &mut escaped);
         } else {
             escaped.push(character);
@@ -40,7 +42,7 @@ fn escape(text: &str, replace: impl Fn(char, &mut String)) -> String {
 
 /// Returns whether a character can control a terminal, reorder a line or hide in it: the C0 and C1 controls, and the
 /// invisible formatting characters.
-fn is_unsafe(character: char) -> bool {
+fn is_control_or_invisible(character: char) -> bool {
     character.is_control()
         || matches!(character,
             '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
@@ -63,7 +65,7 @@ mod tests {
     fn json_keeps_the_value_of_every_character() {
         let all: String = (char::MIN..=char::MAX).collect();
         let escaped = json(&serde_json::to_string(&all).unwrap());
-        assert!(!escaped.contains(is_unsafe));
+        assert!(!escaped.contains(is_control_or_invisible));
         assert!(serde_json::from_str::<String>(&escaped).unwrap() == all);
     }
 }

@@ -1,8 +1,8 @@
 //! The dashboard's input events and output requests, as two exhaustive enums so that every case must be handled.
 
-use std::fmt;
 use std::time::Duration;
 
+use derive_more::Display;
 use protocol::view::{Conversation, ProcessRef, View};
 
 /// An input to the dashboard.
@@ -25,7 +25,7 @@ pub enum Event {
     Tick(Duration),
     /// The agent is unreachable for this reason; the next view clears the condition.
     Disconnected(String),
-    /// A request has finished.
+    /// The caller has executed a request of the dashboard, with this outcome.
     RequestDone(Request, Outcome),
     /// The caller wants the dashboard to exit, for example after SIGTERM.
     Stop,
@@ -40,18 +40,21 @@ pub enum Outcome {
     Failed(String),
 }
 
-/// A key, independent of the terminal's encoding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A key, independent of the terminal's encoding. It is formatted as on the help page.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
 pub enum Key {
     /// A printable character.
+    #[display("{}", if *_0 == ' ' { "Space".to_owned() } else { _0.to_string() })]
     Char(char),
     /// Arrow up.
     Up,
     /// Arrow down.
     Down,
     /// The Page Up key.
+    #[display("PgUp")]
     PageUp,
     /// The Page Down key.
+    #[display("PgDn")]
     PageDown,
     /// The Home key.
     Home,
@@ -60,6 +63,7 @@ pub enum Key {
     /// The Tab key.
     Tab,
     /// Shift-Tab.
+    #[display("Shift-Tab")]
     BackTab,
     /// The Enter key.
     Enter,
@@ -68,28 +72,15 @@ pub enum Key {
     /// The Backspace key.
     Backspace,
     /// Ctrl-C.
+    #[display("Ctrl-C")]
     Interrupt,
 }
 
-/// Formats the key as it appears on the help page.
-impl fmt::Display for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Key::Char(' ') => f.write_str("Space"),
-            Key::Char(character) => write!(f, "{character}"),
-            Key::Interrupt => f.write_str("Ctrl-C"),
-            Key::PageUp => f.write_str("PgUp"),
-            Key::PageDown => f.write_str("PgDn"),
-            Key::BackTab => f.write_str("Shift-Tab"),
-            named => write!(f, "{named:?}"),
-        }
-    }
-}
-
-/// An action that the dashboard asks its caller to perform.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// An action that the dashboard asks its caller to perform. It is formatted for messages to the user.
+#[derive(Clone, Debug, Display, PartialEq, Eq)]
 pub enum Request {
     /// Migrate a process to a node.
+    #[display("move {} to {node}", process.pid)]
     Move {
         /// The process to migrate.
         process: ProcessRef,
@@ -97,16 +88,19 @@ pub enum Request {
         node: String,
     },
     /// Migrate a process back to its home.
+    #[display("bring {} home to {}", process.pid, process.home)]
     Home {
         /// The process to bring home.
         process: ProcessRef,
     },
     /// Explain where a process can migrate and what prevents it.
+    #[display("why {}", process.pid)]
     Why {
         /// The process to explain.
         process: ProcessRef,
     },
     /// Send the process a signal.
+    #[display("send {signal} to {}", process.pid)]
     Signal {
         /// The process to signal.
         process: ProcessRef,
@@ -114,60 +108,36 @@ pub enum Request {
         signal: Signal,
     },
     /// Exit the dashboard.
+    #[display("quit")]
     Quit,
 }
 
-/// Formats the request for messages to the user.
-impl fmt::Display for Request {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Request::Move { process, node } => write!(f, "move {} to {node}", process.pid),
-            Request::Home { process } => write!(f, "bring {} home to {}", process.pid, process.home),
-            Request::Why { process } => write!(f, "why {}", process.pid),
-            Request::Signal { process, signal } => write!(f, "send {signal} to {}", process.pid),
-            Request::Quit => f.write_str("quit"),
-        }
-    }
-}
-
-/// The signals that the menu offers, with their numbers on x86_64.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The signals that the dashboard can send, in the order of its menu, with their numbers on x86_64.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "UPPERCASE")]
 #[repr(i32)]
 pub enum Signal {
-    /// SIGHUP: hangup.
-    Hup = 1,
+    /// SIGTERM: request termination.
+    Term = 15,
     /// SIGINT: interrupt.
     Int = 2,
+    /// SIGHUP: hangup.
+    Hup = 1,
     /// SIGQUIT: quit with a core dump.
     Quit = 3,
     /// SIGKILL: kill immediately; cannot be caught.
     Kill = 9,
+    /// SIGSTOP: stop; cannot be caught.
+    Stop = 19,
+    /// SIGCONT: continue if stopped.
+    Cont = 18,
     /// SIGUSR1: first user-defined signal.
     Usr1 = 10,
     /// SIGUSR2: second user-defined signal.
     Usr2 = 12,
-    /// SIGTERM: request termination.
-    Term = 15,
-    /// SIGCONT: continue if stopped.
-    Cont = 18,
-    /// SIGSTOP: stop; cannot be caught.
-    Stop = 19,
 }
 
 impl Signal {
-    /// All signals in menu order; the first one is preselected.
-    pub const ALL: [Signal; 9] = [
-        Signal::Term,
-        Signal::Int,
-        Signal::Hup,
-        Signal::Quit,
-        Signal::Kill,
-        Signal::Stop,
-        Signal::Cont,
-        Signal::Usr1,
-        Signal::Usr2,
-    ];
-
     /// Returns the signal number.
     #[must_use]
     pub fn number(self) -> i32 {
@@ -190,21 +160,16 @@ impl Signal {
     }
 }
 
-/// Formats the signal's name in upper case, without the `SIG` prefix.
-impl fmt::Display for Signal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&format!("{self:?}").to_ascii_uppercase())
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use strum::VariantArray;
+
     use super::*;
 
     #[test]
     fn the_menu_starts_with_sigterm_and_has_no_duplicates() {
-        assert_eq!(Signal::ALL[0], Signal::Term);
-        let mut numbers: Vec<i32> = Signal::ALL.iter().map(|signal| signal.number()).collect();
+        assert_eq!(Signal::VARIANTS[0], Signal::Term);
+        let mut numbers: Vec<i32> = Signal::VARIANTS.iter().map(|signal| signal.number()).collect();
         numbers.sort_unstable();
         assert_eq!(numbers, [1, 2, 3, 9, 10, 12, 15, 18, 19]);
         assert_eq!(Signal::Usr1.to_string(), "USR1");

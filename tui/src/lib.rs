@@ -5,10 +5,10 @@
 //! ```text
 //! caller --Event--> update(&mut App, Event) --Option<Request>--> caller
 //!                        |
-//!                   draw::frame(&App, &mut Buffer) --> screen: the changed cells only
+//!                   draw::draw_dashboard(&App, &mut Buffer) --> screen: the changed cells only
 //! ```
 //!
-//! [`update`] and [`draw::frame`] use no terminal and no clock; [`run`](fn@run) connects them to both.
+//! [`update`] and [`draw::draw_dashboard`] use no terminal and no clock; [`run`](fn@run) connects them to both.
 
 #![forbid(unsafe_code)]
 

@@ -13,19 +13,19 @@ const KEY_FRAME_INTERVAL: Duration = Duration::from_millis(33);
 pub(crate) struct FramePacer {
     last_drawn: Option<Duration>,
     /// When the next frame is due, if one is.
-    due: Option<Duration>,
+    next_frame_at: Option<Duration>,
     last_resize: Option<Duration>,
 }
 
 impl FramePacer {
     /// Schedules a redraw for a change that the user did not cause, at no more than `rate_hz` frames per second.
     pub(crate) fn on_change(&mut self, now: Duration, rate_hz: f32) {
-        self.schedule(now, Duration::from_secs_f32(1.0 / rate_hz));
+        self.schedule_frame(now, Duration::from_secs_f32(1.0 / rate_hz));
     }
 
     /// Schedules a prompt redraw after user input.
     pub(crate) fn on_input(&mut self, now: Duration) {
-        self.schedule(now, KEY_FRAME_INTERVAL);
+        self.schedule_frame(now, KEY_FRAME_INTERVAL);
     }
 
     /// Schedules a redraw after the terminal was resized.
@@ -36,19 +36,19 @@ impl FramePacer {
 
     /// Returns the time until the next redraw; `None` if none is scheduled.
     pub(crate) fn time_until_frame(&self, now: Duration) -> Option<Duration> {
-        let due = self.due?;
+        let due = self.next_frame_at?;
         let quiet = self.last_resize.map_or(due, |resized| resized + RESIZE_DEBOUNCE);
         Some(due.max(quiet).saturating_sub(now))
     }
 
     /// Records that a frame was drawn.
     pub(crate) fn on_drawn(&mut self, now: Duration) {
-        *self = FramePacer { last_drawn: Some(now), due: None, last_resize: None };
+        *self = FramePacer { last_drawn: Some(now), next_frame_at: None, last_resize: None };
     }
 
-    fn schedule(&mut self, now: Duration, min_interval: Duration) {
+    fn schedule_frame(&mut self, now: Duration, min_interval: Duration) {
         let earliest = self.last_drawn.map_or(now, |drawn| (drawn + min_interval).max(now));
-        self.due = Some(self.due.map_or(earliest, |due| due.min(earliest)));
+        self.next_frame_at = Some(self.next_frame_at.map_or(earliest, |due| due.min(earliest)));
     }
 }
 

@@ -14,13 +14,13 @@ use crate::terminal::{Terminal, TerminalError};
 const KEY_POLL_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Message shown when the caller has dropped its end of the event channel.
-const SOURCE_CLOSED_MESSAGE: &str = "agent connection closed; restart the dashboard";
+const AGENT_CLOSED_MESSAGE: &str = "agent connection closed; restart the dashboard";
 
 /// Maximum number of keys handled between two redraws; the limit for keys and caller events together is twice this.
-const BATCH_MAX: usize = 256;
+const KEY_BATCH_MAX: usize = 256;
 
 /// Interval between periodic redraws, which clear expired notices.
-const TICK: Duration = Duration::from_secs(1);
+const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the dashboard until the user quits or `events` delivers [`Event::Stop`]. Every request except [`Request::Quit`]
 /// is passed to `on_request`, which must not block; the result comes back as [`Event::RequestDone`].
@@ -37,7 +37,7 @@ pub fn run(
     mut on_request: impl FnMut(Request),
 ) -> Result<(), TerminalError> {
     let start = Instant::now();
-    let mut screen = Screen::new(terminal.output());
+    let mut screen = Screen::new(std::io::stdout());
     let mut pace = FramePacer::default();
     let mut source_closed = false;
     let mut next_tick = Duration::ZERO;
@@ -47,29 +47,31 @@ pub fn run(
     loop {
         let now = start.elapsed();
         if now >= next_tick {
-            next_tick = now + TICK;
+            next_tick = now + REDRAW_INTERVAL;
             pace.on_change(now, app.rate_hz());
         }
         if pace.time_until_frame(now) == Some(Duration::ZERO) {
             let (columns, rows) = terminal.size()?;
-            screen.show(columns, rows, |buffer| draw::frame(&app, buffer)).map_err(TerminalError::Draw)?;
+            screen
+                .show(columns, rows, |buffer| draw::draw_dashboard(&app, buffer))
+                .map_err(TerminalError::Draw)?;
             pace.on_drawn(now);
         }
         let mut batch = Vec::new();
         let mut timeout = pace.time_until_frame(now).unwrap_or(KEY_POLL_TIMEOUT).min(KEY_POLL_TIMEOUT);
-        while batch.len() < BATCH_MAX
+        while batch.len() < KEY_BATCH_MAX
             && let Some(event) = terminal.next_event(timeout)?
         {
             timeout = Duration::ZERO;
             batch.push(event);
         }
-        while batch.len() < 2 * BATCH_MAX && !source_closed {
+        while batch.len() < 2 * KEY_BATCH_MAX && !source_closed {
             match events.try_recv() {
                 Ok(event) => batch.push(event),
                 Err(TryRecvError::Empty) => break,
                 Err(TryRecvError::Disconnected) => {
                     source_closed = true;
-                    batch.push(Event::Disconnected(SOURCE_CLOSED_MESSAGE.to_owned()));
+                    batch.push(Event::Disconnected(AGENT_CLOSED_MESSAGE.to_owned()));
                 }
             }
         }
@@ -86,10 +88,8 @@ pub fn run(
                 Some(Request::Quit) => return Ok(()),
                 // Nothing is left to execute the request and report back, so fail it here.
                 Some(request) if source_closed => {
-                    update(
-                        &mut app,
-                        Event::RequestDone(request, Outcome::Failed(SOURCE_CLOSED_MESSAGE.to_owned())),
-                    );
+                    let outcome = Outcome::Failed(AGENT_CLOSED_MESSAGE.to_owned());
+                    update(&mut app, Event::RequestDone(request, outcome));
                 }
                 Some(request) => on_request(request),
             }

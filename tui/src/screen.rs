@@ -13,13 +13,13 @@ use ratatui::layout::Rect;
 pub struct Screen<W> {
     out: W,
     /// The terminal's current contents; `None` if unknown.
-    shown: Option<Buffer>,
+    last_frame: Option<Buffer>,
 }
 
 impl<W: Write> Screen<W> {
     /// Creates a screen with unknown contents, so that the first frame is drawn in full.
     pub fn new(out: W) -> Screen<W> {
-        Screen { out, shown: None }
+        Screen { out, last_frame: None }
     }
 
     /// Displays what `draw` renders into a buffer of the given size. Returns the number of bytes written, which is 0 if
@@ -35,7 +35,7 @@ impl<W: Write> Screen<W> {
         let area = Rect::new(0, 0, width, height);
         let mut next_frame = Buffer::empty(area);
         draw(&mut next_frame);
-        let previous = self.shown.take().filter(|shown| shown.area == area);
+        let previous = self.last_frame.take().filter(|shown| shown.area == area);
         let mut bytes = Vec::new();
         queue!(bytes, BeginSynchronizedUpdate)?;
         let mut backend = CrosstermBackend::new(&mut bytes);
@@ -45,14 +45,14 @@ impl<W: Write> Screen<W> {
         let before = previous.as_ref().map_or_else(|| Buffer::empty(area), Clone::clone);
         let changes = before.diff(&next_frame);
         if previous.is_some() && changes.is_empty() {
-            self.shown = previous;
+            self.last_frame = previous;
             return Ok(0);
         }
         backend.draw(changes.into_iter())?;
         queue!(bytes, EndSynchronizedUpdate)?;
         self.out.write_all(&bytes)?;
         self.out.flush()?;
-        self.shown = Some(next_frame);
+        self.last_frame = Some(next_frame);
         Ok(bytes.len())
     }
 }

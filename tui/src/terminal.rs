@@ -18,7 +18,7 @@ use crate::event::{Event, Key};
 const DEFERRED_PANICS_BYTES_MAX: usize = 64 << 10;
 
 /// The thread that owns the active [`Terminal`], if any.
-static OWNER: Mutex<Option<ThreadId>> = Mutex::new(None);
+static OWNER_THREAD: Mutex<Option<ThreadId>> = Mutex::new(None);
 
 /// Panic messages from other threads, printed when the terminal is restored.
 static DEFERRED_PANICS: Mutex<String> = Mutex::new(String::new());
@@ -63,25 +63,18 @@ impl Terminal {
             return Err(TerminalError::NotATerminal);
         }
         restore_on_panic();
-        *lock(&OWNER) = Some(thread::current().id());
+        *lock(&OWNER_THREAD) = Some(thread::current().id());
         // From here on, dropping the guard undoes any partial setup.
         let terminal = Terminal(());
+        let term = std::env::var("TERM").unwrap_or_default();
         let entered = enable_raw_mode().and_then(|()| execute!(io::stdout(), EnterAlternateScreen, Hide));
-        entered.map_err(|source| TerminalError::Enter {
-            term: std::env::var("TERM").unwrap_or_default(),
-            source,
-        })?;
+        entered.map_err(|source| TerminalError::Enter { term, source })?;
         Ok(terminal)
     }
 
-    /// Returns the current size in columns and rows.
+    /// Returns the terminal's current size in columns and rows.
     pub(crate) fn size(&self) -> Result<(u16, u16), TerminalError> {
         size().map_err(TerminalError::Draw)
-    }
-
-    /// Returns the writer for frames.
-    pub(crate) fn output(&self) -> impl Write + use<> {
-        io::stdout()
     }
 
     /// Waits up to `timeout` for the next key or resize.
@@ -89,20 +82,23 @@ impl Terminal {
         if !event::poll(timeout).map_err(TerminalError::Read)? {
             return Ok(None);
         }
-        Ok(translate_event(event::read().map_err(TerminalError::Read)?))
+        Ok(match event::read().map_err(TerminalError::Read)? {
+            event::Event::Resize(columns, rows) => Some(Event::Resize { columns, rows }),
+            event::Event::Key(key) if !key.is_release() => translate_key(key).map(Event::Key),
+            _ => None,
+        })
     }
 }
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        restore();
+        restore_terminal();
     }
 }
 
-/// Restores the terminal if a [`Terminal`] is active. Meant for callers that exit without unwinding, for example after
-/// SIGTERM. A second call does nothing.
-pub fn restore() {
-    if lock(&OWNER).take().is_some() {
+/// Restores the terminal if a [`Terminal`] is active, and prints deferred panic messages. A second call does nothing.
+fn restore_terminal() {
+    if lock(&OWNER_THREAD).take().is_some() {
         // The terminal may be gone, in which case there is nowhere to report an error.
         let _ = execute!(io::stdout(), EndSynchronizedUpdate, Show, LeaveAlternateScreen);
         let _ = disable_raw_mode();
@@ -117,7 +113,7 @@ fn restore_on_panic() {
     HOOK.call_once(|| {
         let print_message = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            let owner = *lock(&OWNER);
+            let owner = *lock(&OWNER_THREAD);
             if owner.is_some_and(|owner| owner != thread::current().id()) {
                 let mut deferred = lock(&DEFERRED_PANICS);
                 if deferred.len() < DEFERRED_PANICS_BYTES_MAX {
@@ -125,7 +121,7 @@ fn restore_on_panic() {
                 }
                 return;
             }
-            restore();
+            restore_terminal();
             print_message(panic);
         }));
     });
@@ -133,16 +129,6 @@ fn restore_on_panic() {
 
 fn lock<T>(mutex: &'static Mutex<T>) -> MutexGuard<'static, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn translate_event(event: event::Event) -> Option<Event> {
-    match event {
-        event::Event::Resize(columns, rows) => Some(Event::Resize { columns, rows }),
-        event::Event::Key(key) if key.kind != event::KeyEventKind::Release => {
-            translate_key(key).map(Event::Key)
-        }
-        _ => None,
-    }
 }
 
 fn translate_key(key: event::KeyEvent) -> Option<Key> {
@@ -191,7 +177,7 @@ mod tests {
 
     #[test]
     fn restore_without_enter_does_nothing() {
-        restore();
-        assert!(lock(&OWNER).is_none());
+        restore_terminal();
+        assert!(lock(&OWNER_THREAD).is_none());
     }
 }

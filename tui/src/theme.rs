@@ -4,10 +4,18 @@
 use protocol::view::{EventLevel, NodeState, ProcessState};
 use ratatui::style::{Color, Modifier, Style};
 
-/// A colour scheme.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Style of text that needs no emphasis.
+pub(crate) const PLAIN: Style = Style::new();
+
+/// Style of the selected row in the focused pane.
+pub(crate) const SELECTED: Style = PLAIN.add_modifier(Modifier::REVERSED);
+
+/// A colour scheme of the dashboard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "lowercase")]
 pub enum Theme {
     /// The terminal's own colours and the six plain ANSI ones.
+    #[default]
     Default,
     /// No colour: bold and reverse only.
     Mono,
@@ -23,96 +31,56 @@ impl Theme {
         }
     }
 
-    /// Returns the next theme in the cycle.
-    #[must_use]
-    pub fn next(self) -> Theme {
-        match self {
-            Theme::Default => Theme::Mono,
-            Theme::Mono => Theme::Default,
-        }
-    }
-
-    /// Returns the theme's name.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Theme::Default => "default",
-            Theme::Mono => "mono",
-        }
-    }
-
-    /// Style of text that needs no emphasis.
-    pub(crate) fn plain(self) -> Style {
-        Style::new()
-    }
-
-    /// Style of column titles and field names.
+    /// Style of column titles, field names and the keys in hints.
     pub(crate) fn heading(self) -> Style {
-        self.tinted(Color::Cyan).add_modifier(Modifier::BOLD)
-    }
-
-    /// Style of a pane's title.
-    pub(crate) fn title(self, focused: bool) -> Style {
-        let bold = Style::new().add_modifier(Modifier::BOLD);
-        if focused { bold.add_modifier(Modifier::REVERSED) } else { bold }
+        self.coloured(Color::Cyan).bold()
     }
 
     /// Style of a pane's border.
-    pub(crate) fn frame(self, focused: bool) -> Style {
-        if focused { self.tinted(Color::Cyan) } else { self.plain() }
-    }
-
-    /// Style of the selected row in the focused pane.
-    pub(crate) fn selected(self) -> Style {
-        Style::new().add_modifier(Modifier::REVERSED)
+    pub(crate) fn border(self, focused: bool) -> Style {
+        if focused { self.coloured(Color::Cyan) } else { PLAIN }
     }
 
     /// Style of errors and other alerts.
     pub(crate) fn alarm(self) -> Style {
-        self.tinted(Color::Red).add_modifier(Modifier::BOLD)
+        self.coloured(Color::Red).bold()
     }
 
     /// Style of graphs.
     pub(crate) fn graph(self) -> Style {
-        self.tinted(Color::Blue)
-    }
-
-    /// Style of a key in the hint line.
-    pub(crate) fn key(self) -> Style {
-        self.tinted(Color::Cyan).add_modifier(Modifier::BOLD)
+        self.coloured(Color::Blue)
     }
 
     /// Style of a node's state.
-    pub(crate) fn node(self, state: NodeState) -> Style {
+    pub(crate) fn node_style(self, state: NodeState) -> Style {
         match state {
-            NodeState::Ok => self.tinted(Color::Green),
-            NodeState::Suspect | NodeState::Unreached => {
-                self.tinted(Color::Magenta).add_modifier(Modifier::BOLD)
-            }
+            NodeState::Ok => self.coloured(Color::Green),
+            NodeState::Suspect | NodeState::Unreached => self.coloured(Color::Magenta).bold(),
             NodeState::Lost => self.alarm(),
         }
     }
 
     /// Style of a process's state.
-    pub(crate) fn process(self, state: ProcessState) -> Style {
+    pub(crate) fn process_style(self, state: ProcessState) -> Style {
         match state {
-            ProcessState::Home => self.plain(),
-            ProcessState::Away => self.tinted(Color::Cyan),
-            ProcessState::Moving => self.tinted(Color::Magenta).add_modifier(Modifier::BOLD),
+            ProcessState::Home => PLAIN,
+            ProcessState::Away => self.coloured(Color::Cyan),
+            ProcessState::Moving => self.coloured(Color::Magenta).bold(),
             ProcessState::Frozen => self.alarm(),
         }
     }
 
     /// Style of an event of the given level.
-    pub(crate) fn event(self, level: EventLevel) -> Style {
+    pub(crate) fn event_style(self, level: EventLevel) -> Style {
         match level {
-            EventLevel::Info => self.plain(),
-            EventLevel::Warning => self.tinted(Color::Magenta),
+            EventLevel::Info => PLAIN,
+            EventLevel::Warning => self.coloured(Color::Magenta),
             EventLevel::Error => self.alarm(),
         }
     }
 
-    fn tinted(self, color: Color) -> Style {
+    /// Returns a style with this foreground colour, if the theme uses colours.
+    fn coloured(self, color: Color) -> Style {
         match self {
             Theme::Default => Style::new().fg(color),
             Theme::Mono => Style::new(),

@@ -31,7 +31,7 @@ fn drawing_at_a_thousand_sizes_does_not_panic() {
             let columns = u16::try_from(step * 37 % 211).unwrap();
             let rows = u16::try_from(step * 23 % 67).unwrap();
             update(&mut app, Event::Resize { columns, rows });
-            screen.show(columns, rows, |buffer| draw::frame(&app, buffer)).unwrap();
+            screen.show(columns, rows, |buffer| draw::draw_dashboard(&app, buffer)).unwrap();
         }
         for size in 1..=4 {
             render(&app, size, size);
@@ -43,7 +43,7 @@ fn drawing_at_a_thousand_sizes_does_not_panic() {
 fn the_same_view_again_writes_nothing() {
     let mut app = app_with_view(busy_view());
     let mut screen = Screen::new(Vec::new());
-    let mut show = |app: &App| screen.show(80, 24, |buffer| draw::frame(app, buffer)).unwrap();
+    let mut show = |app: &App| screen.show(80, 24, |buffer| draw::draw_dashboard(app, buffer)).unwrap();
     assert!(show(&app) > 0);
     update(&mut app, Event::View(busy_view()));
     assert_eq!(show(&app), 0);

@@ -29,7 +29,8 @@ pub use report::{
 /// Version of this protocol. New fields and requests need no new version.
 pub const VERSION: u32 = 6;
 
-/// The first frame in each direction. This type must never change.
+/// The version handshake, which the command line and the agent each send as their first frame. Its encoding must
+/// never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Greeting {
     /// [`VERSION`] of the sender.
@@ -157,12 +158,13 @@ pub enum Request {
     Connectivity,
     /// Asks which programs hold the two ends of each pipe or connection. Reply: `Connections`.
     Connections,
-    /// Asks which of those ends are offloaded to direct channels. Reply: `OffloadedEnds`.
+    /// Asks which ends of pipes and connections are offloaded to direct channels. Reply: `OffloadedEnds`.
     OffloadedEnds,
 }
 
 impl Request {
-    /// Returns the conversion to apply to this request's replies, before sending and after receiving them.
+    /// Returns the function that translates this request's replies to or from the form that an earlier release uses. It
+    /// is applied before sending and after receiving, and changes nothing in the current encoding.
     #[must_use]
     pub fn reply_conversion(&self, encoding: Encoding) -> fn(Response) -> Response {
         match (self, encoding) {
@@ -177,7 +179,7 @@ impl Request {
 pub struct MoveRequest {
     /// The pid at home.
     pub pid: u32,
-    /// The destination.
+    /// The destination of the migration.
     pub to: Target,
     /// Whether to only check the migration without performing it.
     pub dry_run: bool,
@@ -185,7 +187,7 @@ pub struct MoveRequest {
     pub wait: bool,
 }
 
-/// A destination as the user names it.
+/// The destination of a migration, as the user names it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Target {
     /// The process's home node.
@@ -209,7 +211,8 @@ pub enum Response {
     View(Box<View>),
     /// Reply to `Register`.
     Registered {
-        /// The mark that the process must apply to itself. Agents of earlier releases send none.
+        /// The mark that identifies the new run, which the process must store in its own resource limits.
+        /// Agents of earlier releases send none.
         #[serde(default, with = "added")]
         mark: Option<RunMark>,
         /// Why the process is not managed, if it is not.
@@ -255,7 +258,7 @@ pub enum Response {
     },
     /// Reply to `TokenCreate`.
     Token {
-        /// The token, shown once.
+        /// The secret join token, which cannot be retrieved again.
         token: String,
         /// The address that the joining node connects to.
         addr: String,
@@ -288,6 +291,6 @@ pub enum Response {
     Connectivity(ConnectivityReport),
     /// Reply to the `Connections` request.
     Connections(Vec<Connection>),
-    /// Reply to `OffloadedEnds`: the inode numbers of those ends, for each home.
+    /// Reply to `OffloadedEnds`: for each home, the inode numbers of the pipes and sockets that use direct channels.
     OffloadedEnds(Vec<(String, Vec<u64>)>),
 }

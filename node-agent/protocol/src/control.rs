@@ -94,12 +94,12 @@ pub enum ToWarden {
     },
     /// Asks a guest warden for its direct channel traffic. The reply is `Partners`. Older wardens close the connection.
     Partners,
-    /// Tells a home warden whether the family splits while it is away. The reply is `Status` and is immediate, even
-    /// during a move.
+    /// Sets whether a family that is away "splits", which means that its new processes stay at home, where they can migrate
+    /// separately. The home warden replies `Status` immediately, even during a move.
     ///
     /// In a family that splits, a process that calls `exec` stays at home unless it is the only one, and the family comes home
     /// before a process forks its third worker (see [`RecallCause::Fork`]). The setting is off in a new warden and lasts as long as
-    /// the warden does. Wardens that are older than this hang up, and their families never split.
+    /// the warden does. Older wardens close the connection, and their families never split.
     Split(bool),
     /// Asks a home warden, after `Prepare`, for the kernel requirements. The reply is `Requirements`. Older wardens
     /// close the connection.
@@ -124,11 +124,11 @@ pub struct Requirements {
 pub enum RecallCause {
     /// The family needs this operation or resource, which is only available at home.
     Need(Text),
-    /// The family splits, and this process is about to fork a pool of workers.
+    /// The process with this PID is about to fork a pool of workers, which must start at home to migrate separately.
     Fork(u32),
 }
 
-/// Formats the cause to follow the word "for".
+/// Formats the cause as a noun phrase that completes "came home by itself, for ...".
 impl fmt::Display for RecallCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -148,13 +148,13 @@ pub struct Homecoming {
 }
 
 impl Homecoming {
-    /// Returns the content of the file.
+    /// Encodes this record as the content of a [`CAME_HOME_FILE`](machine::config::CAME_HOME_FILE).
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         extensible::encode(self).expect("a command name and a `Text` are far below the size limit")
     }
 
-    /// Parses the file that a warden of any version has written.
+    /// Parses a [`CAME_HOME_FILE`](machine::config::CAME_HOME_FILE) that a warden of any version has written.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Homecoming> {
         extensible::decode(bytes).ok().or_else(|| legacy::parse_homecoming(bytes))
@@ -200,9 +200,9 @@ pub struct MoveReport {
     pub epoch: Epoch,
     /// The node the family is at now.
     pub at: String,
-    /// Bytes on the wire.
+    /// Bytes of the migration that were sent over the network.
     pub bytes_sent: u64,
-    /// Bytes resident at the freeze.
+    /// The family's resident memory when it was frozen, in bytes.
     pub bytes_resident: u64,
     /// Number of pre-copy rounds.
     pub rounds: u32,
@@ -214,7 +214,7 @@ pub struct MoveReport {
     pub total_us: u64,
 }
 
-/// A warden's family, as `ps` shows it.
+/// The state of a warden and its family, from which the agent builds `homing ps`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct WardenStatus {
     /// PID of the warden.

@@ -37,7 +37,8 @@ impl Encoding {
     }
 }
 
-/// A request or a reply. The methods are overridden where the legacy encoding needs more than omitted fields.
+/// A request or a reply that can be sent in either encoding. A type overrides the methods if its legacy form differs by
+/// more than the fields that were added since.
 pub trait Message: Serialize + DeserializeOwned {
     /// Decodes the legacy encoding.
     ///
@@ -61,7 +62,7 @@ pub trait Message: Serialize + DeserializeOwned {
     }
 }
 
-/// Sends a message.
+/// Sends a request or reply as one frame, in the given encoding.
 ///
 /// # Errors
 /// See [`FrameError`].

@@ -15,7 +15,7 @@ use crate::exchange::Message;
 use crate::peer::{PeerRequest, PeerResponse};
 use crate::view::{Confinement, EventKind, LoggedEvent, ProcessRef};
 
-/// The version in the greeting of those releases.
+/// The API version that the legacy releases send in their greeting.
 pub(crate) const API_VERSION: u32 = 4;
 
 impl Message for Request {}
@@ -27,13 +27,13 @@ impl Message for PeerRequest {
     fn from_legacy(bytes: &[u8]) -> Result<PeerRequest, WireError> {
         let mut request = wire::decode(bytes)?;
         if let PeerRequest::Report(report) = &mut request {
-            report.events.iter_mut().for_each(|(_, event)| infer_kind(event));
+            report.events.iter_mut().for_each(|(_, event)| infer_event_kind(event));
         }
         Ok(request)
     }
 }
 
-/// A view ends with a list of the confined processes.
+/// In the legacy encoding, a view is followed by a separate list of the confined processes.
 impl Message for Response {
     fn to_legacy(&self) -> Result<Vec<u8>, WireError> {
         let Response::View(view) = self else { return encode(self) };
@@ -43,21 +43,19 @@ impl Message for Response {
     }
 
     fn from_legacy(bytes: &[u8]) -> Result<Response, WireError> {
-        let (mut response, confined): (Response, Vec<(ProcessRef, Confinement)>) =
-            if bytes.first() == Some(&VIEW_INDEX) {
-                wire::decode(bytes)?
-            } else {
-                (wire::decode(bytes)?, Vec::new())
-            };
+        let (mut response, confined): (Response, Vec<(ProcessRef, Confinement)>) = match bytes.first() {
+            Some(&VIEW_INDEX) => wire::decode(bytes)?,
+            _ => (wire::decode(bytes)?, Vec::new()),
+        };
         match &mut response {
             Response::View(view) => {
                 let mut confined: BTreeMap<_, _> = confined.into_iter().collect();
-                view.processes
-                    .iter_mut()
-                    .for_each(|process| process.confinement = confined.remove(&process.id()));
-                view.events.iter_mut().for_each(infer_kind);
+                for process in &mut view.processes {
+                    process.confinement = confined.remove(&process.id());
+                }
+                view.events.iter_mut().for_each(infer_event_kind);
             }
-            Response::Events { events, .. } => events.iter_mut().for_each(infer_kind),
+            Response::Events { events, .. } => events.iter_mut().for_each(infer_event_kind),
             _ => {}
         }
         Ok(response)
@@ -69,7 +67,7 @@ pub(crate) fn encode(message: &impl Serialize) -> Result<Vec<u8>, WireError> {
     wire::encode(message, &mut bytes).map(|()| bytes)
 }
 
-/// Converts the reply to `Confine` in either direction: those releases reply `Registered` instead of `Ack`.
+/// Converts the reply to `Confine` in either direction: the legacy releases reply `Registered` instead of `Ack`.
 pub(crate) fn convert_confine_reply(response: Response) -> Response {
     match response {
         Response::Ack => Response::Registered { mark: None, unmanaged: None },
@@ -78,24 +76,21 @@ pub(crate) fn convert_confine_reply(response: Response) -> Response {
     }
 }
 
-/// Returns the option of a request that an agent of those releases would silently ignore, if there is one.
+/// Returns the option of a request that an agent of a legacy release would silently ignore, if there is one.
 pub(crate) fn unsupported_option(request: &Request) -> Option<&'static str> {
-    match request {
-        Request::Job(JobRequest::Submit { job, .. }) if job.memory_limit_bytes.is_some() => {
-            Some("--mem-limit")
-        }
-        _ => None,
-    }
+    let Request::Job(JobRequest::Submit { job, .. }) = request else { return None };
+    job.memory_limit_bytes.is_some().then_some("--mem-limit")
 }
 
-/// Recognises a return home by its sentence. No other kind of event is needed from those releases.
-fn infer_kind(event: &mut LoggedEvent) {
+/// Sets the kind of an event from a legacy release, which sends only text, if it reports an automatic migration home.
+/// No other kind is needed from those releases.
+fn infer_event_kind(event: &mut LoggedEvent) {
     if let Some((_, reason)) = event.text.split_once("came home by itself, for ") {
         event.kind = EventKind::CameHome { cause: RecallCause::Need(reason.into()) };
     }
 }
 
-/// Parses the two lines that a warden of those releases writes after a return home.
+/// Parses the file that a legacy warden writes after an automatic migration home: the command, then the reason.
 pub(crate) fn parse_homecoming(bytes: &[u8]) -> Option<Homecoming> {
     let (command, reason) = str::from_utf8(bytes).ok()?.split_once('\n')?;
     Some(Homecoming { command: command.into(), cause: RecallCause::Need(reason.into()) })

@@ -90,8 +90,8 @@ pub enum PeerRequest {
     /// Requests the ends of pipes and connections that the receiver's programs hold. Reply: `OpenEnds`. Sent only to nodes
     /// that advertise this capability.
     OpenEnds,
-    /// Asks which of those ends are offloaded to direct channels. Reply: `OffloadedEnds`. Sent only to nodes that
-    /// advertise this capability.
+    /// Asks which of the receiver's pipe and socket ends are offloaded to direct channels. Reply: `OffloadedEnds`.
+    /// Sent only to nodes that advertise this capability.
     OffloadedEnds,
     /// Terminates the processes that a job's finished tasks have left running on the receiver. Reply:
     /// `LeftoversKilled`. Sent only to nodes that manage process trees.
@@ -132,7 +132,7 @@ pub enum PeerResponse {
     Echo(Option<Echo>),
     /// Reply to the `OpenEnds` request.
     OpenEnds(Vec<OpenEnd>),
-    /// Reply to `OffloadedEnds`: the inode numbers of those ends.
+    /// Reply to `OffloadedEnds`: the inode numbers of the pipes and sockets that use direct channels.
     OffloadedEnds(Vec<u64>),
     /// Reply to `KillLeftovers`: whether there were any leftover processes, or an error.
     LeftoversKilled(Result<bool, PeerError>),
@@ -162,7 +162,7 @@ pub struct Member {
     pub addr: SocketAddr,
 }
 
-/// The echo socket that the other agent has opened.
+/// A UDP socket that another agent has opened briefly, so that the requester can test whether its wardens are reachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Echo {
     /// Address of the socket, which echoes datagrams that contain the request's nonce.
@@ -216,7 +216,7 @@ pub struct Report {
     pub moves: Vec<MoveInProgress>,
     /// The node's latest events with their sequence numbers, oldest first.
     pub events: Vec<(u64, LoggedEvent)>,
-    /// Resource usage of tasks and guest families. `None` leaves that of the previous report in effect.
+    /// Resource usage of tasks and guest families. `None` means that the previous report's figures still apply.
     #[serde(default, with = "added")]
     pub accounting: Option<Accounting>,
 }

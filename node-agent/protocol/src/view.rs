@@ -4,6 +4,7 @@
 //! output, so they must not change.
 
 use serde::{Deserialize, Serialize};
+use strum::{Display, IntoStaticStr};
 use transport::wire::added;
 
 mod activity;
@@ -13,7 +14,7 @@ mod json;
 pub use activity::{EventKind, EventLevel, LoggedEvent, MoveInProgress, came_home_text};
 pub use conversation::{Conversation, ConversationEnd};
 
-/// Version of these types; it changes when a reader of version 1 would misinterpret them.
+/// Format version of a [`View`]. It changes only if an existing reader would misinterpret the view.
 pub const VIEW_VERSION: u32 = 1;
 
 /// Maximum number of samples in a load history: five minutes at one per second.
@@ -92,39 +93,29 @@ impl Node {
     #[must_use]
     pub fn label(&self) -> &'static str {
         match self.closed {
-            Some(closed) if self.state == NodeState::Ok => closed.label(),
+            Some(closed) if self.state == NodeState::Ok => closed.into(),
             _ => self.state.label(),
         }
     }
 }
 
 /// Why a reachable node accepts no guest processes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Closed {
     /// The node is being kept empty (`homing drain`).
     Drained,
-    /// The node's owner has reclaimed it for their own use.
+    /// The node's owner has evicted all guest processes to use the machine themselves (`homing reclaim`).
     Reclaimed,
     /// The node's administrator has blocked guest processes.
     Blocked,
 }
 
-impl Closed {
-    /// Returns the reason as shown in tables.
-    #[must_use]
-    pub fn label(self) -> &'static str {
-        match self {
-            Closed::Drained => "drained",
-            Closed::Reclaimed => "reclaimed",
-            Closed::Blocked => "blocked",
-        }
-    }
-}
-
 /// Reachability of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum NodeState {
     /// The node responds.
     Ok,
@@ -140,12 +131,7 @@ impl NodeState {
     /// Returns the state as shown in tables.
     #[must_use]
     pub fn label(self) -> &'static str {
-        match self {
-            NodeState::Ok => "ok",
-            NodeState::Suspect => "suspect",
-            NodeState::Lost => "lost",
-            NodeState::Unreached => "unreached",
-        }
+        self.into()
     }
 }
 
@@ -182,7 +168,7 @@ pub struct Process {
     pub last_pause_us: Option<u64>,
     /// Number of completed migrations.
     pub moves: u32,
-    /// The position of the process in its run, if its home has reported it.
+    /// The parent and job of the process, if its home has reported them.
     #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
     pub lineage: Option<Lineage>,
     /// How the process is confined while it is away. Only its home knows this.
@@ -231,8 +217,9 @@ pub struct ProcessRef {
 }
 
 /// Migration state of a process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum ProcessState {
     /// The process runs natively at home.
     Home,
@@ -248,12 +235,7 @@ impl ProcessState {
     /// Returns the state as shown in tables.
     #[must_use]
     pub fn label(self) -> &'static str {
-        match self {
-            ProcessState::Home => "home",
-            ProcessState::Away => "away",
-            ProcessState::Moving => "moving",
-            ProcessState::Frozen => "frozen",
-        }
+        self.into()
     }
 }
 
@@ -272,22 +254,14 @@ pub struct Flow {
     pub bytes_per_s: f32,
 }
 
-/// Kind of traffic in a flow. Releases decode the indices 1 and 2 as `pages` and `mail`, which no agent has ever sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// Kind of traffic between two nodes. A new variant must not use the wire indices 1 and 2, which earlier releases
+/// decode as `pages` and `mail`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum FlowKind {
     /// System calls from a body to its deputy, with their results.
     Calls,
-}
-
-impl FlowKind {
-    /// Returns the kind as shown in tables.
-    #[must_use]
-    pub fn label(self) -> &'static str {
-        match self {
-            FlowKind::Calls => "calls",
-        }
-    }
 }
 
 #[cfg(test)]

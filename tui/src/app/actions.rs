@@ -1,28 +1,30 @@
 //! Executes the actions that keys are bound to.
 
 use protocol::view::{NodeState, Process, ProcessRef, ProcessState};
+use strum::VariantArray;
 
-use crate::app::cursor::Step;
 use crate::app::dialog::{Dialog, DialogOutcome};
 use crate::app::filter::Filter;
-use crate::app::{App, Pane, RATES_HZ};
+use crate::app::sort::SortKey;
+use crate::app::{App, Pane, RATES_HZ, Step};
 use crate::event::{Key, Request};
-use crate::keys::{self, Action};
+use crate::keys::{Action, action_for_key};
+use crate::theme::Theme;
 
 impl App {
     /// Passes a key to the open dialog, or else runs its action from the key table.
-    pub(super) fn key(&mut self, key: Key) -> Option<Request> {
-        let Some(dialog) = self.dialog.take() else { return self.run_action(keys::action(key)?) };
-        match dialog.key(key, self.now) {
+    pub(super) fn handle_key(&mut self, key: Key) -> Option<Request> {
+        let Some(dialog) = self.dialog.take() else { return self.run_action(action_for_key(key)?) };
+        match dialog.handle_key(key, self.now) {
             DialogOutcome::Open(dialog) => self.dialog = Some(dialog),
             DialogOutcome::Closed => {}
             DialogOutcome::Submit(request) => return Some(self.announce_request(request)),
             DialogOutcome::Filter(text) => match Filter::parse(&text) {
                 Ok(filter) => {
                     self.filter = filter;
-                    self.process.sync(&self.process_rows());
+                    self.process_cursor.remember_position(&self.process_ids());
                 }
-                Err(error) => self.warn(error.to_string()),
+                Err(error) => self.show_error(error.to_string()),
             },
         }
         None
@@ -30,63 +32,50 @@ impl App {
 
     fn run_action(&mut self, action: Action) -> Option<Request> {
         match action {
-            Action::Up => self.step(Step::By(-1)),
-            Action::Down => self.step(Step::By(1)),
-            Action::PageUp => self.step(Step::By(-self.page_size())),
-            Action::PageDown => self.step(Step::By(self.page_size())),
-            Action::First => self.step(Step::First),
-            Action::Last => self.step(Step::Last),
-            Action::NextPane => self.focus(self.pane.next()),
-            Action::PreviousPane => self.focus(self.pane.previous()),
-            Action::Focus(pane) if pane == self.pane => self.zoomed = !self.zoomed,
+            Action::MoveSelection(step) => self.move_selection(step),
+            Action::PageUp => self.move_selection(Step::By(-self.page_rows)),
+            Action::PageDown => self.move_selection(Step::By(self.page_rows)),
+            Action::NextPane => self.focus(next_in_cycle(Pane::VARIANTS.iter(), self.focused_pane)),
+            Action::PreviousPane => self.focus(next_in_cycle(Pane::VARIANTS.iter().rev(), self.focused_pane)),
+            Action::Focus(pane) if pane == self.focused_pane => self.zoomed = !self.zoomed,
             Action::Focus(pane) => self.focus(pane),
-            Action::Back if self.zoomed => self.zoomed = false,
-            Action::Back => self.filter = Filter::default(),
-            Action::Details => self.dialog = Some(Dialog::Details { scroll: 0 }),
-            Action::Move => self.pick_node(),
-            Action::Home => return self.request_home(),
-            Action::Why => return self.request_why(),
-            Action::Signal => {
+            Action::LeaveZoomOrClearFilter if self.zoomed => self.zoomed = false,
+            Action::LeaveZoomOrClearFilter => self.filter = Filter::default(),
+            Action::ShowDetails => self.dialog = Some(Dialog::Details { scroll: 0 }),
+            Action::MoveProcess => self.open_node_menu(),
+            Action::BringProcessHome => return self.request_home(),
+            Action::ExplainProcess => return self.request_why(),
+            Action::SignalProcess => {
                 let process = self.require_selected_process()?;
                 self.dialog = Some(Dialog::PickSignal { process, selected: 0 });
             }
-            Action::Filter => self.dialog = Some(Dialog::Filter { text: self.filter.text().to_owned() }),
-            Action::Sort => self.sort.by = self.sort.by.next(),
-            Action::Reverse => self.sort.reversed = !self.sort.reversed,
-            Action::Pause => self.toggle_pause(),
-            Action::Faster => self.rate_index = (self.rate_index + 1).min(RATES_HZ.len() - 1),
-            Action::Slower => self.rate_index = self.rate_index.saturating_sub(1),
-            Action::Theme => {
-                self.theme = self.theme.next();
-                self.notify(format!("theme {}", self.theme.name()));
+            Action::EditFilter => self.dialog = Some(Dialog::Filter { text: self.filter.text.clone() }),
+            Action::NextSortColumn => self.sort.by = next_in_cycle(SortKey::VARIANTS.iter(), self.sort.by),
+            Action::ReverseSort => self.sort.reversed = !self.sort.reversed,
+            Action::TogglePause => self.toggle_pause(),
+            Action::RefreshFaster => self.rate_index = (self.rate_index + 1).min(RATES_HZ.len() - 1),
+            Action::RefreshSlower => self.rate_index = self.rate_index.saturating_sub(1),
+            Action::NextTheme => {
+                self.theme = next_in_cycle(Theme::VARIANTS.iter(), self.theme);
+                self.show_notice(format!("theme {}", self.theme));
             }
-            Action::Help => self.dialog = Some(Dialog::Help { scroll: 0 }),
+            Action::ShowHelp => self.dialog = Some(Dialog::Help { scroll: 0 }),
             Action::Quit => return Some(Request::Quit),
         }
         None
     }
 
-    fn step(&mut self, step: Step) {
-        match self.pane {
-            Pane::Nodes => self.node.step(&self.node_rows(), step),
-            Pane::Processes => self.process.step(&self.process_rows(), step),
-            Pane::Flows => {
-                let rows = self.view.as_ref().map_or(0, |view| view.flows.len());
-                self.flow_scroll = apply_scroll(self.flow_scroll, step, rows);
-            }
-            Pane::Events => {
-                let rows = self.view.as_ref().map_or(0, |view| view.events.len());
-                self.event_scroll = apply_scroll(self.event_scroll, step, rows);
-            }
+    fn move_selection(&mut self, step: Step) {
+        match self.focused_pane {
+            Pane::Nodes => self.node_cursor.move_selection(&self.node_names(), step),
+            Pane::Processes => self.process_cursor.move_selection(&self.process_ids(), step),
+            Pane::Flows => self.flow_scroll = step.target_index(self.flow_scroll, self.flows().len()),
+            Pane::Events => self.event_scroll = step.target_index(self.event_scroll, self.events().len()),
         }
     }
 
-    fn page_size(&self) -> isize {
-        isize::try_from(self.page_rows).unwrap_or(isize::MAX)
-    }
-
     fn focus(&mut self, pane: Pane) {
-        self.pane = pane;
+        self.focused_pane = pane;
         if matches!(pane, Pane::Flows | Pane::Events) {
             self.lower_pane = pane;
         }
@@ -95,31 +84,28 @@ impl App {
     fn toggle_pause(&mut self) {
         self.paused = !self.paused;
         if let Some(view) = self.pending_view.take() {
-            self.show(view);
+            self.show_view(view);
         }
     }
 
-    /// Returns the selected process, or shows a warning if there is none.
+    /// Returns the selected process, or shows an error if there is none.
     fn require_selected_process(&mut self) -> Option<ProcessRef> {
         let target = self.selected_process().map(Process::id);
         if target.is_none() {
-            self.warn("no process is selected".to_owned());
+            self.show_error("no process is selected".to_owned());
         }
         target
     }
 
-    fn pick_node(&mut self) {
+    /// Opens the menu of nodes that the selected process can move to.
+    fn open_node_menu(&mut self) {
         let Some(process) = self.require_selected_process() else { return };
-        let at = self.selected_process().map(|process| process.at.clone());
-        let nodes: Vec<String> = self
-            .view
-            .iter()
-            .flat_map(|view| &view.nodes)
-            .filter(|node| node.state != NodeState::Lost && Some(&node.name) != at.as_ref())
-            .map(|node| node.name.clone())
-            .collect();
+        let at = self.selected_process().map(|process| &process.at);
+        let targets =
+            self.nodes().iter().filter(|node| node.state != NodeState::Lost && Some(&node.name) != at);
+        let nodes: Vec<String> = targets.map(|node| node.name.clone()).collect();
         if nodes.is_empty() {
-            self.warn(format!("cannot move {}: no other node is reachable", process.pid));
+            self.show_error(format!("cannot move {}: no other node is reachable", process.pid));
         } else {
             self.dialog = Some(Dialog::PickNode { process, nodes, selected: 0 });
         }
@@ -128,7 +114,7 @@ impl App {
     fn request_home(&mut self) -> Option<Request> {
         let process = self.require_selected_process()?;
         if self.selected_process().is_some_and(|selected| selected.state == ProcessState::Home) {
-            self.notify(format!("{} is already at its home node {}", process.pid, process.home));
+            self.show_notice(format!("{} is already at its home node {}", process.pid, process.home));
             return None;
         }
         Some(self.announce_request(Request::Home { process }))
@@ -141,16 +127,12 @@ impl App {
     }
 
     fn announce_request(&mut self, request: Request) -> Request {
-        self.notify(format!("requested: {request}"));
+        self.show_notice(format!("requested: {request}"));
         request
     }
 }
 
-fn apply_scroll(scroll: usize, step: Step, rows: usize) -> usize {
-    let last = rows.saturating_sub(1);
-    match step {
-        Step::By(distance) => scroll.saturating_add_signed(distance).min(last),
-        Step::First => 0,
-        Step::Last => last,
-    }
+/// Returns the value that follows `current` in `values`, wrapping around at the end.
+fn next_in_cycle<'a, T: Copy + Eq + 'a>(values: impl Iterator<Item = &'a T> + Clone, current: T) -> T {
+    values.copied().cycle().skip_while(|&value| value != current).nth(1).unwrap_or(current)
 }

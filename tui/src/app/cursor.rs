@@ -3,50 +3,56 @@
 /// The selected row of a list whose rows are identified by keys of type `K`.
 #[derive(Clone, Debug)]
 pub(crate) struct Cursor<K> {
-    key: Option<K>,
+    selected_key: Option<K>,
     /// Last known index of the selected row, used if the row disappears.
     index: usize,
 }
 
-/// A movement of the selection.
+/// A movement of the selection or scroll position in a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
+    /// Down by this many rows, or up if negative.
     By(isize),
     First,
     Last,
 }
 
+impl Step {
+    /// Returns the index that this step leads to from `index`, in a list of `rows` rows.
+    pub(crate) fn target_index(self, index: usize, rows: usize) -> usize {
+        let last = rows.saturating_sub(1);
+        match self {
+            Step::By(distance) => index.saturating_add_signed(distance).min(last),
+            Step::First => 0,
+            Step::Last => last,
+        }
+    }
+}
+
 impl<K> Default for Cursor<K> {
     fn default() -> Cursor<K> {
-        Cursor { key: None, index: 0 }
+        Cursor { selected_key: None, index: 0 }
     }
 }
 
 impl<K: Clone + PartialEq> Cursor<K> {
     /// Returns the index of the selected row in `rows`; `None` only if `rows` is empty.
-    pub(crate) fn index(&self, rows: &[K]) -> Option<usize> {
+    pub(crate) fn selected_index(&self, rows: &[K]) -> Option<usize> {
         let last = rows.len().checked_sub(1)?;
-        let found = self.key.as_ref().and_then(|key| rows.iter().position(|row| row == key));
+        let found = self.selected_key.as_ref().and_then(|key| rows.iter().position(|row| row == key));
         Some(found.unwrap_or(self.index.min(last)))
     }
 
     /// Moves the selection within `rows`.
-    pub(crate) fn step(&mut self, rows: &[K], step: Step) {
-        let (Some(index), Some(last)) = (self.index(rows), rows.len().checked_sub(1)) else { return };
-        self.index = match step {
-            Step::By(distance) => index.saturating_add_signed(distance).min(last),
-            Step::First => 0,
-            Step::Last => last,
-        };
-        self.key = rows.get(self.index).cloned();
+    pub(crate) fn move_selection(&mut self, rows: &[K], step: Step) {
+        let Some(index) = self.selected_index(rows) else { return };
+        self.index = step.target_index(index, rows.len());
+        self.selected_key = rows.get(self.index).cloned();
     }
 
     /// Records the current index of the selected row, so that a neighbour is selected if the row disappears.
-    pub(crate) fn sync(&mut self, rows: &[K]) {
-        if let Some(index) = self.index(rows) {
-            self.index = index;
-            self.key = rows.get(index).cloned();
-        }
+    pub(crate) fn remember_position(&mut self, rows: &[K]) {
+        self.move_selection(rows, Step::By(0));
     }
 }
 
@@ -57,17 +63,17 @@ mod tests {
     #[test]
     fn the_selection_follows_its_row_and_stays_near_when_the_row_is_removed() {
         let mut cursor = Cursor::default();
-        assert_eq!(cursor.index(&[] as &[char]), None);
-        cursor.step(&['a', 'b', 'c'], Step::By(1));
-        assert_eq!(cursor.index(&['a', 'b', 'c']), Some(1));
+        assert_eq!(cursor.selected_index(&[] as &[char]), None);
+        cursor.move_selection(&['a', 'b', 'c'], Step::By(1));
+        assert_eq!(cursor.selected_index(&['a', 'b', 'c']), Some(1));
         assert_eq!(
-            cursor.index(&['b', 'c', 'a']),
+            cursor.selected_index(&['b', 'c', 'a']),
             Some(0),
             "the selection must follow its row after re-sorting"
         );
-        cursor.sync(&['c', 'a', 'b']);
+        cursor.remember_position(&['c', 'a', 'b']);
         assert_eq!(
-            cursor.index(&['c', 'a']),
+            cursor.selected_index(&['c', 'a']),
             Some(1),
             "removing the selected last row must select the new last row"
         );
@@ -84,9 +90,9 @@ mod tests {
             (Step::By(isize::MIN), 0),
         ] {
             let mut cursor = Cursor::default();
-            cursor.step(&rows, Step::By(1));
-            cursor.step(&rows, step);
-            assert_eq!(cursor.index(&rows), Some(expected), "{step:?}");
+            cursor.move_selection(&rows, Step::By(1));
+            cursor.move_selection(&rows, step);
+            assert_eq!(cursor.selected_index(&rows), Some(expected), "{step:?}");
         }
     }
 }

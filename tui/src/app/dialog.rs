@@ -4,17 +4,18 @@
 use std::time::Duration;
 
 use protocol::view::ProcessRef;
+use strum::VariantArray;
 
 use crate::event::{Key, Request, Signal};
 
-/// Time after a confirmation opens during which keys are ignored as type-ahead.
-pub(crate) const TYPE_AHEAD: Duration = Duration::from_millis(300);
+/// How long a new confirmation dialog ignores keys, because the user typed them before seeing it.
+pub(crate) const TYPE_AHEAD_WINDOW: Duration = Duration::from_millis(300);
 
 /// Maximum length of a filter, in characters.
 const FILTER_CHARACTERS_MAX: usize = 200;
 
 /// Number of rows that PageUp and PageDown scroll a text dialog by.
-const SCROLL_PAGE: usize = 10;
+const SCROLL_PAGE_ROWS: usize = 10;
 
 /// The open dialog and its state.
 #[derive(Clone, Debug, PartialEq)]
@@ -49,116 +50,70 @@ pub(crate) enum DialogOutcome {
 }
 
 impl Dialog {
-    /// Handles a key; `now` is the time since the dashboard started.
-    pub(crate) fn key(self, key: Key, now: Duration) -> DialogOutcome {
-        if matches!(key, Key::Esc | Key::Interrupt) {
-            return DialogOutcome::Closed;
-        }
-        match self {
-            Dialog::Help { scroll } => handle_text_key(key, scroll, |scroll| Dialog::Help { scroll }),
-            Dialog::Details { scroll } => handle_text_key(key, scroll, |scroll| Dialog::Details { scroll }),
-            Dialog::Why { process, reply, scroll } => {
-                handle_text_key(key, scroll, |scroll| Dialog::Why { process, reply, scroll })
+    /// Handles a key that was pressed in this dialog; `now` is the time since the dashboard started.
+    pub(crate) fn handle_key(mut self, key: Key, now: Duration) -> DialogOutcome {
+        match (&mut self, key) {
+            (_, Key::Esc | Key::Interrupt) => return DialogOutcome::Closed,
+            (Dialog::Help { scroll } | Dialog::Details { scroll } | Dialog::Why { scroll, .. }, _) => {
+                match key {
+                    Key::Up | Key::Char('k') => *scroll = scroll.saturating_sub(1),
+                    Key::Down | Key::Char('j') => *scroll = scroll.saturating_add(1),
+                    Key::PageUp => *scroll = scroll.saturating_sub(SCROLL_PAGE_ROWS),
+                    Key::PageDown | Key::Char(' ') => *scroll = scroll.saturating_add(SCROLL_PAGE_ROWS),
+                    Key::Home | Key::Char('g') => *scroll = 0,
+                    Key::Enter | Key::Char('q' | '?' | 'w') => return DialogOutcome::Closed,
+                    _ => {}
+                }
             }
-            Dialog::PickNode { process, nodes, selected } => {
-                handle_pick_node_key(key, process, nodes, selected)
+            (Dialog::PickNode { .. } | Dialog::PickSignal { .. }, Key::Char('q')) => {
+                return DialogOutcome::Closed;
             }
-            Dialog::PickSignal { process, selected } => handle_pick_signal_key(key, process, selected, now),
-            Dialog::Confirm { request, yes, opened } => handle_confirm_key(key, request, yes, opened, now),
-            Dialog::Filter { text } => handle_filter_key(key, text),
+            (Dialog::PickNode { process, nodes, selected }, Key::Enter) => {
+                let Some(node) = nodes.get(*selected).cloned() else { return DialogOutcome::Closed };
+                return DialogOutcome::Submit(Request::Move { process: process.clone(), node });
+            }
+            (Dialog::PickNode { nodes, selected, .. }, _) => move_in_menu(key, selected, nodes.len()),
+            (Dialog::PickSignal { process, selected }, Key::Enter) => {
+                let Some(&signal) = Signal::VARIANTS.get(*selected) else { return DialogOutcome::Closed };
+                let request = Request::Signal { process: process.clone(), signal };
+                self = Dialog::Confirm { request, yes: false, opened: now };
+            }
+            (Dialog::PickSignal { selected, .. }, _) => move_in_menu(key, selected, Signal::VARIANTS.len()),
+            (Dialog::Confirm { opened, .. }, _) if now.saturating_sub(*opened) < TYPE_AHEAD_WINDOW => {}
+            (Dialog::Confirm { request, yes, .. }, _) => match key {
+                Key::Char('y') => return DialogOutcome::Submit(request.clone()),
+                Key::Enter if *yes => return DialogOutcome::Submit(request.clone()),
+                Key::Enter | Key::Char('n' | 'q') => return DialogOutcome::Closed,
+                Key::Tab | Key::BackTab | Key::Up | Key::Down => *yes = !*yes,
+                _ => {}
+            },
+            (Dialog::Filter { text }, _) => match key {
+                Key::Enter => return DialogOutcome::Filter(text.clone()),
+                Key::Backspace => _ = text.pop(),
+                Key::Char(character) if text.chars().count() < FILTER_CHARACTERS_MAX => text.push(character),
+                _ => {}
+            },
         }
+        DialogOutcome::Open(self)
     }
 }
 
-/// Returns the shortcut letter for a menu row, or `None` if the letters have run out.
-pub(crate) fn letter(index: usize) -> Option<char> {
+/// Returns the letter that selects the menu row with this index, or `None` if the letters have run out.
+pub(crate) fn menu_letter(index: usize) -> Option<char> {
     ('a'..='z').filter(|letter| !matches!(letter, 'j' | 'k' | 'q')).nth(index)
 }
 
-fn handle_text_key(key: Key, scroll: usize, reopen: impl FnOnce(usize) -> Dialog) -> DialogOutcome {
-    let scroll = match key {
-        Key::Up | Key::Char('k') => scroll.saturating_sub(1),
-        Key::Down | Key::Char('j') => scroll.saturating_add(1),
-        Key::PageUp => scroll.saturating_sub(SCROLL_PAGE),
-        Key::PageDown | Key::Char(' ') => scroll.saturating_add(SCROLL_PAGE),
-        Key::Home | Key::Char('g') => 0,
-        Key::Enter | Key::Char('q' | '?' | 'w') => return DialogOutcome::Closed,
-        _ => scroll,
-    };
-    DialogOutcome::Open(reopen(scroll))
-}
-
-fn handle_pick_node_key(key: Key, process: ProcessRef, nodes: Vec<String>, selected: usize) -> DialogOutcome {
-    let selected = match key {
-        Key::Enter => {
-            return match nodes.into_iter().nth(selected) {
-                Some(node) => DialogOutcome::Submit(Request::Move { process, node }),
-                None => DialogOutcome::Closed,
-            };
-        }
-        Key::Char('q') => return DialogOutcome::Closed,
-        key => selection_after_key(key, selected, nodes.len()),
-    };
-    DialogOutcome::Open(Dialog::PickNode { process, nodes, selected })
-}
-
-fn handle_pick_signal_key(key: Key, process: ProcessRef, selected: usize, now: Duration) -> DialogOutcome {
-    let selected = match key {
-        Key::Enter => {
-            let Some(&signal) = Signal::ALL.get(selected) else { return DialogOutcome::Closed };
-            let request = Request::Signal { process, signal };
-            return DialogOutcome::Open(Dialog::Confirm { request, yes: false, opened: now });
-        }
-        Key::Char('q') => return DialogOutcome::Closed,
-        key => selection_after_key(key, selected, Signal::ALL.len()),
-    };
-    DialogOutcome::Open(Dialog::PickSignal { process, selected })
-}
-
-fn handle_confirm_key(
-    key: Key,
-    request: Request,
-    yes: bool,
-    opened: Duration,
-    now: Duration,
-) -> DialogOutcome {
-    if now.saturating_sub(opened) < TYPE_AHEAD {
-        return DialogOutcome::Open(Dialog::Confirm { request, yes, opened });
-    }
-    match key {
-        Key::Char('y') => DialogOutcome::Submit(request),
-        Key::Enter if yes => DialogOutcome::Submit(request),
-        Key::Enter | Key::Char('n' | 'q') => DialogOutcome::Closed,
-        Key::Tab | Key::BackTab | Key::Up | Key::Down => {
-            DialogOutcome::Open(Dialog::Confirm { request, yes: !yes, opened })
-        }
-        _ => DialogOutcome::Open(Dialog::Confirm { request, yes, opened }),
-    }
-}
-
-fn handle_filter_key(key: Key, mut text: String) -> DialogOutcome {
-    match key {
-        Key::Enter => return DialogOutcome::Filter(text),
-        Key::Backspace => {
-            text.pop();
-        }
-        Key::Char(character) if text.chars().count() < FILTER_CHARACTERS_MAX => text.push(character),
-        _ => {}
-    }
-    DialogOutcome::Open(Dialog::Filter { text })
-}
-
-/// Returns the selected menu row after a key: arrow keys move the selection, letters jump to a row.
-fn selection_after_key(key: Key, selected: usize, rows: usize) -> usize {
+/// Updates the selected row of a menu after a key: arrow keys move the selection, letters jump to a row.
+fn move_in_menu(key: Key, selected: &mut usize, rows: usize) {
     let last = rows.saturating_sub(1);
-    match key {
+    *selected = match key {
         Key::Up | Key::Char('k') | Key::BackTab => selected.saturating_sub(1),
-        Key::Down | Key::Char('j') | Key::Tab => (selected + 1).min(last),
+        Key::Down | Key::Char('j') | Key::Tab => (*selected + 1).min(last),
         Key::Home | Key::PageUp => 0,
         Key::End | Key::PageDown => last,
-        Key::Char(character) => (0..rows).find(|&row| letter(row) == Some(character)).unwrap_or(selected),
-        _ => selected,
-    }
+        Key::Char(typed) => (0..rows).find(|&row| menu_letter(row) == Some(typed)).unwrap_or(*selected),
+        _ => *selected,
+    };
 }
 
 #[cfg(test)]
@@ -175,8 +130,8 @@ mod tests {
 
     #[test]
     fn a_confirmation_defaults_to_no_and_ignores_type_ahead() {
-        let late = TYPE_AHEAD;
-        let early = TYPE_AHEAD - Duration::from_millis(1);
+        let late = TYPE_AHEAD_WINDOW;
+        let early = TYPE_AHEAD_WINDOW - Duration::from_millis(1);
         let open = |yes| Dialog::Confirm { request: kill(), yes, opened: Duration::ZERO };
         for (key, yes, now, expected) in [
             (Key::Enter, false, late, DialogOutcome::Closed),
@@ -189,7 +144,7 @@ mod tests {
             (Key::Enter, true, early, DialogOutcome::Open(open(true))),
             (Key::Esc, true, early, DialogOutcome::Closed),
         ] {
-            assert_eq!(open(yes).key(key, now), expected, "{key} at {now:?}, yes {yes}");
+            assert_eq!(open(yes).handle_key(key, now), expected, "{key} at {now:?}, yes {yes}");
         }
     }
 
@@ -197,17 +152,17 @@ mod tests {
     fn letters_pick_a_node_and_enter_moves() {
         let dialog =
             Dialog::PickNode { process: process(), nodes: vec!["n2".into(), "n3".into()], selected: 0 };
-        let DialogOutcome::Open(dialog) = dialog.key(Key::Char('b'), Duration::ZERO) else {
+        let DialogOutcome::Open(dialog) = dialog.handle_key(Key::Char('b'), Duration::ZERO) else {
             panic!("a letter must select a row without closing the dialog")
         };
         let expected = Request::Move { process: process(), node: "n3".into() };
-        assert_eq!(dialog.key(Key::Enter, Duration::ZERO), DialogOutcome::Submit(expected));
+        assert_eq!(dialog.handle_key(Key::Enter, Duration::ZERO), DialogOutcome::Submit(expected));
     }
 
     #[test]
     fn a_signal_needs_confirmation() {
         let dialog = Dialog::PickSignal { process: process(), selected: 0 };
-        let outcome = dialog.key(Key::Enter, Duration::from_secs(5));
+        let outcome = dialog.handle_key(Key::Enter, Duration::from_secs(5));
         let request = Request::Signal { process: process(), signal: Signal::Term };
         let expected = Dialog::Confirm { request, yes: false, opened: Duration::from_secs(5) };
         assert_eq!(outcome, DialogOutcome::Open(expected));
@@ -217,12 +172,12 @@ mod tests {
     fn filter_input_is_limited_in_length() {
         let mut dialog = Dialog::Filter { text: String::new() };
         for _ in 0..FILTER_CHARACTERS_MAX + 5 {
-            let DialogOutcome::Open(next) = dialog.key(Key::Char('ä'), Duration::ZERO) else {
+            let DialogOutcome::Open(next) = dialog.handle_key(Key::Char('ä'), Duration::ZERO) else {
                 panic!("typing must keep the dialog open")
             };
             dialog = next;
         }
-        let DialogOutcome::Filter(text) = dialog.key(Key::Enter, Duration::ZERO) else {
+        let DialogOutcome::Filter(text) = dialog.handle_key(Key::Enter, Duration::ZERO) else {
             panic!("Enter must apply the filter")
         };
         assert_eq!(text.chars().count(), FILTER_CHARACTERS_MAX);

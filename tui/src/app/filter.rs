@@ -5,14 +5,17 @@ use protocol::view::Process;
 /// Conditions that a process must all meet to be shown; an empty filter shows every process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Filter {
-    text: String,
+    /// The filter as the user typed it.
+    pub(crate) text: String,
     conditions: Vec<(Field, String)>,
 }
 
 /// The process field that a condition tests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
 enum Field {
     /// A bare word, which matches part of the command or the whole PID.
+    #[strum(disabled)]
     Word,
     Pid,
     Command,
@@ -34,20 +37,13 @@ impl Filter {
         Ok(Filter { text: text.trim().to_owned(), conditions })
     }
 
-    /// Returns the filter as it was typed.
-    pub(crate) fn text(&self) -> &str {
-        &self.text
-    }
-
     /// Returns whether `process` meets all conditions.
     pub(crate) fn matches(&self, process: &Process) -> bool {
         self.conditions.iter().all(|(field, values)| {
             values.split(',').any(|value| match field {
-                Field::Word => {
-                    contains_ignore_case(&process.command, value) || process.pid.to_string() == value
-                }
+                Field::Word => command_contains(process, value) || process.pid.to_string() == value,
                 Field::Pid => process.pid.to_string() == value,
-                Field::Command => contains_ignore_case(&process.command, value),
+                Field::Command => command_contains(process, value),
                 Field::User => process.user == value,
                 Field::Home => process.home == value,
                 Field::At => process.at == value,
@@ -59,20 +55,12 @@ impl Filter {
 
 fn parse_condition(word: &str) -> Result<(Field, String), UnknownField> {
     let Some((name, values)) = word.split_once('=') else { return Ok((Field::Word, word.to_owned())) };
-    let field = match name {
-        "pid" => Field::Pid,
-        "command" => Field::Command,
-        "user" => Field::User,
-        "home" => Field::Home,
-        "at" => Field::At,
-        "state" => Field::State,
-        unknown => return Err(UnknownField(unknown.to_owned())),
-    };
-    Ok((field, values.to_owned()))
+    Ok((name.parse().map_err(|_| UnknownField(name.to_owned()))?, values.to_owned()))
 }
 
-fn contains_ignore_case(text: &str, part: &str) -> bool {
-    text.to_lowercase().contains(&part.to_lowercase())
+/// Returns whether the command line of `process` contains `part`, ignoring case.
+fn command_contains(process: &Process, part: &str) -> bool {
+    process.command.to_lowercase().contains(&part.to_lowercase())
 }
 
 #[cfg(test)]

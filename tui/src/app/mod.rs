@@ -8,17 +8,18 @@ mod sort;
 
 use std::time::Duration;
 
-use protocol::view::{Conversation, Node, Process, ProcessRef, VIEW_VERSION, View};
+use protocol::view::{Conversation, Flow, LoggedEvent, Node, Process, ProcessRef, VIEW_VERSION, View};
 
 use crate::app::cursor::Cursor;
+pub(crate) use crate::app::cursor::Step;
 use crate::app::dialog::Dialog;
 use crate::app::filter::Filter;
-use crate::app::sort::Sort;
+use crate::app::sort::SortOrder;
 use crate::event::{Event, Outcome, Request};
 use crate::theme::Theme;
 
 /// How long a message stays in the status line.
-const NOTICE_TIME: Duration = Duration::from_secs(10);
+const NOTICE_DURATION: Duration = Duration::from_secs(10);
 
 /// Refresh rates that the user can choose from, in views per second.
 const RATES_HZ: [f32; 5] = [0.2, 0.5, 1.0, 2.0, 4.0];
@@ -27,7 +28,7 @@ const RATES_HZ: [f32; 5] = [0.2, 0.5, 1.0, 2.0, 4.0];
 const INITIAL_RATE_INDEX: usize = 3;
 
 /// The dashboard's whole state; only [`update`] changes it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct App {
     pub(crate) theme: Theme,
     pub(crate) utc_offset_s: i32,
@@ -37,29 +38,33 @@ pub struct App {
     pub(crate) conversations: Vec<Conversation>,
     pub(crate) paused: bool,
     /// Why the agent is unreachable, if it is.
-    pub(crate) unreachable: Option<String>,
-    pub(crate) pane: Pane,
-    /// Flows or events, whichever had the focus last; shown when only one of them fits.
+    pub(crate) agent_error: Option<String>,
+    pub(crate) focused_pane: Pane,
+    /// The flows pane or the events pane, whichever had the focus last. It is shown when only one of them fits.
     pub(crate) lower_pane: Pane,
     pub(crate) zoomed: bool,
-    pub(crate) sort: Sort,
+    pub(crate) sort: SortOrder,
     pub(crate) filter: Filter,
     pub(crate) dialog: Option<Dialog>,
     pub(crate) notice: Option<Notice>,
-    node: Cursor<String>,
-    process: Cursor<ProcessRef>,
+    node_cursor: Cursor<String>,
+    process_cursor: Cursor<ProcessRef>,
     /// Scroll offsets of the flows and events panes, in rows; events count from the newest.
     pub(crate) flow_scroll: usize,
     pub(crate) event_scroll: usize,
+    /// Index of the chosen refresh rate in `RATES_HZ`.
     rate_index: usize,
-    page_rows: usize,
+    /// Number of rows that PageUp and PageDown move the selection by.
+    page_rows: isize,
+    /// Time of the latest tick, measured from the start of the dashboard.
     now: Duration,
 }
 
 /// A part of the screen that can have the keyboard focus.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::VariantArray)]
 pub(crate) enum Pane {
     Nodes,
+    #[default]
     Processes,
     Flows,
     Events,
@@ -70,71 +75,49 @@ pub(crate) enum Pane {
 pub(crate) struct Notice {
     pub(crate) text: String,
     pub(crate) is_error: bool,
-    until: Duration,
+    expires_at: Duration,
 }
 
 /// Applies one event to the state and returns the request, if any, that the caller must execute.
 pub fn update(app: &mut App, event: Event) -> Option<Request> {
     match event {
-        Event::Key(key) => app.key(key),
-        Event::Resize { rows, .. } => {
-            app.page_rows = usize::from(rows / 3).max(1);
-            None
-        }
-        Event::View(view) => {
-            app.receive(view);
-            None
-        }
-        Event::Conversations(conversations) => {
-            if !app.paused {
-                app.conversations = conversations;
-            }
-            None
-        }
+        Event::Key(key) => return app.handle_key(key),
+        Event::Stop => return Some(Request::Quit),
+        Event::Resize { rows, .. } => app.page_rows = isize::from((rows / 3).max(1).cast_signed()),
+        Event::View(view) => app.receive_view(view),
+        Event::Conversations(_) if app.paused => {}
+        Event::Conversations(conversations) => app.conversations = conversations,
         Event::Tick(now) => {
             app.now = now;
-            app.notice.take_if(|notice| notice.until <= now);
-            None
+            app.notice.take_if(|notice| notice.expires_at <= now);
         }
-        Event::Disconnected(reason) => {
-            app.unreachable = Some(reason);
-            None
-        }
-        Event::RequestDone(request, outcome) => {
-            app.request_done(&request, outcome);
-            None
-        }
-        Event::Stop => Some(Request::Quit),
+        Event::Disconnected(reason) => app.agent_error = Some(reason),
+        Event::RequestDone(request, outcome) => app.show_outcome(&request, outcome),
     }
+    None
 }
 
 impl App {
     /// Creates a dashboard that has no view yet. Times are shown `utc_offset_s` seconds east of UTC.
     #[must_use]
     pub fn new(theme: Theme, utc_offset_s: i32) -> App {
-        App {
-            theme,
-            utc_offset_s,
-            view: None,
-            pending_view: None,
-            paused: false,
-            unreachable: None,
-            pane: Pane::Processes,
-            lower_pane: Pane::Events,
-            zoomed: false,
-            sort: Sort::default(),
-            filter: Filter::default(),
-            dialog: None,
-            notice: None,
-            node: Cursor::default(),
-            process: Cursor::default(),
-            flow_scroll: 0,
-            conversations: Vec::new(),
-            event_scroll: 0,
-            rate_index: INITIAL_RATE_INDEX,
-            page_rows: 8,
-            now: Duration::ZERO,
-        }
+        let (lower_pane, rate_index) = (Pane::Events, INITIAL_RATE_INDEX);
+        App { theme, utc_offset_s, lower_pane, rate_index, page_rows: 8, ..App::default() }
+    }
+
+    /// Returns the nodes of the displayed view; none before the first view.
+    pub(crate) fn nodes(&self) -> &[Node] {
+        self.view.as_ref().map_or(&[], |view| &view.nodes)
+    }
+
+    /// Returns the traffic between nodes in the displayed view; none before the first view.
+    pub(crate) fn flows(&self) -> &[Flow] {
+        self.view.as_ref().map_or(&[], |view| &view.flows)
+    }
+
+    /// Returns the logged events of the displayed view, oldest first; none before the first view.
+    pub(crate) fn events(&self) -> &[LoggedEvent] {
+        self.view.as_ref().map_or(&[], |view| &view.events)
     }
 
     /// Returns the maximum number of views to display per second.
@@ -146,13 +129,13 @@ impl App {
     pub(crate) fn processes(&self) -> Vec<&Process> {
         let all = self.view.iter().flat_map(|view| &view.processes);
         let mut processes: Vec<&Process> = all.filter(|process| self.filter.matches(process)).collect();
-        self.sort.apply(&mut processes);
+        self.sort.sort(&mut processes);
         processes
     }
 
     /// Returns the index of the selected process in [`App::processes`].
     pub(crate) fn selected_process_index(&self) -> Option<usize> {
-        self.process.index(&self.process_rows())
+        self.process_cursor.selected_index(&self.process_ids())
     }
 
     /// Returns the selected process.
@@ -162,42 +145,42 @@ impl App {
 
     /// Returns the index of the selected node.
     pub(crate) fn selected_node_index(&self) -> Option<usize> {
-        self.node.index(&self.node_rows())
+        self.node_cursor.selected_index(&self.node_names())
     }
 
     /// Returns the selected node.
     pub(crate) fn selected_node(&self) -> Option<&Node> {
-        self.view.as_ref()?.nodes.get(self.selected_node_index()?)
+        self.nodes().get(self.selected_node_index()?)
     }
 
-    fn process_rows(&self) -> Vec<ProcessRef> {
+    fn process_ids(&self) -> Vec<ProcessRef> {
         self.processes().into_iter().map(Process::id).collect()
     }
 
-    fn node_rows(&self) -> Vec<String> {
-        self.view.iter().flat_map(|view| &view.nodes).map(|node| node.name.clone()).collect()
+    fn node_names(&self) -> Vec<String> {
+        self.nodes().iter().map(|node| node.name.clone()).collect()
     }
 
-    fn receive(&mut self, view: View) {
+    fn receive_view(&mut self, view: View) {
         if view.v != VIEW_VERSION {
             let agent_version = view.v;
-            self.unreachable = Some(format!(
+            self.agent_error = Some(format!(
                 "the agent sends view version {agent_version}, this dashboard needs version {VIEW_VERSION}; \
                  use the same release for both"
             ));
             return;
         }
-        self.unreachable = None;
+        self.agent_error = None;
         if self.paused {
             self.pending_view = Some(view);
         } else {
-            self.show(view);
+            self.show_view(view);
         }
     }
 
-    fn show(&mut self, view: View) {
+    fn show_view(&mut self, view: View) {
         // If the user has scrolled to older events, keep those visible as new ones arrive.
-        let newest = self.view.as_ref().and_then(|old| old.events.last());
+        let newest = self.events().last();
         if self.event_scroll > 0
             && let Some(before) = newest.and_then(|last| view.events.iter().rposition(|event| event == last))
         {
@@ -206,11 +189,11 @@ impl App {
         self.event_scroll = self.event_scroll.min(view.events.len().saturating_sub(1));
         self.flow_scroll = self.flow_scroll.min(view.flows.len().saturating_sub(1));
         self.view = Some(view);
-        self.process.sync(&self.process_rows());
-        self.node.sync(&self.node_rows());
+        self.process_cursor.remember_position(&self.process_ids());
+        self.node_cursor.remember_position(&self.node_names());
     }
 
-    fn request_done(&mut self, request: &Request, outcome: Outcome) {
+    fn show_outcome(&mut self, request: &Request, outcome: Outcome) {
         if let (Request::Why { process: requested }, Some(Dialog::Why { process, reply, .. })) =
             (request, self.dialog.as_mut())
             && requested == process
@@ -220,31 +203,16 @@ impl App {
             return;
         }
         match outcome {
-            Outcome::Done(text) => self.notify(text),
-            Outcome::Failed(reason) => self.warn(format!("{request}: {reason}")),
+            Outcome::Done(text) => self.show_notice(text),
+            Outcome::Failed(reason) => self.show_error(format!("{request}: {reason}")),
         }
     }
 
-    fn notify(&mut self, text: String) {
-        self.notice = Some(Notice { text, is_error: false, until: self.now + NOTICE_TIME });
+    fn show_notice(&mut self, text: String) {
+        self.notice = Some(Notice { text, is_error: false, expires_at: self.now + NOTICE_DURATION });
     }
 
-    fn warn(&mut self, text: String) {
-        self.notice = Some(Notice { text, is_error: true, until: self.now + NOTICE_TIME });
-    }
-}
-
-impl Pane {
-    fn next(self) -> Pane {
-        match self {
-            Pane::Nodes => Pane::Processes,
-            Pane::Processes => Pane::Flows,
-            Pane::Flows => Pane::Events,
-            Pane::Events => Pane::Nodes,
-        }
-    }
-
-    fn previous(self) -> Pane {
-        self.next().next().next()
+    fn show_error(&mut self, text: String) {
+        self.notice = Some(Notice { text, is_error: true, expires_at: self.now + NOTICE_DURATION });
     }
 }

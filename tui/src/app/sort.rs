@@ -4,17 +4,20 @@ use std::cmp::Ordering;
 
 use protocol::view::Process;
 
-/// A sort column and a direction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Sort {
+/// The column and direction by which the process table is sorted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SortOrder {
     pub(crate) by: SortKey,
     pub(crate) reversed: bool,
 }
 
-/// The sort columns, in the order in which the sort key cycles through them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The columns that the process table can be sorted by, in the order in which the `s` key cycles through them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum SortKey {
+    #[default]
     Cpu,
+    #[strum(to_string = "rss")]
     Memory,
     Calls,
     Moves,
@@ -22,42 +25,10 @@ pub(crate) enum SortKey {
     Command,
 }
 
-impl SortKey {
-    /// Returns the next sort column in the cycle.
-    pub(crate) fn next(self) -> SortKey {
-        match self {
-            SortKey::Cpu => SortKey::Memory,
-            SortKey::Memory => SortKey::Calls,
-            SortKey::Calls => SortKey::Moves,
-            SortKey::Moves => SortKey::Pid,
-            SortKey::Pid => SortKey::Command,
-            SortKey::Command => SortKey::Cpu,
-        }
-    }
-
-    /// Returns the column's name as shown in the pane's title.
-    pub(crate) fn label(self) -> &'static str {
-        match self {
-            SortKey::Cpu => "cpu",
-            SortKey::Memory => "rss",
-            SortKey::Calls => "calls",
-            SortKey::Moves => "moves",
-            SortKey::Pid => "pid",
-            SortKey::Command => "command",
-        }
-    }
-}
-
-impl Default for Sort {
-    fn default() -> Sort {
-        Sort { by: SortKey::Cpu, reversed: false }
-    }
-}
-
-impl Sort {
+impl SortOrder {
     /// Sorts quantities in descending order, and PIDs and commands in ascending order. Ties are broken by PID and home,
     /// so that rows do not jump around.
-    pub(crate) fn apply(self, processes: &mut [&Process]) {
+    pub(crate) fn sort(self, processes: &mut [&Process]) {
         processes.sort_by(|a, b| {
             let order = match self.by {
                 SortKey::Cpu => compare_percent(b.cpu_percent, a.cpu_percent),
@@ -101,11 +72,11 @@ mod tests {
             (SortKey::Command, [1, 3, 2]),
         ] {
             let mut rows = [&small, &large, &unknown];
-            Sort { by, reversed: false }.apply(&mut rows);
+            SortOrder { by, reversed: false }.sort(&mut rows);
             assert_eq!(rows.map(|row| row.pid), expected, "{by:?}");
             let mut backwards = expected;
             backwards.reverse();
-            Sort { by, reversed: true }.apply(&mut rows);
+            SortOrder { by, reversed: true }.sort(&mut rows);
             assert_eq!(rows.map(|row| row.pid), backwards, "{by:?} reversed");
         }
     }
@@ -116,7 +87,7 @@ mod tests {
         let mut second = sample::process(2, "a", "n1", "n1");
         (first.cpu_percent, second.cpu_percent) = (Some(99.8), Some(100.1));
         let mut rows = [&second, &first];
-        Sort::default().apply(&mut rows);
+        SortOrder::default().sort(&mut rows);
         assert_eq!(rows.map(|row| row.pid), [1, 2]);
     }
 }

@@ -5,62 +5,58 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
 use crate::app::App;
-use crate::draw::text::{format_time, put, put_right};
-use crate::draw::{details, layout::split_left};
-use crate::keys::BINDINGS;
+use crate::draw::details;
+use crate::draw::text::{format_time, put_text, put_text_right};
+use crate::keys::KEY_BINDINGS;
+use crate::theme::{PLAIN, SELECTED};
 
 /// Draws the one-line cluster summary or, if the agent is unreachable, the reason.
-pub(super) fn header(buffer: &mut Buffer, area: Rect, app: &App) {
-    if let Some(reason) = &app.unreachable {
+pub(super) fn draw_header(buffer: &mut Buffer, area: Rect, app: &App) {
+    if let Some(reason) = &app.agent_error {
         let as_of = match &app.view {
             Some(view) => format!(" (as of {})", format_time(view.taken_at_unix_ms, app.utc_offset_s)),
             None => String::new(),
         };
-        let style = app.theme.alarm().patch(app.theme.selected());
-        let rest = put(buffer, area, &format!(" agent not reachable{as_of}: {reason}"), style);
+        let style = app.theme.alarm().patch(SELECTED);
+        let rest = put_text(buffer, area, &format!(" agent not reachable{as_of}: {reason}"), style);
         buffer.set_style(rest, style);
         return;
     }
     let Some(view) = &app.view else {
-        put(buffer, area, " homing: waiting for the agent", app.theme.plain());
+        put_text(buffer, area, " homing: waiting for the agent", PLAIN);
         return;
     };
     let time = format_time(view.taken_at_unix_ms, app.utc_offset_s);
     // Show only hours and minutes: seconds would keep repainting an idle screen.
     let right = format!(" {}{} ", if app.paused { "PAUSED  " } else { "" }, &time[..5]);
-    let summary_width = area.width.saturating_sub(u16::try_from(right.len()).unwrap_or(u16::MAX));
-    let (summary, _) = split_left(area, summary_width);
-    let rest = put(buffer, summary, &format!(" {}", view.cluster), app.theme.heading());
-    put(buffer, rest, &cluster_summary(view), app.theme.plain());
-    put_right(buffer, area, &right, if app.paused { app.theme.alarm() } else { app.theme.plain() });
+    let summary = put_text_right(buffer, area, &right, if app.paused { app.theme.alarm() } else { PLAIN });
+    let rest = put_text(buffer, summary, &format!(" {}", view.cluster), app.theme.heading());
+    put_text(buffer, rest, &cluster_summary(view), PLAIN);
 }
 
 /// Draws as many key hints as fit.
-pub(super) fn hints(buffer: &mut Buffer, area: Rect, app: &App) {
+pub(super) fn draw_key_hints(buffer: &mut Buffer, area: Rect, app: &App) {
     let mut rest = area;
-    for binding in BINDINGS {
-        let (Some(hint), Some(key)) = (binding.hint, binding.keys.first()) else { continue };
-        let key = key.to_string();
+    for binding in KEY_BINDINGS.iter().filter(|binding| !binding.hint.is_empty()) {
+        let (key, hint) = (binding.keys[0].to_string(), binding.hint);
         if usize::from(rest.width) < key.len() + hint.len() + 2 {
             break;
         }
-        rest = put(buffer, rest, " ", app.theme.plain());
-        rest = put(buffer, rest, &key, app.theme.key());
-        rest = put(buffer, rest, &format!(" {hint}"), app.theme.plain());
+        rest = put_text(buffer, rest, " ", PLAIN);
+        rest = put_text(buffer, rest, &key, app.theme.heading());
+        rest = put_text(buffer, rest, &format!(" {hint}"), PLAIN);
     }
 }
 
-/// Draws the latest notice, or else a summary of the selected process, with the refresh rate on the right.
-pub(super) fn status(buffer: &mut Buffer, area: Rect, app: &App) {
-    let rate = format!(" {} Hz ", app.rate_hz());
-    let (text_area, rate_area) =
-        split_left(area, area.width.saturating_sub(u16::try_from(rate.len()).unwrap_or(u16::MAX)));
-    put_right(buffer, rate_area, &rate, app.theme.plain());
+/// Draws the status line: the latest message to the user, or else a summary of the selected process, with the
+/// refresh rate on the right.
+pub(super) fn draw_status_line(buffer: &mut Buffer, area: Rect, app: &App) {
+    let text_area = put_text_right(buffer, area, &format!(" {} Hz ", app.rate_hz()), PLAIN);
     if let Some(notice) = &app.notice {
-        let (sign, style) = if notice.is_error { ("! ", app.theme.alarm()) } else { ("", app.theme.plain()) };
-        put(buffer, text_area, &format!(" {sign}{}", notice.text), style);
+        let (sign, style) = if notice.is_error { ("! ", app.theme.alarm()) } else { ("", PLAIN) };
+        put_text(buffer, text_area, &format!(" {sign}{}", notice.text), style);
     } else if let Some(process) = app.selected_process() {
-        put(buffer, text_area, &format!(" {}", details::summary_line(process)), app.theme.plain());
+        put_text(buffer, text_area, &format!(" {}", details::summary_line(process)), PLAIN);
     }
 }
 

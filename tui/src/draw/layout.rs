@@ -6,7 +6,7 @@ use crate::app::Pane;
 
 /// The content of one area of the screen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum ScreenPart {
     /// A pane that can have the keyboard focus.
     Pane(Pane),
     /// One-line summary of the flows.
@@ -23,12 +23,12 @@ pub(super) enum Part {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Layout {
     pub(super) header: Rect,
-    pub(super) parts: Vec<(Part, Rect)>,
-    /// The hint line; empty on small terminals.
+    pub(super) parts: Vec<(ScreenPart, Rect)>,
+    /// The line of key hints; empty on small terminals.
     pub(super) hints: Rect,
     pub(super) status: Rect,
     /// Whether panes have borders; false on terminals too small for them.
-    pub(super) boxed: bool,
+    pub(super) bordered: bool,
 }
 
 /// Lines of a pane besides its data rows: two for the border and one for the column titles.
@@ -36,13 +36,13 @@ const FRAME_LINES: u16 = 3;
 
 /// Divides `area` into parts. The focused pane is always visible. `lower` selects flows or events if only one of them
 /// fits; `zoomed` gives the focused pane all the space.
-pub(super) fn layout(area: Rect, focused: Pane, lower: Pane, zoomed: bool, nodes: u16) -> Layout {
-    let boxed = area.width >= 60 && area.height >= 15;
+pub(super) fn compute_layout(area: Rect, focused: Pane, lower: Pane, zoomed: bool, nodes: u16) -> Layout {
+    let bordered = area.width >= 60 && area.height >= 15;
     let (header, rest) = split_top(area, 1);
     let (rest, status) = split_bottom(rest, 1);
-    let (body, hints) = split_bottom(rest, u16::from(boxed));
-    let parts = if zoomed || !boxed {
-        vec![(Part::Pane(focused), body)]
+    let (body, hints) = split_bottom(rest, u16::from(bordered));
+    let parts = if zoomed || !bordered {
+        vec![(ScreenPart::Pane(focused), body)]
     } else if area.width >= 140 && area.height >= 40 {
         full_layout(body, nodes)
     } else if area.width >= 100 && area.height >= 24 {
@@ -50,39 +50,39 @@ pub(super) fn layout(area: Rect, focused: Pane, lower: Pane, zoomed: bool, nodes
     } else {
         stacked_layout(body, lower, nodes)
     };
-    let visible = parts.iter().any(|(part, rect)| *part == Part::Pane(focused) && !rect.is_empty());
-    let parts = if visible { parts } else { vec![(Part::Pane(focused), body)] };
-    Layout { header, parts, hints, status, boxed }
+    let visible = parts.iter().any(|(part, rect)| *part == ScreenPart::Pane(focused) && !rect.is_empty());
+    let parts = if visible { parts } else { vec![(ScreenPart::Pane(focused), body)] };
+    Layout { header, parts, hints, status, bordered }
 }
 
-fn stacked_layout(body: Rect, lower: Pane, nodes: u16) -> Vec<(Part, Rect)> {
+fn stacked_layout(body: Rect, lower: Pane, nodes: u16) -> Vec<(ScreenPart, Rect)> {
     let (node_area, rest) = split_top(body, (nodes + FRAME_LINES).clamp(4, (body.height / 3).max(4)));
     let roomy = rest.height >= 12;
     let (rest, lower_area) = split_bottom(rest, if roomy { (rest.height / 3).clamp(5, 14) } else { 0 });
     let (processes, flow_line) = split_bottom(rest, u16::from(roomy));
     vec![
-        (Part::Pane(Pane::Nodes), node_area),
-        (Part::Pane(Pane::Processes), processes),
-        (Part::FlowLine, flow_line),
-        (Part::Pane(lower), lower_area),
+        (ScreenPart::Pane(Pane::Nodes), node_area),
+        (ScreenPart::Pane(Pane::Processes), processes),
+        (ScreenPart::FlowLine, flow_line),
+        (ScreenPart::Pane(lower), lower_area),
     ]
 }
 
-fn side_by_side_layout(body: Rect, nodes: u16) -> Vec<(Part, Rect)> {
+fn side_by_side_layout(body: Rect, nodes: u16) -> Vec<(ScreenPart, Rect)> {
     let (upper, rest) = split_top(body, (nodes + FRAME_LINES).clamp(6, (body.height / 3).max(6)));
     let (processes, lower) = split_bottom(rest, (rest.height / 3).clamp(6, 16));
     let (node_area, load) = split_left(upper, (body.width * 7 / 10).max(72));
     let (events, flows) = split_left(lower, body.width * 11 / 20);
     vec![
-        (Part::Pane(Pane::Nodes), node_area),
-        (Part::Load, load),
-        (Part::Pane(Pane::Processes), processes),
-        (Part::Pane(Pane::Events), events),
-        (Part::Pane(Pane::Flows), flows),
+        (ScreenPart::Pane(Pane::Nodes), node_area),
+        (ScreenPart::Load, load),
+        (ScreenPart::Pane(Pane::Processes), processes),
+        (ScreenPart::Pane(Pane::Events), events),
+        (ScreenPart::Pane(Pane::Flows), flows),
     ]
 }
 
-fn full_layout(body: Rect, nodes: u16) -> Vec<(Part, Rect)> {
+fn full_layout(body: Rect, nodes: u16) -> Vec<(ScreenPart, Rect)> {
     let (rest, details) = split_bottom(body, 6);
     let (upper, rest) = split_top(rest, (nodes + FRAME_LINES).clamp(9, (body.height / 3).max(9)));
     let (middle, lower) = split_bottom(rest, (rest.height / 3).clamp(9, 16));
@@ -90,13 +90,13 @@ fn full_layout(body: Rect, nodes: u16) -> Vec<(Part, Rect)> {
     let (processes, flows) = split_left(middle, body.width * 13 / 20);
     let (moves, events) = split_left(lower, body.width * 3 / 10);
     vec![
-        (Part::Pane(Pane::Nodes), node_area),
-        (Part::Load, load),
-        (Part::Pane(Pane::Processes), processes),
-        (Part::Pane(Pane::Flows), flows),
-        (Part::Moves, moves),
-        (Part::Pane(Pane::Events), events),
-        (Part::Details, details),
+        (ScreenPart::Pane(Pane::Nodes), node_area),
+        (ScreenPart::Load, load),
+        (ScreenPart::Pane(Pane::Processes), processes),
+        (ScreenPart::Pane(Pane::Flows), flows),
+        (ScreenPart::Moves, moves),
+        (ScreenPart::Pane(Pane::Events), events),
+        (ScreenPart::Details, details),
     ]
 }
 
@@ -121,26 +121,26 @@ pub(super) fn split_left(area: Rect, width: u16) -> (Rect, Rect) {
 mod tests {
     use super::*;
 
-    fn parts(width: u16, height: u16, focused: Pane) -> Vec<Part> {
-        let layout = layout(Rect::new(0, 0, width, height), focused, Pane::Events, false, 3);
+    fn parts(width: u16, height: u16, focused: Pane) -> Vec<ScreenPart> {
+        let layout = compute_layout(Rect::new(0, 0, width, height), focused, Pane::Events, false, 3);
         layout.parts.into_iter().filter(|(_, rect)| !rect.is_empty()).map(|(part, _)| part).collect()
     }
 
     #[test]
     fn each_size_shows_the_parts_that_fit() {
         let [nodes, processes, flows, events] =
-            [Pane::Nodes, Pane::Processes, Pane::Flows, Pane::Events].map(Part::Pane);
+            [Pane::Nodes, Pane::Processes, Pane::Flows, Pane::Events].map(ScreenPart::Pane);
         let p = Pane::Processes;
         assert_eq!(parts(59, 24, p), [processes]);
         assert_eq!(parts(80, 14, p), [processes]);
         assert_eq!(parts(60, 15, p), [nodes, processes]);
-        assert_eq!(parts(80, 24, p), [nodes, processes, Part::FlowLine, events]);
+        assert_eq!(parts(80, 24, p), [nodes, processes, ScreenPart::FlowLine, events]);
         assert_eq!(parts(80, 16, Pane::Events), [events], "the focused pane must never be hidden");
-        assert_eq!(parts(100, 30, p), [nodes, Part::Load, processes, events, flows]);
+        assert_eq!(parts(100, 30, p), [nodes, ScreenPart::Load, processes, events, flows]);
         assert_eq!(parts(160, 39, p), parts(100, 30, p));
         assert_eq!(
             parts(160, 50, p),
-            [nodes, Part::Load, processes, flows, Part::Moves, events, Part::Details]
+            [nodes, ScreenPart::Load, processes, flows, ScreenPart::Moves, events, ScreenPart::Details]
         );
     }
 
@@ -150,7 +150,7 @@ mod tests {
             for height in 1..60 {
                 for nodes in [0, 3, 64] {
                     let area = Rect::new(0, 0, width, height);
-                    let layout = layout(area, Pane::Nodes, Pane::Flows, false, nodes);
+                    let layout = compute_layout(area, Pane::Nodes, Pane::Flows, false, nodes);
                     let mut all: Vec<Rect> = layout.parts.iter().map(|(_, rect)| *rect).collect();
                     all.extend([layout.header, layout.hints, layout.status]);
                     for (index, rect) in all.iter().enumerate() {

@@ -5,38 +5,37 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
 use crate::app::App;
-use crate::draw::text::{block_char, format_age, put};
-use crate::draw::{Frame, draw_placeholder};
+use crate::draw::text::{block_char, clamp_to_u16, format_age, put_text};
+use crate::draw::{PaneFrame, draw_placeholder};
+use crate::theme::PLAIN;
 
 /// Width of the node name column, including a space on each side.
 const NAME_COLUMN_WIDTH: u16 = 11;
 
 /// Draws the load pane.
-pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App) {
-    let nodes = app.view.as_ref().map_or(&[][..], |view| &view.nodes);
+pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App) {
+    let nodes = app.nodes();
     let longest = nodes.iter().map(|node| node.load_history.len()).max().unwrap_or(0);
     let width = usize::from(area.width.saturating_sub(NAME_COLUMN_WIDTH + 3)).max(1);
     // Each column covers the smallest whole number of seconds that makes the entire history fit.
     let seconds_per_column = longest.div_ceil(width).max(1);
     let span = u64::try_from(seconds_per_column * width).unwrap_or(0) * 1_000;
     let title = format!("CPU load, last {}", format_age(span));
-    let frame = Frame { title: &title, note: "", focused: false, boxed: true };
+    let frame = PaneFrame { title: &title, note: "", focused: false, bordered: true };
     let inner = frame.draw(buffer, area, app);
-    let rows = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
-    if rows == 0 {
-        draw_placeholder(buffer, inner, app, "no known nodes");
-        return;
+    if nodes.is_empty() {
+        return draw_placeholder(buffer, inner, app, "no known nodes");
     }
-    let height = (inner.height / rows).clamp(1, 4);
+    let height = (inner.height / clamp_to_u16(nodes.len())).clamp(1, 4);
     for (index, node) in (0..inner.height / height).zip(nodes) {
         let strip = Rect { y: inner.y + index * height, height, ..inner };
-        draw_strip(buffer, strip, node, width, seconds_per_column, app);
+        draw_node_graph(buffer, strip, node, width, seconds_per_column, app);
     }
 }
 
-fn draw_strip(buffer: &mut Buffer, strip: Rect, node: &Node, width: usize, seconds: usize, app: &App) {
+fn draw_node_graph(buffer: &mut Buffer, strip: Rect, node: &Node, width: usize, seconds: usize, app: &App) {
     let name = Rect { x: strip.x + 1, y: strip.bottom() - 1, width: NAME_COLUMN_WIDTH - 2, height: 1 };
-    put(buffer, name.intersection(strip), &node.name, app.theme.plain());
+    put_text(buffer, name.intersection(strip), &node.name, PLAIN);
     let columns = column_means(&node.load_history, width, seconds);
     let graph = Rect { x: strip.x.saturating_add(NAME_COLUMN_WIDTH), ..strip }.intersection(strip);
     for (row, line) in graph.rows().enumerate() {
@@ -48,7 +47,7 @@ fn draw_strip(buffer: &mut Buffer, strip: Rect, node: &Node, width: usize, secon
             }
             _ => ' ',
         };
-        put(buffer, line, &columns.iter().map(draw).collect::<String>(), app.theme.graph());
+        put_text(buffer, line, &columns.iter().map(draw).collect::<String>(), app.theme.graph());
     }
 }
 

@@ -1,4 +1,4 @@
-//! Renders the current state. `frame` fills a buffer and has no other effect.
+//! Renders the current state. `draw_dashboard` fills a buffer and has no other effect.
 
 mod details;
 mod dialogs;
@@ -18,63 +18,64 @@ use ratatui::layout::Rect;
 use ratatui::widgets::{Block, Widget};
 
 use crate::app::{App, Pane};
-use crate::draw::layout::{Part, split_left, split_top};
-use crate::draw::text::{display_width, put, put_right};
+use crate::draw::layout::{ScreenPart, split_left, split_top};
+use crate::draw::text::{display_width, put_lines, put_text, put_text_right, wrap};
+use crate::theme::{PLAIN, SELECTED};
 
 /// Draws the whole dashboard into `buffer`, whatever its size.
-pub fn frame(app: &App, buffer: &mut Buffer) {
-    let nodes = app.view.as_ref().map_or(0, |view| u16::try_from(view.nodes.len()).unwrap_or(u16::MAX - 8));
-    let layout = layout::layout(buffer.area, app.pane, app.lower_pane, app.zoomed, nodes);
-    header::header(buffer, layout.header, app);
+pub fn draw_dashboard(app: &App, buffer: &mut Buffer) {
+    let nodes = u16::try_from(app.nodes().len()).unwrap_or(u16::MAX - 8);
+    let layout = layout::compute_layout(buffer.area, app.focused_pane, app.lower_pane, app.zoomed, nodes);
+    header::draw_header(buffer, layout.header, app);
     for (part, area) in layout.parts {
-        let boxed = layout.boxed;
         match part {
-            Part::Pane(Pane::Nodes) => nodes::pane(buffer, area, app, boxed),
-            Part::Pane(Pane::Processes) => processes::pane(buffer, area, app, boxed),
-            Part::Pane(Pane::Flows) => flows::pane(buffer, area, app, boxed),
-            Part::Pane(Pane::Events) => events::pane(buffer, area, app, boxed),
-            Part::FlowLine => flows::draw_summary_line(buffer, area, app),
-            Part::Load => load::pane(buffer, area, app),
-            Part::Moves => moves::pane(buffer, area, app),
-            Part::Details => details::pane(buffer, area, app),
+            ScreenPart::Pane(Pane::Nodes) => nodes::draw_pane(buffer, area, app, layout.bordered),
+            ScreenPart::Pane(Pane::Processes) => processes::draw_pane(buffer, area, app, layout.bordered),
+            ScreenPart::Pane(Pane::Flows) => flows::draw_pane(buffer, area, app, layout.bordered),
+            ScreenPart::Pane(Pane::Events) => events::draw_pane(buffer, area, app, layout.bordered),
+            ScreenPart::FlowLine => flows::draw_summary_line(buffer, area, app),
+            ScreenPart::Load => load::draw_pane(buffer, area, app),
+            ScreenPart::Moves => moves::draw_pane(buffer, area, app),
+            ScreenPart::Details => details::draw_pane(buffer, area, app),
         }
     }
-    header::hints(buffer, layout.hints, app);
-    header::status(buffer, layout.status, app);
+    header::draw_key_hints(buffer, layout.hints, app);
+    header::draw_status_line(buffer, layout.status, app);
     if let Some(dialog) = &app.dialog {
-        dialogs::dialog(buffer, app, dialog);
+        dialogs::draw_dialog(buffer, app, dialog);
     }
 }
 
 /// A pane's border, with a title at the top and a note at the bottom. `draw` returns the area inside it.
-struct Frame<'a> {
+struct PaneFrame<'a> {
     title: &'a str,
     note: &'a str,
     /// Whether the pane has the keyboard focus.
     focused: bool,
     /// Whether to draw a border; without one, the title takes one line.
-    boxed: bool,
+    bordered: bool,
 }
 
-impl Frame<'_> {
+impl PaneFrame<'_> {
     fn draw(&self, buffer: &mut Buffer, area: Rect, app: &App) -> Rect {
         if area.is_empty() {
             return area;
         }
         let title = format!(" {} ", self.title);
-        if !self.boxed {
+        let title_style = if self.focused { SELECTED.bold() } else { PLAIN.bold() };
+        if !self.bordered {
             let (line, inner) = split_top(area, 1);
-            put(buffer, line, &title, app.theme.title(self.focused));
+            put_text(buffer, line, &title, title_style);
             return inner;
         }
-        let block = Block::bordered().border_style(app.theme.frame(self.focused));
+        let block = Block::bordered().border_style(app.theme.border(self.focused));
         let inner = block.inner(area);
         block.render(area, buffer);
         let (_, line) = split_left(Rect { width: area.width.saturating_sub(1), ..area }, 2);
-        put(buffer, line, &title, app.theme.title(self.focused));
+        put_text(buffer, line, &title, title_style);
         let last = Rect { y: area.bottom() - 1, height: 1, ..line };
         if !self.note.is_empty() && display_width(self.note) + 2 < usize::from(last.width) {
-            put_right(buffer, last, &format!(" {} ", self.note), app.theme.plain());
+            put_text_right(buffer, last, &format!(" {} ", self.note), PLAIN);
         }
         inner
     }
@@ -83,8 +84,12 @@ impl Frame<'_> {
 /// Draws a placeholder message in a pane that has no rows.
 fn draw_placeholder(buffer: &mut Buffer, area: Rect, app: &App, message: &str) {
     let message = if app.view.is_some() { message } else { "waiting for the agent's first reply" };
-    let indent = Rect { x: area.x.saturating_add(1), width: area.width.saturating_sub(1), ..area };
-    for (line, text) in indent.rows().zip(text::wrap(message, usize::from(indent.width))) {
-        put(buffer, line, &text, app.theme.plain());
-    }
+    draw_paragraphs(buffer, area, [message.to_owned()]);
+}
+
+/// Draws word-wrapped paragraphs into `area`, indented by one column, as far as they fit.
+fn draw_paragraphs(buffer: &mut Buffer, area: Rect, paragraphs: impl IntoIterator<Item = String>) {
+    let (_, area) = split_left(area, 1);
+    let lines = paragraphs.into_iter().flat_map(|paragraph| wrap(&paragraph, usize::from(area.width)));
+    put_lines(buffer, area, &lines.take(usize::from(area.height)).collect::<Vec<_>>(), PLAIN);
 }

@@ -1,17 +1,18 @@
 //! Draws the processes pane.
 
-use protocol::view::{Process, ProcessState, View};
+use protocol::view::{MoveInProgress, Process, ProcessState, View};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
 use crate::app::{App, Pane};
-use crate::draw::table::{Cell, Column, table};
-use crate::draw::text::{format_byte_rate, format_bytes, format_count, format_pause};
-use crate::draw::{Frame, draw_placeholder};
+use crate::draw::table::{Cell, Column, draw_table};
+use crate::draw::text::{format_byte_rate, format_bytes, format_count, format_pause, or_dash};
+use crate::draw::{PaneFrame, draw_placeholder};
+use crate::theme::PLAIN;
 
 const COLUMNS: &[Column] = &[
     Column::up_to("PID", 7, 0).align_right(),
-    Column::rest("COMMAND", 12, 24),
+    Column::flexible("COMMAND", 12, 24),
     Column::up_to("USER", 8, 6),
     Column::up_to("HOME", 10, 5),
     Column::up_to("AT", 11, 0),
@@ -27,22 +28,23 @@ const COLUMNS: &[Column] = &[
 ];
 
 /// Draws the processes pane.
-pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
-    let focused = app.pane == Pane::Processes;
+pub(super) fn draw_pane(buffer: &mut Buffer, area: Rect, app: &App, bordered: bool) {
+    let focused = app.focused_pane == Pane::Processes;
     let processes = app.processes();
     let all = app.view.as_ref().map_or(0, |view| view.processes.len());
     let direction = if app.sort.reversed { " reversed" } else { "" };
-    let mut title = format!("2 Processes  sort:{}{direction}", app.sort.by.label());
-    if !app.filter.text().is_empty() {
-        title.push_str(&format!("  filter:{}", app.filter.text()));
+    let mut title = format!("2 Processes  sort:{}{direction}", app.sort.by);
+    if !app.filter.text.is_empty() {
+        title.push_str(&format!("  filter:{}", app.filter.text));
     }
     let note = format!("{} of {all}", processes.len());
-    let frame = Frame { title: &title, note: &note, focused, boxed };
+    let frame = PaneFrame { title: &title, note: &note, focused, bordered };
     let inner = frame.draw(buffer, area, app);
     match &app.view {
         Some(view) if !processes.is_empty() => {
-            let rows: Vec<Vec<Cell>> = processes.iter().map(|process| row(process, view, app)).collect();
-            table(buffer, inner, COLUMNS, &rows, app.selected_process_index(), focused, app.theme);
+            let rows: Vec<Vec<Cell>> =
+                processes.iter().map(|process| process_row(process, view, app)).collect();
+            draw_table(buffer, inner, COLUMNS, &rows, app.selected_process_index(), focused, app.theme);
         }
         _ if all > 0 => {
             draw_placeholder(buffer, inner, app, "no process matches the filter; Esc shows them all")
@@ -53,51 +55,42 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
 
 /// Returns the node where the body runs, or `>` and the target node during a migration.
 pub(super) fn location_text(process: &Process, view: &View) -> String {
-    match moving_to(process, view) {
-        Some((to, _)) => format!(">{to}"),
-        None => process.at.clone(),
-    }
+    active_move(process, view).map_or(process.at.clone(), |migration| format!(">{}", migration.to))
 }
 
 /// Returns the process's state, with the percentage sent during a migration.
 pub(super) fn state_text(process: &Process, view: &View) -> String {
-    match moving_to(process, view) {
-        Some((_, Some(percent))) => format!("{} {percent}%", process.state.label()),
-        _ => process.state.label().to_owned(),
+    match active_move(process, view).and_then(MoveInProgress::percent) {
+        Some(percent) => format!("{} {percent}%", process.state.label()),
+        None => process.state.label().to_owned(),
     }
 }
 
-fn moving_to<'a>(process: &Process, view: &'a View) -> Option<(&'a str, Option<u8>)> {
-    if process.state != ProcessState::Moving {
-        return None;
-    }
-    let id = process.id();
-    view.moves
-        .iter()
-        .find(|migration| migration.process == id)
-        .map(|found| (found.to.as_str(), found.percent()))
+/// Returns the migration that is moving the process, if there is one.
+fn active_move<'a>(process: &Process, view: &'a View) -> Option<&'a MoveInProgress> {
+    let is_moving = process.state == ProcessState::Moving;
+    view.moves.iter().find(|migration| is_moving && migration.process == process.id())
 }
 
-fn row(process: &Process, view: &View, app: &App) -> Vec<Cell> {
-    let plain = app.theme.plain();
-    let state_style = app.theme.process(process.state);
-    let or_dash = |text: Option<String>| (text.unwrap_or_else(|| "-".to_owned()), plain);
+fn process_row(process: &Process, view: &View, app: &App) -> Vec<Cell> {
+    let state_style = app.theme.process_style(process.state);
+    let optional_cell = |text| (or_dash(text), PLAIN);
     // A process at home forwards no calls, so show a dash rather than a zero.
     let forwards = process.state != ProcessState::Home;
     vec![
-        (process.pid.to_string(), plain),
-        (process.command.clone(), plain),
-        (process.user.clone(), plain),
-        (process.home.clone(), plain),
+        (process.pid.to_string(), PLAIN),
+        (process.command.clone(), PLAIN),
+        (process.user.clone(), PLAIN),
+        (process.home.clone(), PLAIN),
         (location_text(process, view), state_style),
         (state_text(process, view), state_style),
-        or_dash(process.cpu_percent.map(|percent| format!("{percent:.0}"))),
-        or_dash(process.rss_bytes.map(format_bytes)),
-        or_dash(forwards.then(|| format_count(process.calls_per_s))),
-        or_dash(process.last_pause_us.map(format_pause)),
-        (process.moves.to_string(), plain),
-        (process.threads.to_string(), plain),
-        or_dash(forwards.then(|| format_byte_rate(process.call_bytes_per_s))),
-        (process.epoch.to_string(), plain),
+        optional_cell(process.cpu_percent.map(|percent| format!("{percent:.0}"))),
+        optional_cell(process.rss_bytes.map(format_bytes)),
+        optional_cell(forwards.then(|| format_count(process.calls_per_s))),
+        optional_cell(process.last_pause_us.map(format_pause)),
+        (process.moves.to_string(), PLAIN),
+        (process.threads.to_string(), PLAIN),
+        optional_cell(forwards.then(|| format_byte_rate(process.call_bytes_per_s))),
+        (process.epoch.to_string(), PLAIN),
     ]
 }

@@ -4,17 +4,17 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 
-use crate::draw::text::{display_width, put, put_right, sanitize};
-use crate::theme::Theme;
+use crate::draw::text::{clamp_to_u16, display_width, put_text, put_text_right, sanitize};
+use crate::theme::{PLAIN, SELECTED, Theme};
 
 /// Spaces between two columns.
-const GAP: u16 = 1;
+const COLUMN_GAP: u16 = 1;
 
 /// Width of the selection marker and the space after it.
 const MARKER_WIDTH: u16 = 2;
 
 /// Space between the last column and the border.
-const MARGIN: u16 = 1;
+const RIGHT_MARGIN: u16 = 1;
 
 /// Columns with at least this rank are optional: they are dropped before the flexible column shrinks.
 const OPTIONAL_RANK: u8 = 7;
@@ -24,8 +24,8 @@ pub(super) struct Column {
     title: &'static str,
     width: Width,
     align_right: bool,
-    /// Drop order: the highest rank is dropped first, and rank 0 never.
-    rank: u8,
+    /// Decides which columns are hidden in a narrow table: the highest rank first, and rank 0 never.
+    drop_rank: u8,
 }
 
 /// Sizing rule of a column.
@@ -36,27 +36,27 @@ enum Width {
     /// The width of the longest cell, up to this maximum.
     UpTo(u16),
     /// All remaining space, with a minimum and a preferred width. Optional columns are dropped to reach the latter.
-    Rest(u16, u16),
+    Flexible(u16, u16),
 }
 
-/// The text and style of one cell.
+/// The text and style of one table cell.
 pub(super) type Cell = (String, Style);
 
 impl Column {
     /// Creates a column that is always `width` wide.
-    pub(super) const fn fixed(title: &'static str, width: u16, rank: u8) -> Column {
-        Column { title, width: Width::Fixed(width), align_right: false, rank }
+    pub(super) const fn fixed(title: &'static str, width: u16, drop_rank: u8) -> Column {
+        Column { title, width: Width::Fixed(width), align_right: false, drop_rank }
     }
 
     /// Creates a column as wide as its longest cell, up to `max_width`.
-    pub(super) const fn up_to(title: &'static str, max_width: u16, rank: u8) -> Column {
-        Column { title, width: Width::UpTo(max_width), align_right: false, rank }
+    pub(super) const fn up_to(title: &'static str, max_width: u16, drop_rank: u8) -> Column {
+        Column { title, width: Width::UpTo(max_width), align_right: false, drop_rank }
     }
 
     /// Creates a column that takes all remaining space and is never dropped. It is at least `min_width` wide, and
     /// optional columns are dropped to give it `preferred`.
-    pub(super) const fn rest(title: &'static str, min_width: u16, preferred: u16) -> Column {
-        Column { title, width: Width::Rest(min_width, preferred), align_right: false, rank: 0 }
+    pub(super) const fn flexible(title: &'static str, min_width: u16, preferred: u16) -> Column {
+        Column { title, width: Width::Flexible(min_width, preferred), align_right: false, drop_rank: 0 }
     }
 
     /// Right-aligns the column's cells, as suits numbers.
@@ -67,7 +67,7 @@ impl Column {
 }
 
 /// Draws the column titles and as many rows as fit, always including the selected row.
-pub(super) fn table(
+pub(super) fn draw_table(
     buffer: &mut Buffer,
     area: Rect,
     columns: &[Column],
@@ -76,24 +76,24 @@ pub(super) fn table(
     focused: bool,
     theme: Theme,
 ) {
-    let widths = widths(columns, rows, area.width.saturating_sub(MARKER_WIDTH + MARGIN));
+    let widths = column_widths(columns, rows, area.width.saturating_sub(MARKER_WIDTH + RIGHT_MARGIN));
     let titles: Vec<Cell> = columns.iter().map(|column| (column.title.to_owned(), theme.heading())).collect();
     draw_row(buffer, area, columns, &widths, &titles);
     let body = Rect { y: area.y.saturating_add(1), height: area.height.saturating_sub(1), ..area };
-    let first = first_row(rows.len(), usize::from(body.height), selected.unwrap_or(0));
+    let first = first_visible_row(rows.len(), usize::from(body.height), selected.unwrap_or(0));
     for ((line, row), index) in body.rows().zip(&rows[first..]).zip(first..) {
         draw_row(buffer, line, columns, &widths, row);
         if selected == Some(index) {
-            put(buffer, line, ">", theme.plain());
+            put_text(buffer, line, ">", PLAIN);
             if focused {
-                buffer.set_style(line, theme.selected());
+                buffer.set_style(line, SELECTED);
             }
         }
     }
 }
 
 /// Returns the first row to show so that the selected row is centred, as far as the ends of the list allow.
-pub(super) fn first_row(rows: usize, height: usize, selected: usize) -> usize {
+pub(super) fn first_visible_row(rows: usize, height: usize, selected: usize) -> usize {
     selected.saturating_sub(height / 2).min(rows.saturating_sub(height))
 }
 
@@ -105,20 +105,20 @@ fn draw_row(buffer: &mut Buffer, line: Rect, columns: &[Column], widths: &[u16],
         }
         let cell_area = Rect { x, width, ..line }.intersection(line);
         if column.align_right {
-            put_right(buffer, cell_area, text, *style);
+            put_text_right(buffer, cell_area, text, *style);
         } else {
-            put(buffer, cell_area, text, *style);
+            put_text(buffer, cell_area, text, *style);
         }
-        x = x.saturating_add(width + GAP);
+        x = x.saturating_add(width + COLUMN_GAP);
     }
 }
 
 /// Returns the width of each column, 0 for a hidden one.
-fn widths(table: &[Column], rows: &[Vec<Cell>], available: u16) -> Vec<u16> {
+fn column_widths(table: &[Column], rows: &[Vec<Cell>], available: u16) -> Vec<u16> {
     let mut widths: Vec<u16> = (0..table.len()).map(|index| preferred_width(table, rows, index)).collect();
     drop_columns(table, &mut widths, available, OPTIONAL_RANK);
-    let rest = table.iter().position(|column| matches!(column.width, Width::Rest(..)));
-    if let Some((rest, Width::Rest(min_width, _))) = rest.map(|rest| (rest, table[rest].width)) {
+    let rest = table.iter().position(|column| matches!(column.width, Width::Flexible(..)));
+    if let Some((rest, Width::Flexible(min_width, _))) = rest.map(|rest| (rest, table[rest].width)) {
         widths[rest] = min_width;
         drop_columns(table, &mut widths, available, 1);
         widths[rest] += available.saturating_sub(total_width(&widths));
@@ -130,27 +130,28 @@ fn widths(table: &[Column], rows: &[Vec<Cell>], available: u16) -> Vec<u16> {
 /// Drops columns of at least `from_rank`, highest rank first, until the rest fit.
 fn drop_columns(table: &[Column], widths: &mut [u16], available: u16, from_rank: u8) {
     while total_width(widths) > available {
-        let shown = (0..table.len()).filter(|&index| widths[index] > 0 && table[index].rank >= from_rank);
-        let Some(least_important) = shown.max_by_key(|&index| table[index].rank) else { break };
+        let shown =
+            (0..table.len()).filter(|&index| widths[index] > 0 && table[index].drop_rank >= from_rank);
+        let Some(least_important) = shown.max_by_key(|&index| table[index].drop_rank) else { break };
         widths[least_important] = 0;
     }
 }
 
 fn preferred_width(table: &[Column], rows: &[Vec<Cell>], index: usize) -> u16 {
     match table[index].width {
-        Width::Fixed(width) | Width::Rest(_, width) => width,
+        Width::Fixed(width) | Width::Flexible(_, width) => width,
         Width::UpTo(max_width) => {
             let cells =
                 rows.iter().filter_map(|row| row.get(index)).map(|(text, _)| display_width(&sanitize(text)));
             let longest = cells.max().unwrap_or(0).max(display_width(table[index].title));
-            u16::try_from(longest).unwrap_or(u16::MAX).min(max_width)
+            clamp_to_u16(longest).min(max_width)
         }
     }
 }
 
 fn total_width(widths: &[u16]) -> u16 {
     let shown = widths.iter().filter(|&&width| width > 0);
-    shown.fold(0, |sum: u16, &width| sum + width + GAP).saturating_sub(GAP)
+    shown.fold(0, |sum: u16, &width| sum + width + COLUMN_GAP).saturating_sub(COLUMN_GAP)
 }
 
 #[cfg(test)]
@@ -159,7 +160,7 @@ mod tests {
 
     const COLUMNS: &[Column] = &[
         Column::fixed("PID", 5, 0).align_right(),
-        Column::rest("COMMAND", 6, 10),
+        Column::flexible("COMMAND", 6, 10),
         Column::up_to("AT", 8, 2),
         Column::fixed("RSS", 4, 1),
         Column::fixed("EPOCH", 5, OPTIONAL_RANK),
@@ -182,7 +183,11 @@ mod tests {
             (16, [5, 10, 0, 0, 0]),
             (3, [5, 6, 0, 0, 0]),
         ] {
-            assert_eq!(widths(COLUMNS, &rows(), available), expected, "with {available} columns available");
+            assert_eq!(
+                column_widths(COLUMNS, &rows(), available),
+                expected,
+                "with {available} columns available"
+            );
         }
     }
 
@@ -191,7 +196,7 @@ mod tests {
         for rows in 0..30 {
             for height in 1..12 {
                 for selected in 0..rows {
-                    let first = first_row(rows, height, selected);
+                    let first = first_visible_row(rows, height, selected);
                     assert!(
                         (first..first + height).contains(&selected),
                         "selected row {selected} of {rows} is not visible at height {height}"

@@ -9,7 +9,7 @@ use ratatui::text::Span;
 const TEXT_CHARACTERS_MAX: usize = 1_000;
 
 /// Writes text into the first row of `area`, truncated with `…` if necessary, and returns the area to its right.
-pub(super) fn put(buffer: &mut Buffer, area: Rect, text: &str, style: Style) -> Rect {
+pub(super) fn put_text(buffer: &mut Buffer, area: Rect, text: &str, style: Style) -> Rect {
     let row = area.intersection(buffer.area);
     if row.is_empty() {
         return row;
@@ -24,10 +24,28 @@ pub(super) fn put(buffer: &mut Buffer, area: Rect, text: &str, style: Style) -> 
     Rect { x: end, width: row.right().saturating_sub(end), height: row.height, y: row.y }
 }
 
-/// Writes text right-aligned into the first row of `area`.
-pub(super) fn put_right(buffer: &mut Buffer, area: Rect, text: &str, style: Style) {
-    let used = u16::try_from(display_width(&sanitize(text))).unwrap_or(u16::MAX).min(area.width);
-    put(buffer, Rect { x: area.right() - used, width: used, ..area }, text, style);
+/// Writes text right-aligned into the first row of `area`, and returns the area to its left.
+pub(super) fn put_text_right(buffer: &mut Buffer, area: Rect, text: &str, style: Style) -> Rect {
+    let used = clamp_to_u16(display_width(&sanitize(text))).min(area.width);
+    put_text(buffer, Rect { x: area.right() - used, width: used, ..area }, text, style);
+    Rect { width: area.width - used, ..area }
+}
+
+/// Writes one line of text into each row of `area`, as far as they fit.
+pub(super) fn put_lines(buffer: &mut Buffer, area: Rect, lines: &[String], style: Style) {
+    for (row, line) in area.rows().zip(lines) {
+        put_text(buffer, row, line, style);
+    }
+}
+
+/// Converts a number of columns or rows to the type of screen coordinates, saturating at its maximum.
+pub(super) fn clamp_to_u16(count: usize) -> u16 {
+    u16::try_from(count).unwrap_or(u16::MAX)
+}
+
+/// Returns the text of a value, or `-` if the value is unknown.
+pub(super) fn or_dash(text: Option<String>) -> String {
+    text.unwrap_or_else(|| "-".to_owned())
 }
 
 /// Returns the display width of a text, in terminal columns.
@@ -35,7 +53,7 @@ pub(super) fn display_width(text: &str) -> usize {
     Span::raw(text).width()
 }
 
-/// Returns the start of a text, [escaped](crate::escape::line).
+/// Truncates a text to `TEXT_CHARACTERS_MAX` and [escapes](crate::escape::line) its control characters.
 pub(super) fn sanitize(text: &str) -> String {
     let end = text.char_indices().nth(TEXT_CHARACTERS_MAX).map_or(text.len(), |(at, _)| at);
     crate::escape::line(&text[..end])
@@ -77,7 +95,7 @@ pub(super) fn format_byte_rate(amount: f32) -> String {
     format_scaled(f64::from(amount), 1024.0, &["", "K", "M", "G", "T"])
 }
 
-/// Formats a pause given in microseconds: `850us`, `11ms`, `1.2s`.
+/// Formats the downtime of a migration, given in microseconds: `850us`, `11ms`, `1.2s`.
 pub(super) fn format_pause(microseconds: u64) -> String {
     match microseconds {
         0..1_000 => format!("{microseconds}us"),
@@ -106,7 +124,7 @@ pub(super) fn format_time(unix_ms: u64, utc_offset_s: i32) -> String {
 }
 
 /// Renders a percentage as a bar that is `width` columns wide.
-pub(super) fn bar(percent: f32, width: usize) -> String {
+pub(super) fn percent_bar(percent: f32, width: usize) -> String {
     let full = (percent.clamp(0.0, 100.0) / 100.0 * width as f32).round();
     (0..width).map(|column| if (column as f32) < full { '█' } else { '░' }).collect()
 }
@@ -193,7 +211,7 @@ mod tests {
             ("x", 0, ""),
         ] {
             let mut buffer = Buffer::empty(Rect::new(0, 0, 8, 1));
-            put(&mut buffer, Rect::new(0, 0, width, 1), text, Style::new());
+            put_text(&mut buffer, Rect::new(0, 0, width, 1), text, Style::new());
             let shown: String = buffer.content().iter().map(|cell| cell.symbol()).collect();
             assert_eq!(shown.replace(' ', ""), expected, "{text} in {width}");
         }
@@ -214,10 +232,10 @@ mod tests {
 
     #[test]
     fn graphs_have_the_requested_width() {
-        assert_eq!(bar(0.0, 4), "░░░░");
-        assert_eq!(bar(50.0, 4), "██░░");
-        assert_eq!(bar(f32::NAN, 2), "░░");
-        assert_eq!(bar(1_000.0, 2), "██");
+        assert_eq!(percent_bar(0.0, 4), "░░░░");
+        assert_eq!(percent_bar(50.0, 4), "██░░");
+        assert_eq!(percent_bar(f32::NAN, 2), "░░");
+        assert_eq!(percent_bar(1_000.0, 2), "██");
         assert_eq!(sparkline(&[0.0, 50.0, 100.0], 4), " ▁▄█");
         assert_eq!(sparkline(&[0.0, 50.0, 100.0], 2), "▄█");
     }

@@ -125,7 +125,7 @@ pub(crate) fn app_with_view(view: View) -> App {
 /// Renders the dashboard at the given size.
 pub(crate) fn render(app: &App, width: u16, height: u16) -> Buffer {
     let mut buffer = Buffer::empty(Rect::new(0, 0, width, height));
-    draw::frame(app, &mut buffer);
+    draw::draw_dashboard(app, &mut buffer);
     buffer
 }
 

@@ -1,11 +1,12 @@
 //! The command line's client for the agent's socket.
 
-use std::fs;
+use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use machine::exit::{ExitCode, Failure, error_chain};
+use machine::procfs;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::{sleep, timeout};
@@ -20,7 +21,7 @@ use crate::legacy;
 pub struct Client {
     socket: PathBuf,
     /// PID of the agent in the client's PID namespace.
-    agent_pid: Option<i32>,
+    agent_pid: Option<u32>,
     is_reply_pending: bool,
     /// The encoding that the agent has announced in its greeting.
     encoding: Encoding,
@@ -44,10 +45,10 @@ impl Client {
                 None => {}
             }
             if started.elapsed() > BUSY_RETRY_TIMEOUT {
-                let what = format!("cannot talk to the agent at {}", socket.display());
                 let why = "the agent keeps closing the connection: too many commands are connected at the same time";
-                return Err(Failure::new(ExitCode::NoAgent, what, why)
-                    .next("run fewer homing commands at the same time"));
+                return Err(
+                    connection_failure(socket, why).next("run fewer homing commands at the same time")
+                );
             }
             sleep(BUSY_RETRY_DELAY).await;
         }
@@ -56,8 +57,8 @@ impl Client {
     /// Connects and exchanges greetings. Returns `None` if the agent closes the connection without a greeting, as it
     /// does when it is overloaded. No request has been sent at that point.
     async fn handshake(socket: &Path, offered: Encoding) -> Result<Option<Client>, Failure> {
-        let stream = UnixStream::connect(socket).await.map_err(|error| unreachable_agent(socket, &error))?;
-        let agent_pid = stream.peer_cred().ok().and_then(|agent| agent.pid());
+        let stream = UnixStream::connect(socket).await.map_err(|error| no_agent_failure(socket, &error))?;
+        let agent_pid = stream.peer_cred().ok().and_then(|agent| u32::try_from(agent.pid()?).ok());
         let (reader, writer) = stream.into_split();
         let mut client = Client {
             socket: socket.to_owned(),
@@ -70,12 +71,14 @@ impl Client {
         if client.writer.send(&Greeting::for_encoding(offered), &[]).await.is_err() {
             return Ok(None);
         }
-        let greeting = timeout(GREETING_TIMEOUT, client.reader.recv::<Greeting>()).await;
-        let greeting = match greeting {
-            Err(_) => return Err(client.timeout_failure()),
-            Ok(Ok(None) | Err(FrameError::Read(_))) => return Ok(None),
-            Ok(Err(error)) => return Err(client.transport_failure(&error)),
-            Ok(Ok(Some((greeting, _)))) => greeting,
+        let Ok(received) = timeout(GREETING_TIMEOUT, client.reader.recv::<Greeting>()).await else {
+            let why = format!("the agent did not reply within {} s", GREETING_TIMEOUT.as_secs());
+            return Err(connection_failure(socket, why));
+        };
+        let greeting = match received {
+            Ok(None) | Err(FrameError::Read(_)) => return Ok(None),
+            Err(error) => return Err(connection_failure(socket, error_chain(&error))),
+            Ok(Some((greeting, _))) => greeting,
         };
         let Some(encoding) = greeting.encoding() else {
             let why = format!(
@@ -99,25 +102,24 @@ impl Client {
         request: &Request,
         mut on_progress: impl FnMut(u32, u64),
     ) -> Result<Response, Failure> {
-        if let Some(option) =
-            legacy::unsupported_option(request).filter(|_| self.encoding == Encoding::Legacy)
+        if self.encoding == Encoding::Legacy
+            && let Some(option) = legacy::unsupported_option(request)
         {
-            return Err(
-                self.version_failure(format!("the agent's version of homing does not support {option}"))
-            );
+            let why = format!("the agent's version of homing does not support {option}");
+            return Err(self.version_failure(why));
         }
         // Stays set if the connection is lost before the final response.
         self.is_reply_pending = true;
         let sent = exchange::send(&mut self.writer, request, self.encoding).await;
-        sent.map_err(|error| self.transport_failure(&error))?;
+        sent.map_err(|error| connection_failure(&self.socket, error_chain(&error)))?;
         let result = loop {
             match exchange::recv_reply(&mut self.reader).await {
                 Ok(Some(Response::Progress { round, bytes_sent })) => on_progress(round, bytes_sent),
                 Ok(Some(Response::Failed(failure))) => break Err(failure),
                 Ok(Some(response)) => break Ok(request.reply_conversion(self.encoding)(response)),
-                Ok(None) => return Err(self.closed_failure()),
+                Ok(None) => return Err(connection_failure(&self.socket, "the agent closed the connection")),
                 Err(error @ FrameError::Unsupported) => break Err(self.version_failure(error)),
-                Err(error) => return Err(self.transport_failure(&error)),
+                Err(error) => return Err(connection_failure(&self.socket, error_chain(&error))),
             }
         };
         self.is_reply_pending = false;
@@ -134,42 +136,22 @@ impl Client {
     /// Returns whether the client and the agent are in the same PID namespace.
     #[must_use]
     pub fn shares_pid_namespace(&self) -> bool {
-        let agent = self.agent_pid.and_then(|pid| u32::try_from(pid).ok());
-        agent.is_some_and(shares_pid_namespace)
+        // A visible process is either in this namespace or in a descendant one, where its `NSpid` line has more entries.
+        let depth = |pid: &str| Some(procfs::status_value(pid, "NSpid").ok()?.split_whitespace().count());
+        let Some(agent_pid) = self.agent_pid.filter(|&pid| pid > 0) else { return false };
+        depth("self").is_some_and(|own| depth(&agent_pid.to_string()) == Some(own))
     }
 
-    fn error_summary(&self) -> String {
-        format!("cannot talk to the agent at {}", self.socket.display())
-    }
-
-    fn version_failure(&self, why: impl std::fmt::Display) -> Failure {
-        Failure::new(ExitCode::Version, self.error_summary(), why)
+    fn version_failure(&self, why: impl fmt::Display) -> Failure {
+        Failure { code: ExitCode::Version, ..connection_failure(&self.socket, why) }
             .next("restart the agent with the installed version; migrated programs are not affected")
-    }
-
-    fn transport_failure(&self, error: &FrameError) -> Failure {
-        Failure::new(ExitCode::NoAgent, self.error_summary(), error_chain(error)).next(NO_AGENT_HINT)
-    }
-
-    fn closed_failure(&self) -> Failure {
-        Failure::new(ExitCode::NoAgent, self.error_summary(), "the agent closed the connection")
-            .next(NO_AGENT_HINT)
-    }
-
-    fn timeout_failure(&self) -> Failure {
-        let why = format!("the agent did not reply within {} s", GREETING_TIMEOUT.as_secs());
-        Failure::new(ExitCode::NoAgent, self.error_summary(), why).next(NO_AGENT_HINT)
     }
 }
 
-/// Returns whether process `pid` is in this process's PID namespace. A visible process is either in this namespace or
-/// in a descendant one, where its `NSpid` line has more entries.
-fn shares_pid_namespace(pid: u32) -> bool {
-    let nspid_count = |pid: &str| {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        Some(status.lines().find_map(|line| line.strip_prefix("NSpid:"))?.split_whitespace().count())
-    };
-    pid > 0 && nspid_count("self").is_some_and(|own| nspid_count(&pid.to_string()) == Some(own))
+/// Returns the failure for a connection to the agent that has broken or timed out.
+fn connection_failure(socket: &Path, why: impl fmt::Display) -> Failure {
+    let what = format!("cannot talk to the agent at {}", socket.display());
+    Failure::new(ExitCode::NoAgent, what, why).next(NO_AGENT_HINT)
 }
 
 /// Returns the failure for a response that does not match its request, which indicates a bug in the client or the
@@ -180,7 +162,7 @@ pub fn unexpected(response: &Response) -> Failure {
     Failure::new(ExitCode::Failed, what, format!("{response:?}").chars().take(200).collect::<String>())
 }
 
-fn unreachable_agent(socket: &Path, error: &io::Error) -> Failure {
+fn no_agent_failure(socket: &Path, error: &io::Error) -> Failure {
     let what = format!("no agent at {}", socket.display());
     let why = match error.kind() {
         io::ErrorKind::NotFound => "the socket does not exist".into(),

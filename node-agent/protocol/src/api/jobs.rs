@@ -21,7 +21,7 @@ pub enum JobRequest {
     List {
         /// The job whose tasks to list, or `None` to list jobs.
         job: Option<String>,
-        /// Whether to include finished ones.
+        /// Whether to include finished jobs or tasks.
         all: bool,
     },
     /// Looks up a single job or task. Reply: `Row`.
@@ -76,7 +76,7 @@ pub struct NewJob {
     pub owner: Owner,
     /// The command to run and its settings.
     pub spec: Spec,
-    /// Whether the user did not specify a home, so that the default applies.
+    /// Whether the job gets the default home node, because the user did not specify one.
     pub usual_home: bool,
     /// Memory that all processes of a task may use together.
     #[serde(default, with = "added")]
@@ -117,7 +117,7 @@ pub enum JobResponse {
 pub struct Output {
     /// The output bytes.
     pub piece: OutputChunk,
-    /// Number of the attempt that wrote them.
+    /// Number of the attempt that wrote the output.
     pub attempt: u32,
     /// Whether this attempt will produce no more output.
     pub is_finished: bool,
@@ -140,7 +140,7 @@ pub struct JobRow {
     pub command: String,
     /// Name of the owner.
     pub user: String,
-    /// The state, as a single word.
+    /// The state of the job or task, as a single word.
     pub state: String,
     /// The home node, once it has been chosen.
     pub home: Option<String>,
@@ -156,7 +156,7 @@ pub struct JobRow {
     pub running: u32,
     /// Number of tasks that exited with status 0.
     pub done: u32,
-    /// Number of tasks that ended in any other way.
+    /// Number of tasks that ended without exit status 0.
     pub failed: u32,
     /// Priority; higher values start first.
     pub priority: u8,
@@ -182,13 +182,13 @@ pub struct JobRow {
     /// Number of the job's processes.
     #[serde(default, with = "added")]
     pub processes: u32,
-    /// The nodes on which those processes run, busiest first.
+    /// The nodes on which the job's processes run, busiest first.
     #[serde(default, with = "added")]
     pub nodes: Vec<String>,
     /// CPU time of the tasks that have processes, across nodes.
     #[serde(default, with = "added")]
     pub cpu_time_ms: Option<u64>,
-    /// Memory that those tasks use, across nodes.
+    /// Memory that the job's processes use, summed over all nodes.
     #[serde(default, with = "added")]
     pub memory_used_bytes: Option<u64>,
 }

@@ -11,7 +11,8 @@ use crate::view::ConversationEnd;
 pub struct ConnectivityReport {
     /// The address that this node's agent advertises to other nodes.
     pub advertised: SocketAddr,
-    /// A node that sees this one at an address that is not local, as behind NAT, and that address.
+    /// The name of a peer and the source address that it sees for this node, if that address is not one of this
+    /// machine's, as behind NAT.
     pub seen_at: Option<(String, IpAddr)>,
     /// The UDP port range of this node's wardens.
     pub ports: String,
@@ -19,7 +20,7 @@ pub struct ConnectivityReport {
     pub nodes: Vec<(String, Reachability)>,
 }
 
-/// How far another node is reachable from this one.
+/// Whether this node can reach another node's agent and wardens.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reachability {
     /// Both its agent and its wardens' UDP ports are reachable.
@@ -145,7 +146,7 @@ pub struct TokenInfo {
 pub struct Connection {
     /// The writing end of a pipe, or either end of a socket connection.
     pub from: ConversationEnd,
-    /// The other end.
+    /// The end of the pipe or connection that is opposite to `from`.
     pub to: ConversationEnd,
     /// The kind of connection: `pipe`, `unix` or `tcp`.
     pub by: String,

@@ -29,7 +29,7 @@ pub struct TaskUsage {
     pub processes: u32,
     /// CPU time, including that of processes that have exited.
     pub cpu_ms: u64,
-    /// Memory in use, with shared pages counted once; `None` while a part has not been measured.
+    /// Memory in use, with shared pages counted once; `None` until all of the processes have been measured.
     pub memory_bytes: Option<u64>,
     /// Nodes on which the task's processes run, busiest first.
     pub nodes: Vec<NodeNumber>,

@@ -11,7 +11,7 @@ pub struct OpenEnd {
     pub pid: u32,
     /// Command name of the process.
     pub command: String,
-    /// Which end it is.
+    /// Identifies this end, so that it can be matched with the opposite one.
     pub end: EndId,
     /// Inode number of the pipe or socket.
     pub inode: u64,

@@ -9,7 +9,7 @@ pub enum PeerError {
     /// The home has no record of the attempt whose output was requested.
     #[error("{OUTPUT_GONE_MESSAGE}")]
     OutputGone,
-    /// The text of an error that the requester only shows.
+    /// Any other error, as text that the requester displays without interpreting it.
     #[error("{0}")]
     Reported(String),
 }

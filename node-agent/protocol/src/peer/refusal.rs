@@ -12,7 +12,7 @@ use crate::api::Reason;
 /// A reason why a node does not accept a family.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refusal {
-    /// Only its home may offer a process.
+    /// The offer came from a node other than the process's home, which alone may send one.
     #[error("the offer does not come from the home of the process")]
     NotHome,
     /// The process belongs to uid 0.

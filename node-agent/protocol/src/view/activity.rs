@@ -25,7 +25,7 @@ pub struct LoggedEvent {
     pub kind: EventKind,
 }
 
-/// The change to the process or node of a [`LoggedEvent`].
+/// What happened to the process or node of a [`LoggedEvent`], in machine-readable form.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventKind {
     /// An event that only its text describes, or whose kind is newer than the reader.
@@ -58,9 +58,9 @@ pub enum EventKind {
         /// The target node.
         to: String,
     },
-    /// The process has come home by itself.
+    /// The process was migrated home automatically, because it could not continue on its guest.
     CameHome {
-        /// Why it had to.
+        /// Why the process had to come home.
         cause: RecallCause,
     },
     /// The process was lost while it was away.
@@ -81,7 +81,8 @@ pub enum EventKind {
     NodeRemoved,
 }
 
-/// Describes a return home, for its event and for `homing ps`. Earlier releases search events for this wording.
+/// Describes an automatic migration home, for the event log and `homing ps`. The wording must not change, because
+/// earlier releases search events for it.
 #[must_use]
 pub fn came_home_text(cause: &RecallCause) -> String {
     format!("came home by itself, for {cause}")

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct Conversation {
     /// The writer of a pipe or the client of a port; for other connections, either end.
     pub from: ConversationEnd,
-    /// The other end.
+    /// The end of the connections that is opposite to `from`.
     pub to: ConversationEnd,
     /// Kind of connection: `pipe`, `unix`, `tcp`, the name of a port, or `calls` from a body to its deputy.
     pub by: String,

@@ -8,12 +8,12 @@ use super::{Confinement, Lineage, Process, ProcessRef, View};
 struct ViewJson<'a> {
     #[serde(flatten)]
     view: &'a View,
-    confined: Vec<Entry<'a, Confinement>>,
-    lineage: Vec<Entry<'a, Lineage>>,
+    confined: Vec<ProcessEntry<'a, Confinement>>,
+    lineage: Vec<ProcessEntry<'a, Lineage>>,
 }
 
 #[derive(Serialize)]
-struct Entry<'a, T> {
+struct ProcessEntry<'a, T> {
     process: ProcessRef,
     #[serde(flatten)]
     fields: &'a T,
@@ -23,14 +23,14 @@ impl View {
     /// Returns what `homing ps --json` and `homing nodes --json` print.
     #[must_use]
     pub fn as_json(&self) -> impl Serialize {
-        let confined = self.entries(|process| process.confinement.as_ref());
-        ViewJson { view: self, confined, lineage: self.entries(|process| process.lineage.as_ref()) }
+        let confined = self.list_per_process(|process| process.confinement.as_ref());
+        ViewJson { view: self, confined, lineage: self.list_per_process(|process| process.lineage.as_ref()) }
     }
 
-    fn entries<T>(&self, field: fn(&Process) -> Option<&T>) -> Vec<Entry<'_, T>> {
+    fn list_per_process<T>(&self, field: fn(&Process) -> Option<&T>) -> Vec<ProcessEntry<'_, T>> {
         self.processes
             .iter()
-            .filter_map(|process| Some(Entry { fields: field(process)?, process: process.id() }))
+            .filter_map(|process| Some(ProcessEntry { fields: field(process)?, process: process.id() }))
             .collect()
     }
 }

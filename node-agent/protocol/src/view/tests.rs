@@ -35,6 +35,6 @@ fn json_has_the_version_and_lower_case_enum_values() {
     assert_eq!(serde_json::to_value(NodeState::Suspect).unwrap(), NodeState::Suspect.label());
     assert_eq!(serde_json::to_value(NodeState::Unreached).unwrap(), NodeState::Unreached.label());
     assert_eq!(serde_json::to_value(ProcessState::Frozen).unwrap(), ProcessState::Frozen.label());
-    assert_eq!(serde_json::to_value(FlowKind::Calls).unwrap(), FlowKind::Calls.label());
+    assert_eq!(serde_json::to_value(FlowKind::Calls).unwrap(), FlowKind::Calls.to_string());
     assert_eq!(serde_json::from_value::<View>(json).unwrap(), view);
 }
