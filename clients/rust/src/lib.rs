@@ -24,11 +24,11 @@ use rustix::net::{
     SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType,
 };
 
-/// One end of a connection. Unless a method documents otherwise, its errors come from the kernel.
+/// One end of a connection to a port. Unless a method documents otherwise, its errors come from the kernel.
 #[derive(Debug)]
 pub struct Port(pub OwnedFd);
 
-/// A listening socket that accepts connections.
+/// A port's listening socket, which accepts connections.
 #[derive(Debug)]
 pub struct Listener(pub OwnedFd);
 
@@ -43,10 +43,10 @@ pub struct Message {
 
 /// Listens at `name` in the current user's ports directory.
 pub fn serve(name: &str) -> io::Result<Listener> {
-    Listener::at(&root().join(user_link(rustix::process::geteuid().as_raw())).join(name))
+    Listener::at(&ports_root().join(user_link(rustix::process::geteuid().as_raw())).join(name))
 }
 
-/// Creates an unnamed pair of connected ends, which can be passed to other processes.
+/// Creates a pair of connected sockets without a name, which can be passed to other processes.
 pub fn link() -> io::Result<(Port, Port)> {
     let (one, other) =
         net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
@@ -54,9 +54,9 @@ pub fn link() -> io::Result<(Port, Port)> {
 }
 
 impl Port {
-    /// Connects to `HOME/NAME`, or to an absolute path.
+    /// Connects to the port `HOME/NAME`, where `HOME` is the name of its home node, or to an absolute path.
     pub fn to(name: impl AsRef<Path>) -> io::Result<Port> {
-        let (socket, address) = (socket()?, SocketAddrUnix::new(root().join(name))?);
+        let (socket, address) = (seqpacket_socket()?, SocketAddrUnix::new(ports_root().join(name))?);
         retry_on_intr(|| net::connect(&socket, &address))?;
         Ok(Port(socket))
     }
@@ -77,7 +77,7 @@ impl Port {
     /// Sends one message. To hand a descriptor over completely, close the local copy afterwards.
     pub fn send(&self, body: &[u8], rights: &[BorrowedFd<'_>]) -> io::Result<()> {
         if body.len() < INLINE_BYTES {
-            return self.send_tagged(INLINE, body, rights);
+            return self.send_tagged(TAG_INLINE, body, rights);
         }
         if body.len() as u64 > BODY_BYTES_MAX {
             return Err(rustix::io::Errno::MSGSIZE.into());
@@ -85,12 +85,12 @@ impl Port {
         let mut memfd = File::from(memfd_create("body", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
         memfd.write_all(body)?;
         fcntl_add_seals(&memfd, SEALS)?;
-        self.send_tagged(IN_MEMFD, &[], &[rights, &[memfd.as_fd()]].concat())
+        self.send_tagged(TAG_MEMFD, &[], &[rights, &[memfd.as_fd()]].concat())
     }
 
     /// Replies to a request with an error, which the caller receives with the kind `Other`.
     pub fn refuse(&self, reason: &str) -> io::Result<()> {
-        self.send_tagged(REFUSAL, &reason.as_bytes()[..reason.floor_char_boundary(INLINE_BYTES - 1)], &[])
+        self.send_tagged(TAG_REFUSAL, &reason.as_bytes()[..reason.floor_char_boundary(INLINE_BYTES - 1)], &[])
     }
 
     /// Receives the next message. Returns `None` when the last copy of the other end is closed.
@@ -110,9 +110,9 @@ impl Port {
         let body = match &buffer[..received.bytes] {
             _ if received.flags.intersects(ReturnFlags::TRUNC | ReturnFlags::CTRUNC) => None,
             [] => return Ok(None),
-            [INLINE, body @ ..] => Some(body.to_vec()),
-            [IN_MEMFD] => rights.pop().and_then(|memfd| read_sealed_memfd(&memfd.into())),
-            [REFUSAL, reason @ ..] => return Err(io::Error::other(String::from_utf8_lossy(reason))),
+            [TAG_INLINE, body @ ..] => Some(body.to_vec()),
+            [TAG_MEMFD] => rights.pop().and_then(|memfd| read_sealed_memfd(&memfd.into())),
+            [TAG_REFUSAL, reason @ ..] => return Err(io::Error::other(String::from_utf8_lossy(reason))),
             _ => None,
         };
         let body = body.ok_or_else(|| {
@@ -151,7 +151,7 @@ impl Listener {
     /// Listens at a path. Fails with `AddrInUse` if another server is listening there.
     pub fn at(path: &Path) -> io::Result<Listener> {
         clear(path)?;
-        let socket = socket()?;
+        let socket = seqpacket_socket()?;
         net::bind(&socket, &SocketAddrUnix::new(path)?)?;
         net::listen(&socket, i32::MAX)?;
         Ok(Listener(socket))
@@ -177,11 +177,11 @@ pub fn user_link(uid: u32) -> String {
     format!(".user-{uid}")
 }
 
-fn root() -> PathBuf {
+fn ports_root() -> PathBuf {
     PathBuf::from(std::env::var_os("HOMING_RUN_DIR").unwrap_or("/run/homing".into())).join("port")
 }
 
-fn socket() -> io::Result<OwnedFd> {
+fn seqpacket_socket() -> io::Result<OwnedFd> {
     Ok(net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
 
@@ -195,19 +195,19 @@ fn read_sealed_memfd(memfd: &File) -> Option<Vec<u8>> {
 /// Maximum number of descriptors in one message (the kernel's `SCM_MAX_FD`).
 pub const RIGHTS_MAX: usize = 253;
 
-/// Maximum size of a message body, and of any memfd that is passed between nodes.
+/// Maximum size of a message payload, and of any memfd that is passed between nodes.
 pub const BODY_BYTES_MAX: u64 = 1 << 30;
 
 /// The seals that make a memfd immutable, so that it can be copied to another node.
 pub const SEALS: SealFlags = SealFlags::WRITE.union(SealFlags::GROW).union(SealFlags::SHRINK);
 
-/// Bodies of at least this length are sent in a memfd.
+/// Message payloads of at least this length are sent in a memfd.
 const INLINE_BYTES: usize = 64 << 10;
 
 // Format tags, stored in the first byte of a message.
-const INLINE: u8 = b'm';
-const IN_MEMFD: u8 = b'M';
-const REFUSAL: u8 = b'e';
+const TAG_INLINE: u8 = b'm';
+const TAG_MEMFD: u8 = b'M';
+const TAG_REFUSAL: u8 = b'e';
 
 #[cfg(test)]
 mod tests {
