@@ -14,11 +14,13 @@ mod bounds;
 pub mod bytes;
 pub mod extensible;
 
+use std::marker::PhantomData;
+
 use bincode::config::{self, Config, Configuration, Fixint, Limit, LittleEndian, Varint};
 use bincode::enc::write::{SizeWriter, Writer};
 use bincode::error::{DecodeError, EncodeError};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, DeserializeSeed};
 
 pub use bounds::{ITEMS_MAX, NESTING_MAX, STRING_BYTES_MAX};
 
@@ -61,7 +63,7 @@ pub enum WireError {
 /// [`WireError::TooLong`] and [`WireError::Encode`].
 pub fn encode<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result<(), WireError> {
     let start = bytes.len();
-    encode_as(message, bytes, MESSAGE_BYTES_MAX, CONFIG)?;
+    encode_with(message, bytes, MESSAGE_BYTES_MAX, VARINT_CONFIG)?;
     // The decoder counts integers at their in-memory size. Only a long message can exceed the limit that way.
     if (bytes.len() - start) * NUMBER_BYTES_MAX > MESSAGE_BYTES_MAX {
         let mut size = SizeWriter::default();
@@ -80,7 +82,7 @@ pub fn encode<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result
 /// # Errors
 /// See [`encode`].
 pub fn encode_fixed<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result<(), WireError> {
-    encode_as(message, bytes, MESSAGE_BYTES_MAX, FIXED_CONFIG)
+    encode_with(message, bytes, MESSAGE_BYTES_MAX, FIXED_CONFIG)
 }
 
 /// Like [`encode`], but for large values such as a state snapshot, up to [`LONG_BYTES_MAX`].
@@ -88,22 +90,24 @@ pub fn encode_fixed<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> 
 /// # Errors
 /// See [`encode`].
 pub fn encode_long<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) -> Result<(), WireError> {
-    encode_as(value, bytes, LONG_BYTES_MAX, CONFIG)
+    encode_with(value, bytes, LONG_BYTES_MAX, VARINT_CONFIG)
 }
 
-fn encode_as<T: Serialize + ?Sized>(
+fn encode_with<T: Serialize + ?Sized>(
     message: &T,
     bytes: &mut Vec<u8>,
     bytes_max: usize,
     config: impl Config,
 ) -> Result<(), WireError> {
     let start = bytes.len();
-    let mut writer = BoundedWriter { bytes, end: start.saturating_add(bytes_max), overrun: false };
-    let result = bincode::serde::encode_into_writer(message, &mut writer, config);
-    let overrun = writer.overrun;
-    result.map_err(|error| {
+    let writer = BoundedWriter { bytes, end: start.saturating_add(bytes_max) };
+    bincode::serde::encode_into_writer(message, writer, config).map_err(|error| {
         bytes.truncate(start);
-        if overrun { WireError::TooLong } else { WireError::Encode(error) }
+        if matches!(error, EncodeError::UnexpectedEnd) {
+            WireError::TooLong
+        } else {
+            WireError::Encode(error)
+        }
     })
 }
 
@@ -115,7 +119,7 @@ fn encode_as<T: Serialize + ?Sized>(
 /// # Errors
 /// [`WireError::TooLong`], [`WireError::Decode`] and [`WireError::TrailingBytes`].
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    decode_as(bytes, CONFIG)
+    decode_with(bounds::limited_seed(), bytes, MESSAGE_BYTES_MAX, VARINT_CONFIG)
 }
 
 /// Decodes a message written by [`encode_fixed`], which must take up all of `bytes`.
@@ -123,17 +127,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
 /// # Errors
 /// See [`decode`].
 pub fn decode_fixed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    decode_as(bytes, FIXED_CONFIG)
-}
-
-fn decode_as<T: DeserializeOwned>(bytes: &[u8], config: impl Config) -> Result<T, WireError> {
-    if bytes.len() > MESSAGE_BYTES_MAX {
-        return Err(WireError::TooLong);
-    }
-    reject_trailing_bytes(
-        bincode::serde::seed_decode_from_slice(bounds::message::<T>(), bytes, config),
-        bytes,
-    )
+    decode_with(bounds::limited_seed(), bytes, MESSAGE_BYTES_MAX, FIXED_CONFIG)
 }
 
 /// Decodes a value written by [`encode_long`].
@@ -141,10 +135,7 @@ fn decode_as<T: DeserializeOwned>(bytes: &[u8], config: impl Config) -> Result<T
 /// # Errors
 /// See [`decode`].
 pub fn decode_long<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    if bytes.len() > LONG_BYTES_MAX {
-        return Err(WireError::TooLong);
-    }
-    reject_trailing_bytes(bincode::serde::decode_from_slice(bytes, LONG_CONFIG), bytes)
+    decode_with(PhantomData, bytes, LONG_BYTES_MAX, LONG_CONFIG)
 }
 
 /// Decodes a message that [`encode_long`] wrote, with the bounds of [`decode`] on its strings, lists and nesting.
@@ -152,17 +143,21 @@ pub fn decode_long<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
 /// # Errors
 /// See [`decode`].
 pub fn decode_long_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    if bytes.len() > LONG_BYTES_MAX {
-        return Err(WireError::TooLong);
-    }
-    reject_trailing_bytes(
-        bincode::serde::seed_decode_from_slice(bounds::message::<T>(), bytes, LONG_CONFIG),
-        bytes,
-    )
+    decode_with(bounds::limited_seed(), bytes, LONG_BYTES_MAX, LONG_CONFIG)
 }
 
-fn reject_trailing_bytes<T>(decoded: Result<(T, usize), DecodeError>, bytes: &[u8]) -> Result<T, WireError> {
-    let (message, used) = decoded.map_err(WireError::Decode)?;
+/// Decodes one value that takes up all of `bytes`, of which there may be at most `bytes_max`.
+fn decode_with<'de, T>(
+    seed: impl DeserializeSeed<'de, Value = T>,
+    bytes: &'de [u8],
+    bytes_max: usize,
+    config: impl Config,
+) -> Result<T, WireError> {
+    if bytes.len() > bytes_max {
+        return Err(WireError::TooLong);
+    }
+    let (message, used) =
+        bincode::serde::seed_decode_from_slice(seed, bytes, config).map_err(WireError::Decode)?;
     match bytes.len() - used {
         0 => Ok(message),
         trailing => Err(WireError::TrailingBytes(trailing)),
@@ -179,17 +174,15 @@ pub fn check<T: Serialize + DeserializeOwned>(message: &T) -> Result<(), WireErr
     decode::<T>(&bytes).map(drop)
 }
 
-/// A writer that fails at the size limit, before it allocates more.
+/// A writer that fails with [`EncodeError::UnexpectedEnd`] at the size limit, before it allocates more.
 struct BoundedWriter<'a> {
     bytes: &'a mut Vec<u8>,
     end: usize,
-    overrun: bool,
 }
 
 impl Writer for BoundedWriter<'_> {
     fn write(&mut self, piece: &[u8]) -> Result<(), EncodeError> {
         if piece.len() > self.end - self.bytes.len() {
-            self.overrun = true;
             return Err(EncodeError::UnexpectedEnd);
         }
         self.bytes.extend_from_slice(piece);
@@ -200,13 +193,14 @@ impl Writer for BoundedWriter<'_> {
 /// Maximum in-memory size of an integer, which can take as little as one byte on the wire.
 const NUMBER_BYTES_MAX: usize = 8;
 
-/// The limit makes a hostile length prefix an error before anything is allocated for it.
-const CONFIG: Configuration<LittleEndian, Varint, Limit<MESSAGE_BYTES_MAX>> =
+/// The bincode configuration of messages. Its limit makes a hostile length prefix an error before anything is
+/// allocated for it.
+const VARINT_CONFIG: Configuration<LittleEndian, Varint, Limit<MESSAGE_BYTES_MAX>> =
     config::standard().with_limit::<MESSAGE_BYTES_MAX>();
 
-/// Like `CONFIG`, but with fixed-width integers.
+/// Like `VARINT_CONFIG`, but with fixed-width integers.
 const FIXED_CONFIG: Configuration<LittleEndian, Fixint, Limit<MESSAGE_BYTES_MAX>> =
-    CONFIG.with_fixed_int_encoding();
+    VARINT_CONFIG.with_fixed_int_encoding();
 
 /// Configuration for long values. The limit is twice the encoded size, because the decoder counts a length as eight
 /// bytes.

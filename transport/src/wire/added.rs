@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::extensible;
 
-/// Serialises an added field.
+/// Serialises a field that older releases lack. In bincode it takes no bytes.
 ///
 /// # Errors
 /// Any error of the serializer.
@@ -20,7 +20,7 @@ pub fn serialize<T: Serialize, S: Serializer>(value: &T, encoder: S) -> Result<S
     }
 }
 
-/// Deserialises an added field.
+/// Deserialises a field that older releases lack. In bincode it is always the default.
 ///
 /// # Errors
 /// Any error of the deserializer.
@@ -50,7 +50,7 @@ pub mod or_default {
 
     use crate::wire::{bytes, extensible};
 
-    /// Serialises the field.
+    /// Serialises an enum field as a byte string that holds its extensible encoding.
     ///
     /// # Errors
     /// Any error of the serializer.
@@ -58,7 +58,7 @@ pub mod or_default {
         encoder.serialize_bytes(&extensible::encode(value).map_err(S::Error::custom)?)
     }
 
-    /// Deserialises the field.
+    /// Deserialises an enum field, or returns the default if its variant is unknown or the encoding is not extensible.
     ///
     /// # Errors
     /// Any error of the deserializer.

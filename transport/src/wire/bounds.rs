@@ -6,8 +6,8 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, MapAccess, SeqAccess,
-    VariantAccess, Visitor,
+    DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, MapAccess, SeqAccess, VariantAccess,
+    Visitor,
 };
 
 /// Maximum nesting depth of lists, maps, options and enum variants.
@@ -19,25 +19,31 @@ pub const STRING_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of items in a list. Longer byte arrays need a field that uses [`super::bytes`].
 pub const ITEMS_MAX: usize = 65_536;
 
-/// A wrapper for any serde decoding helper that tracks the remaining nesting depth.
+/// Wraps a serde deserializer, visitor, seed or accessor, and enforces the limits on everything that it decodes.
 pub(super) struct Limited<T> {
     inner: T,
-    remaining_depth: u32,
+    depth: RemainingDepth,
 }
+
+/// The number of nesting levels that the value being decoded may still use.
+#[derive(Clone, Copy)]
+struct RemainingDepth(u32);
 
 /// Returns the seed that decodes a whole message within the limits.
-pub(super) fn message<T: DeserializeOwned>() -> Limited<PhantomData<T>> {
-    Limited { inner: PhantomData, remaining_depth: NESTING_MAX }
+pub(super) fn limited_seed<T>() -> Limited<PhantomData<T>> {
+    RemainingDepth(NESTING_MAX).wrap(PhantomData)
 }
 
-impl<T> Limited<T> {
-    fn same<U>(&self, inner: U) -> Limited<U> {
-        Limited { inner, remaining_depth: self.remaining_depth }
+impl RemainingDepth {
+    /// Applies the limits to `inner`, at the current nesting level.
+    fn wrap<T>(self, inner: T) -> Limited<T> {
+        Limited { inner, depth: self }
     }
 
-    fn below<U, E: Error>(&self, inner: U) -> Result<Limited<U>, E> {
+    /// Uses up one nesting level, or fails if none is left.
+    fn descend<E: Error>(self) -> Result<RemainingDepth, E> {
         let too_deep = || E::custom(format_args!("message is nested more than {NESTING_MAX} levels deep"));
-        Ok(Limited { inner, remaining_depth: self.remaining_depth.checked_sub(1).ok_or_else(too_deep)? })
+        self.0.checked_sub(1).map(RemainingDepth).ok_or_else(too_deep)
     }
 }
 
@@ -53,13 +59,12 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, decoder: D) -> Result<S::Value, D::Error> {
-        let decoder = self.same(decoder);
-        self.inner.deserialize(decoder)
+        self.inner.deserialize(self.depth.wrap(decoder))
     }
 }
 
-/// Forwards the methods for scalar types unchanged.
-macro_rules! plain {
+/// Forwards the `Deserializer` methods for scalar types unchanged.
+macro_rules! forward_scalar {
     ($($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
             self.inner.$method(visitor)
@@ -67,22 +72,22 @@ macro_rules! plain {
     };
 }
 
-/// Forwards the methods for compound types. `below` uses up one nesting level; `same` does not.
-macro_rules! with_parts {
+/// Forwards the `Deserializer` methods for compound types. `below` uses up one nesting level;
+/// `same` does not.
+macro_rules! forward_compound {
     ($($level:ident $method:ident($($name:ident: $type:ty),*))*) => {
         $(fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Result<V::Value, D::Error> {
-            let visitor = with_parts!($level self visitor);
-            self.inner.$method($($name,)* visitor)
+            self.inner.$method($($name,)* forward_compound!($level self.depth).wrap(visitor))
         })*
     };
-    (same $within:ident $visitor:ident) => { $within.same($visitor) };
-    (below $within:ident $visitor:ident) => { $within.below($visitor)? };
+    (same $depth:expr) => { $depth };
+    (below $depth:expr) => { $depth.descend::<D::Error>()? };
 }
 
 impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<D> {
     type Error = D::Error;
 
-    plain! {
+    forward_scalar! {
         deserialize_any deserialize_bool deserialize_char deserialize_unit
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
@@ -91,7 +96,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<D> {
     }
 
     // A type can be recursive only through the kinds marked `below`.
-    with_parts! {
+    forward_compound! {
         same deserialize_str()
         same deserialize_unit_struct(name: &'static str)
         same deserialize_newtype_struct(name: &'static str)
@@ -135,18 +140,16 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Limited<V> {
     }
 
     fn visit_some<D: Deserializer<'de>>(self, decoder: D) -> Result<V::Value, D::Error> {
-        let decoder = self.same(decoder);
-        self.inner.visit_some(decoder)
+        self.inner.visit_some(self.depth.wrap(decoder))
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, decoder: D) -> Result<V::Value, D::Error> {
-        let decoder = self.same(decoder);
-        self.inner.visit_newtype_struct(decoder)
+        self.inner.visit_newtype_struct(self.depth.wrap(decoder))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<V::Value, A::Error> {
         check_length(items.size_hint().unwrap_or(0), ITEMS_MAX)?;
-        let mut items = self.same(items);
+        let mut items = self.depth.wrap(items);
         let value = self.inner.visit_seq(&mut items)?;
         // Skip the fields that a newer version has appended. With bincode, none is ever left.
         while items.size_hint().is_some_and(|left| left > 0)
@@ -157,13 +160,11 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Limited<V> {
 
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {
         check_length(entries.size_hint().unwrap_or(0), ITEMS_MAX)?;
-        let entries = self.same(entries);
-        self.inner.visit_map(entries)
+        self.inner.visit_map(self.depth.wrap(entries))
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, variant: A) -> Result<V::Value, A::Error> {
-        let variant = self.same(variant);
-        self.inner.visit_enum(variant)
+        self.inner.visit_enum(self.depth.wrap(variant))
     }
 }
 
@@ -171,8 +172,7 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Limited<A> {
     type Error = A::Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        let seed = self.same(seed);
-        self.inner.next_element_seed(seed)
+        self.inner.next_element_seed(self.depth.wrap(seed))
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -184,13 +184,11 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Limited<A> {
     type Error = A::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        let seed = self.same(seed);
-        self.inner.next_key_seed(seed)
+        self.inner.next_key_seed(self.depth.wrap(seed))
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        let seed = self.same(seed);
-        self.inner.next_value_seed(seed)
+        self.inner.next_value_seed(self.depth.wrap(seed))
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -204,7 +202,7 @@ impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for Limited<A> {
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), A::Error> {
         let (name, content) = self.inner.variant_seed(seed)?;
-        Ok((name, Limited { inner: content, remaining_depth: self.remaining_depth }))
+        Ok((name, self.depth.wrap(content)))
     }
 }
 
@@ -216,13 +214,11 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Limited<A> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
-        let seed = self.same(seed);
-        self.inner.newtype_variant_seed(seed)
+        self.inner.newtype_variant_seed(self.depth.wrap(seed))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, A::Error> {
-        let visitor = self.same(visitor);
-        self.inner.tuple_variant(length, visitor)
+        self.inner.tuple_variant(length, self.depth.wrap(visitor))
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -230,7 +226,6 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Limited<A> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, A::Error> {
-        let visitor = self.same(visitor);
-        self.inner.struct_variant(fields, visitor)
+        self.inner.struct_variant(fields, self.depth.wrap(visitor))
     }
 }

@@ -13,30 +13,32 @@ use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, Error, MapAcces
 
 use super::{MESSAGE_BYTES_MAX, NESTING_MAX, NUMBER_BYTES_MAX, WireError, bounds};
 
-/// Encodes a message.
+/// Encodes a message as `MessagePack`.
 ///
 /// # Errors
 /// [`WireError::TooLong`] and [`WireError::EncodeExtensible`].
 pub fn encode<T: Serialize + ?Sized>(message: &T) -> Result<Vec<u8>, WireError> {
-    let bytes = while_in_use(|| rmp_serde::to_vec(message)).map_err(WireError::EncodeExtensible)?;
+    let bytes = with_in_use_flag(|| rmp_serde::to_vec(message)).map_err(WireError::EncodeExtensible)?;
     if bytes.len() * (NUMBER_BYTES_MAX + 1) > MESSAGE_BYTES_MAX {
-        check_structure(&bytes)?;
+        check_size_and_depth(&bytes)?;
     }
     Ok(bytes)
 }
 
-/// Decodes a message, which must take up all of `bytes`.
+/// Decodes a `MessagePack` message, which must take up all of `bytes`.
 ///
 /// # Errors
 /// [`WireError::TooLong`], [`WireError::DecodeExtensible`] and [`WireError::TrailingBytes`].
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    check_structure(bytes)?;
+    check_size_and_depth(bytes)?;
     let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
-    while_in_use(|| bounds::message::<T>().deserialize(&mut decoder)).map_err(WireError::DecodeExtensible)
+    with_in_use_flag(|| bounds::limited_seed::<T>().deserialize(&mut decoder))
+        .map_err(WireError::DecodeExtensible)
 }
 
 thread_local! {
-    /// Serde gives a field no way to ask which format encodes it, and [`added`](super::added) fields must know.
+    /// Whether this thread is encoding or decoding `MessagePack`. Serde gives a field no way to ask which format encodes
+    /// it, and [`added`](super::added) fields must know.
     static IS_IN_USE: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -45,29 +47,29 @@ pub(super) fn is_in_use() -> bool {
     IS_IN_USE.get()
 }
 
-fn while_in_use<T>(run: impl FnOnce() -> T) -> T {
+fn with_in_use_flag<T>(run: impl FnOnce() -> T) -> T {
     /// Restores the flag even after a panic, because the thread may go on to run other tasks.
-    struct Restore(bool);
+    struct RestoreFlag(bool);
 
-    impl Drop for Restore {
+    impl Drop for RestoreFlag {
         fn drop(&mut self) {
             IS_IN_USE.set(self.0);
         }
     }
 
-    let _restore = Restore(IS_IN_USE.replace(true));
+    let _restore = RestoreFlag(IS_IN_USE.replace(true));
     run()
 }
 
 /// Checks that `bytes` hold exactly one value within the limits on size and depth, including the fields that the reader
 /// will skip. As with bincode, each string and list counts eight bytes more, which bounds the decoded size in memory.
-fn check_structure(bytes: &[u8]) -> Result<(), WireError> {
+fn check_size_and_depth(bytes: &[u8]) -> Result<(), WireError> {
     if bytes.len() > MESSAGE_BYTES_MAX {
         return Err(WireError::TooLong);
     }
     let mut decoder = rmp_serde::Deserializer::new(Cursor::new(bytes));
     decoder.set_max_depth(DEPTH_MAX);
-    let size = Size.deserialize(&mut decoder).map_err(WireError::DecodeExtensible)?;
+    let size = SizeCounter.deserialize(&mut decoder).map_err(WireError::DecodeExtensible)?;
     match bytes.len() - usize::try_from(decoder.position()).unwrap_or(bytes.len()) {
         0 if size > MESSAGE_BYTES_MAX => Err(WireError::TooLong),
         0 => Ok(()),
@@ -75,10 +77,10 @@ fn check_structure(bytes: &[u8]) -> Result<(), WireError> {
     }
 }
 
-/// Visits any value and returns the size that counts against the limit.
-struct Size;
+/// Visits any `MessagePack` value and returns the size that counts against [`MESSAGE_BYTES_MAX`].
+struct SizeCounter;
 
-impl<'de> DeserializeSeed<'de> for Size {
+impl<'de> DeserializeSeed<'de> for SizeCounter {
     type Value = usize;
 
     fn deserialize<D: Deserializer<'de>>(self, decoder: D) -> Result<usize, D::Error> {
@@ -86,7 +88,7 @@ impl<'de> DeserializeSeed<'de> for Size {
     }
 }
 
-macro_rules! scalars {
+macro_rules! count_as_one_byte {
     ($($method:ident($($type:ty)?))*) => {
         $(fn $method<E: Error>(self $(, _: $type)?) -> Result<usize, E> {
             Ok(1)
@@ -94,14 +96,14 @@ macro_rules! scalars {
     };
 }
 
-impl<'de> Visitor<'de> for Size {
+impl<'de> Visitor<'de> for SizeCounter {
     type Value = usize;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a value that is not an extension type")
     }
 
-    scalars! { visit_unit() visit_bool(bool) visit_i64(i64) visit_u64(u64) visit_f64(f64) }
+    count_as_one_byte! { visit_unit() visit_bool(bool) visit_i64(i64) visit_u64(u64) visit_f64(f64) }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<usize, E> {
         self.visit_bytes(text.as_bytes())
@@ -113,7 +115,7 @@ impl<'de> Visitor<'de> for Size {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<usize, A::Error> {
         let mut size = NUMBER_BYTES_MAX;
-        while let Some(item) = items.next_element_seed(Size)? {
+        while let Some(item) = items.next_element_seed(SizeCounter)? {
             size += item;
         }
         Ok(size)
@@ -121,7 +123,7 @@ impl<'de> Visitor<'de> for Size {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<usize, A::Error> {
         let mut size = NUMBER_BYTES_MAX;
-        while let Some((key, value)) = entries.next_entry_seed(Size, Size)? {
+        while let Some((key, value)) = entries.next_entry_seed(SizeCounter, SizeCounter)? {
             size += key + value;
         }
         Ok(size)
