@@ -1,13 +1,12 @@
 //! Sanitises untrusted text, such as strings from a guest, another node or a joining node, and program names. Such text
 //! ends up in logs, events, reports and replies, and must not make any of them unusable.
 
-use std::fmt;
-use std::ops::Deref;
-
+use derive_more::{Deref, Display};
 use serde::{Deserialize, Serialize, Serializer};
 
-/// A single line, truncated to at most [`TEXT_BYTES_MAX`] bytes. It is encoded as a string.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Untrusted text, reduced to a single line of at most [`TEXT_BYTES_MAX`] bytes. It is encoded as a string.
+#[derive(Clone, Debug, Default, Deref, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[deref(forward)]
 #[serde(from = "String")]
 pub struct Text(String);
 
@@ -25,8 +24,7 @@ impl From<String> for Text {
 impl From<&str> for Text {
     fn from(text: &str) -> Text {
         // Avoid copying the part that will be truncated anyway.
-        let end = text.char_indices().map(|(at, _)| at).find(|at| *at > TEXT_BYTES_MAX);
-        text[..end.unwrap_or(text.len())].to_owned().into()
+        text[..text.ceil_char_boundary(TEXT_BYTES_MAX + 1)].to_owned().into()
     }
 }
 
@@ -36,26 +34,10 @@ impl From<Text> for String {
     }
 }
 
-impl Deref for Text {
-    type Target = str;
-
-    fn deref(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Display for Text {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
 /// Truncates `text` to at most `bytes_max` bytes and marks the cut with an ellipsis.
 pub fn truncate(text: &mut String, bytes_max: usize) {
     if text.len() > bytes_max {
-        let end =
-            (0..=bytes_max.saturating_sub(ELLIPSIS.len())).rev().find(|end| text.is_char_boundary(*end));
-        text.truncate(end.unwrap_or(0));
+        text.truncate(text.floor_char_boundary(bytes_max.saturating_sub(ELLIPSIS.len())));
         text.push_str(ELLIPSIS);
     }
 }
@@ -80,7 +62,8 @@ pub fn short_list<S: Serializer>(reasons: &[String], encoder: S) -> Result<S::Ok
     first_reasons(reasons.iter().map(String::as_str).collect()).serialize(encoder)
 }
 
-/// Maximum length of a [`Text`]. A report contains 32 of them, which take a sixteenth of the message size limit.
+/// Maximum length of a [`Text`]. An agent's report contains 32 of them, which take a sixteenth of the message size
+/// limit.
 pub const TEXT_BYTES_MAX: usize = 2048;
 
 /// Maximum number of reasons kept in a list.

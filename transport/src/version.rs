@@ -5,48 +5,28 @@
 //! `homing-version`. The server then closes the connection and lists its versions, so that the error can show those of
 //! both sides.
 
-use std::fmt;
+use itertools::Itertools;
 
-/// A version of the protocol. A change that old peers would misread needs a new one, from the first release on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[repr(u16)]
-pub enum Version {
-    /// The first version.
-    V1 = 1,
-}
-
-impl Version {
-    /// The versions that this build supports, newest first: at most the newest and the one before.
-    pub const ALL: &[Version] = &[Version::V1];
-}
-
-/// The purpose of a connection. Each protocol has its own ALPN IDs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
+/// The purpose of a connection. Each protocol has its own ALPN IDs, which start with its printed name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+pub(crate) enum Protocol {
     /// Between agents; both present a certificate from the cluster's CA.
+    #[strum(to_string = "homing")]
     Agent,
     /// Between two wardens; both present the key that their agents announced.
+    #[strum(to_string = "homing-warden")]
     Warden,
     /// From a joining node, which has no certificate yet, to an agent.
+    #[strum(to_string = "homing-join")]
     Join,
-}
-
-impl Protocol {
-    fn name(self) -> &'static str {
-        match self {
-            Protocol::Agent => "homing",
-            Protocol::Warden => "homing-warden",
-            Protocol::Join => "homing-join",
-        }
-    }
 }
 
 /// The version of the protocol between the wardens of one family. Any change to their messages needs a new one. There is
 /// no fallback: a family keeps its wardens through an upgrade, and migrates only between wardens of one version.
 pub const FAMILY_PROTOCOL: u16 = 3;
 
-/// The feature that a home warden lists in its offers, beside the CPU features that the family needs. An offer has no field
-/// for [`FAMILY_PROTOCOL`], and must pass unchanged through agents of any release.
+/// [`FAMILY_PROTOCOL`] as a pseudo CPU feature, which a home warden adds to the features that a migrating family needs.
+/// The migration offer has no field for the version, and must pass unchanged through agents of any release.
 pub const FAMILY_PROTOCOL_FLAG: &str = "homing-warden/3";
 
 /// The newest version of the protocol of direct channels, which connect guest wardens of different families.
@@ -55,14 +35,15 @@ const DIRECT_CHANNEL_PROTOCOL: u16 = 2;
 /// The version from which agents exchange messages in the [extensible](crate::wire::extensible) encoding.
 pub const EXTENSIBLE_MESSAGES: u16 = 2;
 
-/// The versions an endpoint offers, newest first.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The protocol versions that an endpoint offers, newest first. A change that old peers would misread needs a new one.
+#[derive(Clone, Debug, derive_more::Display, PartialEq, Eq)]
+#[display("{}", _0.iter().join(", "))]
 pub struct Versions(Vec<u16>);
 
-/// The versions that this build supports.
+/// Version 1, the only version of the join protocol and of the protocol between relays.
 impl Default for Versions {
     fn default() -> Versions {
-        Versions(Version::ALL.iter().map(|version| *version as u16).collect())
+        Versions(vec![1])
     }
 }
 
@@ -94,37 +75,28 @@ impl Versions {
 
     /// Returns the ALPN IDs for these protocols, newest first, followed by the fallback ID.
     pub(crate) fn alpn_ids(&self, protocols: &[Protocol]) -> Vec<Vec<u8>> {
-        let mut alpn_ids: Vec<_> = protocols
-            .iter()
-            .flat_map(|protocol| self.0.iter().map(|version| alpn(*protocol, *version)))
-            .collect();
-        alpn_ids.push(NO_COMMON_VERSION.to_vec());
-        alpn_ids
+        let pairs = protocols.iter().cartesian_product(&self.0);
+        pairs
+            .map(|(protocol, version)| alpn_id(*protocol, *version))
+            .chain([FALLBACK_ALPN_ID.to_vec()])
+            .collect()
     }
 
     /// Maps a negotiated ALPN ID to its protocol and version. Returns `None` if it is not one of these versions.
-    pub(crate) fn parse_alpn(&self, alpn_id: &[u8]) -> Option<(Protocol, u16)> {
+    pub(crate) fn parse_alpn(&self, negotiated: &[u8]) -> Option<(Protocol, u16)> {
         [Protocol::Agent, Protocol::Warden, Protocol::Join].into_iter().find_map(|protocol| {
-            let version = self.0.iter().find(|version| alpn_id == alpn(protocol, **version))?;
+            let version = self.0.iter().find(|version| negotiated == alpn_id(protocol, **version))?;
             Some((protocol, *version))
         })
     }
 }
 
-/// Prints a comma-separated list, such as `2, 1`.
-impl fmt::Display for Versions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let numbers: Vec<_> = self.0.iter().map(u16::to_string).collect();
-        f.write_str(&numbers.join(", "))
-    }
-}
-
-fn alpn(protocol: Protocol, version: u16) -> Vec<u8> {
-    format!("{}/{version}", protocol.name()).into_bytes()
+fn alpn_id(protocol: Protocol, version: u16) -> Vec<u8> {
+    format!("{protocol}/{version}").into_bytes()
 }
 
 /// Fallback ALPN ID that lets peers without a common version complete the handshake and report the mismatch.
-const NO_COMMON_VERSION: &[u8] = b"homing-version";
+const FALLBACK_ALPN_ID: &[u8] = b"homing-version";
 
 #[cfg(test)]
 mod tests {
@@ -132,8 +104,8 @@ mod tests {
 
     #[test]
     fn at_most_two_versions_newest_first() {
-        assert!(Version::ALL.len() <= 2);
-        assert!(Version::ALL.is_sorted_by(|newer, older| newer > older));
+        assert!(Versions::default().0.len() <= 2);
+        assert!(Versions::default().0.is_sorted_by(|newer, older| newer > older));
         assert_eq!(Versions::with_newest(3).to_string(), "3, 2");
         assert_eq!(Versions::for_agents().to_string(), "2, 1");
         assert_eq!(Versions::with_newest(1), Versions::default());
