@@ -1,15 +1,19 @@
 //! Identifiers used on the wire: node IDs, process IDs, epochs and warden key hashes.
 
-use std::fmt;
 use std::str::FromStr;
 
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use derive_more::{Debug, Display};
 use ring::digest;
 use serde::{Deserialize, Serialize};
 
 /// A node ID: the SHA-256 of the public key in the node's certificate (SubjectPublicKeyInfo, DER).
 ///
 /// A certificate that is renewed with the same key keeps the ID. Node names can be reused; IDs cannot.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// It is printed as its first eight hexadecimal digits, which is enough to distinguish nodes in a message.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[display("{}", to_hex(&_0[..4]))]
+#[debug("NodeId({self})")]
 pub struct NodeId(pub [u8; 32]);
 
 impl NodeId {
@@ -27,7 +31,9 @@ impl NodeId {
 }
 
 /// The SHA-256 of a warden's certificate. The agents exchange it when they offer and accept a migration.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[display("{}", to_hex(_0))]
+#[debug("KeyHash({})", to_hex(&_0[..4]))]
 pub struct KeyHash(pub [u8; 32]);
 
 impl KeyHash {
@@ -49,9 +55,11 @@ pub struct ProcessId {
     pub start_ticks: u64,
 }
 
-/// The number of one placement of a family on a node. Only home grants epochs; they strictly increase and are never
+/// The number of one stay of a family on a node. Only home grants epochs; they strictly increase and are never
 /// reused.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Epoch(pub u64);
 
 impl Epoch {
@@ -62,7 +70,7 @@ impl Epoch {
     }
 }
 
-/// Error for a string that is not a valid node ID or key hash.
+/// Error for a string that is not a valid node ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected 64 hexadecimal digits")]
 pub struct NotHex;
@@ -76,47 +84,6 @@ impl FromStr for NodeId {
     }
 }
 
-/// Parses exactly 64 hexadecimal digits.
-impl FromStr for KeyHash {
-    type Err = NotHex;
-
-    fn from_str(text: &str) -> Result<KeyHash, NotHex> {
-        from_hex(text).map(KeyHash).ok_or(NotHex)
-    }
-}
-
-/// Prints the first eight hexadecimal digits, which is enough to distinguish nodes in a message.
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&to_hex(&self.0[..4]))
-    }
-}
-
-impl fmt::Debug for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "NodeId({self})")
-    }
-}
-
-/// Prints all 64 hexadecimal digits, the form used on a warden's command line.
-impl fmt::Display for KeyHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&to_hex(&self.0))
-    }
-}
-
-impl fmt::Debug for KeyHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "KeyHash({})", to_hex(&self.0[..4]))
-    }
-}
-
-impl fmt::Display for Epoch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
-    }
-}
-
 pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
     let mut hash = [0; 32];
     hash.copy_from_slice(digest::digest(&digest::SHA256, bytes).as_ref());
@@ -124,24 +91,12 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
 }
 
 pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(bytes)
 }
 
 /// Decodes exactly `N` bytes from `2 * N` hexadecimal digits of either case.
 pub(crate) fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let digits = text.as_bytes();
-    if digits.len() != 2 * N {
-        return None;
-    }
-    let mut bytes = [0; N];
-    for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = hex_digit(pair[0])? << 4 | hex_digit(pair[1])?;
-    }
-    Some(bytes)
-}
-
-fn hex_digit(ascii: u8) -> Option<u8> {
-    char::from(ascii).to_digit(16).and_then(|value| u8::try_from(value).ok())
+    HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()?.try_into().ok()
 }
 
 #[cfg(test)]
@@ -153,7 +108,7 @@ mod tests {
         let id = NodeId::from_public_key(b"a key");
         assert_eq!(id.to_hex().parse(), Ok(id));
         let hash = KeyHash::from_certificate(b"a certificate");
-        assert_eq!(hash.to_string().parse(), Ok(hash));
+        assert_eq!(from_hex(&hash.to_string()).map(KeyHash), Some(hash));
     }
 
     #[test]

@@ -1,10 +1,9 @@
 //! Stream types. The first byte of a stream identifies its channel.
 
-use std::fmt;
-
 /// The purpose of a stream, identified by its first byte. A stream that starts with zero or an unknown byte is reset
 /// with [`CODE_UNKNOWN_CHANNEL`](crate::endpoint::CODE_UNKNOWN_CHANNEL); the connection stays open.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display, strum::FromRepr)]
+#[strum(serialize_all = "lowercase")]
 #[repr(u8)]
 pub enum Channel {
     /// Requests between agents, and the single exchange with a joining node.
@@ -21,58 +20,21 @@ pub enum Channel {
     Ports = 6,
 }
 
-/// Error for a first byte that is not a channel number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown channel number {0}")]
-pub struct UnknownChannel(pub u8);
-
-impl Channel {
-    /// All channels, in numerical order.
-    pub const ALL: &[Channel] =
-        &[Channel::Agent, Channel::Calls, Channel::Control, Channel::Pages, Channel::Cluster, Channel::Ports];
-}
-
-impl From<Channel> for u8 {
-    fn from(channel: Channel) -> u8 {
-        channel as u8
-    }
-}
-
-impl TryFrom<u8> for Channel {
-    type Error = UnknownChannel;
-
-    fn try_from(byte: u8) -> Result<Channel, UnknownChannel> {
-        Channel::ALL.iter().copied().find(|channel| u8::from(*channel) == byte).ok_or(UnknownChannel(byte))
-    }
-}
-
-impl fmt::Display for Channel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Channel::Agent => "agent",
-            Channel::Calls => "calls",
-            Channel::Control => "control",
-            Channel::Pages => "pages",
-            Channel::Cluster => "cluster",
-            Channel::Ports => "ports",
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn channel_numbers_are_stable() {
-        let numbers: Vec<u8> = Channel::ALL.iter().map(|channel| u8::from(*channel)).collect();
+        use Channel::{Agent, Calls, Cluster, Control, Pages, Ports};
+        let numbers = [Agent, Calls, Control, Pages, Cluster, Ports].map(|channel| channel as u8);
         assert_eq!(numbers, [1, 2, 3, 4, 5, 6]);
     }
 
     #[test]
     fn unknown_channel_bytes_are_rejected() {
         for byte in (0..=u8::MAX).filter(|byte| !(1..=6).contains(byte)) {
-            assert_eq!(Channel::try_from(byte), Err(UnknownChannel(byte)));
+            assert_eq!(Channel::from_repr(byte), None);
         }
     }
 }

@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, ReadBuf};
 
+use crate::addr::{NotHex, from_hex};
 use crate::channel::Channel;
 use crate::frame::{FrameError, HEADER_BYTES_MAX, Reader, TAIL_BYTES_MAX, Writer};
 use crate::identity::{
@@ -159,13 +160,14 @@ fn token_and_id_strings() {
         }
         Outcome::from_result(&negotiated.ok_or("not offered"))
     });
-    let channel: Decoder =
-        Box::new(|input| Outcome::from_result(&Channel::try_from(*input.first().unwrap_or(&0))));
+    let channel: Decoder = Box::new(|input| {
+        Outcome::from_result(&Channel::from_repr(*input.first().unwrap_or(&0)).ok_or("unknown channel"))
+    });
     target!("texts").valid_inputs(valid).dictionary(&[b"HM1-", b"-", b"homing/2", b"homing-warden/1"]).run(
         choice([
             text(str::parse::<JoinToken>, JoinToken::to_string),
             text(str::parse::<NodeId>, |id| id.to_hex()),
-            text(str::parse::<KeyHash>, KeyHash::to_string),
+            text(|hex| from_hex(hex).map(KeyHash).ok_or(NotHex), KeyHash::to_string),
             offer,
             channel,
         ]),

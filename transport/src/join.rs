@@ -12,18 +12,15 @@
 //! authenticates the joining node by the token's secret.
 
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::channel::Channel;
-use crate::endpoint::{CODE_DONE, Connection, EndpointError, JoinConnection, dial_to_join};
+use crate::endpoint::{CODE_DONE, Connection, EndpointError, close_endpoint, dial_to_join};
 use crate::frame::FrameError;
-use crate::identity::{
-    CaPin, CertificateAuthority, IdentityError, JoinToken, NodeIdentity, TokenError, TokenStore,
-};
-use crate::version::Versions;
+use crate::identity::{CaPin, IdentityError, JoinToken, NodeIdentity, TokenError};
 
 /// The request of a joining node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,14 +106,10 @@ pub struct JoinOutcome {
 /// used.
 pub async fn join(addr: SocketAddr, token: &JoinToken, name: &str) -> Result<JoinOutcome, JoinError> {
     let (key, request_der) = NodeIdentity::generate_key_and_request()?;
-    let join_connection = dial_to_join(addr, token.pin(), &Versions::default()).await?;
+    let dialled = dial_to_join(addr, token.pin()).await?;
     let request = JoinRequest { token: token.clone(), name: name.to_owned(), request_der };
-    match exchange(join_connection, &request).await? {
-        JoinReply::Granted(JoinGrant { certificate_pem, authorities_pem, peers }) => {
-            Ok(JoinOutcome { identity: key.complete(certificate_pem, &authorities_pem)?, peers })
-        }
-        JoinReply::Refused(refusal) => Err(JoinError::Refused(refusal)),
-    }
+    let JoinGrant { certificate_pem, authorities_pem, peers } = request_grant(dialled, &request).await?;
+    Ok(JoinOutcome { identity: key.complete(certificate_pem, &authorities_pem)?, peers })
 }
 
 /// Asks the node at `addr` for a new certificate. This is for a member whose certificate has expired, so that no node
@@ -131,36 +124,26 @@ pub async fn renew(addr: SocketAddr, member: &NodeIdentity) -> Result<JoinGrant,
     let mut last_error = JoinError::NoReply;
     // Try the newest CA first: after a rotation it may be the only one that the cluster still has.
     for (pin, _) in member.trusted_cas().into_iter().rev() {
-        let join_connection = match dial_to_join(addr, pin, &Versions::default()).await {
-            Ok(join_connection) => join_connection,
-            Err(error) => {
-                last_error = error.into();
-                continue;
+        match dial_to_join(addr, pin).await {
+            Ok(dialled) => {
+                let (token, name) = (JoinToken::for_member(pin), member.name().to_owned());
+                return request_grant(dialled, &JoinRequest { token, name, request_der }).await;
             }
-        };
-        let (token, name) = (JoinToken::for_member(pin), member.name().to_owned());
-        let request = JoinRequest { token, name, request_der };
-        return match exchange(join_connection, &request).await? {
-            JoinReply::Granted(grant) => Ok(grant),
-            JoinReply::Refused(refusal) => Err(JoinError::Refused(refusal)),
-        };
+            Err(error) => last_error = error.into(),
+        }
     }
     Err(last_error)
 }
 
 /// Returns whether any QUIC endpoint responds at `addr`. Only a handshake is attempted.
 pub async fn is_reachable(addr: SocketAddr) -> bool {
+    use EndpointError::{Bind, Dial, NoReply};
     let dummy_pin = CaPin([0; 16]);
-    let dialled = dial_to_join(addr, dummy_pin, &Versions::default()).await;
-    !matches!(
-        dialled,
-        Err(EndpointError::NoReply { .. } | EndpointError::Dial { .. } | EndpointError::Bind { .. })
-    )
+    !matches!(dial_to_join(addr, dummy_pin).await, Err(NoReply { .. } | Dial { .. } | Bind { .. }))
 }
 
 /// Serves one join request on a connection from [`JoinListener`](crate::endpoint::JoinListener): sends the result of
-/// `decide` and returns it. `decide` must persist the redeemed token before it grants the request; it usually calls
-/// [`grant`].
+/// `decide` and returns it. `decide` must persist the redeemed token before it grants the request.
 ///
 /// # Errors
 /// [`JoinError::Frame`] and [`JoinError::NoReply`]. The request may have been granted without the joining node knowing
@@ -193,42 +176,24 @@ pub async fn serve_request(
     result.map_err(|_| JoinError::NoReply)?
 }
 
-/// Signs the request and then redeems the token, so that a mistyped name does not use up the token. Only a peer with a
-/// valid token learns whether a name is `taken`.
-///
-/// # Errors
-/// See [`JoinRefusal`].
-pub fn grant(
+/// Sends a join request, waits for the reply and closes the temporary endpoint. Closing waits until the peer is notified,
+/// because this process may exit right afterwards, which would leave the peer waiting.
+async fn request_grant(
+    (endpoint, connection): (quinn::Endpoint, Connection),
     request: &JoinRequest,
-    tokens: &mut TokenStore,
-    authority: &CertificateAuthority,
-    taken: impl FnOnce(&str) -> bool,
-    peers: Vec<String>,
-    now: SystemTime,
-) -> Result<JoinGrant, JoinRefusal> {
-    tokens.check(&request.token, now).map_err(JoinRefusal::Token)?;
-    if taken(&request.name) {
-        return Err(JoinRefusal::NameTaken(request.name.clone()));
+) -> Result<JoinGrant, JoinError> {
+    let exchange = async {
+        let (mut sender, mut receiver) = connection.open(Channel::Agent).await?;
+        sender.send(request, &[]).await?;
+        sender.finish();
+        receiver.recv().await
+    };
+    let reply = timeout(JOIN_TIMEOUT, exchange).await;
+    close_endpoint(&endpoint).await;
+    match reply.map_err(|_| JoinError::NoReply)??.ok_or(JoinError::NoReply)? {
+        (JoinReply::Granted(grant), _) => Ok(grant),
+        (JoinReply::Refused(refusal), _) => Err(JoinError::Refused(refusal)),
     }
-    let certificate_pem = authority
-        .sign(&request.request_der, &request.name, now)
-        .map_err(|error| JoinRefusal::Signing(error.to_string()))?;
-    tokens.redeem(&request.token, now).map_err(JoinRefusal::Token)?;
-    Ok(JoinGrant { certificate_pem, authorities_pem: authority.certificate_pem().to_owned(), peers })
-}
-
-async fn exchange(join_connection: JoinConnection, request: &JoinRequest) -> Result<JoinReply, JoinError> {
-    let reply = timeout(JOIN_TIMEOUT, send_request(&join_connection.connection, request)).await;
-    join_connection.close().await;
-    reply.map_err(|_| JoinError::NoReply)?
-}
-
-async fn send_request(connection: &Connection, request: &JoinRequest) -> Result<JoinReply, JoinError> {
-    let (mut sender, mut receiver) = connection.open(Channel::Agent).await?;
-    sender.send(request, &[]).await?;
-    sender.finish();
-    let (reply, _) = receiver.recv::<JoinReply>().await?.ok_or(JoinError::NoReply)?;
-    Ok(reply)
 }
 
 /// Maximum size of a join request. It is generous, so that an overlong name gets a proper error reply.

@@ -1,37 +1,40 @@
 //! An agent's endpoint: one UDP port for both cluster members and joining nodes.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex as StdMutex, OnceLock, PoisonError, RwLock};
 use std::time::Instant;
 
 use quinn::{Endpoint, TokioRuntime};
 use rustls_pki_types::UnixTime;
 use tokio::sync::{Mutex, mpsc};
+use tokio::task::JoinSet;
 
-use super::config::{self, Limits, Profile};
+use super::config::{agent_transport, endpoint_config};
 use super::connection::{Connection, Peer};
-use super::dial::{self, dial};
-use super::join_limit::JoinLimit;
-use super::listener::{ACCEPT_BACKLOG, Destination, Listener, Refusal, Route};
+use super::dial::{dial, negotiated_protocol};
+use super::join_limit::JoinRateLimiter;
+use super::listener::{ACCEPT_BACKLOG, IdentifiedPeer, IdentifyPeer, Refusal, spawn_listener};
 use super::tasks::Executor;
-use super::tls::{self, Credentials, NodeVerifier, TrustAnchor};
+use super::tls::{self, NodeVerifier, TrustAnchor};
 use super::{CODE_BUSY, CODE_UNIDENTIFIED, CODE_VERSION, EndpointError, close_endpoint, socket};
 use crate::addr::NodeId;
 use crate::identity::{CaPin, NodeCertificate, NodeIdentity};
 use crate::version::{Protocol, Versions};
 
-/// Connects to and accepts nodes of its cluster. Dropping it stops accepting; existing connections stay open.
+/// An agent's QUIC endpoint, which connects to and accepts the nodes of its cluster. Dropping it stops accepting;
+/// existing connections stay open.
 #[derive(Debug)]
 pub struct AgentEndpoint {
     endpoint: Endpoint,
     /// Client endpoint for the other address family (IPv4 or IPv6), used if the main socket supports only one.
-    other_family: OnceLock<Endpoint>,
+    other_ip_version: OnceLock<Endpoint>,
     local_addr: SocketAddr,
     identity: RwLock<NodeIdentity>,
     versions: Versions,
+    /// Incoming connections from cluster members that wait for [`AgentEndpoint::accept`].
     accepted: Mutex<mpsc::Receiver<Connection>>,
     join_queue: JoinQueue,
-    _listener: Listener,
+    _listener: JoinSet<()>,
 }
 
 /// The queue for connections from joining nodes. Joins are refused unless a [`JoinListener`] exists.
@@ -52,7 +55,7 @@ impl AgentEndpoint {
         AgentEndpoint::bind_with(identity, addr, Versions::default())
     }
 
-    /// Like [`AgentEndpoint::bind`], but offers the given protocol versions instead of those of this build.
+    /// Like [`AgentEndpoint::bind`], but offers the given protocol versions instead of the default ones.
     ///
     /// # Errors
     /// See [`AgentEndpoint::bind`].
@@ -61,28 +64,19 @@ impl AgentEndpoint {
         addr: SocketAddr,
         versions: Versions,
     ) -> Result<AgentEndpoint, EndpointError> {
-        let server = server_config(identity, &versions)?;
-        let socket = socket::bind(addr)?;
-        let addr = socket.local_addr().unwrap_or(addr);
-        let endpoint = Endpoint::new(config::endpoint(), Some(server), socket, Arc::new(TokioRuntime))
-            .map_err(|source| EndpointError::Bind { addr, source })?;
-
+        let endpoint = bind_endpoint(addr, Some(server_config(identity, &versions)?))?;
         let (nodes, accepted) = mpsc::channel(ACCEPT_BACKLOG);
         let join_queue = JoinQueue::default();
-        let listener = Listener::spawn(
-            endpoint.clone(),
-            Executor::AnyThread,
-            route(versions.clone(), nodes, join_queue.clone()),
-        );
+        let identify = peer_identifier(versions.clone(), nodes, join_queue.clone());
         Ok(AgentEndpoint {
+            _listener: spawn_listener(endpoint.clone(), Executor::AnyThread, identify),
+            local_addr: endpoint.local_addr().unwrap_or(addr),
             endpoint,
-            other_family: OnceLock::new(),
-            local_addr: addr,
+            other_ip_version: OnceLock::new(),
             identity: RwLock::new(identity.clone()),
             versions,
             accepted: Mutex::new(accepted),
             join_queue,
-            _listener: listener,
         })
     }
 
@@ -102,13 +96,12 @@ impl AgentEndpoint {
         expected: Option<NodeId>,
     ) -> Result<Connection, EndpointError> {
         let identity = self.identity.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let verifier =
-            NodeVerifier::new(TrustAnchor::Certificates(identity.ca_certificates().to_vec()), expected);
-        let offers = self.versions.alpn_ids(&[Protocol::Agent]);
-        let tls = tls::client(Some(credentials(&identity)), Arc::new(verifier), offers)?;
-        let client = config::client(tls, Profile::Latency, Limits::AGENT, config::Liveness::default())?;
-        let (connection, version) = dial(self.endpoint_for(addr)?, client, addr, &self.versions).await?;
-        node_connection(connection, version, addr)
+        let anchor = TrustAnchor::Certificates(identity.trusted_cas.clone());
+        let verifier = Arc::new(NodeVerifier { anchor, expected_node: expected });
+        let alpn_ids = self.versions.alpn_ids(&[Protocol::Agent]);
+        let config =
+            tls::client_config(Some(identity.tls_credentials()), verifier, alpn_ids, agent_transport())?;
+        dial_node(self.endpoint_for(addr)?, config, addr, &self.versions).await
     }
 
     /// Returns an endpoint whose address family can reach `addr`.
@@ -118,11 +111,11 @@ impl AgentEndpoint {
         if is_dual_stack || local_ip.is_ipv4() == addr.is_ipv4() {
             return Ok(&self.endpoint);
         }
-        if let Some(other) = self.other_family.get() {
+        if let Some(other) = self.other_ip_version.get() {
             return Ok(other);
         }
         let created = client_endpoint(addr)?;
-        Ok(self.other_family.get_or_init(|| created))
+        Ok(self.other_ip_version.get_or_init(|| created))
     }
 
     /// Replaces the node certificate and the trusted CAs for new connections. Existing connections stay open.
@@ -131,9 +124,7 @@ impl AgentEndpoint {
     /// [`EndpointError::Key`] if the certificate is not currently valid or is not signed by any of the CAs. Nothing is
     /// changed in that case.
     pub fn renew(&self, identity: &NodeIdentity) -> Result<(), EndpointError> {
-        let (certificate, authorities) = (identity.certificate(), identity.ca_certificates());
-        tls::check_signed(&certificate, authorities, UnixTime::now(), &tls::algorithms())
-            .map_err(EndpointError::Key)?;
+        tls::check_signed(&identity.certificate, &identity.trusted_cas, UnixTime::now())?;
         self.endpoint.set_server_config(Some(server_config(identity, &self.versions)?));
         *self.identity.write().unwrap_or_else(PoisonError::into_inner) = identity.clone();
         Ok(())
@@ -154,7 +145,7 @@ impl AgentEndpoint {
     /// Closes all connections and waits up to a second for the peers to be notified.
     pub async fn close(&self) {
         close_endpoint(&self.endpoint).await;
-        if let Some(other) = self.other_family.get() {
+        if let Some(other) = self.other_ip_version.get() {
             close_endpoint(other).await;
         }
     }
@@ -168,94 +159,77 @@ impl JoinListener {
 }
 
 /// Builds the configuration for incoming connections.
-fn server_config(identity: &NodeIdentity, versions: &Versions) -> Result<quinn::ServerConfig, EndpointError> {
-    let members = tls::member_or_joiner_verifier(identity.ca_certificates())?;
-    let offers = versions.alpn_ids(&[Protocol::Agent, Protocol::Join]);
-    let tls = tls::server(credentials(identity), members, offers)?;
-    config::server(tls, Profile::Latency, Limits::AGENT, config::Liveness::default())
+fn server_config(identity: &NodeIdentity, versions: &Versions) -> Result<quinn::ServerConfig, rustls::Error> {
+    let verifier = tls::member_or_joiner_verifier(&identity.trusted_cas)?;
+    let alpn_ids = versions.alpn_ids(&[Protocol::Agent, Protocol::Join]);
+    tls::server_config(identity.tls_credentials(), verifier, alpn_ids, agent_transport())
 }
 
-fn credentials(identity: &NodeIdentity) -> Credentials {
-    Credentials { chain: identity.chain(), key: identity.private_key() }
-}
-
-/// Connects to a node in order to join its cluster, whose CA must match `pin`.
+/// Connects to a node in order to join its cluster, whose CA must match `pin`. Also returns the connection's temporary
+/// endpoint, so that the caller can close it.
 pub(crate) async fn dial_to_join(
     addr: SocketAddr,
     pin: CaPin,
-    versions: &Versions,
-) -> Result<JoinConnection, EndpointError> {
-    let endpoint = client_endpoint(addr)?;
-    let verifier = NodeVerifier::new(TrustAnchor::Pin(pin), None);
-    let tls = tls::client(None, Arc::new(verifier), versions.alpn_ids(&[Protocol::Join]))?;
-    let client = config::client(tls, Profile::Latency, Limits::AGENT, config::Liveness::default())?;
-    let (connection, version) = dial(&endpoint, client, addr, versions).await?;
-    Ok(JoinConnection { connection: node_connection(connection, version, addr)?, endpoint })
-}
-
-/// A connection to a cluster member that owns its own temporary endpoint.
-#[derive(Debug)]
-pub(crate) struct JoinConnection {
-    pub(crate) connection: Connection,
-    endpoint: Endpoint,
-}
-
-impl JoinConnection {
-    /// Closes the endpoint and waits until the peer is notified. This process may exit right afterwards, which would
-    /// otherwise leave the peer waiting.
-    pub(crate) async fn close(self) {
-        close_endpoint(&self.endpoint).await;
-    }
+) -> Result<(Endpoint, Connection), EndpointError> {
+    let (endpoint, versions) = (client_endpoint(addr)?, Versions::default());
+    let verifier = Arc::new(NodeVerifier { anchor: TrustAnchor::Pin(pin), expected_node: None });
+    let config = tls::client_config(None, verifier, versions.alpn_ids(&[Protocol::Join]), agent_transport())?;
+    let connection = dial_node(&endpoint, config, addr, &versions).await?;
+    Ok((endpoint, connection))
 }
 
 /// Creates a client endpoint on any free UDP port, in the address family of `addr`.
 fn client_endpoint(addr: SocketAddr) -> Result<Endpoint, EndpointError> {
-    let any: IpAddr = match addr {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let local = SocketAddr::new(any, 0);
-    Endpoint::new(config::endpoint(), None, socket::bind(local)?, Arc::new(TokioRuntime))
-        .map_err(|source| EndpointError::Bind { addr: local, source })
+    bind_endpoint(SocketAddr::new(socket::wildcard_ip(addr), 0), None)
 }
 
-fn node_connection(
-    connection: quinn::Connection,
-    version: u16,
+fn bind_endpoint(addr: SocketAddr, server: Option<quinn::ServerConfig>) -> Result<Endpoint, EndpointError> {
+    Endpoint::new(endpoint_config(), server, socket::bind(addr)?, Arc::new(TokioRuntime))
+        .map_err(|source| EndpointError::Bind { addr, source })
+}
+
+/// Connects to `addr` and identifies the peer by its node certificate.
+async fn dial_node(
+    endpoint: &Endpoint,
+    config: quinn::ClientConfig,
     addr: SocketAddr,
+    versions: &Versions,
 ) -> Result<Connection, EndpointError> {
+    let (connection, version) = dial(endpoint, config, addr, versions).await?;
     let peer = identify_node(&connection)
         .ok_or(EndpointError::WrongPeer { addr, problem: super::CertificateProblem::Missing })?;
     Ok(Connection::new(connection, peer, version))
 }
 
 fn identify_node(connection: &quinn::Connection) -> Option<Peer> {
-    let NodeCertificate { id, name, .. } = NodeCertificate::parse(&tls::end_entity(connection)?).ok()?;
+    let NodeCertificate { id, name, .. } =
+        NodeCertificate::parse(&tls::peer_certificate(connection)?).ok()?;
     Some(Peer::Node { id, name })
 }
 
-fn route(versions: Versions, nodes: mpsc::Sender<Connection>, join_queue: JoinQueue) -> Arc<Route> {
-    let limit = StdMutex::new(JoinLimit::default());
-    Arc::new(move |connection| match dial::negotiated(connection, &versions) {
+/// Returns the callback that sends cluster members to the queue `nodes` and joining nodes to the queue `joins`.
+fn peer_identifier(
+    versions: Versions,
+    nodes: mpsc::Sender<Connection>,
+    joins: JoinQueue,
+) -> Arc<IdentifyPeer> {
+    let limiter = StdMutex::new(JoinRateLimiter::default());
+    Arc::new(move |connection| match negotiated_protocol(connection, &versions) {
         Some((Protocol::Agent, version)) => match identify_node(connection) {
-            Some(peer) => Ok(Destination { peer, version, queue: nodes.clone() }),
-            None => {
-                Err(Refusal { code: CODE_UNIDENTIFIED, reason: "no node certificate was presented".into() })
-            }
+            Some(peer) => Ok(IdentifiedPeer { peer, version, queue: nodes.clone() }),
+            None => Err(Refusal(CODE_UNIDENTIFIED, "no node certificate was presented".into())),
         },
         Some((Protocol::Join, version)) => {
-            let busy = |reason: &str| Refusal { code: CODE_BUSY, reason: reason.into() };
-            let address = connection.remote_address().ip();
-            if !limit.lock().unwrap_or_else(PoisonError::into_inner).admit(address, Instant::now()) {
+            let busy = |reason: &str| Refusal(CODE_BUSY, reason.into());
+            let ip = connection.remote_address().ip();
+            if !limiter.lock().unwrap_or_else(PoisonError::into_inner).allow_attempt(ip, Instant::now()) {
                 return Err(busy("too many join attempts from this address"));
             }
-            let join_queue = join_queue.lock().unwrap_or_else(PoisonError::into_inner);
-            let queue = join_queue.clone().ok_or_else(|| busy("this node does not accept join requests"))?;
-            Ok(Destination { peer: Peer::Joiner, version, queue })
+            let queue = joins.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let queue = queue.ok_or_else(|| busy("this node does not accept join requests"))?;
+            Ok(IdentifiedPeer { peer: Peer::Joiner, version, queue })
         }
-        Some((Protocol::Warden, _)) | None => {
-            Err(Refusal { code: CODE_VERSION, reason: versions.to_string() })
-        }
+        Some((Protocol::Warden, _)) | None => Err(Refusal(CODE_VERSION, versions.to_string())),
     })
 }
 

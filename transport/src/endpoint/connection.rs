@@ -1,7 +1,6 @@
 //! A connection to an identified peer.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,8 +12,8 @@ use quinn::{ConnectionError, RecvStream, SendStream};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::low_delay::LowDelay;
-use super::roaming::canonical;
+use super::low_delay::LowDelayController;
+use super::roaming::canonical_addr;
 use super::{CODE_UNKNOWN_CHANNEL, tls};
 use crate::addr::{KeyHash, NodeId};
 use crate::channel::Channel;
@@ -26,14 +25,15 @@ use crate::identity::NodeCertificate;
 #[derive(Clone, Debug)]
 pub struct Connection {
     quic: quinn::Connection,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SharedState {
     peer: Peer,
     version: u16,
-    /// Incoming streams whose channel byte has not arrived yet. They are stored here so that `accept` is cancel-safe.
+    /// Incoming streams whose first byte, which identifies the [`Channel`], has not arrived yet. They are stored here so
+    /// that `accept` is cancel-safe.
     pending_streams: Mutex<VecDeque<PendingStream>>,
 }
 
@@ -45,9 +45,10 @@ struct PendingStream {
 }
 
 /// The identity of the peer of a connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, derive_more::Display, PartialEq, Eq)]
 pub enum Peer {
     /// A node of the cluster.
+    #[display("node {name} ({id})")]
     Node {
         /// Node ID, derived from the node's public key.
         id: NodeId,
@@ -55,8 +56,10 @@ pub enum Peer {
         name: String,
     },
     /// A warden, identified by its key hash.
+    #[display("warden {_0}")]
     Warden(KeyHash),
     /// An unauthenticated node that wants to join the cluster.
+    #[display("joining node")]
     Joiner,
 }
 
@@ -84,7 +87,10 @@ pub enum Closed {
 
 impl Connection {
     pub(super) fn new(quic: quinn::Connection, peer: Peer, version: u16) -> Connection {
-        Connection { quic, shared: Arc::new(Shared { peer, version, pending_streams: Mutex::default() }) }
+        Connection {
+            quic,
+            shared: Arc::new(SharedState { peer, version, pending_streams: Mutex::default() }),
+        }
     }
 
     /// Opens a stream for `channel`, waiting while the peer's stream limit is reached. If a frame is sent immediately,
@@ -95,8 +101,7 @@ impl Connection {
     pub async fn open(&self, channel: Channel) -> Result<(FrameSender, FrameReceiver), FrameError> {
         let (mut sender, receiver) =
             self.quic.open_bi().await.map_err(|error| FrameError::Write(error.into()))?;
-        let written = sender.write_all(&[channel.into()]).await;
-        written.map_err(|error| FrameError::Write(error.into()))?;
+        sender.write_all(&[channel as u8]).await.map_err(|error| FrameError::Write(error.into()))?;
         Ok((FrameSender::new(sender), FrameReceiver::new(receiver)))
     }
 
@@ -115,7 +120,7 @@ impl Connection {
                 }
             };
             let PendingStream { mut sender, mut receiver, .. } = pending_streams.remove(index)?;
-            if let Ok(channel) = Channel::try_from(byte) {
+            if let Some(channel) = Channel::from_repr(byte) {
                 return Some((channel, FrameSender::new(sender), FrameReceiver::new(receiver)));
             }
             // These calls fail only if the stream is already closed, which is the goal.
@@ -146,7 +151,7 @@ impl Connection {
     #[must_use]
     pub fn is_issued_by(&self, authority_pem: &str) -> bool {
         let presented =
-            tls::end_entity(&self.quic).and_then(|presented| NodeCertificate::parse(&presented).ok());
+            tls::peer_certificate(&self.quic).and_then(|presented| NodeCertificate::parse(&presented).ok());
         presented.is_some_and(|certificate| certificate.is_issued_by(authority_pem))
     }
 
@@ -159,16 +164,16 @@ impl Connection {
     /// Returns the peer's current address, which can change during the connection.
     #[must_use]
     pub fn remote_address(&self) -> SocketAddr {
-        canonical(self.quic.remote_address())
+        canonical_addr(self.quic.remote_address())
     }
 
-    /// The smoothed round-trip time.
+    /// Returns the smoothed round-trip time.
     #[must_use]
     pub fn rtt(&self) -> Duration {
         self.quic.rtt()
     }
 
-    /// UDP payload bytes sent, including everything that QUIC adds and repeats.
+    /// Returns the number of UDP payload bytes sent, including QUIC's overhead and retransmissions.
     #[must_use]
     pub fn bytes_sent(&self) -> u64 {
         self.quic.stats().udp_tx.bytes
@@ -177,11 +182,11 @@ impl Connection {
     /// Returns the send time of the newest packet that the peer has acknowledged, or `None` if it has acknowledged
     /// nothing on the current path.
     pub(super) fn last_acked_send_time(&self) -> Option<std::time::Instant> {
-        let controller = self.quic.congestion_state().into_any().downcast::<LowDelay>().ok()?;
-        controller.last_acked_send_time()
+        let controller = self.quic.congestion_state().into_any().downcast::<LowDelayController>().ok()?;
+        controller.last_acked_send_time
     }
 
-    /// UDP payload bytes received.
+    /// Returns the number of UDP payload bytes received.
     #[must_use]
     pub fn bytes_received(&self) -> u64 {
         self.quic.stats().udp_rx.bytes
@@ -219,16 +224,6 @@ impl From<ConnectionError> for Closed {
     }
 }
 
-impl fmt::Display for Peer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Peer::Node { id, name } => write!(f, "node {name} ({id})"),
-            Peer::Warden(key) => write!(f, "warden {key}"),
-            Peer::Joiner => f.write_str("joining node"),
-        }
-    }
-}
-
 /// Waits for any stream to deliver its channel byte, and returns the stream's index and the byte (0 if the stream ended
 /// or timed out). Streams are not awaited in order, because flow control may block an earlier stream until later ones
 /// are read.
@@ -246,5 +241,5 @@ async fn next_channel_byte(pending_streams: &mut VecDeque<PendingStream>) -> (us
     timeout_at(due, ready).await.unwrap_or_default()
 }
 
-/// An incoming stream is reset if its channel byte does not arrive within this time.
+/// An incoming stream is reset if its first byte, which identifies the [`Channel`], does not arrive within this time.
 const CHANNEL_BYTE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,17 +5,15 @@
 //! socket also always polls for writability, so every datagram wakes its sender when it leaves the socket buffer. This
 //! socket polls for writability only after the buffer was full.
 
-use std::fmt;
-use std::future::Future;
 use std::io::{self, IoSliceMut};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
+use quinn::UdpPoller;
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
-use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -23,20 +21,17 @@ use tokio::io::unix::AsyncFd;
 #[derive(Debug)]
 pub(super) struct DatagramSocket {
     socket: AsyncFd<UdpSocket>,
-    state: UdpSocketState,
+    pub(super) state: UdpSocketState,
     /// Set when the kernel's send buffer was full; senders then wait until the socket is writable.
-    full: AtomicBool,
+    is_send_buffer_full: AtomicBool,
 }
 
 impl DatagramSocket {
     pub(super) fn new(socket: UdpSocket) -> io::Result<DatagramSocket> {
         socket.set_nonblocking(true)?;
         let state = UdpSocketState::new((&socket).into())?;
-        Ok(DatagramSocket {
-            socket: register(socket, Interest::READABLE)?,
-            state,
-            full: AtomicBool::new(false),
-        })
+        let socket = register_socket(socket, Interest::READABLE)?;
+        Ok(DatagramSocket { socket, state, is_send_buffer_full: AtomicBool::new(false) })
     }
 
     pub(super) fn socket(&self) -> &UdpSocket {
@@ -45,29 +40,30 @@ impl DatagramSocket {
 
     /// Waits until the socket is writable.
     async fn wait_writable(&self) -> io::Result<()> {
-        let socket = register(self.socket.get_ref().try_clone()?, Interest::WRITABLE)?;
+        let socket = register_socket(self.socket.get_ref().try_clone()?, Interest::WRITABLE)?;
         socket.writable().await?.retain_ready();
-        self.full.store(false, Ordering::Relaxed);
+        self.is_send_buffer_full.store(false, Ordering::Relaxed);
         Ok(())
     }
-}
 
-impl AsyncUdpSocket for DatagramSocket {
-    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+    /// Returns a poller with which one connection waits until this socket is writable.
+    pub(super) fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Box::pin(WritablePoller { socket: self, waiting: None })
     }
 
-    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+    /// Sends a batch of datagrams without blocking.
+    pub(super) fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let (long, short) = split_short_tail(transmit);
         let send = |part: &Transmit<'_>| self.state.send(self.socket.get_ref().into(), part);
         let sent = send(&long).and_then(|()| short.as_ref().map_or(Ok(()), send));
         if sent.as_ref().is_err_and(is_would_block) {
-            self.full.store(true, Ordering::Relaxed);
+            self.is_send_buffer_full.store(true, Ordering::Relaxed);
         }
         sent
     }
 
-    fn poll_recv(
+    /// Receives a batch of datagrams, and returns how many of `buffers` were filled.
+    pub(super) fn poll_recv(
         &self,
         cx: &mut Context<'_>,
         buffers: &mut [IoSliceMut<'_>],
@@ -89,22 +85,6 @@ impl AsyncUdpSocket for DatagramSocket {
             }
         }
     }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.get_ref().local_addr()
-    }
-
-    fn max_transmit_segments(&self) -> usize {
-        self.state.max_gso_segments()
-    }
-
-    fn max_receive_segments(&self) -> usize {
-        self.state.gro_segments()
-    }
-
-    fn may_fragment(&self) -> bool {
-        self.state.may_fragment()
-    }
 }
 
 /// Splits a short final datagram off a batch, so that it is sent separately.
@@ -115,28 +95,31 @@ fn split_short_tail<'a>(transmit: &Transmit<'a>) -> (Transmit<'a>, Option<Transm
     let Transmit { destination, ecn, contents, segment_size, src_ip } = *transmit;
     let part =
         |contents: &'a [u8], segment_size| Transmit { destination, ecn, contents, segment_size, src_ip };
-    let Some(length) = segment_size.filter(|length| contents.len() > *length && *length > SHORT_BYTES) else {
+    let Some(length) = segment_size.filter(|length| contents.len() > *length && *length > MTU_BYTES_MIN)
+    else {
         return (part(contents, segment_size), None);
     };
     let (long, short) = contents.split_at(contents.len() - contents.len() % length);
-    if short.is_empty() || short.len() > SHORT_BYTES {
+    if short.is_empty() || short.len() > MTU_BYTES_MIN {
         return (part(contents, segment_size), None);
     }
     (part(long, (long.len() > length).then_some(length)), Some(part(short, None)))
 }
 
 /// Datagram size that every QUIC path supports (RFC 9000, section 14).
-const SHORT_BYTES: usize = 1200;
+const MTU_BYTES_MIN: usize = 1200;
 
 /// Waits for the socket to become writable on behalf of one connection.
+#[derive(derive_more::Debug)]
 struct WritablePoller {
     socket: Arc<DatagramSocket>,
+    #[debug(skip)]
     waiting: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
 }
 
 impl UdpPoller for WritablePoller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.waiting.is_none() && !self.socket.full.load(Ordering::Relaxed) {
+        if self.waiting.is_none() && !self.socket.is_send_buffer_full.load(Ordering::Relaxed) {
             return Poll::Ready(Ok(()));
         }
         let socket = Arc::clone(&self.socket);
@@ -148,18 +131,12 @@ impl UdpPoller for WritablePoller {
     }
 }
 
-impl fmt::Debug for WritablePoller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WritablePoller").field("is_waiting", &self.waiting.is_some()).finish_non_exhaustive()
-    }
-}
-
 /// Registers a socket with the event loop for one direction.
 #[expect(
     deprecated,
     reason = "a UdpSocket owns its descriptor, and the non-deprecated constructor is unsafe"
 )]
-fn register(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
+fn register_socket(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
     AsyncFd::with_interest(socket, interest)
 }
 
@@ -215,7 +192,7 @@ mod tests {
     async fn every_datagram_is_received_after_full_and_partial_batches() {
         let socket = loopback_socket();
         let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
-        sender.connect(socket.local_addr().unwrap()).unwrap();
+        sender.connect(socket.socket().local_addr().unwrap()).unwrap();
         for batch in [1, 2, 3, 1, 3, 2] {
             for _ in 0..batch {
                 sender.send(b"x").unwrap();
@@ -233,10 +210,10 @@ mod tests {
         let socket = loopback_socket();
         let mut poller = Arc::clone(&socket).create_io_poller();
         assert!(poll_fn(|cx| Poll::Ready(poller.as_mut().poll_writable(cx).is_ready())).await);
-        socket.full.store(true, Ordering::Relaxed);
+        socket.is_send_buffer_full.store(true, Ordering::Relaxed);
         // The first poll registers with the event loop, which then reports the socket as writable.
         assert!(poll_fn(|cx| Poll::Ready(poller.as_mut().poll_writable(cx).is_pending())).await);
         poll_fn(|cx| poller.as_mut().poll_writable(cx)).await.unwrap();
-        assert!(!socket.full.load(Ordering::Relaxed));
+        assert!(!socket.is_send_buffer_full.load(Ordering::Relaxed));
     }
 }

@@ -1,7 +1,7 @@
 //! Outgoing connections. A connection is established only once the peer has accepted it.
 //!
 //! In TLS 1.3 the client finishes the handshake before the server has seen the client's certificate. The server
-//! therefore sends [`WELCOME`] on a separate stream once it has identified the client, and the client waits for it.
+//! therefore sends [`WELCOME_BYTE`] on a separate stream once it has identified the client, and the client waits for it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use tokio::time::timeout;
 use super::EndpointError;
 use crate::version::{Protocol, Versions};
 
-/// Connects to `addr` and waits for the welcome byte. Returns the connection and the negotiated protocol version.
+/// Connects to `addr` and waits until the peer confirms that it accepts this side. Returns the connection and the
+/// negotiated protocol version.
 pub(super) async fn dial(
     endpoint: &Endpoint,
     config: ClientConfig,
@@ -32,19 +33,19 @@ pub(super) async fn dial(
         .await
         .map_err(|_| EndpointError::NoReply { addr })?
         .map_err(|error| EndpointError::from_handshake(addr, versions, error))?;
-    match negotiated(&connection, versions) {
-        Some((_, version)) => Ok((connection, version)),
-        // Without a common version, the peer should have closed the connection instead of sending the welcome byte.
-        None => Err(EndpointError::Version {
-            addr,
-            local_versions: versions.clone(),
-            peer_versions: "unknown".into(),
-        }),
-    }
+    // Without a common version, the peer should have closed the connection instead of sending the welcome byte.
+    let Some((_, version)) = negotiated_protocol(&connection, versions) else {
+        let (local_versions, peer_versions) = (versions.clone(), "unknown".into());
+        return Err(EndpointError::Version { addr, local_versions, peer_versions });
+    };
+    Ok((connection, version))
 }
 
 /// Returns the negotiated protocol and version, or `None` if the two sides have no version in common.
-pub(super) fn negotiated(connection: &quinn::Connection, versions: &Versions) -> Option<(Protocol, u16)> {
+pub(super) fn negotiated_protocol(
+    connection: &quinn::Connection,
+    versions: &Versions,
+) -> Option<(Protocol, u16)> {
     let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
     versions.parse_alpn(&data.protocol?)
 }
@@ -52,7 +53,7 @@ pub(super) fn negotiated(connection: &quinn::Connection, versions: &Versions) ->
 /// Sends the welcome byte, which confirms to the client that it was accepted.
 pub(super) async fn send_welcome(connection: &quinn::Connection) -> Result<(), ConnectionError> {
     let mut stream = connection.open_uni().await?;
-    if stream.write_all(&[WELCOME]).await.is_err() {
+    if stream.write_all(&[WELCOME_BYTE]).await.is_err() {
         return Err(connection.closed().await);
     }
     // The byte is queued. If the connection is lost now, its next user notices.
@@ -64,20 +65,18 @@ async fn wait_for_welcome(connection: &quinn::Connection) -> Result<(), Connecti
     let mut stream = connection.accept_uni().await?;
     let mut byte = [0];
     match stream.read_exact(&mut byte).await {
-        Ok(()) if byte == [WELCOME] => Ok(()),
-        Ok(()) => {
-            connection.close(super::CODE_UNIDENTIFIED.into(), b"no welcome");
-            Err(connection.closed().await)
-        }
-        Err(_) => Err(connection.closed().await),
+        Ok(()) if byte == [WELCOME_BYTE] => return Ok(()),
+        Ok(()) => connection.close(super::CODE_UNIDENTIFIED.into(), b"no welcome"),
+        Err(_) => {}
     }
+    Err(connection.closed().await)
 }
 
-/// Timeout for connecting, including the wait for the welcome byte.
+/// Timeout for connecting, including the wait for the peer's confirmation.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// QUIC requires a server name. It is never checked, because peers are identified by their keys.
 const SERVER_NAME: &str = "homing";
 
-/// The confirmation byte: the only data that the server sends outside a channel.
-const WELCOME: u8 = 1;
+/// The byte with which a server confirms that it accepts the client's certificate.
+const WELCOME_BYTE: u8 = 1;

@@ -29,19 +29,17 @@ pub enum EndpointError {
         /// The address that was to be bound.
         addr: SocketAddr,
         /// The operating system's error.
-        #[source]
         source: io::Error,
     },
     /// TLS rejected the local key or certificate.
     #[error("cannot use this key and certificate for TLS")]
-    Key(#[source] rustls::Error),
+    Key(#[from] rustls::Error),
     /// This endpoint cannot connect to the address.
     #[error("cannot connect to {addr}")]
     Dial {
         /// The peer's address.
         addr: SocketAddr,
         /// The QUIC library's error.
-        #[source]
         source: quinn::ConnectError,
     },
     /// The peer did not reply in time.
@@ -93,7 +91,6 @@ pub enum EndpointError {
         /// The peer's address.
         addr: SocketAddr,
         /// The QUIC library's error.
-        #[source]
         source: ConnectionError,
     },
 }
@@ -101,7 +98,7 @@ pub enum EndpointError {
 /// The reason why a presented certificate is not trusted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateProblem {
-    /// The key differs from the announced one.
+    /// The key in the certificate is not the one that the peer's agent announced, or belongs to another node.
     #[error("a key that differs from the announced one")]
     WrongKey,
     /// The certificate is not signed by the cluster's CA.
@@ -120,45 +117,34 @@ pub enum CertificateProblem {
 
 impl EndpointError {
     /// Classifies a QUIC error that occurred during the handshake.
-    pub(super) fn from_handshake(
-        addr: SocketAddr,
-        local_versions: &Versions,
-        error: ConnectionError,
-    ) -> EndpointError {
-        match error {
-            ConnectionError::TimedOut => EndpointError::NoReply { addr },
-            ConnectionError::TransportError(ref local) => {
-                match certificate_problem(local.code, &local.reason) {
-                    Some(problem) => EndpointError::WrongPeer { addr, problem },
-                    None => EndpointError::Lost { addr, source: error },
-                }
-            }
-            ConnectionError::ConnectionClosed(ref close) => {
-                let reason = String::from_utf8_lossy(&close.reason);
-                match certificate_problem(close.error_code, &reason) {
-                    Some(problem) => EndpointError::Refused { addr, problem },
+    pub(super) fn from_handshake(addr: SocketAddr, versions: &Versions, error: ConnectionError) -> Self {
+        match &error {
+            ConnectionError::TimedOut => Self::NoReply { addr },
+            ConnectionError::TransportError(local) => match certificate_problem(local.code, &local.reason) {
+                Some(problem) => Self::WrongPeer { addr, problem },
+                None => Self::Lost { addr, source: error },
+            },
+            ConnectionError::ConnectionClosed(close) => {
+                match certificate_problem(close.error_code, &String::from_utf8_lossy(&close.reason)) {
+                    Some(problem) => Self::Refused { addr, problem },
                     None if close.error_code == TransportErrorCode::CONNECTION_REFUSED => {
-                        EndpointError::Busy { addr, reason: "too many concurrent handshakes".into() }
+                        Self::Busy { addr, reason: "too many concurrent handshakes".into() }
                     }
-                    None => EndpointError::Lost { addr, source: error },
+                    None => Self::Lost { addr, source: error },
                 }
             }
-            ConnectionError::ApplicationClosed(ref close) => {
+            ConnectionError::ApplicationClosed(close) => {
                 let reason = String::from_utf8_lossy(&close.reason).into_owned();
                 match u32::try_from(close.error_code.into_inner()) {
-                    Ok(CODE_VERSION) => EndpointError::Version {
-                        addr,
-                        local_versions: local_versions.clone(),
-                        peer_versions: reason,
-                    },
-                    Ok(CODE_UNIDENTIFIED) => {
-                        EndpointError::Refused { addr, problem: CertificateProblem::Missing }
+                    Ok(CODE_VERSION) => {
+                        Self::Version { addr, local_versions: versions.clone(), peer_versions: reason }
                     }
-                    Ok(CODE_BUSY) => EndpointError::Busy { addr, reason },
-                    _ => EndpointError::Lost { addr, source: error },
+                    Ok(CODE_UNIDENTIFIED) => Self::Refused { addr, problem: CertificateProblem::Missing },
+                    Ok(CODE_BUSY) => Self::Busy { addr, reason },
+                    _ => Self::Lost { addr, source: error },
                 }
             }
-            other => EndpointError::Lost { addr, source: other },
+            _ => Self::Lost { addr, source: error },
         }
     }
 }

@@ -9,58 +9,48 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::admission::{Admission, Slot, Verdict};
+use super::admission::{HandshakeLimiter, HandshakeSlot, Verdict};
 use super::connection::{Connection, Peer};
 use super::tasks::Executor;
 use super::{CODE_BUSY, dial};
 
-/// A callback that identifies the peer after the handshake and selects the queue for its connection.
-pub(super) type Route = dyn Fn(&quinn::Connection) -> Result<Destination, Refusal> + Send + Sync;
+/// A callback that identifies the peer after the handshake, or refuses it.
+pub(super) type IdentifyPeer = dyn Fn(&quinn::Connection) -> Result<IdentifiedPeer, Refusal> + Send + Sync;
 
-/// An identified peer and the queue that receives its connection.
-pub(super) struct Destination {
+/// A peer whose incoming connection is accepted, and the queue that receives the connection.
+pub(super) struct IdentifiedPeer {
     pub(super) peer: Peer,
     pub(super) version: u16,
     pub(super) queue: mpsc::Sender<Connection>,
 }
 
 /// The close code and reason for a peer that is refused after the handshake.
-#[derive(Debug)]
-pub(super) struct Refusal {
-    pub(super) code: u32,
-    pub(super) reason: String,
+pub(super) struct Refusal(pub(super) u32, pub(super) String);
+
+/// Starts accepting connections in the background, until the endpoint is closed. Dropping the returned set aborts the
+/// task and all handshakes in progress. Must be called within a tokio runtime.
+pub(super) fn spawn_listener(
+    endpoint: Endpoint,
+    tasks: Executor,
+    identify: Arc<IdentifyPeer>,
+) -> JoinSet<()> {
+    let mut task = JoinSet::new();
+    tasks.spawn_in(&mut task, accept_connections(endpoint, tasks, identify));
+    task
 }
 
-/// A background task that accepts connections until it is dropped or the endpoint is closed.
-#[derive(Debug)]
-pub(super) struct Listener {
-    // Dropping the set aborts the task and all handshakes in progress.
-    _task: JoinSet<()>,
-}
-
-impl Listener {
-    /// Starts accepting. Must be called within a tokio runtime.
-    pub(super) fn spawn(endpoint: Endpoint, tasks: Executor, route: Arc<Route>) -> Listener {
-        let mut task = JoinSet::new();
-        tasks.spawn_in(&mut task, accept(endpoint, tasks, route));
-        Listener { _task: task }
-    }
-}
-
-async fn accept(endpoint: Endpoint, tasks: Executor, route: Arc<Route>) {
-    let admission = Admission::default();
+async fn accept_connections(endpoint: Endpoint, tasks: Executor, identify: Arc<IdentifyPeer>) {
+    let limiter = HandshakeLimiter::default();
     let mut handshakes = JoinSet::new();
     loop {
         let incoming = tokio::select! {
             incoming = endpoint.accept() => incoming,
             Some(_) = handshakes.join_next() => continue,
         };
-        let Some(incoming) = incoming else {
-            return;
-        };
-        match admission.admit(incoming.remote_address().ip(), incoming.remote_address_validated()) {
+        let Some(incoming) = incoming else { return };
+        match limiter.reserve_slot(incoming.remote_address().ip(), incoming.remote_address_validated()) {
             Verdict::Accept(slot) => {
-                tasks.spawn_in(&mut handshakes, handshake(incoming, slot, Arc::clone(&route)));
+                tasks.spawn_in(&mut handshakes, run_handshake(incoming, slot, Arc::clone(&identify)));
             }
             Verdict::Retry => {
                 // `retry` fails only for an address that is already validated, and this one is not.
@@ -71,29 +61,29 @@ async fn accept(endpoint: Endpoint, tasks: Executor, route: Arc<Route>) {
     }
 }
 
-async fn handshake(incoming: Incoming, slot: Slot, route: Arc<Route>) {
+async fn run_handshake(incoming: Incoming, slot: HandshakeSlot, identify: Arc<IdentifyPeer>) {
     let addr = incoming.remote_address();
-    match timeout(HANDSHAKE_TIMEOUT, identify(incoming, &*route)).await {
+    match timeout(HANDSHAKE_TIMEOUT, accept_or_refuse(incoming, &*identify)).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => debug!(%addr, %error, "peer not accepted"),
-        Err(_) => debug!(%addr, "peer not accepted: handshake timed out"),
+        Ok(Err(error)) => debug!(%addr, %error, "incoming connection failed during the handshake"),
+        Err(_) => debug!(%addr, "incoming connection timed out during the handshake"),
     }
     drop(slot);
 }
 
-async fn identify(incoming: Incoming, route: &Route) -> Result<(), quinn::ConnectionError> {
+async fn accept_or_refuse(incoming: Incoming, identify: &IdentifyPeer) -> Result<(), quinn::ConnectionError> {
     let connection = incoming.accept()?.await?;
     let refuse = |code: u32, reason: &str| connection.close(code.into(), reason.as_bytes());
-    match route(&connection) {
-        Ok(Destination { peer, version, queue }) => match queue.reserve().await {
+    match identify(&connection) {
+        Ok(IdentifiedPeer { peer, version, queue }) => match queue.reserve().await {
             Ok(permit) => {
                 dial::send_welcome(&connection).await?;
                 permit.send(Connection::new(connection, peer, version));
             }
             Err(_) => refuse(CODE_BUSY, "this endpoint does not accept connections of this kind"),
         },
-        Err(Refusal { code, reason }) => {
-            debug!(addr = %connection.remote_address(), reason, "peer refused");
+        Err(Refusal(code, reason)) => {
+            debug!(addr = %connection.remote_address(), reason, "refused an incoming connection");
             refuse(code, &reason);
         }
     }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn_proto::RttEstimator;
 
-/// Factory for controllers with a given target delay.
+/// Creates congestion controllers that aim for a given queueing delay.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LowDelayConfig {
     /// The target queueing delay.
@@ -24,57 +24,53 @@ pub(super) struct LowDelayConfig {
 
 impl ControllerFactory for LowDelayConfig {
     fn build(self: Arc<Self>, now: Instant, _mtu_bytes: u16) -> Box<dyn Controller> {
-        Box::new(LowDelay::new(self.target, now))
+        Box::new(LowDelayController::new(self.target, now))
     }
 }
 
 /// Congestion control state for one path.
 #[derive(Clone, Debug)]
-pub(super) struct LowDelay {
+pub(super) struct LowDelayController {
+    /// The queueing delay that the controller aims for.
     target: Duration,
     /// Congestion window: the number of bytes that may be in flight.
     window: u64,
     /// Whether the window still doubles every round trip. Slow start ends at the first sign of a queue.
-    slow_start: bool,
+    is_slow_start: bool,
     /// Minimum RTT of the path.
     base_rtt: Duration,
-    round: Round,
+    round: RoundStats,
     /// Start of the last recovery. Losses of packets sent earlier do not shrink the window again.
     recovery_start: Instant,
-    /// Send time of the newest acknowledged packet.
-    last_acked_send_time: Option<Instant>,
+    /// Send time of the newest packet that the peer has acknowledged on this path. Packets received from the peer later
+    /// do not prove that it still receives from this side.
+    pub(super) last_acked_send_time: Option<Instant>,
 }
 
 /// Measurements of one round trip.
 #[derive(Clone, Debug)]
-struct Round {
+struct RoundStats {
     /// Start of the round. It ends when a packet sent at or after this time is acknowledged.
     started_at: Instant,
     /// Minimum RTT within the round.
     min_rtt: Duration,
     /// Number of acknowledgements received.
-    acks: u32,
+    ack_count: u32,
     /// Whether the sender did not fill the window, in which case the round is no evidence for a larger one.
     app_limited: bool,
 }
 
-impl LowDelay {
-    fn new(target: Duration, now: Instant) -> LowDelay {
-        LowDelay {
+impl LowDelayController {
+    fn new(target: Duration, now: Instant) -> LowDelayController {
+        LowDelayController {
             target,
             window: WINDOW_BYTES_MIN,
-            slow_start: true,
+            is_slow_start: true,
             base_rtt: Duration::MAX,
-            round: Round::new(now),
+            round: RoundStats::new(now),
             recovery_start: now,
             last_acked_send_time: None,
         }
-    }
-
-    /// Returns the send time of the newest packet that the peer has acknowledged on this path. Packets received from
-    /// the peer later do not prove that it still receives from this side.
-    pub(super) fn last_acked_send_time(&self) -> Option<Instant> {
-        self.last_acked_send_time
     }
 
     fn record_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool) {
@@ -83,13 +79,13 @@ impl LowDelay {
         self.base_rtt = self.base_rtt.min(round_trip);
         self.round.min_rtt = self.round.min_rtt.min(round_trip);
         self.round.app_limited |= app_limited;
-        if self.slow_start && !app_limited {
+        if self.is_slow_start && !app_limited {
             self.set_window(self.window.saturating_add(bytes));
         }
-        self.round.acks += 1;
+        self.round.ack_count += 1;
         // In slow start the window doubles, so an overshoot must be detected before the round ends.
         let overshoots =
-            self.slow_start && self.round.acks >= SLOW_START_ACKS && self.queue_delay() > self.target;
+            self.is_slow_start && self.round.ack_count >= SLOW_START_ACKS && self.queue_delay() > self.target;
         if sent >= self.round.started_at || overshoots {
             self.end_round(now);
         }
@@ -97,32 +93,20 @@ impl LowDelay {
 
     fn end_round(&mut self, now: Instant) {
         let queue_delay = self.queue_delay();
-        let may_grow = !self.round.app_limited && !self.slow_start;
+        let may_grow = !self.round.app_limited && !self.is_slow_start;
         if queue_delay > self.target {
-            self.slow_start = false;
+            self.is_slow_start = false;
         }
         let ratio = (self.base_rtt + self.target).as_secs_f64() / (self.base_rtt + queue_delay).as_secs_f64();
         if ratio < 1.0 || may_grow {
             self.scale_window(ratio.clamp(SHRINK_PER_ROUND, GROWTH_PER_ROUND));
         }
-        self.round = Round::new(now);
+        self.round = RoundStats::new(now);
     }
 
     /// Returns the queueing delay measured in the current round.
     fn queue_delay(&self) -> Duration {
         self.round.min_rtt - self.base_rtt
-    }
-
-    fn record_loss(&mut self, now: Instant, sent: Instant, persistent: bool) {
-        if persistent {
-            self.window = WINDOW_BYTES_MIN;
-        } else if sent > self.recovery_start {
-            self.scale_window(LOSS_REDUCTION);
-        } else {
-            return;
-        }
-        self.slow_start = false;
-        self.recovery_start = now;
     }
 
     #[expect(clippy::cast_possible_truncation)]
@@ -136,19 +120,27 @@ impl LowDelay {
     }
 }
 
-impl Round {
-    fn new(now: Instant) -> Round {
-        Round { started_at: now, min_rtt: Duration::MAX, acks: 0, app_limited: false }
+impl RoundStats {
+    fn new(now: Instant) -> RoundStats {
+        RoundStats { started_at: now, min_rtt: Duration::MAX, ack_count: 0, app_limited: false }
     }
 }
 
-impl Controller for LowDelay {
+impl Controller for LowDelayController {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, _rtt: &RttEstimator) {
         self.record_ack(now, sent, bytes, app_limited);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, persistent: bool, _lost_bytes: u64) {
-        self.record_loss(now, sent, persistent);
+        if persistent {
+            self.window = WINDOW_BYTES_MIN;
+        } else if sent > self.recovery_start {
+            self.scale_window(LOSS_REDUCTION);
+        } else {
+            return;
+        }
+        self.is_slow_start = false;
+        self.recovery_start = now;
     }
 
     fn on_mtu_update(&mut self, _mtu_bytes: u16) {}
@@ -170,22 +162,24 @@ impl Controller for LowDelay {
     }
 }
 
-/// Initial window of a path, and the minimum that a connection keeps when it competes with flows that fill every
-/// buffer.
+/// Initial congestion window of a path, and the minimum that a connection keeps when it competes with flows that fill
+/// every buffer.
 const WINDOW_BYTES_MIN: u64 = 64 * 1024;
 
-/// Maximum window. Without it, the window on a link that never fills (such as loopback) would keep growing, and the
-/// first path change would cause a huge burst.
+/// Maximum congestion window. Without it, the window on a link that never fills (such as loopback) would keep growing,
+/// and the first path change would cause a huge burst.
 const WINDOW_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// Number of acknowledgements that must all indicate a queue before slow start ends early.
 const SLOW_START_ACKS: u32 = 8;
 
-/// Largest change of the window in one round trip.
+/// Largest factor by which the congestion window grows in one round trip.
 const GROWTH_PER_ROUND: f64 = 1.25;
+
+/// Smallest factor by which queueing delay scales the congestion window in one round trip.
 const SHRINK_PER_ROUND: f64 = 0.7;
 
-/// Factor by which the window shrinks after a loss.
+/// Factor by which the congestion window shrinks after a packet loss.
 const LOSS_REDUCTION: f64 = 0.7;
 
 #[cfg(test)]
@@ -214,7 +208,7 @@ mod tests {
     fn run(link: &Link, target: Duration, duration: Duration) -> Outcome {
         let start = Instant::now();
         let packet = Duration::from_secs_f64(PACKET_BYTES as f64 / link.bytes_per_s);
-        let mut controller = LowDelay::new(target, start);
+        let mut controller = LowDelayController::new(target, start);
         // Packets in flight as (ack time, send time), and the time at which the link becomes free.
         let mut in_flight: VecDeque<(Instant, Instant)> = VecDeque::new();
         let (mut now, mut free) = (start, start);
@@ -225,7 +219,7 @@ mod tests {
                 let queue_delay = free.saturating_duration_since(now);
                 if queue_delay > link.buffer {
                     outcome.lost += 1;
-                    controller.record_loss(now, now, false);
+                    controller.on_congestion_event(now, now, false, PACKET_BYTES);
                     break;
                 }
                 if now > start + 1000 * MS {
@@ -272,7 +266,7 @@ mod tests {
     #[test]
     fn an_app_limited_connection_does_not_grow_its_window() {
         let start = Instant::now();
-        let mut controller = LowDelay::new(MS, start);
+        let mut controller = LowDelayController::new(MS, start);
         for n in 0..1000 {
             let sent = start + n * MS;
             controller.record_ack(sent + MS / 10, sent, PACKET_BYTES, true);
@@ -283,14 +277,14 @@ mod tests {
     #[test]
     fn the_window_is_bounded_both_ways() {
         let start = Instant::now();
-        let mut controller = LowDelay::new(MS, start);
+        let mut controller = LowDelayController::new(MS, start);
         for n in 0..100_000 {
             let sent = start + n * MS;
             controller.record_ack(sent + MS / 10, sent, 1_000_000, false);
         }
         assert_eq!(controller.window(), WINDOW_BYTES_MAX);
         for n in 100_000..100_100 {
-            controller.record_loss(start + n * MS, start + n * MS, false);
+            controller.on_congestion_event(start + n * MS, start + n * MS, false, PACKET_BYTES);
         }
         assert_eq!(controller.window(), WINDOW_BYTES_MIN);
     }
@@ -298,12 +292,12 @@ mod tests {
     #[test]
     fn one_loss_event_shrinks_the_window_once() {
         let start = Instant::now();
-        let mut controller = LowDelay::new(MS, start);
+        let mut controller = LowDelayController::new(MS, start);
         controller.set_window(1_000_000);
-        controller.record_loss(start + 5 * MS, start + MS, false);
-        controller.record_loss(start + 6 * MS, start + 2 * MS, false);
+        controller.on_congestion_event(start + 5 * MS, start + MS, false, PACKET_BYTES);
+        controller.on_congestion_event(start + 6 * MS, start + 2 * MS, false, PACKET_BYTES);
         assert_eq!(controller.window(), 700_000);
-        controller.record_loss(start + 9 * MS, start + 2 * MS, true);
+        controller.on_congestion_event(start + 9 * MS, start + 2 * MS, true, PACKET_BYTES);
         assert_eq!(controller.window(), WINDOW_BYTES_MIN);
     }
 }

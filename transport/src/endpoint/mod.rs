@@ -33,25 +33,25 @@ pub use error::{CertificateProblem, EndpointError};
 pub use tasks::Executor;
 pub use warden::WardenEndpoint;
 
-pub(crate) use agent::{JoinConnection, dial_to_join};
+pub(crate) use agent::dial_to_join;
 
-/// Close code for a normal shutdown.
+/// QUIC close code for a normal shutdown.
 pub const CODE_DONE: u32 = 0;
 
-/// Reset code for a stream whose first byte is not a known channel.
+/// QUIC reset code for a stream whose first byte is not a known channel.
 pub const CODE_UNKNOWN_CHANNEL: u32 = 1;
 
-/// Close code: the two sides have no version in common. The reason lists the refusing side's versions.
+/// QUIC close code: the two sides have no version in common. The reason lists the refusing side's versions.
 pub const CODE_VERSION: u32 = 2;
 
-/// Close code: the peer presented no node certificate.
+/// QUIC close code: the peer presented no node certificate.
 pub const CODE_UNIDENTIFIED: u32 = 3;
 
-/// Close code: the endpoint does not accept this connection at the moment.
+/// QUIC close code: the endpoint does not accept this connection at the moment.
 pub const CODE_BUSY: u32 = 4;
 
 /// Closes an endpoint and waits a limited time until its peers are notified.
-async fn close_endpoint(endpoint: &quinn::Endpoint) {
+pub(crate) async fn close_endpoint(endpoint: &quinn::Endpoint) {
     endpoint.close(CODE_DONE.into(), b"endpoint closed");
     // The timeout covers dead peers, which never reply.
     let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;

@@ -16,13 +16,14 @@ use crate::addr::KeyHash;
 
 /// The address translations of one endpoint, for peers whose address may differ from the one that QUIC knows.
 #[derive(Debug, Default)]
-pub(super) struct Paths(Vec<Path>);
+pub(super) struct PeerPaths(Vec<PeerPath>);
 
 #[derive(Debug)]
-struct Path {
+struct PeerPath {
     peer: KeyHash,
     /// The address by which QUIC knows the peer.
     quic_addr: SocketAddr,
+    /// The address to which datagrams for the peer are sent.
     current: SocketAddr,
     /// Candidate addresses that are probed in addition to the current one, newest last.
     candidates: Vec<SocketAddr>,
@@ -30,18 +31,19 @@ struct Path {
     probing_since: Instant,
     /// Source address of the peer's last datagram.
     last_source: SocketAddr,
-    /// Whether datagrams from unknown addresses are attributed to this peer.
-    is_followed: bool,
+    /// Whether the peer may change its address, so that datagrams from unknown addresses are attributed to it.
+    may_roam: bool,
 }
 
-impl Paths {
-    /// Allows this peer, the server side of a connection, to change its address. An endpoint follows at most one peer.
-    pub(super) fn follow(&mut self, peer: KeyHash, quic_addr: SocketAddr, now: Instant) {
-        self.0.retain(|path| path.peer != peer && !path.is_followed);
-        self.0.push(Path { is_followed: true, ..Path::new(peer, quic_addr, now) });
+impl PeerPaths {
+    /// Allows this peer, the server side of a connection, to change its address. It replaces any peer that was allowed to
+    /// do so before.
+    pub(super) fn allow_roaming(&mut self, peer: KeyHash, quic_addr: SocketAddr, now: Instant) {
+        self.0.retain(|path| path.peer != peer && !path.may_roam);
+        self.0.push(PeerPath { may_roam: true, ..PeerPath::new(peer, quic_addr, now) });
     }
 
-    /// Adds an address where the peer is reported to be as a candidate.
+    /// Adds a possible new address of the peer, to which outgoing datagrams are copied until one is acknowledged.
     pub(super) fn add_candidate(
         &mut self,
         peer: KeyHash,
@@ -52,25 +54,25 @@ impl Paths {
         // Drop the entry if QUIC itself has seen the peer, a client, migrate to a new address.
         self.0.retain(|path| path.peer != peer || path.quic_addr == quic_addr);
         let index = self.0.iter().position(|path| path.peer == peer).unwrap_or_else(|| {
-            self.0.push(Path::new(peer, quic_addr, now));
+            self.0.push(PeerPath::new(peer, quic_addr, now));
             self.0.len() - 1
         });
-        self.0[index].add(candidate, now);
+        self.0[index].add_candidate(candidate, now);
     }
 
     /// Records a datagram received for a connection of this endpoint. Returns the address by which QUIC knows the
     /// sender.
     pub(super) fn on_datagram(&mut self, from: SocketAddr, now: Instant) -> SocketAddr {
-        let Some(path) = self.0.iter_mut().find(|path| path.is_followed) else { return from };
+        let Some(path) = self.0.iter_mut().find(|path| path.may_roam) else { return from };
         path.last_source = from;
-        path.add(from, now);
+        path.add_candidate(from, now);
         path.quic_addr
     }
 
-    /// Returns whether a datagram from this address needs no translation: either no peer is followed, or the followed
-    /// peer is still at its original address.
+    /// Returns whether a datagram from this address can go to QUIC unchanged: either no peer may change its address, or
+    /// the one that may is still at its original address.
     pub(super) fn is_untranslated(&self, from: SocketAddr) -> bool {
-        self.0.iter().all(|path| !path.is_followed || path.last_source == from && path.quic_addr == from)
+        self.0.iter().all(|path| !path.may_roam || path.last_source == from && path.quic_addr == from)
     }
 
     /// Returns where to send a datagram that QUIC addresses to `quic_addr`: the current address and the candidates.
@@ -89,13 +91,13 @@ impl Paths {
     }
 }
 
-impl Path {
-    fn new(peer: KeyHash, quic_addr: SocketAddr, now: Instant) -> Path {
+impl PeerPath {
+    fn new(peer: KeyHash, quic_addr: SocketAddr, now: Instant) -> PeerPath {
         let (current, last_source, candidates) = (quic_addr, quic_addr, Vec::new());
-        Path { peer, quic_addr, current, candidates, probing_since: now, last_source, is_followed: false }
+        PeerPath { peer, quic_addr, current, candidates, probing_since: now, last_source, may_roam: false }
     }
 
-    fn add(&mut self, candidate: SocketAddr, now: Instant) {
+    fn add_candidate(&mut self, candidate: SocketAddr, now: Instant) {
         if candidate == self.current || self.candidates.contains(&candidate) {
             return;
         }
@@ -127,9 +129,9 @@ mod tests {
     }
 
     #[test]
-    fn a_followed_peer_switches_to_the_address_it_replies_from() {
-        let (mut paths, start) = (Paths::default(), Instant::now());
-        paths.follow(PEER, host_addr(1), start);
+    fn a_roaming_peer_switches_to_the_address_it_replies_from() {
+        let (mut paths, start) = (PeerPaths::default(), Instant::now());
+        paths.allow_roaming(PEER, host_addr(1), start);
         assert!(paths.is_untranslated(host_addr(1)) && !paths.is_untranslated(host_addr(2)));
         assert_eq!(
             paths.on_datagram(host_addr(2), after(start, 10)),
@@ -156,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_candidate_that_never_replies_is_dropped() {
-        let (mut paths, start) = (Paths::default(), Instant::now());
+        let (mut paths, start) = (PeerPaths::default(), Instant::now());
         paths.add_candidate(PEER, host_addr(1), host_addr(2), start);
         assert_eq!(paths.destinations(host_addr(1)), (host_addr(1), vec![host_addr(2)]));
         assert_eq!(
@@ -166,14 +168,14 @@ mod tests {
         );
         paths.on_ack(PEER, after(start, 10));
         assert_eq!(paths.destinations(host_addr(1)), (host_addr(1), vec![]));
-        // If no peer is followed, datagrams from unknown addresses are passed to QUIC unchanged.
+        // If no peer may roam, datagrams from unknown addresses are passed to QUIC unchanged.
         assert!(paths.is_untranslated(host_addr(2)));
         assert_eq!(paths.on_datagram(host_addr(2), start), host_addr(2));
     }
 
     #[test]
     fn quic_migration_replaces_the_old_entry() {
-        let (mut paths, start) = (Paths::default(), Instant::now());
+        let (mut paths, start) = (PeerPaths::default(), Instant::now());
         paths.add_candidate(PEER, host_addr(1), host_addr(2), start);
         paths.add_candidate(PEER, host_addr(2), host_addr(3), start);
         assert_eq!(
@@ -184,8 +186,8 @@ mod tests {
 
     #[test]
     fn only_the_newest_addresses_are_tried() {
-        let (mut paths, start) = (Paths::default(), Instant::now());
-        paths.follow(PEER, host_addr(1), start);
+        let (mut paths, start) = (PeerPaths::default(), Instant::now());
+        paths.allow_roaming(PEER, host_addr(1), start);
         for host in 2..100 {
             paths.on_datagram(host_addr(host), start);
         }

@@ -1,9 +1,8 @@
 //! The socket of a warden's endpoint, which survives changes of the local address and of its peers' addresses.
 
-use std::fmt;
-use std::hash::{BuildHasher, Hasher, RandomState};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, IoSliceMut};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -16,45 +15,40 @@ use quinn_proto::HashedConnectionIdGenerator;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::datagrams::DatagramSocket;
-use super::paths::Paths;
+use super::paths::PeerPaths;
 use super::socket;
 
-/// State shared by the successive sockets of one endpoint.
-#[derive(Clone)]
+/// The state that an endpoint keeps when it replaces its socket after a change of the local address.
+#[derive(Clone, derive_more::Debug)]
 pub(super) struct RoamingState {
-    paths: Arc<Mutex<Paths>>,
+    paths: Arc<Mutex<PeerPaths>>,
     /// Key with which this endpoint recognises the connection IDs that it has issued.
-    secret: u64,
+    #[debug(skip)]
+    connection_id_key: u64,
 }
 
 impl RoamingState {
     pub(super) fn new() -> RoamingState {
         // `RandomState` provides a random key.
-        RoamingState { paths: Arc::default(), secret: RandomState::new().build_hasher().finish() }
+        RoamingState { paths: Arc::default(), connection_id_key: RandomState::new().hash_one(()) }
     }
 
-    pub(super) fn paths(&self) -> MutexGuard<'_, Paths> {
+    pub(super) fn paths(&self) -> MutexGuard<'_, PeerPaths> {
         self.paths.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the endpoint's connection ID generator.
-    pub(super) fn connection_ids(&self) -> HashedConnectionIdGenerator {
-        HashedConnectionIdGenerator::from_key(self.secret)
+    pub(super) fn connection_id_generator(&self) -> HashedConnectionIdGenerator {
+        HashedConnectionIdGenerator::from_key(self.connection_id_key)
     }
 
     /// Returns whether a datagram's header shows that it belongs to an established connection of this endpoint.
     fn is_for_connection(&self, datagram: &[u8]) -> bool {
-        let ids = self.connection_ids();
+        let ids = self.connection_id_generator();
         let id = datagram.get(1..=ids.cid_len()).map(ConnectionId::new);
         // Long-header packets belong to handshakes, and replies to them go to their source address.
-        datagram.first().is_some_and(|first| first & LONG_HEADER == 0)
+        datagram.first().is_some_and(|first| first & LONG_HEADER_BIT == 0)
             && id.is_some_and(|id| ids.validate(&id).is_ok())
-    }
-}
-
-impl fmt::Debug for RoamingState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RoamingState").field("paths", &*self.paths()).finish_non_exhaustive()
     }
 }
 
@@ -64,8 +58,8 @@ pub(super) struct RoamingSocket {
     datagrams: Arc<DatagramSocket>,
     state: RoamingState,
     /// The source address that QUIC uses for replies, if it differs from the bound address.
-    source: OnceLock<IpAddr>,
-    /// Set when that source address may no longer exist; the kernel then chooses the source address.
+    reply_source_ip: OnceLock<IpAddr>,
+    /// Whether the kernel chooses the source address of outgoing datagrams, because the previous one may no longer exist.
     kernel_chooses_source: AtomicBool,
     is_ipv6: bool,
 }
@@ -73,9 +67,9 @@ pub(super) struct RoamingSocket {
 impl RoamingSocket {
     pub(super) fn new(socket: UdpSocket, state: RoamingState) -> io::Result<RoamingSocket> {
         let is_ipv6 = socket.local_addr()?.is_ipv6();
-        let (datagrams, kernel_chooses_source) =
-            (Arc::new(DatagramSocket::new(socket)?), AtomicBool::new(false));
-        Ok(RoamingSocket { datagrams, state, source: OnceLock::new(), kernel_chooses_source, is_ipv6 })
+        let datagrams = Arc::new(DatagramSocket::new(socket)?);
+        let (reply_source_ip, kernel_chooses_source) = (OnceLock::new(), AtomicBool::new(false));
+        Ok(RoamingSocket { datagrams, state, reply_source_ip, kernel_chooses_source, is_ipv6 })
     }
 
     /// Creates a new socket with the same UDP port, bound to all current addresses of this machine. Keeping the port
@@ -83,16 +77,13 @@ impl RoamingSocket {
     pub(super) fn rebind(&self) -> io::Result<RoamingSocket> {
         let old_socket = self.datagrams.socket();
         let bound = old_socket.local_addr()?;
-        let (family, wildcard) = match bound.ip() {
-            IpAddr::V4(_) => (AddressFamily::INET, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
-            IpAddr::V6(_) => (AddressFamily::INET6, IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
-        };
+        let family = if self.is_ipv6 { AddressFamily::INET6 } else { AddressFamily::INET };
         let next = rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
         // QUIC keeps the old socket until a packet arrives on the new one, so both need `SO_REUSEADDR`. It is cleared
         // after the bind so that no other socket can share the UDP port.
         sockopt::set_socket_reuseaddr(old_socket, true)?;
         sockopt::set_socket_reuseaddr(&next, true)?;
-        rustix::net::bind(&next, &SocketAddr::new(wildcard, bound.port()))?;
+        rustix::net::bind(&next, &SocketAddr::new(socket::wildcard_ip(bound), bound.port()))?;
         sockopt::set_socket_reuseaddr(&next, false)?;
         let next = UdpSocket::from(next);
         socket::enlarge_buffers(&next);
@@ -102,15 +93,16 @@ impl RoamingSocket {
     }
 
     /// Returns the local IP address that peers know, if there is one.
-    pub(super) fn source(&self) -> io::Result<Option<IpAddr>> {
-        let bound = self.datagrams.socket().local_addr()?.ip();
-        let reply_source = self.source.get().filter(|_| !self.kernel_chooses_source.load(Ordering::Relaxed));
+    pub(super) fn known_source_ip(&self) -> io::Result<Option<IpAddr>> {
+        let bound = self.local_addr()?.ip();
+        let reply_source =
+            self.reply_source_ip.get().filter(|_| !self.kernel_chooses_source.load(Ordering::Relaxed));
         Ok(if bound.is_unspecified() { reply_source.copied() } else { Some(bound) })
     }
 
     /// Returns whether the socket is bound to the wildcard address.
     pub(super) fn is_wildcard(&self) -> io::Result<bool> {
-        Ok(self.datagrams.socket().local_addr()?.ip().is_unspecified())
+        Ok(self.local_addr()?.ip().is_unspecified())
     }
 
     /// Converts an address to the form that this socket and QUIC use: a dual-stack socket needs IPv4-mapped IPv6
@@ -136,14 +128,14 @@ impl AsyncUdpSocket for RoamingSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let Transmit { ecn, contents, segment_size, .. } = *transmit;
         if let Some(ip) = transmit.src_ip {
-            self.source.get_or_init(|| ip.to_canonical());
+            self.reply_source_ip.get_or_init(|| ip.to_canonical());
         }
         let src_ip = transmit.src_ip.filter(|_| !self.kernel_chooses_source.load(Ordering::Relaxed));
         let send = |destination| {
             let destination = self.to_socket_family(destination);
             self.datagrams.try_send(&Transmit { destination, ecn, contents, segment_size, src_ip })
         };
-        let (current, candidates) = self.state.paths().destinations(canonical(transmit.destination));
+        let (current, candidates) = self.state.paths().destinations(canonical_addr(transmit.destination));
         for candidate in candidates {
             // Errors are ignored: QUIC retransmits whatever is not sent now.
             let _ = send(candidate);
@@ -160,7 +152,7 @@ impl AsyncUdpSocket for RoamingSocket {
         let received = ready!(self.datagrams.poll_recv(cx, buffers, metas))?;
         let mut paths = self.state.paths();
         for (meta, buffer) in metas.iter_mut().zip(buffers).take(received) {
-            let from = canonical(meta.addr);
+            let from = canonical_addr(meta.addr);
             if !paths.is_untranslated(from) && self.state.is_for_connection(buffer) {
                 meta.addr = self.to_socket_family(paths.on_datagram(from, Instant::now()));
             }
@@ -169,26 +161,26 @@ impl AsyncUdpSocket for RoamingSocket {
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.datagrams.local_addr()
+        self.datagrams.socket().local_addr()
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.datagrams.max_transmit_segments()
+        self.datagrams.state.max_gso_segments()
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.datagrams.max_receive_segments()
+        self.datagrams.state.gro_segments()
     }
 
     fn may_fragment(&self) -> bool {
-        self.datagrams.may_fragment()
+        self.datagrams.state.may_fragment()
     }
 }
 
 /// Converts an IPv4-mapped IPv6 address to plain IPv4.
-pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
+pub(super) fn canonical_addr(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
 /// The long-header bit, set in the first byte of handshake packets (RFC 9000, section 17.2).
-const LONG_HEADER: u8 = 0x80;
+const LONG_HEADER_BIT: u8 = 0x80;

@@ -1,7 +1,7 @@
 //! UDP sockets with buffers large enough for bursts.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::ops::RangeInclusive;
 
 use rustix::net::sockopt;
@@ -11,7 +11,7 @@ use super::EndpointError;
 
 /// Binds a socket to `addr`; with UDP port 0 the kernel chooses one.
 pub(super) fn bind(addr: SocketAddr) -> Result<UdpSocket, EndpointError> {
-    open(addr).map_err(|source| EndpointError::Bind { addr, source })
+    UdpSocket::bind(addr).inspect(enlarge_buffers).map_err(|source| EndpointError::Bind { addr, source })
 }
 
 /// Binds a socket to the first free UDP port of the range, starting `offset` ports into it and wrapping around, so that
@@ -23,15 +23,10 @@ pub(super) fn bind_in_range(
 ) -> Result<UdpSocket, EndpointError> {
     let (first, last) = (*ports.start(), *ports.end());
     let count = ports.clone().count();
-    if count == 0 {
-        return Err(EndpointError::NoFreePort { ip, first, last });
-    }
-    for port in ports.cycle().skip(usize::from(offset) % count).take(count) {
-        let addr = SocketAddr::new(ip, port);
-        match open(addr) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
-            Err(source) => return Err(EndpointError::Bind { addr, source }),
-            Ok(socket) => return Ok(socket),
+    for port in ports.cycle().skip(usize::from(offset) % count.max(1)).take(count) {
+        match bind(SocketAddr::new(ip, port)) {
+            Err(EndpointError::Bind { source, .. }) if source.kind() == io::ErrorKind::AddrInUse => {}
+            bound => return bound,
         }
     }
     Err(EndpointError::NoFreePort { ip, first, last })
@@ -42,10 +37,9 @@ pub(super) fn is_local_address(ip: IpAddr) -> bool {
     !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-fn open(addr: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = UdpSocket::bind(addr)?;
-    enlarge_buffers(&socket);
-    Ok(socket)
+/// Returns the wildcard IP address (`0.0.0.0` or `::`) in the address family of `addr`.
+pub(super) fn wildcard_ip(addr: SocketAddr) -> IpAddr {
+    if addr.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }
 
 /// Enlarges the socket's buffers so that they can absorb bursts.

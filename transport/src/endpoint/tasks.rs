@@ -1,6 +1,5 @@
 //! Selects the executor on which an endpoint's tasks run.
 
-use std::future::Future;
 use std::io;
 use std::net::UdpSocket;
 use std::pin::Pin;
@@ -10,16 +9,15 @@ use std::time::Instant;
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use tokio::task::JoinSet;
 
-use super::datagrams::DatagramSocket;
-
 /// The executor on which an endpoint's tasks run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Executor {
-    /// On any thread of the runtime.
+    /// Tasks run on any thread of the runtime.
     #[default]
     AnyThread,
-    /// On the [`LocalSet`](tokio::task::LocalSet) in which the endpoint is created and used. Tasks of one set wake each
-    /// other without a system call, so a packet reaches its consumer and the reply is sent in one event loop iteration.
+    /// Tasks run on the [`LocalSet`](tokio::task::LocalSet) in which the endpoint is created and used. Tasks of one set
+    /// wake each other without a system call, so a packet reaches its consumer and the reply is sent in one event loop
+    /// iteration.
     Local,
 }
 
@@ -46,7 +44,7 @@ impl Runtime for Executor {
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        Ok(Arc::new(DatagramSocket::new(socket)?))
+        TokioRuntime.wrap_udp_socket(socket)
     }
 
     fn now(&self) -> Instant {

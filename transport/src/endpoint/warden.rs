@@ -2,71 +2,58 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex as Lock, PoisonError};
+use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::Instant;
 
 use quinn::Endpoint;
-use rustls_pki_types::CertificateDer;
 use tokio::sync::{Mutex, mpsc};
+use tokio::task::JoinSet;
 
-use super::config::{self, Options};
+use super::config::{Options, endpoint_config, warden_transport};
 use super::connection::{Connection, Peer};
-use super::dial::{self, dial};
-use super::listener::{ACCEPT_BACKLOG, Destination, Listener, Refusal, Route};
+use super::dial::{dial, negotiated_protocol};
+use super::listener::{ACCEPT_BACKLOG, IdentifiedPeer, IdentifyPeer, Refusal, spawn_listener};
 use super::roaming::{RoamingSocket, RoamingState};
-use super::tls::{self, Credentials, PinnedKeys};
+use super::tls::{self, PinnedKeys};
 use super::{CODE_UNIDENTIFIED, CODE_VERSION, EndpointError, close_endpoint, socket};
 use crate::addr::KeyHash;
 use crate::identity::WardenKey;
 use crate::version::{Protocol, Versions};
 
-/// Connects to and accepts wardens with known keys. Dropping it stops accepting; existing connections stay open.
+/// The QUIC endpoint of a warden or relay, which connects to and accepts only peers with known keys. Dropping it stops
+/// accepting; existing connections stay open.
 #[derive(Debug)]
 pub struct WardenEndpoint {
     endpoint: Endpoint,
     local_addr: SocketAddr,
     /// The current socket, which is replaced when the local address changes.
-    socket: Lock<Arc<RoamingSocket>>,
+    socket: StdMutex<Arc<RoamingSocket>>,
     roaming_state: RoamingState,
-    certificate: CertificateDer<'static>,
-    private_key: rustls_pki_types::PrivateKeyDer<'static>,
-    allowed: Arc<PinnedKeys>,
+    key: WardenKey,
+    allowed_keys: Arc<PinnedKeys>,
     options: Options,
     accepted: Mutex<mpsc::Receiver<Connection>>,
-    _listener: Listener,
+    _listener: JoinSet<()>,
 }
 
 impl WardenEndpoint {
-    /// Binds to a free UDP port in the range, with [`Profile::Latency`](super::Profile::Latency). Must be called within
-    /// a tokio runtime, which may be single-threaded.
+    /// Binds to a free UDP port in the range. Must be called within a tokio runtime, which may be single-threaded.
+    ///
+    /// The sender of memory pages connects from a second endpoint with [`Profile::Bulk`](super::Profile::Bulk), because
+    /// only a separate connection keeps pages from delaying system calls.
     ///
     /// # Errors
     /// [`EndpointError::NoFreePort`], [`EndpointError::Bind`] and [`EndpointError::Key`].
-    pub fn bind(
-        key: &WardenKey,
-        ip: IpAddr,
-        ports: RangeInclusive<u16>,
-    ) -> Result<WardenEndpoint, EndpointError> {
-        WardenEndpoint::bind_with(key, ip, ports, Options::default())
-    }
-
-    /// Like [`WardenEndpoint::bind`], but with options. The sender of memory pages connects from a second endpoint with
-    /// [`Profile::Bulk`](super::Profile::Bulk), because only a separate connection keeps pages from delaying system
-    /// calls.
-    ///
-    /// # Errors
-    /// See [`WardenEndpoint::bind`].
     pub fn bind_with(
         key: &WardenKey,
         ip: IpAddr,
         ports: RangeInclusive<u16>,
         options: Options,
     ) -> Result<WardenEndpoint, EndpointError> {
-        let allowed = Arc::new(PinnedKeys::new([]));
-        let credentials = Credentials { chain: vec![key.certificate()], key: key.private_key() };
-        let offers = options.versions.alpn_ids(&[Protocol::Warden]);
-        let tls = tls::server(credentials, allowed.clone(), offers)?;
-        let server = config::server(tls, options.profile, options.profile.limits(), options.liveness)?;
+        let allowed_keys = Arc::new(PinnedKeys::new([]));
+        let (alpn_ids, transport) =
+            (options.versions.alpn_ids(&[Protocol::Warden]), warden_transport(&options));
+        let server = tls::server_config(key.tls_credentials(), allowed_keys.clone(), alpn_ids, transport)?;
 
         // The key is random, so wardens that start at the same time try different UDP ports first.
         let [high, low, ..] = key.hash().0;
@@ -75,27 +62,25 @@ impl WardenEndpoint {
         let bind_error = |source| EndpointError::Bind { addr, source };
         let roaming_state = RoamingState::new();
         let socket = Arc::new(RoamingSocket::new(socket, roaming_state.clone()).map_err(bind_error)?);
-        let mut settings = config::endpoint();
+        let mut settings = endpoint_config();
         let id_source = roaming_state.clone();
-        settings.cid_generator(move || Box::new(id_source.connection_ids()));
+        settings.cid_generator(move || Box::new(id_source.connection_id_generator()));
         let (quic_socket, runtime) = (Arc::clone(&socket), Arc::new(options.tasks));
         let endpoint = Endpoint::new_with_abstract_socket(settings, Some(server), quic_socket, runtime);
         let endpoint = endpoint.map_err(bind_error)?;
 
         let (queue, accepted) = mpsc::channel(ACCEPT_BACKLOG);
-        let listener =
-            Listener::spawn(endpoint.clone(), options.tasks, route(options.versions.clone(), queue));
+        let identify = peer_identifier(options.versions.clone(), queue);
         Ok(WardenEndpoint {
+            _listener: spawn_listener(endpoint.clone(), options.tasks, identify),
             endpoint,
             local_addr: addr,
-            socket: Lock::new(socket),
+            socket: StdMutex::new(socket),
             roaming_state,
-            certificate: key.certificate(),
-            private_key: key.private_key(),
-            allowed,
+            key: key.clone(),
+            allowed_keys,
             options,
             accepted: Mutex::new(accepted),
-            _listener: listener,
         })
     }
 
@@ -114,7 +99,7 @@ impl WardenEndpoint {
     pub fn handle_address_change(&self) -> Result<bool, EndpointError> {
         let socket = Arc::clone(&self.socket.lock().unwrap_or_else(PoisonError::into_inner));
         let bind_error = |source| EndpointError::Bind { addr: self.local_addr, source };
-        if socket.source().map_err(bind_error)?.is_none_or(socket::is_local_address) {
+        if socket.known_source_ip().map_err(bind_error)?.is_none_or(socket::is_local_address) {
             return Ok(false);
         }
         if socket.is_wildcard().map_err(bind_error)? {
@@ -126,19 +111,18 @@ impl WardenEndpoint {
 
     pub(super) fn rebind(&self) -> Result<(), EndpointError> {
         let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
-        let new_socket = socket.rebind().and_then(|new_socket| {
-            let new_socket = Arc::new(new_socket);
-            self.endpoint.rebind_abstract(Arc::clone(&new_socket) as _)?;
-            Ok(new_socket)
-        });
-        *socket = new_socket.map_err(|source| EndpointError::Bind { addr: self.local_addr, source })?;
+        let bind_error = |source| EndpointError::Bind { addr: self.local_addr, source };
+        let new_socket = Arc::new(socket.rebind().map_err(bind_error)?);
+        self.endpoint.rebind_abstract(Arc::clone(&new_socket) as _).map_err(bind_error)?;
+        *socket = new_socket;
         Ok(())
     }
 
-    /// Allows the peer of this outgoing connection to change its address. An endpoint follows at most one peer.
+    /// Lets this outgoing connection survive a change of its peer's address, which QUIC alone does not. An endpoint does
+    /// this for at most one peer.
     pub fn follow(&self, connection: &Connection) {
         if let Peer::Warden(key) = *connection.peer() {
-            self.roaming_state.paths().follow(key, connection.remote_address(), Instant::now());
+            self.roaming_state.paths().allow_roaming(key, connection.remote_address(), Instant::now());
         }
     }
 
@@ -165,20 +149,20 @@ impl WardenEndpoint {
         Some(sent)
     }
 
-    /// Returns the key hash that the peer must allow.
+    /// Returns the hash of this endpoint's key, which a peer must [allow](WardenEndpoint::allow) in order to accept it.
     #[must_use]
     pub fn key_hash(&self) -> KeyHash {
-        KeyHash::from_certificate(&self.certificate)
+        self.key.hash()
     }
 
     /// Starts accepting connections from the warden with this key.
     pub fn allow(&self, key: KeyHash) {
-        self.allowed.allow(key);
+        self.allowed_keys.allow(key);
     }
 
     /// Stops accepting connections from the warden with this key. Its existing connections stay open.
     pub fn disallow(&self, key: KeyHash) {
-        self.allowed.disallow(key);
+        self.allowed_keys.disallow(key);
     }
 
     /// Connects to the warden at `addr`, which must have exactly this key and must allow this endpoint's key.
@@ -186,12 +170,9 @@ impl WardenEndpoint {
     /// # Errors
     /// See [`EndpointError`].
     pub async fn connect(&self, addr: SocketAddr, key: KeyHash) -> Result<Connection, EndpointError> {
-        let credentials =
-            Credentials { chain: vec![self.certificate.clone()], key: self.private_key.clone_key() };
-        let offers = self.options.versions.alpn_ids(&[Protocol::Warden]);
-        let tls = tls::client(Some(credentials), Arc::new(PinnedKeys::new([key])), offers)?;
-        let client =
-            config::client(tls, self.options.profile, self.options.profile.limits(), self.options.liveness)?;
+        let (credentials, verifier) = (Some(self.key.tls_credentials()), Arc::new(PinnedKeys::new([key])));
+        let alpn_ids = self.options.versions.alpn_ids(&[Protocol::Warden]);
+        let client = tls::client_config(credentials, verifier, alpn_ids, warden_transport(&self.options))?;
         let (connection, version) = dial(&self.endpoint, client, addr, &self.options.versions).await?;
         Ok(Connection::new(connection, Peer::Warden(key), version))
     }
@@ -207,18 +188,14 @@ impl WardenEndpoint {
     }
 }
 
-fn route(versions: Versions, queue: mpsc::Sender<Connection>) -> Arc<Route> {
+/// Returns the callback that identifies an incoming peer by its key hash and sends its connection to `queue`.
+fn peer_identifier(versions: Versions, queue: mpsc::Sender<Connection>) -> Arc<IdentifyPeer> {
     Arc::new(move |connection| {
-        let Some((_, version)) = dial::negotiated(connection, &versions) else {
-            return Err(Refusal { code: CODE_VERSION, reason: versions.to_string() });
-        };
-        let Some(certificate) = tls::end_entity(connection) else {
-            return Err(Refusal {
-                code: CODE_UNIDENTIFIED,
-                reason: "no client certificate was presented".into(),
-            });
-        };
+        let (_, version) = negotiated_protocol(connection, &versions)
+            .ok_or_else(|| Refusal(CODE_VERSION, versions.to_string()))?;
+        let certificate = tls::peer_certificate(connection)
+            .ok_or_else(|| Refusal(CODE_UNIDENTIFIED, "no client certificate was presented".into()))?;
         let peer = Peer::Warden(KeyHash::from_certificate(&certificate));
-        Ok(Destination { peer, version, queue: queue.clone() })
+        Ok(IdentifiedPeer { peer, version, queue: queue.clone() })
     })
 }

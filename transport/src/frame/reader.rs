@@ -40,12 +40,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// # Errors
     /// See [`Reader::recv`].
     pub async fn peek_frame_len(&mut self) -> Result<Option<usize>, FrameError> {
-        while self.buffer.len() < LENGTHS_BYTES {
-            if !self.read_more(LENGTHS_BYTES).await? {
-                return Ok(None);
-            }
-        }
-        Ok(parse_lengths(&self.buffer)?.map(|(header, tail)| LENGTHS_BYTES + header + tail))
+        Ok(self.peek_lengths().await?.map(|(header, tail)| LENGTHS_BYTES + header + tail))
     }
 
     /// Like [`Reader::recv`], but returns the header without decoding it.
@@ -53,14 +48,33 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// # Errors
     /// See [`Reader::recv`].
     pub async fn recv_raw(&mut self) -> Result<Option<(Bytes, Bytes)>, FrameError> {
-        let Some(needed) = self.peek_frame_len().await? else { return Ok(None) };
+        let Some((header, tail)) = self.peek_lengths().await? else { return Ok(None) };
+        let needed = LENGTHS_BYTES + header + tail;
         while self.buffer.len() < needed {
             self.read_more(needed).await?;
         }
-        let Some((header, tail)) = parse_lengths(&self.buffer)? else { return Ok(None) };
         self.buffer.advance(LENGTHS_BYTES);
         let header = self.buffer.split_to(header).freeze();
         Ok(Some((header, self.buffer.split_to(tail).freeze())))
+    }
+
+    /// Returns the header and tail lengths of the next frame after checking their limits, or `None` at a clean end of
+    /// stream.
+    async fn peek_lengths(&mut self) -> Result<Option<(usize, usize)>, FrameError> {
+        while self.buffer.len() < LENGTHS_BYTES {
+            if !self.read_more(LENGTHS_BYTES).await? {
+                return Ok(None);
+            }
+        }
+        let mut lengths = &self.buffer[..];
+        let (header, tail) = (lengths.get_u32_le() as usize, lengths.get_u32_le() as usize);
+        if header > HEADER_BYTES_MAX {
+            return Err(FrameError::HeaderTooLong(header));
+        }
+        if tail > TAIL_BYTES_MAX {
+            return Err(FrameError::TailTooLong(tail));
+        }
+        Ok(Some((header, tail)))
     }
 
     /// Reads more of a frame of `needed` bytes. Returns false if the stream ends before the frame's first byte.
@@ -74,31 +88,6 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             partial => Err(FrameError::Truncated(partial)),
         }
     }
-}
-
-/// Operations specific to QUIC streams.
-impl Reader<quinn::RecvStream> {
-    /// Asks the peer to stop sending, with this error code. The peer's next `send` fails.
-    pub fn stop(&mut self, code: u32) {
-        // This fails only if the stream has already ended.
-        let _ = self.stream.stop(code.into());
-    }
-}
-
-/// Parses the header and tail lengths and checks their limits. Returns `None` until both have arrived.
-fn parse_lengths(buffer: &[u8]) -> Result<Option<(usize, usize)>, FrameError> {
-    let Some(&[h0, h1, h2, h3, t0, t1, t2, t3]) = buffer.first_chunk::<LENGTHS_BYTES>() else {
-        return Ok(None);
-    };
-    let header = u32::from_le_bytes([h0, h1, h2, h3]) as usize;
-    let tail = u32::from_le_bytes([t0, t1, t2, t3]) as usize;
-    if header > HEADER_BYTES_MAX {
-        return Err(FrameError::HeaderTooLong(header));
-    }
-    if tail > TAIL_BYTES_MAX {
-        return Err(FrameError::TailTooLong(tail));
-    }
-    Ok(Some((header, tail)))
 }
 
 /// Minimum free buffer space for a read, which allows reading past the current frame.

@@ -17,13 +17,13 @@ pub struct Writer<W> {
     /// Buffer for the frame being sent, reused to avoid allocations.
     buffer: Vec<u8>,
     /// True while a frame is partly sent.
-    torn: bool,
+    is_mid_frame: bool,
 }
 
 impl<W: AsyncWrite + Unpin> Writer<W> {
     /// Sends frames on `stream`.
     pub fn new(stream: W) -> Writer<W> {
-        Writer { stream, buffer: Vec::new(), torn: false }
+        Writer { stream, buffer: Vec::new(), is_mid_frame: false }
     }
 
     /// Sends one frame. A small one is a single write, and so a single packet.
@@ -51,13 +51,13 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         self.write_frame(tail).await
     }
 
-    /// Writes the header in the buffer, followed by the tail.
+    /// Writes the buffered frame header to the stream, followed by the tail.
     async fn write_frame(&mut self, tail: &[u8]) -> Result<(), FrameError> {
         let is_inline = tail.len() <= TAIL_COPIED_BYTES_MAX;
         if is_inline {
             self.buffer.extend_from_slice(tail);
         }
-        self.torn = true;
+        self.is_mid_frame = true;
         self.stream.write_all(&self.buffer).await.map_err(FrameError::Write)?;
         if !is_inline {
             self.stream.write_all(tail).await.map_err(FrameError::Write)?;
@@ -67,25 +67,17 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Ok(())
     }
 
-    /// Finishes the stream: the peer reads the frames already sent and then a clean end of stream.
-    ///
-    /// # Errors
-    /// [`FrameError::Write`] if the stream is closed.
-    pub async fn shutdown(&mut self) -> Result<(), FrameError> {
-        self.stream.shutdown().await.map_err(FrameError::Write)
-    }
-
-    /// Puts the lengths and the header into the buffer.
+    /// Starts a frame: replaces the buffer's content with the two length fields and the header that `encode` appends.
     fn encode_header(
         &mut self,
         encode: impl FnOnce(&mut Vec<u8>) -> Result<(), WireError>,
         tail_bytes: usize,
     ) -> Result<(), FrameError> {
-        if self.torn {
+        if self.is_mid_frame {
             return Err(FrameError::Torn);
         }
-        let tail_length =
-            checked_length(tail_bytes, TAIL_BYTES_MAX).ok_or(FrameError::TailTooLong(tail_bytes))?;
+        let tail_length = u32::try_from(tail_bytes).ok().filter(|_| tail_bytes <= TAIL_BYTES_MAX);
+        let tail_length = tail_length.ok_or(FrameError::TailTooLong(tail_bytes))?;
         self.buffer.clear();
         self.buffer.resize(LENGTHS_BYTES, 0);
         encode(&mut self.buffer).map_err(FrameError::Message)?;
@@ -99,7 +91,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     /// Marks the frame as sent and shrinks the buffer, so that one large frame does not pin memory for the life of the
     /// stream.
     fn finish_frame(&mut self) {
-        self.torn = false;
+        self.is_mid_frame = false;
         self.buffer.shrink_to(BUFFER_KEPT_BYTES);
     }
 }
@@ -116,7 +108,7 @@ impl Writer<quinn::SendStream> {
         }
         self.encode_header(|buffer| wire::encode(message, buffer), tail.len())?;
         let head = Bytes::copy_from_slice(&self.buffer);
-        self.torn = true;
+        self.is_mid_frame = true;
         let written = self.stream.write_all_chunks(&mut [head, tail]).await;
         written.map_err(|error| FrameError::Write(error.into()))?;
         self.finish_frame();
@@ -134,20 +126,9 @@ impl Writer<quinn::SendStream> {
         // This fails only if the stream is already closed.
         let _ = self.stream.reset(code.into());
     }
-
-    /// Sets the stream's priority (default 0); higher priorities are sent first. This orders only bytes that are not
-    /// yet in flight, so it does not protect latency from a bulk transfer. Use a second connection for that.
-    pub fn set_priority(&self, priority: i32) {
-        // This fails only if the stream is already closed.
-        let _ = self.stream.set_priority(priority);
-    }
 }
 
-fn checked_length(bytes: usize, bytes_max: usize) -> Option<u32> {
-    u32::try_from(bytes).ok().filter(|_| bytes <= bytes_max)
-}
-
-/// Tails up to this size are copied into the header's buffer, which saves a second write.
+/// Frame tails up to this size are copied into the header's buffer, which saves a second write.
 const TAIL_COPIED_BYTES_MAX: usize = 16 * 1024;
 
 /// Buffer capacity that an idle sender keeps.

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
-use std::{fmt, fs, io};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
@@ -11,8 +10,8 @@ use rcgen::{
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
 use serde::{Deserialize, Serialize};
 
-use super::file::{self, Access};
-use super::{IdentityError, JoinerKey, NodeIdentity, check_name, generate};
+use super::file::{self, FileMode};
+use super::{IdentityError, NodeIdentity, check_name, generate_key};
 use crate::addr::{sha256, to_hex};
 
 /// A cluster's CA: the certificate, which every node knows, and the private key, which only some nodes hold.
@@ -25,7 +24,8 @@ pub struct CertificateAuthority {
 
 /// The first 128 bits of the SHA-256 of a CA certificate: long enough to resist second preimages, and short enough for
 /// a join token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, derive_more::Display, PartialEq, Eq, Serialize, Deserialize)]
+#[display("{}", to_hex(_0))]
 pub struct CaPin(pub [u8; 16]);
 
 impl CaPin {
@@ -36,13 +36,6 @@ impl CaPin {
     }
 }
 
-/// Prints the hexadecimal form used in join tokens.
-impl fmt::Display for CaPin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&to_hex(&self.0))
-    }
-}
-
 impl CertificateAuthority {
     /// Creates the CA of a new cluster.
     ///
@@ -50,23 +43,19 @@ impl CertificateAuthority {
     /// [`IdentityError::Name`], [`IdentityError::Generate`] and [`IdentityError::Certificate`].
     pub fn create(cluster_name: &str, now: SystemTime) -> Result<CertificateAuthority, IdentityError> {
         check_name(cluster_name)?;
-        let key = generate()?;
-        let mut params = params(cluster_name, now, CA_VALIDITY);
+        let key = generate_key()?;
+        let mut params = certificate_params(cluster_name, now, CA_VALIDITY);
         // Make the subject unique, so that a certificate from another cluster of the same name is reported as foreign
         // and not as badly signed.
         let key_id = to_hex(&sha256(&key.subject_public_key_info())[..8]);
         params.distinguished_name.push(DnType::OrganizationalUnitName, key_id);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&key).map_err(IdentityError::Certificate)?;
-        Ok(CertificateAuthority {
-            certificate_pem: certificate.pem(),
-            certificate: certificate.der().clone(),
-            key,
-        })
+        let certificate = params.self_signed(&key)?;
+        Ok(CertificateAuthority { certificate_pem: certificate.pem(), certificate: certificate.into(), key })
     }
 
-    /// Reads what [`CertificateAuthority::save`] wrote.
+    /// Loads the CA's certificate and private key from `ca.crt` and `ca.key` in `dir`.
     ///
     /// # Errors
     /// [`IdentityError::Read`], [`IdentityError::InsecureKeyFile`], [`IdentityError::NoKey`] and
@@ -82,22 +71,17 @@ impl CertificateAuthority {
     /// # Errors
     /// [`IdentityError::Write`].
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
-        file::write(dir, CA_KEY_FILE, &self.key.serialize_pem(), Access::Owner)?;
-        file::write(dir, CA_CERTIFICATE_FILE, &self.certificate_pem, Access::Everyone)
+        file::write(dir, CA_KEY_FILE, &self.key.serialize_pem(), FileMode::Owner)?;
+        file::write(dir, CA_CERTIFICATE_FILE, &self.certificate_pem, FileMode::Everyone)
     }
 
-    /// Removes what [`CertificateAuthority::save`] wrote, the key first.
+    /// Deletes the CA's private key and then its certificate from `dir`.
     ///
     /// # Errors
     /// [`IdentityError::Write`].
     pub fn remove(dir: &Path) -> Result<(), IdentityError> {
         for path in [CA_KEY_FILE, CA_CERTIFICATE_FILE].map(|name| dir.join(name)) {
-            match fs::remove_file(&path) {
-                Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                    return Err(IdentityError::Write { path, source });
-                }
-                _ => {}
-            }
+            file::remove_if_exists(&path).map_err(|source| IdentityError::Write { path, source })?;
         }
         Ok(())
     }
@@ -111,18 +95,14 @@ impl CertificateAuthority {
         check_name(name)?;
         let request = CertificateSigningRequestDer::from(request_der);
         let request = CertificateSigningRequestParams::from_der(&request).map_err(IdentityError::Request)?;
-        let mut params = params(name, now, NODE_VALIDITY);
-        params.subject_alt_names =
-            CertificateParams::new([name.to_owned()]).map_err(IdentityError::Certificate)?.subject_alt_names;
+        let mut params = certificate_params(name, now, NODE_VALIDITY);
+        params.subject_alt_names = CertificateParams::new([name.to_owned()])?.subject_alt_names;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let issuer =
-            Issuer::from_ca_cert_der(&self.certificate, &self.key).map_err(IdentityError::Certificate)?;
-        let certificate =
-            params.signed_by(&request.public_key, &issuer).map_err(IdentityError::Certificate)?;
-        Ok(certificate.pem())
+        let issuer = Issuer::from_ca_cert_der(&self.certificate, &self.key)?;
+        Ok(params.signed_by(&request.public_key, &issuer)?.pem())
     }
 
     /// Creates a node identity directly, without joining. Used for the first node of a cluster.
@@ -131,8 +111,7 @@ impl CertificateAuthority {
     /// The errors of [`CertificateAuthority::sign`], and [`IdentityError::Generate`].
     pub fn issue(&self, name: &str, now: SystemTime) -> Result<NodeIdentity, IdentityError> {
         let (key, request) = NodeIdentity::generate_key_and_request()?;
-        let certificate_pem = self.sign(&request, name, now)?;
-        JoinerKey::complete(key, certificate_pem, &self.certificate_pem)
+        key.complete(self.sign(&request, name, now)?, &self.certificate_pem)
     }
 
     /// Returns the CA certificate in PEM. It is not secret.
@@ -148,11 +127,10 @@ impl CertificateAuthority {
     }
 }
 
-fn params(common_name: &str, now: SystemTime, validity: Duration) -> CertificateParams {
-    let mut subject = DistinguishedName::new();
-    subject.push(DnType::CommonName, common_name);
+fn certificate_params(common_name: &str, now: SystemTime, validity: Duration) -> CertificateParams {
     let mut params = CertificateParams::default();
-    params.distinguished_name = subject;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
     params.not_before = (now - CLOCK_SKEW_MAX).into();
     params.not_after = (now + validity).into();
     params.use_authority_key_identifier_extension = true;
@@ -162,15 +140,13 @@ fn params(common_name: &str, now: SystemTime, validity: Duration) -> Certificate
 pub(super) const CA_CERTIFICATE_FILE: &str = "ca.crt";
 const CA_KEY_FILE: &str = "ca.key";
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
-
 /// Validity period of a CA certificate.
-const CA_VALIDITY: Duration = Duration::from_secs(10 * 365 * DAY.as_secs());
+const CA_VALIDITY: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// Validity period of a node certificate. It need not be short, because a removed node is refused by name whatever
 /// certificate it presents. It must be long, because a cluster that stays powered off until most certificates have
 /// expired cannot commit new ones.
-const NODE_VALIDITY: Duration = Duration::from_secs(360 * DAY.as_secs());
+const NODE_VALIDITY: Duration = Duration::from_hours(360 * 24);
 
 /// How far a node's clock may lag behind the clock of the signing node.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);

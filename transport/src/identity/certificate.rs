@@ -27,34 +27,26 @@ pub(crate) struct NodeCertificate {
 impl NodeCertificate {
     /// Parses a node certificate.
     pub(crate) fn parse(certificate: &CertificateDer<'_>) -> Result<NodeCertificate, IdentityError> {
-        let (_, parsed) = X509Certificate::from_der(certificate)
-            .map_err(|_| IdentityError::NotNodeCertificate("not a valid X.509 certificate"))?;
+        let invalid = IdentityError::NotNodeCertificate;
+        let (_, parsed) =
+            X509Certificate::from_der(certificate).map_err(|_| invalid("not a valid X.509 certificate"))?;
         if parsed.is_ca() {
-            return Err(IdentityError::NotNodeCertificate("it is a CA certificate"));
+            return Err(invalid("it is a CA certificate"));
         }
-        let names = parsed
-            .subject_alternative_name()
-            .map_err(|_| IdentityError::NotNodeCertificate("cannot parse the subject alternative names"))?
-            .map(|extension| extension.value.general_names.as_slice())
-            .unwrap_or_default();
-        let name = names
-            .iter()
-            .find_map(|name| match name {
+        let extension = parsed.subject_alternative_name();
+        let extension = extension.map_err(|_| invalid("cannot parse the subject alternative names"))?;
+        let name =
+            extension.iter().flat_map(|names| &names.value.general_names).find_map(|name| match name {
                 GeneralName::DNSName(name) => Some((*name).to_owned()),
                 _ => None,
-            })
-            .ok_or(IdentityError::NotNodeCertificate("it has no DNS name"))?;
+            });
+        let name = name.ok_or(invalid("it has no DNS name"))?;
         check_name(&name)?;
         let validity = parsed.validity();
         let valid_period =
             (from_unix_time(validity.not_before.timestamp()), from_unix_time(validity.not_after.timestamp()));
-        let issuer = parsed.issuer().as_raw().to_vec();
-        Ok(NodeCertificate {
-            id: NodeId::from_public_key(parsed.public_key().raw),
-            name,
-            valid_period,
-            issuer,
-        })
+        let id = NodeId::from_public_key(parsed.public_key().raw);
+        Ok(NodeCertificate { id, name, valid_period, issuer: parsed.issuer().as_raw().to_vec() })
     }
 
     /// Returns whether the issuer name matches one of these CAs (PEM certificates). CA names are unique, because they

@@ -13,7 +13,7 @@ use super::IdentityError;
 
 /// Permission bits of a key or certificate file.
 #[derive(Clone, Copy)]
-pub(super) enum Access {
+pub(super) enum FileMode {
     /// Readable only by the owner; used for private keys.
     Owner = 0o600,
     /// World-readable; used for certificates.
@@ -21,40 +21,39 @@ pub(super) enum Access {
 }
 
 /// Atomically writes `dir/name`, creating `dir` if it is missing. A crash leaves either the old or the new file.
-pub(super) fn write(dir: &Path, name: &str, text: &str, access: Access) -> Result<(), IdentityError> {
+pub(super) fn write(dir: &Path, name: &str, text: &str, mode: FileMode) -> Result<(), IdentityError> {
     let path = dir.join(name);
-    replace(&path, text, access).map_err(|source| IdentityError::Write { path, source })
+    replace_file(dir, &path, text, mode).map_err(|source| IdentityError::Write { path, source })
 }
 
-fn replace(path: &Path, text: &str, access: Access) -> io::Result<()> {
-    if let Some(dir) = path.parent() {
-        fs::create_dir_all(dir)?;
-    }
+fn replace_file(dir: &Path, path: &Path, text: &str, mode: FileMode) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
     let temp_path = path.with_extension("new");
     // A temporary file left by a crash may have different permissions.
-    match fs::remove_file(&temp_path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(access as u32).open(&temp_path)?;
+    remove_if_exists(&temp_path)?;
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode as u32).open(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     fs::rename(&temp_path, path)?;
     // Sync the directory, so that the file survives a power failure once peers rely on it.
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    File::open(dir)?.sync_all()
 }
 
-/// Reads a certificate.
+pub(super) fn remove_if_exists(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Reads a PEM file. Returns its text and the first certificate in it.
 pub(super) fn read_certificate(
     dir: &Path,
     name: &str,
 ) -> Result<(String, CertificateDer<'static>), IdentityError> {
     let path = dir.join(name);
-    let text = File::open(&path)
-        .and_then(|file| read(&file))
-        .map_err(|source| IdentityError::Read { path: path.clone(), source })?;
-    let der = CertificateDer::from_pem_slice(text.as_bytes())
-        .map_err(|_| IdentityError::NoCertificate(path.clone()))?;
+    let text = File::open(&path).and_then(read_text);
+    let text = text.map_err(|source| IdentityError::Read { path: path.clone(), source })?;
+    let der =
+        CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| IdentityError::NoCertificate(path))?;
     Ok((text, der))
 }
 
@@ -67,14 +66,12 @@ pub(super) fn read_key(dir: &Path, name: &str) -> Result<KeyPair, IdentityError>
     if mode & 0o077 != 0 {
         return Err(IdentityError::InsecureKeyFile { path, mode });
     }
-    let text = read(&file).map_err(read_error)?;
+    let text = read_text(file).map_err(read_error)?;
     KeyPair::from_pem(&text).map_err(|source| IdentityError::NoKey { path, source })
 }
 
-fn read(file: &File) -> io::Result<String> {
-    let mut text = String::new();
-    file.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
-    Ok(text)
+fn read_text(file: File) -> io::Result<String> {
+    io::read_to_string(file.take(FILE_BYTES_MAX))
 }
 
 /// Longest key or certificate file that is read.

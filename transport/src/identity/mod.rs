@@ -11,6 +11,7 @@ use std::io;
 use std::path::PathBuf;
 
 use rcgen::{KeyPair, PKCS_ED25519};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 pub use authority::{CaPin, CertificateAuthority};
 pub use node::{JoinerKey, NodeIdentity};
@@ -18,6 +19,9 @@ pub use token::{JoinToken, TokenError, TokenRecord, TokenStore};
 pub use warden::WardenKey;
 
 pub(crate) use certificate::NodeCertificate;
+
+/// What one side needs to authenticate in TLS: its certificate chain, end-entity certificate first, and its private key.
+pub(crate) type Credentials = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// An error from creating, reading or writing a key or certificate.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +31,7 @@ pub enum IdentityError {
     Generate(#[source] rcgen::Error),
     /// Creating a certificate failed.
     #[error("cannot create the certificate")]
-    Certificate(#[source] rcgen::Error),
+    Certificate(#[from] rcgen::Error),
     /// A signing request is malformed or is not signed with its own key.
     #[error("bad certificate signing request")]
     Request(#[source] rcgen::Error),
@@ -46,7 +50,6 @@ pub enum IdentityError {
         /// Path of the file.
         path: PathBuf,
         /// The operating system's error.
-        #[source]
         source: io::Error,
     },
     /// A file could not be written.
@@ -55,7 +58,6 @@ pub enum IdentityError {
         /// Path of the file or its directory.
         path: PathBuf,
         /// The operating system's error.
-        #[source]
         source: io::Error,
     },
     /// A private key file is accessible to users other than its owner.
@@ -75,17 +77,16 @@ pub enum IdentityError {
         /// Path of the key file.
         path: PathBuf,
         /// The parse error.
-        #[source]
         source: rcgen::Error,
     },
 }
 
 /// Generates an Ed25519 key. All keys use Ed25519: it is small and fast to generate, and signing needs no randomness.
-fn generate() -> Result<KeyPair, IdentityError> {
+fn generate_key() -> Result<KeyPair, IdentityError> {
     KeyPair::generate_for(&PKCS_ED25519).map_err(IdentityError::Generate)
 }
 
-/// Checks that a name is safe to use in a certificate, on a command line and in a table.
+/// Checks that a node or cluster name is safe to use in a certificate, on a command line and in a table.
 fn check_name(name: &str) -> Result<(), IdentityError> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     let has_valid_start = name.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());

@@ -6,12 +6,12 @@ use std::time::SystemTime;
 
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
 use super::authority::CA_CERTIFICATE_FILE;
 use super::certificate::{NodeCertificate, expiry_time};
-use super::file::{self, Access};
-use super::{CaPin, IdentityError, generate};
+use super::file::{self, FileMode};
+use super::{CaPin, Credentials, IdentityError, generate_key};
 use crate::addr::NodeId;
 
 /// A node's key and certificate, and the CAs that it trusts.
@@ -19,28 +19,11 @@ use crate::addr::NodeId;
 pub struct NodeIdentity {
     subject: NodeCertificate,
     certificate_pem: String,
-    certificate: CertificateDer<'static>,
-    trusted_cas: TrustedCas,
+    pub(crate) certificate: CertificateDer<'static>,
+    trusted_cas_pem: String,
+    /// The CA certificates with which this node verifies its peers: one, or two during a CA rotation.
+    pub(crate) trusted_cas: Vec<CertificateDer<'static>>,
     key: Arc<KeyPair>,
-}
-
-/// The CA certificates with which a node verifies its peers.
-#[derive(Clone, Debug)]
-struct TrustedCas {
-    pem: String,
-    certificates: Vec<CertificateDer<'static>>,
-}
-
-impl TrustedCas {
-    fn parse(pem: &str) -> Result<TrustedCas, IdentityError> {
-        let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-        match parsed {
-            Ok(certificates) if !certificates.is_empty() => {
-                Ok(TrustedCas { pem: pem.to_owned(), certificates })
-            }
-            _ => Err(IdentityError::NotNodeCertificate("no CA certificate found")),
-        }
-    }
 }
 
 /// The key of a joining node that is still waiting for its certificate.
@@ -48,13 +31,27 @@ impl TrustedCas {
 pub struct JoinerKey(KeyPair);
 
 impl NodeIdentity {
+    /// Parses the node's certificate and the CA certificates, and checks that the node's certificate belongs to `key`.
+    fn new(key: Arc<KeyPair>, certificate_pem: String, cas_pem: &str) -> Result<NodeIdentity, IdentityError> {
+        let certificate = decode_pem(&certificate_pem)?;
+        let trusted_cas: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(cas_pem.as_bytes()).collect();
+        let trusted_cas = trusted_cas.ok().filter(|certificates| !certificates.is_empty());
+        let trusted_cas = trusted_cas.ok_or(IdentityError::NotNodeCertificate("no CA certificate found"))?;
+        let subject = NodeCertificate::parse(&certificate)?;
+        if subject.id != NodeId::from_public_key(&key.subject_public_key_info()) {
+            return Err(IdentityError::Mismatch);
+        }
+        let trusted_cas_pem = cas_pem.to_owned();
+        Ok(NodeIdentity { subject, certificate_pem, certificate, trusted_cas_pem, trusted_cas, key })
+    }
+
     /// Generates a key and a signing request (DER) for
     /// [`CertificateAuthority::sign`](super::CertificateAuthority::sign).
     ///
     /// # Errors
     /// [`IdentityError::Generate`] and [`IdentityError::Certificate`].
     pub fn generate_key_and_request() -> Result<(JoinerKey, Vec<u8>), IdentityError> {
-        let key = generate()?;
+        let key = generate_key()?;
         let request = signing_request(&key)?;
         Ok((JoinerKey(key), request))
     }
@@ -74,10 +71,7 @@ impl NodeIdentity {
     /// [`IdentityError::NotNodeCertificate`], also if the certificate cannot be parsed, and
     /// [`IdentityError::Mismatch`].
     pub fn with_certificate(&self, certificate_pem: String) -> Result<NodeIdentity, IdentityError> {
-        let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
-            .map_err(|_| IdentityError::NotNodeCertificate("not in PEM format"))?;
-        let subject = parse_for_key(&certificate, &self.key)?;
-        Ok(NodeIdentity { subject, certificate_pem, certificate, ..self.clone() })
+        NodeIdentity::new(Arc::clone(&self.key), certificate_pem, &self.trusted_cas_pem)
     }
 
     /// Returns this identity with new trusted CAs, given as PEM certificates: one, or two during a CA rotation.
@@ -85,13 +79,13 @@ impl NodeIdentity {
     /// # Errors
     /// [`IdentityError::NotNodeCertificate`] if the PEM text contains no certificate.
     pub fn with_trusted_cas(&self, trusted_cas_pem: &str) -> Result<NodeIdentity, IdentityError> {
-        Ok(NodeIdentity { trusted_cas: TrustedCas::parse(trusted_cas_pem)?, ..self.clone() })
+        NodeIdentity::new(Arc::clone(&self.key), self.certificate_pem.clone(), trusted_cas_pem)
     }
 
     /// Returns the trusted CA certificates in PEM.
     #[must_use]
     pub fn trusted_cas_pem(&self) -> &str {
-        &self.trusted_cas.pem
+        &self.trusted_cas_pem
     }
 
     /// Returns whether the node's certificate names this CA (a PEM certificate) as its issuer.
@@ -118,23 +112,18 @@ impl NodeIdentity {
     /// # Errors
     /// [`IdentityError::NotNodeCertificate`].
     pub fn id_from_certificate(certificate_pem: &str) -> Result<NodeId, IdentityError> {
-        let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
-            .map_err(|_| IdentityError::NotNodeCertificate("not in PEM format"))?;
-        Ok(NodeCertificate::parse(&certificate)?.id)
+        Ok(NodeCertificate::parse(&decode_pem(certificate_pem)?)?.id)
     }
 
-    /// Reads what [`NodeIdentity::save`] wrote.
+    /// Loads a node's identity from `node.crt`, `ca.crt` and `node.key` in `dir`.
     ///
     /// # Errors
     /// [`IdentityError::Read`], [`IdentityError::InsecureKeyFile`], [`IdentityError::NoKey`],
     /// [`IdentityError::NoCertificate`], [`IdentityError::NotNodeCertificate`] and [`IdentityError::Mismatch`].
     pub fn load(dir: &Path) -> Result<NodeIdentity, IdentityError> {
-        let (certificate_pem, certificate) = file::read_certificate(dir, NODE_CERTIFICATE_FILE)?;
+        let (certificate_pem, _) = file::read_certificate(dir, NODE_CERTIFICATE_FILE)?;
         let (trusted_cas_pem, _) = file::read_certificate(dir, CA_CERTIFICATE_FILE)?;
-        let trusted_cas = TrustedCas::parse(&trusted_cas_pem)?;
-        let key = file::read_key(dir, NODE_KEY_FILE)?;
-        let subject = parse_for_key(&certificate, &key)?;
-        Ok(NodeIdentity { subject, certificate_pem, certificate, trusted_cas, key: Arc::new(key) })
+        NodeIdentity::new(Arc::new(file::read_key(dir, NODE_KEY_FILE)?), certificate_pem, &trusted_cas_pem)
     }
 
     /// Writes `node.crt`, `ca.crt` and, readable for its owner only, `node.key`.
@@ -142,18 +131,18 @@ impl NodeIdentity {
     /// # Errors
     /// [`IdentityError::Write`].
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
-        file::write(dir, NODE_KEY_FILE, &self.key.serialize_pem(), Access::Owner)?;
-        file::write(dir, CA_CERTIFICATE_FILE, &self.trusted_cas.pem, Access::Everyone)?;
-        file::write(dir, NODE_CERTIFICATE_FILE, &self.certificate_pem, Access::Everyone)
+        file::write(dir, NODE_KEY_FILE, &self.key.serialize_pem(), FileMode::Owner)?;
+        file::write(dir, CA_CERTIFICATE_FILE, &self.trusted_cas_pem, FileMode::Everyone)?;
+        file::write(dir, NODE_CERTIFICATE_FILE, &self.certificate_pem, FileMode::Everyone)
     }
 
-    /// The node's id.
+    /// Returns the node's ID, which is derived from its public key.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.subject.id
     }
 
-    /// The node's name.
+    /// Returns the node's name, as its certificate states it.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.subject.name
@@ -162,28 +151,14 @@ impl NodeIdentity {
     /// Returns the pin and the expiry time of each trusted CA.
     #[must_use]
     pub fn trusted_cas(&self) -> Vec<(CaPin, SystemTime)> {
-        let certificates = self.trusted_cas.certificates.iter();
-        certificates
-            .map(|certificate| (CaPin::from_certificate(certificate), expiry_time(certificate)))
-            .collect()
+        self.trusted_cas.iter().map(|ca| (CaPin::from_certificate(ca), expiry_time(ca))).collect()
     }
 
-    /// Returns the node's certificate followed by the CA certificates, among which a joining node finds the one that
-    /// its token pins.
-    pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
-        [std::slice::from_ref(&self.certificate), self.ca_certificates()].concat()
-    }
-
-    pub(crate) fn certificate(&self) -> CertificateDer<'static> {
-        self.certificate.clone()
-    }
-
-    pub(crate) fn ca_certificates(&self) -> &[CertificateDer<'static>] {
-        &self.trusted_cas.certificates
-    }
-
-    pub(crate) fn private_key(&self) -> PrivateKeyDer<'static> {
-        PrivatePkcs8KeyDer::from(self.key.serialize_der()).into()
+    /// Returns the node's certificate chain and private key. The chain includes all trusted CAs, among which a joining
+    /// node finds the one that its token pins.
+    pub(crate) fn tls_credentials(&self) -> Credentials {
+        let chain = [std::slice::from_ref(&self.certificate), &self.trusted_cas].concat();
+        (chain, PrivatePkcs8KeyDer::from(self.key.serialize_der()).into())
     }
 }
 
@@ -192,32 +167,18 @@ impl JoinerKey {
     ///
     /// # Errors
     /// [`IdentityError::NotNodeCertificate`], also if a certificate cannot be parsed, and [`IdentityError::Mismatch`].
-    pub fn complete(
-        self,
-        certificate_pem: String,
-        trusted_cas_pem: &str,
-    ) -> Result<NodeIdentity, IdentityError> {
-        let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
-            .map_err(|_| IdentityError::NotNodeCertificate("not in PEM format"))?;
-        let trusted_cas = TrustedCas::parse(trusted_cas_pem)?;
-        let subject = parse_for_key(&certificate, &self.0)?;
-        Ok(NodeIdentity { subject, certificate_pem, certificate, trusted_cas, key: Arc::new(self.0) })
+    pub fn complete(self, certificate_pem: String, cas_pem: &str) -> Result<NodeIdentity, IdentityError> {
+        NodeIdentity::new(Arc::new(self.0), certificate_pem, cas_pem)
     }
 }
 
 fn signing_request(key: &KeyPair) -> Result<Vec<u8>, IdentityError> {
-    let request = CertificateParams::default().serialize_request(key).map_err(IdentityError::Certificate)?;
-    Ok(request.der().to_vec())
+    Ok(CertificateParams::default().serialize_request(key)?.der().to_vec())
 }
 
-/// Parses the certificate and checks that it belongs to this key.
-fn parse_for_key(certificate: &CertificateDer<'_>, key: &KeyPair) -> Result<NodeCertificate, IdentityError> {
-    let subject = NodeCertificate::parse(certificate)?;
-    if subject.id == NodeId::from_public_key(&key.subject_public_key_info()) {
-        Ok(subject)
-    } else {
-        Err(IdentityError::Mismatch)
-    }
+fn decode_pem(certificate_pem: &str) -> Result<CertificateDer<'static>, IdentityError> {
+    CertificateDer::from_pem_slice(certificate_pem.as_bytes())
+        .map_err(|_| IdentityError::NotNodeCertificate("not in PEM format"))
 }
 
 const NODE_CERTIFICATE_FILE: &str = "node.crt";

@@ -14,6 +14,17 @@ fn authority() -> CertificateAuthority {
     CertificateAuthority::create("lab", SystemTime::now()).unwrap()
 }
 
+impl TokenStore {
+    /// Checks a token and marks it as used, as the cluster does when it commits a join.
+    pub(crate) fn redeem(&mut self, token: &JoinToken, now: SystemTime) -> Result<(), TokenError> {
+        self.check(token, now)?;
+        let mark =
+            |record: &TokenRecord| TokenRecord { used: record.used || record.id == token.id(), ..*record };
+        *self = TokenStore::from_records(self.records().map(mark));
+        Ok(())
+    }
+}
+
 fn store_with_token() -> (TokenStore, JoinToken, SystemTime) {
     let (mut store, now) = (TokenStore::default(), SystemTime::now());
     let token = store.create(authority().pin(), HOUR, now).unwrap();

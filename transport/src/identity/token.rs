@@ -1,7 +1,6 @@
 //! Join tokens, which an administrator copies from a cluster member to a new node.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,19 +14,21 @@ use crate::addr::{from_hex, to_hex};
 /// A single-use permission to join: `HM1-<id>-<CA pin>-<secret>`, all in hexadecimal.
 ///
 /// The ID identifies the token, the pin authenticates the cluster to the joining node, and the secret authenticates the
-/// joining node to the cluster.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// joining node to the cluster. The `Debug` output omits the secret.
+#[derive(Clone, derive_more::Debug, derive_more::Display, PartialEq, Eq, Serialize, Deserialize)]
+#[display("{TOKEN_PREFIX}-{}-{pin}-{}", to_hex(id), to_hex(secret))]
+#[debug("JoinToken({})", to_hex(id))]
 pub struct JoinToken {
     id: [u8; 4],
     pin: CaPin,
     secret: [u8; 16],
 }
 
-/// An error from creating, parsing or redeeming a join token.
+/// An error from creating, parsing or checking a join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum TokenError {
     /// The string is not a token.
-    #[error("not a join token: a token starts with {PREFIX} and must be copied in full")]
+    #[error("not a join token: a token starts with {TOKEN_PREFIX} and must be copied in full")]
     Malformed,
     /// This cluster did not issue the token, or the secret is wrong.
     #[error("this cluster did not issue the join token")]
@@ -59,8 +60,8 @@ pub struct TokenRecord {
     pub used: bool,
 }
 
-/// The tokens of a cluster. Save its [records](TokenStore::records) after each change, and before the certificate for
-/// a redeemed token is given out, so that a crash does not make a token valid twice.
+/// The join tokens of a cluster. A token's [record](TokenStore::records) must be committed as used before the certificate
+/// is given out, so that a crash does not make the token valid twice.
 #[derive(Clone, Debug, Default)]
 pub struct TokenStore {
     records: BTreeMap<[u8; 4], TokenRecord>,
@@ -88,42 +89,30 @@ impl TokenStore {
         if self.records.len() >= TOKENS_MAX {
             return Err(TokenError::TooMany);
         }
-        let mut token = JoinToken { id: random()?, pin, secret: random()? };
+        let mut token = JoinToken { id: random_bytes()?, pin, secret: random_bytes()? };
         while self.records.contains_key(&token.id) || token.is_for_member() {
-            token.id = random()?;
+            token.id = random_bytes()?;
         }
         let mut tag = [0; 32];
-        tag.copy_from_slice(hmac::sign(&token.key(), &token.secret).as_ref());
+        tag.copy_from_slice(hmac::sign(&token.hmac_key(), &token.secret).as_ref());
         let expires_s = now_s.saturating_add(ttl.as_secs());
         self.records.insert(token.id, TokenRecord { id: token.id, tag, expires_s, used: false });
         Ok(token)
     }
 
-    /// Checks whether [`TokenStore::redeem`] would accept the token, without using it up.
+    /// Checks that a join token is known, unused and not expired. It does not mark the token as used.
     ///
     /// # Errors
-    /// See [`TokenStore::redeem`].
+    /// [`TokenError::Unknown`] if the secret is wrong; otherwise [`TokenError::Used`] or [`TokenError::Expired`].
     pub fn check(&self, token: &JoinToken, now: SystemTime) -> Result<(), TokenError> {
         let record = self.records.get(&token.id).ok_or(TokenError::Unknown)?;
         // The comparison takes constant time, so a peer without the secret learns nothing about the token.
-        hmac::verify(&token.key(), &token.secret, &record.tag).map_err(|_| TokenError::Unknown)?;
+        hmac::verify(&token.hmac_key(), &token.secret, &record.tag).map_err(|_| TokenError::Unknown)?;
         if record.used {
             return Err(TokenError::Used);
         }
         if unix_seconds(now) >= record.expires_s {
             return Err(TokenError::Expired);
-        }
-        Ok(())
-    }
-
-    /// Verifies a token and marks it as used.
-    ///
-    /// # Errors
-    /// [`TokenError::Unknown`] if the secret is wrong; otherwise [`TokenError::Used`] or [`TokenError::Expired`].
-    pub fn redeem(&mut self, token: &JoinToken, now: SystemTime) -> Result<(), TokenError> {
-        self.check(token, now)?;
-        if let Some(record) = self.records.get_mut(&token.id) {
-            record.used = true;
         }
         Ok(())
     }
@@ -155,22 +144,8 @@ impl JoinToken {
         self.id
     }
 
-    fn key(&self) -> hmac::Key {
+    fn hmac_key(&self) -> hmac::Key {
         hmac::Key::new(hmac::HMAC_SHA256, &self.id)
-    }
-}
-
-impl fmt::Display for JoinToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts = [&self.id[..], &self.pin.0, &self.secret].map(to_hex);
-        write!(f, "{PREFIX}-{}", parts.join("-"))
-    }
-}
-
-/// Omits the secret.
-impl fmt::Debug for JoinToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "JoinToken({})", to_hex(&self.id))
     }
 }
 
@@ -179,7 +154,7 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<JoinToken, TokenError> {
         let parts: Vec<_> = text.trim().splitn(5, '-').collect();
-        let &[PREFIX, id, pin, secret] = parts.as_slice() else {
+        let &[TOKEN_PREFIX, id, pin, secret] = parts.as_slice() else {
             return Err(TokenError::Malformed);
         };
         match (from_hex(id), from_hex(pin), from_hex(secret)) {
@@ -193,14 +168,14 @@ fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-fn random<const N: usize>() -> Result<[u8; N], TokenError> {
+fn random_bytes<const N: usize>() -> Result<[u8; N], TokenError> {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).map_err(|_| TokenError::NoRandomness)?;
     Ok(bytes)
 }
 
 /// Prefix of every token. The digit is the format version.
-const PREFIX: &str = "HM1";
+const TOKEN_PREFIX: &str = "HM1";
 
 /// ID of the placeholder token for existing members. No issued token has it.
 const MEMBER_TOKEN_ID: [u8; 4] = [0; 4];

@@ -1,17 +1,19 @@
 //! A warden's ephemeral key, which exists only as long as the warden runs.
 
+use std::sync::Arc;
+
 use rcgen::CertificateParams;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::{IdentityError, generate};
+use super::{Credentials, IdentityError, generate_key};
 use crate::addr::KeyHash;
 
-/// A fresh key with a self-signed certificate. No CA is involved: the agents exchange its [hash](WardenKey::hash) over
+/// A warden's key and self-signed certificate. No CA is involved: the agents exchange its [hash](WardenKey::hash) over
 /// their own connection, and the peer accepts only that hash.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct WardenKey {
     certificate: CertificateDer<'static>,
-    private_key: PrivateKeyDer<'static>,
+    private_key: Arc<PrivateKeyDer<'static>>,
 }
 
 impl WardenKey {
@@ -20,10 +22,9 @@ impl WardenKey {
     /// # Errors
     /// [`IdentityError::Generate`] and [`IdentityError::Certificate`].
     pub fn generate() -> Result<WardenKey, IdentityError> {
-        let key = generate()?;
-        let certificate =
-            CertificateParams::default().self_signed(&key).map_err(IdentityError::Certificate)?;
-        Ok(WardenKey { certificate: certificate.der().clone(), private_key: key.into() })
+        let key = generate_key()?;
+        let certificate = CertificateParams::default().self_signed(&key)?;
+        Ok(WardenKey { certificate: certificate.der().clone(), private_key: Arc::new(key.into()) })
     }
 
     /// Returns the key hash that the peer must allow.
@@ -32,11 +33,7 @@ impl WardenKey {
         KeyHash::from_certificate(&self.certificate)
     }
 
-    pub(crate) fn certificate(&self) -> CertificateDer<'static> {
-        self.certificate.clone()
-    }
-
-    pub(crate) fn private_key(&self) -> PrivateKeyDer<'static> {
-        self.private_key.clone_key()
+    pub(crate) fn tls_credentials(&self) -> Credentials {
+        (vec![self.certificate.clone()], self.private_key.clone_key())
     }
 }

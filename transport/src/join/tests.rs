@@ -1,12 +1,14 @@
 //! Tests of accepted and refused joins over loopback.
 
 use std::net::{Ipv4Addr, UdpSocket};
+use std::time::SystemTime;
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::endpoint::{AgentEndpoint, CertificateProblem, Closed, JoinListener, Peer};
-use crate::identity::CaPin;
+use crate::identity::{CertificateAuthority, TokenStore};
+use crate::version::Versions;
 use crate::wire;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -61,6 +63,27 @@ impl FirstNode {
         assert_eq!(joined.is_ok(), matches!(served, Ok(JoinReply::Granted(_))));
         joined
     }
+}
+
+/// Signs the request and then redeems the token, so that a mistyped name does not use up the token. Only a peer with a
+/// valid token learns whether a name is `taken`.
+fn grant(
+    request: &JoinRequest,
+    tokens: &mut TokenStore,
+    authority: &CertificateAuthority,
+    taken: impl FnOnce(&str) -> bool,
+    peers: Vec<String>,
+    now: SystemTime,
+) -> Result<JoinGrant, JoinRefusal> {
+    tokens.check(&request.token, now).map_err(JoinRefusal::Token)?;
+    if taken(&request.name) {
+        return Err(JoinRefusal::NameTaken(request.name.clone()));
+    }
+    let certificate_pem = authority
+        .sign(&request.request_der, &request.name, now)
+        .map_err(|error| JoinRefusal::Signing(error.to_string()))?;
+    tokens.redeem(&request.token, now).map_err(JoinRefusal::Token)?;
+    Ok(JoinGrant { certificate_pem, authorities_pem: authority.certificate_pem().to_owned(), peers })
 }
 
 fn loopback() -> SocketAddr {
@@ -244,13 +267,12 @@ async fn garbage_datagrams_do_not_prevent_joining() {
 #[tokio::test]
 async fn a_joining_node_that_sends_no_request_is_dropped() {
     let mut first_node = FirstNode::new();
-    let silent =
-        dial_to_join(first_node.addr(), first_node.authority.pin(), &Versions::default()).await.unwrap();
+    let (_endpoint, silent) = dial_to_join(first_node.addr(), first_node.authority.pin()).await.unwrap();
     let connection = first_node.joins.accept().await.unwrap();
     let served = with_timeout(serve_request(connection, async |_| {
         panic!("no request was sent, so `decide` must not run")
     }))
     .await;
     assert!(matches!(served, Err(JoinError::NoReply)));
-    assert!(matches!(with_timeout(silent.connection.closed()).await, Closed::Peer { .. }));
+    assert!(matches!(with_timeout(silent.closed()).await, Closed::Peer { .. }));
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 
 use super::{LOOPBACK, with_timeout};
-use crate::endpoint::{AgentEndpoint, CertificateProblem, EndpointError, Profile, config, dial, tls};
+use crate::endpoint::{AgentEndpoint, CertificateProblem, EndpointError, config, dial, tls};
 use crate::identity::{CaPin, CertificateAuthority, NodeIdentity};
 use crate::version::{Protocol, Versions};
 
@@ -33,11 +33,11 @@ async fn dial_as(
     trusted: CaPin,
 ) -> Result<(quinn::Connection, u16), EndpointError> {
     let versions = Versions::default();
-    let credentials = presented.map(|node| tls::Credentials { chain: node.chain(), key: node.private_key() });
-    let verifier = tls::NodeVerifier::new(tls::TrustAnchor::Pin(trusted), None);
-    let tls = tls::client(credentials, Arc::new(verifier), versions.alpn_ids(&[Protocol::Agent])).unwrap();
-    let client =
-        config::client(tls, Profile::Latency, config::Limits::AGENT, config::Liveness::default()).unwrap();
+    let credentials = presented.map(NodeIdentity::tls_credentials);
+    let verifier =
+        Arc::new(tls::NodeVerifier { anchor: tls::TrustAnchor::Pin(trusted), expected_node: None });
+    let alpn_ids = versions.alpn_ids(&[Protocol::Agent]);
+    let client = tls::client_config(credentials, verifier, alpn_ids, config::agent_transport()).unwrap();
     let endpoint = quinn::Endpoint::client(SocketAddr::new(LOOPBACK, 0)).unwrap();
     with_timeout(dial::dial(&endpoint, client, addr, &versions)).await
 }

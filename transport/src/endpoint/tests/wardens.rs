@@ -256,7 +256,7 @@ async fn an_exhausted_udp_port_range_is_reported() {
     let taken = UdpSocket::bind((LOOPBACK, 0)).unwrap();
     let port = taken.local_addr().unwrap().port();
     let key = WardenKey::generate().unwrap();
-    let error = WardenEndpoint::bind(&key, LOOPBACK, port..=port).unwrap_err();
+    let error = WardenEndpoint::bind_with(&key, LOOPBACK, port..=port, Options::default()).unwrap_err();
     assert!(matches!(error, EndpointError::NoFreePort { first, last, .. } if (first, last) == (port, port)));
 }
 
@@ -281,17 +281,11 @@ async fn garbage_datagrams_do_not_disturb_connections() {
 async fn connect_raw(guest: &WardenEndpoint) -> (quinn::Connection, Connection) {
     let key = WardenKey::generate().unwrap();
     guest.allow(key.hash());
-    let credentials = tls::Credentials { chain: vec![key.certificate()], key: key.private_key() };
     let versions = Versions::default();
     let offers = versions.alpn_ids(&[Protocol::Warden]);
     let verifier = Arc::new(tls::PinnedKeys::new([guest.key_hash()]));
-    let client = config::client(
-        tls::client(Some(credentials), verifier, offers).unwrap(),
-        Profile::Latency,
-        config::Limits::WARDEN,
-        config::Liveness::default(),
-    )
-    .unwrap();
+    let transport = config::warden_transport(&Options::default());
+    let client = tls::client_config(Some(key.tls_credentials()), verifier, offers, transport).unwrap();
     let endpoint = quinn::Endpoint::client(SocketAddr::new(LOOPBACK, 0)).unwrap();
     let (dialled, accepted) =
         tokio::join!(dial::dial(&endpoint, client, guest.local_addr(), &versions), guest.accept());
@@ -302,7 +296,7 @@ async fn connect_raw(guest: &WardenEndpoint) -> (quinn::Connection, Connection) 
 async fn an_unknown_channel_resets_only_its_stream() {
     let guest = warden();
     let (raw, accepted) = connect_raw(&guest).await;
-    let next = Channel::ALL.iter().map(|channel| u8::from(*channel)).max().unwrap() + 1;
+    let next = (1..=u8::MAX).find(|byte| Channel::from_repr(*byte).is_none()).unwrap();
     for byte in [0, next, 255] {
         let (mut sender, mut receiver) = raw.open_bi().await.unwrap();
         sender.write_all(&[byte]).await.unwrap();
@@ -313,7 +307,7 @@ async fn an_unknown_channel_resets_only_its_stream() {
         let reset = with_timeout(receiver.read_chunk(1, true)).await.unwrap_err();
         assert_eq!(reset, quinn::ReadError::Reset(CODE_UNKNOWN_CHANNEL.into()));
         let (mut sender, _receiver) = raw.open_bi().await.unwrap();
-        sender.write_all(&[Channel::Pages.into()]).await.unwrap();
+        sender.write_all(&[Channel::Pages as u8]).await.unwrap();
         assert_eq!(with_timeout(skipping).await.unwrap(), Some(Channel::Pages));
     }
 }
@@ -325,11 +319,11 @@ async fn a_silent_stream_does_not_block_others_and_is_accepted_later() {
     let (mut silent, _receiver) = raw.open_bi().await.unwrap();
     // The peer sees a stream only once data is sent on it or on a later stream, so the second stream reveals the first.
     let (mut second, _receiver) = raw.open_bi().await.unwrap();
-    second.write_all(&[Channel::Calls.into()]).await.unwrap();
+    second.write_all(&[Channel::Calls as u8]).await.unwrap();
     // Flow control may block the first stream until the second one is read.
     assert_eq!(with_timeout(accepted.accept()).await.unwrap().0, Channel::Calls);
     assert!(timeout(Duration::from_millis(50), accepted.accept()).await.is_err());
-    silent.write_all(&[Channel::Control.into()]).await.unwrap();
+    silent.write_all(&[Channel::Control as u8]).await.unwrap();
     assert_eq!(with_timeout(accepted.accept()).await.unwrap().0, Channel::Control);
 }
 
@@ -338,11 +332,11 @@ async fn a_frame_beyond_the_limit_ends_the_stream_and_not_the_connection() {
     let guest = warden();
     let (raw, accepted) = connect_raw(&guest).await;
     let (mut sender, _receiver) = raw.open_bi().await.unwrap();
-    sender.write_all(&[Channel::Calls.into(), 255, 255, 255, 255, 0, 0, 0, 0]).await.unwrap();
+    sender.write_all(&[Channel::Calls as u8, 255, 255, 255, 255, 0, 0, 0, 0]).await.unwrap();
     let (_, _sender, mut receiver) = with_timeout(accepted.accept()).await.unwrap();
     assert!(matches!(with_timeout(receiver.recv::<Ping>()).await, Err(FrameError::HeaderTooLong(_))));
-    receiver.stop(9);
-    assert_eq!(with_timeout(sender.stopped()).await.unwrap(), Some(quinn::VarInt::from_u32(9)));
+    drop(receiver);
+    assert_eq!(with_timeout(sender.stopped()).await.unwrap(), Some(quinn::VarInt::from_u32(0)));
     assert!(raw.close_reason().is_none());
 }
 
@@ -357,7 +351,8 @@ async fn unread_data_is_bounded_per_connection() {
         while matches!(timeout(BLOCKED_AFTER, sender.write(&[0; 64 * 1024])).await, Ok(Ok(_))) {}
         streams.push((sender, receiver));
     }
-    let (buffered, limit) = (accepted.bytes_received(), u64::from(config::Limits::WARDEN.connection_bytes));
+    let (buffered, limit) =
+        (accepted.bytes_received(), u64::from(config::FlowLimits::WARDEN.connection_bytes));
     assert!(
         (limit * 9 / 10..limit * 11 / 10).contains(&buffered),
         "received {buffered} bytes, but the limit is {limit}"

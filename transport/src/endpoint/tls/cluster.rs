@@ -4,23 +4,20 @@ use std::sync::Arc;
 
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, Error, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::{algorithms, provider, verify_key_ownership};
+use super::{crypto_provider, signature_algorithms, verify_key_ownership};
 use crate::addr::NodeId;
-use crate::endpoint::EndpointError;
 use crate::identity::{CaPin, NodeCertificate};
 
 /// A server certificate verifier that accepts any node of the cluster, or only the expected one.
 #[derive(Debug)]
 pub(in crate::endpoint) struct NodeVerifier {
-    anchor: TrustAnchor,
-    expected: Option<NodeId>,
-    algorithms: WebPkiSupportedAlgorithms,
+    pub(in crate::endpoint) anchor: TrustAnchor,
+    pub(in crate::endpoint) expected_node: Option<NodeId>,
 }
 
 /// The trust anchor with which the peer's certificate is verified.
@@ -30,12 +27,6 @@ pub(in crate::endpoint) enum TrustAnchor {
     Certificates(Vec<CertificateDer<'static>>),
     /// The CA pin from a join token. The peer must send the matching CA certificate in its chain.
     Pin(CaPin),
-}
-
-impl NodeVerifier {
-    pub(in crate::endpoint) fn new(anchor: TrustAnchor, expected: Option<NodeId>) -> NodeVerifier {
-        NodeVerifier { anchor, expected, algorithms: algorithms() }
-    }
 }
 
 impl ServerCertVerifier for NodeVerifier {
@@ -55,9 +46,9 @@ impl ServerCertVerifier for NodeVerifier {
                 .map(std::slice::from_ref)
                 .ok_or(CertificateError::UnknownIssuer)?,
         };
-        check_signed(end_entity, authorities, now, &self.algorithms)?;
+        check_signed(end_entity, authorities, now)?;
         let node = NodeCertificate::parse(end_entity).map_err(|_| CertificateError::BadEncoding)?;
-        if self.expected.is_some_and(|expected| expected != node.id) {
+        if self.expected_node.is_some_and(|expected| expected != node.id) {
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }
         Ok(ServerCertVerified::assertion())
@@ -71,24 +62,23 @@ pub(in crate::endpoint) fn check_signed(
     certificate: &CertificateDer<'_>,
     authorities: &[CertificateDer<'_>],
     now: UnixTime,
-    algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<(), Error> {
     let roots = root_store(authorities)?;
     let parsed = ParsedCertificate::try_from(certificate)?;
-    verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms.all)
+    verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, signature_algorithms().all)
 }
 
 /// Returns a client certificate verifier that accepts cluster members and also peers without a certificate. What the
 /// latter may do is decided later, once the requested protocol is known.
 pub(in crate::endpoint) fn member_or_joiner_verifier(
     authorities: &[CertificateDer<'_>],
-) -> Result<Arc<dyn ClientCertVerifier>, EndpointError> {
-    let roots = Arc::new(root_store(authorities).map_err(EndpointError::Key)?);
-    WebPkiClientVerifier::builder_with_provider(roots, provider())
+) -> Result<Arc<dyn ClientCertVerifier>, Error> {
+    let roots = Arc::new(root_store(authorities)?);
+    WebPkiClientVerifier::builder_with_provider(roots, crypto_provider())
         .clear_root_hint_subjects()
         .allow_unauthenticated()
         .build()
-        .map_err(|error| EndpointError::Key(Error::General(error.to_string())))
+        .map_err(|error| Error::General(error.to_string()))
 }
 
 fn root_store(authorities: &[CertificateDer<'_>]) -> Result<RootCertStore, Error> {

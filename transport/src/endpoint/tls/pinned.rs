@@ -4,41 +4,34 @@ use std::collections::HashSet;
 use std::sync::{PoisonError, RwLock};
 
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DistinguishedName, Error};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::{algorithms, verify_key_ownership};
+use super::verify_key_ownership;
 use crate::addr::KeyHash;
 
 /// A certificate verifier that accepts only an allowlist of keys, regardless of who signed the certificates.
 #[derive(Debug)]
-pub(in crate::endpoint) struct PinnedKeys {
-    keys: RwLock<HashSet<KeyHash>>,
-    algorithms: WebPkiSupportedAlgorithms,
-}
+pub(in crate::endpoint) struct PinnedKeys(RwLock<HashSet<KeyHash>>);
 
 impl PinnedKeys {
     pub(in crate::endpoint) fn new(keys: impl IntoIterator<Item = KeyHash>) -> PinnedKeys {
-        PinnedKeys { keys: RwLock::new(keys.into_iter().collect()), algorithms: algorithms() }
+        PinnedKeys(RwLock::new(keys.into_iter().collect()))
     }
 
     pub(in crate::endpoint) fn allow(&self, key: KeyHash) {
-        self.keys.write().unwrap_or_else(PoisonError::into_inner).insert(key);
+        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(key);
     }
 
     pub(in crate::endpoint) fn disallow(&self, key: KeyHash) {
-        self.keys.write().unwrap_or_else(PoisonError::into_inner).remove(&key);
+        self.0.write().unwrap_or_else(PoisonError::into_inner).remove(&key);
     }
 
-    fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
-        let keys = self.keys.read().unwrap_or_else(PoisonError::into_inner);
-        if keys.contains(&KeyHash::from_certificate(certificate)) {
-            Ok(())
-        } else {
-            Err(CertificateError::ApplicationVerificationFailure.into())
-        }
+    fn check_pinned(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
+        let keys = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let is_pinned = keys.contains(&KeyHash::from_certificate(certificate));
+        if is_pinned { Ok(()) } else { Err(CertificateError::ApplicationVerificationFailure.into()) }
     }
 }
 
@@ -51,7 +44,7 @@ impl ServerCertVerifier for PinnedKeys {
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.check(end_entity).map(|()| ServerCertVerified::assertion())
+        self.check_pinned(end_entity).map(|()| ServerCertVerified::assertion())
     }
 
     verify_key_ownership!();
@@ -68,7 +61,7 @@ impl ClientCertVerifier for PinnedKeys {
         _intermediates: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.check(end_entity).map(|()| ClientCertVerified::assertion())
+        self.check_pinned(end_entity).map(|()| ClientCertVerified::assertion())
     }
 
     verify_key_ownership!();
