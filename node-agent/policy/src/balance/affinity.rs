@@ -60,8 +60,7 @@ impl Affinity<'_> {
     }
 
     /// Returns whether the process, when on `node`, spends much of its time waiting for forwarded calls.
-    #[must_use]
-    pub fn is_call_bound(&self, node: NodeNumber, distance: &impl Distance) -> bool {
+    pub(crate) fn is_call_bound(&self, node: NodeNumber, distance: &impl Distance) -> bool {
         node != self.home
             && self.calls_per_cpu_s * distance.rtt_s(node, self.home).max(RTT_MIN_S) > CALL_BOUND_WAIT_S
     }

@@ -40,19 +40,12 @@ pub struct LoadSummary {
     pub cores: f64,
     /// Fraction of the memory that is in use or reserved.
     pub memory_share: f64,
-    /// Seconds that one CPU-second of reference work takes on the node.
-    pub slowdown: f64,
 }
 
 impl From<&NodeLoad> for LoadSummary {
     fn from(load: &NodeLoad) -> LoadSummary {
-        LoadSummary {
-            node: load.node,
-            demand: load.demand(),
-            cores: load.cores(),
-            memory_share: load.memory_share(),
-            slowdown: load.slowdown(),
-        }
+        let (demand, cores, memory_share) = (load.demand(), load.cores(), load.memory_share());
+        LoadSummary { node: load.node, demand, cores, memory_share }
     }
 }
 
@@ -89,8 +82,7 @@ impl Estimate {
     }
 
     /// Returns the benefit per second of cost, by which candidate migrations are ranked.
-    #[must_use]
-    pub fn benefit_per_cost(&self) -> f64 {
+    pub(super) fn benefit_per_cost(&self) -> f64 {
         self.benefit_s / self.cost_s.max(COST_MIN_S)
     }
 }
@@ -149,16 +141,16 @@ impl Decision {
                 )
             }
         };
-        let Estimate { benefit_s, threshold_s, .. } = self.source_estimate;
-        let target_estimate = self.target_estimate.map_or(String::new(), |target_estimate| {
-            format!(
-                " as estimated by {source_name}, {:.1} s as estimated by {target_name}",
-                target_estimate.benefit_s
-            )
-        });
         let gain = match self.cause {
             Cause::Benefit => {
-                format!("saves {benefit_s:.1} s{target_estimate}, threshold {threshold_s:.1} s")
+                let Estimate { benefit_s, threshold_s, .. } = self.source_estimate;
+                let at_target =
+                    self.target_estimate.map_or(String::new(), |Estimate { benefit_s, .. }| {
+                        format!(
+                            " as estimated by {source_name}, {benefit_s:.1} s as estimated by {target_name}"
+                        )
+                    });
+                format!("saves {benefit_s:.1} s{at_target}, threshold {threshold_s:.1} s")
             }
             Cause::Memory => "the node is low on memory".to_owned(),
             Cause::Owner => "the owner is using the machine".to_owned(),

@@ -6,6 +6,8 @@
 //!             4 at a time    └── a move failed: tried again, home in the end
 //! ```
 
+use std::collections::BTreeSet;
+
 use super::affinity::{Affinity, Distance};
 use super::load::{NodeLoad, NodeNumber};
 use super::tunables::Tunables;
@@ -59,7 +61,7 @@ pub struct Eviction {
     node: NodeNumber,
     migrating: Vec<u64>,
     /// Bodies whose last migration failed, and which are sent straight home next.
-    retry_at_home: Vec<u64>,
+    retry_at_home: BTreeSet<u64>,
     empty: bool,
 }
 
@@ -67,7 +69,7 @@ impl Eviction {
     /// Starts evicting `node`. The caller must have closed the node to new processes and announced that.
     #[must_use]
     pub fn new(node: NodeNumber) -> Eviction {
-        Eviction { node, migrating: Vec::new(), retry_at_home: Vec::new(), empty: false }
+        Eviction { node, migrating: Vec::new(), retry_at_home: BTreeSet::new(), empty: false }
     }
 
     /// Returns the IDs of the bodies that are currently migrating.
@@ -79,22 +81,17 @@ impl Eviction {
     /// Handles an event and returns the resulting actions. This is the only method that changes the state.
     pub fn step(&mut self, event: Event<'_>, distance: &impl Distance, tunables: &Tunables) -> Vec<Action> {
         match event {
-            Event::Tick { bodies, nodes } => self.tick(bodies, nodes, distance, tunables),
-            Event::Departed(number) => {
-                self.migrating.retain(|id| *id != number);
-                Vec::new()
-            }
+            Event::Tick { bodies, nodes } => return self.tick(bodies, nodes, distance, tunables),
+            Event::Departed(number) => self.migrating.retain(|id| *id != number),
             Event::Failed(number) => {
                 self.migrating.retain(|id| *id != number);
-                let previous_len = self.retry_at_home.len();
-                self.retry_at_home.retain(|id| *id != number);
                 // If the migration home failed too, try the other nodes again.
-                if self.retry_at_home.len() == previous_len && previous_len < BODIES_MAX {
-                    self.retry_at_home.push(number);
+                if !self.retry_at_home.remove(&number) && self.retry_at_home.len() < BODIES_MAX {
+                    self.retry_at_home.insert(number);
                 }
-                Vec::new()
             }
         }
+        Vec::new()
     }
 
     fn tick(
@@ -105,8 +102,8 @@ impl Eviction {
         tunables: &Tunables,
     ) -> Vec<Action> {
         let mut actions = Vec::new();
-        let waiting = |body: &&Evictee<'_>| !self.migrating.contains(&body.number);
-        let mut waiting: Vec<&Evictee<'_>> = bodies.iter().filter(waiting).collect();
+        let mut waiting: Vec<_> =
+            bodies.iter().filter(|body| !self.migrating.contains(&body.number)).collect();
         waiting.sort_by(|a, b| a.mem_mib.total_cmp(&b.mem_mib).then(a.number.cmp(&b.number)));
         // Add each body sent in this step to its target's load.
         let mut nodes = nodes.to_vec();
@@ -146,7 +143,7 @@ impl Eviction {
             after.slowdown() * body.affinity.network_slowdown_at(node.node, distance)
         };
         let fits = |node: &NodeLoad| {
-            let share = node.plus_load(body.demand, body.mem_mib).memory_share();
+            let share = node.memory_share_with(body.mem_mib);
             node.node != self.node && node.admission.is_open() && share <= tunables.memory_hard
         };
         let best = nodes.iter().enumerate().filter(|(_, node)| fits(node));

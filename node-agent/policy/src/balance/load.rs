@@ -1,18 +1,14 @@
 //! The load model of a node, and the effect of an arrival or a departure on the processes that run there.
 
-use std::fmt;
-
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 /// A node's compact number in its cluster, assigned when it was admitted.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[display("#{_0}")]
 pub struct NodeNumber(pub u32);
-
-impl fmt::Display for NodeNumber {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "#{}", self.0)
-    }
-}
 
 /// Conditions that close a node to incoming processes, regardless of its load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -107,11 +103,8 @@ impl NodeLoad {
     /// Returns a copy with the given demand and memory added. Negative values subtract.
     #[must_use]
     pub fn plus_load(self, demand: f64, mem_mib: f64) -> NodeLoad {
-        NodeLoad {
-            demand: (self.demand + demand).max(0.0),
-            mem_used_mib: (self.mem_used_mib + mem_mib).max(0.0),
-            ..self
-        }
+        let (demand, mem_used_mib) = (self.demand + demand, self.mem_used_mib + mem_mib);
+        NodeLoad { demand: demand.max(0.0), mem_used_mib: mem_used_mib.max(0.0), ..self }
     }
 
     /// Returns the number of cores.
@@ -150,6 +143,11 @@ impl NodeLoad {
         self.mem_used_mib / self.mem_total_mib
     }
 
+    /// Returns the fraction of the memory that would be in use or reserved after `mem_mib` more had arrived.
+    pub(crate) fn memory_share_with(&self, mem_mib: f64) -> f64 {
+        self.plus_load(0.0, mem_mib).memory_share()
+    }
+
     /// Returns the seconds that one CPU-second of reference work takes on this node.
     #[must_use]
     pub fn slowdown(&self) -> f64 {
@@ -157,14 +155,12 @@ impl NodeLoad {
     }
 
     /// Returns the total delay that a new process would cause the node's processes, in seconds per second.
-    #[must_use]
-    pub fn delay_of_arrival(&self, demand: f64, mem_mib: f64) -> f64 {
+    pub(crate) fn delay_of_arrival(&self, demand: f64, mem_mib: f64) -> f64 {
         self.demand * (self.plus_load(demand, mem_mib).slowdown() / self.slowdown() - 1.0)
     }
 
     /// Returns the total time that the remaining processes would gain if one left, in seconds per second.
-    #[must_use]
-    pub fn relief_of_departure(&self, demand: f64, mem_mib: f64) -> f64 {
+    pub(crate) fn relief_of_departure(&self, demand: f64, mem_mib: f64) -> f64 {
         let after = self.plus_load(-demand, -mem_mib);
         (after.demand * (self.slowdown() / after.slowdown() - 1.0)).min(RELIEF_MAX)
     }

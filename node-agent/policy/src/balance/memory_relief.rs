@@ -1,9 +1,9 @@
 //! Migrates processes away from a node that is running out of memory, regardless of its CPU load.
 
 use super::affinity::Distance;
-use super::decision::{Cause, Estimate};
+use super::decision::Cause;
 use super::load::NodeLoad;
-use super::migration::{Process, Proposal, RankContext};
+use super::migration::{Process, Proposal, RankContext, estimate};
 use super::reservations::{Refusal, ReservationRequest, Reservations};
 use super::tunables::Tunables;
 
@@ -52,21 +52,19 @@ pub fn rank<D: Distance>(
     let open: Vec<&NodeLoad> = context.window.iter().chain(affine_nodes).filter(open).collect();
     let mut proposals = Vec::new();
     for process in leaving.into_iter().take(tunables.max_attempts) {
-        let estimate = |target: &NodeLoad| {
-            let (distance, limit) = (context.distance, context.benefit_min_s);
-            let estimate = super::migration::estimate(process, source, target, distance, limit, tunables);
-            Estimate { threshold_s: f64::NEG_INFINITY, ..estimate }
+        let propose = |target: &NodeLoad| {
+            let mut estimate =
+                estimate(process, source, target, context.distance, context.benefit_min_s, tunables);
+            estimate.threshold_s = f64::NEG_INFINITY;
+            Proposal { process: process.number, cause: Cause::Memory, target: *target, estimate }
         };
-        let targets = open.iter().filter(|target| {
+        let targets = open.iter().copied().filter(|target| {
             process.history.may_go_to(target.node, Cause::Memory, context.now, tunables)
                 && has_capacity(target, process.demand, process.mem_mib, tunables)
         });
-        let mut targets: Vec<(&NodeLoad, Estimate)> =
-            targets.map(|target| (*target, estimate(target))).collect();
-        targets.sort_by(|a, b| a.1.there_s.total_cmp(&b.1.there_s));
-        proposals.extend(targets.into_iter().take(tunables.max_attempts).map(|(target, estimate)| {
-            Proposal { process: process.number, cause: Cause::Memory, target: *target, estimate }
-        }));
+        let mut options: Vec<Proposal> = targets.map(propose).collect();
+        options.sort_by(|a, b| a.estimate.there_s.total_cmp(&b.estimate.there_s));
+        proposals.extend(options.into_iter().take(tunables.max_attempts));
     }
     proposals
 }

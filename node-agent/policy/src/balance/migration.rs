@@ -4,6 +4,7 @@
 //! more. The benefit of a migration is the time that the target saves on that much work, minus the freeze, minus a
 //! penalty for the target's last free cores, plus the net effect on the other processes of both nodes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::affinity::{Affinity, Distance};
@@ -77,9 +78,9 @@ pub fn estimate(
     let Process { demand, mem_mib, .. } = *process;
     let remaining_s = remaining_s(process.age_s, tunables);
     let after = target.plus_load(demand, mem_mib);
-    let source_s =
+    let here_s =
         remaining_s * source.slowdown() * process.affinity.network_slowdown_at(source.node, distance);
-    let target_s =
+    let there_s =
         remaining_s * after.slowdown() * process.affinity.network_slowdown_at(target.node, distance);
     let relief = source.relief_of_departure(demand, mem_mib);
     let delay = target.delay_of_arrival(demand, mem_mib);
@@ -88,19 +89,19 @@ pub fn estimate(
     let is_return_home =
         target.node == process.affinity.home && process.affinity.is_call_bound(source.node, distance);
     let weight = if is_return_home { 0.0 } else { 1.0 };
-    let others_s = tunables.others_weight * (source_s * relief - weight * target_s * delay);
+    let others_s = tunables.others_weight * (here_s * relief - weight * there_s * delay);
     let scarcity = (after.demand() / after.cores()).min(1.0);
     let price_s = weight * tunables.scarcity_penalty * remaining_s * scarcity * scarcity * scarcity;
     let (freeze_s, transfer_s, cost_s) = cost(process, tunables);
     let discount = |node: &NodeLoad| node.speed().powf(1.0 - tunables.speed_discount);
-    let benefit_s = source_s * discount(source) - target_s * discount(target) - price_s - freeze_s + others_s;
+    let benefit_s = here_s * discount(source) - there_s * discount(target) - price_s - freeze_s + others_s;
     // Margin for the measurement error in the run times on the source.
-    let error_s = tunables.load_error_margin * source_s * (1.0 + tunables.others_weight * relief);
+    let error_s = tunables.load_error_margin * here_s * (1.0 + tunables.others_weight * relief);
     let threshold_s = benefit_min_s + tunables.cost_factor * cost_s + error_s;
     Estimate {
         remaining_s,
-        here_s: source_s,
-        there_s: target_s,
+        here_s,
+        there_s,
         others_s,
         price_s,
         freeze_s,
@@ -111,12 +112,10 @@ pub fn estimate(
     }
 }
 
-/// Returns the median remaining CPU-seconds of processes of this age.
-#[must_use]
-pub fn remaining_s(age_s: f64, tunables: &Tunables) -> f64 {
-    let median =
-        if tunables.lifetime_alpha == 1.0 { 1.0 } else { 2_f64.powf(1.0 / tunables.lifetime_alpha) - 1.0 };
-    (age_s * median).clamp(tunables.remaining_s.0, tunables.remaining_s.1)
+/// Returns the median remaining CPU-seconds of processes that have used `age_s`. Lifetimes follow a Pareto distribution of
+/// shape 1, for which that equals the age (Harchol-Balter and Downey).
+fn remaining_s(age_s: f64, tunables: &Tunables) -> f64 {
+    age_s.clamp(tunables.remaining_s.0, tunables.remaining_s.1)
 }
 
 /// Returns the freeze time, transfer time and total cost of a migration, in seconds.
@@ -143,11 +142,10 @@ pub fn rank<D: Distance>(
     context: &RankContext<'_, D>,
 ) -> Vec<Proposal> {
     let tunables = context.tunables;
-    let open = |node: &NodeLoad| node.admission.is_open() && node.node != source.node;
+    let open = |node: &&NodeLoad| node.admission.is_open() && node.node != source.node;
     // Lower bound on the time that any node in the window needs for one CPU-second.
     let discounted = |node: &NodeLoad| node.slowdown() * node.speed().powf(1.0 - tunables.speed_discount);
-    let window_best = context.window.iter().filter(|node| open(node)).map(discounted);
-    let window_best = window_best.fold(f64::INFINITY, f64::min);
+    let window_best = context.window.iter().filter(open).map(discounted).fold(f64::INFINITY, f64::min);
     let mut proposals = Vec::with_capacity(tunables.max_attempts + 1);
     for process in processes {
         let eligible = process.movable
@@ -156,11 +154,8 @@ pub fn rank<D: Distance>(
         if !eligible {
             continue;
         }
-        let affine_nodes: Vec<&NodeLoad> = process
-            .affinity
-            .nodes()
-            .filter_map(|number| context.affine_nodes.iter().find(|node| node.node == number))
-            .collect();
+        let load_of = |number| context.affine_nodes.iter().find(|node| node.node == number);
+        let affine_nodes: Vec<&NodeLoad> = process.affinity.nodes().filter_map(load_of).collect();
         for target in &affine_nodes {
             if open(target) || (target.node == process.affinity.home && target.node != source.node) {
                 add_if_worthwhile(process, source, target, context, &mut proposals);
@@ -175,7 +170,7 @@ pub fn rank<D: Distance>(
         if benefit_upper_bound_s <= context.benefit_min_s {
             continue;
         }
-        for target in context.window.iter().filter(|node| open(node)) {
+        for target in context.window.iter().filter(open) {
             if !affine_nodes.iter().any(|node| node.node == target.node) {
                 add_if_worthwhile(process, source, target, context, &mut proposals);
             }
@@ -192,18 +187,14 @@ fn add_if_worthwhile<D: Distance>(
     proposals: &mut Vec<Proposal>,
 ) {
     let tunables = context.tunables;
-    let fits = target.plus_load(0.0, process.mem_mib).memory_share() <= tunables.memory_hard;
+    let fits = target.memory_share_with(process.mem_mib) <= tunables.memory_hard;
     if !fits || !process.history.may_go_to(target.node, Cause::Benefit, context.now, tunables) {
         return;
     }
     let estimate = estimate(process, source, target, context.distance, context.benefit_min_s, tunables);
-    if !estimate.is_worthwhile() {
-        return;
-    }
-    let index = proposals.partition_point(|better: &Proposal| {
-        better.estimate.benefit_per_cost() >= estimate.benefit_per_cost()
-    });
-    if index < tunables.max_attempts {
+    let gain = estimate.benefit_per_cost();
+    let index = proposals.partition_point(|better| better.estimate.benefit_per_cost() >= gain);
+    if estimate.is_worthwhile() && index < tunables.max_attempts {
         let proposal = Proposal { process: process.number, cause: Cause::Benefit, target: *target, estimate };
         proposals.insert(index, proposal);
         proposals.truncate(tunables.max_attempts);
@@ -237,10 +228,8 @@ pub fn admit(
 /// Returns the nodes that are always candidates for these processes: their homes and the nodes of their peers.
 #[must_use]
 pub fn affine_node_numbers(processes: &[Process<'_>]) -> Vec<NodeNumber> {
-    let mut nodes: Vec<_> = processes.iter().flat_map(|process| process.affinity.nodes()).collect();
-    nodes.sort_unstable();
-    nodes.dedup();
-    nodes
+    let nodes: BTreeSet<_> = processes.iter().flat_map(|process| process.affinity.nodes()).collect();
+    nodes.into_iter().collect()
 }
 
 /// Bytes that pre-copy sends per byte of memory, because dirtied pages are sent again. Measured in the lab.

@@ -21,11 +21,7 @@ impl MigrationHistory {
     pub fn record_migration(&mut self, from: NodeNumber, now: Duration) {
         self.last_migration = Some(now);
         self.failures = 0;
-        self.previous_nodes.retain(|(node, _)| *node != from);
-        if self.previous_nodes.len() == PREVIOUS_NODES_MAX {
-            self.previous_nodes.remove(0);
-        }
-        self.previous_nodes.push((from, now));
+        push_bounded(&mut self.previous_nodes, from, now, PREVIOUS_NODES_MAX);
     }
 
     /// Returns whether the process has been migrated by the load balancer.
@@ -45,11 +41,7 @@ impl MigrationHistory {
 
     /// Records that node `by` refused this process regardless of capacity, so that it is skipped for a while.
     pub fn record_refusal(&mut self, by: NodeNumber, now: Duration) {
-        self.refusals.retain(|(node, _)| *node != by);
-        if self.refusals.len() == REFUSALS_MAX {
-            self.refusals.remove(0);
-        }
-        self.refusals.push((by, now));
+        push_bounded(&mut self.refusals, by, now, REFUSALS_MAX);
     }
 
     /// Records that the process cannot migrate in its current state, so that it is not tried for a while.
@@ -68,10 +60,8 @@ impl MigrationHistory {
         previous_nodes: impl Iterator<Item = (NodeNumber, Duration)>,
         now: Duration,
     ) -> MigrationHistory {
-        let previous_nodes = previous_nodes
-            .take(PREVIOUS_NODES_MAX)
-            .map(|(node, ago)| (node, now.saturating_sub(ago)))
-            .collect();
+        let left_at = previous_nodes.map(|(node, ago)| (node, now.saturating_sub(ago)));
+        let previous_nodes = left_at.take(PREVIOUS_NODES_MAX).collect();
         MigrationHistory { last_migration: Some(now), previous_nodes, ..MigrationHistory::default() }
     }
 
@@ -97,14 +87,22 @@ impl MigrationHistory {
         let within = |list: &[(NodeNumber, Duration)], time| {
             list.iter().any(|(one, at)| *one == node && now.saturating_sub(*at) < time)
         };
-        let refusal_backoff = match cause {
-            Cause::Benefit | Cause::Memory | Cause::Start => tunables.backoff,
-            // The process must go somewhere, and the reason for the refusal may have passed.
-            Cause::Owner | Cause::Drain | Cause::Recall => EVICTION_REFUSAL_BACKOFF,
-        };
+        // An evicted or recalled process must go somewhere, and the reason for the refusal may have passed.
+        let refusal_backoff =
+            if cause.is_load_balancing() { tunables.backoff } else { EVICTION_REFUSAL_BACKOFF };
         !within(&self.refusals, refusal_backoff)
             && (cause != Cause::Benefit || !within(&self.previous_nodes, tunables.no_return_period))
     }
+}
+
+/// Appends `node` with the time `now` to `list`. It replaces an earlier entry of that node, or else the oldest entry if the
+/// list has `len_max` entries.
+fn push_bounded(list: &mut Vec<(NodeNumber, Duration)>, node: NodeNumber, now: Duration, len_max: usize) {
+    list.retain(|(other, _)| *other != node);
+    if list.len() == len_max {
+        list.remove(0);
+    }
+    list.push((node, now));
 }
 
 /// Maximum number of previous nodes remembered. A process that stays [`Tunables::min_residency`] on each cannot visit

@@ -5,7 +5,7 @@
 //! gains more than any refinement of this formula could.
 
 use super::affinity::{Affinity, Distance};
-use super::decision::{Cause, Decision, DecisionOutcome, Estimate, LoadSummary};
+use super::decision::Estimate;
 use super::load::NodeLoad;
 use super::random::Random;
 use super::reservations::{Refusal, ReservationRequest, Reservations};
@@ -61,47 +61,25 @@ pub fn rank(
     tunables: &Tunables,
 ) -> Vec<PlacementOption> {
     let home_cost = cost(program, home, distance, tunables);
-    let mut offers: Vec<PlacementOption> = Vec::with_capacity(tunables.max_attempts + 1);
-    let mut ties_seen = 0;
-    for node in candidates {
-        let usable = node.admission.is_open() && node.node != home.node;
-        let share = node.plus_load(0.0, program.mem_mib).memory_share();
-        if !usable || share > tunables.memory_hard {
-            continue;
-        }
-        let cost = cost(program, node, distance, tunables);
-        if cost >= tunables.remote_cost_ratio_max * home_cost {
-            continue;
-        }
-        let offer = PlacementOption { node: *node, cost, home_cost };
-        let index = offers.partition_point(|better| better.cost <= cost);
-        if index < tunables.max_attempts {
-            offers.insert(index, offer);
-            offers.truncate(tunables.max_attempts);
-        }
-    }
+    let mut options: Vec<PlacementOption> = candidates
+        .iter()
+        .filter(|node| node.admission.is_open() && node.node != home.node)
+        .filter(|node| node.memory_share_with(program.mem_mib) <= tunables.memory_hard)
+        .map(|node| PlacementOption { node: *node, cost: cost(program, node, distance, tunables), home_cost })
+        .filter(|option| option.cost < tunables.remote_cost_ratio_max * home_cost)
+        .collect();
     // Reservoir-sample the nodes within 1 % of the best, so that each is equally likely to be asked first.
-    if let Some(best) = offers.first().map(|best| best.cost) {
-        let mut chosen = None;
-        for node in candidates.iter().filter(|node| node.admission.is_open() && node.node != home.node) {
-            if node.plus_load(0.0, program.mem_mib).memory_share() > tunables.memory_hard {
-                continue;
-            }
-            let cost = cost(program, node, distance, tunables);
-            if cost <= best * TIE_RATIO && cost < tunables.remote_cost_ratio_max * home_cost {
-                ties_seen += 1;
-                if random.below(ties_seen) == 0 {
-                    chosen = Some(PlacementOption { node: *node, cost, home_cost });
-                }
-            }
-        }
-        if let Some(chosen) = chosen {
-            offers.retain(|offer| offer.node.node != chosen.node.node);
-            offers.insert(0, chosen);
-            offers.truncate(tunables.max_attempts);
+    let best_cost = options.iter().map(|option| option.cost).fold(f64::INFINITY, f64::min);
+    let mut first = None;
+    for (index, tied) in options.iter().filter(|option| option.cost <= best_cost * TIE_RATIO).enumerate() {
+        if random.below(index + 1) == 0 {
+            first = Some(*tied);
         }
     }
-    offers
+    let Some(first) = first else { return Vec::new() };
+    options.retain(|option| option.node.node != first.node.node);
+    options.sort_by(|a, b| a.cost.total_cmp(&b.cost));
+    std::iter::once(first).chain(options).take(tunables.max_attempts).collect()
 }
 
 /// Decides at the target whether to accept a new program, and reserves capacity if so. At the target's actual load the
@@ -139,28 +117,6 @@ pub fn estimate(home_cost: f64, target_cost: f64) -> Estimate {
         there_s: target_cost,
         benefit_s: home_cost - target_cost,
         ..Estimate::default()
-    }
-}
-
-/// Returns the placement as a [`Decision`] for `homing events`, with home as the source.
-#[must_use]
-pub fn decision(
-    process: u64,
-    home: &NodeLoad,
-    offer: Option<&PlacementOption>,
-    outcome: DecisionOutcome,
-) -> Decision {
-    let target = offer.map_or(home, |offer| &offer.node);
-    let source_estimate = offer.map_or_else(Estimate::default, |offer| estimate(offer.home_cost, offer.cost));
-    Decision {
-        process,
-        cause: Cause::Benefit,
-        source: LoadSummary::from(home),
-        target: LoadSummary::from(target),
-        actual_target: None,
-        source_estimate,
-        target_estimate: None,
-        outcome,
     }
 }
 

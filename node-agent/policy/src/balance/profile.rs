@@ -56,7 +56,7 @@ impl Profiles {
         profile.used = self.clock;
         profile.runs += 1;
         profile.lifetimes.resize(LIFETIME_BUCKETS, 0);
-        let bucket = &mut profile.lifetimes[bucket(run.cpu_s)];
+        let bucket = &mut profile.lifetimes[lifetime_bucket(run.cpu_s)];
         *bucket = bucket.saturating_add(1);
         if profile.recent.len() == RECENT_RUNS_MAX {
             profile.recent.remove(0);
@@ -85,12 +85,6 @@ impl Profiles {
         profile.iter().flat_map(|profile| &profile.recent).map(|run| run.cpu_s).collect()
     }
 
-    /// Returns the histogram of this program's run lengths, for display.
-    #[must_use]
-    pub fn lifetimes(&self, key: &str) -> &[u32] {
-        self.programs.get(key).map_or(&[], |profile| &profile.lifetimes)
-    }
-
     fn forget_oldest(&mut self) {
         let oldest = self.programs.iter().min_by_key(|(_, profile)| profile.used);
         if let Some(key) = oldest.map(|(key, _)| key.clone()) {
@@ -99,14 +93,10 @@ impl Profiles {
     }
 }
 
-fn bucket(cpu_s: f64) -> usize {
-    let mut bucket = 0;
-    let mut bound_s = FIRST_BUCKET_END_S;
-    while cpu_s >= bound_s && bucket + 1 < LIFETIME_BUCKETS {
-        bound_s *= 2.0;
-        bucket += 1;
-    }
-    bucket
+/// Returns the index of the histogram bucket for a run of `cpu_s` CPU-seconds.
+fn lifetime_bucket(cpu_s: f64) -> usize {
+    let bounds_s = std::iter::successors(Some(FIRST_BUCKET_END_S), |bound_s| Some(2.0 * bound_s));
+    bounds_s.take(LIFETIME_BUCKETS - 1).take_while(|bound_s| cpu_s >= *bound_s).count()
 }
 
 /// Minimum number of runs before a profile is used.
@@ -133,6 +123,12 @@ const KEY_BYTES_MAX: usize = 4096;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Profiles {
+        fn lifetimes(&self, key: &str) -> &[u32] {
+            self.programs.get(key).map_or(&[], |profile| &profile.lifetimes)
+        }
+    }
 
     #[test]
     fn profile_is_used_after_three_runs() {

@@ -23,9 +23,8 @@ impl Random {
 
     /// Returns a uniformly distributed number in [0, 1).
     pub fn next_fraction(&mut self) -> f64 {
-        #[expect(clippy::cast_precision_loss, reason = "53 bits fit exactly in an f64")]
-        let bits = (self.next_bits() >> 11) as f64;
-        bits / (1_u64 << 53) as f64
+        // 53 bits fit exactly in an `f64`.
+        (self.next_bits() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
     /// Returns a uniformly distributed number in `0..bound`.

@@ -1,9 +1,9 @@
 //! Admission control at the target of a migration. Only the target knows its current load, so it makes the final
 //! decision, and the capacity that it reserves counts as load from then on.
 
-use std::fmt;
 use std::time::Duration;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use super::load::{NodeLoad, NodeNumber};
@@ -26,30 +26,23 @@ pub struct ReservationRequest {
 }
 
 /// Reason why a target refuses a process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     /// The node is draining or blocked, or its owner is using it.
+    #[display("it currently accepts no guest processes")]
     Closed,
     /// All slots for incoming migrations are in use.
+    #[display("too many migrations are arriving at once")]
     NoSlot,
     /// Too little memory would remain free.
+    #[display("too little free memory would remain")]
     Memory,
     /// At the target's actual load, the migration is not worthwhile.
+    #[display("its actual load is higher than the source assumed")]
     NotWorthIt,
     /// The request contains invalid figures or comes from the wrong node.
+    #[display("the capacity request is invalid")]
     InvalidRequest,
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Refusal::Closed => "it currently accepts no guest processes",
-            Refusal::NoSlot => "too many migrations are arriving at once",
-            Refusal::Memory => "too little free memory would remain",
-            Refusal::NotWorthIt => "its actual load is higher than the source assumed",
-            Refusal::InvalidRequest => "the capacity request is invalid",
-        })
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -68,18 +61,9 @@ pub struct Reservations {
 
 impl Reservations {
     /// Returns the total reserved for processes that have not arrived yet: cores, and memory in MiB.
-    #[must_use]
-    pub fn reserved(&self, now: Duration) -> (f64, f64) {
-        let valid = self.entries.iter().filter(|reservation| reservation.is_valid(now));
-        valid.fold((0.0, 0.0), |sum, reservation| {
-            (sum.0 + reservation.request.demand, sum.1 + reservation.request.mem_mib)
-        })
-    }
-
-    /// Returns the number of unexpired reservations.
-    #[must_use]
-    pub fn active_count(&self, now: Duration) -> usize {
-        self.entries.iter().filter(|reservation| reservation.is_valid(now)).count()
+    pub(super) fn reserved(&self, now: Duration) -> (f64, f64) {
+        let requests = self.entries.iter().filter(|entry| entry.is_valid(now)).map(|entry| entry.request);
+        requests.fold((0.0, 0.0), |sum, request| (sum.0 + request.demand, sum.1 + request.mem_mib))
     }
 
     /// Returns the node's measured load plus all reservations.
@@ -109,14 +93,12 @@ impl Reservations {
         // A retried request must not be counted against its own earlier reservation.
         self.entries.retain(|reservation| reservation.is_valid(now) && reservation.request.key != key);
         let actual_load = self.load(measured, now);
-        let slots_in_use: f64 =
-            self.entries.iter().map(|reservation| tunables.slot_share(reservation.request.mem_mib)).sum();
-        let slots = u32::try_from(tunables::in_slots(measured.cores())).unwrap_or(u32::MAX);
+        let slots_in_use = tunables.slots_used(self.entries.iter().map(|entry| entry.request.mem_mib));
         if !measured.admission.is_open() {
             Err(Refusal::Closed)
-        } else if slots_in_use >= f64::from(slots) {
+        } else if slots_in_use >= tunables::in_slots(measured.cores()) {
             Err(Refusal::NoSlot)
-        } else if actual_load.plus_load(demand, mem_mib).memory_share() > memory_max {
+        } else if actual_load.memory_share_with(mem_mib) > memory_max {
             Err(Refusal::Memory)
         } else if !is_worthwhile(&actual_load) {
             Err(Refusal::NotWorthIt)
@@ -130,10 +112,8 @@ impl Reservations {
     /// Marks the transfer as started. Returns false if the reservation has expired, in which case the process must not
     /// come.
     pub fn start_transfer(&mut self, key: ReservationKey, now: Duration) -> bool {
-        let reservation = self
-            .entries
-            .iter_mut()
-            .find(|reservation| reservation.request.key == key && reservation.is_valid(now));
+        let reservation =
+            self.entries.iter_mut().find(|entry| entry.request.key == key && entry.is_valid(now));
         reservation.map(|reservation| reservation.expires = None).is_some()
     }
 
@@ -152,6 +132,13 @@ impl Reservation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Reservations {
+        /// Returns the number of unexpired reservations.
+        pub(crate) fn active_count(&self, now: Duration) -> usize {
+            self.entries.iter().filter(|reservation| reservation.is_valid(now)).count()
+        }
+    }
 
     fn request(process: u64, now_s: u64) -> ReservationRequest {
         let now = Duration::from_secs(now_s);

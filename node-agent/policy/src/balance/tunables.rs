@@ -31,9 +31,6 @@ pub struct Tunables {
     pub age_min_s: f64,
     /// Minimum and maximum of a process's predicted remaining CPU-seconds.
     pub remaining_s: (f64, f64),
-    /// Shape of the Pareto distribution of lifetimes. At 1 the median remaining lifetime equals the age (Harchol-Balter
-    /// and Downey).
-    pub lifetime_alpha: f64,
     /// Interval between two balancing passes over a node's processes. Tuned.
     pub tick: Duration,
     /// Minimum time that a process stays on a node after migrating there. Tuned.
@@ -89,7 +86,6 @@ impl Default for Tunables {
             bandwidth_mib_s: 1000.0,
             age_min_s: 0.5,
             remaining_s: (0.2, 600.0),
-            lifetime_alpha: 1.0,
             tick: Duration::from_millis(500),
             min_residency: Duration::from_secs(5),
             no_return_period: Duration::from_secs(60),
@@ -114,18 +110,16 @@ impl Default for Tunables {
 }
 
 impl Tunables {
-    /// Returns the fraction of a slot that a migration occupies. Small ones mostly wait for round trips, and share a
-    /// slot.
-    #[must_use]
-    pub fn slot_share(&self, mem_mib: f64) -> f64 {
-        (mem_mib / (self.bandwidth_mib_s * FULL_SLOT_S)).clamp(SLOT_SHARE_MIN, 1.0)
+    /// Returns the number of slots that concurrent migrations of these sizes, in MiB, occupy. Small ones mostly wait for
+    /// round trips, so several fit in one slot.
+    pub(super) fn slots_used(&self, sizes_mib: impl Iterator<Item = f64>) -> f64 {
+        sizes_mib.map(|mib| (mib / (self.bandwidth_mib_s * FULL_SLOT_S)).clamp(SLOT_SHARE_MIN, 1.0)).sum()
     }
 
     /// Returns whether a node may start another migration while those of these sizes, in MiB, are under way.
     #[must_use]
     pub fn has_out_slot(&self, cores: f64, leaving_mib: impl Iterator<Item = f64>) -> bool {
-        let slots = u32::try_from(in_slots(cores).max(self.out_slots)).unwrap_or(u32::MAX);
-        leaving_mib.map(|mem_mib| self.slot_share(mem_mib)).sum::<f64>() < f64::from(slots)
+        self.slots_used(leaving_mib) < in_slots(cores).max(self.out_slots as f64)
     }
 }
 
@@ -137,11 +131,8 @@ const FULL_SLOT_S: f64 = 0.1;
 const SLOT_SHARE_MIN: f64 = 1.0 / 16.0;
 
 /// Returns the maximum number of concurrent large migrations to a node: a quarter of its cores, but at least two.
-#[must_use]
-pub fn in_slots(cores: f64) -> usize {
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the value is clamped")]
-    let quarter = (cores / 4.0).clamp(0.0, IN_SLOTS_MAX) as usize;
-    quarter.max(2)
+pub(super) fn in_slots(cores: f64) -> f64 {
+    (cores / 4.0).floor().clamp(2.0, IN_SLOTS_MAX)
 }
 
 /// Maximum number of slots for incoming migrations, however many cores a node has.
@@ -153,6 +144,6 @@ mod tests {
 
     #[test]
     fn a_node_has_a_slot_for_every_four_cores_from_2_to_64() {
-        assert_eq!([1.0, 11.0, 12.0, 255.0, 256.0, 260.0].map(in_slots), [2, 2, 3, 63, 64, 64]);
+        assert_eq!([1.0, 11.0, 12.0, 255.0, 256.0, 260.0].map(in_slots), [2.0, 2.0, 3.0, 63.0, 64.0, 64.0]);
     }
 }

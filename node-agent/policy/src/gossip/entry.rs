@@ -6,32 +6,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::balance::{AdmissionState, InvalidLoad, NodeLoad, NodeNumber};
 
-/// Bit flags for the state of a node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Flags(pub u8);
+/// Bit of [`LoadEntry::flags`]: the node is being drained.
+const FLAG_DRAINING: u8 = 1;
 
-impl Flags {
-    /// The node is being drained.
-    pub const DRAINING: Flags = Flags(1);
-    /// The node's owner is using the machine.
-    pub const OWNER_ACTIVE: Flags = Flags(2);
-    /// The node accepts no incoming processes.
-    pub const BLOCKED: Flags = Flags(4);
-    /// Too many migrations to or from the node have failed.
-    pub const QUARANTINED: Flags = Flags(16);
+/// Bit of [`LoadEntry::flags`]: the node's owner is using the machine.
+const FLAG_OWNER_ACTIVE: u8 = 2;
 
-    /// Returns whether all bits of `other` are set.
-    #[must_use]
-    pub fn contains(self, other: Flags) -> bool {
-        self.0 & other.0 == other.0
-    }
+/// Bit of [`LoadEntry::flags`]: the administrator has blocked incoming processes.
+const FLAG_BLOCKED: u8 = 4;
 
-    /// Returns the union of both sets of flags.
-    #[must_use]
-    pub fn union(self, other: Flags) -> Flags {
-        Flags(self.0 | other.0)
-    }
-}
+/// Bit of [`LoadEntry::flags`]: too many migrations to or from the node have failed.
+const FLAG_QUARANTINED: u8 = 16;
 
 /// One node's load. Every field has a fixed size on the wire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,8 +39,8 @@ pub struct LoadEntry {
     pub mem_free_mib: u32,
     /// Version of the policy parameters that the node uses.
     pub epoch: u16,
-    /// State flags of the node.
-    pub flags: Flags,
+    /// Bit set of the reasons why the node accepts no incoming processes.
+    pub flags: u8,
     /// Free slots for incoming migrations.
     pub in_slots: u8,
     /// Free slots for outgoing migrations.
@@ -72,13 +57,8 @@ impl LoadEntry {
     /// Converts a load to its wire format.
     #[must_use]
     pub fn from_load(load: &NodeLoad) -> LoadEntry {
-        let admission = load.admission;
-        let flags = [
-            (admission.draining, Flags::DRAINING),
-            (admission.owner_active, Flags::OWNER_ACTIVE),
-            (admission.blocked, Flags::BLOCKED),
-        ];
-        let set = flags.iter().filter(|(set, _)| *set).fold(Flags::default(), |all, one| all.union(one.1));
+        let AdmissionState { draining, owner_active, blocked } = load.admission;
+        let flag = |is_set, bit| if is_set { bit } else { 0 };
         let free_mib = (load.mem_total_mib() - load.mem_used_mib()).max(0.0);
         LoadEntry {
             node: load.node.0,
@@ -87,7 +67,9 @@ impl LoadEntry {
             demand_x16: round_to_u16(load.demand() * 16.0),
             mem_total_mib: round_to_u32(load.mem_total_mib()).max(1),
             mem_free_mib: round_to_u32(free_mib),
-            flags: set,
+            flags: flag(draining, FLAG_DRAINING)
+                | flag(owner_active, FLAG_OWNER_ACTIVE)
+                | flag(blocked, FLAG_BLOCKED),
             ..LoadEntry::default()
         }
     }
@@ -98,9 +80,9 @@ impl LoadEntry {
     /// Fails if the sender reported an invalid figure.
     pub fn load(&self) -> Result<NodeLoad, InvalidLoad> {
         let admission = AdmissionState {
-            draining: self.flags.contains(Flags::DRAINING),
-            owner_active: self.flags.contains(Flags::OWNER_ACTIVE),
-            blocked: self.flags.contains(Flags::BLOCKED) || self.flags.contains(Flags::QUARANTINED),
+            draining: self.flags & FLAG_DRAINING != 0,
+            owner_active: self.flags & FLAG_OWNER_ACTIVE != 0,
+            blocked: self.flags & (FLAG_BLOCKED | FLAG_QUARANTINED) != 0,
         };
         let (cores, speed) = (f64::from(self.cores_x64) / 64.0, f64::from(self.speed_permille) / 1000.0);
         let used_mib = f64::from(self.mem_total_mib.saturating_sub(self.mem_free_mib));

@@ -18,10 +18,6 @@ pub const MESSAGE_BYTES: usize = 1162;
 /// Maximum number of load entries in a message.
 pub const ENTRIES_MAX: usize = 32;
 
-/// Bytes that remain for `updates` in a message with the maximum number of entries.
-pub const UPDATE_BYTES_MAX: usize =
-    MESSAGE_BYTES - HEADER_BYTES - LENGTH_BYTES * 2 - ENTRIES_MAX * ENTRY_BYTES;
-
 /// Gossip protocol version. The high byte is the letter `g`, so that zeroed memory never matches.
 pub const VERSION: u16 = 0x6701;
 
@@ -54,7 +50,7 @@ pub enum MessageError {
     TooLong(usize),
     /// The message is malformed.
     #[error("malformed gossip message")]
-    Wire(#[source] WireError),
+    Wire(#[from] WireError),
     /// The message has an unsupported version.
     #[error("gossip message has version {0:#x}, expected {VERSION:#x}")]
     Version(u16),
@@ -64,10 +60,10 @@ impl Message {
     /// Encodes the message.
     ///
     /// # Errors
-    /// [`MessageError::TooLong`] if it holds more than [`ENTRIES_MAX`] entries or [`UPDATE_BYTES_MAX`] bytes of updates.
+    /// [`MessageError::TooLong`] if it would exceed [`MESSAGE_BYTES`].
     pub fn encode(&self) -> Result<Vec<u8>, MessageError> {
         let mut bytes = Vec::with_capacity(MESSAGE_BYTES);
-        wire::encode_fixed(self, &mut bytes).map_err(MessageError::Wire)?;
+        wire::encode_fixed(self, &mut bytes)?;
         if bytes.len() > MESSAGE_BYTES { Err(MessageError::TooLong(bytes.len())) } else { Ok(bytes) }
     }
 
@@ -79,7 +75,7 @@ impl Message {
         if bytes.len() > MESSAGE_BYTES {
             return Err(MessageError::TooLong(bytes.len()));
         }
-        let message: Message = wire::decode_fixed(bytes).map_err(MessageError::Wire)?;
+        let message: Message = wire::decode_fixed(bytes)?;
         if message.version == VERSION { Ok(message) } else { Err(MessageError::Version(message.version)) }
     }
 
@@ -97,6 +93,10 @@ const ENTRY_BYTES: usize = 32;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Bytes that remain for `updates` in a message with the maximum number of entries.
+    const UPDATE_BYTES_MAX: usize =
+        MESSAGE_BYTES - HEADER_BYTES - LENGTH_BYTES * 2 - ENTRIES_MAX * ENTRY_BYTES;
 
     pub(crate) fn message(entries: usize, updates: usize) -> Message {
         let entry = LoadEntry { node: u32::MAX, mem_total_mib: u32::MAX, ..LoadEntry::default() };

@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use crate::balance::{NodeNumber, Random};
 
-pub use entry::{Flags, LoadEntry};
-pub use message::{MESSAGE_BYTES, Message, UPDATE_BYTES_MAX};
+pub use entry::LoadEntry;
+pub use message::{MESSAGE_BYTES, Message};
 pub use table::Table;
 
 /// Gossip parameters.
@@ -33,23 +33,11 @@ pub struct Settings {
     pub cluster: u32,
     /// Time between two rounds, with a jitter of 10 %.
     pub interval: Duration,
-    /// Number of peers to which each round is sent.
-    pub fan_out: usize,
-    /// Size of the active view. If there is at most one more peer than this, the view holds all of them.
-    pub view_size: usize,
-    /// Interval at which one peer of the active view is replaced.
-    pub replace_interval: Duration,
 }
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings {
-            cluster: 0,
-            interval: Duration::from_secs(1),
-            fan_out: 3,
-            view_size: 24,
-            replace_interval: Duration::from_secs(30),
-        }
+        Settings { cluster: 0, interval: Duration::from_secs(1) }
     }
 }
 
@@ -145,12 +133,6 @@ impl Gossip {
         &self.table
     }
 
-    /// Returns the active view: the peers to which this node keeps connections.
-    #[must_use]
-    pub fn view(&self) -> &[NodeNumber] {
-        &self.view
-    }
-
     /// Returns `own` stamped with this node's number and incarnation and an age of zero.
     #[must_use]
     pub fn stamp_own_entry(&self, own: LoadEntry) -> LoadEntry {
@@ -165,30 +147,23 @@ impl Gossip {
 
     /// Handles an event and returns the resulting actions. This is the only method that changes the state.
     pub fn step(&mut self, event: Event<'_>) -> Vec<Action> {
+        let me = self.me.0;
         match event {
-            Event::Tick { now, own, members } => self.tick(now, own, members),
-            Event::Urgent { now, own } => self.send_urgent_round(now, own),
+            Event::Tick { now, own, members } => return self.tick(now, own, members),
+            Event::Urgent { now, own } => return self.send_urgent_round(now, own),
+            Event::Received { message, .. }
+                if message.cluster != self.settings.cluster || message.sender == me => {}
             Event::Received { now, message } => {
-                if message.cluster == self.settings.cluster && message.sender != self.me.0 {
-                    let me = self.me;
-                    let others = message.entries.iter().filter(|entry| entry.node != me.0);
-                    self.table.merge(others, now);
-                }
-                Vec::new()
+                self.table.merge(message.entries.iter().filter(|entry| entry.node != me), now);
             }
-            Event::LoadReported { now, entry } => {
-                if entry.node != self.me.0 {
-                    self.table.merge(std::iter::once(&entry), now);
-                }
-                Vec::new()
-            }
+            Event::LoadReported { entry, .. } if entry.node == me => {}
+            Event::LoadReported { now, entry } => self.table.merge(std::iter::once(&entry), now),
             Event::Left(node) => {
                 self.table.forget(node);
-                let before = self.view.len();
-                self.view.retain(|peer| *peer != node);
-                if self.view.len() < before { vec![Action::Disconnect(node)] } else { Vec::new() }
+                return self.view.extract_if(.., |peer| *peer == node).map(Action::Disconnect).collect();
             }
         }
+        Vec::new()
     }
 
     fn tick(&mut self, now: Duration, own: LoadEntry, members: &[NodeNumber]) -> Vec<Action> {
@@ -219,12 +194,10 @@ impl Gossip {
         if self.view.is_empty() {
             return None;
         }
-        let fan_out = self.settings.fan_out;
-        self.random.partial_shuffle(&mut self.view, fan_out);
-        let to = self.view.iter().take(fan_out).copied().collect();
+        self.random.partial_shuffle(&mut self.view, FAN_OUT);
+        let to = self.view.iter().take(FAN_OUT).copied().collect();
         self.sequence = self.sequence.wrapping_add(1);
-        let mut entries = Vec::with_capacity(message::ENTRIES_MAX);
-        entries.push(self.stamp_own_entry(own));
+        let mut entries = vec![self.stamp_own_entry(own)];
         entries.extend(self.table.freshest(now, message::ENTRIES_MAX - 1));
         let message = Message {
             version: message::VERSION,
@@ -243,10 +216,9 @@ impl Gossip {
     fn refresh_view(&mut self, now: Duration, members: &[NodeNumber], actions: &mut Vec<Action>) {
         let others = members.len().saturating_sub(usize::from(members.contains(&self.me)));
         // If the view would omit only one peer, include all of them.
-        let target_size =
-            if others <= self.settings.view_size + 1 { others } else { self.settings.view_size };
+        let target_size = if others <= ACTIVE_VIEW_SIZE + 1 { others } else { ACTIVE_VIEW_SIZE };
         if now >= self.next_replacement {
-            self.next_replacement = now + self.settings.replace_interval;
+            self.next_replacement = now + PEER_REPLACEMENT_INTERVAL;
             if self.view.len() == target_size && target_size < others {
                 let replaced = self.view.swap_remove(self.random.below(self.view.len()));
                 actions.push(Action::Disconnect(replaced));
@@ -276,6 +248,15 @@ impl Gossip {
         }
     }
 }
+
+/// Number of peers to which each gossip round is sent.
+const FAN_OUT: usize = 3;
+
+/// Number of peers with which a node gossips. If the cluster has just one more, the active view holds all of them.
+const ACTIVE_VIEW_SIZE: usize = 24;
+
+/// Interval at which one of the peers with which a node gossips is replaced.
+const PEER_REPLACEMENT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum deviation of a round from its schedule, as a fraction of the interval.
 const JITTER: f64 = 0.1;

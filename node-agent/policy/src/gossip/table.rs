@@ -32,20 +32,21 @@ impl Table {
             if now_ms - row.created_ms > milliseconds(AGE_MAX) {
                 continue;
             }
-            match self.nodes.binary_search(&entry.node) {
-                Ok(index) => self.rows[index].update(row),
-                Err(_) => match self.rows[previous_len..].iter_mut().find(|new| new.entry.node == entry.node)
-                {
-                    Some(new) => new.update(row),
-                    None => self.rows.push(row),
-                },
+            if let Ok(index) = self.nodes.binary_search(&entry.node) {
+                self.rows[index].update(row);
+            } else if let Some(new) =
+                self.rows[previous_len..].iter_mut().find(|new| new.entry.node == entry.node)
+            {
+                new.update(row);
+            } else {
+                self.rows.push(row);
             }
         }
-        if self.rows.len() > ENTRIES_MAX {
-            self.rows.select_nth_unstable_by_key(ENTRIES_MAX, |row| Reverse(row.created_ms));
-            self.rows.truncate(ENTRIES_MAX);
-            self.sort_rows();
-        } else if self.rows.len() > previous_len {
+        if self.rows.len() > previous_len {
+            if self.rows.len() > ENTRIES_MAX {
+                self.rows.select_nth_unstable_by_key(ENTRIES_MAX, |row| Reverse(row.created_ms));
+                self.rows.truncate(ENTRIES_MAX);
+            }
             self.sort_rows();
         }
     }
@@ -86,25 +87,9 @@ impl Table {
         if self.rows.len() <= count {
             return self.rows.iter().map(|row| row.entry_at(now_ms)).collect();
         }
-        let mut order: Vec<(i64, u32)> = Vec::with_capacity(self.rows.len());
-        for (index, row) in self.rows.iter().enumerate() {
-            #[expect(clippy::cast_possible_truncation, reason = "at most ENTRIES_MAX")]
-            order.push((-row.created_ms, index as u32));
-        }
+        let mut order: Vec<(i64, usize)> = self.rows.iter().map(|row| -row.created_ms).zip(0..).collect();
         order.select_nth_unstable(count);
-        order.iter().take(count).map(|(_, index)| self.rows[*index as usize].entry_at(now_ms)).collect()
-    }
-
-    /// Returns the number of entries.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.rows.len()
-    }
-
-    /// Returns whether the table has no entries.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+        order.iter().take(count).map(|(_, index)| self.rows[*index].entry_at(now_ms)).collect()
     }
 }
 

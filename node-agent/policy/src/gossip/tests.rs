@@ -32,6 +32,10 @@ fn receive_entry(gossip: &mut Gossip, now_ms: u64, entry: LoadEntry) {
     gossip.step(Event::Received { now: Duration::from_millis(now_ms), message: &message });
 }
 
+fn known_entries(gossip: &Gossip) -> usize {
+    gossip.table().freshest(Duration::ZERO, usize::MAX).len()
+}
+
 fn age_ms(gossip: &Gossip, node: u32, now_ms: u64) -> Option<u128> {
     let entry = gossip.table().get(NodeNumber(node), Duration::from_millis(now_ms));
     entry.map(|entry| entry.age().as_millis())
@@ -47,7 +51,7 @@ fn one_round_is_sent_per_interval() {
             if let Action::Send { to, message } = action {
                 rounds += 1;
                 assert_eq!(to.len(), 3);
-                assert!(to.iter().all(|peer| gossip.view().contains(peer)));
+                assert!(to.iter().all(|peer| gossip.view.contains(peer)));
                 assert_eq!(message.entries[0].age_10ms, 0);
             }
         }
@@ -71,7 +75,7 @@ fn the_view_is_bounded_and_changes() {
                 Action::Send { .. } => {}
             }
         }
-        assert_eq!(gossip.view().len(), 24);
+        assert_eq!(gossip.view.len(), 24);
     }
     assert_eq!((connected, disconnected), (24 + 10, 10));
 }
@@ -80,9 +84,9 @@ fn the_view_is_bounded_and_changes() {
 fn small_cluster_has_a_full_view() {
     let mut gossip = Gossip::new(Settings::default(), NodeNumber(3), 1, 7);
     tick(&mut gossip, 0, &members(26));
-    assert_eq!(gossip.view().len(), 25);
+    assert_eq!(gossip.view.len(), 25);
     gossip.step(Event::Left(NodeNumber(4)));
-    assert_eq!(gossip.view().len(), 24);
+    assert_eq!(gossip.view.len(), 24);
 }
 
 #[test]
@@ -98,11 +102,11 @@ fn urgent_rounds_are_immediate_but_rate_limited() {
 fn own_and_foreign_entries_are_ignored() {
     let mut gossip = Gossip::new(Settings { cluster: 5, ..Settings::default() }, NodeNumber(0), 1, 7);
     receive_entry(&mut gossip, 0, LoadEntry { node: 2, ..own_entry() });
-    assert!(gossip.table().is_empty(), "messages from another cluster must be ignored");
+    assert!(known_entries(&gossip) == 0, "messages from another cluster must be ignored");
     gossip.step(Event::LoadReported { now: Duration::ZERO, entry: LoadEntry { node: 0, ..own_entry() } });
-    assert!(gossip.table().is_empty(), "entries about the node itself must be ignored");
+    assert!(known_entries(&gossip) == 0, "entries about the node itself must be ignored");
     gossip.step(Event::LoadReported { now: Duration::ZERO, entry: LoadEntry { node: 2, ..own_entry() } });
-    assert_eq!(gossip.table().len(), 1);
+    assert_eq!(known_entries(&gossip), 1);
 }
 
 #[test]
@@ -112,13 +116,13 @@ fn the_table_keeps_the_freshest() {
         let age_10ms = node;
         receive_entry(&mut gossip, 20_000, LoadEntry { node: u32::from(node), age_10ms, ..own_entry() });
     }
-    assert_eq!(gossip.table().len(), table::ENTRIES_MAX);
+    assert_eq!(known_entries(&gossip), table::ENTRIES_MAX);
     let freshest = gossip.table().freshest(Duration::from_millis(20_000), 32);
     assert!(freshest.len() == 32 && freshest.iter().all(|entry| entry.age_10ms <= 32));
     tick(&mut gossip, 50_000, &members(9));
-    assert!(gossip.table().len() < 40, "entries older than 30 s must have expired");
+    assert!(known_entries(&gossip) < 40, "entries older than 30 s must have expired");
     tick(&mut gossip, 51_000, &members(9));
-    assert!(gossip.table().is_empty());
+    assert!(known_entries(&gossip) == 0);
 }
 
 /// Generates updates about one node, as (delay, age, incarnation).
