@@ -23,7 +23,8 @@ pub struct NodeResources {
     pub memory_used_bytes: u64,
     /// Whether the node is reserved for its owner or accepts no guests.
     pub is_closed: bool,
-    /// Whether writing a job record to the node's disk has failed recently.
+    /// Whether writing a job record to the node's disk has failed recently. No cores are taken for a task that could
+    /// start only there.
     pub is_disk_failing: bool,
 }
 
@@ -38,20 +39,10 @@ pub struct NodeCapacity {
     pub is_reachable: bool,
     /// Whether the node is being drained.
     pub is_drained: bool,
-    /// Whether the node is reserved for its owner or accepts no guests.
-    pub is_closed: bool,
-    /// Whether writing a job record has failed recently. No cores are taken for a task that could start only there.
-    pub is_disk_failing: bool,
-    /// Whether the node has reported its resources.
-    pub is_known: bool,
-    /// Number of CPU cores.
-    pub cores: u32,
+    /// The resources that the node last reported; all zero if it has reported none.
+    pub resources: NodeResources,
     /// Cores without a task; negative if the node is overcommitted.
     pub cores_free: i64,
-    /// Total memory in bytes.
-    pub memory_bytes: u64,
-    /// Memory in use, in bytes.
-    pub memory_used_bytes: u64,
     /// Memory that the node's tasks have requested, whether or not they use it yet.
     pub memory_reserved_bytes: u64,
     /// Number of tasks whose home is this node.
@@ -66,21 +57,14 @@ impl NodeCapacity {
     /// Creates the capacity of a node with all its cores free.
     #[must_use]
     pub fn new(id: NodeId, name: &str, is_reachable: bool, resources: Option<NodeResources>) -> NodeCapacity {
-        let resources = resources.filter(|resources| resources.cores > 0);
-        let NodeResources { cores, memory_bytes, memory_used_bytes, is_closed, is_disk_failing } =
-            resources.unwrap_or_default();
+        let resources = resources.filter(|resources| resources.cores > 0).unwrap_or_default();
         NodeCapacity {
             id,
             name: name.to_owned(),
-            is_reachable: is_reachable && resources.is_some(),
+            is_reachable: is_reachable && resources.cores > 0,
             is_drained: false,
-            is_closed,
-            is_disk_failing,
-            is_known: resources.is_some(),
-            cores,
-            cores_free: i64::from(cores),
-            memory_bytes,
-            memory_used_bytes,
+            resources,
+            cores_free: i64::from(resources.cores),
             memory_reserved_bytes: 0,
             tasks: 0,
             immobile: Vec::new(),
@@ -90,13 +74,14 @@ impl NodeCapacity {
 
     /// Returns whether the node currently accepts new tasks of this job.
     fn accepts(&self, spec: &Spec) -> bool {
-        let is_open = !self.is_closed || matches!(&spec.home, Home::Node(name) if *name == self.name);
+        let is_open =
+            !self.resources.is_closed || matches!(&spec.home, Home::Node(name) if *name == self.name);
         is_open && self.may_keep(spec)
     }
 
     /// Returns whether the task would fit on this node if no other task were running.
     fn could_run(&self, spec: &Spec) -> bool {
-        self.accepts(spec) && self.cores >= spec.cpus
+        self.accepts(spec) && self.resources.cores >= spec.cpus
     }
 
     /// Returns whether tasks of this job that started on the node may stay there.
@@ -105,7 +90,8 @@ impl NodeCapacity {
     }
 
     fn memory_free_bytes(&self) -> u64 {
-        self.memory_bytes.saturating_sub(self.memory_used_bytes.max(self.memory_reserved_bytes))
+        let NodeResources { memory_bytes, memory_used_bytes, .. } = self.resources;
+        memory_bytes.saturating_sub(memory_used_bytes.max(self.memory_reserved_bytes))
     }
 }
 
@@ -165,92 +151,76 @@ pub fn obstacles(spec: &Spec, nodes: &[NodeCapacity]) -> Vec<String> {
     for node in nodes {
         let reasons = unmet_requirements(spec, node);
         if reasons.is_empty() {
-            return home_obstacles(spec, nodes);
+            return home_obstacle(spec, nodes).into_iter().collect();
         }
         all.push(format!("{}: {}", node.name, reasons.join(", ")));
     }
     all
 }
 
+/// Chooses the home of a task by every criterion except the free cores of the cluster.
 fn choose_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
-    let has_memory = |node: &NodeCapacity| node.memory_free_bytes() >= spec.memory_bytes;
-    match &spec.home {
-        Home::Node(name) => {
-            let home = nodes.iter().find(|node| node.name == *name);
-            let Some(home) = home else { return Err(WaitReason::HomeUnknown(name.clone())) };
-            if !home.is_reachable {
-                return Err(WaitReason::HomeUnreachable(name.clone()));
-            }
-            if home.is_drained {
-                return Err(WaitReason::HomeDrained(name.clone()));
-            }
-            if home.tasks >= TASKS_MAX {
-                return Err(WaitReason::HomeFull { home: name.clone(), tasks: home.tasks });
-            }
-            if home.is_disk_failing {
-                return Err(WaitReason::HomeDiskFailing(name.clone()));
-            }
-            if !has_memory(home) {
-                return Err(WaitReason::HomeMemory {
-                    home: name.clone(),
-                    free_bytes: home.memory_free_bytes(),
-                    needed_bytes: spec.memory_bytes,
-                });
-            }
-            home.check_immobile(spec)?;
-            Ok(home.id)
-        }
-        Home::Any => {
-            let allowed = || nodes.iter().filter(|node| node.accepts(spec) && node.tasks < TASKS_MAX);
-            let large = || allowed().filter(|node| node.cores >= spec.cpus);
-            let with_memory = || large().filter(|node| has_memory(node));
-            // Do not rank by free memory: every node sees different values, and all must choose the same home.
-            let best = with_memory()
-                .filter(|node| !node.is_disk_failing && node.check_immobile(spec).is_ok())
-                .max_by_key(|node| (node.cores_free, Reverse(node.id)));
-            best.map(|node| node.id).ok_or_else(|| {
-                if with_memory().any(|node| !node.is_disk_failing) {
-                    return WaitReason::AllBusyWithImmobile;
-                }
-                if with_memory().next().is_some() {
-                    return WaitReason::AllDisksFailing;
-                }
-                if allowed().next().is_none() {
-                    return WaitReason::NoOpenNode;
-                }
-                if large().next().is_none() {
-                    return WaitReason::NoNodeWithCores(spec.cpus);
-                }
-                WaitReason::NoNodeWithMemory(spec.memory_bytes)
-            })
-        }
+    let Home::Node(name) = &spec.home else { return choose_any_home(spec, nodes) };
+    let home = name.clone();
+    let Some(node) = nodes.iter().find(|node| node.name == home) else {
+        return Err(WaitReason::HomeUnknown(home));
+    };
+    let (free_bytes, needed_bytes) = (node.memory_free_bytes(), spec.memory_bytes);
+    if !node.is_reachable {
+        Err(WaitReason::HomeUnreachable(home))
+    } else if node.is_drained {
+        Err(WaitReason::HomeDrained(home))
+    } else if node.tasks >= TASKS_MAX {
+        Err(WaitReason::HomeFull { home, tasks: node.tasks })
+    } else if node.resources.is_disk_failing {
+        Err(WaitReason::HomeDiskFailing(home))
+    } else if free_bytes < needed_bytes {
+        Err(WaitReason::HomeMemory { home, free_bytes, needed_bytes })
+    } else {
+        node.check_immobile(spec).map(|()| node.id)
     }
 }
 
-/// Checks that the task's home has enough memory, because the task starts there.
-fn home_obstacles(spec: &Spec, nodes: &[NodeCapacity]) -> Vec<String> {
-    let Home::Node(name) = &spec.home else { return Vec::new() };
-    let home = nodes.iter().find(|node| node.name == *name && node.is_known);
-    let small = home.filter(|node| node.memory_bytes < spec.memory_bytes);
-    small.map(|node| format!("{name}, its home: {}", memory_shortfall(spec, node))).into_iter().collect()
+/// Chooses the home of a task that was submitted with `--home any`: the suitable node with the most free cores. The error
+/// names the requirement that ruled out the last node.
+fn choose_any_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
+    let mut suitable: Vec<&NodeCapacity> = nodes.iter().collect();
+    let mut require = |is_met: &dyn Fn(&NodeCapacity) -> bool, reason| {
+        suitable.retain(|node| is_met(node));
+        if suitable.is_empty() { Err(reason) } else { Ok(()) }
+    };
+    let needed_bytes = spec.memory_bytes;
+    require(&|node| node.accepts(spec) && node.tasks < TASKS_MAX, WaitReason::NoOpenNode)?;
+    require(&|node| node.resources.cores >= spec.cpus, WaitReason::NoNodeWithCores(spec.cpus))?;
+    require(&|node| node.memory_free_bytes() >= needed_bytes, WaitReason::NoNodeWithMemory(needed_bytes))?;
+    require(&|node| !node.resources.is_disk_failing, WaitReason::AllDisksFailing)?;
+    suitable.retain(|node| node.check_immobile(spec).is_ok());
+    // Do not rank by free memory: every node sees different values, and all must choose the same home.
+    let best = suitable.iter().max_by_key(|node| (node.cores_free, Reverse(node.id)));
+    best.map(|node| node.id).ok_or(WaitReason::AllBusyWithImmobile)
 }
 
+/// Returns a message if the home that the job names has too little memory, because a task starts there.
+fn home_obstacle(spec: &Spec, nodes: &[NodeCapacity]) -> Option<String> {
+    let Home::Node(name) = &spec.home else { return None };
+    let home = nodes.iter().find(|node| node.name == *name)?;
+    Some(format!("{name}, its home: {}", memory_shortfall(spec, home)?))
+}
+
+/// Returns the reasons why `node` could not run a task of the job even if it were idle.
 fn unmet_requirements(spec: &Spec, node: &NodeCapacity) -> Vec<String> {
-    let mut reasons = Vec::new();
-    if !spec.allows_node(&node.name) {
-        reasons.push("the job excludes this node".to_owned());
-    }
-    if node.is_known && node.cores < spec.cpus {
-        reasons.push(format!("{} cores, it needs {}", node.cores, spec.cpus));
-    }
-    if node.is_known && node.memory_bytes < spec.memory_bytes {
-        reasons.push(memory_shortfall(spec, node));
-    }
-    reasons
+    let excluded = (!spec.allows_node(&node.name)).then(|| "the job excludes this node".to_owned());
+    let cores = node.resources.cores;
+    let too_few = (cores > 0 && cores < spec.cpus).then(|| format!("{cores} cores, it needs {}", spec.cpus));
+    [excluded, too_few, memory_shortfall(spec, node)].into_iter().flatten().collect()
 }
 
-fn memory_shortfall(spec: &Spec, node: &NodeCapacity) -> String {
-    format!("{} of memory, it needs {}", format_mib(node.memory_bytes), format_mib(spec.memory_bytes))
+/// Returns a message if `node` has reported its resources and has less memory in total than one task needs.
+fn memory_shortfall(spec: &Spec, node: &NodeCapacity) -> Option<String> {
+    let NodeResources { cores, memory_bytes, .. } = node.resources;
+    (cores > 0 && memory_bytes < spec.memory_bytes).then(|| {
+        format!("{} of memory, it needs {}", format_mib(memory_bytes), format_mib(spec.memory_bytes))
+    })
 }
 
 /// Maximum number of running tasks with the same home. Without it, tasks that request no cores would be admitted

@@ -31,8 +31,7 @@ pub struct Launch {
 
 impl Launch {
     /// Builds the launch description for attempt `attempt` of task `index` of `job`.
-    #[must_use]
-    pub fn for_attempt(job: &Job, index: u32, attempt: u32, agent: &Path, wardens: &Path) -> Launch {
+    pub(crate) fn for_attempt(job: &Job, index: u32, attempt: u32, agent: &Path, wardens: &Path) -> Launch {
         let spec = &job.spec;
         let task = TaskId { job: job.id, index };
         let command = match &spec.program {
@@ -70,8 +69,7 @@ impl Launch {
 }
 
 /// Converts a failure to start into the result that the queue stores.
-#[must_use]
-pub fn not_started(failure: &Failure) -> AttemptEnd {
+pub(crate) fn not_started(failure: &Failure) -> AttemptEnd {
     let code = match failure.code {
         ExitCode::NotExecutable | ExitCode::CommandNotFound => failure.code as u8,
         _ => ExitCode::NotStarted as u8,
@@ -83,42 +81,36 @@ pub fn not_started(failure: &Failure) -> AttemptEnd {
 /// Returns whether a file name with placeholders expands to a different name for each task of an array.
 #[must_use]
 pub fn differs_by_task(path: &[u8]) -> bool {
-    expand_placeholders(path, TaskId { job: 0, index: 0 })
-        != expand_placeholders(path, TaskId { job: 0, index: 1 })
+    let name_for = |index| expand_placeholders(path, TaskId { job: 0, index });
+    name_for(0) != name_for(1)
 }
 
 /// Expands `%j` to the job number and `%a` to the array index, as Slurm does.
 #[must_use]
 pub fn expand_placeholders(path: &[u8], task: TaskId) -> Bytes {
     let mut expanded = Vec::with_capacity(path.len());
-    let mut rest = path;
-    while let Some((&byte, after)) = rest.split_first() {
-        match (byte, after.first()) {
-            (b'%', Some(b'j')) => expanded.extend(task.job.to_string().bytes()),
-            (b'%', Some(b'a')) => expanded.extend(task.index.to_string().bytes()),
-            (b'%', Some(b'%')) => expanded.push(b'%'),
-            _ => {
-                expanded.push(byte);
-                rest = after;
-                continue;
-            }
+    let mut bytes = path.iter().copied().peekable();
+    while let Some(byte) = bytes.next() {
+        match bytes.next_if(|next| byte == b'%' && b"ja%".contains(next)) {
+            Some(b'j') => expanded.extend(task.job.to_string().bytes()),
+            Some(b'a') => expanded.extend(task.index.to_string().bytes()),
+            _ => expanded.push(byte),
         }
-        rest = &after[1..];
     }
     expanded
 }
 
 /// Environment variable that holds the job number.
-pub const JOB_VARIABLE: &str = "HOMING_JOB";
+const JOB_VARIABLE: &str = "HOMING_JOB";
 
 /// Environment variable that holds the task's array index.
-pub const INDEX_VARIABLE: &str = "HOMING_TASK";
+const INDEX_VARIABLE: &str = "HOMING_TASK";
 
 /// Environment variable that holds the attempt number, counted from 0.
-pub const ATTEMPT_VARIABLE: &str = "HOMING_ATTEMPT";
+const ATTEMPT_VARIABLE: &str = "HOMING_ATTEMPT";
 
 /// Environment variable that holds the number of reserved cores.
-pub const CPUS_VARIABLE: &str = "HOMING_CPUS";
+const CPUS_VARIABLE: &str = "HOMING_CPUS";
 
 /// Maximum length of a recorded failure reason, in characters.
 const REASON_CHARS_MAX: usize = 1000;

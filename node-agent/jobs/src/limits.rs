@@ -28,16 +28,12 @@ fn parse(text: &str) -> Vec<ResourceLimit> {
 /// Sets a limit, clamped to this process's hard limit if necessary: the owner's limit may exceed what this machine
 /// allows.
 pub(super) fn set(limit: &ResourceLimit) -> io::Result<()> {
-    let Some((resource, _)) = RESOURCES.get(usize::try_from(limit.resource).unwrap_or(usize::MAX)) else {
-        return Ok(());
-    };
+    let Some((resource, _)) = RESOURCES.get(limit.resource as usize) else { return Ok(()) };
     match rustix::process::setrlimit(*resource, Rlimit { current: limit.soft, maximum: limit.hard }) {
         Err(rustix::io::Errno::PERM) => {
             let hard_limit = rustix::process::getrlimit(*resource).maximum;
-            let current = match (limit.soft, hard_limit) {
-                (Some(soft), Some(hard_limit)) => Some(soft.min(hard_limit)),
-                (soft, hard_limit) => soft.or(hard_limit),
-            };
+            // `None` means unlimited.
+            let current = limit.soft.into_iter().chain(hard_limit).min();
             Ok(rustix::process::setrlimit(*resource, Rlimit { current, maximum: hard_limit })?)
         }
         result => Ok(result?),

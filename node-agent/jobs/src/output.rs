@@ -5,9 +5,9 @@
 //! symbolic link, which needs no free block on a full disk.
 
 use std::fmt::Display;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -30,11 +30,10 @@ impl Stream {
     pub const ALL: [Stream; 2] = [Stream::Out, Stream::Err];
 
     fn file(self, dir: &Path, extension: impl Display) -> PathBuf {
-        let name = match self {
-            Stream::Out => "stdout",
-            Stream::Err => "stderr",
-        };
-        dir.join(format!("{name}.{extension}"))
+        match self {
+            Stream::Out => dir.join(format!("stdout.{extension}")),
+            Stream::Err => dir.join(format!("stderr.{extension}")),
+        }
     }
 
     /// Returns the offset of the first byte that was not discarded.
@@ -49,24 +48,23 @@ impl Stream {
 
 /// Writes one output stream to its files.
 #[derive(Debug)]
-pub struct OutputWriter {
+pub(crate) struct OutputWriter {
     dir: PathBuf,
     stream: Stream,
     end: u64,
     file: Option<File>,
-    /// Number of bytes that could not be written to disk.
-    dropped_bytes: u64,
 }
 
 impl OutputWriter {
     /// Creates a writer for a job that has no output yet.
-    #[must_use]
-    pub fn new(dir: &Path, stream: Stream) -> OutputWriter {
-        OutputWriter { dir: dir.to_owned(), stream, end: 0, file: None, dropped_bytes: 0 }
+    pub(crate) fn new(dir: &Path, stream: Stream) -> OutputWriter {
+        OutputWriter { dir: dir.to_owned(), stream, end: 0, file: None }
     }
 
-    /// Appends output of the job. It never waits for a full disk: data that cannot be written is dropped.
-    pub fn write(&mut self, mut bytes: &[u8]) {
+    /// Appends output of the job. It never waits for a full disk: data that cannot be written is dropped. Returns
+    /// the number of dropped bytes.
+    pub(crate) fn write(&mut self, mut bytes: &[u8]) -> u64 {
+        let mut dropped_bytes = 0;
         while !bytes.is_empty() {
             let space = FILE_BYTES - self.end % FILE_BYTES;
             let (head, rest) = bytes.split_at(bytes.len().min(usize::try_from(space).unwrap_or(usize::MAX)));
@@ -74,18 +72,13 @@ impl OutputWriter {
                 Ok(()) => self.end += head.len() as u64,
                 Err(error) => {
                     tracing::warn!("dropped {} bytes of job output: {error}", head.len());
-                    self.dropped_bytes += head.len() as u64;
+                    dropped_bytes += head.len() as u64;
                     self.file = None;
                 }
             }
             bytes = rest;
         }
-    }
-
-    /// Returns the number of bytes that could not be written to disk.
-    #[must_use]
-    pub fn dropped_bytes(&self) -> u64 {
-        self.dropped_bytes
+        dropped_bytes
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -97,20 +90,15 @@ impl OutputWriter {
             }
             self.file = None;
         }
+        let (path, mut options) = (self.stream.file(&self.dir, number), File::options());
         let file = match &mut self.file {
             Some(file) => file,
-            empty => {
-                let path = self.stream.file(&self.dir, number);
-                let mut options = OpenOptions::new();
-                let mut file = options.write(true).create(true).truncate(false).mode(0o600).open(path)?;
-                file.seek(SeekFrom::Start(file_offset))?;
-                empty.insert(file)
-            }
+            closed => closed.insert(options.write(true).create(true).truncate(false).mode(0o600).open(path)?),
         };
         if is_disk_nearly_full(file)? {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        file.write_all(bytes).inspect_err(|_| {
+        file.write_all_at(bytes, file_offset).inspect_err(|_| {
             // Truncate a partial write, so that readers do not mistake it for output.
             let _ = file.set_len(file_offset);
         })
@@ -177,8 +165,7 @@ fn file_numbers(dir: &Path, stream: Stream) -> Vec<u64> {
     let first = stream.file(dir, 0);
     let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let files = entries.filter(|path| path.file_stem() == first.file_stem());
-    let mut numbers: Vec<u64> =
-        files.filter_map(|path| path.extension()?.to_str()?.parse::<u64>().ok()).collect();
+    let mut numbers: Vec<u64> = files.filter_map(|path| path.extension()?.to_str()?.parse().ok()).collect();
     numbers.sort_unstable();
     numbers
 }
@@ -269,7 +256,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut writer = OutputWriter::new(dir.path(), Stream::Out);
         let block = vec![b'x'; usize::try_from(FILE_BYTES).unwrap() / 2 + 1];
-        (0..2 * (FILES_KEPT + 2)).for_each(|_| writer.write(&block));
+        (0..2 * (FILES_KEPT + 2)).for_each(|_| assert_eq!(writer.write(&block), 0));
         let kept: u64 =
             fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().metadata().unwrap().len()).sum();
         assert!(kept <= FILES_KEPT * FILE_BYTES, "{kept}");
@@ -283,8 +270,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let first_kept = || read(dir.path(), Stream::Out, 0).unwrap().offset;
         let mut writer = OutputWriter::new(dir.path(), Stream::Out);
-        writer.write(&vec![b'x'; 32 << 20]);
-        assert_eq!((first_kept(), writer.dropped_bytes()), (0, 0));
+        let dropped_bytes = writer.write(&vec![b'x'; 32 << 20]);
+        assert_eq!((first_kept(), dropped_bytes), (0, 0));
         writer.write(b"x");
         assert_eq!(first_kept(), 8 << 20);
     }

@@ -99,9 +99,7 @@ async fn run_attempt(record: &Record, lock: &Lock, notify: impl AsyncFn(&Path, T
 async fn copy_output(mut output: Receiver, mut writer: OutputWriter, dropped: Arc<AtomicU64>) {
     let mut buffer = vec![0; COPY_BYTES];
     while let Ok(length @ 1..) = output.read(&mut buffer).await {
-        let before = writer.dropped_bytes();
-        writer.write(&buffer[..length]);
-        dropped.fetch_add(writer.dropped_bytes() - before, Ordering::Relaxed);
+        dropped.fetch_add(writer.write(&buffer[..length]), Ordering::Relaxed);
     }
 }
 

@@ -11,11 +11,11 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use cluster::queue::AttemptEnd;
+use cluster::queue::{AttemptEnd, Owner};
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use machine::procfs;
-use machine::sys::{fds, spawn};
+use machine::sys::{confine, fds, spawn};
 use rustix::fs::Mode;
 use transport::wire;
 
@@ -42,12 +42,11 @@ pub fn main(dir: &Path) -> ExitCode {
     let closed = spawn::close_others(&[0, 1, 2]);
     let Ok(parent) = io::stdin().as_fd().try_clone_to_owned() else { return ExitCode::NotStarted };
     let failure = match closed {
-        Ok(()) => prepare_and_exec(dir, &parent),
+        Ok(()) => prepare(dir, &parent).map_or_else(|failure| failure, |launch| exec_program(&launch)),
         Err(error) => Failure::new(ExitCode::NotStarted, "cannot close inherited descriptors", error),
     };
-    let end = not_started(&failure);
     let mut bytes = Vec::new();
-    if wire::encode(&end, &mut bytes).is_ok() {
+    if wire::encode(&not_started(&failure), &mut bytes).is_ok() {
         // Ignore the error if the parent has exited.
         let _ = fds::send(parent.as_fd(), &bytes, None);
     }
@@ -62,59 +61,51 @@ pub(super) fn decode_failure(bytes: &[u8]) -> AttemptEnd {
     })
 }
 
-fn prepare_and_exec(dir: &Path, parent: &OwnedFd) -> Failure {
-    match prepare(dir, parent) {
-        Ok(launch) => exec_program(&launch),
-        Err(failure) => failure,
-    }
-}
-
 /// Sets up the session, limits, credentials, working directory and standard streams for the job's owner.
 fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
-    let failed = |what: &str| {
-        let what = what.to_owned();
-        move |error: io::Error| Failure::new(ExitCode::NotStarted, what, error)
-    };
     // Read the record while still root, because only root may access it.
     let launch =
         Record::from_dir(dir.to_owned()).launch().map_err(failed("cannot read the job's launch file"))?;
     let (out, err) =
         wait_for_go(parent).map_err(failed("cannot receive the start message from the job's parent"))?;
-    rustix::process::setsid().map_err(|error| failed("cannot create a session")(error.into()))?;
+    rustix::process::setsid().map_err(failed("cannot create a session"))?;
     rustix::process::umask(Mode::from_raw_mode(launch.setting.umask & 0o777));
     for limit in &launch.setting.limits {
-        limits::set(limit).map_err(failed(&format!("cannot set resource limit {}", limit.resource)))?;
+        limits::set(limit).map_err(failed(format!("cannot set resource limit {}", limit.resource)))?;
     }
     if let Some(own) = procfs::process(std::process::id()) {
         // Without the mark, descendants are still found below the job's parent.
         let _ = RunMark::new(own.pid, own.start_ticks).apply();
     }
-    become_owner(&launch)
-        .map_err(failed(&format!("cannot become uid {}, gid {}", launch.owner.uid, launch.owner.gid)))?;
+    let Owner { uid, gid, groups } = &launch.owner;
+    confine::become_user(*uid, *gid, groups)
+        .map_err(failed(format!("cannot become uid {uid}, gid {gid}")))?;
     // From here on the process has only the owner's permissions.
     let dir = Path::new(OsStr::from_bytes(&launch.setting.dir));
-    std::env::set_current_dir(dir).map_err(failed(&format!("cannot enter {}", dir.display())))?;
+    std::env::set_current_dir(dir).map_err(failed(format!("cannot enter {}", dir.display())))?;
     streams::redirect(&launch, out, err)?;
     Ok(launch)
 }
 
+/// Returns a function that turns an error into the failure of the setup step `what`.
+fn failed<E: Into<io::Error>>(what: impl Into<String>) -> impl FnOnce(E) -> Failure {
+    move |error| Failure::new(ExitCode::NotStarted, what, error.into())
+}
+
+/// Waits until the job's parent allows the program to start. Returns the pipes for standard output and standard error.
 fn wait_for_go(parent: &OwnedFd) -> io::Result<(OwnedFd, OwnedFd)> {
     let (mut out, mut err) = (None, None);
     let mut message = [0; 16];
     loop {
-        match fds::receive(parent.as_fd(), &mut message)? {
-            (0, _) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            (length, fd) if &message[..length] == STDOUT_MESSAGE => out = fd,
-            (length, fd) if &message[..length] == STDERR_MESSAGE => err = fd,
-            (length, _) if &message[..length] == GO_MESSAGE => break,
+        let (length, fd) = fds::receive(parent.as_fd(), &mut message)?;
+        match &message[..length] {
+            [] => return Err(io::ErrorKind::UnexpectedEof.into()),
+            STDOUT_MESSAGE => out = fd,
+            STDERR_MESSAGE => err = fd,
+            GO_MESSAGE => return out.zip(err).ok_or(io::ErrorKind::InvalidData.into()),
             _ => return Err(io::ErrorKind::InvalidData.into()),
         }
     }
-    out.zip(err).ok_or_else(|| io::ErrorKind::InvalidData.into())
-}
-
-fn become_owner(launch: &Launch) -> io::Result<()> {
-    Ok(machine::sys::confine::become_user(launch.owner.uid, launch.owner.gid, &launch.owner.groups)?)
 }
 
 fn exec_program(launch: &Launch) -> Failure {

@@ -65,9 +65,9 @@ impl Quota {
         }
         self.grown_bytes = 0;
         for (uid, account) in self.scan(queue).into_iter().filter(|(_, account)| account.bytes > share) {
+            let mib = share >> 20;
             tracing::info!(
-                "the jobs of uid {uid} use more than {} MiB of disk: removing the oldest output",
-                share >> 20
+                "the jobs of uid {uid} use more than {mib} MiB of disk: removing the oldest output"
             );
             // Update the baseline, so that writes into the freed space count as growth.
             self.free_bytes = self.free_bytes.saturating_add(account.reduce_to(share));
@@ -101,13 +101,13 @@ impl Quota {
 impl Account {
     /// Removes the oldest data until at most `share` bytes are left. Returns the number of bytes freed.
     fn reduce_to(self, share: u64) -> u64 {
-        let records = self
-            .finished
-            .into_iter()
-            .map(|(record, size)| (size.modified, Victim::Record(record, size.bytes)));
-        let segments = self.running.iter().flat_map(|record| Segment::all(record.dir()));
-        let mut victims: Vec<_> =
-            records.chain(segments.map(|segment| (segment.modified, Victim::Segment(segment)))).collect();
+        let mut victims = Vec::new();
+        for (record, size) in self.finished {
+            victims.push((size.modified, Victim::Record(record, size.bytes)));
+        }
+        for segment in self.running.iter().flat_map(|record| Segment::all(record.dir())) {
+            victims.push((segment.modified, Victim::Segment(segment)));
+        }
         // The sort is stable, so the files of a stream stay in order if their times are equal.
         victims.sort_by_key(|(modified, _)| *modified);
         let mut freed = 0;
@@ -115,7 +115,11 @@ impl Account {
             if self.bytes.saturating_sub(freed) <= share {
                 break;
             }
-            match victim.remove() {
+            let removed = match victim {
+                Victim::Record(record, bytes) => record.remove().map(|()| bytes),
+                Victim::Segment(segment) => segment.discard(),
+            };
+            match removed {
                 Ok(bytes) => freed += bytes,
                 // The parent has removed the file itself; the next scan measures the effect.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -123,15 +127,6 @@ impl Account {
             }
         }
         freed
-    }
-}
-
-impl Victim {
-    fn remove(self) -> io::Result<u64> {
-        match self {
-            Victim::Record(record, bytes) => record.remove().map(|()| bytes),
-            Victim::Segment(segment) => segment.discard(),
-        }
     }
 }
 

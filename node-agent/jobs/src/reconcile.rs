@@ -100,6 +100,8 @@ impl AttemptReconciler {
         (result, parent)
     }
 
+    /// Performs actions until the attempt needs none. Returns the program if it is running. Sets `parent` if it spawned one,
+    /// and `leftovers` if descendants of an exited program keep running.
     async fn reconcile(
         &self,
         parent: &mut Option<ParentProcess>,
@@ -110,49 +112,46 @@ impl AttemptReconciler {
             None if self.claim_task().await? => DesiredState::Running { is_pid_reported: false },
             None => return Ok(None),
         };
+        let (task, attempt, node) = (self.task, self.attempt, self.node);
         loop {
-            let record = self.record.clone();
-            let state = run_disk_io("read its record", move || record.inspect()).await?;
-            match next_action(desired, state.phase()) {
-                AttemptAction::Start => {
+            let state = self.access_record("read its record", Record::inspect).await?;
+            let program = match &state {
+                RecordState::Supervised(started) => started.clone(),
+                _ => None,
+            };
+            match (next_action(desired, state.phase()), program) {
+                (AttemptAction::Start, _) => {
                     drop(state);
                     let Some(end) = self.refusal() else {
                         // A resource shortage is temporary, so the task waits here and does not fail.
-                        let started =
-                            self.start_parent().map_err(|error| classify_error("start it", &error))?;
-                        *parent = Some(started);
+                        *parent =
+                            Some(self.start_parent().map_err(|error| classify_error("start it", &error))?);
                         return Ok(None);
                     };
-                    let record = self.record.clone();
-                    let state = run_disk_io("read its record", move || record.inspect()).await?;
-                    self.record_end(state, end).await?;
+                    self.record_end(self.access_record("read its record", Record::inspect).await?, end)
+                        .await?;
                 }
-                AttemptAction::ReportStart => {
-                    let RecordState::Supervised(Some(started)) = state else { return Ok(None) };
-                    let (task, attempt, node, pid) = (self.task, self.attempt, self.node, started.pid);
-                    self.propose_update(Command::Started { task, attempt, node, pid }).await?;
+                (AttemptAction::ReportStart, Some(started)) => {
+                    self.propose_update(Command::Started { task, attempt, node, pid: started.pid }).await?;
                     return Ok(Some(started));
                 }
-                AttemptAction::Stop => {
-                    let RecordState::Supervised(Some(started)) = state else { return Ok(None) };
+                (AttemptAction::Stop, Some(started)) => {
                     stop(&self.record, &started).await;
                     return Ok(None);
                 }
-                AttemptAction::RecordEnd(end) => self.record_end(state, end).await?,
-                AttemptAction::ReportEnd(end) => {
+                (AttemptAction::RecordEnd(end), _) => self.record_end(state, end).await?,
+                (AttemptAction::ReportEnd(end), _) => {
                     *leftovers = self.settle_leftovers(&state, desired).await?;
-                    let (task, attempt, node) = (self.task, self.attempt, self.node);
-                    self.propose_update(Command::Ended { task, attempt, node, end, at_unix_ms: unix_ms() })
-                        .await?;
+                    let at_unix_ms = unix_ms();
+                    self.propose_update(Command::Ended { task, attempt, node, end, at_unix_ms }).await?;
                     // A cancellation may have been committed just before, while the task still counted as running.
                     if let Some(started) = leftovers.take_if(|_| self.is_cancelled()) {
                         stop(&self.record, &started).await;
                     }
                     return Ok(None);
                 }
-                AttemptAction::Wait => {
-                    let RecordState::Supervised(started) = state else { return Ok(None) };
-                    return Ok(started);
+                (AttemptAction::Wait | AttemptAction::ReportStart | AttemptAction::Stop, program) => {
+                    return Ok(program);
                 }
             }
         }
@@ -166,8 +165,7 @@ impl AttemptReconciler {
         desired: DesiredState,
     ) -> Result<Option<StartedProcess>, ReconcileError> {
         let RecordState::Ended(Status { end, has_leftovers: true, .. }) = state else { return Ok(None) };
-        let record = self.record.clone();
-        let Some(started) = run_disk_io("read its record", move || record.started()).await? else {
+        let Some(started) = self.access_record("read its record", Record::started).await? else {
             return Ok(None);
         };
         let will_retry =
@@ -188,36 +186,26 @@ impl AttemptReconciler {
     /// Creates the record and claims the task from the queue. Returns false if the queue refuses, for example because
     /// another node has it.
     async fn claim_task(&self) -> Result<bool, ReconcileError> {
-        let (record, launch) = (self.record.clone(), self.launch());
-        run_disk_io("prepare it", move || record.create(&launch)).await?;
         let (task, attempt, node) = (self.task, self.attempt, self.node);
-        self.propose_update(Command::Take { task, attempt, node, at_unix_ms: unix_ms() }).await
-    }
-
-    fn launch(&self) -> Launch {
-        let mut launch =
-            Launch::for_attempt(&self.job, self.task.index, self.attempt, &self.socket, &self.wardens);
+        let mut launch = Launch::for_attempt(&self.job, task.index, attempt, &self.socket, &self.wardens);
         if self.is_remote_submission {
             launch.owner.groups = allowed_groups(launch.owner.uid, &launch.owner.groups);
         }
-        launch
+        self.access_record("prepare it", move |record| record.create(&launch)).await?;
+        self.propose_update(Command::Take { task, attempt, node, at_unix_ms: unix_ms() }).await
     }
 
     /// Returns the failure to record if this node must never start the task.
     fn refusal(&self) -> Option<AttemptEnd> {
-        let refused = |why: &str| {
-            Some(not_started(&Failure::new(ExitCode::NotStarted, "its home node refuses to start it", why)))
-        };
         let (uid, gid) = (self.job.owner.uid, self.job.owner.gid);
-        if self.is_remote_submission && uid == 0 {
-            return refused("it would run as root, and was submitted at another node");
-        }
-        if self.is_remote_submission && allowed_groups(uid, &[gid]).is_empty() {
-            return refused(&format!(
-                "uid {uid} is not in group {gid} there, and it was submitted at another node"
-            ));
-        }
-        None
+        let why = if self.is_remote_submission && uid == 0 {
+            "it would run as root, and was submitted at another node".to_owned()
+        } else if self.is_remote_submission && allowed_groups(uid, &[gid]).is_empty() {
+            format!("uid {uid} is not in group {gid} there, and it was submitted at another node")
+        } else {
+            return None;
+        };
+        Some(not_started(&Failure::new(ExitCode::NotStarted, "its home node refuses to start it", why)))
     }
 
     /// Spawns the parent, which notifies the agent once it has started the program.
@@ -236,8 +224,19 @@ impl AttemptReconciler {
         if let Some(started) = &started {
             tree::kill_after(started, Duration::ZERO).await;
         }
-        let (record, status) = (self.record.clone(), Status::from_end(end));
-        run_disk_io("record its result", move || record.write_status(&lock, &status)).await
+        let status = Status::from_end(end);
+        self.access_record("record its result", move |record| record.write_status(&lock, &status)).await
+    }
+
+    /// Runs `work` on the attempt's record in a blocking thread. `what` names the step in the error message.
+    async fn access_record<T: Send + 'static>(
+        &self,
+        what: &str,
+        work: impl FnOnce(&Record) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, ReconcileError> {
+        let record = self.record.clone();
+        let result = tokio::task::spawn_blocking(move || work(&record)).await.map_err(io::Error::other);
+        result.flatten().map_err(|error| classify_error(what, &error))
     }
 
     /// Proposes a command to the queue. Returns false if the queue refuses it.
@@ -261,15 +260,7 @@ pub async fn stop(record: &Record, started: &StartedProcess) {
     tree::terminate(started).await;
 }
 
-/// Runs disk I/O on a blocking thread.
-async fn run_disk_io<T: Send + 'static>(
-    what: &str,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, ReconcileError> {
-    let result = tokio::task::spawn_blocking(work).await.map_err(io::Error::other);
-    result.and_then(|result| result).map_err(|error| classify_error(what, &error))
-}
-
+/// Converts the error of the step `what` into a [`ReconcileError`], distinguishing a failing disk from other causes.
 fn classify_error(what: &str, error: &io::Error) -> ReconcileError {
     let why = format!("{what}: {error}");
     if is_disk_failure(error) { ReconcileError::Disk(why) } else { ReconcileError::Record(why) }

@@ -53,8 +53,7 @@ pub struct Status {
 
 impl Status {
     /// Returns the status of an attempt that dropped no output and left no process.
-    #[must_use]
-    pub fn from_end(end: AttemptEnd) -> Status {
+    pub(crate) fn from_end(end: AttemptEnd) -> Status {
         Status { end, dropped_bytes: 0, has_leftovers: false }
     }
 }
@@ -99,8 +98,7 @@ impl Record {
     }
 
     /// Returns the record in this directory.
-    #[must_use]
-    pub fn from_dir(dir: PathBuf) -> Record {
+    pub(crate) fn from_dir(dir: PathBuf) -> Record {
         Record { dir }
     }
 
@@ -111,8 +109,7 @@ impl Record {
     }
 
     /// Returns the attempt number, or `None` for an incompletely written record.
-    #[must_use]
-    pub fn attempt(&self) -> Option<u32> {
+    pub(crate) fn attempt(&self) -> Option<u32> {
         self.dir.extension()?.to_str()?.parse().ok()
     }
 
@@ -133,7 +130,7 @@ impl Record {
     ///
     /// # Errors
     /// Fails if the record cannot be written.
-    pub fn create(&self, launch: &Launch) -> io::Result<()> {
+    pub(crate) fn create(&self, launch: &Launch) -> io::Result<()> {
         match self.launch() {
             Ok(existing) if existing.submitted_unix_ms == launch.submitted_unix_ms => return Ok(()),
             // After an I/O error the record may exist and its program may be running, so do not replace it.
@@ -184,16 +181,14 @@ impl Record {
         if !self.dir.try_exists()? {
             return Ok(RecordState::Absent);
         }
-        if let Some(status) = self.read(STATUS_FILE)? {
+        if let Some(status) = self.status()? {
             return Ok(RecordState::Ended(status));
         }
-        match self.lock()? {
-            None => Ok(RecordState::Supervised(self.started()?)),
-            // The parent may have exited since the first check.
-            Some(lock) => match self.read(STATUS_FILE)? {
-                Some(status) => Ok(RecordState::Ended(status)),
-                None => Ok(RecordState::Unsupervised(self.started()?, lock)),
-            },
+        let Some(lock) = self.lock()? else { return Ok(RecordState::Supervised(self.started()?)) };
+        // The parent may have exited since the first check.
+        match self.status()? {
+            Some(status) => Ok(RecordState::Ended(status)),
+            None => Ok(RecordState::Unsupervised(self.started()?, lock)),
         }
     }
 
@@ -201,7 +196,7 @@ impl Record {
     ///
     /// # Errors
     /// Fails if the lock file cannot be opened or locked.
-    pub fn lock(&self) -> io::Result<Option<Lock>> {
+    pub(crate) fn lock(&self) -> io::Result<Option<Lock>> {
         let file = File::open(self.dir.join(LOCK_FILE))?;
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(Lock(file))),
@@ -214,7 +209,7 @@ impl Record {
     ///
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
-    pub fn launch(&self) -> io::Result<Launch> {
+    pub(crate) fn launch(&self) -> io::Result<Launch> {
         wire::decode(&fs::read(self.dir.join(LAUNCH_FILE))?).map_err(io::Error::other)
     }
 
@@ -238,7 +233,7 @@ impl Record {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn write_started(&self, _lock: &Lock, started: &StartedProcess) -> io::Result<()> {
+    pub(crate) fn write_started(&self, _lock: &Lock, started: &StartedProcess) -> io::Result<()> {
         self.write(PROGRAM_FILE, started)
     }
 
@@ -246,7 +241,7 @@ impl Record {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn write_status(&self, _lock: &Lock, status: &Status) -> io::Result<()> {
+    pub(crate) fn write_status(&self, _lock: &Lock, status: &Status) -> io::Result<()> {
         self.write(STATUS_FILE, status)
     }
 
@@ -267,14 +262,12 @@ impl Record {
     }
 
     /// Returns the end that was passed to [`Record::impose_end`], if any.
-    #[must_use]
-    pub fn imposed_end(&self) -> Option<AttemptEnd> {
+    pub(crate) fn imposed_end(&self) -> Option<AttemptEnd> {
         self.read(STOP_REQUEST_FILE).ok().flatten()
     }
 
     /// Returns whether termination of the attempt was requested.
-    #[must_use]
-    pub fn is_stop_requested(&self) -> bool {
+    pub(crate) fn is_stop_requested(&self) -> bool {
         self.dir.join(STOP_REQUEST_FILE).exists()
     }
 

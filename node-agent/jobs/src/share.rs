@@ -22,9 +22,9 @@ impl PendingSubmissions {
     pub fn claim(&self, queue: &Queue, submission: &Submission) -> Option<Claim> {
         let (uid, usage) = (submission.owner.uid, submission.usage());
         let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let sum = |usages: &mut dyn Iterator<Item = QueueUsage>| usages.fold(usage, |sum, usage| sum + usage);
-        let own = sum(&mut claims.values().filter(|(owner, _)| *owner == uid).map(|(_, usage)| *usage));
-        let all = sum(&mut claims.values().map(|(_, usage)| *usage));
+        let of_user = claims.values().filter(|(owner, _)| *owner == uid);
+        let own = of_user.fold(usage, |sum, (_, claimed)| sum + *claimed);
+        let all = claims.values().fold(usage, |sum, (_, claimed)| sum + *claimed);
         if !respects_reserve(uid, queue.usage_of_user(uid) + own, queue.total_usage() + all) {
             return None;
         }

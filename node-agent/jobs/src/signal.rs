@@ -44,25 +44,22 @@ pub fn send(
             || may_signal(sender_uid, process)
     };
     let mut found = tree::processes(started, since);
-    let sent = if found.iter().all(is_allowed) {
-        tree::signal_all(started, &found, signal)
+    if found.iter().all(is_allowed) {
+        tree::signal_all(started, &found, signal)?;
     } else {
         found.retain(is_allowed);
         if found.is_empty() {
             return Err(SignalError::OtherUsers);
         }
-        found.iter().try_for_each(|process| tree::signal_one(process, signal))
-    };
-    sent?;
+        found.iter().try_for_each(|process| tree::signal_one(process, signal))?;
+    }
     // Repeat SIGKILL and SIGSTOP for processes forked in the meantime. After other signals, a new process may be a
     // handler's cleanup.
-    let rounds = if [Signal::KILL, Signal::STOP].contains(&signal) && started.subreaper.is_some() {
-        ROUNDS_MAX
-    } else {
-        0
-    };
+    if ![Signal::KILL, Signal::STOP].contains(&signal) || started.subreaper.is_none() {
+        return Ok(());
+    }
     let mut signalled: HashSet<_> = found.iter().map(|process| (process.pid, process.start_ticks)).collect();
-    for _ in 0..rounds {
+    for _ in 0..ROUNDS_MAX {
         let mut new = tree::processes(started, Instant::now());
         new.retain(|process| is_allowed(process) && signalled.insert((process.pid, process.start_ticks)));
         if new.is_empty() {
@@ -76,10 +73,8 @@ pub fn send(
 /// Applies the kill(2) rule for unprivileged senders: the target's real or saved uid must be the sender's.
 fn may_signal(sender_uid: u32, process: &Process) -> bool {
     let [real, _, saved] = process.uids;
-    sender_uid == real
-        || sender_uid == saved
-        || is_about_to_exec(process.pid)
-        || is_in_namespace_of(sender_uid, process.pid)
+    let pid = process.pid;
+    [real, saved].contains(&sender_uid) || is_about_to_exec(pid) || is_in_namespace_of(sender_uid, pid)
 }
 
 /// Returns whether a process is about to switch to the job's owner and execute the job's program.

@@ -62,10 +62,11 @@ impl DesiredState {
     /// Derives the desired state from a task in the queue.
     #[must_use]
     pub fn from_task(task: &Task) -> DesiredState {
-        match task.state {
-            _ if task.cancel.is_some() => DesiredState::Cancelled,
-            State::Running { pid: Some(_), .. } => DesiredState::Running { is_pid_reported: true },
-            _ => DesiredState::Running { is_pid_reported: false },
+        let is_pid_reported = matches!(task.state, State::Running { pid: Some(_), .. });
+        if task.cancel.is_some() {
+            DesiredState::Cancelled
+        } else {
+            DesiredState::Running { is_pid_reported }
         }
     }
 }

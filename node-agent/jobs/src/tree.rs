@@ -64,8 +64,7 @@ pub async fn signal(started: &StartedProcess, signal: Signal) {
 /// Signals `all`, which must be the whole tree. Groups are signalled with `killpg`, which misses no process that is being
 /// forked.
 pub(crate) fn signal_all(started: &StartedProcess, all: &[Process], signal: Signal) -> Result<(), Errno> {
-    let is_running =
-        all.iter().any(|process| (process.pid, process.start_ticks) == (started.pid, started.start_ticks));
+    let is_running = all.iter().any(|process| started.is_same_process(process));
     let subreaper = live_subreaper(started);
     // Below the parent, every group but its own is in a session that the job has created. A process that was found by its
     // mark can be in any group.
@@ -143,8 +142,7 @@ fn all_processes(since: Instant) -> Arc<[Process]> {
 
 /// Finds the tree among all processes of the node.
 fn search(started: &StartedProcess, subreaper: Option<u32>, all: &[Process]) -> Vec<u32> {
-    let is_running =
-        all.iter().any(|process| (process.pid, process.start_ticks) == (started.pid, started.start_ticks));
+    let is_running = all.iter().any(|process| started.is_same_process(process));
     let belongs = |process: &&Process| {
         is_running && (process.pid == started.pid || process.group == started.pid)
             || subreaper == Some(process.parent)

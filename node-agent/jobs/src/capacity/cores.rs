@@ -34,14 +34,13 @@ impl NodeCapacity {
 
     /// Refuses a task if tasks that cannot migrate already use up this node's cores.
     pub(super) fn check_immobile(&self, spec: &Spec) -> Result<(), WaitReason> {
+        let (taken, cores) = (self.immobile_cores, self.resources.cores);
         match self.is_immobile_here(spec) {
             _ if spec.cpus == 0 => Ok(()),
             true if self.cores_free < i64::from(spec.cpus) => Err(WaitReason::Immobile(self.name.clone())),
-            false if self.immobile_cores >= i64::from(self.cores) => Err(WaitReason::HomeBusyWithImmobile {
-                home: self.name.clone(),
-                taken: self.immobile_cores,
-                cores: self.cores,
-            }),
+            false if taken >= i64::from(cores) => {
+                Err(WaitReason::HomeBusyWithImmobile { home: self.name.clone(), taken, cores })
+            }
             _ => Ok(()),
         }
     }
@@ -52,13 +51,11 @@ impl NodeCapacity {
 pub(super) fn check(spec: &Spec, nodes: &[NodeCapacity]) -> Result<(), WaitReason> {
     let needed = i64::from(spec.cpus);
     let allowed = || nodes.iter().filter(|node| node.accepts(spec));
-    let balance = |node: &NodeCapacity| match node.accepts(spec) || !node.is_closed && !node.is_drained {
-        true => node.cores_free,
-        false => node.cores_free.min(0),
-    };
+    let is_open = |node: &NodeCapacity| node.accepts(spec) || !node.resources.is_closed && !node.is_drained;
+    let balance = |node: &NodeCapacity| if is_open(node) { node.cores_free } else { node.cores_free.min(0) };
     let in_cluster: i64 = nodes.iter().filter(|node| node.is_reachable).map(balance).sum();
     let free = allowed().map(|node| node.cores_free.max(0)).sum::<i64>().min(in_cluster).max(0);
-    let cores: u64 = allowed().map(|node| u64::from(node.cores)).sum();
+    let cores: u64 = allowed().map(|node| u64::from(node.resources.cores)).sum();
     if free < needed {
         return Err(WaitReason::Cores { free, cores, needed });
     }
@@ -122,14 +119,11 @@ pub(super) fn charge(home: NodeId, spec: &Spec, nodes: &mut [NodeCapacity]) -> C
         home.cores_free -= needed;
         return Charge::Fixed;
     }
-    let (home_keeps, home_fits) = (home.may_keep(spec), home.cores_free >= needed);
+    let at_home = (home.cores_free >= needed).then_some(home_index);
+    let preferred = at_home.filter(|_| home.may_keep(spec));
     let others = nodes.iter().enumerate().filter(|(_, node)| node.accepts(spec) && node.cores_free >= needed);
     let elsewhere = others.min_by_key(|(_, node)| (node.cores_free, node.id)).map(|(index, _)| index);
-    let chosen = if home_keeps && home_fits {
-        Some(home_index)
-    } else {
-        elsewhere.or(home_fits.then_some(home_index))
-    };
+    let chosen = preferred.or(elsewhere).or(at_home);
     nodes[chosen.unwrap_or(home_index)].cores_free -= needed;
     chosen.map_or(Charge::Overflow, Charge::Node)
 }

@@ -77,7 +77,7 @@ fn reserved_memory_is_not_counted_again_when_used() {
     let mut nodes = [capacity(1, 9, 100)];
     let spec = spec(1, 40, home_at("n1"));
     assert!(reserve(&spec, &mut nodes).is_ok());
-    nodes[0].memory_used_bytes = 45;
+    nodes[0].resources.memory_used_bytes = 45;
     assert!(reserve(&spec, &mut nodes).is_ok());
     assert!(reserve(&spec, &mut nodes).unwrap_err().to_string().contains("free at n1"));
 }

@@ -59,22 +59,16 @@ async fn handshake(
     (parent, pid): (&Process, u32),
     socket: OwnedFd,
 ) -> Result<RunningProgram, AttemptEnd> {
-    let not_found = || io::Error::from(io::ErrorKind::NotFound);
-    let process = procfs::process(pid)
-        .ok_or_else(not_found)
-        .map_err(failed("the program's process has disappeared"))?;
+    let process = procfs::process(pid).ok_or(io::Error::from(io::ErrorKind::NotFound));
+    let process = process.map_err(failed("the program's process has disappeared"))?;
     let (subreaper, owner) = (Some((parent.pid, parent.start_ticks)), Some(launch.owner.uid));
     let started = StartedProcess { subreaper, owner, ..StartedProcess::from_process(&process) };
-    let (out, out_end) =
-        owned_pipe(&launch.owner).map_err(failed("cannot create a pipe for the job's output"))?;
-    let (err, err_end) =
-        owned_pipe(&launch.owner).map_err(failed("cannot create a pipe for the job's output"))?;
+    let pipe = || owned_pipe(&launch.owner).map_err(failed("cannot create a pipe for the job's output"));
+    let ((out, out_end), (err, err_end)) = (pipe()?, pipe()?);
     record.write_started(lock, &started).map_err(failed("cannot record the started process"))?;
-    let send = |message: &[u8], fd: Option<&OwnedFd>| {
-        fds::send(socket.as_fd(), message, fd.map(AsFd::as_fd)).map_err(io::Error::from)
-    };
-    send(program::STDOUT_MESSAGE, Some(&out_end))
-        .and_then(|()| send(program::STDERR_MESSAGE, Some(&err_end)))
+    let send = |message, fd| fds::send(socket.as_fd(), message, fd).map_err(io::Error::from);
+    send(program::STDOUT_MESSAGE, Some(out_end.as_fd()))
+        .and_then(|()| send(program::STDERR_MESSAGE, Some(err_end.as_fd())))
         .and_then(|()| send(program::GO_MESSAGE, None))
         .map_err(failed("cannot send the start message to the program's process"))?;
     drop((out_end, err_end));
@@ -82,11 +76,10 @@ async fn handshake(
     // opens.
     let ends_at =
         launch.time_limit_ms.and_then(|limit| Instant::now().checked_add(Duration::from_millis(limit)));
+    let reply = recv_start_result(socket);
     let reply = match ends_at {
-        Some(ends_at) => {
-            timeout_at(ends_at, recv_start_result(socket)).await.map_err(|_| AttemptEnd::TimeLimit)?
-        }
-        None => recv_start_result(socket).await,
+        Some(ends_at) => timeout_at(ends_at, reply).await.map_err(|_| AttemptEnd::TimeLimit)?,
+        None => reply.await,
     };
     match reply.map_err(failed("cannot read the start result from the program's process"))? {
         None => Ok(RunningProgram { started, outputs: [(out, Stream::Out), (err, Stream::Err)], ends_at }),

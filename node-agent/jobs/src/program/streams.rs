@@ -10,6 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use machine::exit::{ExitCode, Failure};
 use rustix::fs::{Stat, fstat, stat};
+use rustix::io::Errno;
 use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 
 use crate::launch::Launch;
@@ -17,14 +18,12 @@ use crate::launch::Launch;
 /// Replaces descriptors 0 to 2. `out` and `err` are the pipes for output that is not redirected to a file.
 pub(super) fn redirect(launch: &Launch, out: OwnedFd, err: OwnedFd) -> Result<(), Failure> {
     let setting = &launch.setting;
-    let failed = |error: rustix::io::Errno| {
-        Failure::new(ExitCode::NotStarted, "cannot set up the job's standard streams", io::Error::from(error))
-    };
+    let failed = |errno: Errno| super::failed("cannot set up the job's standard streams")(errno);
     // As in a shell, `/dev/stdout` and `/dev/stderr` name the streams as they are set up so far. The originals are closed at
     // once, so that a link to `/dev/fd/N` cannot name them.
     dup2_stdout(out).and(dup2_stderr(err)).map_err(failed)?;
     let stdin = as_path(setting.stdin.as_deref().unwrap_or(b"/dev/null"));
-    dup2_stdin(File::open(stdin).map_err(|error| file_failure("read", stdin, &error))?).map_err(failed)?;
+    dup2_stdin(File::open(stdin).map_err(|error| file_failure("read", stdin, error))?).map_err(failed)?;
     let (stdout, stderr) = (setting.stdout.as_deref().map(as_path), setting.stderr.as_deref().map(as_path));
     // The pipe of a stream that is redirected to a file has no reader, so a path that names standard error must resolve
     // to that file.
@@ -43,14 +42,11 @@ pub(super) fn redirect(launch: &Launch, out: OwnedFd, err: OwnedFd) -> Result<()
 /// its end.
 fn open_output(path: &Path, launch: &Launch, stream: impl AsFd) -> Result<File, Failure> {
     if is_same_file(path, stream) {
-        return Err(file_failure(
-            "write",
-            path,
-            &"it is a link to the stream that it replaces; omit the option instead",
-        ));
+        let why = "it is a link to the stream that it replaces; omit the option instead";
+        return Err(file_failure("write", path, why));
     }
     if is_same_file(path, io::stdin()) && path.is_file() {
-        return Err(file_failure("write", path, &"it is also the job's standard input, which would be lost"));
+        return Err(file_failure("write", path, "it is also the job's standard input, which would be lost"));
     }
     let submitted = UNIX_EPOCH + Duration::from_millis(launch.submitted_unix_ms);
     let is_written_by_job =
@@ -64,7 +60,7 @@ fn open_output(path: &Path, launch: &Launch, stream: impl AsFd) -> Result<File, 
         }
         Ok(file)
     };
-    open().map_err(|error| file_failure("write", path, &error))
+    open().map_err(|error| file_failure("write", path, error))
 }
 
 fn is_same_file(path: &Path, file: impl AsFd) -> bool {
@@ -72,7 +68,7 @@ fn is_same_file(path: &Path, file: impl AsFd) -> bool {
     identity(stat(path)).is_some_and(|named| Some(named) == identity(fstat(file)))
 }
 
-fn file_failure(verb: &str, path: &Path, why: &impl std::fmt::Display) -> Failure {
+fn file_failure(verb: &str, path: &Path, why: impl std::fmt::Display) -> Failure {
     Failure::new(ExitCode::NotStarted, format!("cannot {verb} {}", path.display()), why)
 }
 

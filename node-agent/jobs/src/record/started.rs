@@ -23,8 +23,7 @@ pub struct StartedProcess {
 
 impl StartedProcess {
     /// Captures the identity of a process.
-    #[must_use]
-    pub fn from_process(process: &procfs::Process) -> StartedProcess {
+    pub(crate) fn from_process(process: &procfs::Process) -> StartedProcess {
         let procfs::Process { pid, start_ticks, .. } = *process;
         StartedProcess { pid, start_ticks, boot_id: procfs::boot_id(), subreaper: None, owner: None }
     }
@@ -34,6 +33,11 @@ impl StartedProcess {
     pub fn process(&self) -> Option<procfs::Process> {
         let process = procfs::process(self.pid).filter(|process| !process.zombie)?;
         (process.start_ticks == self.start_ticks && procfs::boot_id() == self.boot_id).then_some(process)
+    }
+
+    /// Returns whether `process` has the program's PID and start time.
+    pub(crate) fn is_same_process(&self, process: &procfs::Process) -> bool {
+        (process.pid, process.start_ticks) == (self.pid, self.start_ticks)
     }
 
     /// Returns the mark that the program and its descendants carry.
