@@ -21,19 +21,18 @@ pub struct NodeResources {
     pub memory_bytes: u64,
     /// Memory in use, in bytes.
     pub memory_used_bytes: u64,
-    /// Whether the node is reserved for its owner or accepts no guests.
+    /// Whether the node accepts no guest processes, for example because its owner is using it.
     pub is_closed: bool,
-    /// Whether writing a job record to the node's disk has failed recently. No cores are taken for a task that could
-    /// start only there.
+    /// Whether writing a job record to the node's disk has failed recently. The node is then not chosen as a home.
     pub is_disk_failing: bool,
 }
 
 /// A node's capacity, as seen by the task scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeCapacity {
-    /// Node ID.
+    /// ID of the node.
     pub id: NodeId,
-    /// Node name.
+    /// Name of the node, which jobs use to choose or exclude it.
     pub name: String,
     /// Whether the node's agent responds.
     pub is_reachable: bool,
@@ -47,9 +46,9 @@ pub struct NodeCapacity {
     pub memory_reserved_bytes: u64,
     /// Number of tasks whose home is this node.
     pub tasks: usize,
-    /// Programs whose tasks were found to be unable to migrate from this node.
+    /// Programs whose running tasks have turned out to be unable to migrate away from this node.
     pub immobile: Vec<ProgramKey>,
-    /// Cores reserved by the running tasks of those programs.
+    /// Cores reserved by the running tasks that cannot migrate away from this node.
     pub immobile_cores: i64,
 }
 
@@ -73,19 +72,19 @@ impl NodeCapacity {
     }
 
     /// Returns whether the node currently accepts new tasks of this job.
-    fn accepts(&self, spec: &Spec) -> bool {
+    fn accepts_tasks(&self, spec: &Spec) -> bool {
         let is_open =
             !self.resources.is_closed || matches!(&spec.home, Home::Node(name) if *name == self.name);
-        is_open && self.may_keep(spec)
+        is_open && self.may_keep_tasks(spec)
     }
 
     /// Returns whether the task would fit on this node if no other task were running.
-    fn could_run(&self, spec: &Spec) -> bool {
-        self.accepts(spec) && self.resources.cores >= spec.cpus
+    fn could_run_when_idle(&self, spec: &Spec) -> bool {
+        self.accepts_tasks(spec) && self.resources.cores >= spec.cpus
     }
 
     /// Returns whether tasks of this job that started on the node may stay there.
-    fn may_keep(&self, spec: &Spec) -> bool {
+    fn may_keep_tasks(&self, spec: &Spec) -> bool {
         self.is_reachable && !self.is_drained && spec.allows_node(&self.name)
     }
 
@@ -116,20 +115,20 @@ pub fn default_home(spec: &Spec, origin: &NodeCapacity) -> Home {
 /// Returns the reason why the task has to wait.
 pub fn reserve(spec: &Spec, nodes: &mut [NodeCapacity]) -> Result<NodeId, WaitReason> {
     let home = find_home(spec, nodes)?;
-    cores::charge(home, spec, nodes);
+    cores::charge_task(home, spec, nodes);
     Ok(home)
 }
 
 /// Returns whether a task that cannot be placed is only waiting for cores that other tasks use.
 #[must_use]
 pub fn waits_for_cores(spec: &Spec, nodes: &[NodeCapacity]) -> bool {
-    choose_home(spec, nodes).is_ok() && nodes.iter().any(|node| node.could_run(spec))
+    choose_home(spec, nodes).is_ok() && nodes.iter().any(|node| node.could_run_when_idle(spec))
 }
 
 /// Holds back the free cores that a waiting task could use. Otherwise later, smaller tasks would take each core as soon
 /// as it is free.
 pub fn hold_back_cores(spec: &Spec, nodes: &mut [NodeCapacity]) {
-    let usable = nodes.iter_mut().filter(|node| node.could_run(spec));
+    let usable = nodes.iter_mut().filter(|node| node.could_run_when_idle(spec));
     usable.for_each(|node| node.cores_free = node.cores_free.min(0));
 }
 
@@ -139,7 +138,7 @@ pub fn hold_back_cores(spec: &Spec, nodes: &mut [NodeCapacity]) {
 /// Returns the reason why the task has to wait.
 pub fn find_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason> {
     let home = choose_home(spec, nodes)?;
-    cores::check(spec, nodes)?;
+    cores::check_free_cores(spec, nodes)?;
     Ok(home)
 }
 
@@ -170,14 +169,14 @@ fn choose_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitReason
         Err(WaitReason::HomeUnreachable(home))
     } else if node.is_drained {
         Err(WaitReason::HomeDrained(home))
-    } else if node.tasks >= TASKS_MAX {
+    } else if node.tasks >= TASKS_PER_HOME_MAX {
         Err(WaitReason::HomeFull { home, tasks: node.tasks })
     } else if node.resources.is_disk_failing {
         Err(WaitReason::HomeDiskFailing(home))
     } else if free_bytes < needed_bytes {
         Err(WaitReason::HomeMemory { home, free_bytes, needed_bytes })
     } else {
-        node.check_immobile(spec).map(|()| node.id)
+        node.check_immobile_tasks(spec).map(|()| node.id)
     }
 }
 
@@ -190,11 +189,11 @@ fn choose_any_home(spec: &Spec, nodes: &[NodeCapacity]) -> Result<NodeId, WaitRe
         if suitable.is_empty() { Err(reason) } else { Ok(()) }
     };
     let needed_bytes = spec.memory_bytes;
-    require(&|node| node.accepts(spec) && node.tasks < TASKS_MAX, WaitReason::NoOpenNode)?;
+    require(&|node| node.accepts_tasks(spec) && node.tasks < TASKS_PER_HOME_MAX, WaitReason::NoOpenNode)?;
     require(&|node| node.resources.cores >= spec.cpus, WaitReason::NoNodeWithCores(spec.cpus))?;
     require(&|node| node.memory_free_bytes() >= needed_bytes, WaitReason::NoNodeWithMemory(needed_bytes))?;
     require(&|node| !node.resources.is_disk_failing, WaitReason::AllDisksFailing)?;
-    suitable.retain(|node| node.check_immobile(spec).is_ok());
+    suitable.retain(|node| node.check_immobile_tasks(spec).is_ok());
     // Do not rank by free memory: every node sees different values, and all must choose the same home.
     let best = suitable.iter().max_by_key(|node| (node.cores_free, Reverse(node.id)));
     best.map(|node| node.id).ok_or(WaitReason::AllBusyWithImmobile)
@@ -225,7 +224,7 @@ fn memory_shortfall(spec: &Spec, node: &NodeCapacity) -> Option<String> {
 
 /// Maximum number of running tasks with the same home. Without it, tasks that request no cores would be admitted
 /// without bound.
-const TASKS_MAX: usize = 1000;
+const TASKS_PER_HOME_MAX: usize = 1000;
 
 #[cfg(test)]
 mod tests;

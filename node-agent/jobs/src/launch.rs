@@ -25,7 +25,7 @@ pub struct Launch {
     pub time_limit_ms: Option<u64>,
     /// Path of the agent's socket, for notifying it when the attempt starts or ends.
     pub agent: PathBuf,
-    /// The wardens' directory, where lost processes are reported.
+    /// The wardens' runtime directory, through which they tell the job's parent that a migrated process was lost.
     pub wardens: PathBuf,
 }
 
@@ -68,8 +68,8 @@ impl Launch {
     }
 }
 
-/// Converts a failure to start into the result that the queue stores.
-pub(crate) fn not_started(failure: &Failure) -> AttemptEnd {
+/// Converts the failure to start a job's program into the attempt's result, as the job queue stores it.
+pub(crate) fn failure_to_attempt_end(failure: &Failure) -> AttemptEnd {
     let code = match failure.code {
         ExitCode::NotExecutable | ExitCode::CommandNotFound => failure.code as u8,
         _ => ExitCode::NotStarted as u8,

@@ -6,13 +6,13 @@ use std::io;
 use cluster::queue::ResourceLimit;
 use rustix::process::{Resource, Rlimit};
 
-/// Returns the resource limits of a process that can be read.
+/// Reads the resource limits of a process from `/proc/PID/limits`, omitting any that cannot be read.
 #[must_use]
 pub fn read(pid: u32) -> Vec<ResourceLimit> {
-    parse(&fs::read_to_string(format!("/proc/{pid}/limits")).unwrap_or_default())
+    parse_limits(&fs::read_to_string(format!("/proc/{pid}/limits")).unwrap_or_default())
 }
 
-fn parse(text: &str) -> Vec<ResourceLimit> {
+fn parse_limits(text: &str) -> Vec<ResourceLimit> {
     let value = |word: Option<&str>| match word? {
         "unlimited" => Some(None),
         digits => digits.parse().ok().map(Some),
@@ -27,7 +27,7 @@ fn parse(text: &str) -> Vec<ResourceLimit> {
 
 /// Sets a limit, clamped to this process's hard limit if necessary: the owner's limit may exceed what this machine
 /// allows.
-pub(super) fn set(limit: &ResourceLimit) -> io::Result<()> {
+pub(super) fn set_limit(limit: &ResourceLimit) -> io::Result<()> {
     let Some((resource, _)) = RESOURCES.get(limit.resource as usize) else { return Ok(()) };
     match rustix::process::setrlimit(*resource, Rlimit { current: limit.soft, maximum: limit.hard }) {
         Err(rustix::io::Errno::PERM) => {

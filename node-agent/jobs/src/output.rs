@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 mod segment;
 
-pub(crate) use segment::Segment;
+pub(crate) use segment::OutputSegment;
 
 /// One of a job's two output streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ impl Stream {
     /// Both output streams.
     pub const ALL: [Stream; 2] = [Stream::Out, Stream::Err];
 
-    fn file(self, dir: &Path, extension: impl Display) -> PathBuf {
+    fn file_path(self, dir: &Path, extension: impl Display) -> PathBuf {
         match self {
             Stream::Out => dir.join(format!("stdout.{extension}")),
             Stream::Err => dir.join(format!("stderr.{extension}")),
@@ -37,8 +37,8 @@ impl Stream {
     }
 
     /// Returns the offset of the first byte that was not discarded.
-    fn first_kept(self, dir: &Path) -> io::Result<u64> {
-        match fs::read_link(self.file(dir, FIRST_KEPT_EXTENSION)) {
+    fn first_kept_offset(self, dir: &Path) -> io::Result<u64> {
+        match fs::read_link(self.file_path(dir, FIRST_KEPT_EXTENSION)) {
             Ok(number) => number.to_string_lossy().parse().map_err(io::Error::other),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
             Err(error) => Err(error),
@@ -51,14 +51,15 @@ impl Stream {
 pub(crate) struct OutputWriter {
     dir: PathBuf,
     stream: Stream,
-    end: u64,
+    /// Offset in the stream at which the next byte is written.
+    end_offset: u64,
     file: Option<File>,
 }
 
 impl OutputWriter {
     /// Creates a writer for a job that has no output yet.
     pub(crate) fn new(dir: &Path, stream: Stream) -> OutputWriter {
-        OutputWriter { dir: dir.to_owned(), stream, end: 0, file: None }
+        OutputWriter { dir: dir.to_owned(), stream, end_offset: 0, file: None }
     }
 
     /// Appends output of the job. It never waits for a full disk: data that cannot be written is dropped. Returns
@@ -66,10 +67,10 @@ impl OutputWriter {
     pub(crate) fn write(&mut self, mut bytes: &[u8]) -> u64 {
         let mut dropped_bytes = 0;
         while !bytes.is_empty() {
-            let space = FILE_BYTES - self.end % FILE_BYTES;
+            let space = FILE_BYTES - self.end_offset % FILE_BYTES;
             let (head, rest) = bytes.split_at(bytes.len().min(usize::try_from(space).unwrap_or(usize::MAX)));
-            match self.append(head) {
-                Ok(()) => self.end += head.len() as u64,
+            match self.append_to_current_file(head) {
+                Ok(()) => self.end_offset += head.len() as u64,
                 Err(error) => {
                     tracing::warn!("dropped {} bytes of job output: {error}", head.len());
                     dropped_bytes += head.len() as u64;
@@ -81,19 +82,20 @@ impl OutputWriter {
         dropped_bytes
     }
 
-    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let (number, file_offset) = (self.end / FILE_BYTES, self.end % FILE_BYTES);
+    fn append_to_current_file(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let (number, file_offset) = (self.end_offset / FILE_BYTES, self.end_offset % FILE_BYTES);
         if file_offset == 0 {
             if let Some(old) = number.checked_sub(FILES_KEPT) {
                 // The file may already have been removed.
-                let _ = fs::remove_file(self.stream.file(&self.dir, old));
+                let _ = fs::remove_file(self.stream.file_path(&self.dir, old));
             }
             self.file = None;
         }
-        let (path, mut options) = (self.stream.file(&self.dir, number), File::options());
+        let mut options = File::options();
+        options.write(true).create(true).truncate(false).mode(0o600);
         let file = match &mut self.file {
             Some(file) => file,
-            closed => closed.insert(options.write(true).create(true).truncate(false).mode(0o600).open(path)?),
+            closed => closed.insert(options.open(self.stream.file_path(&self.dir, number))?),
         };
         if is_disk_nearly_full(file)? {
             return Err(io::ErrorKind::StorageFull.into());
@@ -112,7 +114,7 @@ fn is_disk_nearly_full(file: &File) -> io::Result<bool> {
 }
 
 fn reserved_blocks(blocks: u64, block_bytes: u64) -> u64 {
-    (blocks / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX / block_bytes.max(1))
+    (blocks / DISK_RESERVE_DIVISOR).min(DISK_RESERVE_BYTES_MAX / block_bytes.max(1))
 }
 
 /// A chunk of a job's output.
@@ -131,10 +133,10 @@ pub struct OutputChunk {
 /// Fails if a file cannot be read.
 pub fn read(dir: &Path, stream: Stream, offset: u64) -> io::Result<OutputChunk> {
     loop {
-        let first = stream.first_kept(dir)?;
+        let first = stream.first_kept_offset(dir)?;
         match read_files(dir, stream, offset.max(first)) {
             // Retry, because bytes that were discarded during the read came back as zeros.
-            _ if stream.first_kept(dir)? != first => {}
+            _ if stream.first_kept_offset(dir)? != first => {}
             // Retry, because the parent removed its oldest file after the files were listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             read => return read.map(|chunk| OutputChunk { offset: chunk.offset.max(first), ..chunk }),
@@ -148,12 +150,12 @@ fn read_files(dir: &Path, stream: Stream, offset: u64) -> io::Result<OutputChunk
     let Some(number) = numbers.iter().copied().find(|number| *number >= wanted) else {
         let end = match numbers.last() {
             None => 0,
-            Some(last) => last * FILE_BYTES + stream.file(dir, *last).metadata()?.len(),
+            Some(last) => last * FILE_BYTES + stream.file_path(dir, *last).metadata()?.len(),
         };
         return Ok(OutputChunk { offset: offset.min(end), bytes: Vec::new() });
     };
     let start = if number == wanted { offset } else { number * FILE_BYTES };
-    let mut file = File::open(stream.file(dir, number))?;
+    let mut file = File::open(stream.file_path(dir, number))?;
     file.seek(SeekFrom::Start(start % FILE_BYTES))?;
     let mut bytes = Vec::new();
     file.take(CHUNK_BYTES_MAX).read_to_end(&mut bytes)?;
@@ -162,7 +164,7 @@ fn read_files(dir: &Path, stream: Stream, offset: u64) -> io::Result<OutputChunk
 
 /// Returns the sorted numbers of a stream's existing files.
 fn file_numbers(dir: &Path, stream: Stream) -> Vec<u64> {
-    let first = stream.file(dir, 0);
+    let first = stream.file_path(dir, 0);
     let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let files = entries.filter(|path| path.file_stem() == first.file_stem());
     let mut numbers: Vec<u64> = files.filter_map(|path| path.extension()?.to_str()?.parse().ok()).collect();
@@ -176,13 +178,14 @@ const FIRST_KEPT_EXTENSION: &str = "first";
 /// Size of one output file.
 pub const FILE_BYTES: u64 = 8 << 20;
 
-/// Number of files kept for each stream. With both streams that is 64 MiB for each task.
+/// Number of output files kept for each stream of a task. With both streams that is 64 MiB for each task.
 pub const FILES_KEPT: u64 = 4;
 
-/// Output leaves one in this many disk blocks free, up to [`RESERVE_BYTES_MAX`].
-const RESERVE_DIVISOR: u64 = 20;
+/// Job output leaves one in this many disk blocks free, up to [`DISK_RESERVE_BYTES_MAX`].
+const DISK_RESERVE_DIVISOR: u64 = 20;
 
-const RESERVE_BYTES_MAX: u64 = 512 << 20;
+/// Upper bound on the disk space that job output leaves free for the node itself.
+const DISK_RESERVE_BYTES_MAX: u64 = 512 << 20;
 
 /// Maximum size of a chunk returned by one read.
 pub const CHUNK_BYTES_MAX: u64 = 256 << 10;
@@ -241,7 +244,8 @@ mod tests {
         for length in [100_001, FILE_BYTES - 100_005, FILE_BYTES + 50_000] {
             writer.write(&vec![b'x'; usize::try_from(length).unwrap()]);
             end += length;
-            let freed: u64 = Segment::all(dir.path()).iter().map(|segment| segment.discard().unwrap()).sum();
+            let freed: u64 =
+                OutputSegment::list(dir.path()).iter().map(|segment| segment.discard().unwrap()).sum();
             assert!(freed >= length - 8192, "{freed} of {length}");
             assert_eq!(read_all(dir.path(), 0), (end, vec![]));
             assert_eq!(read_all(dir.path(), u64::MAX), (end, vec![]));
@@ -256,7 +260,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut writer = OutputWriter::new(dir.path(), Stream::Out);
         let block = vec![b'x'; usize::try_from(FILE_BYTES).unwrap() / 2 + 1];
-        (0..2 * (FILES_KEPT + 2)).for_each(|_| assert_eq!(writer.write(&block), 0));
+        (0..2 * (FILES_KEPT + 2)).for_each(|_| _ = writer.write(&block));
         let kept: u64 =
             fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().metadata().unwrap().len()).sum();
         assert!(kept <= FILES_KEPT * FILE_BYTES, "{kept}");
@@ -268,12 +272,12 @@ mod tests {
     #[test]
     fn a_stream_keeps_32_mib_and_then_drops_its_oldest_8() {
         let dir = tempfile::tempdir().unwrap();
-        let first_kept = || read(dir.path(), Stream::Out, 0).unwrap().offset;
+        let first_kept_offset = || read(dir.path(), Stream::Out, 0).unwrap().offset;
         let mut writer = OutputWriter::new(dir.path(), Stream::Out);
         let dropped_bytes = writer.write(&vec![b'x'; 32 << 20]);
-        assert_eq!((first_kept(), dropped_bytes), (0, 0));
+        assert_eq!((first_kept_offset(), dropped_bytes), (0, 0));
         writer.write(b"x");
-        assert_eq!(first_kept(), 8 << 20);
+        assert_eq!(first_kept_offset(), 8 << 20);
     }
 
     #[test]

@@ -26,15 +26,17 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::output::OutputWriter;
-use crate::record::{Lock, Record, Status};
-use spawn::{RunningProgram, start};
+use crate::record::{Record, RecordLock, Status};
+use spawn::{RunningProgram, start_program};
 use supervise::Supervisor;
 
 mod spawn;
 mod supervise;
 
-/// Supervises one attempt until it ends. `notify` prompts the agent at the given socket to check the task after each
-/// change; an agent that is down checks by itself when it starts.
+/// Runs the parent process of the attempt whose record is in `dir`, until the attempt ends.
+///
+/// `notify` prompts the agent at the given socket to check the task after each change; an agent that is down
+/// checks by itself when it starts.
 ///
 /// # Errors
 /// Fails if the record cannot be read or the parent cannot be set up. The result of the attempt itself goes into the
@@ -54,10 +56,14 @@ pub fn main(dir: &Path, notify: impl AsyncFn(&Path, TaskId)) -> Result<(), Failu
     runtime.block_on(run_attempt(&record, &lock, notify)).map_err(failed)
 }
 
-async fn run_attempt(record: &Record, lock: &Lock, notify: impl AsyncFn(&Path, TaskId)) -> io::Result<()> {
+async fn run_attempt(
+    record: &Record,
+    lock: &RecordLock,
+    notify: impl AsyncFn(&Path, TaskId),
+) -> io::Result<()> {
     let launch = record.launch()?;
     let notify_agent = async || {
-        let _ = timeout(NOTIFY_TIMEOUT, notify(&launch.agent, launch.task)).await;
+        let _ = timeout(NOTIFY_AGENT_TIMEOUT, notify(&launch.agent, launch.task)).await;
     };
     let signals = forwarded_signals()?;
     // Access the record through a descriptor: once it is removed, a job of another cluster may reuse its name.
@@ -67,7 +73,8 @@ async fn run_attempt(record: &Record, lock: &Lock, notify: impl AsyncFn(&Path, T
     let losses = LossInbox::create(&launch.wardens, &parent)?;
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     let exits = signal(SignalKind::child())?;
-    let RunningProgram { started, outputs, ends_at } = match start(record, lock, &launch, &parent).await? {
+    let program = start_program(record, lock, &launch, &parent).await?;
+    let RunningProgram { started, outputs, deadline } = match program {
         Ok(program) => program,
         Err(end) => {
             write_status_with_retry(&pinned_record, lock, &Status::from_end(end)).await;
@@ -83,13 +90,13 @@ async fn run_attempt(record: &Record, lock: &Lock, notify: impl AsyncFn(&Path, T
         tokio::spawn(copy_output(output, writer, Arc::clone(&dropped)))
     });
     let mut copies = join_all(copies);
-    let end = supervisor.wait_for_program(ends_at, losses, signals).await;
+    let end = supervisor.wait_for_program(deadline, losses, signals).await;
     // The program's output is already in the pipes, but leftover processes may keep them open for a long time.
-    let is_drained = timeout(DRAIN_TIMEOUT, &mut copies).await.is_ok();
+    let is_drained = timeout(OUTPUT_DRAIN_TIMEOUT, &mut copies).await.is_ok();
     let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
     write_status_with_retry(&pinned_record, lock, &Status { end, dropped_bytes, has_leftovers }).await;
     notify_agent().await;
-    supervisor.wait_for_leftovers().await;
+    supervisor.wait_for_descendants().await;
     if !is_drained {
         copies.await;
     }
@@ -97,7 +104,7 @@ async fn run_attempt(record: &Record, lock: &Lock, notify: impl AsyncFn(&Path, T
 }
 
 async fn copy_output(mut output: Receiver, mut writer: OutputWriter, dropped: Arc<AtomicU64>) {
-    let mut buffer = vec![0; COPY_BYTES];
+    let mut buffer = vec![0; OUTPUT_BUFFER_BYTES];
     while let Ok(length @ 1..) = output.read(&mut buffer).await {
         dropped.fetch_add(writer.write(&buffer[..length]), Ordering::Relaxed);
     }
@@ -105,7 +112,7 @@ async fn copy_output(mut output: Receiver, mut writer: OutputWriter, dropped: Ar
 
 /// Returns a channel of the received signals that must be forwarded to the program.
 fn forwarded_signals() -> io::Result<mpsc::Receiver<Signal>> {
-    let (sender, receiver) = mpsc::channel(SIGNALS_MAX);
+    let (sender, receiver) = mpsc::channel(QUEUED_SIGNALS_MAX);
     for forwarded in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2] {
         let mut stream = signal(SignalKind::from_raw(forwarded.as_raw()))?;
         let sender = sender.clone();
@@ -121,8 +128,8 @@ fn forwarded_signals() -> io::Result<mpsc::Receiver<Signal>> {
 }
 
 /// Writes the status, retrying indefinitely, because only this process knows it.
-async fn write_status_with_retry(record: &Record, lock: &Lock, status: &Status) {
-    let mut pause = WRITE_RETRY_MIN;
+async fn write_status_with_retry(record: &Record, lock: &RecordLock, status: &Status) {
+    let mut pause = STATUS_RETRY_DELAY_MIN;
     while let Err(error) = record.write_status(lock, status) {
         tracing::error!("{}: cannot write the job's status, will retry: {error}", record.dir().display());
         // The record was removed with the job, or with the whole cluster.
@@ -130,7 +137,7 @@ async fn write_status_with_retry(record: &Record, lock: &Lock, status: &Status) 
             return;
         }
         sleep(pause).await;
-        pause = (pause * 2).min(WRITE_RETRY_MAX);
+        pause = (pause * 2).min(STATUS_RETRY_DELAY_MAX);
     }
 }
 
@@ -141,15 +148,15 @@ pub const PARENT_VERB: &str = "job-parent";
 pub const PROGRAM_VERB: &str = "job-program";
 
 /// Time allowed for draining the output pipes after the program has exited.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+const NOTIFY_AGENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-const WRITE_RETRY_MIN: Duration = Duration::from_millis(100);
+const STATUS_RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
-const WRITE_RETRY_MAX: Duration = Duration::from_secs(5);
+const STATUS_RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
-const COPY_BYTES: usize = 64 << 10;
+const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 
 /// Capacity of the queue of signals to forward. Further signals stay pending.
-const SIGNALS_MAX: usize = 16;
+const QUEUED_SIGNALS_MAX: usize = 16;

@@ -19,21 +19,21 @@ use machine::sys::{confine, fds, spawn};
 use rustix::fs::Mode;
 use transport::wire;
 
-use crate::launch::{Launch, not_started};
+use crate::launch::{Launch, failure_to_attempt_end};
 use crate::limits;
 use crate::record::Record;
 use crate::start::exec_failure;
 
 mod streams;
 
-/// Message from the parent that carries the standard output descriptor.
+/// Message from the job's parent that carries the standard output descriptor.
 pub(super) const STDOUT_MESSAGE: &[u8] = b"out";
 
-/// Message from the parent that carries the standard error descriptor.
+/// Message from the job's parent that carries the standard error descriptor.
 pub(super) const STDERR_MESSAGE: &[u8] = b"err";
 
-/// Message from the parent that allows the program to start.
-pub(super) const GO_MESSAGE: &[u8] = b"go";
+/// Message from the job's parent that allows the program to start.
+pub(super) const START_MESSAGE: &[u8] = b"go";
 
 /// Executes the program. Returns only if that fails, after reporting the failure to the parent. Must be called before
 /// the process opens any descriptor.
@@ -41,12 +41,14 @@ pub fn main(dir: &Path) -> ExitCode {
     // The process that started the parent may have leaked descriptors opened by root.
     let closed = spawn::close_others(&[0, 1, 2]);
     let Ok(parent) = io::stdin().as_fd().try_clone_to_owned() else { return ExitCode::NotStarted };
-    let failure = match closed {
-        Ok(()) => prepare(dir, &parent).map_or_else(|failure| failure, |launch| exec_program(&launch)),
-        Err(error) => Failure::new(ExitCode::NotStarted, "cannot close inherited descriptors", error),
+    let closed = closed
+        .map_err(|error| Failure::new(ExitCode::NotStarted, "cannot close inherited descriptors", error));
+    let failure = match closed.and_then(|()| prepare_process(dir, &parent)) {
+        Ok(launch) => exec_program(&launch),
+        Err(failure) => failure,
     };
     let mut bytes = Vec::new();
-    if wire::encode(&not_started(&failure), &mut bytes).is_ok() {
+    if wire::encode(&failure_to_attempt_end(&failure), &mut bytes).is_ok() {
         // Ignore the error if the parent has exited.
         let _ = fds::send(parent.as_fd(), &bytes, None);
     }
@@ -54,7 +56,7 @@ pub fn main(dir: &Path) -> ExitCode {
 }
 
 /// Decodes the failure report that the program's process sent to its parent.
-pub(super) fn decode_failure(bytes: &[u8]) -> AttemptEnd {
+pub(super) fn decode_failure_report(bytes: &[u8]) -> AttemptEnd {
     wire::decode(bytes).unwrap_or(AttemptEnd::NotStarted {
         code: 125,
         reason: "the program's process sent an invalid failure report".into(),
@@ -62,16 +64,17 @@ pub(super) fn decode_failure(bytes: &[u8]) -> AttemptEnd {
 }
 
 /// Sets up the session, limits, credentials, working directory and standard streams for the job's owner.
-fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
+fn prepare_process(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
     // Read the record while still root, because only root may access it.
-    let launch =
-        Record::from_dir(dir.to_owned()).launch().map_err(failed("cannot read the job's launch file"))?;
-    let (out, err) =
-        wait_for_go(parent).map_err(failed("cannot receive the start message from the job's parent"))?;
-    rustix::process::setsid().map_err(failed("cannot create a session"))?;
+    let record = Record::from_dir(dir.to_owned());
+    let launch = record.launch().map_err(setup_failure("cannot read the job's launch file"))?;
+    let (out, err) = wait_for_start_message(parent)
+        .map_err(setup_failure("cannot receive the start message from the job's parent"))?;
+    rustix::process::setsid().map_err(setup_failure("cannot create a session"))?;
     rustix::process::umask(Mode::from_raw_mode(launch.setting.umask & 0o777));
     for limit in &launch.setting.limits {
-        limits::set(limit).map_err(failed(format!("cannot set resource limit {}", limit.resource)))?;
+        limits::set_limit(limit)
+            .map_err(setup_failure(format!("cannot set resource limit {}", limit.resource)))?;
     }
     if let Some(own) = procfs::process(std::process::id()) {
         // Without the mark, descendants are still found below the job's parent.
@@ -79,21 +82,21 @@ fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
     }
     let Owner { uid, gid, groups } = &launch.owner;
     confine::become_user(*uid, *gid, groups)
-        .map_err(failed(format!("cannot become uid {uid}, gid {gid}")))?;
+        .map_err(setup_failure(format!("cannot become uid {uid}, gid {gid}")))?;
     // From here on the process has only the owner's permissions.
     let dir = Path::new(OsStr::from_bytes(&launch.setting.dir));
-    std::env::set_current_dir(dir).map_err(failed(format!("cannot enter {}", dir.display())))?;
-    streams::redirect(&launch, out, err)?;
+    std::env::set_current_dir(dir).map_err(setup_failure(format!("cannot enter {}", dir.display())))?;
+    streams::redirect_standard_streams(&launch, out, err)?;
     Ok(launch)
 }
 
 /// Returns a function that turns an error into the failure of the setup step `what`.
-fn failed<E: Into<io::Error>>(what: impl Into<String>) -> impl FnOnce(E) -> Failure {
+fn setup_failure<E: Into<io::Error>>(what: impl Into<String>) -> impl FnOnce(E) -> Failure {
     move |error| Failure::new(ExitCode::NotStarted, what, error.into())
 }
 
 /// Waits until the job's parent allows the program to start. Returns the pipes for standard output and standard error.
-fn wait_for_go(parent: &OwnedFd) -> io::Result<(OwnedFd, OwnedFd)> {
+fn wait_for_start_message(parent: &OwnedFd) -> io::Result<(OwnedFd, OwnedFd)> {
     let (mut out, mut err) = (None, None);
     let mut message = [0; 16];
     loop {
@@ -102,7 +105,7 @@ fn wait_for_go(parent: &OwnedFd) -> io::Result<(OwnedFd, OwnedFd)> {
             [] => return Err(io::ErrorKind::UnexpectedEof.into()),
             STDOUT_MESSAGE => out = fd,
             STDERR_MESSAGE => err = fd,
-            GO_MESSAGE => return out.zip(err).ok_or(io::ErrorKind::InvalidData.into()),
+            START_MESSAGE => return out.zip(err).ok_or(io::ErrorKind::InvalidData.into()),
             _ => return Err(io::ErrorKind::InvalidData.into()),
         }
     }

@@ -1,6 +1,6 @@
 //! Limits the disk space that the [records](crate::record) of each user's jobs use on one node, including their output.
 //!
-//! A user who exceeds the share loses the oldest data first: the whole record of a finished attempt, or an output file
+//! A user who exceeds the quota loses the oldest data first: the whole record of a finished attempt, or an output file
 //! of one that is still running.
 
 use std::collections::HashMap;
@@ -11,11 +11,11 @@ use std::{fs, io, mem};
 
 use cluster::queue::Queue;
 
-use crate::output::Segment;
+use crate::output::OutputSegment;
 use crate::record::Record;
 use crate::tree;
 
-/// Enforces the per-user disk shares for one directory of records.
+/// Enforces the per-user disk quota for one directory of job records.
 #[derive(Debug)]
 pub struct Quota {
     dir: PathBuf,
@@ -23,7 +23,7 @@ pub struct Quota {
     finished: HashMap<PathBuf, RecordSize>,
     free_bytes: u64,
     /// Growth of disk usage since the last scan.
-    grown_bytes: u64,
+    growth_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -32,50 +32,53 @@ struct RecordSize {
     modified: SystemTime,
 }
 
-/// The records of one user.
+/// The job records of one user, and the disk space that they use.
 #[derive(Debug, Default)]
-struct Account {
+struct UserDiskUsage {
     bytes: u64,
     finished: Vec<(Record, RecordSize)>,
     running: Vec<Record>,
 }
 
 /// A record or output file that can be removed to free space.
-enum Victim {
+enum RemovableData {
     Record(Record, u64),
-    Segment(Segment),
+    Segment(OutputSegment),
 }
 
 impl Quota {
     /// Creates the quota for the records in `dir`.
     #[must_use]
     pub fn new(dir: PathBuf) -> Quota {
-        Quota { dir, finished: HashMap::new(), free_bytes: 0, grown_bytes: 0 }
+        Quota { dir, finished: HashMap::new(), free_bytes: 0, growth_bytes: 0 }
     }
 
-    /// Removes data until every user is within the share. Unless `must_scan` is set, it reads the records only if disk
-    /// usage has grown noticeably, so it is cheap to call often. It blocks on disk I/O.
+    /// Removes old job records and output until every user is within the disk quota.
+    ///
+    /// Unless `must_scan` is set, it reads the records only if disk usage has grown noticeably, so it is cheap to call
+    /// often. It blocks on disk I/O.
     pub fn enforce(&mut self, queue: &Queue, must_scan: bool) {
         let Ok(disk) = rustix::fs::statvfs(&self.dir) else { return };
-        let share = share(disk.f_blocks.saturating_mul(disk.f_frsize));
+        let quota_bytes = user_quota_bytes(disk.f_blocks.saturating_mul(disk.f_frsize));
         let free_bytes = disk.f_bfree.saturating_mul(disk.f_frsize);
-        self.grown_bytes += mem::replace(&mut self.free_bytes, free_bytes).saturating_sub(free_bytes);
-        if !must_scan && self.grown_bytes < share / SCANS_PER_SHARE {
+        self.growth_bytes += mem::replace(&mut self.free_bytes, free_bytes).saturating_sub(free_bytes);
+        if !must_scan && self.growth_bytes < quota_bytes / SCANS_PER_QUOTA {
             return;
         }
-        self.grown_bytes = 0;
-        for (uid, account) in self.scan(queue).into_iter().filter(|(_, account)| account.bytes > share) {
-            let mib = share >> 20;
+        self.growth_bytes = 0;
+        let users = self.usage_by_user(queue);
+        for (uid, usage) in users.into_iter().filter(|(_, usage)| usage.bytes > quota_bytes) {
+            let mib = quota_bytes >> 20;
             tracing::info!(
                 "the jobs of uid {uid} use more than {mib} MiB of disk: removing the oldest output"
             );
             // Update the baseline, so that writes into the freed space count as growth.
-            self.free_bytes = self.free_bytes.saturating_add(account.reduce_to(share));
+            self.free_bytes = self.free_bytes.saturating_add(usage.reduce_to(quota_bytes));
         }
     }
 
-    fn scan(&mut self, queue: &Queue) -> HashMap<u32, Account> {
-        let mut accounts: HashMap<u32, Account> = HashMap::new();
+    fn usage_by_user(&mut self, queue: &Queue) -> HashMap<u32, UserDiskUsage> {
+        let mut users: HashMap<u32, UserDiskUsage> = HashMap::new();
         let cache = mem::take(&mut self.finished);
         for (task, record) in Record::all(&self.dir) {
             let (Some(job), Some(attempt)) = (queue.job(task.job), record.attempt()) else { continue };
@@ -84,40 +87,40 @@ impl Quota {
                 || job.stored_task(task.index).is_some_and(|task| attempt < task.attempt);
             let cached = cache.get(record.dir()).copied();
             let is_finished = cached.is_some() || (is_over && has_no_process(&record));
-            let size = cached.unwrap_or_else(|| measure(record.dir()));
-            let account = accounts.entry(job.owner.uid).or_default();
-            account.bytes += size.bytes;
+            let size = cached.unwrap_or_else(|| measure_record(record.dir()));
+            let usage = users.entry(job.owner.uid).or_default();
+            usage.bytes += size.bytes;
             if is_finished {
                 self.finished.insert(record.dir().to_owned(), size);
-                account.finished.push((record, size));
+                usage.finished.push((record, size));
             } else {
-                account.running.push(record);
+                usage.running.push(record);
             }
         }
-        accounts
+        users
     }
 }
 
-impl Account {
-    /// Removes the oldest data until at most `share` bytes are left. Returns the number of bytes freed.
-    fn reduce_to(self, share: u64) -> u64 {
+impl UserDiskUsage {
+    /// Removes the oldest data until at most `quota_bytes` are left. Returns the number of bytes freed.
+    fn reduce_to(self, quota_bytes: u64) -> u64 {
         let mut victims = Vec::new();
         for (record, size) in self.finished {
-            victims.push((size.modified, Victim::Record(record, size.bytes)));
+            victims.push((size.modified, RemovableData::Record(record, size.bytes)));
         }
-        for segment in self.running.iter().flat_map(|record| Segment::all(record.dir())) {
-            victims.push((segment.modified, Victim::Segment(segment)));
+        for segment in self.running.iter().flat_map(|record| OutputSegment::list(record.dir())) {
+            victims.push((segment.modified, RemovableData::Segment(segment)));
         }
         // The sort is stable, so the files of a stream stay in order if their times are equal.
         victims.sort_by_key(|(modified, _)| *modified);
         let mut freed = 0;
         for (_, victim) in victims {
-            if self.bytes.saturating_sub(freed) <= share {
+            if self.bytes.saturating_sub(freed) <= quota_bytes {
                 break;
             }
             let removed = match victim {
-                Victim::Record(record, bytes) => record.remove().map(|()| bytes),
-                Victim::Segment(segment) => segment.discard(),
+                RemovableData::Record(record, bytes) => record.remove().map(|()| bytes),
+                RemovableData::Segment(segment) => segment.discard(),
             };
             match removed {
                 Ok(bytes) => freed += bytes,
@@ -130,8 +133,8 @@ impl Account {
     }
 }
 
-/// Returns whether no process of an attempt is running. Leftover processes still write output, and `cancel` finds them
-/// through the record.
+/// Returns whether no process of an attempt is running. Descendants that outlive the program still write output, and
+/// `cancel` finds them through the record.
 fn has_no_process(record: &Record) -> bool {
     let has_leftovers = || {
         record.status().ok().flatten().is_some_and(|status| status.has_leftovers)
@@ -141,7 +144,7 @@ fn has_no_process(record: &Record) -> bool {
     !has_parent && !has_leftovers()
 }
 
-fn measure(dir: &Path) -> RecordSize {
+fn measure_record(dir: &Path) -> RecordSize {
     let files = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.metadata());
     let empty = RecordSize { bytes: 0, modified: SystemTime::UNIX_EPOCH };
     files.chain([dir.metadata()]).flatten().fold(empty, |size, file| RecordSize {
@@ -150,19 +153,20 @@ fn measure(dir: &Path) -> RecordSize {
     })
 }
 
-/// Returns the share of each user on a disk of this size.
-fn share(disk_bytes: u64) -> u64 {
+/// Returns the disk space that each user's job records and output may use on a disk of this size.
+fn user_quota_bytes(disk_bytes: u64) -> u64 {
     (disk_bytes / 10).clamp(SHARE_BYTES_MIN, SHARE_BYTES_MAX)
 }
 
-/// The smallest share. It holds all the output that is kept for one task.
+/// Lower bound on a user's disk quota for job records and output. It holds all the output that is kept for one task.
 pub const SHARE_BYTES_MIN: u64 = 100 << 20;
 
-/// The largest share. It holds the records of the largest array, if its tasks write little.
+/// Upper bound on a user's disk quota for job records and output.
+/// It holds the records of the largest array, if its tasks write little.
 pub const SHARE_BYTES_MAX: u64 = 4 << 30;
 
-/// Number of scans while disk usage grows by one share.
-const SCANS_PER_SHARE: u64 = 16;
+/// Number of times that the job records are measured while disk usage grows by one user's quota.
+const SCANS_PER_QUOTA: u64 = 16;
 
 #[cfg(test)]
 mod tests {
@@ -171,7 +175,13 @@ mod tests {
     #[test]
     fn a_share_is_a_tenth_of_the_disk_from_100_mib_to_4_gib() {
         let (least, most) = (100 << 20, 4 << 30);
-        assert_eq!([least - 1, least, least + 1].map(|tenth| share(10 * tenth)), [least, least, least + 1]);
-        assert_eq!([most - 1, most, most + 1].map(|tenth| share(10 * tenth)), [most - 1, most, most]);
+        assert_eq!(
+            [least - 1, least, least + 1].map(|tenth| user_quota_bytes(10 * tenth)),
+            [least, least, least + 1]
+        );
+        assert_eq!(
+            [most - 1, most, most + 1].map(|tenth| user_quota_bytes(10 * tenth)),
+            [most - 1, most, most]
+        );
     }
 }

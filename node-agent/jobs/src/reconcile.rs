@@ -17,20 +17,20 @@ use tokio::process::{Child, Command as Process};
 use tokio::time::sleep;
 use transport::NodeId;
 
-use crate::launch::{Launch, not_started};
+use crate::launch::{Launch, failure_to_attempt_end};
 use crate::parent::PARENT_VERB;
 use crate::record::{Record, RecordState, StartedProcess, Status};
 use crate::step::{AttemptAction, DesiredState, next_action};
 use crate::{propose, tree};
 
-/// Everything needed to reconcile one attempt.
+/// Brings one attempt of a task into the state that the job queue wants: claims, starts or stops it, or reports its result.
 #[derive(Debug)]
 pub struct AttemptReconciler {
     /// The job that the task belongs to.
     pub job: Arc<Job>,
     /// ID of the task.
     pub task: TaskId,
-    /// Attempt number.
+    /// Number of the attempt, counted from 0.
     pub attempt: u32,
     /// The state that the queue wants; `None` if this node has yet to claim the task.
     pub desired: Option<DesiredState>,
@@ -42,7 +42,7 @@ pub struct AttemptReconciler {
     pub program: PathBuf,
     /// Path of the agent's socket.
     pub socket: PathBuf,
-    /// The wardens' directory, where lost processes are reported.
+    /// The wardens' runtime directory, through which they tell the job's parent that a migrated process was lost.
     pub wardens: PathBuf,
     /// Handle to the replicated state, which holds the queue.
     pub handle: Handle,
@@ -50,7 +50,7 @@ pub struct AttemptReconciler {
     pub is_remote_submission: bool,
 }
 
-/// The result of reconciling an attempt.
+/// What is still running after an attempt of a task was reconciled with the job queue, and any error.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReconcileResult {
     /// The program, if it is running.
@@ -84,13 +84,15 @@ impl ParentProcess {
     pub async fn wait(mut self) {
         if !self.0.wait().await.is_ok_and(|status| status.success()) {
             // Back off, because the next parent may fail too, for example when memory is short.
-            sleep(RESTART_DELAY).await;
+            sleep(PARENT_RESTART_DELAY).await;
         }
     }
 }
 
 impl AttemptReconciler {
-    /// Performs the pending actions. If it spawned a parent, it also returns that, and the caller must wait for it.
+    /// Performs the actions that the attempt needs now.
+    ///
+    /// If it spawned a parent, it also returns that, and the caller must wait for it.
     pub async fn run(self) -> (ReconcileResult, Option<ParentProcess>) {
         let (mut parent, mut leftovers) = (None, None);
         let result = match self.reconcile(&mut parent, &mut leftovers).await {
@@ -100,8 +102,8 @@ impl AttemptReconciler {
         (result, parent)
     }
 
-    /// Performs actions until the attempt needs none. Returns the program if it is running. Sets `parent` if it spawned one,
-    /// and `leftovers` if descendants of an exited program keep running.
+    /// Performs actions until the attempt needs none. Returns the program if it is running. Sets `parent` if it spawned
+    /// one, and `leftovers` if descendants of an exited program keep running.
     async fn reconcile(
         &self,
         parent: &mut Option<ParentProcess>,
@@ -122,14 +124,15 @@ impl AttemptReconciler {
             match (next_action(desired, state.phase()), program) {
                 (AttemptAction::Start, _) => {
                     drop(state);
-                    let Some(end) = self.refusal() else {
+                    let Some(end) = self.reason_to_refuse() else {
                         // A resource shortage is temporary, so the task waits here and does not fail.
-                        *parent =
-                            Some(self.start_parent().map_err(|error| classify_error("start it", &error))?);
+                        let started =
+                            self.start_parent().map_err(|error| classify_error("start it", &error))?;
+                        *parent = Some(started);
                         return Ok(None);
                     };
-                    self.record_end(self.access_record("read its record", Record::inspect).await?, end)
-                        .await?;
+                    let state = self.access_record("read its record", Record::inspect).await?;
+                    self.record_end(state, end).await?;
                 }
                 (AttemptAction::ReportStart, Some(started)) => {
                     self.propose_update(Command::Started { task, attempt, node, pid: started.pid }).await?;
@@ -141,7 +144,7 @@ impl AttemptReconciler {
                 }
                 (AttemptAction::RecordEnd(end), _) => self.record_end(state, end).await?,
                 (AttemptAction::ReportEnd(end), _) => {
-                    *leftovers = self.settle_leftovers(&state, desired).await?;
+                    *leftovers = self.stop_unwanted_descendants(&state, desired).await?;
                     let at_unix_ms = unix_ms();
                     self.propose_update(Command::Ended { task, attempt, node, end, at_unix_ms }).await?;
                     // A cancellation may have been committed just before, while the task still counted as running.
@@ -159,7 +162,7 @@ impl AttemptReconciler {
 
     /// Terminates the processes that outlive the program if the task is cancelled or will be retried. Returns the
     /// program if they may keep running.
-    async fn settle_leftovers(
+    async fn stop_unwanted_descendants(
         &self,
         state: &RecordState,
         desired: DesiredState,
@@ -196,7 +199,7 @@ impl AttemptReconciler {
     }
 
     /// Returns the failure to record if this node must never start the task.
-    fn refusal(&self) -> Option<AttemptEnd> {
+    fn reason_to_refuse(&self) -> Option<AttemptEnd> {
         let (uid, gid) = (self.job.owner.uid, self.job.owner.gid);
         let why = if self.is_remote_submission && uid == 0 {
             "it would run as root, and was submitted at another node".to_owned()
@@ -205,7 +208,8 @@ impl AttemptReconciler {
         } else {
             return None;
         };
-        Some(not_started(&Failure::new(ExitCode::NotStarted, "its home node refuses to start it", why)))
+        let failure = Failure::new(ExitCode::NotStarted, "its home node refuses to start it", why);
+        Some(failure_to_attempt_end(&failure))
     }
 
     /// Spawns the parent, which notifies the agent once it has started the program.
@@ -276,5 +280,5 @@ fn is_disk_failure(error: &io::Error) -> bool {
 /// Name of the parent's log file in the record directory.
 const PARENT_LOG_FILE: &str = "parent.log";
 
-/// Delay before retrying after a parent has failed.
-const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// Delay before a task is reconciled again after the job's parent process has failed.
+const PARENT_RESTART_DELAY: Duration = Duration::from_secs(1);

@@ -68,11 +68,11 @@ pub enum RecordState {
     /// The parent is alive. `None` means that it is still starting the program.
     Supervised(Option<StartedProcess>),
     /// There is no parent, and none can start while this lock is held.
-    Unsupervised(Option<StartedProcess>, Lock),
+    Unsupervised(Option<StartedProcess>, RecordLock),
 }
 
 impl RecordState {
-    /// Returns the state without the attached data, as input for the decision table.
+    /// Returns the state without the process identity and the lock, as input for [`crate::step::next_action`].
     #[must_use]
     pub fn phase(&self) -> RecordPhase {
         match self {
@@ -88,7 +88,7 @@ impl RecordState {
 
 /// The record's lock. Only its holder may start the program or declare that it will never start.
 #[derive(Debug)]
-pub struct Lock(#[expect(dead_code, reason = "the file is held only for its lock")] File);
+pub struct RecordLock(#[expect(dead_code, reason = "the file is held only for its lock")] File);
 
 impl Record {
     /// Returns the record of an attempt, which may not exist on disk.
@@ -140,15 +140,16 @@ impl Record {
             _ => {}
         }
         let new = self.dir.with_extension(format!("{}.new", launch.attempt));
-        remove(&new)?;
+        remove_dir_if_exists(&new)?;
         let build = || {
             DirBuilder::new().mode(0o700).create(&new)?;
             let mut bytes = Vec::new();
             wire::encode(launch, &mut bytes).map_err(io::Error::other)?;
-            write(&new.join(LAUNCH_FILE), &bytes)?;
-            write(&new.join(LOCK_FILE), &[])?;
-            write(&new.join(PROGRAM_FILE).with_extension(TEMP_EXTENSION), &[b' '; RESERVED_BYTES])?;
-            write(&new.join(STATUS_FILE).with_extension(TEMP_EXTENSION), &[b' '; RESERVED_BYTES])?;
+            write_new_file(&new.join(LAUNCH_FILE), &bytes)?;
+            write_new_file(&new.join(LOCK_FILE), &[])?;
+            for name in [PROGRAM_FILE, STATUS_FILE] {
+                write_new_file(&new.join(name).with_extension(TEMP_EXTENSION), &[b' '; PREALLOCATED_BYTES])?;
+            }
             sync_dir(&new)?;
             self.remove()?;
             fs::rename(&new, &self.dir)?;
@@ -156,7 +157,7 @@ impl Record {
         };
         build().inspect_err(|_| {
             // Any remains are removed by the next try, or when the job is purged.
-            let _ = remove(&new);
+            let _ = remove_dir_if_exists(&new);
         })
     }
 
@@ -167,9 +168,9 @@ impl Record {
     pub fn remove(&self) -> io::Result<()> {
         // Rename first, so that no reader mistakes partly removed output for the complete output.
         let old = self.dir.with_added_extension("old");
-        remove(&old)?;
+        remove_dir_if_exists(&old)?;
         // If that fails, as on a full disk, the record is removed in place.
-        remove(if fs::rename(&self.dir, &old).is_ok() { &old } else { &self.dir })
+        remove_dir_if_exists(if fs::rename(&self.dir, &old).is_ok() { &old } else { &self.dir })
     }
 
     /// Determines the state of the attempt.
@@ -192,20 +193,20 @@ impl Record {
         }
     }
 
-    /// Takes the lock. Returns `None` if another process holds it.
+    /// Takes the record's lock without blocking. Returns `None` if another process holds it.
     ///
     /// # Errors
     /// Fails if the lock file cannot be opened or locked.
-    pub(crate) fn lock(&self) -> io::Result<Option<Lock>> {
+    pub(crate) fn lock(&self) -> io::Result<Option<RecordLock>> {
         let file = File::open(self.dir.join(LOCK_FILE))?;
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Some(Lock(file))),
+            Ok(()) => Ok(Some(RecordLock(file))),
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Reads the launch description.
+    /// Reads the record's `launch` file, which describes the program to start.
     ///
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
@@ -218,7 +219,7 @@ impl Record {
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
     pub fn started(&self) -> io::Result<Option<StartedProcess>> {
-        self.read(PROGRAM_FILE)
+        self.read_json(PROGRAM_FILE)
     }
 
     /// Reads the final status, if the attempt has ended.
@@ -226,23 +227,23 @@ impl Record {
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
     pub fn status(&self) -> io::Result<Option<Status>> {
-        self.read(STATUS_FILE)
+        self.read_json(STATUS_FILE)
     }
 
     /// Records the process that is about to execute the program.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub(crate) fn write_started(&self, _lock: &Lock, started: &StartedProcess) -> io::Result<()> {
-        self.write(PROGRAM_FILE, started)
+    pub(crate) fn write_started(&self, _lock: &RecordLock, started: &StartedProcess) -> io::Result<()> {
+        self.write_json(PROGRAM_FILE, started)
     }
 
     /// Records the final status.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub(crate) fn write_status(&self, _lock: &Lock, status: &Status) -> io::Result<()> {
-        self.write(STATUS_FILE, status)
+    pub(crate) fn write_status(&self, _lock: &RecordLock, status: &Status) -> io::Result<()> {
+        self.write_json(STATUS_FILE, status)
     }
 
     /// Notifies the parent that the program and all its descendants are being terminated.
@@ -256,14 +257,14 @@ impl Record {
     /// Like [`Record::request_stop`], and makes the parent record `end` instead of the program's status.
     ///
     /// # Errors
-    /// If the file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn impose_end(&self, end: &AttemptEnd) -> io::Result<()> {
-        self.write(STOP_REQUEST_FILE, end)
+        self.write_json(STOP_REQUEST_FILE, end)
     }
 
-    /// Returns the end that was passed to [`Record::impose_end`], if any.
-    pub(crate) fn imposed_end(&self) -> Option<AttemptEnd> {
-        self.read(STOP_REQUEST_FILE).ok().flatten()
+    /// Returns the attempt result that the agent passed to [`Record::impose_end`], if any.
+    pub(crate) fn requested_attempt_end(&self) -> Option<AttemptEnd> {
+        self.read_json(STOP_REQUEST_FILE).ok().flatten()
     }
 
     /// Returns whether termination of the attempt was requested.
@@ -271,7 +272,7 @@ impl Record {
         self.dir.join(STOP_REQUEST_FILE).exists()
     }
 
-    fn read<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
+    fn read_json<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
         match fs::read(self.dir.join(name)) {
             Ok(text) => serde_json::from_slice(&text).map(Some).map_err(Into::into),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -279,11 +280,11 @@ impl Record {
         }
     }
 
-    /// Writes into the reserved space and renames the file, so that it is either complete or absent, even after a
-    /// crash.
-    fn write<T: Serialize>(&self, name: &str, value: &T) -> io::Result<()> {
+    /// Writes `value` into the preallocated temporary file and renames that to `name`, so that the file is either
+    /// complete or absent, even after a crash.
+    fn write_json<T: Serialize>(&self, name: &str, value: &T) -> io::Result<()> {
         let mut text = serde_json::to_vec(value)?;
-        text.resize(text.len().max(RESERVED_BYTES), b' ');
+        text.resize(text.len().max(PREALLOCATED_BYTES), b' ');
         let new = self.dir.join(name).with_extension(TEMP_EXTENSION);
         let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&new)?;
         file.write_all(&text)?;
@@ -293,7 +294,7 @@ impl Record {
     }
 }
 
-fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn write_new_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(bytes)?;
     file.sync_all()
@@ -303,7 +304,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-fn remove(dir: &Path) -> io::Result<()> {
+fn remove_dir_if_exists(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -322,8 +323,9 @@ const STOP_REQUEST_FILE: &str = "unwanted";
 
 const TEMP_EXTENSION: &str = "new";
 
-/// Space reserved for each file, more than a status with the longest reason needs.
-const RESERVED_BYTES: usize = 8192;
+/// Disk space allocated in advance for a record's `program` and `status` files, more than a status with the longest
+/// reason needs.
+const PREALLOCATED_BYTES: usize = 8192;
 
 #[cfg(test)]
 mod tests;

@@ -5,21 +5,23 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use cluster::queue::{Queue, QueueUsage, Submission, respects_reserve};
 
-/// The submissions in flight from this node. Counting them keeps concurrent submissions from exceeding the limits
+/// The job submissions from this node that the Raft servers have not committed yet.
+///
+/// Counting them keeps concurrent submissions from exceeding the limits
 /// together.
 #[derive(Clone, Debug, Default)]
 pub struct PendingSubmissions(Arc<Mutex<HashMap<u64, (u32, QueueUsage)>>>);
 
 /// Queue capacity claimed for one submission, released on drop.
 #[derive(Debug)]
-pub struct Claim {
+pub struct PendingSubmissionGuard {
     pending: PendingSubmissions,
     number: u64,
 }
 
 impl PendingSubmissions {
     /// Claims the capacity that a submission needs. Returns `None` if too little would be left for other users.
-    pub fn claim(&self, queue: &Queue, submission: &Submission) -> Option<Claim> {
+    pub fn claim(&self, queue: &Queue, submission: &Submission) -> Option<PendingSubmissionGuard> {
         let (uid, usage) = (submission.owner.uid, submission.usage());
         let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let of_user = claims.values().filter(|(owner, _)| *owner == uid);
@@ -30,11 +32,11 @@ impl PendingSubmissions {
         }
         let number = (0..).find(|number| !claims.contains_key(number))?;
         claims.insert(number, (uid, usage));
-        Some(Claim { pending: self.clone(), number })
+        Some(PendingSubmissionGuard { pending: self.clone(), number })
     }
 }
 
-impl Drop for Claim {
+impl Drop for PendingSubmissionGuard {
     fn drop(&mut self) {
         self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.number);
     }
@@ -82,7 +84,7 @@ mod tests {
     #[test]
     fn pending_submissions_count_toward_the_limit() {
         let (queue, pending) = (Queue::default(), PendingSubmissions::default());
-        let claims: Vec<Claim> =
+        let claims: Vec<PendingSubmissionGuard> =
             (0..1000).map_while(|_| pending.claim(&queue, &submission(1, 250_000))).collect();
         assert!(claims.len() < 1000);
         assert!(pending.claim(&queue, &submission(2, 250_000)).is_some());

@@ -45,13 +45,13 @@ pub fn send(
     };
     let mut found = tree::processes(started, since);
     if found.iter().all(is_allowed) {
-        tree::signal_all(started, &found, signal)?;
+        tree::signal_tree(started, &found, signal)?;
     } else {
         found.retain(is_allowed);
         if found.is_empty() {
             return Err(SignalError::OtherUsers);
         }
-        found.iter().try_for_each(|process| tree::signal_one(process, signal))?;
+        found.iter().try_for_each(|process| tree::signal_process(process, signal))?;
     }
     // Repeat SIGKILL and SIGSTOP for processes forked in the meantime. After other signals, a new process may be a
     // handler's cleanup.
@@ -59,13 +59,13 @@ pub fn send(
         return Ok(());
     }
     let mut signalled: HashSet<_> = found.iter().map(|process| (process.pid, process.start_ticks)).collect();
-    for _ in 0..ROUNDS_MAX {
+    for _ in 0..RESIGNAL_ROUNDS_MAX {
         let mut new = tree::processes(started, Instant::now());
         new.retain(|process| is_allowed(process) && signalled.insert((process.pid, process.start_ticks)));
         if new.is_empty() {
             break;
         }
-        new.iter().try_for_each(|process| tree::signal_one(process, signal))?;
+        new.iter().try_for_each(|process| tree::signal_process(process, signal))?;
     }
     Ok(())
 }
@@ -74,7 +74,7 @@ pub fn send(
 fn may_signal(sender_uid: u32, process: &Process) -> bool {
     let [real, _, saved] = process.uids;
     let pid = process.pid;
-    [real, saved].contains(&sender_uid) || is_about_to_exec(pid) || is_in_namespace_of(sender_uid, pid)
+    [real, saved].contains(&sender_uid) || is_about_to_exec(pid) || is_in_user_namespace_of(sender_uid, pid)
 }
 
 /// Returns whether a process is about to switch to the job's owner and execute the job's program.
@@ -88,7 +88,7 @@ fn is_about_to_exec(pid: u32) -> bool {
 
 /// Returns whether a process is in a user namespace of the sender, as in a rootless container, where that user has all
 /// capabilities. Such a namespace maps the sender's uid and differs from this node's.
-fn is_in_namespace_of(sender_uid: u32, pid: u32) -> bool {
+fn is_in_user_namespace_of(sender_uid: u32, pid: u32) -> bool {
     let map = |pid: &str| fs::read_to_string(format!("/proc/{pid}/uid_map")).unwrap_or_default();
     let uid_map = map(&pid.to_string());
     let maps_sender = |line: &str| {
@@ -99,7 +99,7 @@ fn is_in_namespace_of(sender_uid: u32, pid: u32) -> bool {
 }
 
 /// Maximum number of extra rounds, which bounds the time that a fork bomb can cost the agent.
-const ROUNDS_MAX: usize = 4;
+const RESIGNAL_ROUNDS_MAX: usize = 4;
 
 #[cfg(test)]
 mod tests {

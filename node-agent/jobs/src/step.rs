@@ -31,11 +31,11 @@ pub enum RecordPhase {
     Missing,
     /// The record exists, but nothing was started.
     Prepared,
-    /// The parent is alive and is starting the program.
+    /// The job's parent is alive and is starting the program.
     Starting,
-    /// The parent and the program are alive.
+    /// The job's parent and the program are alive.
     Running,
-    /// The parent started the program and has died.
+    /// The job's parent started the program and has died.
     Orphaned,
     /// The attempt has ended.
     Ended(AttemptEnd),
@@ -44,17 +44,17 @@ pub enum RecordPhase {
 /// The next action for an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttemptAction {
-    /// Start the parent.
+    /// Start the job's parent process, which starts the program.
     Start,
-    /// Report the PID to the queue.
+    /// Report the program's PID to the job queue.
     ReportStart,
     /// Terminate the program. Its parent will record the result.
     Stop,
     /// Make sure that no process of the attempt is running, and record this result.
     RecordEnd(AttemptEnd),
-    /// Report the result to the queue.
+    /// Report the attempt's result to the job queue.
     ReportEnd(AttemptEnd),
-    /// Do nothing until the parent reports a change.
+    /// Do nothing until the job's parent reports a change.
     Wait,
 }
 

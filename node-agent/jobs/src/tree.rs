@@ -21,7 +21,7 @@ use crate::record::StartedProcess;
 /// Returns whether any process of an attempt exists, or has yet to be reaped by its parent.
 #[must_use]
 pub fn exists(started: &StartedProcess) -> bool {
-    !pids(started, Instant::now()).is_empty()
+    !tree_pids(started, Instant::now()).is_empty()
 }
 
 /// Returns the live processes of an attempt, parents first, from a scan no older than `since`.
@@ -30,7 +30,7 @@ pub fn exists(started: &StartedProcess) -> bool {
 /// thread.
 #[must_use]
 pub fn processes(started: &StartedProcess, since: Instant) -> Vec<Process> {
-    pids(started, since).into_iter().filter_map(procfs::process).filter(is_alive).collect()
+    tree_pids(started, since).into_iter().filter_map(procfs::process).filter(is_alive).collect()
 }
 
 /// Sends SIGTERM to the whole tree and SIGKILL after [`GRACE_PERIOD`]. Returns when no process is left.
@@ -41,29 +41,29 @@ pub async fn terminate(started: &StartedProcess) {
 
 /// Waits until the tree is empty, and kills any process that remains after `grace`.
 pub async fn kill_after(started: &StartedProcess, grace: Duration) {
-    let (kill_at, mut pause) = (Instant::now() + grace, POLL_MIN);
-    while in_background(started, exists).await {
+    let (kill_at, mut pause) = (Instant::now() + grace, EXIT_POLL_INTERVAL_MIN);
+    while run_blocking(started, exists).await {
         if Instant::now() >= kill_at {
             signal(started, Signal::KILL).await;
         }
         sleep(pause).await;
-        pause = (pause * 2).min(POLL_MAX);
+        pause = (pause * 2).min(EXIT_POLL_INTERVAL_MAX);
     }
 }
 
 /// Sends a signal once to each process of the tree, with root's permissions.
 pub async fn signal(started: &StartedProcess, signal: Signal) {
     let send = move |started: &StartedProcess| {
-        if let Err(error) = signal_all(started, &processes(started, Instant::now()), signal) {
+        if let Err(error) = signal_tree(started, &processes(started, Instant::now()), signal) {
             tracing::warn!(%error, "cannot signal all descendants of process {}", started.pid);
         }
     };
-    in_background(started, send).await;
+    run_blocking(started, send).await;
 }
 
 /// Signals `all`, which must be the whole tree. Groups are signalled with `killpg`, which misses no process that is being
 /// forked.
-pub(crate) fn signal_all(started: &StartedProcess, all: &[Process], signal: Signal) -> Result<(), Errno> {
+pub(crate) fn signal_tree(started: &StartedProcess, all: &[Process], signal: Signal) -> Result<(), Errno> {
     let is_running = all.iter().any(|process| started.is_same_process(process));
     let subreaper = live_subreaper(started);
     // Below the parent, every group but its own is in a session that the job has created. A process that was found by its
@@ -76,11 +76,11 @@ pub(crate) fn signal_all(started: &StartedProcess, all: &[Process], signal: Sign
         group.is_some_and(|group| kill_process_group(group, signal).is_ok())
     });
     let others = all.iter().filter(|process| !groups.contains(&process.group));
-    others.map(|process| signal_one(process, signal)).fold(Ok(()), Result::and)
+    others.map(|process| signal_process(process, signal)).fold(Ok(()), Result::and)
 }
 
 /// Signals exactly this process, never a later one with the same PID.
-pub(crate) fn signal_one(process: &Process, signal: Signal) -> Result<(), Errno> {
+pub(crate) fn signal_process(process: &Process, signal: Signal) -> Result<(), Errno> {
     let sent = pidfd::open(process.pid).and_then(|target| {
         let is_same = procfs::process(process.pid).is_some_and(|now| now.start_ticks == process.start_ticks);
         if is_same { pidfd::send_signal(target.as_fd(), signal.as_raw()) } else { Ok(()) }
@@ -91,7 +91,7 @@ pub(crate) fn signal_one(process: &Process, signal: Signal) -> Result<(), Errno>
     }
 }
 
-/// A process whose first thread has exited looks like a zombie while its other threads run.
+/// Returns whether any thread of the process runs. A process whose first thread has exited looks like a zombie.
 fn is_alive(process: &Process) -> bool {
     !process.zombie || process.threads > 1
 }
@@ -106,7 +106,7 @@ fn with_descendants(mut pids: Vec<u32>, children: impl Fn(u32) -> Vec<u32>) -> V
     pids
 }
 
-async fn in_background<T: Default + Send + 'static>(
+async fn run_blocking<T: Default + Send + 'static>(
     started: &StartedProcess,
     work: impl FnOnce(&StartedProcess) -> T + Send + 'static,
 ) -> T {
@@ -118,7 +118,7 @@ fn live_subreaper(started: &StartedProcess) -> Option<u32> {
     started.subreaper.filter(|(pid, start_ticks)| procfs::is_alive(*pid, *start_ticks)).map(|(pid, _)| pid)
 }
 
-fn pids(started: &StartedProcess, since: Instant) -> Vec<u32> {
+fn tree_pids(started: &StartedProcess, since: Instant) -> Vec<u32> {
     if procfs::boot_id() != started.boot_id {
         return Vec::new();
     }
@@ -127,11 +127,12 @@ fn pids(started: &StartedProcess, since: Instant) -> Vec<u32> {
         Some(pid) if Path::new(&format!("/proc/{pid}/task/{pid}/children")).exists() => {
             with_descendants(procfs::children(pid), procfs::children)
         }
-        subreaper => search(started, subreaper, &all_processes(since)),
+        subreaper => find_tree_among(started, subreaper, &all_processes(since)),
     }
 }
 
-/// Lists the node's live processes. The tasks of an array share one scan, if it started after their requests.
+/// Lists the node's live processes. Reuses the last scan of `/proc` unless it started before `since`, so that signalling
+/// all tasks of an array scans only once.
 fn all_processes(since: Instant) -> Arc<[Process]> {
     static LAST: Mutex<Option<(Instant, Arc<[Process]>)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
@@ -140,8 +141,8 @@ fn all_processes(since: Instant) -> Arc<[Process]> {
     Arc::clone(&last.get_or_insert_with(scan).1)
 }
 
-/// Finds the tree among all processes of the node.
-fn search(started: &StartedProcess, subreaper: Option<u32>, all: &[Process]) -> Vec<u32> {
+/// Finds the PIDs of an attempt's process tree in `all`, the list of the node's processes.
+fn find_tree_among(started: &StartedProcess, subreaper: Option<u32>, all: &[Process]) -> Vec<u32> {
     let is_running = all.iter().any(|process| started.is_same_process(process));
     let belongs = |process: &&Process| {
         is_running && (process.pid == started.pid || process.group == started.pid)
@@ -161,6 +162,6 @@ fn search(started: &StartedProcess, subreaper: Option<u32>, all: &[Process]) -> 
 /// Time between SIGTERM and SIGKILL.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-const POLL_MIN: Duration = Duration::from_millis(5);
+const EXIT_POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
-const POLL_MAX: Duration = Duration::from_millis(200);
+const EXIT_POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);

@@ -22,20 +22,21 @@ impl ProgramKey {
         let (ProgramSpec::Command(argv) | ProgramSpec::Lines(argv)) = &spec.program;
         let mut hasher = DefaultHasher::new();
         // Hash only a prefix, because a batch can be long and this runs for each of its tasks.
-        (argv.len(), &argv[..argv.len().min(ARGS_HASHED)], &spec.setting.dir).hash(&mut hasher);
+        (argv.len(), &argv[..argv.len().min(HASHED_ARGS_MAX)], &spec.setting.dir).hash(&mut hasher);
         ProgramKey(hasher.finish())
     }
 }
 
 impl NodeCapacity {
-    fn is_immobile_here(&self, spec: &Spec) -> bool {
+    /// Returns whether tasks of this job's program are known to be unable to migrate away from this node.
+    fn cannot_migrate_away(&self, spec: &Spec) -> bool {
         !self.immobile.is_empty() && self.immobile.contains(&ProgramKey::from_spec(spec))
     }
 
     /// Refuses a task if tasks that cannot migrate already use up this node's cores.
-    pub(super) fn check_immobile(&self, spec: &Spec) -> Result<(), WaitReason> {
+    pub(super) fn check_immobile_tasks(&self, spec: &Spec) -> Result<(), WaitReason> {
         let (taken, cores) = (self.immobile_cores, self.resources.cores);
-        match self.is_immobile_here(spec) {
+        match self.cannot_migrate_away(spec) {
             _ if spec.cpus == 0 => Ok(()),
             true if self.cores_free < i64::from(spec.cpus) => Err(WaitReason::Immobile(self.name.clone())),
             false if taken >= i64::from(cores) => {
@@ -48,10 +49,11 @@ impl NodeCapacity {
 
 /// Checks that one node has enough cores for a task, and that the cluster still has them after subtracting
 /// overcommitted cores.
-pub(super) fn check(spec: &Spec, nodes: &[NodeCapacity]) -> Result<(), WaitReason> {
+pub(super) fn check_free_cores(spec: &Spec, nodes: &[NodeCapacity]) -> Result<(), WaitReason> {
     let needed = i64::from(spec.cpus);
-    let allowed = || nodes.iter().filter(|node| node.accepts(spec));
-    let is_open = |node: &NodeCapacity| node.accepts(spec) || !node.resources.is_closed && !node.is_drained;
+    let allowed = || nodes.iter().filter(|node| node.accepts_tasks(spec));
+    let is_open =
+        |node: &NodeCapacity| node.accepts_tasks(spec) || !node.resources.is_closed && !node.is_drained;
     let balance = |node: &NodeCapacity| if is_open(node) { node.cores_free } else { node.cores_free.min(0) };
     let in_cluster: i64 = nodes.iter().filter(|node| node.is_reachable).map(balance).sum();
     let free = allowed().map(|node| node.cores_free.max(0)).sum::<i64>().min(in_cluster).max(0);
@@ -65,23 +67,29 @@ pub(super) fn check(spec: &Spec, nodes: &[NodeCapacity]) -> Result<(), WaitReaso
     Ok(())
 }
 
-/// Charges the running tasks, each given with its home, to nodes that have no charges yet.
+/// Subtracts the cores and memory of the running tasks, each given with its home, from the free capacity of `nodes`, which
+/// must not count any task yet.
 pub fn charge_running(mut running: Vec<(NodeId, &Spec)>, nodes: &mut [NodeCapacity]) {
     // Charge the tasks with the fewest possible nodes first, and large ones before small ones.
     running.sort_by_cached_key(|(home, spec)| {
-        let is_immobile = nodes.iter().any(|node| node.id == *home && node.is_immobile_here(spec));
-        (!is_immobile, nodes.iter().filter(|node| node.could_run(spec)).count(), Reverse(spec.cpus))
+        let is_immobile = nodes.iter().any(|node| node.id == *home && node.cannot_migrate_away(spec));
+        (!is_immobile, nodes.iter().filter(|node| node.could_run_when_idle(spec)).count(), Reverse(spec.cpus))
     });
-    let charged: Vec<_> = running.iter().map(|(home, spec)| (charge(*home, spec, nodes), *spec)).collect();
+    let charged: Vec<_> =
+        running.iter().map(|(home, spec)| (charge_task(*home, spec, nodes), *spec)).collect();
     // This greedy packing can fail although a valid one exists. Free cores are then unreliable on the nodes that the
     // unplaced task could use, and transitively on the nodes that tasks charged to those could use.
     let mut is_unreliable = vec![false; nodes.len()];
     loop {
         let previous = is_unreliable.clone();
         for (charge, spec) in &charged {
-            if matches!(charge, Charge::Overflow) || matches!(charge, Charge::Node(index) if previous[*index])
+            if matches!(charge, CoreCharge::Overflow)
+                || matches!(charge, CoreCharge::Node(index) if previous[*index])
             {
-                is_unreliable.iter_mut().zip(&*nodes).for_each(|(flag, node)| *flag |= node.could_run(spec));
+                is_unreliable
+                    .iter_mut()
+                    .zip(&*nodes)
+                    .for_each(|(flag, node)| *flag |= node.could_run_when_idle(spec));
             }
         }
         if is_unreliable == previous {
@@ -93,39 +101,42 @@ pub fn charge_running(mut running: Vec<(NodeId, &Spec)>, nodes: &mut [NodeCapaci
     }
 }
 
-/// Where the cores of a task were charged.
-pub(super) enum Charge {
-    /// Charged to the node with this index, which had enough free cores.
+/// The node from whose free cores the scheduler subtracted those of a task.
+pub(super) enum CoreCharge {
+    /// The cores count against the node with this index, which had enough free ones.
     Node(usize),
-    /// Charged to the task's home, because no node had enough free cores.
+    /// The cores count against the task's home, because no node had enough free cores.
     Overflow,
     /// The task needs no cores or has no choice of node.
-    Fixed,
+    NoChoice,
 }
 
-/// Charges one task: memory to its home, and cores to its home or else to the fullest node that has them.
-pub(super) fn charge(home: NodeId, spec: &Spec, nodes: &mut [NodeCapacity]) -> Charge {
+/// Subtracts one task's needs from the free capacity: its memory at its home, and its cores at its home or else at the
+/// fullest node that has enough free.
+pub(super) fn charge_task(home: NodeId, spec: &Spec, nodes: &mut [NodeCapacity]) -> CoreCharge {
     let needed = i64::from(spec.cpus);
-    let Some(home_index) = nodes.iter().position(|node| node.id == home) else { return Charge::Fixed };
+    let Some(home_index) = nodes.iter().position(|node| node.id == home) else { return CoreCharge::NoChoice };
     let home = &mut nodes[home_index];
     home.memory_reserved_bytes = home.memory_reserved_bytes.saturating_add(spec.memory_bytes);
     home.tasks += 1;
-    let is_immobile = home.is_immobile_here(spec);
+    let is_immobile = home.cannot_migrate_away(spec);
     if is_immobile {
         home.immobile_cores += needed;
     }
-    // What runs at a home that does not answer takes nothing from the others.
+    // A task of an unreachable home uses no cores of the other nodes.
     if needed == 0 || is_immobile || !home.is_reachable {
         home.cores_free -= needed;
-        return Charge::Fixed;
+        return CoreCharge::NoChoice;
     }
     let at_home = (home.cores_free >= needed).then_some(home_index);
-    let preferred = at_home.filter(|_| home.may_keep(spec));
-    let others = nodes.iter().enumerate().filter(|(_, node)| node.accepts(spec) && node.cores_free >= needed);
+    let preferred = at_home.filter(|_| home.may_keep_tasks(spec));
+    let others =
+        nodes.iter().enumerate().filter(|(_, node)| node.accepts_tasks(spec) && node.cores_free >= needed);
     let elsewhere = others.min_by_key(|(_, node)| (node.cores_free, node.id)).map(|(index, _)| index);
     let chosen = preferred.or(elsewhere).or(at_home);
     nodes[chosen.unwrap_or(home_index)].cores_free -= needed;
-    chosen.map_or(Charge::Overflow, Charge::Node)
+    chosen.map_or(CoreCharge::Overflow, CoreCharge::Node)
 }
 
-const ARGS_HASHED: usize = 16;
+/// Number of leading arguments of a command line that go into its [`ProgramKey`].
+const HASHED_ARGS_MAX: usize = 16;

@@ -45,7 +45,7 @@ fn tasks_that_need_no_core_are_limited_too() {
     let mut nodes = [capacity(1, 2, 100)];
     for home in [home_at("n1"), Home::Any] {
         let spec = spec(0, 0, home);
-        while nodes[0].tasks < TASKS_MAX {
+        while nodes[0].tasks < TASKS_PER_HOME_MAX {
             assert!(reserve(&spec, &mut nodes).is_ok());
         }
         assert!(reserve(&spec, &mut nodes).is_err());
@@ -105,7 +105,8 @@ fn a_task_waits_for_an_unreachable_home() {
 
 #[test]
 fn a_node_with_a_failing_disk_is_not_chosen_as_home() {
-    let mut nodes = [NodeCapacity { is_disk_failing: true, ..capacity(1, 8, 100) }, capacity(2, 2, 100)];
+    let mut nodes = [capacity(1, 8, 100), capacity(2, 2, 100)];
+    nodes[0].resources.is_disk_failing = true;
     for _ in 0..3 {
         assert_eq!(
             reserve(&spec(1, 0, Home::Any), &mut nodes),
@@ -121,14 +122,16 @@ fn a_node_with_a_failing_disk_is_not_chosen_as_home() {
 
 #[test]
 fn a_closed_node_accepts_only_tasks_that_name_it_as_home() {
-    let mut nodes = [NodeCapacity { is_closed: true, ..capacity(1, 8, 100) }, capacity(2, 2, 100)];
+    let mut nodes = [capacity(1, 8, 100), capacity(2, 2, 100)];
+    nodes[0].resources.is_closed = true;
     for expected in [Ok(NodeId([2; 32])), Ok(NodeId([2; 32]))] {
         assert_eq!(reserve(&spec(1, 0, Home::Any), &mut nodes), expected);
     }
     assert!(reserve(&spec(1, 0, Home::Any), &mut nodes).unwrap_err().to_string().contains("0 of 2 cores"));
     assert_eq!(reserve(&spec(1, 0, home_at("n1")), &mut nodes), Ok(NodeId([1; 32])));
     // Tasks that started there earlier use that node's cores and no other's.
-    let mut nodes = [NodeCapacity { is_closed: true, ..capacity(1, 8, 100) }, capacity(2, 2, 100)];
+    let mut nodes = [capacity(1, 8, 100), capacity(2, 2, 100)];
+    nodes[0].resources.is_closed = true;
     charge_running(vec![(NodeId([1; 32]), &spec(4, 0, Home::Any))], &mut nodes);
     assert_eq!(nodes.map(|room| room.cores_free), [4, 2]);
 }
@@ -247,7 +250,7 @@ proptest! {
             prop_assert!(can_be_placed(&tasks, &mut empty.clone()));
             for room in &empty {
                 let here = running.iter().filter(|(home, _)| *home == room.id);
-                prop_assert!(here.map(|(_, spec)| spec.memory_bytes).sum::<u64>() <= room.memory_bytes);
+                prop_assert!(here.map(|(_, spec)| spec.memory_bytes).sum::<u64>() <= room.resources.memory_bytes);
             }
         }
     }

@@ -22,9 +22,9 @@ pub enum WaitReason {
         format_mib(*needed_bytes)
     )]
     HomeMemory { home: String, free_bytes: u64, needed_bytes: u64 },
-    #[error("its tasks cannot leave {0}, whose cores are taken; {USE_OTHER_NODES}")]
+    #[error("its tasks cannot leave {0}, whose cores are taken; {HOME_ANY_HINT}")]
     Immobile(String),
-    #[error("tasks that cannot leave {home} need {taken} of its {cores} cores; {USE_OTHER_NODES}")]
+    #[error("tasks that cannot leave {home} need {taken} of its {cores} cores; {HOME_ANY_HINT}")]
     HomeBusyWithImmobile { home: String, taken: i64, cores: u32 },
     #[error("all nodes with capacity for the task are busy with tasks that cannot leave them")]
     AllBusyWithImmobile,
@@ -42,4 +42,4 @@ pub enum WaitReason {
     CoresOnOneNode { free: i64, cores: u64, needed: i64 },
 }
 
-const USE_OTHER_NODES: &str = "submit with --home any to use the other nodes";
+const HOME_ANY_HINT: &str = "submit with --home any to use the other nodes";

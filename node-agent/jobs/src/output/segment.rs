@@ -12,20 +12,20 @@ use super::{FILE_BYTES, FIRST_KEPT_EXTENSION, Stream, file_numbers};
 
 /// One file of an attempt's output.
 #[derive(Debug)]
-pub(crate) struct Segment {
+pub(crate) struct OutputSegment {
     dir: PathBuf,
     stream: Stream,
     number: u64,
     pub(crate) modified: SystemTime,
 }
 
-impl Segment {
+impl OutputSegment {
     /// Lists the output files in the record directory `dir`, each stream's in order.
-    pub(crate) fn all(dir: &Path) -> Vec<Segment> {
+    pub(crate) fn list(dir: &Path) -> Vec<OutputSegment> {
         let stream_segments = |stream: Stream| {
             file_numbers(dir, stream).into_iter().filter_map(move |number| {
-                let modified = stream.file(dir, number).metadata().ok()?.modified().ok()?;
-                Some(Segment { dir: dir.to_owned(), stream, number, modified })
+                let modified = stream.file_path(dir, number).metadata().ok()?.modified().ok()?;
+                Some(OutputSegment { dir: dir.to_owned(), stream, number, modified })
             })
         };
         Stream::ALL.into_iter().flat_map(stream_segments).collect()
@@ -33,12 +33,12 @@ impl Segment {
 
     /// Discards the file's current content. Returns the disk space freed.
     pub(crate) fn discard(&self) -> io::Result<u64> {
-        let path = self.stream.file(&self.dir, self.number);
+        let path = self.stream.file_path(&self.dir, self.number);
         let file = File::options().write(true).open(&path)?;
         let before = file.metadata()?;
         let end = self.number * FILE_BYTES + before.len();
-        if end > self.stream.first_kept(&self.dir)? {
-            self.set_first_kept(end)?;
+        if end > self.stream.first_kept_offset(&self.dir)? {
+            self.set_first_kept_offset(end)?;
         }
         if before.len() >= FILE_BYTES {
             fs::remove_file(path)?;
@@ -51,11 +51,11 @@ impl Segment {
         Ok(before.blocks().saturating_sub(file.metadata()?.blocks()) * 512)
     }
 
-    fn set_first_kept(&self, offset: u64) -> io::Result<()> {
-        let new = self.stream.file(&self.dir, "new");
+    fn set_first_kept_offset(&self, offset: u64) -> io::Result<()> {
+        let new = self.stream.file_path(&self.dir, "new");
         // A killed agent may have left this temporary link behind.
         let _ = fs::remove_file(&new);
         symlink(offset.to_string(), &new)?;
-        fs::rename(new, self.stream.file(&self.dir, FIRST_KEPT_EXTENSION))
+        fs::rename(new, self.stream.file_path(&self.dir, FIRST_KEPT_EXTENSION))
     }
 }

@@ -14,26 +14,26 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::time::{Instant, timeout_at};
 
 use super::PROGRAM_VERB;
-use crate::launch::{Launch, not_started};
+use crate::launch::{Launch, failure_to_attempt_end};
 use crate::output::Stream;
 use crate::program;
-use crate::record::{Lock, Record, StartedProcess};
+use crate::record::{Record, RecordLock, StartedProcess};
 
-/// A program that has been started.
+/// A job's program that has just been executed, with the read ends of its output pipes.
 pub(super) struct RunningProgram {
     pub(super) started: StartedProcess,
     pub(super) outputs: [(Receiver, Stream); 2],
     /// Deadline from the time limit, if there is one.
-    pub(super) ends_at: Option<Instant>,
+    pub(super) deadline: Option<Instant>,
 }
 
 /// Spawns the process that executes the program, and records its identity before the program's first instruction.
 ///
 /// # Errors
 /// Fails if the process cannot be created. Nothing has started then, and the agent retries.
-pub(super) async fn start(
+pub(super) async fn start_program(
     record: &Record,
-    lock: &Lock,
+    lock: &RecordLock,
     launch: &Launch,
     parent: &Process,
 ) -> io::Result<Result<RunningProgram, AttemptEnd>> {
@@ -44,61 +44,64 @@ pub(super) async fn start(
     let mut child = command.spawn()?;
     // Close the parent's copy of the child's end of the socket.
     drop(command);
-    let result = handshake(record, lock, launch, (parent, child.id()), parent_socket).await;
+    let result = start_handshake(record, lock, launch, (parent, child.id()), parent_socket).await;
     if result.is_err() {
-        // The child normally exits by itself, but not if it never got the go message or hit its time limit.
+        // The child normally exits by itself, but not if it never got the start message or hit its time limit.
         let _ = child.kill().and_then(|()| child.wait());
     }
     Ok(result)
 }
 
-async fn handshake(
+/// Records the child's identity, sends it the output pipes and the start message, and waits until it has executed the
+/// program.
+async fn start_handshake(
     record: &Record,
-    lock: &Lock,
+    lock: &RecordLock,
     launch: &Launch,
     (parent, pid): (&Process, u32),
     socket: OwnedFd,
 ) -> Result<RunningProgram, AttemptEnd> {
     let process = procfs::process(pid).ok_or(io::Error::from(io::ErrorKind::NotFound));
-    let process = process.map_err(failed("the program's process has disappeared"))?;
+    let process = process.map_err(to_attempt_end("the program's process has disappeared"))?;
     let (subreaper, owner) = (Some((parent.pid, parent.start_ticks)), Some(launch.owner.uid));
     let started = StartedProcess { subreaper, owner, ..StartedProcess::from_process(&process) };
-    let pipe = || owned_pipe(&launch.owner).map_err(failed("cannot create a pipe for the job's output"));
+    let pipe =
+        || owned_pipe(&launch.owner).map_err(to_attempt_end("cannot create a pipe for the job's output"));
     let ((out, out_end), (err, err_end)) = (pipe()?, pipe()?);
-    record.write_started(lock, &started).map_err(failed("cannot record the started process"))?;
+    record.write_started(lock, &started).map_err(to_attempt_end("cannot record the started process"))?;
     let send = |message, fd| fds::send(socket.as_fd(), message, fd).map_err(io::Error::from);
     send(program::STDOUT_MESSAGE, Some(out_end.as_fd()))
         .and_then(|()| send(program::STDERR_MESSAGE, Some(err_end.as_fd())))
-        .and_then(|()| send(program::GO_MESSAGE, None))
-        .map_err(failed("cannot send the start message to the program's process"))?;
+        .and_then(|()| send(program::START_MESSAGE, None))
+        .map_err(to_attempt_end("cannot send the start message to the program's process"))?;
     drop((out_end, err_end));
     // The time limit already applies, because the program may never start: its input can be a FIFO that no process
     // opens.
-    let ends_at =
+    let deadline =
         launch.time_limit_ms.and_then(|limit| Instant::now().checked_add(Duration::from_millis(limit)));
     let reply = recv_start_result(socket);
-    let reply = match ends_at {
-        Some(ends_at) => timeout_at(ends_at, reply).await.map_err(|_| AttemptEnd::TimeLimit)?,
+    let reply = match deadline {
+        Some(deadline) => timeout_at(deadline, reply).await.map_err(|_| AttemptEnd::TimeLimit)?,
         None => reply.await,
     };
-    match reply.map_err(failed("cannot read the start result from the program's process"))? {
-        None => Ok(RunningProgram { started, outputs: [(out, Stream::Out), (err, Stream::Err)], ends_at }),
+    match reply.map_err(to_attempt_end("cannot read the start result from the program's process"))? {
+        None => Ok(RunningProgram { started, outputs: [(out, Stream::Out), (err, Stream::Err)], deadline }),
         Some(end) => Err(end),
     }
 }
 
 /// Returns a function that turns an error into the result of an attempt that could not start.
-fn failed(what: &'static str) -> impl FnOnce(io::Error) -> AttemptEnd {
-    move |error| not_started(&Failure::new(ExitCode::NotStarted, what, error))
+fn to_attempt_end(what: &'static str) -> impl FnOnce(io::Error) -> AttemptEnd {
+    move |error| failure_to_attempt_end(&Failure::new(ExitCode::NotStarted, what, error))
 }
 
 /// Waits for the child's report. Returns its failure, or `None` if the program was executed.
 async fn recv_start_result(socket: OwnedFd) -> io::Result<Option<AttemptEnd>> {
     let socket = readiness::readable(socket)?;
     drop(socket.readable().await?);
-    let mut bytes = vec![0; REPLY_BYTES_MAX];
+    let mut bytes = vec![0; FAILURE_REPORT_BYTES_MAX];
     let (length, _) = fds::receive(socket.get_ref().as_fd(), &mut bytes)?;
-    Ok((length > 0).then(|| program::decode_failure(&bytes[..length])))
+    Ok((length > 0).then(|| program::decode_failure_report(&bytes[..length])))
 }
 
 /// Creates a pipe that belongs to `owner`, because opening `/dev/stdout` checks the permissions of the pipe.
@@ -108,4 +111,4 @@ fn owned_pipe(owner: &Owner) -> io::Result<(Receiver, OwnedFd)> {
     Ok((Receiver::from_owned_fd(reader)?, writer))
 }
 
-const REPLY_BYTES_MAX: usize = 16 << 10;
+const FAILURE_REPORT_BYTES_MAX: usize = 16 << 10;

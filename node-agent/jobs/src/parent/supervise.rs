@@ -32,10 +32,10 @@ enum StopReason {
 }
 
 impl Supervisor {
-    /// Starts reaping. `exits` receives SIGCHLD.
+    /// Creates the supervisor and starts reaping the children of the job's parent. `exits` receives SIGCHLD.
     pub(super) fn new(started: StartedProcess, record: Record, exits: unix::Signal) -> Supervisor {
         let (sender, program_end) = oneshot::channel();
-        let reaper = tokio::spawn(reap(started.pid, sender, exits));
+        let reaper = tokio::spawn(reap_children(started.pid, sender, exits));
         Supervisor { started, record, program_end, reaper }
     }
 
@@ -43,7 +43,7 @@ impl Supervisor {
     /// by then.
     pub(super) async fn wait_for_program(
         &mut self,
-        ends_at: Option<Instant>,
+        deadline: Option<Instant>,
         losses: LossInbox,
         mut signals: mpsc::Receiver<Signal>,
     ) -> AttemptEnd {
@@ -53,9 +53,9 @@ impl Supervisor {
             tokio::select! {
                 end = &mut self.program_end => exit = Some(end),
                 Some(signal) = signals.recv() => tree::signal(&self.started, signal).await,
-                () = sleep_until(ends_at.map_or(poll_at, |ends_at| ends_at.min(poll_at))) => {}
+                () = sleep_until(deadline.map_or(poll_at, |deadline| deadline.min(poll_at))) => {}
             }
-            let stop = self.reason_to_stop(ends_at, &losses);
+            let stop = self.reason_to_stop(deadline, &losses);
             if stop.is_some() || exit.is_some() {
                 break stop;
             }
@@ -66,7 +66,7 @@ impl Supervisor {
                 return end;
             }
             Some(StopReason::Requested) => {
-                if let Some(end) = self.record.imposed_end() {
+                if let Some(end) = self.record.requested_attempt_end() {
                     tree::kill_after(&self.started, Duration::ZERO).await;
                     return end;
                 }
@@ -89,7 +89,7 @@ impl Supervisor {
     }
 
     /// Waits for the processes that outlive the program, and kills them if the job is cancelled.
-    pub(super) async fn wait_for_leftovers(mut self) {
+    pub(super) async fn wait_for_descendants(mut self) {
         while timeout(POLL_INTERVAL, &mut self.reaper).await.is_err() {
             if self.record.is_stop_requested() {
                 tree::kill_after(&self.started, GRACE_PERIOD).await;
@@ -97,24 +97,24 @@ impl Supervisor {
         }
     }
 
-    fn reason_to_stop(&self, ends_at: Option<Instant>, losses: &LossInbox) -> Option<StopReason> {
+    fn reason_to_stop(&self, deadline: Option<Instant>, losses: &LossInbox) -> Option<StopReason> {
         if self.record.is_stop_requested() {
             return Some(StopReason::Requested);
         }
         let lost = losses.first_reason().map(|reason| AttemptEnd::Lost { reason });
-        let is_late = ends_at.is_some_and(|ends_at| Instant::now() >= ends_at);
+        let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
         lost.or(is_late.then_some(AttemptEnd::TimeLimit)).map(StopReason::Detected)
     }
 }
 
-async fn reap(program: u32, program_end: oneshot::Sender<AttemptEnd>, mut exits: unix::Signal) {
+async fn reap_children(program: u32, program_end: oneshot::Sender<AttemptEnd>, mut exits: unix::Signal) {
     let mut program_end = Some(program_end);
     loop {
         match wait(WaitOptions::NOHANG) {
             Ok(Some((pid, status))) => {
                 if let Some(sender) = program_end.take_if(|_| pid.as_raw_pid().unsigned_abs() == program) {
                     // The receiver lives as long as the parent.
-                    let _ = sender.send(end_from_status(status));
+                    let _ = sender.send(wait_status_to_attempt_end(status));
                 }
                 // Yield, so that a job that constantly creates orphans cannot starve the parent's other work.
                 tokio::task::coop::consume_budget().await;
@@ -128,7 +128,7 @@ async fn reap(program: u32, program_end: oneshot::Sender<AttemptEnd>, mut exits:
     }
 }
 
-fn end_from_status(status: WaitStatus) -> AttemptEnd {
+fn wait_status_to_attempt_end(status: WaitStatus) -> AttemptEnd {
     match (status.exit_status(), status.terminating_signal()) {
         (Some(code), _) => AttemptEnd::Exit(u8::try_from(code & 0xff).unwrap_or(u8::MAX)),
         (None, Some(signal)) => AttemptEnd::Signal(signal),
@@ -138,5 +138,5 @@ fn end_from_status(status: WaitStatus) -> AttemptEnd {
     }
 }
 
-/// Interval at which the record and the inbox are checked.
+/// Interval at which a job's parent checks for a stop request and for reports of lost processes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

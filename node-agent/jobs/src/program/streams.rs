@@ -16,9 +16,9 @@ use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 use crate::launch::Launch;
 
 /// Replaces descriptors 0 to 2. `out` and `err` are the pipes for output that is not redirected to a file.
-pub(super) fn redirect(launch: &Launch, out: OwnedFd, err: OwnedFd) -> Result<(), Failure> {
+pub(super) fn redirect_standard_streams(launch: &Launch, out: OwnedFd, err: OwnedFd) -> Result<(), Failure> {
     let setting = &launch.setting;
-    let failed = |errno: Errno| super::failed("cannot set up the job's standard streams")(errno);
+    let failed = |errno: Errno| super::setup_failure("cannot set up the job's standard streams")(errno);
     // As in a shell, `/dev/stdout` and `/dev/stderr` name the streams as they are set up so far. The originals are closed at
     // once, so that a link to `/dev/fd/N` cannot name them.
     dup2_stdout(out).and(dup2_stderr(err)).map_err(failed)?;

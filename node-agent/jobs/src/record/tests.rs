@@ -64,7 +64,7 @@ fn a_status_longer_than_the_reserved_space_is_written() {
     let record = Record::for_attempt(dir.path(), TASK, 1);
     record.create(&launch()).unwrap();
     let lock = record.lock().unwrap().unwrap();
-    let end = AttemptEnd::Lost { reason: "x".repeat(2 * RESERVED_BYTES) };
+    let end = AttemptEnd::Lost { reason: "x".repeat(2 * PREALLOCATED_BYTES) };
     record.write_status(&lock, &Status::from_end(end.clone())).unwrap();
     assert_eq!(record.status().unwrap().unwrap().end, end);
 }
@@ -83,10 +83,10 @@ fn a_cancellation_does_not_erase_an_imposed_end() {
     let record = Record::for_attempt(jobs.path(), TASK, 1);
     record.create(&launch()).unwrap();
     record.request_stop().unwrap();
-    assert_eq!((record.is_stop_requested(), record.imposed_end()), (true, None));
+    assert_eq!((record.is_stop_requested(), record.requested_attempt_end()), (true, None));
     let end = AttemptEnd::out_of_memory(608 << 20, 20 << 20);
     record.impose_end(&end).unwrap();
     record.request_stop().unwrap();
-    assert_eq!(record.imposed_end().as_ref(), Some(&end));
+    assert_eq!(record.requested_attempt_end().as_ref(), Some(&end));
     assert_eq!((end.code(), end.to_string().as_str()), (137, "out of memory: 608 MiB used, limit 20 MiB"));
 }

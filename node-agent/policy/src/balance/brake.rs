@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use super::tunables::Tunables;
 
-/// Times of the recent migrations away from this node.
+/// Damps excessive migration: records when processes left this node, and raises the required benefit if the cluster-wide
+/// rate is too high.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ChurnBrake {
     moves: VecDeque<Duration>,
@@ -14,17 +15,17 @@ pub struct ChurnBrake {
 impl ChurnBrake {
     /// Records a migration away from this node.
     pub fn record_migration(&mut self, now: Duration) {
-        if self.moves.len() == MOVES_MAX {
+        if self.moves.len() == REMEMBERED_MIGRATIONS_MAX {
             self.moves.pop_front();
         }
         self.moves.push_back(now);
     }
 
-    /// Returns the number of migrations away from this node within the brake window. The number is gossiped to other
-    /// nodes.
+    /// Returns the number of migrations away from this node within [`Tunables::churn_window`]. The number is gossiped
+    /// to other nodes.
     #[must_use]
     pub fn recent_count(&self, now: Duration, tunables: &Tunables) -> u8 {
-        let recent = self.moves.iter().filter(|at| now.saturating_sub(**at) < tunables.brake_window).count();
+        let recent = self.moves.iter().filter(|at| now.saturating_sub(**at) < tunables.churn_window).count();
         u8::try_from(recent).unwrap_or(u8::MAX)
     }
 
@@ -33,13 +34,17 @@ impl ChurnBrake {
     pub fn benefit_min_s(&self, now: Duration, others: impl Iterator<Item = u8>, tunables: &Tunables) -> f64 {
         let own = (f64::from(self.recent_count(now, tunables)), 1.0);
         let (moves, nodes) = others.fold(own, |sum, moves| (sum.0 + f64::from(moves), sum.1 + 1.0));
-        let per_s = moves / nodes / tunables.brake_window.as_secs_f64();
-        if per_s > tunables.brake_above_per_s { 2.0 * tunables.benefit_min_s } else { tunables.benefit_min_s }
+        let per_s = moves / nodes / tunables.churn_window.as_secs_f64();
+        if per_s > tunables.churn_rate_max_per_s {
+            2.0 * tunables.benefit_min_s
+        } else {
+            tunables.benefit_min_s
+        }
     }
 }
 
-/// Maximum number of migrations remembered; well above any sensible threshold.
-const MOVES_MAX: usize = 256;
+/// Maximum number of migration times kept for computing the migration rate; far more than the rate limit needs.
+const REMEMBERED_MIGRATIONS_MAX: usize = 256;
 
 #[cfg(test)]
 mod tests {

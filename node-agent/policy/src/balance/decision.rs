@@ -83,12 +83,12 @@ impl Estimate {
 
     /// Returns the benefit per second of cost, by which candidate migrations are ranked.
     pub(super) fn benefit_per_cost(&self) -> f64 {
-        self.benefit_s / self.cost_s.max(COST_MIN_S)
+        self.benefit_s / self.cost_s.max(RANKING_COST_MIN_S)
     }
 }
 
 /// Lower bound on the cost used for ranking, in seconds, so that tiny costs do not dominate the ratio.
-const COST_MIN_S: f64 = 0.02;
+const RANKING_COST_MIN_S: f64 = 0.02;
 
 /// Outcome of a balancing decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

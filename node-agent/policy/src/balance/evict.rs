@@ -55,21 +55,22 @@ pub enum Action {
     Empty,
 }
 
-/// State of one eviction of a node.
+/// The progress of migrating all processes away from a node that is drained or needed by its owner.
 #[derive(Clone, Debug)]
 pub struct Eviction {
     node: NodeNumber,
     migrating: Vec<u64>,
     /// Bodies whose last migration failed, and which are sent straight home next.
     retry_at_home: BTreeSet<u64>,
-    empty: bool,
+    /// Whether the node had no body to evict at the last tick, so that this is reported only once.
+    was_empty: bool,
 }
 
 impl Eviction {
     /// Starts evicting `node`. The caller must have closed the node to new processes and announced that.
     #[must_use]
     pub fn new(node: NodeNumber) -> Eviction {
-        Eviction { node, migrating: Vec::new(), retry_at_home: BTreeSet::new(), empty: false }
+        Eviction { node, migrating: Vec::new(), retry_at_home: BTreeSet::new(), was_empty: false }
     }
 
     /// Returns the IDs of the bodies that are currently migrating.
@@ -81,7 +82,7 @@ impl Eviction {
     /// Handles an event and returns the resulting actions. This is the only method that changes the state.
     pub fn step(&mut self, event: Event<'_>, distance: &impl Distance, tunables: &Tunables) -> Vec<Action> {
         match event {
-            Event::Tick { bodies, nodes } => return self.tick(bodies, nodes, distance, tunables),
+            Event::Tick { bodies, nodes } => return self.start_migrations(bodies, nodes, distance, tunables),
             Event::Departed(number) => self.migrating.retain(|id| *id != number),
             Event::Failed(number) => {
                 self.migrating.retain(|id| *id != number);
@@ -94,7 +95,7 @@ impl Eviction {
         Vec::new()
     }
 
-    fn tick(
+    fn start_migrations(
         &mut self,
         bodies: &[Evictee<'_>],
         nodes: &[NodeLoad],
@@ -118,10 +119,10 @@ impl Eviction {
             }
         }
         let empty = bodies.is_empty() && self.migrating.is_empty();
-        if empty && !self.empty {
+        if empty && !self.was_empty {
             actions.push(Action::Empty);
         }
-        self.empty = empty;
+        self.was_empty = empty;
         actions
     }
 

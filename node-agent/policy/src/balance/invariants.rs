@@ -261,7 +261,7 @@ fn thundering_herd_is_limited_by_slots() {
         )
         .is_ok()
     });
-    assert_eq!(accepted.count() as f64, tunables::in_slots(4.0));
+    assert_eq!(accepted.count() as f64, tunables::incoming_slots(4.0));
 }
 
 #[test]

@@ -96,7 +96,7 @@ impl NodeLoad {
     /// causes no migration.
     #[must_use]
     pub fn snap_speed_to(self, other: &NodeLoad) -> NodeLoad {
-        let is_alike = (self.speed / other.speed).ln().abs() < SPEED_ERROR;
+        let is_alike = (self.speed / other.speed).ln().abs() < SPEED_MEASUREMENT_ERROR;
         NodeLoad { speed: if is_alike { other.speed } else { self.speed }, ..self }
     }
 
@@ -160,9 +160,9 @@ impl NodeLoad {
     }
 
     /// Returns the total time that the remaining processes would gain if one left, in seconds per second.
-    pub(crate) fn relief_of_departure(&self, demand: f64, mem_mib: f64) -> f64 {
+    pub(crate) fn time_gained_by_departure(&self, demand: f64, mem_mib: f64) -> f64 {
         let after = self.plus_load(-demand, -mem_mib);
-        (after.demand * (self.slowdown() / after.slowdown() - 1.0)).min(RELIEF_MAX)
+        (after.demand * (self.slowdown() / after.slowdown() - 1.0)).min(DEPARTURE_GAIN_MAX)
     }
 }
 
@@ -170,24 +170,26 @@ impl NodeLoad {
 /// falling as it swaps.
 #[must_use]
 pub fn swap_speed_factor(memory_share: f64) -> f64 {
-    let over = memory_share - SWAP_KNEE;
-    if over <= 0.0 { 1.0 } else { (1.0 / (1.0 + SWAP_SLOPE * over)).max(SWAP_SPEED_FACTOR_MIN) }
+    let over = memory_share - SWAP_START_MEMORY_FRACTION;
+    if over <= 0.0 { 1.0 } else { (1.0 / (1.0 + SWAP_SLOWDOWN_SLOPE * over)).max(SWAP_SPEED_FACTOR_MIN) }
 }
 
-/// Memory usage above which a node slows down.
-const SWAP_KNEE: f64 = 0.97;
+/// Fraction of its memory in use above which a node is assumed to swap and slow down.
+const SWAP_START_MEMORY_FRACTION: f64 = 0.97;
 
-/// Steepness of the slowdown: 10 % above the knee, a node has a quarter of its speed.
-const SWAP_SLOPE: f64 = 30.0;
+/// How fast a swapping node slows down: with 10 % more memory in use than where swapping starts, it has a quarter of its
+/// speed.
+const SWAP_SLOWDOWN_SLOPE: f64 = 30.0;
 
 /// Fraction of its speed that a thrashing node keeps.
 const SWAP_SPEED_FACTOR_MIN: f64 = 0.03;
 
 /// Relative difference up to which the measured speeds of two nodes count as equal.
-const SPEED_ERROR: f64 = 0.15;
+const SPEED_MEASUREMENT_ERROR: f64 = 0.15;
 
-/// Upper bound on the relief from a departure, so that one thrashing node does not outweigh everything else.
-const RELIEF_MAX: f64 = 5.0;
+/// Upper bound on the time that a node's other processes gain when one leaves, in seconds per second, so that one
+/// thrashing node does not outweigh everything else.
+const DEPARTURE_GAIN_MAX: f64 = 5.0;
 
 #[cfg(test)]
 mod tests {
@@ -220,8 +222,8 @@ mod tests {
     fn arrival_delays_others_only_on_a_saturated_node() {
         assert_eq!(node(3.0, 0.0).delay_of_arrival(1.0, 10.0), 0.0);
         assert!((node(4.0, 0.0).delay_of_arrival(1.0, 10.0) - 1.0).abs() < 1e-9);
-        assert_eq!(node(4.0, 0.0).relief_of_departure(1.0, 10.0), 0.0);
-        assert!((node(5.0, 0.0).relief_of_departure(1.0, 10.0) - 1.0).abs() < 1e-9);
-        assert_eq!(node(4.0, 3000.0).relief_of_departure(1.0, 2500.0), 5.0);
+        assert_eq!(node(4.0, 0.0).time_gained_by_departure(1.0, 10.0), 0.0);
+        assert!((node(5.0, 0.0).time_gained_by_departure(1.0, 10.0) - 1.0).abs() < 1e-9);
+        assert_eq!(node(4.0, 3000.0).time_gained_by_departure(1.0, 2500.0), 5.0);
     }
 }

@@ -20,8 +20,8 @@ pub struct MemoryPressure {
 #[must_use]
 pub fn is_needed(source: &NodeLoad, pressure: MemoryPressure, tunables: &Tunables) -> bool {
     source.memory_share() > tunables.memory_evict_above
-        || pressure.swap_in_mib_s > SWAP_IN_MIB_S
-        || pressure.stalled_percent > STALLED_PERCENT
+        || pressure.swap_in_mib_s > SWAP_IN_MIB_S_MAX
+        || pressure.stalled_percent > STALLED_PERCENT_MAX
 }
 
 /// Returns the migrations that would free memory, best first: the smallest process that frees enough, or else the
@@ -79,14 +79,14 @@ pub fn admit(
     actual_load: &NodeLoad,
     tunables: &Tunables,
 ) -> Result<(), Refusal> {
-    reservations.admit(request, actual_load, tunables.memory_target_max, tunables, |reserved_load| {
+    reservations.admit(request, actual_load, tunables.memory_relief_target_max, tunables, |reserved_load| {
         has_capacity(reserved_load, request.demand, request.mem_mib, tunables)
     })
 }
 
 fn has_capacity(target: &NodeLoad, demand: f64, mem_mib: f64, tunables: &Tunables) -> bool {
     let after = target.plus_load(demand, mem_mib);
-    after.memory_share() <= tunables.memory_target_max
+    after.memory_share() <= tunables.memory_relief_target_max
         && after.demand() <= DEMAND_PER_CORE_MAX * after.cores()
 }
 
@@ -94,7 +94,7 @@ fn has_capacity(target: &NodeLoad, demand: f64, mem_mib: f64, tunables: &Tunable
 const DEMAND_PER_CORE_MAX: f64 = 2.0;
 
 /// Swap-in rate above which a node is short of memory, in MiB/s.
-const SWAP_IN_MIB_S: f64 = 1.0;
+const SWAP_IN_MIB_S_MAX: f64 = 1.0;
 
 /// Percentage of time stalled on memory above which a node is short of memory.
-const STALLED_PERCENT: f64 = 20.0;
+const STALLED_PERCENT_MAX: f64 = 20.0;

@@ -48,7 +48,7 @@ pub struct Proposal {
     pub estimate: Estimate,
 }
 
-/// Inputs to the ranking other than the local node and its processes.
+/// What the ranking of candidate migrations needs besides the local node and its processes.
 #[derive(Debug)]
 pub struct RankContext<'a, D> {
     /// Loads of the other nodes with the most recent gossip entries.
@@ -59,7 +59,7 @@ pub struct RankContext<'a, D> {
     pub distance: &'a D,
     /// Current time.
     pub now: Duration,
-    /// Minimum benefit for a migration, in seconds, after applying the churn brake.
+    /// Minimum benefit for a migration, in seconds, which is doubled while the cluster migrates too often.
     pub benefit_min_s: f64,
     /// Policy parameters.
     pub tunables: &'a Tunables,
@@ -82,7 +82,7 @@ pub fn estimate(
         remaining_s * source.slowdown() * process.affinity.network_slowdown_at(source.node, distance);
     let there_s =
         remaining_s * after.slowdown() * process.affinity.network_slowdown_at(target.node, distance);
-    let relief = source.relief_of_departure(demand, mem_mib);
+    let relief = source.time_gained_by_departure(demand, mem_mib);
     let delay = target.delay_of_arrival(demand, mem_mib);
     // A process dominated by forwarded calls returns home whenever that is better for itself, whatever it costs the
     // processes there.
@@ -92,7 +92,7 @@ pub fn estimate(
     let others_s = tunables.others_weight * (here_s * relief - weight * there_s * delay);
     let scarcity = (after.demand() / after.cores()).min(1.0);
     let price_s = weight * tunables.scarcity_penalty * remaining_s * scarcity * scarcity * scarcity;
-    let (freeze_s, transfer_s, cost_s) = cost(process, tunables);
+    let (freeze_s, transfer_s, cost_s) = migration_cost(process, tunables);
     let discount = |node: &NodeLoad| node.speed().powf(1.0 - tunables.speed_discount);
     let benefit_s = here_s * discount(source) - there_s * discount(target) - price_s - freeze_s + others_s;
     // Margin for the measurement error in the run times on the source.
@@ -119,7 +119,7 @@ fn remaining_s(age_s: f64, tunables: &Tunables) -> f64 {
 }
 
 /// Returns the freeze time, transfer time and total cost of a migration, in seconds.
-fn cost(process: &Process<'_>, tunables: &Tunables) -> (f64, f64, f64) {
+fn migration_cost(process: &Process<'_>, tunables: &Tunables) -> (f64, f64, f64) {
     let Process { mem_mib, dirty_mib_s, .. } = *process;
     let bandwidth = tunables.bandwidth_mib_s;
     let round_s = mem_mib / bandwidth;
@@ -165,7 +165,8 @@ pub fn rank<D: Distance>(
             * (source.slowdown()
                 * process.affinity.network_slowdown_at(source.node, context.distance)
                 * (source.speed().powf(1.0 - tunables.speed_discount)
-                    + tunables.others_weight * source.relief_of_departure(process.demand, process.mem_mib))
+                    + tunables.others_weight
+                        * source.time_gained_by_departure(process.demand, process.mem_mib))
                 - window_best);
         if benefit_upper_bound_s <= context.benefit_min_s {
             continue;

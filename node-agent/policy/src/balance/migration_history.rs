@@ -33,7 +33,7 @@ impl MigrationHistory {
     /// Records a failed migration. After several failures the process is not migrated for a while.
     pub fn record_failure(&mut self, now: Duration, tunables: &Tunables) {
         self.failures = self.failures.saturating_add(1);
-        if self.failures >= tunables.failures_max {
+        if self.failures >= tunables.migration_failures_max {
             self.failures = 0;
             self.backoff_until = Some(now + tunables.backoff);
         }

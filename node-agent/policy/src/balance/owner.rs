@@ -7,8 +7,8 @@
 //!      └─────────────────── 60 s of idling ──────────────┘
 //! ```
 //!
-//! The node stays reclaimed while guest processes are still leaving. Those that have nowhere to go get their CPU share
-//! back some time after the owner's last activity.
+//! The owner keeps counting as active while guest processes are still leaving. Those that have nowhere to go are no longer
+//! throttled some time after the owner's last activity.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub struct OwnerActivity {
     pub idle: Option<Duration>,
     /// CPU used by the processes of the configured users, in cores.
     pub demand: f64,
-    /// Whether the owner explicitly reclaimed the machine.
+    /// Whether the owner has asked for the machine with `homing reclaim`.
     pub reclaim: bool,
     /// Whether guest processes are still being evicted for the owner.
     pub evicting: bool,
@@ -56,11 +56,11 @@ const ACTIVE_DEMAND_MIN: f64 = 0.3;
 /// Time for which the owner's processes must be busy to count as activity.
 const BUSY_DURATION_MIN: Duration = Duration::from_secs(10);
 
-/// Inactivity after which a node accepts guest processes again. Owners who have just left often return (a finding of
-/// Sprite).
+/// Time without owner activity after which a node accepts guest processes again. Owners who have just left often
+/// return, as measured in the Sprite operating system.
 const REOPEN_AFTER_IDLE: Duration = Duration::from_secs(60);
 
-/// Inactivity after which the eviction is abandoned and the remaining guest processes may stay.
+/// Time without owner activity after which the eviction is abandoned and the remaining guest processes may stay.
 pub const EVICTION_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[cfg(test)]

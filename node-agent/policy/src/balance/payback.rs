@@ -5,7 +5,7 @@
 
 use super::tunables::Tunables;
 
-/// A process at its home, together with the processes that share its memory.
+/// Resource usage of a process at home that might migrate, including the processes that share its memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Candidate {
     /// CPU-seconds used so far.
@@ -25,10 +25,10 @@ pub struct Candidate {
 pub fn repays(candidate: &Candidate, earlier_s: &[f64], tunables: &Tunables) -> bool {
     let remaining_s = remaining_s(candidate, earlier_s);
     let mem_mib = candidate.mem_mib;
-    let memory_s = SCATTERED_COST_S_PER_MIB * mem_mib.min(SCATTERED_MIB)
-        + (mem_mib - SCATTERED_MIB).max(0.0) / tunables.bandwidth_mib_s;
+    let memory_s = SCATTERED_COST_S_PER_MIB * mem_mib.min(SCATTERED_PAGES_MIB)
+        + (mem_mib - SCATTERED_PAGES_MIB).max(0.0) / tunables.bandwidth_mib_s;
     let calls_s = CALL_COST_S * candidate.calls_per_cpu_s * remaining_s;
-    remaining_s >= PAYBACK_FACTOR * (FIXED_COST_S + memory_s + calls_s)
+    remaining_s >= PAYBACK_FACTOR * (MIGRATION_FIXED_COST_S + memory_s + calls_s)
 }
 
 fn remaining_s(candidate: &Candidate, earlier_s: &[f64]) -> f64 {
@@ -47,16 +47,19 @@ fn remaining_s(candidate: &Candidate, earlier_s: &[f64]) -> f64 {
 /// CPU-seconds that home spends on executing one forwarded call.
 pub const CALL_COST_S: f64 = 50e-6;
 
-/// CPU-seconds of demand that count as one CPU-second of age.
+/// Seconds that a process must be runnable, running or waiting for a core, to be credited with one CPU-second of use when
+/// its remaining lifetime is estimated.
 pub const DEMAND_PER_AGE: f64 = 4.0;
 
 /// CPU-seconds that any migration costs home.
-const FIXED_COST_S: f64 = 0.02;
+const MIGRATION_FIXED_COST_S: f64 = 0.02;
 
-/// CPU-seconds per MiB for the first [`SCATTERED_MIB`], which are mostly scattered pages of programs and libraries.
+/// CPU-seconds that home spends on sending each of a process's first [`SCATTERED_PAGES_MIB`].
 const SCATTERED_COST_S_PER_MIB: f64 = 0.005;
 
-const SCATTERED_MIB: f64 = 32.0;
+/// Amount of a process's memory, in MiB, that is assumed to be scattered pages of programs and libraries, which are slow to
+/// send.
+const SCATTERED_PAGES_MIB: f64 = 32.0;
 
 /// Minimum ratio of the remaining work to the cost of the migration.
 const PAYBACK_FACTOR: f64 = 3.0;

@@ -39,9 +39,12 @@ pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &impl Distance, tu
     let after = node.plus_load(program.demand, program.mem_mib);
     let others_delay =
         OTHERS_DELAY_WEIGHT * node.delay_of_arrival(program.demand, program.mem_mib).min(OTHERS_DELAY_MAX);
-    let memory_penalty = (after.memory_share() - tunables.memory_soft).max(0.0) * MEMORY_WEIGHT;
-    let startup_cost =
-        if node.node == program.affinity.home { 0.0 } else { tunables.start_s / tunables.assumed_lifetime_s };
+    let memory_penalty = (after.memory_share() - tunables.memory_soft).max(0.0) * MEMORY_PENALTY_WEIGHT;
+    let startup_cost = if node.node == program.affinity.home {
+        0.0
+    } else {
+        tunables.remote_start_s / tunables.assumed_lifetime_s
+    };
     after.slowdown() * (program.affinity.network_slowdown_at(node.node, distance) + others_delay)
         + memory_penalty
         + startup_cost
@@ -129,7 +132,7 @@ const OTHERS_DELAY_MAX: f64 = 3.0;
 const OTHERS_DELAY_WEIGHT: f64 = 0.4;
 
 /// Cost per unit of memory usage above [`Tunables::memory_soft`].
-const MEMORY_WEIGHT: f64 = 50.0;
+const MEMORY_PENALTY_WEIGHT: f64 = 50.0;
 
 /// Nodes whose cost is at most this multiple of the best cost count as tied.
 const TIE_RATIO: f64 = 1.01;

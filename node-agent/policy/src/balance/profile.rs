@@ -31,6 +31,7 @@ struct Profile {
     /// one.
     lifetimes: Vec<u32>,
     recent: Vec<Run>,
+    /// Value of `Profiles::clock` at the last run, for evicting the least recently run program.
     used: u64,
 }
 
@@ -38,6 +39,7 @@ struct Profile {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Profiles {
     programs: HashMap<String, Profile>,
+    /// Number of runs recorded so far, which serves as a logical clock.
     clock: u64,
 }
 
@@ -50,7 +52,7 @@ impl Profiles {
         }
         self.clock += 1;
         if self.programs.len() >= PROGRAMS_MAX && !self.programs.contains_key(key) {
-            self.forget_oldest();
+            self.remove_least_recently_run();
         }
         let profile = self.programs.entry(key.to_owned()).or_default();
         profile.used = self.clock;
@@ -69,7 +71,7 @@ impl Profiles {
     pub fn predict(&self, key: &str) -> Option<Prediction> {
         let profile = self.programs.get(key).filter(|profile| profile.runs >= RUNS_MIN)?;
         // A short run shows only the program's startup, not its steady state.
-        let runs = || profile.recent.iter().filter(|run| run.cpu_s >= TYPICAL_AFTER_S);
+        let runs = || profile.recent.iter().filter(|run| run.cpu_s >= TYPICAL_RUN_MIN_CPU_S);
         let mut calls: Vec<f64> = runs().map(|run| run.calls_per_cpu_s).collect();
         let mut memory: Vec<f64> = runs().map(|run| run.mem_mib).collect();
         calls.sort_by(f64::total_cmp);
@@ -85,7 +87,7 @@ impl Profiles {
         profile.iter().flat_map(|profile| &profile.recent).map(|run| run.cpu_s).collect()
     }
 
-    fn forget_oldest(&mut self) {
+    fn remove_least_recently_run(&mut self) {
         let oldest = self.programs.iter().min_by_key(|(_, profile)| profile.used);
         if let Some(key) = oldest.map(|(key, _)| key.clone()) {
             self.programs.remove(&key);
@@ -103,7 +105,7 @@ fn lifetime_bucket(cpu_s: f64) -> usize {
 const RUNS_MIN: u64 = 3;
 
 /// CPU-seconds after which a run's calls and memory are typical of its program.
-const TYPICAL_AFTER_S: f64 = 0.5;
+const TYPICAL_RUN_MIN_CPU_S: f64 = 0.5;
 
 /// Number of recent runs kept per program; older runs do not affect the prediction.
 const RECENT_RUNS_MAX: usize = 20;

@@ -31,7 +31,7 @@ pub enum Refusal {
     /// The node is draining or blocked, or its owner is using it.
     #[display("it currently accepts no guest processes")]
     Closed,
-    /// All slots for incoming migrations are in use.
+    /// The node has reached its limit on concurrent incoming migrations.
     #[display("too many migrations are arriving at once")]
     NoSlot,
     /// Too little memory would remain free.
@@ -73,8 +73,9 @@ impl Reservations {
         measured.plus_load(demand, mem_mib)
     }
 
-    /// Reserves capacity if the node is open, a slot is free, memory use stays within `memory_max`, and `is_worthwhile`
-    /// accepts the node's load including reservations. `measured` is the load without them.
+    /// Reserves capacity if the node is open, it can take another concurrent migration, memory use stays within
+    /// `memory_max`, and `is_worthwhile` accepts the node's load including reservations. `measured` is the load without
+    /// them.
     ///
     /// # Errors
     /// Returns the refusal for the first of these checks that fails.
@@ -96,7 +97,7 @@ impl Reservations {
         let slots_in_use = tunables.slots_used(self.entries.iter().map(|entry| entry.request.mem_mib));
         if !measured.admission.is_open() {
             Err(Refusal::Closed)
-        } else if slots_in_use >= tunables::in_slots(measured.cores()) {
+        } else if slots_in_use >= tunables::incoming_slots(measured.cores()) {
             Err(Refusal::NoSlot)
         } else if actual_load.memory_share_with(mem_mib) > memory_max {
             Err(Refusal::Memory)

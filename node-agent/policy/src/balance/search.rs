@@ -7,7 +7,7 @@
 use super::decision::Estimate;
 use super::placement;
 
-/// The candidate nodes still to be asked, best first. `T` is the caller's node identifier.
+/// The nodes that home has yet to ask to take a new program, best first. `T` is the caller's node identifier.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TargetSearch<T> {
     candidates: Vec<Candidate<T>>,
@@ -69,7 +69,8 @@ impl<T> TargetSearch<T> {
     }
 }
 
-/// A node whose cost is at most this multiple of the next candidate's is accepted without another request.
+/// A target accepts a new program if its actual cost is at most this multiple of the next candidate's estimate, which
+/// saves asking that one.
 const GOOD_ENOUGH_RATIO: f64 = 1.05;
 
 #[cfg(test)]

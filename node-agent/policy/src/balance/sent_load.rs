@@ -22,7 +22,7 @@ pub struct SentLoad {
 impl SentLoad {
     /// Records that a process or a new program was sent to node `to`.
     pub fn record(&mut self, to: NodeNumber, demand: f64, mem_mib: f64, now: Duration) {
-        self.sent.retain(|sent| now.saturating_sub(sent.at) < RETENTION);
+        self.sent.retain(|sent| now.saturating_sub(sent.at) < SENT_RECORD_RETENTION);
         if self.sent.len() == RECORDS_MAX {
             self.sent.remove(0);
         }
@@ -38,10 +38,10 @@ impl SentLoad {
     }
 }
 
-/// Time for which a record is kept; no gossip entry lives longer.
-const RETENTION: Duration = Duration::from_secs(30);
+/// Time for which the load sent to a node is remembered; no gossip entry lives longer.
+const SENT_RECORD_RETENTION: Duration = Duration::from_secs(30);
 
-/// Maximum number of records; the oldest is dropped first.
+/// Maximum number of sent processes that are remembered; the oldest is dropped first.
 const RECORDS_MAX: usize = 256;
 
 #[cfg(test)]

@@ -1,17 +1,17 @@
 //! The parameters of the policy, with their units and origins.
 //!
-//! "Tuned" means that the default was the best of the values tried in the simulator on the reference workload.
+//! "Tuned by simulation" means that the default was the best of the values tried on the reference workload.
 
 use std::time::Duration;
 
 /// Parameters of the load-balancing policy. All nodes of a cluster should use the same values.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tunables {
-    /// How far the gain from a faster CPU alone is discounted: at 0 it counts fully, at 1 not at all. Tuned.
+    /// How far the gain from a faster CPU alone is discounted: at 0 it counts fully, at 1 not at all. Tuned by simulation.
     pub speed_discount: f64,
-    /// Penalty for taking a node's last free core, as a fraction of the work moved there. Tuned.
+    /// Penalty for taking a node's last free core, as a fraction of the work moved there. Tuned by simulation.
     pub scarcity_penalty: f64,
-    /// Weight of the delay that a process causes other processes, relative to its own time. Tuned.
+    /// Weight of the delay that a process causes other processes, relative to its own time. Tuned by simulation.
     pub others_weight: f64,
     /// Fixed part of the benefit that a migration must exceed, in seconds.
     pub benefit_min_s: f64,
@@ -31,23 +31,24 @@ pub struct Tunables {
     pub age_min_s: f64,
     /// Minimum and maximum of a process's predicted remaining CPU-seconds.
     pub remaining_s: (f64, f64),
-    /// Interval between two balancing passes over a node's processes. Tuned.
+    /// Interval between two balancing passes over a node's processes. Tuned by simulation.
     pub tick: Duration,
-    /// Minimum time that a process stays on a node after migrating there. Tuned.
+    /// Minimum time that a process stays on a node after migrating there. Tuned by simulation.
     pub min_residency: Duration,
     /// Time for which a process does not return to a node that it left, except for a reason stronger than CPU load.
-    /// Tuned.
+    /// Tuned by simulation.
     pub no_return_period: Duration,
-    /// Number of the most recent gossip entries that a decision considers. Tuned.
+    /// Number of other nodes that a balancing decision considers: those with the most recent gossip entries. Tuned by
+    /// simulation.
     pub window: usize,
-    /// Maximum number of concurrent large migrations away from a small node. Tuned.
+    /// Maximum number of concurrent large migrations away from a small node. Tuned by simulation.
     pub out_slots: usize,
     /// Time after which an unused reservation expires.
     pub reservation_timeout: Duration,
     /// Maximum number of requests to targets before a program starts at home or a process stays.
     pub max_attempts: usize,
     /// Time to start a program on another node, in seconds. Agents replace the default with their measurements.
-    pub start_s: f64,
+    pub remote_start_s: f64,
     /// Assumed lifetime of a new program, over which the startup time is amortized, in seconds.
     pub assumed_lifetime_s: f64,
     /// A program starts on another node only if that costs less than this fraction of the cost at home.
@@ -61,15 +62,15 @@ pub struct Tunables {
     /// Memory usage, as a fraction, above which a node migrates processes away.
     pub memory_evict_above: f64,
     /// Maximum memory usage of a target, as a fraction, after it accepts a process that was evicted for memory.
-    pub memory_target_max: f64,
+    pub memory_relief_target_max: f64,
     /// Number of failed migrations after which a process is not migrated for `backoff`.
-    pub failures_max: u8,
+    pub migration_failures_max: u8,
     /// Time for which a process is not migrated after repeated failures or a refusal.
     pub backoff: Duration,
     /// Migrations per second and node above which all nodes require twice the benefit.
-    pub brake_above_per_s: f64,
-    /// Window over which migrations are counted for `brake_above_per_s`.
-    pub brake_window: Duration,
+    pub churn_rate_max_per_s: f64,
+    /// Window over which migrations are counted for `churn_rate_max_per_s`.
+    pub churn_window: Duration,
 }
 
 impl Default for Tunables {
@@ -93,50 +94,54 @@ impl Default for Tunables {
             out_slots: 2,
             reservation_timeout: Duration::from_secs(5),
             max_attempts: 16,
-            start_s: 0.02,
+            remote_start_s: 0.02,
             assumed_lifetime_s: 0.5,
             remote_cost_ratio_max: 0.95,
             memory_guess_mib: 256.0,
             memory_soft: 0.85,
             memory_hard: 0.9,
             memory_evict_above: 0.97,
-            memory_target_max: 0.85,
-            failures_max: 5,
+            memory_relief_target_max: 0.85,
+            migration_failures_max: 5,
             backoff: Duration::from_secs(300),
-            brake_above_per_s: 0.5,
-            brake_window: Duration::from_secs(30),
+            churn_rate_max_per_s: 0.5,
+            churn_window: Duration::from_secs(30),
         }
     }
 }
 
 impl Tunables {
-    /// Returns the number of slots that concurrent migrations of these sizes, in MiB, occupy. Small ones mostly wait for
-    /// round trips, so several fit in one slot.
+    /// Returns how much migrations of these sizes, in MiB, count against the limit on concurrent migrations. A large one
+    /// counts as 1 (one *slot*). Small ones mostly wait for round trips, and count as less.
     pub(super) fn slots_used(&self, sizes_mib: impl Iterator<Item = f64>) -> f64 {
-        sizes_mib.map(|mib| (mib / (self.bandwidth_mib_s * FULL_SLOT_S)).clamp(SLOT_SHARE_MIN, 1.0)).sum()
+        sizes_mib
+            .map(|mib| (mib / (self.bandwidth_mib_s * FULL_SLOT_TRANSFER_S)).clamp(SLOT_FRACTION_MIN, 1.0))
+            .sum()
     }
 
     /// Returns whether a node may start another migration while those of these sizes, in MiB, are under way.
     #[must_use]
     pub fn has_out_slot(&self, cores: f64, leaving_mib: impl Iterator<Item = f64>) -> bool {
-        self.slots_used(leaving_mib) < in_slots(cores).max(self.out_slots as f64)
+        self.slots_used(leaving_mib) < incoming_slots(cores).max(self.out_slots as f64)
     }
 }
 
-/// A transfer of this many seconds occupies a whole slot.
-const FULL_SLOT_S: f64 = 0.1;
+/// Transfer time, in seconds, from which a migration counts fully against the limit on concurrent migrations.
+const FULL_SLOT_TRANSFER_S: f64 = 0.1;
 
-/// Smallest fraction of a slot that a migration occupies. A small migration mostly waits for its wardens to be
+/// Smallest fraction by which a migration counts against the limit on concurrent migrations.
+///
+/// A small migration mostly waits for its wardens to be
 /// scheduled, and its target holds the slot until it has measured the arrival.
-const SLOT_SHARE_MIN: f64 = 1.0 / 16.0;
+const SLOT_FRACTION_MIN: f64 = 1.0 / 16.0;
 
 /// Returns the maximum number of concurrent large migrations to a node: a quarter of its cores, but at least two.
-pub(super) fn in_slots(cores: f64) -> f64 {
-    (cores / 4.0).floor().clamp(2.0, IN_SLOTS_MAX)
+pub(super) fn incoming_slots(cores: f64) -> f64 {
+    (cores / 4.0).floor().clamp(2.0, INCOMING_SLOTS_MAX)
 }
 
-/// Maximum number of slots for incoming migrations, however many cores a node has.
-const IN_SLOTS_MAX: f64 = 64.0;
+/// Maximum number of concurrent large migrations to a node, however many cores it has.
+const INCOMING_SLOTS_MAX: f64 = 64.0;
 
 #[cfg(test)]
 mod tests {
@@ -144,6 +149,9 @@ mod tests {
 
     #[test]
     fn a_node_has_a_slot_for_every_four_cores_from_2_to_64() {
-        assert_eq!([1.0, 11.0, 12.0, 255.0, 256.0, 260.0].map(in_slots), [2.0, 2.0, 3.0, 63.0, 64.0, 64.0]);
+        assert_eq!(
+            [1.0, 11.0, 12.0, 255.0, 256.0, 260.0].map(incoming_slots),
+            [2.0, 2.0, 3.0, 63.0, 64.0, 64.0]
+        );
     }
 }

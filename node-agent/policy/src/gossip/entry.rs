@@ -41,9 +41,9 @@ pub struct LoadEntry {
     pub epoch: u16,
     /// Bit set of the reasons why the node accepts no incoming processes.
     pub flags: u8,
-    /// Free slots for incoming migrations.
+    /// Reserved for the number of further incoming migrations that the node can take; always 0.
     pub in_slots: u8,
-    /// Free slots for outgoing migrations.
+    /// Reserved for the number of further outgoing migrations that the node can start; always 0.
     pub out_slots: u8,
     /// Percentage of time in which some task stalled on memory.
     pub mem_pressure: u8,

@@ -44,7 +44,7 @@ impl Default for Settings {
 /// An input to the gossip state machine. `now` is the node's monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub enum Event<'a> {
-    /// Time has passed.
+    /// A timer tick, at which old entries expire and a gossip round is sent if one is due.
     Tick {
         /// Current time.
         now: Duration,
@@ -103,10 +103,11 @@ pub struct Gossip {
     sequence: u32,
     random: Random,
     table: Table,
-    view: Vec<NodeNumber>,
+    /// The peers with which this node currently gossips.
+    active_view: Vec<NodeNumber>,
     next_round: Option<Duration>,
-    next_replacement: Duration,
-    last_urgent: Option<Duration>,
+    next_peer_replacement: Duration,
+    last_urgent_round: Option<Duration>,
 }
 
 impl Gossip {
@@ -120,10 +121,10 @@ impl Gossip {
             sequence: 0,
             random: Random::new(seed),
             table: Table::default(),
-            view: Vec::new(),
+            active_view: Vec::new(),
             next_round: None,
-            next_replacement: Duration::ZERO,
-            last_urgent: None,
+            next_peer_replacement: Duration::ZERO,
+            last_urgent_round: None,
         }
     }
 
@@ -151,16 +152,17 @@ impl Gossip {
         match event {
             Event::Tick { now, own, members } => return self.tick(now, own, members),
             Event::Urgent { now, own } => return self.send_urgent_round(now, own),
-            Event::Received { message, .. }
-                if message.cluster != self.settings.cluster || message.sender == me => {}
             Event::Received { now, message } => {
-                self.table.merge(message.entries.iter().filter(|entry| entry.node != me), now);
+                if message.cluster == self.settings.cluster && message.sender != me {
+                    self.table.merge(message.entries.iter().filter(|entry| entry.node != me), now);
+                }
             }
             Event::LoadReported { entry, .. } if entry.node == me => {}
             Event::LoadReported { now, entry } => self.table.merge(std::iter::once(&entry), now),
             Event::Left(node) => {
-                self.table.forget(node);
-                return self.view.extract_if(.., |peer| *peer == node).map(Action::Disconnect).collect();
+                self.table.remove_node(node);
+                let removed = self.active_view.extract_if(.., |peer| *peer == node);
+                return removed.map(Action::Disconnect).collect();
             }
         }
         Vec::new()
@@ -168,14 +170,14 @@ impl Gossip {
 
     fn tick(&mut self, now: Duration, own: LoadEntry, members: &[NodeNumber]) -> Vec<Action> {
         let mut actions = Vec::new();
-        self.table.expire(now);
+        self.table.remove_expired(now);
         self.refresh_view(now, members, &mut actions);
         let due = *self.next_round.get_or_insert_with(|| {
             // Start at a random phase, so that nodes that start together do not all send at once.
             now + self.settings.interval.mul_f64(self.random.next_fraction())
         });
         if now >= due {
-            let jitter = 1.0 + JITTER * (2.0 * self.random.next_fraction() - 1.0);
+            let jitter = 1.0 + ROUND_JITTER * (2.0 * self.random.next_fraction() - 1.0);
             self.next_round = Some(now + self.settings.interval.mul_f64(jitter));
             actions.extend(self.send_round(now, own));
         }
@@ -183,19 +185,19 @@ impl Gossip {
     }
 
     fn send_urgent_round(&mut self, now: Duration, own: LoadEntry) -> Vec<Action> {
-        if self.last_urgent.is_some_and(|last| now.saturating_sub(last) < URGENT_SPACING) {
+        if self.last_urgent_round.is_some_and(|last| now.saturating_sub(last) < URGENT_ROUND_INTERVAL_MIN) {
             return Vec::new();
         }
-        self.last_urgent = Some(now);
+        self.last_urgent_round = Some(now);
         self.send_round(now, own).into_iter().collect()
     }
 
     fn send_round(&mut self, now: Duration, own: LoadEntry) -> Option<Action> {
-        if self.view.is_empty() {
+        if self.active_view.is_empty() {
             return None;
         }
-        self.random.partial_shuffle(&mut self.view, FAN_OUT);
-        let to = self.view.iter().take(FAN_OUT).copied().collect();
+        self.random.partial_shuffle(&mut self.active_view, FAN_OUT);
+        let to = self.active_view.iter().take(FAN_OUT).copied().collect();
         self.sequence = self.sequence.wrapping_add(1);
         let mut entries = vec![self.stamp_own_entry(own)];
         entries.extend(self.table.freshest(now, message::ENTRIES_MAX - 1));
@@ -217,32 +219,32 @@ impl Gossip {
         let others = members.len().saturating_sub(usize::from(members.contains(&self.me)));
         // If the view would omit only one peer, include all of them.
         let target_size = if others <= ACTIVE_VIEW_SIZE + 1 { others } else { ACTIVE_VIEW_SIZE };
-        if now >= self.next_replacement {
-            self.next_replacement = now + PEER_REPLACEMENT_INTERVAL;
-            if self.view.len() == target_size && target_size < others {
-                let replaced = self.view.swap_remove(self.random.below(self.view.len()));
+        if now >= self.next_peer_replacement {
+            self.next_peer_replacement = now + PEER_REPLACEMENT_INTERVAL;
+            if self.active_view.len() == target_size && target_size < others {
+                let replaced = self.active_view.swap_remove(self.random.below(self.active_view.len()));
                 actions.push(Action::Disconnect(replaced));
             }
         }
-        if self.view.len() >= target_size {
+        if self.active_view.len() >= target_size {
             return;
         }
         if target_size == others {
             for peer in members {
-                if *peer != self.me && !self.view.contains(peer) {
-                    self.view.push(*peer);
+                if *peer != self.me && !self.active_view.contains(peer) {
+                    self.active_view.push(*peer);
                     actions.push(Action::Connect(*peer));
                 }
             }
             return;
         }
         for _ in 0..RANDOM_PICKS_MAX {
-            if self.view.len() == target_size {
+            if self.active_view.len() == target_size {
                 break;
             }
             let peer = members[self.random.below(members.len())];
-            if peer != self.me && !self.view.contains(&peer) {
-                self.view.push(peer);
+            if peer != self.me && !self.active_view.contains(&peer) {
+                self.active_view.push(peer);
                 actions.push(Action::Connect(peer));
             }
         }
@@ -258,13 +260,13 @@ const ACTIVE_VIEW_SIZE: usize = 24;
 /// Interval at which one of the peers with which a node gossips is replaced.
 const PEER_REPLACEMENT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Maximum deviation of a round from its schedule, as a fraction of the interval.
-const JITTER: f64 = 0.1;
+/// Maximum deviation of a gossip round from its schedule, as a fraction of the interval.
+const ROUND_JITTER: f64 = 0.1;
 
-/// Minimum time between two urgent rounds.
-const URGENT_SPACING: Duration = Duration::from_millis(100);
+/// Minimum time between two unscheduled gossip rounds, which announce a sudden change of load.
+const URGENT_ROUND_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Maximum number of random picks for new peers in one step. The next step fills any remaining places.
+/// Maximum number of random picks for new gossip peers in one tick. The next tick picks any that are still missing.
 const RANDOM_PICKS_MAX: usize = 256;
 
 #[cfg(test)]

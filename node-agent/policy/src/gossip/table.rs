@@ -7,7 +7,7 @@ use super::entry::LoadEntry;
 use crate::balance::NodeNumber;
 
 #[derive(Clone, Copy, Debug)]
-struct Row {
+struct StoredEntry {
     entry: LoadEntry,
     /// When the entry was created, in milliseconds on this node's clock; negative if before the clock's origin.
     created_ms: i64,
@@ -16,7 +16,7 @@ struct Row {
 /// Up to [`ENTRIES_MAX`] load entries, none older than [`AGE_MAX`], sorted by node number.
 #[derive(Clone, Debug, Default)]
 pub struct Table {
-    rows: Vec<Row>,
+    rows: Vec<StoredEntry>,
     /// The node numbers of `rows`, kept separately so that a binary search touches only a few cache lines.
     nodes: Vec<u32>,
 }
@@ -25,19 +25,19 @@ impl Table {
     /// Merges received entries, keeping the newer one for each node. An entry's age decreases only when a newer entry
     /// replaces it.
     pub fn merge<'a>(&mut self, entries: impl Iterator<Item = &'a LoadEntry>, now: Duration) {
-        let now_ms = milliseconds(now);
+        let now_ms = to_millis(now);
         let previous_len = self.rows.len();
-        for entry in entries.take(MERGED_MAX) {
-            let row = Row { entry: *entry, created_ms: now_ms - milliseconds(entry.age()) };
-            if now_ms - row.created_ms > milliseconds(AGE_MAX) {
+        for entry in entries.take(MERGED_ENTRIES_MAX) {
+            let row = StoredEntry { entry: *entry, created_ms: now_ms - to_millis(entry.age()) };
+            if now_ms - row.created_ms > to_millis(AGE_MAX) {
                 continue;
             }
             if let Ok(index) = self.nodes.binary_search(&entry.node) {
-                self.rows[index].update(row);
+                self.rows[index].replace_if_newer(row);
             } else if let Some(new) =
                 self.rows[previous_len..].iter_mut().find(|new| new.entry.node == entry.node)
             {
-                new.update(row);
+                new.replace_if_newer(row);
             } else {
                 self.rows.push(row);
             }
@@ -58,17 +58,17 @@ impl Table {
     }
 
     /// Removes the entries older than [`AGE_MAX`].
-    pub fn expire(&mut self, now: Duration) {
-        let now_ms = milliseconds(now);
+    pub fn remove_expired(&mut self, now: Duration) {
+        let now_ms = to_millis(now);
         let previous_len = self.rows.len();
-        self.rows.retain(|row| now_ms - row.created_ms <= milliseconds(AGE_MAX));
+        self.rows.retain(|row| now_ms - row.created_ms <= to_millis(AGE_MAX));
         if self.rows.len() < previous_len {
             self.sort_rows();
         }
     }
 
     /// Removes the entry of a node.
-    pub fn forget(&mut self, node: NodeNumber) {
+    pub fn remove_node(&mut self, node: NodeNumber) {
         self.rows.retain(|row| row.entry.node != node.0);
         self.sort_rows();
     }
@@ -77,36 +77,36 @@ impl Table {
     #[must_use]
     pub fn get(&self, node: NodeNumber, now: Duration) -> Option<LoadEntry> {
         let index = self.nodes.binary_search(&node.0).ok()?;
-        Some(self.rows[index].entry_at(milliseconds(now)))
+        Some(self.rows[index].with_current_age(to_millis(now)))
     }
 
     /// Returns up to `count` of the most recent entries, with their current ages, in no particular order.
     #[must_use]
     pub fn freshest(&self, now: Duration, count: usize) -> Vec<LoadEntry> {
-        let now_ms = milliseconds(now);
+        let now_ms = to_millis(now);
         if self.rows.len() <= count {
-            return self.rows.iter().map(|row| row.entry_at(now_ms)).collect();
+            return self.rows.iter().map(|row| row.with_current_age(now_ms)).collect();
         }
         let mut order: Vec<(i64, usize)> = self.rows.iter().map(|row| -row.created_ms).zip(0..).collect();
         order.select_nth_unstable(count);
-        order.iter().take(count).map(|(_, index)| self.rows[*index].entry_at(now_ms)).collect()
+        order.iter().take(count).map(|(_, index)| self.rows[*index].with_current_age(now_ms)).collect()
     }
 }
 
-impl Row {
-    fn update(&mut self, other: Row) {
+impl StoredEntry {
+    fn replace_if_newer(&mut self, other: StoredEntry) {
         if (other.entry.incarnation, other.created_ms) > (self.entry.incarnation, self.created_ms) {
             *self = other;
         }
     }
 
-    fn entry_at(&self, now_ms: i64) -> LoadEntry {
+    fn with_current_age(&self, now_ms: i64) -> LoadEntry {
         let age_10ms = u16::try_from((now_ms - self.created_ms) / 10).unwrap_or(u16::MAX);
         LoadEntry { age_10ms, ..self.entry }
     }
 }
 
-fn milliseconds(duration: Duration) -> i64 {
+fn to_millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
@@ -117,4 +117,4 @@ pub const ENTRIES_MAX: usize = 256;
 pub const AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum number of entries merged from one message.
-const MERGED_MAX: usize = 32;
+const MERGED_ENTRIES_MAX: usize = 32;

@@ -51,7 +51,7 @@ fn one_round_is_sent_per_interval() {
             if let Action::Send { to, message } = action {
                 rounds += 1;
                 assert_eq!(to.len(), 3);
-                assert!(to.iter().all(|peer| gossip.view.contains(peer)));
+                assert!(to.iter().all(|peer| gossip.active_view.contains(peer)));
                 assert_eq!(message.entries[0].age_10ms, 0);
             }
         }
@@ -75,7 +75,7 @@ fn the_view_is_bounded_and_changes() {
                 Action::Send { .. } => {}
             }
         }
-        assert_eq!(gossip.view.len(), 24);
+        assert_eq!(gossip.active_view.len(), 24);
     }
     assert_eq!((connected, disconnected), (24 + 10, 10));
 }
@@ -84,9 +84,9 @@ fn the_view_is_bounded_and_changes() {
 fn small_cluster_has_a_full_view() {
     let mut gossip = Gossip::new(Settings::default(), NodeNumber(3), 1, 7);
     tick(&mut gossip, 0, &members(26));
-    assert_eq!(gossip.view.len(), 25);
+    assert_eq!(gossip.active_view.len(), 25);
     gossip.step(Event::Left(NodeNumber(4)));
-    assert_eq!(gossip.view.len(), 24);
+    assert_eq!(gossip.active_view.len(), 24);
 }
 
 #[test]

@@ -61,7 +61,7 @@ proptest! {
             let claim = ReservationRequest { key: (NodeNumber(2), number), demand: 1.0, mem_mib, now: seconds(now_s) };
             let _ = reservations.admit(&claim, &target, tunables.memory_hard, &tunables, |_| true);
             prop_assert!(reservations.load(&target, seconds(now_s)).memory_share() <= tunables.memory_hard);
-            prop_assert!(reservations.active_count(seconds(now_s)) as f64 <= tunables::in_slots(64.0));
+            prop_assert!(reservations.active_count(seconds(now_s)) as f64 <= tunables::incoming_slots(64.0));
         }
     }
 
