@@ -1,8 +1,8 @@
 //! The listing of ports that each node publishes to the other nodes.
 
-use std::fmt;
 use std::path::Path;
 
+use derive_more::Display;
 use rustix::net::SocketType;
 use serde::{Deserialize, Serialize};
 use transport::KeyHash;
@@ -95,7 +95,7 @@ impl From<SocketKind> for SocketType {
 }
 
 /// A validated relative path that cannot escape the directory it is joined to, even if a hostile peer sent it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Name(String);
 
@@ -124,21 +124,9 @@ impl TryFrom<String> for Name {
     type Error = InvalidName;
 
     fn try_from(text: String) -> Result<Name, InvalidName> {
-        let is_valid_component =
-            |part: &str| !["", ".", ".."].contains(&part) && !part.contains(char::is_control);
-        if text.len() > PATH_BYTES_MAX
-            || text.split('/').count() > COMPONENTS_MAX
-            || !text.split('/').all(is_valid_component)
-        {
-            return Err(InvalidName);
-        }
-        Ok(Name(text))
-    }
-}
-
-impl fmt::Display for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        let is_file_name = |part: &str| !["", ".", ".."].contains(&part) && !part.contains(char::is_control);
+        let is_short = text.len() <= PATH_BYTES_MAX && text.split('/').count() <= COMPONENTS_MAX;
+        if is_short && text.split('/').all(is_file_name) { Ok(Name(text)) } else { Err(InvalidName) }
     }
 }
 

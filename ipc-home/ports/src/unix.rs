@@ -86,11 +86,7 @@ pub(crate) fn is_hung_up(end: impl AsFd) -> bool {
     is_ready(end, PollFlags::empty())
 }
 
-pub(crate) fn is_readable(end: impl AsFd) -> bool {
-    is_ready(end, PollFlags::IN)
-}
-
-fn is_ready(end: impl AsFd, events: PollFlags) -> bool {
+pub(crate) fn is_ready(end: impl AsFd, events: PollFlags) -> bool {
     let mut poll_fds = [PollFd::new(&end, events)];
     poll(&mut poll_fds, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
@@ -100,10 +96,12 @@ pub(crate) fn open_path(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
 }
 
+/// Device and inode number of a file.
+pub(crate) type FileId = (u64, u64);
+
 /// The fields of `stat` that the relay uses.
 pub(crate) struct Attributes {
-    /// Device and inode.
-    pub(crate) id: (u64, u64),
+    pub(crate) id: FileId,
     pub(crate) uid: u32,
 }
 

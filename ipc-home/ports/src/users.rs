@@ -25,7 +25,12 @@ pub struct User {
 }
 
 impl User {
-    pub(crate) const NOBODY: User = User { uid: 65_534, gid: 65_534, groups: Vec::new() };
+    pub(crate) const NOBODY: User = User::new(65_534, 65_534);
+
+    /// Creates a user without supplementary groups.
+    pub(crate) const fn new(uid: u32, gid: u32) -> User {
+        User { uid, gid, groups: Vec::new() }
+    }
 
     /// Returns the user without the groups that they do not belong to on this machine.
     pub(crate) fn with_local_groups(&self) -> User {

@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 use transport::wire;
 
 use crate::names::SocketKind;
-use crate::unix;
+use crate::unix::{self, FileId};
 use crate::users::User;
 
 /// A request from the relay to a worker. Its descriptors are passed with the message.
@@ -55,9 +55,6 @@ pub(crate) struct Worker {
     /// The process is not reaped while its credentials are in use, so that its PID cannot be reused.
     _child: Child,
 }
-
-/// Device and inode number of a file.
-type FileId = (u64, u64);
 
 impl Worker {
     pub(crate) fn start(user: &User) -> io::Result<Worker> {
@@ -164,14 +161,11 @@ pub fn main() -> io::Result<()> {
 }
 
 fn execute(request: WorkerRequest, fds: Vec<OwnedFd>) -> io::Result<Vec<OwnedFd>> {
+    let connect = |socket, file| net::connect(socket, &SocketAddrUnix::new(unix::proc_fd_path(file))?);
     match (request, &fds[..]) {
         (WorkerRequest::OpenPath(path), []) => return Ok(vec![unix::open_path(path.as_ref())?]),
-        (WorkerRequest::SocketPair(kind), []) => {
-            return unix::pair(kind).map(|(one, other)| vec![one, other]);
-        }
-        (WorkerRequest::Connect, [socket, file]) => {
-            net::connect(socket, &SocketAddrUnix::new(unix::proc_fd_path(file))?)?
-        }
+        (WorkerRequest::SocketPair(kind), []) => return Ok(<[OwnedFd; 2]>::from(unix::pair(kind)?).into()),
+        (WorkerRequest::Connect, [socket, file]) => connect(socket, file)?,
         (WorkerRequest::Listen, [socket]) => net::listen(socket, unix::BACKLOG)?,
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     }

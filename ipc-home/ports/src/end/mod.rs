@@ -49,7 +49,7 @@ pub(crate) struct LocalEnd {
     /// A message that was read together with the previous one and has not been returned yet.
     read_ahead: RefCell<Option<ReadOutcome>>,
     /// Whether `ECONNRESET` was seen. The kernel reports it only once, to the first call.
-    was_reset: Cell<bool>,
+    pub(crate) was_reset: Cell<bool>,
 }
 
 /// How a connection was closed.
@@ -67,13 +67,9 @@ impl LocalEnd {
         LocalEnd::wrap(Untrusted::new(descriptor), end_type, uid, false)
     }
 
-    /// Wraps a descriptor that a program of user `uid` has passed.
-    pub(crate) fn passed(descriptor: Untrusted, end_type: EndType, uid: u32) -> io::Result<LocalEnd> {
-        LocalEnd::wrap(descriptor, end_type, uid, true)
-    }
-
-    fn wrap(descriptor: Untrusted, end_type: EndType, uid: u32, is_passed: bool) -> io::Result<LocalEnd> {
-        let descriptor = descriptor.charge(uid);
+    /// Like [`LocalEnd::new`]. `is_passed` says whether a program passed `fd` to the relay and may have kept a copy.
+    pub(crate) fn wrap(fd: Untrusted, end_type: EndType, uid: u32, is_passed: bool) -> io::Result<LocalEnd> {
+        let descriptor = fd.charge(uid);
         if let EndType::Socket(kind) = end_type {
             set_peek_offset(descriptor.as_fd(), 0)?;
             // Only the presence of credentials distinguishes an empty message from EOF.
@@ -128,10 +124,6 @@ impl LocalEnd {
     /// Returns the inode of the program's socket.
     pub(crate) fn peer_inode(&self) -> Option<u64> {
         machine::sockets::peer_of(&self.descriptor).map(|peer| peer.inode.into())
-    }
-
-    pub(crate) fn was_reset(&self) -> bool {
-        self.was_reset.get()
     }
 
     pub(crate) fn is_closed(&self) -> bool {

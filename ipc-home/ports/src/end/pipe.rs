@@ -60,11 +60,8 @@ impl LocalEnd {
     pub(crate) async fn close(self) -> io::Result<()> {
         let (pipe, uid) = (Arc::clone(self.descriptor.get_ref()), self.uid);
         drop(self);
-        blocking::run(uid, move || {
-            drop(Arc::into_inner(pipe).map(Untrusted::into_inner));
-            Ok(())
-        })
-        .await
+        let close = move || drop(Arc::into_inner(pipe).map(Untrusted::into_inner));
+        Ok(blocking::start(uid, close).await.await?)
     }
 
     /// Returns a closure that applies `work` to a descriptor with `O_NONBLOCK`. All copies of a descriptor share that

@@ -6,6 +6,7 @@
 
 use std::cell::RefCell;
 use std::io;
+use std::num::NonZero;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
@@ -132,9 +133,8 @@ impl LocalEnd {
         let Some(others) = count.checked_sub(1) else { return Ok(()) };
         let mut remaining = others + usize::from(self.held_bytes.take().is_some());
         while remaining > 0 {
-            remaining -= Some(self.consume(&mut buffer[..remaining])?)
-                .filter(|consumed| *consumed > 0)
-                .ok_or(io::ErrorKind::UnexpectedEof)?;
+            let consumed = NonZero::new(self.consume(&mut buffer[..remaining])?);
+            remaining -= consumed.ok_or(io::ErrorKind::UnexpectedEof)?.get();
         }
         self.hold(count, true)
     }

@@ -24,7 +24,7 @@ pub(super) fn user_dir(uid: u32) -> PathBuf {
 pub(super) fn prepare(root: &Path, node: &str) -> io::Result<()> {
     let (home, previous) = (root.join(node), root.join(HOME_LINK).read_link().ok());
     create_public_dir(&home)?;
-    mounts::mount_node_tmpfs(&home);
+    mounts::mount_all([home.clone()], mounts::NODE_TMPFS_OPTIONS);
     if previous.as_deref() != Some(Path::new(node)) {
         // The link points elsewhere if this machine had another name. The relay removes the old directory.
         previous.iter().for_each(|previous| mounts::unmount(&root.join(previous)));
@@ -34,10 +34,9 @@ pub(super) fn prepare(root: &Path, node: &str) -> io::Result<()> {
     let users = user_names().into_keys().filter(|uid| is_human_uid(*uid) || *uid == 0);
     // Users without their own tmpfs can fill the shared one. That must not disable ports for all users.
     let has_directory = |uid: &u32| {
-        let created = create_user_dir(&home.join(user_dir(*uid)), *uid);
-        created
-            .inspect_err(|error| tracing::warn!(%error, "cannot create the ports directory of user {uid}"))
-            .is_ok()
+        let warn =
+            |error: &io::Error| tracing::warn!(%error, "cannot create the ports directory of user {uid}");
+        create_user_dir(&home.join(user_dir(*uid)), *uid).inspect_err(warn).is_ok()
     };
     let users: Vec<u32> = users.filter(has_directory).collect();
     mounts::mount_user_tmpfs(&home, mounts::subdirectories(&home));

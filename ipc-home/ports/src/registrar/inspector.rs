@@ -60,10 +60,8 @@ impl PortProber {
         }
         self.users.values_mut().for_each(|user| user.await_result(Instant::now()));
         self.users.retain(|uid, user| links.contains_key(uid) || user.running.is_some());
-        let started: Vec<u32> = (links.iter())
-            .filter(|(uid, names)| self.users.entry(**uid).or_default().start(node_dir, names))
-            .map(|(uid, _)| *uid)
-            .collect();
+        let start = |uid: &u32| self.users.entry(*uid).or_default().start(node_dir, &links[uid]);
+        let started: Vec<u32> = links.keys().copied().filter(start).collect();
         let has_run = std::mem::replace(&mut self.has_run, true);
         let deadline = Instant::now() + if has_run { symlink_timeout } else { STALL_TIMEOUT };
         for (uid, names) in links {
@@ -79,10 +77,8 @@ impl PortProber {
 
     /// Returns the users who have a symlink whose resolution has stalled.
     pub(super) fn stalled_users(&self) -> impl Iterator<Item = u32> {
-        let is_stalled = |user: &UserSymlinks| {
-            user.running.as_ref().is_some_and(|(_, start)| start.elapsed() >= STALL_TIMEOUT)
-        };
-        self.users.iter().filter(move |(_, user)| is_stalled(user)).map(|(uid, _)| *uid)
+        let running = self.users.iter().filter_map(|(uid, user)| Some((*uid, user.running.as_ref()?.1)));
+        running.filter(|(_, started_at)| started_at.elapsed() >= STALL_TIMEOUT).map(|(uid, _)| uid)
     }
 }
 
@@ -95,9 +91,8 @@ impl UserSymlinks {
         }
         let ((done, result), node_dir, names) = (mpsc::channel(), node_dir.to_owned(), names.to_vec());
         // The receiver is gone only when the process ends.
-        let thread = thread::Builder::new()
-            .name("links".into())
-            .spawn(move || drop(done.send(follow_symlinks(&node_dir, names))));
+        let resolve = move || drop(done.send(follow_symlinks(&node_dir, names)));
+        let thread = thread::Builder::new().name("links".into()).spawn(resolve);
         self.running = thread.ok().map(|_| (result, Instant::now()));
         self.running.is_some()
     }

@@ -24,6 +24,7 @@ use crate::names::{Listing, PORTS_MAX};
 use crate::relay::Settings;
 use crate::users::TrustRule;
 use inspector::PortProber;
+use supervisor::Supervisor;
 
 pub(crate) mod directory;
 pub(crate) mod inspector;
@@ -93,8 +94,10 @@ impl Registrar {
         // Scan before publishing anything: an empty listing from a restarted agent would remove ports and break
         // connections.
         self.scan(node_dir.clone(), watcher.clone()).await;
-        let supervisor = supervisor::run(&self, &config, &listings, &notices);
-        tokio::join!(self.scan_loop(node_dir, watcher, &notices), supervisor);
+        let (own_listing, cluster) = (self.own_listing.subscribe(), self.cluster.subscribe());
+        let supervisor =
+            Supervisor { registrar: &self, config, listings, notices: &notices, own_listing, cluster };
+        tokio::join!(self.scan_loop(node_dir, watcher, &notices), supervisor.run());
     }
 
     /// Sets the member list, which includes this node.
@@ -172,7 +175,7 @@ impl Registrar {
             let mut inspector = inspector.lock().unwrap_or_else(PoisonError::into_inner);
             scan::scan(&node_dir, watcher.as_deref().map(AsyncFd::get_ref), &listed, &mut inspector)
         });
-        let Ok(scan::ScanResult { ports, exceeded_limits }) = scanned.await else { return BTreeSet::new() };
+        let Ok((ports, exceeded_limits)) = scanned.await else { return BTreeSet::new() };
         self.update_listing(|listing| listing.ports = ports);
         exceeded_limits
     }

@@ -10,11 +10,6 @@ use std::path::{Path, PathBuf};
 
 use machine::sys::namespaces;
 
-/// Mounts a tmpfs on the directory of this node.
-pub(super) fn mount_node_tmpfs(node_dir: &Path) {
-    mount_all([node_dir.to_owned()], NODE_TMPFS_OPTIONS);
-}
-
 /// Mounts a tmpfs on each of these subdirectories of `node_dir` that root does not own. Directories beyond
 /// [`USER_MOUNTS_MAX`] share the tmpfs of `node_dir`.
 pub(super) fn mount_user_tmpfs(node_dir: &Path, directories: impl IntoIterator<Item = PathBuf>) {
@@ -40,7 +35,7 @@ pub(super) fn unmount(node_dir: &Path) {
 }
 
 /// Mounts a tmpfs on each directory. Ports work without the mounts, so a failure is only logged.
-fn mount_all(directories: impl IntoIterator<Item = PathBuf>, limits: &str) {
+pub(super) fn mount_all(directories: impl IntoIterator<Item = PathBuf>, limits: &str) {
     if let Err(error) = directories.into_iter().try_for_each(|path| mount(&path, limits)) {
         tracing::warn!(%error, "cannot mount a tmpfs; the size of the port directories is not limited");
     }
@@ -83,7 +78,7 @@ pub const NO_MOUNTS_VARIABLE: &str = "HOMING_DEV_NO_MOUNTS";
 /// Mount options for a user's tmpfs. Sockets need no blocks; the space is for the lock and PID files that servers put
 /// beside them.
 const USER_TMPFS_OPTIONS: &str = "size=4m,nr_inodes=2048";
-const NODE_TMPFS_OPTIONS: &str = "size=16m,nr_inodes=65536";
+pub(super) const NODE_TMPFS_OPTIONS: &str = "size=16m,nr_inodes=65536";
 
 /// Maximum number of per-user mounts. Each new mount namespace copies all mounts, and `/etc/passwd` may list thousands
 /// of users.

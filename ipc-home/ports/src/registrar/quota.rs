@@ -50,11 +50,8 @@ pub fn check_limits(node_dir: &Path, port: &Name) -> Result<(), LimitExceeded> {
     if walk.is_truncated {
         return Err(LimitExceeded::FilesInDirectory(directory));
     }
-    if walk.entries.len() > DIRECTORY_PORTS_MAX {
-        Err(LimitExceeded::PortsInDirectory(directory))
-    } else {
-        Ok(())
-    }
+    let is_within_limit = walk.entries.len() <= DIRECTORY_PORTS_MAX;
+    if is_within_limit { Ok(()) } else { Err(LimitExceeded::PortsInDirectory(directory)) }
 }
 
 /// Keeps up to `limit` candidates, round-robin by user, so users with the most lose first. For each user, already

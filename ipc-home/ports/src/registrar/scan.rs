@@ -1,5 +1,6 @@
 //! Builds the list of this node's ports from the files in its directory.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::fd::OwnedFd;
@@ -13,15 +14,8 @@ use machine::sockets;
 use super::directory::user_dir;
 use super::inspector::{PortProber, ProbedFile};
 use super::quota::{DIRECTORY_PORTS_MAX, LimitExceeded, PortCandidate, truncate_fairly};
-use super::tree::{PortEntry, PortTree};
+use super::tree::{PortTree, may_be_port};
 use crate::names::{Name, PORTS_MAX, Port};
-
-#[derive(Default)]
-pub(super) struct ScanResult {
-    /// The ports, sorted by name.
-    pub(super) ports: Vec<Port>,
-    pub(super) exceeded_limits: BTreeSet<LimitExceeded>,
-}
 
 /// Finds the ports below `node_dir`, and adds its directories to `watcher`. `listed` is the result of the previous
 /// scan.
@@ -30,8 +24,8 @@ pub(super) fn scan(
     watcher: Option<&OwnedFd>,
     listed: &[Port],
     inspector: &mut PortProber,
-) -> ScanResult {
-    let Ok(tree) = PortTree::open(node_dir) else { return ScanResult::default() };
+) -> (Vec<Port>, BTreeSet<LimitExceeded>) {
+    let Ok(tree) = PortTree::open(node_dir) else { return Default::default() };
     let mut by_directory: BTreeMap<Name, BTreeSet<&Name>> =
         tree.top_level(watcher).into_iter().map(|name| (name, BTreeSet::new())).collect();
     for port in listed {
@@ -43,13 +37,19 @@ pub(super) fn scan(
     }
     let over_limit = truncate_fairly(&mut candidates, PORTS_MAX);
     exceeded_limits.extend(over_limit.into_iter().map(LimitExceeded::PortsOnNode));
-    let mut backlogs = None;
+
     let names = candidates.into_iter().map(|candidate| candidate.name).collect();
     let files = inspector.inspect(node_dir, names, SYMLINK_TIMEOUT);
-    let ports: Vec<Port> = files.into_iter().map(|(name, file)| to_port(name, file, &mut backlogs)).collect();
+    let busy_files = LazyCell::new(files_with_backlog);
+    let to_port = |(name, ProbedFile { kind, file })| {
+        let is_busy = busy_files.contains(&sockets::SocketFileId::new(file.dev(), file.ino()));
+        let mode = file.mode() & (0o777 | libc::S_IFIFO);
+        Port { name, kind, inode: file.ino(), uid: file.uid(), gid: file.gid(), mode, is_busy }
+    };
+    let ports: Vec<Port> = files.into_iter().map(to_port).collect();
     exceeded_limits.extend(inspector.stalled_users().map(LimitExceeded::SymlinkTimeout));
     update_mailboxes(node_dir, &tree, by_directory.keys(), &ports);
-    ScanResult { ports, exceeded_limits }
+    (ports, exceeded_limits)
 }
 
 /// Returns the candidates at and below one top-level name.
@@ -68,16 +68,16 @@ fn candidates_at(
     // The walk may have stopped early, and readdir(3) may skip a name that is being replaced.
     for &name in listed {
         if !walk.entries.contains_key(name)
-            && let Some(entry) = tree.metadata(name).as_ref().and_then(PortEntry::from_metadata)
+            && let Some(entry) = tree.metadata(name).filter(may_be_port)
         {
             walk.entries.insert(name.clone(), entry);
         }
     }
-    let candidate = |(name, entry): (Name, PortEntry)| PortCandidate {
+    let candidate = |(name, entry): (Name, fs::Metadata)| PortCandidate {
         // A hard link to another user's file must not use up that user's share.
-        uid: if owner == 0 { entry.uid } else { owner },
+        uid: if owner == 0 { entry.uid() } else { owner },
         is_listed: listed.contains(&name),
-        inode: entry.inode,
+        inode: entry.ino(),
         name,
     };
     let mut candidates = walk.entries.into_iter().map(candidate).collect();
@@ -87,26 +87,10 @@ fn candidates_at(
     candidates
 }
 
-/// Describes a probed file as a port. `backlogs` caches the socket files with pending connections; it is
-/// filled when the first port is found.
-fn to_port(
-    name: Name,
-    ProbedFile { kind, file }: ProbedFile,
-    backlogs: &mut Option<Vec<sockets::SocketFileId>>,
-) -> Port {
-    let backlogs = backlogs.get_or_insert_with(|| {
-        let busy = sockets::unix_sockets().into_iter().filter(|socket| socket.backlog > Some(0));
-        busy.filter_map(|socket| socket.file).collect()
-    });
-    Port {
-        name,
-        kind,
-        inode: file.ino(),
-        uid: file.uid(),
-        gid: file.gid(),
-        mode: file.mode() & (0o777 | libc::S_IFIFO),
-        is_busy: backlogs.contains(&sockets::SocketFileId::new(file.dev(), file.ino())),
-    }
+/// Returns the socket files of this node's listeners that have connections waiting in their backlog.
+fn files_with_backlog() -> Vec<sockets::SocketFileId> {
+    let busy = sockets::unix_sockets().into_iter().filter(|socket| socket.backlog > Some(0));
+    busy.filter_map(|socket| socket.file).collect()
 }
 
 /// Maintains a symlink `PID` to `USER/PID` for as long as that is a port and the process belongs to the user.

@@ -18,37 +18,31 @@ use crate::control::{self, ControlConnection, ControlRequest, FromRelay, ToRelay
 use crate::names::Listing;
 use crate::relay::{RELAY_VERB, Settings};
 
-pub(super) async fn run(
-    registrar: &Registrar,
-    config: &RelayConfig,
-    listings: &watch::Sender<Option<Listing>>,
-    notices: &mpsc::Sender<Text>,
-) {
-    let (own_listing, cluster) = (registrar.own_listing.subscribe(), registrar.cluster.subscribe());
-    let mut supervisor = Supervisor { registrar, config, listings, notices, own_listing, cluster };
-    let mut last_error = String::new();
-    loop {
-        if let Err(error) = supervisor.attach_or_start().await {
+/// The agent's task that keeps the relay running and sends it the cluster's members and port lists.
+pub(super) struct Supervisor<'a> {
+    pub(super) registrar: &'a Registrar,
+    pub(super) config: RelayConfig,
+    /// This node's port list as the agent sends it to the other nodes.
+    pub(super) listings: watch::Sender<Option<Listing>>,
+    pub(super) notices: &'a mpsc::Sender<Text>,
+    pub(super) own_listing: watch::Receiver<Listing>,
+    pub(super) cluster: watch::Receiver<super::ClusterPorts>,
+}
+
+impl Supervisor<'_> {
+    pub(super) async fn run(mut self) {
+        let mut last_error = String::new();
+        loop {
+            let Err(error) = self.attach_or_start().await else { continue };
             let text = format!("ports of other nodes are unreachable: {error}");
             if text != last_error {
-                supervisor.notify_users(text.as_str().into());
+                self.notify_users(text.as_str().into());
             }
             last_error = text;
             sleep(RETRY_DELAY).await;
         }
     }
-}
 
-struct Supervisor<'a> {
-    registrar: &'a Registrar,
-    config: &'a RelayConfig,
-    listings: &'a watch::Sender<Option<Listing>>,
-    notices: &'a mpsc::Sender<Text>,
-    own_listing: watch::Receiver<Listing>,
-    cluster: watch::Receiver<super::ClusterPorts>,
-}
-
-impl Supervisor<'_> {
     async fn attach_or_start(&mut self) -> io::Result<()> {
         let root = &self.registrar.root;
         let attach = ControlRequest::Attach(self.config.settings.node_id, self.config.trust.clone());
@@ -71,7 +65,7 @@ impl Supervisor<'_> {
 
     /// Starts the relay and waits for the byte that it writes once its control socket is ready.
     async fn start(&self) -> io::Result<()> {
-        let RelayConfig { program, log, settings, .. } = self.config;
+        let RelayConfig { program, log, settings, .. } = &self.config;
         let settings = serde_json::to_string::<Settings>(settings)?;
         let mut command = Command::new(program);
         command.args([RELAY_VERB, &settings]).current_dir("/").stdin(Stdio::null()).stdout(Stdio::piped());

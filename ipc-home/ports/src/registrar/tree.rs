@@ -22,18 +22,10 @@ pub(super) struct PortTree {
     users: HashMap<(u32, u32), Credentials>,
 }
 
-/// A socket, FIFO or symbolic link, any of which may be a port.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct PortEntry {
-    /// Owner of the entry itself; for a symlink, not that of its target.
-    pub(super) uid: u32,
-    pub(super) inode: u64,
-}
-
 /// The entries found in one user or service directory, at any depth.
 #[derive(Default)]
 pub(super) struct DirectoryWalk {
-    pub(super) entries: BTreeMap<Name, PortEntry>,
+    pub(super) entries: BTreeMap<Name, Metadata>,
     /// Whether the walk stopped early, because there are more than [`FILES_MAX`] files of any kind.
     pub(super) is_truncated: bool,
     files: usize,
@@ -52,10 +44,9 @@ impl PortTree {
         if !kind.is_symlink() {
             return (kind.is_socket() || kind.is_fifo()).then_some(entry);
         }
-        let owner = self.users.entry((uid, gid)).or_insert_with(|| {
-            User { groups: groups_of(uid), ..User { uid, gid, groups: Vec::new() }.with_local_groups() }
-                .into()
-        });
+        let credentials =
+            || User { groups: groups_of(uid), ..User::new(uid, gid).with_local_groups() }.into();
+        let owner = self.users.entry((uid, gid)).or_insert_with(credentials);
         let directory = self.node_dir.open_beneath(Path::new(".").join(name.path()).parent()?).ok()?;
         let socket = directory.resolve_as(owner, &entry.link_target().ok()?).ok()?;
         let file = socket.metadata();
@@ -89,7 +80,9 @@ impl PortTree {
     fn visit(&self, name: Name, watcher: Option<&OwnedFd>, walk: &mut DirectoryWalk) {
         let Ok(file) = self.node_dir.open_beneath(name.path()) else { return };
         if !file.metadata().is_dir() {
-            return walk.entries.extend(PortEntry::from_metadata(file.metadata()).map(|entry| (name, entry)));
+            return walk
+                .entries
+                .extend(may_be_port(file.metadata()).then(|| (name, file.metadata().clone())));
         }
         for child in list_names(&file, Some(&name), watcher) {
             walk.files += 1;
@@ -103,12 +96,9 @@ impl PortTree {
     }
 }
 
-impl PortEntry {
-    pub(super) fn from_metadata(file: &Metadata) -> Option<PortEntry> {
-        let kind = file.file_type();
-        (kind.is_socket() || kind.is_fifo() || kind.is_symlink())
-            .then(|| PortEntry { uid: file.uid(), inode: file.ino() })
-    }
+/// Returns whether a file is a socket, FIFO or symlink, any of which may be a port.
+pub(super) fn may_be_port(file: &Metadata) -> bool {
+    file.file_type().is_socket() || file.file_type().is_fifo() || file.is_symlink()
 }
 
 /// Lists a directory. Yields `None` for each file whose path is not a valid port name.

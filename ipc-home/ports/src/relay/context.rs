@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use machine::accounts::user_name;
 use machine::shares::{Claim, ShareExceeded, Shares};
-use tokio::task::spawn_local;
 
 use super::Relay;
 use super::slots::{ConnectionSlot, ConnectionSlots, SlotPool};
@@ -60,28 +59,6 @@ type CachedWorker = (Rc<Worker>, Instant, Claim);
 type ClientEntry = (PeerProcess, Rc<Cell<u64>>);
 
 impl Relay {
-    /// Creates the context for a remote client, if its node is trusted for that user.
-    pub(super) fn admit(
-        self: &Rc<Relay>,
-        traffic: Rc<PortTraffic>,
-        node: &str,
-        client: &User,
-    ) -> io::Result<ConnContext> {
-        let slot = self.shared.slots.try_acquire(client.uid, SlotPool::Incoming)?;
-        self.admit_with_slot(slot, traffic, node, client)
-    }
-
-    /// Like `admit`, but waits while the user has no free slot, because the client may already have sent its data and
-    /// exited.
-    pub(super) async fn admit_waiting(
-        self: &Rc<Relay>,
-        traffic: Rc<PortTraffic>,
-        node: &str,
-        client: &User,
-    ) -> io::Result<ConnContext> {
-        self.admit_with_slot(self.await_slot(client.uid, SlotPool::Incoming).await, traffic, node, client)
-    }
-
     /// Acquires a slot. If none is free, reports that and waits.
     pub(super) async fn await_slot(&self, uid: u32, pool: SlotPool) -> ConnectionSlot {
         match self.shared.slots.try_acquire(uid, pool) {
@@ -91,10 +68,12 @@ impl Relay {
         self.shared.slots.acquire(uid, pool).await
     }
 
-    fn admit_with_slot(
+    /// Creates the context for a client on `node` that connects to the local `port`. Fails unless that node is trusted to
+    /// act for the client's user.
+    pub(super) fn incoming_context(
         self: &Rc<Relay>,
+        port: &str,
         slot: ConnectionSlot,
-        traffic: Rc<PortTraffic>,
         node: &str,
         client: &User,
     ) -> io::Result<ConnContext> {
@@ -107,19 +86,19 @@ impl Relay {
             )));
         }
         let user = client.with_local_groups();
-        self.new_context(traffic, slot, &user.clone(), user)
+        self.new_context(port, slot, &user.clone(), user)
     }
 
     /// Creates the context for a local client of a server that `owner` runs at `home`.
     pub(super) fn outgoing_context(
         self: &Rc<Relay>,
-        traffic: Rc<PortTraffic>,
+        port: &str,
         slot: ConnectionSlot,
-        home: &str,
         owner: &User,
     ) -> io::Result<ConnContext> {
+        let home = port.split('/').next().unwrap_or_default();
         let passed_fd_user = if self.trusts(home, owner.uid) { owner.clone() } else { User::NOBODY };
-        self.new_context(traffic, slot, owner, passed_fd_user)
+        self.new_context(port, slot, owner, passed_fd_user)
     }
 
     fn trusts(&self, node: &str, uid: u32) -> bool {
@@ -128,12 +107,12 @@ impl Relay {
 
     fn new_context(
         self: &Rc<Relay>,
-        traffic: Rc<PortTraffic>,
+        port: &str,
         slot: ConnectionSlot,
         worker_user: &User,
         passed_fd_user: User,
     ) -> io::Result<ConnContext> {
-        let worker = self.shared.worker(worker_user)?;
+        let (worker, traffic) = (self.shared.worker(worker_user)?, self.shared.traffic(port.to_owned()));
         let (relay, local_uid, bytes) = (Rc::clone(self), slot.uid, Rc::default());
         Ok(ConnContext { relay, traffic, worker, local_uid, passed_fd_user, slot, inode: None, bytes })
     }
@@ -148,7 +127,7 @@ impl ConnContext {
     pub(super) fn for_passed_fd(&self) -> io::Result<ConnContext> {
         let slot = self.relay.shared.slots.try_acquire(self.slot.uid, self.slot.pool)?;
         let user = &self.passed_fd_user;
-        let mut context = self.relay.new_context(Rc::clone(&self.traffic), slot, user, user.clone())?;
+        let mut context = self.relay.new_context(&self.traffic.name, slot, user, user.clone())?;
         context.local_uid = self.local_uid;
         Ok(context)
     }
@@ -180,11 +159,6 @@ impl ConnContext {
     pub(super) fn report_reset(&self, error: &io::Error) {
         self.relay.report_reset(&self.traffic.name, error);
     }
-
-    /// Runs `work` in a new task that owns this context, and reports its error.
-    pub(super) fn spawn(self, work: impl AsyncFnOnce(&ConnContext) -> io::Result<()> + 'static) {
-        spawn_local(async move { work(&self).await.unwrap_or_else(|error| self.report_reset(&error)) });
-    }
 }
 
 impl Drop for ConnContext {
@@ -205,19 +179,16 @@ impl Default for SharedResources {
 impl SharedResources {
     pub(super) fn worker(&self, user: &User) -> io::Result<Rc<Worker>> {
         let mut workers = self.workers.borrow_mut();
-        let (worker, claim) = match workers.remove(user).filter(|(worker, ..)| !worker.has_exited()) {
-            Some((worker, _, claim)) => (worker, claim),
-            None => {
-                let claim =
-                    self.worker_shares.claim(user.uid, 1).map_err(|ShareExceeded { held, .. }| {
-                        io::Error::other(format!(
-                            "{} has {held} homing-port processes here, one for each combination of groups, \
-                             and no more are free for that user",
-                            user_name(user.uid)
-                        ))
-                    })?;
-                (Rc::new(Worker::start(user)?), claim)
-            }
+        let too_many = |ShareExceeded { held, .. }| {
+            let name = user_name(user.uid);
+            io::Error::other(format!(
+                "{name} has {held} homing-port processes here, one for each combination of groups, \
+                 and has reached the per-user limit"
+            ))
+        };
+        let (claim, worker) = match workers.remove(user).filter(|(worker, ..)| !worker.has_exited()) {
+            Some((worker, _, claim)) => (claim, worker),
+            None => (self.worker_shares.claim(user.uid, 1).map_err(too_many)?, Worker::start(user)?.into()),
         };
         workers.insert(user.clone(), (Rc::clone(&worker), Instant::now(), claim));
         Ok(worker)

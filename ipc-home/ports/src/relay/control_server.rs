@@ -17,8 +17,8 @@ use transport::frame::{FrameError, Reader, Writer};
 
 use super::protocol::StreamHeader;
 use super::{Relay, home};
-use crate::control::{ControlRequest, FromRelay, PortRow, PortUsage};
-use crate::names::{Name, RelayContact};
+use crate::control::{ControlRequest, FromRelay, Member, PortRow, PortUsage};
+use crate::names::{Listing, Name, Port, RelayContact};
 use crate::users::PeerProcess;
 
 pub(super) async fn serve(relay: &Rc<Relay>, listener: UnixListener) {
@@ -91,16 +91,13 @@ async fn identify_client(relay: &Relay, caller: UCred, inode: u32) -> Option<Pee
 async fn list(relay: &Rc<Relay>, uid: u32) -> Vec<PortRow> {
     let homes: Vec<_> =
         relay.nodes.by_id.borrow().values().map(|node| (node.member.clone(), node.listing.clone())).collect();
-    let queries =
-        homes.into_iter().filter(|(_, listing)| listing.needs_relays()).map(async |(member, listing)| {
-            let mut usage =
-                timeout(USAGE_TIMEOUT, query_usage(relay, uid, member.id)).await.unwrap_or_default();
-            listing.ports.into_iter().map(move |port| PortRow {
-                home: member.name.clone(),
-                usage: usage.remove(&port.name),
-                port,
-            })
-        });
+    let rows_of_home = async |(member, listing): (Member, Listing)| {
+        let mut usage = timeout(USAGE_TIMEOUT, query_usage(relay, uid, member.id)).await.unwrap_or_default();
+        let row =
+            move |port: Port| PortRow { home: member.name.clone(), usage: usage.remove(&port.name), port };
+        listing.ports.into_iter().map(row)
+    };
+    let queries = homes.into_iter().filter(|(_, listing)| listing.needs_relays()).map(rows_of_home);
     join_all(queries).await.into_iter().flatten().collect()
 }
 
@@ -109,7 +106,7 @@ async fn query_usage(relay: &Rc<Relay>, uid: u32, node: NodeId) -> HashMap<Name,
         return home::collect_usage(relay).await;
     }
     let mut all = HashMap::new();
-    if let Ok((_, mut replies)) = relay.open(node, uid, StreamHeader::Usage).await {
+    if let Ok((_, mut replies)) = relay.open_stream(node, uid, StreamHeader::Usage).await {
         while let Ok(Some(((name, usage), _))) = replies.frames.recv().await {
             all.insert(name, usage);
         }

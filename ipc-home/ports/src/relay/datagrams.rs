@@ -65,7 +65,7 @@ pub(super) async fn serve(mirror: &Rc<Mirror>) {
             Ok(Ok((bytes, received))) => sessions.send(mirror, bytes, received).await,
             Ok(Err(error)) => Err(error),
             Err(_) => {
-                sessions.close_matching(|_, session| session.used_at.get().elapsed() >= IDLE_TIMEOUT);
+                sessions.close_matching(|_, used_at| used_at.elapsed() >= IDLE_TIMEOUT);
                 Ok(())
             }
         };
@@ -151,6 +151,7 @@ impl Sessions {
 
     /// Frees capacity for another session of a user, by closing sessions of that user only.
     async fn evict_sessions(&mut self, mirror: &Mirror, uid: u32) {
+        let is_own = |sender: &DatagramSender| sender.user.uid == uid;
         self.close_matching(|_, _| false);
         let count = self.last_uses(uid).count();
         if count >= CLEANUP_THRESHOLD && count.is_multiple_of(CLEANUP_EVERY_SESSIONS) {
@@ -161,20 +162,17 @@ impl Sessions {
             let mut uses: Vec<Instant> = self.last_uses(uid).collect();
             uses.sort_unstable();
             let recent = uses.into_iter().nth_back(CLEANUP_THRESHOLD - CLEANUP_EVERY_SESSIONS - 1);
-            self.close_matching(|sender, session| {
-                sender.user.uid == uid && is_gone(sender) && Some(session.used_at.get()) < recent
+            self.close_matching(|sender, used_at| {
+                is_own(sender) && is_gone(sender) && Some(used_at) < recent
             });
         }
         if self.last_uses(uid).count() >= SESSIONS_MAX {
             let oldest = self.last_uses(uid).min();
-            self.close_matching(|sender, session| {
-                sender.user.uid == uid && Some(session.used_at.get()) == oldest
-            });
+            self.close_matching(|sender, used_at| is_own(sender) && Some(used_at) == oldest);
+            let (user, port) = (user_name(uid), &mirror.name);
             mirror.relay.notify_users(format!(
-                "{} sends to port {} from more than {SESSIONS_MAX} sockets; those idle longest get no replies",
-                user_name(uid),
-                mirror.name
-            ));
+                "{user} sends to port {port} from more than {SESSIONS_MAX} sockets; those idle longest get no replies"
+));
         }
     }
 
@@ -183,9 +181,9 @@ impl Sessions {
         own.filter_map(|(_, session)| Some(session.upgrade()?.used_at.get()))
     }
 
-    fn close_matching(&mut self, should_close: impl Fn(&DatagramSender, &Session) -> bool) {
+    fn close_matching(&mut self, should_close: impl Fn(&DatagramSender, Instant) -> bool) {
         let closing = self.0.extract_if(|sender, session| {
-            session.upgrade().is_none_or(|session| should_close(sender, &session))
+            session.upgrade().is_none_or(|session| should_close(sender, session.used_at.get()))
         });
         let open = closing.filter_map(|(_, session)| session.upgrade());
         open.for_each(|session| session.send_queue.close(CloseKind::Clean));
@@ -233,7 +231,7 @@ async fn resolve_reply_address(
         return Ok((SocketAddrUnix::new_abstract_name(name)?, None));
     }
     let path = OsStr::from_bytes(sender.address.strip_suffix(&[0]).unwrap_or(&sender.address));
-    let worker = mirror.relay.shared.worker(&User { groups: Vec::new(), ..sender.user })?;
+    let worker = mirror.relay.shared.worker(&User::new(sender.user.uid, sender.user.gid))?;
     let [file] = worker.call(WorkerRequest::OpenPath(path.into()), &[]).await?;
     if unix::attributes(&file)?.uid != sender.user.uid {
         return Err(io::ErrorKind::PermissionDenied.into());

@@ -57,8 +57,8 @@ impl WardenConnection {
     }
 
     fn send(&self, mut message: PartnerMessage) {
-        if let (PartnerMessage::Offer { receiver_descriptor, inode, .. }, Some(end)) =
-            (&mut message, self.program_end)
+        if let PartnerMessage::Offer { receiver_descriptor, inode, .. } = &mut message
+            && let Some(end) = self.program_end
         {
             (*receiver_descriptor, *inode) = end;
         }
@@ -79,9 +79,8 @@ pub(super) fn listen(relay: &Rc<Relay>) -> io::Result<()> {
             let find_forwarder =
                 |kind| relay.forwarders.borrow().get(&(inode, EndType::Socket(kind)))?.upgrade();
             let forwarder = [SocketKind::Stream, SocketKind::Seqpacket].into_iter().find_map(find_forwarder);
-            if let Some(forwarder) =
-                forwarder.filter(|one| one.direct_channel.is_idle() && one.is_exclusive())
-            {
+            let Some(forwarder) = forwarder else { return };
+            if forwarder.direct_channel.is_idle() && forwarder.is_exclusive() {
                 forwarder.send_queue.send_control(Frame::DirectChannel(Some(offer)));
                 forwarder.start_direct_channel(Some(warden));
             }

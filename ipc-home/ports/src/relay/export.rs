@@ -9,8 +9,9 @@ use bytes::Bytes;
 use machine::sockets;
 use machine::sys::readiness;
 use machine::sys::untrusted::Untrusted;
+use rustix::event::PollFlags;
 use rustix::net::{SocketFlags, accept_with};
-use tokio::io::unix::AsyncFd;
+
 use tokio::task::spawn_local;
 
 use super::context::ConnContext;
@@ -33,10 +34,9 @@ pub(super) fn export_all(
         let context = parent.for_passed_fd()?;
         let start: Box<dyn FnOnce(RelayConnection)> = match fd_type {
             FdType::End(end_type) => return export_end(descriptor, end_type, context, counts_hops),
-            FdType::Listener(kind) => Box::new(move |relay_conn| {
-                context
-                    .spawn(async move |context| export_listener(descriptor, kind, relay_conn, context).await)
-            }),
+            FdType::Listener(kind) => {
+                Box::new(move |conn| drop(spawn_local(export_listener(descriptor, kind, conn, context))))
+            }
             _ => Box::new(move |relay_conn| drop(spawn_local(export_memfd(descriptor, relay_conn, context)))),
         };
         Ok((PassedFd { fd_type, offers_shortcuts: false, hops: 0 }, parent.uid(), start))
@@ -60,7 +60,7 @@ fn export_end(
     let existing = context.relay.passed_ends.borrow().get(&id).and_then(Weak::upgrade);
     let is_first = existing.is_none();
     let passed_end = existing
-        .map_or_else(|| LocalEnd::passed(descriptor, end_type, context.local_uid).map(Rc::new), Ok)?;
+        .map_or_else(|| LocalEnd::wrap(descriptor, end_type, context.local_uid, true).map(Rc::new), Ok)?;
     context.relay.passed_ends.borrow_mut().insert(id, Rc::downgrade(&passed_end));
     let own_forwarder = opposite.and_then(|id| context.relay.forwarders.borrow().get(&id)?.upgrade());
     let own_forwarder = own_forwarder.filter(|forwarder| is_first && !forwarder.role.is_passed);
@@ -113,23 +113,26 @@ async fn export_listener(
     listener: Untrusted,
     kind: SocketKind,
     mut relay_conn: RelayConnection,
-    context: &ConnContext,
-) -> io::Result<()> {
-    let (listener, send_queue) = (readiness::untrusted(listener, false)?, relay_conn.send_queue.clone());
+    context: ConnContext,
+) {
+    let send_queue = relay_conn.send_queue.clone();
     tokio::select! {
-        () = async { while let Incoming::Control(_) = relay_conn.recv().await {} } => Ok(()),
-        failed = accept_all(&listener, kind, &send_queue, context) => failed,
+        () = async { while let Incoming::Control(_) = relay_conn.recv().await {} } => {}
+        result = accept_all(listener, kind, &send_queue, &context) => {
+            result.unwrap_or_else(|error| context.report_reset(&error));
+        }
     }
 }
 
 async fn accept_all(
-    listener: &AsyncFd<Untrusted>,
+    listener: Untrusted,
     kind: SocketKind,
     send_queue: &SendQueue,
     parent: &ConnContext,
 ) -> io::Result<()> {
+    let listener = readiness::untrusted(listener, false)?;
     while send_queue.wait_for_space().await {
-        while !unix::is_readable(listener) {
+        while !unix::is_ready(&listener, PollFlags::IN) {
             listener.readable().await?.clear_ready();
         }
         // Accept on a blocking thread: a program that has kept a copy controls whether the listener blocks.

@@ -25,6 +25,7 @@ use transport::NodeId;
 use super::link::{RecvHalf, Stream};
 use super::mirror::MirrorHandle;
 use super::protocol::{Frame, StreamHeader};
+use super::slots::SlotPool;
 use super::{Relay, home};
 use crate::end::{EndType, LocalEnd, ReadOutcome, open_pipe};
 use crate::names::{Name, Port};
@@ -43,10 +44,9 @@ pub(super) fn start_mirror(
     spawn_local(async move {
         let serve = async {
             loop {
-                let served = if is_read_remotely(&mirror.port.name) {
-                    mirror.serve_reader(&mut file).await
-                } else {
-                    mirror.serve_writers(&file).await
+                let served = match is_read_remotely(&mirror.port.name) {
+                    true => mirror.serve_reader(&mut file).await,
+                    false => mirror.serve_writers(&file).await,
                 };
                 if let Err(error) = served {
                     mirror.relay.report_reset(&mirror.name.to_string_lossy(), &error);
@@ -140,9 +140,9 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &Name, uid: Option<u3
     let served = async {
         let is_requested = |port: &Port| port.is_fifo() && uid.is_none_or(|uid| uid == port.uid);
         let listed = home::await_listing(relay, name, is_requested).await?;
-        let owner = User { uid: listed.uid, gid: listed.gid, groups: Vec::new() };
-        let traffic = relay.shared.traffic(port.clone());
-        let _context = relay.admit_waiting(traffic, &stream.1.link.node.name, &owner).await?;
+        let owner = User::new(listed.uid, listed.gid);
+        let slot = relay.await_slot(owner.uid, SlotPool::Incoming).await;
+        let _context = relay.incoming_context(&port, slot, &stream.1.link.node.name, &owner)?;
         let file = find_local_fifo(relay, name, &owner.with_local_groups().into())?;
         if !is_read_remotely(name) {
             return deliver_all(&file, &mut stream).await;
@@ -165,7 +165,7 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &Name, uid: Option<u3
 
 /// Finds a local FIFO without following symlinks, and checks that `owner` owns it and may open it.
 fn find_local_fifo(relay: &Relay, name: &Name, owner: &Credentials) -> io::Result<Fifo> {
-    let node_dir = Handle::open_trusted(&relay.settings.root.join(&relay.settings.node_name))?;
+    let node_dir = Handle::open_trusted(&relay.settings.node_dir())?;
     let file = owner.run_as(|| node_dir.open_beneath(name.path()))?;
     let metadata = file.metadata();
     if !metadata.file_type().is_fifo() || metadata.uid() != owner.uid {
@@ -245,13 +245,13 @@ impl Fifo {
     async fn poll_until<T>(&self, check: impl AsyncFn() -> io::Result<Option<T>>) -> io::Result<T> {
         let mut pause = Duration::from_millis(1);
         loop {
-            match check().await? {
-                Some(value) => return Ok(value),
-                None if fstat(&self.file)?.st_nlink == 0 => {
-                    return Err(io::Error::other("the FIFO was removed"));
-                }
-                None => sleep(pause).await,
+            if let Some(value) = check().await? {
+                return Ok(value);
             }
+            if fstat(&self.file)?.st_nlink == 0 {
+                return Err(io::Error::other("the FIFO was removed"));
+            }
+            sleep(pause).await;
             pause = POLL_INTERVAL_MAX.min(pause * 2);
         }
     }

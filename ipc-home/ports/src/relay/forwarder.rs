@@ -68,13 +68,12 @@ impl Forwarder {
         context: ConnContext,
         role: ForwarderRole,
     ) {
-        let (send_queue, state) = (relay_conn.send_queue.clone(), watch::Sender::new(ForwarderState::Open));
         let forwarder = Rc::new(Forwarder {
             end,
-            send_queue,
+            send_queue: relay_conn.send_queue.clone(),
             context,
             role,
-            state,
+            state: watch::Sender::new(ForwarderState::Open),
             splice_target: Mutex::new(None),
             is_spliced: Cell::new(false),
             direct_channel: DirectChannelState::default(),

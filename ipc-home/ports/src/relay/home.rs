@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use machine::sockets::{self, FdTarget};
 use machine::sys::untrusted::Untrusted;
 use rustix::net::SocketAddrUnix;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
 
-use super::Relay;
 use super::context::ConnContext;
 use super::forwarder::{Forwarder, ForwarderRole};
 use super::link::Stream;
 use super::protocol::StreamHeader;
 use super::relay_conn::RelayConnection;
+use super::slots::SlotPool;
+use super::{Relay, fifos, poll_until_some};
 use crate::control::{Client, PortUsage};
 use crate::end::{EndType, LocalEnd};
 use crate::names::{Name, Port};
@@ -35,16 +35,17 @@ pub(super) async fn handle_stream(relay: Rc<Relay>, header: StreamHeader, mut st
             let (relay_conn, port) =
                 (RelayConnection::new(stream), format!("{}/{name}", relay.settings.node_name));
             let connected = async {
-                let traffic = relay.shared.traffic(port.clone());
-                let mut context = relay.admit_waiting(traffic, relay_conn.peer_name(), &client.user).await?;
+                // Wait for a slot and do not refuse, because the client may already have sent its data and exited.
+                let slot = relay.await_slot(client.user.uid, SlotPool::Incoming).await;
+                let mut context =
+                    relay.incoming_context(&port, slot, relay_conn.peer_name(), &client.user)?;
                 let socket = Untrusted::new(unix::socket(kind)?);
                 if has_address {
                     // Autobind, so that the server has an address to reply to.
                     rustix::net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
                 }
                 context.register_client(&socket, client, relay_conn.peer_name())?;
-                context.local_uid =
-                    connect(&socket, &relay.settings.root.join(&port), &name, &context).await?;
+                context.local_uid = connect(&socket, &name, &context).await?;
                 let end = LocalEnd::new(socket.into_inner(), EndType::Socket(kind), context.local_uid)?;
                 Forwarder::start(Rc::new(end), relay_conn, context, ForwarderRole::SERVER);
                 io::Result::Ok(())
@@ -63,10 +64,10 @@ pub(super) async fn handle_stream(relay: Rc<Relay>, header: StreamHeader, mut st
                 }
             }
         }
-        StreamHeader::Fifo(name) => super::fifos::serve_at_home(&relay, &name, None, stream).await,
+        StreamHeader::Fifo(name) => fifos::serve_at_home(&relay, &name, None, stream).await,
         StreamHeader::OwnedFifo { name, uid } => {
             if stream.0.frames.send(&(), &[]).await.is_ok() {
-                super::fifos::serve_at_home(&relay, &name, Some(uid), stream).await;
+                fifos::serve_at_home(&relay, &name, Some(uid), stream).await;
             }
         }
         StreamHeader::PassedFd { .. } | StreamHeader::SupportsChannels => {}
@@ -74,10 +75,11 @@ pub(super) async fn handle_stream(relay: Rc<Relay>, header: StreamHeader, mut st
 }
 
 /// Connects `socket` to the port at `path` with the client's permissions, and returns the port's owner.
-async fn connect(socket: &OwnedFd, path: &Path, name: &Name, context: &ConnContext) -> io::Result<u32> {
+async fn connect(socket: &OwnedFd, name: &Name, context: &ConnContext) -> io::Result<u32> {
+    let path = context.relay.settings.node_dir().join(name.path());
     let mut refused_by = None;
     loop {
-        let [file] = context.worker.call(WorkerRequest::OpenPath(path.into()), &[]).await?;
+        let [file] = context.worker.call(WorkerRequest::OpenPath(path.clone().into()), &[]).await?;
         let found = unix::attributes(&file)?;
         if refused_by.as_ref().map(unix::attributes).transpose()?.is_some_and(|last| last.id == found.id) {
             return Err(rustix::io::Errno::CONNREFUSED.into());
@@ -99,27 +101,21 @@ pub(super) async fn await_listing(
     name: &Name,
     matches: impl Fn(&Port) -> bool,
 ) -> io::Result<Port> {
-    let listed = async {
-        loop {
-            match relay.nodes.port(relay.settings.node_id, name).filter(&matches) {
-                Some(port) => return port,
-                None => sleep(LISTING_POLL_INTERVAL).await,
-            }
-        }
-    };
-    timeout(LISTING_TIMEOUT, listed).await.map_err(|_| io::Error::other("the file is not a listed port"))
+    let find = async || relay.nodes.port(relay.settings.node_id, name).filter(&matches);
+    let port = poll_until_some(LISTING_POLL_INTERVAL, LISTING_TIMEOUT, find).await;
+    port.ok_or_else(|| io::Error::other("the socket or FIFO is not among the ports that its home publishes"))
 }
 
 /// Collects the usage of all local ports. This reads the descriptors of every process, so it runs only on request and
 /// never concurrently.
 pub(super) async fn collect_usage(relay: &Relay) -> HashMap<Name, PortUsage> {
     let mut inspector = Arc::clone(&relay.scan_lock).lock_owned().await;
-    let (node, names) = (relay.settings.node_name.clone(), relay.nodes.port_names(relay.settings.node_id));
-    let rate = |name: Name| (relay.shared.traffic(format!("{node}/{name}")).messages_per_s.get(), name);
-    let rates: Vec<_> = names.into_iter().map(rate).collect();
-    let (node_dir, remote_clients) = (relay.settings.root.join(&node), relay.shared.clients());
+    let node = relay.settings.node_name.clone();
+    let rate = |name: &Name| relay.shared.traffic(format!("{node}/{name}")).messages_per_s.get();
+    let names = relay.nodes.port_names(relay.settings.node_id);
+    let rates: Vec<_> = names.iter().map(|name| (rate(name), name.clone())).collect();
+    let (node_dir, remote_clients) = (relay.settings.node_dir(), relay.shared.clients());
     let collect = move || {
-        let names = rates.iter().map(|(_, name)| name.clone()).collect();
         let found = inspector.inspect(&node_dir, names, SYMLINK_TIMEOUT);
         let (sockets, holders) = (sockets::unix_sockets(), socket_holders(&node));
         let holder = |inode: u32| holders.get(&inode.into()).cloned();
@@ -149,7 +145,7 @@ fn socket_holders(node: &str) -> HashMap<u64, PeerProcess> {
     let (mut holders, mut processes) = (HashMap::new(), procfs::processes());
     processes.sort_by_key(|process| process.start_ticks);
     for process in processes {
-        let user = User { uid: process.uids[1], gid: process.gids[1], groups: Vec::new() };
+        let user = User::new(process.uids[1], process.gids[1]);
         let holder = PeerProcess { node: node.into(), pid: process.pid, program: process.comm.into(), user };
         for (_, open) in sockets::fd_targets(process.pid) {
             if let FdTarget::Socket(inode) = open {

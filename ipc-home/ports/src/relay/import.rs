@@ -12,12 +12,14 @@ use machine::sys::untrusted::Untrusted;
 use rustix::fs::{Mode, fchown};
 use rustix::io::ioctl_fionbio;
 use rustix::pipe::{PipeFlags, pipe_with};
+use tokio::task::spawn_local;
 use tokio::time::sleep;
 
 use super::context::ConnContext;
 use super::forwarder::{Forwarder, ForwarderRole};
 use super::protocol::PassedFd;
 use super::relay_conn::{Incoming, RelayConnection};
+use super::slots::SlotPool;
 use crate::end::{CloseKind, EndType, FdType, LocalEnd};
 use crate::names::SocketKind;
 use crate::unix;
@@ -86,9 +88,7 @@ async fn import_memfd(
             Incoming::Message(bytes, _) => copy.append(&bytes).await?,
             Incoming::Control(_) => {}
             Incoming::Closed(CloseKind::Clean) => return copy.finish(position),
-            Incoming::Closed(CloseKind::Reset) => {
-                return Err(io::Error::other("the transfer of a memfd was cut short"));
-            }
+            Incoming::Closed(_) => return Err(io::Error::other("the transfer of a memfd was interrupted")),
         }
     }
 }
@@ -105,10 +105,7 @@ async fn import_listener(
     rustix::fs::chmod(unix::proc_fd_path(&file), Mode::from_raw_mode(0o666))?;
     let [] = context.worker.call(WorkerRequest::Listen, &[&listener]).await?;
     ioctl_fionbio(&listener, false)?;
-    context.spawn(async move |context| {
-        connect_all(relay_conn, kind, &file, context).await;
-        Ok(())
-    });
+    spawn_local(async move { connect_all(relay_conn, kind, &file, &context).await });
     Ok(listener)
 }
 
@@ -126,8 +123,8 @@ async fn connect_all(
     loop {
         // Check for a closed listener only between connections: the program may accept one and then close the listener.
         let received = tokio::select! {
-                    received = relay_conn.recv() => received,
-                    () = &mut closed => return,
+            received = relay_conn.recv() => received,
+            () = &mut closed => return,
         };
         let accepted = match received {
             Incoming::Message(_, mut fds) => fds.pop(),
@@ -136,11 +133,12 @@ async fn connect_all(
         };
         let Some((PassedFd { fd_type: FdType::Accepted(client), .. }, relay_conn)) = accepted else { return };
         let connected = async {
-            let mut context =
-                parent.relay.admit(Rc::clone(&parent.traffic), relay_conn.peer_name(), &client.user)?;
+            let (relay, node) = (&parent.relay, relay_conn.peer_name());
+            let slot = relay.shared.slots.try_acquire(client.user.uid, SlotPool::Incoming)?;
+            let mut context = relay.incoming_context(&parent.traffic.name, slot, node, &client.user)?;
             context.local_uid = parent.local_uid;
             let socket = Untrusted::new(unix::socket(kind)?);
-            context.register_client(&socket, client, relay_conn.peer_name())?;
+            context.register_client(&socket, client, node)?;
             context.worker.connect(&socket, file).await?;
             let end = LocalEnd::new(socket.into_inner(), EndType::Socket(kind), context.local_uid)?;
             Forwarder::start(Rc::new(end), relay_conn, context, ForwarderRole::SERVER);

@@ -24,9 +24,9 @@ pub(super) struct Link {
     /// The peer node, as it was known when the link was established.
     pub(super) node: Member,
     next_stream_number: Cell<u64>,
-    supports_channels: Cell<bool>,
+    pub(super) supports_channels: Cell<bool>,
     /// Per-user accounting of the streams that this relay has opened.
-    streams: Shares,
+    pub(super) streams: Shares,
     /// Streams of passed descriptors whose message has not been read yet, by parent stream number and own number.
     pending_fd_streams: RefCell<HashMap<(u64, u64), Stream>>,
     stream_arrived: Notify,
@@ -37,7 +37,7 @@ pub(super) struct Link {
 pub(super) type Stream = (SendHalf, RecvHalf);
 
 pub(super) struct SendHalf {
-    link: Rc<Link>,
+    pub(super) link: Rc<Link>,
     number: u64,
     pub(super) frames: FrameSender,
     /// Shared by both halves of a stream that this relay has opened.
@@ -53,11 +53,10 @@ pub(super) struct RecvHalf {
 
 impl Link {
     pub(super) fn new(connection: Connection, node: Member, was_dialled: bool) -> Rc<Link> {
-        let next_stream_number = Cell::new(u64::from(was_dialled) << 63);
         Rc::new(Link {
             connection,
             node,
-            next_stream_number,
+            next_stream_number: Cell::new(u64::from(was_dialled) << 63),
             supports_channels: Cell::new(false),
             streams: Shares::new(STREAMS_MAX, STREAMS_MAX),
             pending_fd_streams: RefCell::default(),
@@ -74,11 +73,6 @@ impl Link {
                 "{user} has {held} connections and passed descriptors to {node}, and the rest is kept for other users"
             ))
         })
-    }
-
-    /// Waits until the user's share of the link has capacity for a stream, and claims it.
-    pub(super) async fn claim(&self, uid: u32) -> Claim {
-        self.streams.wait(uid).await
     }
 
     pub(super) async fn open_claimed(
@@ -98,7 +92,7 @@ impl Link {
     /// Accepts the streams that the other relay opens, until the link closes.
     pub(super) async fn serve(self: &Rc<Link>, on_stream: impl Fn(StreamHeader, Stream) + Clone + 'static) {
         // Announce support for direct channels. This fails only if the link has closed.
-        let _ = self.open_claimed(self.claim(0).await, StreamHeader::SupportsChannels).await;
+        let _ = self.open_claimed(self.streams.wait(0).await, StreamHeader::SupportsChannels).await;
         while let Some((_, sender, mut receiver)) = self.connection.accept().await {
             let (link, on_stream) = (Rc::clone(self), on_stream.clone());
             spawn_local(async move {
@@ -127,22 +121,16 @@ impl Link {
         receiver: FrameReceiver,
         slot: Option<Rc<Claim>>,
     ) -> Stream {
-        (
-            SendHalf { link: Rc::clone(self), number, frames: sender, _slot: slot.clone() },
-            RecvHalf { link: Rc::clone(self), number, frames: receiver, _slot: slot },
-        )
+        let sending = SendHalf { link: Rc::clone(self), number, frames: sender, _slot: slot.clone() };
+        (sending, RecvHalf { link: Rc::clone(self), number, frames: receiver, _slot: slot })
     }
 }
 
 impl SendHalf {
-    pub(super) fn supports_channels(&self) -> bool {
-        self.link.supports_channels.get()
-    }
-
     /// Opens a stream for a passed descriptor, and returns it with the number by which the next message refers to it.
     /// Waiting for the user's share throttles a sender whose receiver is behind.
     pub(super) async fn open_fd_stream(&self, uid: u32) -> io::Result<(u64, Stream)> {
-        let claim = timeout(STREAM_TIMEOUT, self.link.claim(uid)).await?;
+        let claim = timeout(STREAM_TIMEOUT, self.link.streams.wait(uid)).await?;
         let stream = self.link.open_claimed(claim, StreamHeader::PassedFd { parent: self.number }).await?;
         Ok((stream.0.number, stream))
     }
@@ -165,12 +153,9 @@ impl Drop for RecvHalf {
     fn drop(&mut self) {
         self.link.closed_streams.borrow_mut().insert(self.number..=self.number);
         // Drop the orphans after the borrow ends, because each of them runs this destructor too.
-        let _orphans: Vec<_> = self
-            .link
-            .pending_fd_streams
-            .borrow_mut()
-            .extract_if(|(parent, _), _| *parent == self.number)
-            .collect();
+        let mut pending = self.link.pending_fd_streams.borrow_mut();
+        let _orphans: Vec<_> = pending.extract_if(|(parent, _), _| *parent == self.number).collect();
+        drop(pending);
     }
 }
 

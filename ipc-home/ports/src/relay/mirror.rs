@@ -78,7 +78,7 @@ impl Mirror {
 
     /// Returns the owner of a port, with a group that this node allows for that user.
     pub(super) fn owner(port: &Port) -> User {
-        User { uid: port.uid, gid: port.gid, groups: Vec::new() }.with_local_groups()
+        User::new(port.uid, port.gid).with_local_groups()
     }
 
     async fn accept_all(self: &Rc<Mirror>, kind: SocketKind) {
@@ -115,26 +115,20 @@ impl Mirror {
     ) -> io::Result<()> {
         let client = PeerProcess::from_socket_peer(&connection, &self.relay.settings.node_name)?;
         let (uid, slots) = (client.user.uid, &self.relay.shared.slots);
-        let queued = match slots.try_acquire(uid, SlotPool::Queued) {
-            Ok(queued) => queued,
-            Err(full) => {
-                let mut queued = pin!(slots.acquire(uid, SlotPool::Queued));
-                let stalled = stalls.entry(uid).or_default();
-                loop {
-                    if *stalled >= STALL_MAX && self.could_serve_others() {
-                        return Err(full);
-                    }
-                    let since = Instant::now();
-                    let acquired = timeout(STALL_CHECK_INTERVAL, &mut queued).await;
-                    if self.could_serve_others() {
-                        *stalled += since.elapsed();
-                    }
-                    if let Ok(queued) = acquired {
-                        break queued;
-                    }
-                }
+        let mut acquired = slots.try_acquire(uid, SlotPool::Queued);
+        let mut waiting = pin!(slots.acquire(uid, SlotPool::Queued));
+        while acquired.is_err() {
+            let stalled = stalls.entry(uid).or_default();
+            if *stalled >= STALL_MAX && self.could_serve_others() {
+                break;
             }
-        };
+            let since = Instant::now();
+            acquired = timeout(STALL_CHECK_INTERVAL, &mut waiting).await.or(acquired);
+            if self.could_serve_others() {
+                *stalled += since.elapsed();
+            }
+        }
+        let queued = acquired?;
         let mirror = Rc::clone(self);
         spawn_local(async move {
             let forwarded = mirror.forward(connection, kind, client, queued).await;
@@ -173,9 +167,7 @@ impl Mirror {
         kind: SocketKind,
         has_address: bool,
     ) -> io::Result<(RelayConnection, ConnContext)> {
-        let (traffic, home) =
-            (self.relay.shared.traffic(self.name.clone()), self.name.split('/').next().unwrap_or_default());
-        let context = self.relay.outgoing_context(traffic, slot, home, &self.owner)?;
+        let context = self.relay.outgoing_context(&self.name, slot, &self.owner)?;
         let header = StreamHeader::Connect { name: self.port.name.clone(), kind, client, has_address };
         let link = self.relay.await_link(self.home).await?;
         let claim = match kind {

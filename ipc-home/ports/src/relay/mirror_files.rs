@@ -175,8 +175,7 @@ async fn prepare_listeners(relay: &Relay, ports: Vec<(PathBuf, Port)>) -> Prepar
             let [] = worker.call(WorkerRequest::Listen, &[&socket]).await?;
             Ok(Listener { socket, temp_path, worker })
         };
-        let listener = listener.await;
-        prepared.insert(path, (port, listener));
+        prepared.insert(path, (port.clone(), listener.await));
     }
     prepared
 }

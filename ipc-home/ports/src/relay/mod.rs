@@ -28,7 +28,7 @@ use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, Notify, mpsc, oneshot};
 use tokio::task::{LocalSet, spawn_local};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use transport::NodeId;
 use transport::endpoint::{Executor, Liveness, Options, Profile, WardenEndpoint};
 use transport::identity::WardenKey;
@@ -85,6 +85,13 @@ pub struct Settings {
     pub udp_ports: RangeInclusive<u16>,
     /// How long connections survive while the other node is unreachable.
     pub lease: Duration,
+}
+
+impl Settings {
+    /// Returns this node's ports directory.
+    pub(crate) fn node_dir(&self) -> PathBuf {
+        self.root.join(&self.node_name)
+    }
 }
 
 struct Relay {
@@ -165,7 +172,7 @@ async fn serve(settings: Settings) -> io::Result<()> {
         notices,
         notice_receiver: Mutex::new(notice_receiver),
     });
-    if let Err(error) = node_ports::serve(&relay, &node_info_dir(&relay.settings)) {
+    if let Err(error) = node_ports::serve(&relay, &relay.settings.node_dir().join(NODE_INFO_DIR)) {
         relay.notify_users(format!("cannot serve the ports below {NODE_INFO_DIR}/: {error}"));
     }
     if let Err(error) = direct_channel::listen(&relay) {
@@ -173,13 +180,13 @@ async fn serve(settings: Settings) -> io::Result<()> {
     }
     writeln!(io::stdout())?;
     tokio::select! {
-            () = control_server::serve(&relay, listener) => {}
-            () = mirror_files::sync_loop(&relay) => {}
-            () = relay.accept_links() => {}
-            () = relay.run_until_idle() => {}
-            () = relay.node_changed.notified() => {}
-    _ = terminate.recv() => {}
-        }
+        () = control_server::serve(&relay, listener) => {}
+        () = mirror_files::sync_loop(&relay) => {}
+        () = relay.accept_links() => {}
+        () = relay.run_until_idle() => {}
+        () = relay.node_changed.notified() => {}
+        _ = terminate.recv() => {}
+    }
     relay.endpoint.close().await;
     Ok(())
 }
@@ -229,13 +236,26 @@ impl Relay {
 fn remove_files(settings: &Settings) -> io::Result<()> {
     mirror_files::remove_all(&settings.root)?;
     // These do not exist after a clean exit.
-    let _ = fs::remove_dir_all(node_info_dir(settings));
+    let _ = fs::remove_dir_all(settings.node_dir().join(NODE_INFO_DIR));
     let _ = fs::remove_file(control::socket_path(&settings.root));
     Ok(())
 }
 
-fn node_info_dir(settings: &Settings) -> PathBuf {
-    settings.root.join(&settings.node_name).join(NODE_INFO_DIR)
+/// Calls `attempt` every `interval` until it returns a value. Returns `None` after `max_wait`.
+async fn poll_until_some<T>(
+    interval: Duration,
+    max_wait: Duration,
+    attempt: impl AsyncFn() -> Option<T>,
+) -> Option<T> {
+    let poll = async {
+        loop {
+            match attempt().await {
+                Some(value) => return value,
+                None => sleep(interval).await,
+            }
+        }
+    };
+    timeout(max_wait, poll).await.ok()
 }
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,5 +1,6 @@
 //! `HOME/node/...`: ordinary request/reply ports that report information about a node.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -71,36 +72,28 @@ fn serve_client(client: Port, report: Report) -> io::Result<()> {
     Ok(())
 }
 
-fn time_report() -> Value {
-    json!({ "unix_ms": unix_ms() })
-}
-
 fn process_report() -> Value {
     let programs: Vec<_> = procfs::processes().into_iter().filter(|process| !process.has_no_memory).collect();
     json!({ "processes": programs.len(), "threads": programs.iter().map(|process| process.threads).sum::<u32>() })
 }
 
-fn memory_report() -> Value {
-    json!({ "total_bytes": procfs::memory_bytes(), "free_bytes": procfs::memory_free_bytes() })
-}
-
 fn device_report() -> Value {
     let names = |class: &str| {
         let entries = fs::read_dir(class).into_iter().flatten().flatten();
-        let mut names: Vec<String> =
-            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
-        names.sort();
-        names
+        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect::<BTreeSet<String>>()
     };
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     json!({ "processors": cpus, "disks": names("/sys/block"), "interfaces": names("/sys/class/net") })
 }
 
-/// The name of each port, and the function that computes its reply.
+/// The name of each port below `HOME/node/`, and the function that computes its reply.
 const REPORTS: [(&str, Report); 4] = [
-    ("time", time_report),
+    ("time", || json!({ "unix_ms": unix_ms() })),
     ("process", process_report),
-    ("memory", memory_report),
+    (
+        "memory",
+        || json!({ "total_bytes": procfs::memory_bytes(), "free_bytes": procfs::memory_free_bytes() }),
+    ),
     ("device", device_report),
 ];
 

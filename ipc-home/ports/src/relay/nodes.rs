@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use machine::shares::Claim;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::spawn_local;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use transport::endpoint::{CODE_DONE, Connection, Peer};
 use transport::{KeyHash, NodeId};
 
 use super::link::{Link, Stream};
 use super::protocol::StreamHeader;
-use super::{Relay, home};
+use super::{Relay, home, poll_until_some};
 use crate::control::{Member, ToRelay};
 use crate::names::{Listing, Name, Port};
 
@@ -120,8 +120,8 @@ impl Relay {
         }
     }
 
-    /// Opens a stream to the relay of a node, which may be this one, and charges it to a user.
-    pub(super) async fn open(
+    /// Opens a stream to the relay of a node, which may be this one, and charges it to the user `uid`.
+    pub(super) async fn open_stream(
         self: &Rc<Relay>,
         node: NodeId,
         uid: u32,
@@ -137,22 +137,15 @@ impl Relay {
             Ok(claim) => return claim,
             Err(full) => self.notify_users(format!("connections to ports wait: {full}")),
         }
-        link.claim(uid).await
+        link.streams.wait(uid).await
     }
 
     /// Returns the link to a node, dialing until it is established or times out.
     pub(super) async fn await_link(self: &Rc<Relay>, node: NodeId) -> io::Result<Rc<Link>> {
         // Retry, because the other relay may still be starting or may not know this relay's key yet.
-        let link = async {
-            loop {
-                match self.try_connect(node).await {
-                    Some(link) => return link,
-                    None => sleep(DIAL_RETRY_DELAY).await,
-                }
-            }
-        };
+        let link = poll_until_some(DIAL_RETRY_DELAY, DIAL_TIMEOUT, async || self.try_connect(node).await);
         let why = "the relay at the port's home does not respond; run homing doctor to test the network path";
-        timeout(DIAL_TIMEOUT, link).await.map_err(|_| io::Error::other(why))
+        link.await.ok_or_else(|| io::Error::other(why))
     }
 
     async fn try_connect(self: &Rc<Relay>, id: NodeId) -> Option<Rc<Link>> {
@@ -179,9 +172,8 @@ impl Relay {
 
     fn add_link(self: &Rc<Relay>, connection: Connection, was_dialled: bool) -> Option<Rc<Link>> {
         let mut nodes = self.nodes.by_id.borrow_mut();
-        let node = nodes
-            .values_mut()
-            .find(|node| node.relay_key().map(Peer::Warden).as_ref() == Some(connection.peer()));
+        let is_peer = |node: &Node| node.relay_key().map(Peer::Warden).as_ref() == Some(connection.peer());
+        let node = nodes.values_mut().find(|node| is_peer(node));
         let node = node.filter(|node| node.links.len() < LINKS_PER_NODE_MAX)?;
         let link = Link::new(connection, node.member.clone(), was_dialled);
         node.links.push(Rc::clone(&link));

@@ -116,7 +116,7 @@ impl RelayConnection {
                 if !offers_shortcuts && self.accepted_streams.len() < ACCEPTED_OFFERS_MAX =>
             {
                 if let Ok((sending, recv_stream)) =
-                    relay.open(node, context.uid(), StreamHeader::Shortcut(token)).await
+                    relay.open_stream(node, context.uid(), StreamHeader::Shortcut(token)).await
                 {
                     let last = self.send_queue.delivery().accept_offer(token, sent);
                     self.send_queue.switch_stream(last, sending);

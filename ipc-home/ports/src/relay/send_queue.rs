@@ -128,7 +128,7 @@ async fn write_loop(
                 stream.frames.send_bytes(&Frame::Message(fds), bytes).await.map_err(io::Error::other)?;
             }
             // The peer does not support direct channels, so drop the frame; the offer is never answered.
-            QueuedItem::Control(Frame::DirectChannel(_)) if !stream.supports_channels() => {}
+            QueuedItem::Control(Frame::DirectChannel(_)) if !stream.link.supports_channels.get() => {}
             QueuedItem::Control(frame) => stream.frames.send(&frame, &[]).await.map_err(io::Error::other)?,
             QueuedItem::Switch(next) => stream = next,
             QueuedItem::End => break,

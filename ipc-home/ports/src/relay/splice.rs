@@ -82,7 +82,7 @@ async fn redirect(forwarder: &Forwarder, passed_end: &LocalEnd, onward: &SendQue
     Ok(true)
 }
 
-/// Forwards all data that is currently readable. Returns true at EOF.
+/// Forwards all data that can be read from `from` now. Returns true at EOF.
 async fn drain(
     forwarder: &Forwarder,
     from: &LocalEnd,
@@ -136,7 +136,7 @@ pub(super) async fn forward_item(
         }
         Incoming::Message(..) if !to.wait_for_space().await => return ControlFlow::Break(None),
         Incoming::Message(bytes, fds) => {
-            match fds.into_iter().map(|passed_fd| forward_fd(passed_fd, context)).collect() {
+            match fds.into_iter().map(|(fd, inbound)| forward_fd(fd, inbound, context)).collect() {
                 Ok(fds) => {
                     to.send(bytes, fds);
                     from.mark_delivered();
@@ -152,10 +152,7 @@ pub(super) async fn forward_item(
 }
 
 /// Forwards a descriptor found in a spliced message. No local program ever holds it.
-fn forward_fd(
-    (passed_fd, inbound): (PassedFd, RelayConnection),
-    parent: &ConnContext,
-) -> io::Result<OutgoingFd> {
+fn forward_fd(passed_fd: PassedFd, inbound: RelayConnection, parent: &ConnContext) -> io::Result<OutgoingFd> {
     let context = parent.for_passed_fd()?;
     let start = move |outbound: RelayConnection| {
         spawn_local(async move {

@@ -1,6 +1,6 @@
 //! Proxies between a port and TCP, for programs that only speak TCP. A failure on one side resets the other.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -61,7 +61,7 @@ async fn proxy(unix: UnixStream, mut tcp: TcpStream) -> io::Result<()> {
                 ReadOutcome::Message(..) => {
                     return Err(io::Error::other("descriptors cannot be passed over TCP"));
                 }
-                ReadOutcome::Eof if end.was_reset() => return Err(io::ErrorKind::ConnectionReset.into()),
+                ReadOutcome::Eof if end.was_reset.get() => return Err(ErrorKind::ConnectionReset.into()),
                 ReadOutcome::Eof => return writer.shutdown().await,
             }
         }

@@ -30,11 +30,11 @@ pub enum PortVerb {
         /// Path of the Unix socket, or IP:PORT of the TCP server
         server: OsString,
         /// Name of the port in your port directory
-        #[arg(long = "as", value_name = "NAME", value_parser = name)]
+        #[arg(long = "as", value_name = "NAME", value_parser = parse_name)]
         name: Name,
         /// Options that apply only to a TCP server.
         #[command(flatten)]
-        life: ServeOptions,
+        options: ServeOptions,
     },
     /// Forward TCP connections to a port, under your user ID, for as long as this command runs
     Open {
@@ -48,14 +48,14 @@ pub enum PortVerb {
     /// as the reply
     Serve {
         /// Name of the port in your port directory
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_name)]
         name: Name,
         /// Maximum number of clients to serve at a time; others wait
-        #[arg(long, value_name = "N", default_value_t = 16, value_parser = value_parser!(u16).range(1..=128))]
-        at_once: u16,
+        #[arg(long = "at-once", value_name = "N", default_value_t = 16, value_parser = value_parser!(u16).range(1..=128))]
+        max_concurrent: u16,
         /// Permissions and lifetime of the port.
         #[command(flatten)]
-        life: ServeOptions,
+        options: ServeOptions,
         /// The program and its arguments
         #[arg(required = true, last = true, value_name = "CMD")]
         command: Vec<OsString>,
@@ -70,18 +70,18 @@ pub enum PortVerb {
     /// Serve a message queue, which stores messages until they are received, highest priority first
     Queue {
         /// Name of the port in your port directory
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_name)]
         name: Name,
         /// Number of queued messages at which senders block; with 0, each sender waits for a receiver [default: limited
         /// only by --memory]
-        #[arg(long, value_name = "N")]
-        hold: Option<u64>,
+        #[arg(long = "hold", value_name = "N")]
+        max_messages: Option<u64>,
         /// Memory limit for queued messages; beyond it, senders are refused
         #[arg(long, value_name = "SIZE", default_value = "1G", value_parser = values::size)]
         memory: u64,
         /// Permissions and lifetime of the port.
         #[command(flatten)]
-        life: ServeOptions,
+        options: ServeOptions,
     },
     /// Send a message to a queue
     Send(SendArgs),
@@ -90,7 +90,7 @@ pub enum PortVerb {
     /// Remove one of your ports, and stop the `serve`, `queue` or `share` process behind it
     Rm {
         /// Name of the port in your port directory
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_name)]
         name: Name,
     },
 }
@@ -99,14 +99,14 @@ pub enum PortVerb {
 #[derive(Debug, Args)]
 pub struct ServeOptions {
     /// File mode of the port, as for chmod; connecting requires write permission [default: 600]
-    #[arg(long, value_name = "OCTAL", value_parser = mode)]
+    #[arg(long, value_name = "OCTAL", value_parser = parse_mode)]
     pub mode: Option<u32>,
     /// Keep running in the background until `homing port rm`
     #[arg(long)]
     pub keep: bool,
     /// Run as the background process that --keep starts
-    #[arg(long, hide = true)]
-    pub kept: bool,
+    #[arg(long = "kept", hide = true)]
+    pub is_background_child: bool,
 }
 
 /// Arguments of `homing port send`.
@@ -146,10 +146,10 @@ pub struct RecvArgs {
     pub no_wait: bool,
 }
 
-fn name(text: &str) -> Result<Name, InvalidName> {
+fn parse_name(text: &str) -> Result<Name, InvalidName> {
     text.to_owned().try_into()
 }
 
-fn mode(text: &str) -> Result<u32, ValueError> {
+fn parse_mode(text: &str) -> Result<u32, ValueError> {
     u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777).ok_or(ValueError::Mode)
 }

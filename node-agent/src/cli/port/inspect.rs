@@ -39,35 +39,32 @@ struct Program {
 }
 
 pub(super) async fn list(common: &Common, is_json: bool) -> Result<(), Failure> {
-    let (rows, processes) = (fetch_rows(common).await?, fetch_processes(common).await);
+    let (rows, processes) = (fetch_rows(common).await?, fetch_view(common).await.map(|view| view.processes));
     // Without an agent, an empty list may only mean that the ports have not been scanned, so report the agent error.
     let processes = if rows.is_empty() { processes? } else { processes.unwrap_or_default() };
-    let entries = rows.into_iter().filter(|row| !row.port.name.path().starts_with(NODE_INFO_DIR)).map(
-        |PortRow { home, port, usage }| PortEntry {
-            name: format!("{home}/{}", port.name),
-            kind: port.kind_name(),
-            owner: user_name(port.uid),
-            mode: format!("{:03o}", port.mode & 0o777),
-            home,
-            connections: usage.as_ref().map(|usage| usage.clients.len()),
-            messages_per_s: usage.as_ref().map(|usage| usage.messages_per_s),
-            server: usage.and_then(|usage| usage.server).map(|server| describe_peer(server, &processes)),
-        },
-    );
-    let mut entries: Vec<PortEntry> = entries.collect();
+    let entry = |PortRow { home, port, usage }| PortEntry {
+        name: format!("{home}/{}", port.name),
+        kind: port.kind_name(),
+        owner: user_name(port.uid),
+        mode: format!("{:03o}", port.mode & 0o777),
+        home,
+        connections: usage.as_ref().map(|usage| usage.clients.len()),
+        messages_per_s: usage.as_ref().map(|usage| usage.messages_per_s),
+        server: usage.and_then(|usage| usage.server).map(|server| describe_peer(server, &processes)),
+    };
+    let rows = rows.into_iter().filter(|row| !row.port.name.path().starts_with(NODE_INFO_DIR));
+    let mut entries: Vec<PortEntry> = rows.map(entry).collect();
     entries.sort_by(|one, other| one.name.cmp(&other.name));
     if is_json {
         return print_json(&json!({ "v": 1, "ports": entries }));
     }
-    let rows = entries.into_iter().map(
-        |PortEntry { name, kind, owner, mode, server, connections, messages_per_s, .. }| {
-            let (at, server) =
-                server.map(|server| (server.at, format!("{} {}", server.pid, server.command))).unzip();
-            let kind = kind.unwrap_or("dead").to_owned();
-            vec![name, kind, owner, mode, cell(at), cell(connections), cell(messages_per_s), cell(server)]
-        },
-    );
-    print(&table::render(PORT_COLUMNS, rows, use_colour(common.color)))
+    let row = |PortEntry { name, kind, owner, mode, server, connections, messages_per_s, .. }| {
+        let (at, server) =
+            server.map(|server| (server.at, format!("{} {}", server.pid, server.command))).unzip();
+        let kind = kind.unwrap_or("dead").to_owned();
+        vec![name, kind, owner, mode, cell(at), cell(connections), cell(messages_per_s), cell(server)]
+    };
+    print(&table::render(PORT_COLUMNS, entries.into_iter().map(row), use_colour(common.color)))
 }
 
 pub(super) async fn who(common: &Common, port: Option<&str>, is_json: bool) -> Result<(), Failure> {
@@ -78,7 +75,7 @@ pub(super) async fn who(common: &Common, port: Option<&str>, is_json: bool) -> R
                 .next("name a port: homing port who HOME/NAME")
         })?],
     };
-    let processes = fetch_processes(common).await.unwrap_or_default();
+    let processes = fetch_view(common).await.map(|view| view.processes).unwrap_or_default();
     let clients: Vec<Program> = clients.into_iter().map(|client| describe_peer(client, &processes)).collect();
     if is_json {
         return print_json(&json!({ "v": 1, "clients": clients }));
@@ -102,10 +99,6 @@ async fn fetch_clients(common: &Common, port: &str) -> Result<Vec<PeerProcess>, 
 
 async fn fetch_rows(common: &Common) -> Result<Vec<PortRow>, Failure> {
     control::list(&ports_root(common)).await.map_err(|error| failure("cannot query the relay", &error))
-}
-
-async fn fetch_processes(common: &Common) -> Result<Vec<Process>, Failure> {
-    Ok(fetch_view(common).await?.processes)
 }
 
 fn describe_peer(PeerProcess { node, pid, program, user }: PeerProcess, processes: &[Process]) -> Program {

@@ -1,18 +1,20 @@
 //! `homing port`: Unix sockets that have the same path on every node.
 
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use homing_port::Listener;
 use machine::exit::{ExitCode, Failure};
 use machine::{cgroup, priority};
 use ports::relay::Settings;
-use ports::servers::queue::QueueLimits;
+use ports::servers::{self, queue::QueueLimits};
 use protocol::api::Request;
 
 use super::args::Common;
 use super::{OrFail, block_on, print, request_agent, run_verb, start_logging};
 use crate::hardening;
 use args::PortVerb;
+use publish::OwnPort;
 
 pub mod args;
 mod inspect;
@@ -24,14 +26,19 @@ pub(super) fn port(common: &Common, verb: PortVerb) -> Result<(), Failure> {
         PortVerb::Ls(args) => run_verb(common, inspect::list(common, args.json)),
         PortVerb::Who { port, json } => run_verb(common, inspect::who(common, port.as_deref(), json)),
         PortVerb::Dir => print(&format!("{}\n", ports_root(common).join(own_directory(common)?).display())),
-        PortVerb::Share { server, name, life: options } => publish::share(common, &server, &name, &options),
-        PortVerb::Open { port, tcp } => publish::open(common, &port, tcp),
-        PortVerb::Serve { name, at_once: max_concurrent, life: options, command } => {
-            publish::serve(common, &name, &options, max_concurrent, command)
+        PortVerb::Share { server, name, options } => {
+            OwnPort::new(common, &name)?.share(common, &server, &options)
         }
-        PortVerb::Queue { name, hold, memory, life: options } => {
-            let limits = QueueLimits { messages: hold.unwrap_or(u64::MAX), bytes: memory };
-            publish::queue(common, &name, &options, limits)
+        PortVerb::Open { port, tcp } => publish::open(common, &port, tcp),
+        PortVerb::Serve { name, max_concurrent, options, command } => {
+            let serve =
+                move |root: &Path, listener: &Listener| servers::command::serve(root, listener, &command);
+            OwnPort::new(common, &name)?.serve_on_threads(&options, max_concurrent, serve)
+        }
+        PortVerb::Queue { name, max_messages, memory, options } => {
+            let limits = QueueLimits { messages: max_messages.unwrap_or(u64::MAX), bytes: memory };
+            let serve = move |root: &Path, listener: &Listener| servers::queue::serve(root, listener, limits);
+            OwnPort::new(common, &name)?.serve_on_threads(&options, 1, serve)
         }
         PortVerb::Call { port, request } => messaging::call(common, &port, request.unwrap_or_default()),
         PortVerb::Send(args) => messaging::send(common, args),
@@ -81,31 +88,26 @@ fn own_directory(common: &Common) -> Result<PathBuf, Failure> {
 
 /// Converts an I/O error on a port into a failure with a suggested next step.
 fn failure(what: impl Into<String>, error: &io::Error) -> Failure {
+    let (text, list) = (error.to_string(), "homing port ls");
     let (code, why, next) = match error.kind() {
         ErrorKind::Other => return Failure::new(ExitCode::Failed, what, error),
-        ErrorKind::NotFound => (ExitCode::NotFound, "there is no such port".into(), "homing port ls"),
-        ErrorKind::ConnectionRefused => {
-            (ExitCode::Failed, "no process is serving the port".into(), "homing port ls")
-        }
+        ErrorKind::NotFound => (ExitCode::NotFound, "there is no such port", list),
+        ErrorKind::ConnectionRefused => (ExitCode::Failed, "no process is serving the port", list),
         ErrorKind::PermissionDenied => {
-            (ExitCode::NotAllowed, error.to_string(), "check the port's owner and mode: homing port ls")
+            (ExitCode::NotAllowed, &*text, "check the port's owner and mode: homing port ls")
         }
-        ErrorKind::AddrInUse | ErrorKind::AlreadyExists => (
-            ExitCode::Failed,
-            "the name is taken".into(),
-            "choose another name, or remove the port: homing port rm NAME",
-        ),
-        ErrorKind::WouldBlock => (
-            ExitCode::UnderWay,
-            "--timeout has expired".into(),
-            "the server may have processed the request anyway",
-        ),
-        _ if error.raw_os_error() == Some(libc::EPROTOTYPE) => (
-            ExitCode::Failed,
-            "it is not a seqpacket port".into(),
-            "connect to its path with a client that is meant for its server",
-        ),
-        _ => (ExitCode::Failed, error.to_string(), "homing events"),
+        ErrorKind::AddrInUse | ErrorKind::AlreadyExists => {
+            let next = "choose another name, or remove the port: homing port rm NAME";
+            (ExitCode::Failed, "the name is taken", next)
+        }
+        ErrorKind::WouldBlock => {
+            (ExitCode::UnderWay, "--timeout has expired", "the server may have processed the request anyway")
+        }
+        _ if error.raw_os_error() == Some(libc::EPROTOTYPE) => {
+            let next = "connect to its path with a client that is meant for its server";
+            (ExitCode::Failed, "it is not a seqpacket port", next)
+        }
+        _ => (ExitCode::Failed, &*text, "homing events"),
     };
     Failure::new(code, what, why).next(next)
 }

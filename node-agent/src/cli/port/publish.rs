@@ -15,8 +15,7 @@ use homing_port::Listener;
 use machine::exit::{ExitCode, Failure};
 use ports::names::{HOME_LINK, NODE_INFO_DIR, Name, PATH_BYTES_MAX};
 use ports::registrar::check_limits;
-use ports::servers::queue::{self, QueueLimits};
-use ports::servers::{command, tcp};
+use ports::servers::tcp;
 use rustix::fs::Mode;
 use rustix::process::{geteuid, setsid, umask};
 use tokio::net::TcpListener;
@@ -30,53 +29,10 @@ use crate::cli::dev::stop_on_signals;
 use crate::cli::output::print_bytes;
 use crate::cli::{block_on, print, start_logging};
 
-pub(super) fn serve(
-    common: &Common,
-    name: &Name,
-    options: &ServeOptions,
-    max_concurrent: u16,
-    argv: Vec<OsString>,
-) -> Result<(), Failure> {
-    let root = ports_root(common);
-    let work = |listener| run_on_threads(max_concurrent, move || command::serve(&root, &listener, &argv));
-    OwnPort::new(common, name)?.serve(options, Listener::at, work)
-}
-
-pub(super) fn queue(
-    common: &Common,
-    name: &Name,
-    options: &ServeOptions,
-    limits: QueueLimits,
-) -> Result<(), Failure> {
-    let root = ports_root(common);
-    let work = |listener| run_on_threads(1, move || queue::serve(&root, &listener, limits));
-    OwnPort::new(common, name)?.serve(options, Listener::at, work)
-}
-
-pub(super) fn share(
-    common: &Common,
-    server: &OsStr,
-    name: &Name,
-    options: &ServeOptions,
-) -> Result<(), Failure> {
-    let port = OwnPort::new(common, name)?;
-    let Some(address) = server.to_str().and_then(|server| server.parse().ok()) else {
-        return port.share_socket(server.as_ref(), options);
-    };
-    start_logging(common.verbose, common.quiet);
-    let work = async |listener: UnixListener| {
-        listener.set_nonblocking(true)?;
-        tcp::share(listener.try_into()?, address).await;
-        Ok(())
-    };
-    port.serve(options, |path| homing_port::clear(path).and_then(|()| UnixListener::bind(path)), work)
-}
-
 pub(super) fn open(common: &Common, port: &str, address: SocketAddr) -> Result<(), Failure> {
     let path = ports_root(common).join(port);
     let path = find_postgres_socket(&path).unwrap_or(path);
-    let is_socket = path.metadata().is_ok_and(|file| file.file_type().is_socket());
-    if !is_socket {
+    if !path.metadata().is_ok_and(|file| file.file_type().is_socket()) {
         return Err(failure(format!("cannot open {port}"), &io::ErrorKind::NotFound.into()));
     }
     start_logging(common.verbose, common.quiet);
@@ -117,29 +73,28 @@ fn refuse_full_name(common: &Common, own_dir: &Path, name: &Name) -> Result<(), 
         Ok(short) => format!("homing port rm {}", short.display()),
         Err(_) => "at its home, as its owner: homing port rm NAME".into(),
     };
-    let why = if port.uid() == geteuid().as_raw() {
-        "`port rm` takes a name within your directory at this node".to_owned()
-    } else {
-        format!("it belongs to {}", machine::accounts::user_name(port.uid()))
+    let why = match port.uid() == geteuid().as_raw() {
+        true => "`port rm` takes a name within your directory at this node".to_owned(),
+        false => format!("it belongs to {}", machine::accounts::user_name(port.uid())),
     };
     Err(Failure::new(ExitCode::NotFound, what, why).next(next))
 }
 
 /// The name and paths of one of the caller's ports.
-struct OwnPort {
+pub(super) struct OwnPort {
     /// The port's full name, `HOME/NAME`.
     name: String,
     path: PathBuf,
-    /// This node's port directory, to which `relative_name` is relative.
-    home: PathBuf,
+    /// The ports root, which has a directory for each node.
+    root: PathBuf,
+    /// The port's path relative to this node's ports directory.
     relative_name: Name,
 }
 
 impl OwnPort {
-    fn new(common: &Common, name: &Name) -> Result<OwnPort, Failure> {
-        let full_name = own_directory(common)?.join(name.path());
-        let (path, relative_name) =
-            (ports_root(common).join(&full_name), full_name.iter().skip(1).collect::<PathBuf>());
+    pub(super) fn new(common: &Common, name: &Name) -> Result<OwnPort, Failure> {
+        let (root, full_name) = (ports_root(common), own_directory(common)?.join(name.path()));
+        let (path, relative_name) = (root.join(&full_name), full_name.iter().skip(1).collect::<PathBuf>());
         let why = match Name::try_from(relative_name.display().to_string()) {
             Err(invalid) => invalid.to_string(),
             Ok(_) if relative_name.starts_with(NODE_INFO_DIR) => {
@@ -149,8 +104,7 @@ impl OwnPort {
                 format!("the path of a socket can have at most {PATH_BYTES_MAX} bytes")
             }
             Ok(relative_name) => {
-                let home = ports_root(common).join(HOME_LINK);
-                return Ok(OwnPort { name: full_name.display().to_string(), path, home, relative_name });
+                return Ok(OwnPort { name: full_name.display().to_string(), path, root, relative_name });
             }
         };
         Err(Failure::new(ExitCode::Usage, format!("{} cannot be a port", path.display()), why))
@@ -159,12 +113,52 @@ impl OwnPort {
     /// Removes the newly created file if it exceeds a limit, since other nodes would not mirror it. Checking before
     /// creation would let concurrent commands pass together.
     fn enforce_limits(&self, made: &Path) -> Result<(), Failure> {
-        check_limits(&self.home, &self.relative_name).map_err(|excess| {
+        check_limits(&self.root.join(HOME_LINK), &self.relative_name).map_err(|excess| {
             // The owner may have removed the file already.
             let _ = fs::remove_file(made);
             Failure::new(ExitCode::Failed, format!("cannot create {}", self.name), excess)
                 .next("remove ports that are not in use: homing port ls, homing port rm NAME")
         })
+    }
+
+    /// Serves a seqpacket port by running `serve` on `thread_count` threads, until the first of them finishes. `serve` gets
+    /// the ports root and the listener.
+    pub(super) fn serve_on_threads(
+        &self,
+        options: &ServeOptions,
+        thread_count: u16,
+        serve: impl Fn(&Path, &Listener) -> io::Result<()> + Send + Sync + 'static,
+    ) -> Result<(), Failure> {
+        let root = self.root.clone();
+        self.serve(options, Listener::at, async move |listener| {
+            let work = Arc::new(move || serve(&root, &listener));
+            let (result_sender, mut results) = mpsc::unbounded_channel();
+            for _ in 0..thread_count {
+                let (work, result_sender) = (Arc::clone(&work), result_sender.clone());
+                std::thread::Builder::new().spawn(move || result_sender.send(work()))?;
+            }
+            drop(result_sender);
+            results.recv().await.unwrap_or(Ok(()))
+        })
+    }
+
+    /// Runs `homing port share`: publishes `server`, which is a TCP address or the path of a Unix socket, as this port.
+    pub(super) fn share(
+        &self,
+        common: &Common,
+        server: &OsStr,
+        options: &ServeOptions,
+    ) -> Result<(), Failure> {
+        let Some(address) = server.to_str().and_then(|server| server.parse().ok()) else {
+            return self.share_socket(server.as_ref(), options);
+        };
+        start_logging(common.verbose, common.quiet);
+        let work = async |listener: UnixListener| {
+            listener.set_nonblocking(true)?;
+            tcp::share(listener.try_into()?, address).await;
+            Ok(())
+        };
+        self.serve(options, |path| homing_port::clear(path).and_then(|()| UnixListener::bind(path)), work)
     }
 
     fn share_socket(&self, socket: &Path, options: &ServeOptions) -> Result<(), Failure> {
@@ -188,11 +182,11 @@ impl OwnPort {
 
     /// Binds the port and prints its name once clients can connect. Then serves it until a signal arrives or its file
     /// is removed.
-    fn serve<L, F: Future<Output = io::Result<()>>>(
+    fn serve<L>(
         &self,
         options: &ServeOptions,
         bind: impl FnOnce(&Path) -> io::Result<L>,
-        work: impl FnOnce(L) -> F,
+        work: impl AsyncFnOnce(L) -> io::Result<()>,
     ) -> Result<(), Failure> {
         let failed = |error| failure(format!("cannot serve {}", self.name), &error);
         if options.keep {
@@ -207,7 +201,7 @@ impl OwnPort {
             let inode = || self.path.symlink_metadata().map(|file| file.ino()).ok();
             let (own_inode, mut stopped) = (inode(), stop.subscribe());
             print_bytes(format!("{}\n", self.name).as_bytes())?;
-            options.kept.then(detach_from_terminal).transpose().map_err(failed)?;
+            options.is_background_child.then(detach_from_terminal).transpose().map_err(failed)?;
             let result = tokio::select! {
                 result = work(listener) => result,
                 _ = stopped.wait_for(|&stop| stop) => Ok(()),
@@ -217,20 +211,6 @@ impl OwnPort {
             result.and(removed).map_err(failed)
         })?
     }
-}
-
-/// Runs `work` on `count` threads and returns the result of the first one that finishes.
-async fn run_on_threads(
-    count: u16,
-    work: impl Fn() -> io::Result<()> + Send + Sync + 'static,
-) -> io::Result<()> {
-    let (work, (result_sender, mut results)) = (Arc::new(work), mpsc::unbounded_channel());
-    for _ in 0..count {
-        let (work, result_sender) = (Arc::clone(&work), result_sender.clone());
-        std::thread::Builder::new().spawn(move || result_sender.send(work()))?;
-    }
-    drop(result_sender);
-    results.recv().await.unwrap_or(Ok(()))
 }
 
 /// Reruns this command line as a background process and returns the port name that it prints. If the child fails, it
