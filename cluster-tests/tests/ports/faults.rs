@@ -23,7 +23,7 @@ pub(crate) fn unsupported_messages_reset_the_connection_and_are_logged() {
         let _server = python(lab.node(1), &listen);
         await_port(lab.node(2), &sink);
         for (statement, expected_event) in [
-            ("socket.send_fds(c, [b'x'], [os.open('/etc/passwd', 0)])", "a file was sent along"),
+            ("socket.send_fds(c, [b'x'], [os.open('/etc/passwd', 0)])", "a file was passed with SCM_RIGHTS"),
             ("socket.send_fds(c, [b'x'], [os.open('/dev/fd/%d' % os.pipe()[0], os.O_PATH)])", "pipe:["),
             ("c.send(b'xy', socket.MSG_OOB)", "out-of-band"),
         ] {

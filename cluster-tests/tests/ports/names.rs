@@ -124,7 +124,7 @@ pub(crate) fn remote_clients_cannot_act_as_root_or_system_users() {
     assert_eq!(workers, "65534 -");
     for user in ["root", "daemon", "nobody"] {
         assert_eq!(call_as(2, user).0, 1, "{user}");
-        await_event(lab.node(1), &format!("n2 may not speak for {user}"));
+        await_event(lab.node(1), &format!("n2 is not trusted to connect as {user}"));
     }
     restart_agents(&lab, 1..=1, &["--port-users", "n2:root"], &[]);
     wait_for("n1 to trust root of n2", || call_as(2, "root") == (0, "root".into()));
@@ -170,6 +170,6 @@ pub(crate) fn a_user_cannot_serve_under_another_users_name() {
     }
     assert!(finish(start(other, "cat $P/n1/worker/in")).1.contains("Permission denied"));
     finish(start_as(User::Root, other, "echo x > $P/n1/roots"));
-    await_event(home, "n2 may not speak for root");
+    await_event(home, "n2 is not trusted to connect as root");
     assert_eq!(output(other, "homing port call any/worker/mine"), "mine");
 }

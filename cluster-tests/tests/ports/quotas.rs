@@ -61,7 +61,7 @@ pub(crate) fn connection_quotas_leave_capacity_for_other_users() {
 
     let (count, _caller) = exhaust_quota(1000, home, "ask_all n1/node/time");
     assert_eq!(count, 32);
-    await_event(home, "worker has 32 of them open");
+    await_event(home, "worker has 32 connections to those ports open");
     assert!(finish(start_as_uid(1001, home, "homing port call /node/n1/time")).1.contains("unix_ms"));
 
     let _first = exhaust_quota(1001, other, "connect_all n1/worker/hold 2000");

@@ -38,7 +38,7 @@ pub(crate) fn blocked_closes() {
     ["n1/worker/stream", "n1/worker/echo"].into_iter().for_each(|port| await_port(other, port));
     await_output(&file_system, "mounted");
     let mut sender = play(User::Worker, other, "send_copies /tmp/slow n1/worker/stream n1/worker/datagrams");
-    await_event(other, "/stream was reset: a file was sent along");
+    await_event(other, "/stream was reset: a file was passed with SCM_RIGHTS");
 
     assert_colleague_is_served(&lab);
     await_event(other, "/stream was reset: worker has sent 256 or more files whose close blocks");
@@ -65,7 +65,7 @@ server = socket.create_server('/tmp/$USER.socket', family=socket.AF_UNIX); os.sy
     wait_for("the first link", || ports().len() == 1);
     await_output(&file_system, "mounted");
     output(node, "cd $P/n1/worker; ln -s /tmp/silent/socket new; mv -T new link");
-    await_event(node, "the ports of worker that are links are not updated");
+    await_event(node, "the symlinked ports of worker are not updated");
 
     let _server = start_as(User::Colleague, node, serve_by_link);
     wait_for("the other user's link and its server", || {

@@ -78,7 +78,7 @@ print('ready'); sys.stdin.read()\"";
         "the link should not appear before its target"
     );
 
-    await_event(other, "gave no answer for 10 s and was killed");
+    await_event(other, "did not respond for 10 s and was killed");
     (0..8).for_each(|n| await_port(other, &format!("n1/uid{OTHER_UID}/p{n}")));
 }
 

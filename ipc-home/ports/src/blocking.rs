@@ -10,8 +10,9 @@ use machine::sys::untrusted::{CONGESTED_THREADS, congested_since};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::sleep;
 
-/// Starts `work` as soon as the user's share has a free thread. Cancel-safe.
-pub(crate) async fn start<T: Send + 'static>(
+/// Starts `work` on a blocking thread, as soon as the user `uid` is below the per-user limit on such threads.
+/// Cancel-safe.
+pub(crate) async fn spawn_for_user<T: Send + 'static>(
     uid: u32,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
@@ -24,15 +25,17 @@ pub(crate) async fn start<T: Send + 'static>(
     })
 }
 
-/// Starts `work` like [`start`] and waits for the result. If this is cancelled, `work` may still run.
-pub(crate) async fn run<T: Send + 'static>(
+/// Runs `work` on a blocking thread that is charged to the user `uid`, and waits for the result. If this is cancelled,
+/// `work` may still run.
+pub(crate) async fn run_for_user<T: Send + 'static>(
     uid: u32,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    start(uid, work).await.await?
+    spawn_for_user(uid, work).await.await?
 }
 
-/// Waits until more descriptors may be received from a user: each takes a thread until it is closed.
+/// Waits until the relay may receive more descriptors from the user `uid`. Closing a received descriptor can block and
+/// occupies a thread, so only a limited number of closes may be pending. Fails after a timeout.
 pub(crate) async fn wait_for_pending_closes(uid: u32) -> io::Result<()> {
     while let Some(since) = congested_since(uid) {
         if since.elapsed() >= PENDING_CLOSES_TIMEOUT {
@@ -45,7 +48,7 @@ pub(crate) async fn wait_for_pending_closes(uid: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Thread limit for all users together. The runtime's blocking pool must be larger.
+/// Maximum number of threads in blocking system calls, for all users together. Tokio's blocking pool must be larger.
 pub(crate) const THREADS_MAX: usize = 512;
 const THREADS_PER_USER_MAX: u64 = 64;
 

@@ -14,47 +14,51 @@ use transport::NodeId;
 use transport::frame::{Reader, Writer};
 use transport::text::Text;
 
-use crate::names::{HOME_LINK, Listing, Port, RelayContact};
+use crate::names::{HOME_LINK, Port, PortList, RelayContact};
 use crate::users::{PeerProcess, TrustRule, User};
 
 /// The first message on a control connection.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ControlRequest {
-    /// Attaches the agent, which then sends [`ToRelay`] and receives [`FromRelay`] messages.
+    /// Makes this the agent's long-lived connection, on which it sends [`ToRelay`] and receives [`FromRelay`] messages.
     Attach(NodeId, Vec<TrustRule>),
     /// Lists all ports. The reply is one [`PortRow`] for each port.
     List,
-    /// Asks which client the relay's socket with this inode represents. The reply is an `Option<PeerProcess>`.
+    /// Asks which remote process is the client behind the relay's socket with this inode. The reply is an
+    /// `Option<PeerProcess>`.
     IdentifyClient(u32),
 }
 
+/// An update of the cluster state, which the agent sends to its relay.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToRelay {
-    /// Updates a node. Without a listing the previous one stays valid, because a restarted agent has not received any
-    /// yet.
-    Node(Member, Option<Listing>),
+    /// Adds or updates a cluster member and its port list. With `None` the relay keeps the previous list, because a
+    /// restarted agent has not received any yet.
+    Node(Member, Option<PortList>),
     /// The full member list. Nodes that are not in it have left the cluster.
     Members(Vec<NodeId>),
 }
 
+/// A message from the relay to its agent.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum FromRelay {
+    /// The UDP port and key of this relay, which the agent publishes to the other nodes.
     Contact(RelayContact),
-    /// A message for `homing events`.
+    /// A warning for the event log, which `homing events` shows.
     Notice(Text),
 }
 
 /// A cluster node as the local agent sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Identifies the node by its key.
+    /// The node's ID, which is derived from its key.
     pub id: NodeId,
     /// Node name, which is also the name of its ports directory.
     pub name: String,
     /// IP address of the node.
     pub ip: IpAddr,
-    /// Logarithm to base 4 of the round-trip time to the node's agent in milliseconds, which seldom changes; `None` while
-    /// that agent is unreachable.
+    /// Coarse network distance to the node: the base-4 logarithm of the round-trip time to its agent in milliseconds,
+    /// so that it seldom changes. `None` while that agent is unreachable.
     pub distance: Option<u32>,
 }
 
@@ -63,7 +67,7 @@ pub struct Member {
 pub struct PortRow {
     /// Name of the port's home node.
     pub home: String,
-    /// The port as its home lists it.
+    /// The port's name, type, owner and mode, as its home publishes them.
     pub port: Port,
     /// Usage of the port; `None` if its home does not respond.
     pub usage: Option<PortUsage>,
@@ -74,7 +78,7 @@ pub struct PortRow {
 pub struct PortUsage {
     /// The process that holds the port's socket.
     pub server: Option<PeerProcess>,
-    /// One entry for each connection.
+    /// One entry for each client connection to the port.
     pub clients: Vec<Client>,
     /// Messages from and to other nodes in the last second. Local messages are missing, because the kernel does not
     /// count them.
@@ -93,8 +97,8 @@ pub struct Client {
 }
 
 impl PortRow {
-    /// Removes what `uid` may not see. Root and the users who own or serve the port see everything. Other users see their
-    /// own connections, the server if they have one, and how many connections there are.
+    /// Redacts the port's usage for the user `uid`. Root and the users who own or serve the port see everything. Other
+    /// users see their own connections, the server if they are connected to it, and the number of connections.
     pub(crate) fn visible_to(mut self, uid: u32) -> PortRow {
         let Some(usage) = &mut self.usage else { return self };
         let is_own = |process: &PeerProcess| process.user.uid == uid;

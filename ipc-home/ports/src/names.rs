@@ -1,4 +1,4 @@
-//! The listing of ports that each node publishes to the other nodes.
+//! The names and attributes of ports, and the list of them that each node publishes to the other nodes.
 
 use std::path::Path;
 
@@ -7,10 +7,10 @@ use rustix::net::SocketType;
 use serde::{Deserialize, Serialize};
 use transport::KeyHash;
 
-/// The complete list of a node's ports. Each listing replaces the previous one.
+/// The complete list of a node's ports, which its agent sends to all other agents. Each list replaces the previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listing {
-    /// Version of the listing: the agent's start time, and the number of listings that it has produced before.
+pub struct PortList {
+    /// Orders the lists of one node: the agent's start time, and the number of lists that it has produced before.
     pub version: (u64, u64),
     /// Contact details of the node's relay, if one is running.
     pub relay: Option<RelayContact>,
@@ -18,12 +18,15 @@ pub struct Listing {
     pub ports: Vec<Port>,
 }
 
-impl Listing {
-    /// Returns whether this listing requires relays to run. Ports that the relays serve themselves do not count.
+impl PortList {
+    /// Returns whether the list has a port for which relays must run. The status ports below `node/`, which the relays
+    /// serve themselves, do not count.
     pub(crate) fn needs_relays(&self) -> bool {
         self.ports.iter().any(|port| !port.name.path().starts_with(NODE_INFO_DIR))
     }
 }
+
+pub use PortList as Listing;
 
 /// The UDP port and key needed to connect to a node's relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,12 +41,12 @@ pub struct RelayContact {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Port {
     /// Path relative to the ports directory of its home.
-    pub name: Name,
+    pub name: PortName,
     /// Socket type; `None` if no server is bound to it.
     pub kind: Option<SocketKind>,
-    /// Inode of the file. A different inode means a different server.
+    /// Inode number of the socket file or FIFO. It changes when a new server binds the same name.
     pub inode: u64,
-    /// User ID of the owner.
+    /// User ID of the port's owner.
     pub uid: u32,
     /// Group ID of the file.
     pub gid: u32,
@@ -54,7 +57,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// Returns whether the port is a FIFO. A relay without FIFO support treats one as a dead socket.
+    /// Returns whether the port is a FIFO. An older relay without FIFO support treats one as a socket without a server.
     #[must_use]
     pub fn is_fifo(&self) -> bool {
         self.mode & libc::S_IFIFO != 0
@@ -94,39 +97,41 @@ impl From<SocketKind> for SocketType {
     }
 }
 
-/// A validated relative path that cannot escape the directory it is joined to, even if a hostile peer sent it.
+/// A port's path relative to its home's ports directory. It is validated so that it cannot escape that directory, even
+/// if a hostile peer sent it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display, Serialize, Deserialize)]
 #[serde(try_from = "String")]
-pub struct Name(String);
+pub struct PortName(String);
 
-impl Name {
+impl PortName {
     /// Returns the name as a relative path.
     #[must_use]
     pub fn path(&self) -> &Path {
         Path::new(&self.0)
     }
 
-    /// Returns the directory of the user or the service; for a name without a directory, the name itself.
-    pub(crate) fn first_component(&self) -> Name {
-        Name(self.0.split('/').next().unwrap_or(&self.0).to_owned())
+    /// Returns the first path component, which is the directory of a user or service, or the whole name if it has no
+    /// `/`.
+    pub(crate) fn first_component(&self) -> PortName {
+        PortName(self.0.split('/').next().unwrap_or(&self.0).to_owned())
     }
 }
 
-/// The error for a string that is not a valid [`Name`].
+/// The error for a string that is not a valid [`PortName`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a port name must be a relative path of at most {COMPONENTS_MAX} components and {PATH_BYTES_MAX} bytes, \
      without `.` or `..`"
 )]
-pub struct InvalidName;
+pub struct InvalidPortName;
 
-impl TryFrom<String> for Name {
-    type Error = InvalidName;
+impl TryFrom<String> for PortName {
+    type Error = InvalidPortName;
 
-    fn try_from(text: String) -> Result<Name, InvalidName> {
+    fn try_from(text: String) -> Result<PortName, InvalidPortName> {
         let is_file_name = |part: &str| !["", ".", ".."].contains(&part) && !part.contains(char::is_control);
         let is_short = text.len() <= PATH_BYTES_MAX && text.split('/').count() <= COMPONENTS_MAX;
-        if is_short && text.split('/').all(is_file_name) { Ok(Name(text)) } else { Err(InvalidName) }
+        if is_short && text.split('/').all(is_file_name) { Ok(PortName(text)) } else { Err(InvalidPortName) }
     }
 }
 
@@ -161,7 +166,7 @@ mod tests {
         let is_accepted = |text: &str| {
             let mut bytes = Vec::new();
             wire::encode(text, &mut bytes).unwrap();
-            wire::decode::<Name>(&bytes).is_ok()
+            wire::decode::<PortName>(&bytes).is_ok()
         };
         assert!(["cache", "ana/db/.s.PGSQL.5432", "grün"].into_iter().all(is_accepted));
         for text in ["", "/etc", "../n2/x", "a/..", "a//b", "a/", "a\0", "a/b/c/d/e", &"x".repeat(108)] {
@@ -171,7 +176,7 @@ mod tests {
 
     #[test]
     fn a_name_has_at_most_107_bytes_and_4_parts() {
-        let is_accepted = |text: &str| Name::try_from(text.to_owned()).is_ok();
+        let is_accepted = |text: &str| PortName::try_from(text.to_owned()).is_ok();
         assert!(is_accepted(&"x".repeat(107)) && !is_accepted(&"x".repeat(108)));
         assert!(is_accepted("a/b/c/d") && !is_accepted("a/b/c/d/e"));
     }

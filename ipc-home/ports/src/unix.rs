@@ -15,13 +15,14 @@ use rustix::net::{
 
 use crate::names::SocketKind;
 
+/// Creates a non-blocking Unix socket.
 pub(crate) fn socket(kind: SocketKind) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     Ok(net::socket_with(AddressFamily::UNIX, kind.into(), flags, None)?)
 }
 
 /// Creates a socket pair. Both ends are blocking, as a program's would be.
-pub(crate) fn pair(kind: SocketKind) -> io::Result<(OwnedFd, OwnedFd)> {
+pub(crate) fn socket_pair(kind: SocketKind) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(net::socketpair(AddressFamily::UNIX, kind.into(), SocketFlags::CLOEXEC, None)?)
 }
 
@@ -36,7 +37,7 @@ pub(crate) fn bind_replacing(kind: SocketKind, path: &Path) -> io::Result<OwnedF
 }
 
 /// Sends a message with descriptors and the credentials of `sender`. `to` is the address for an unconnected socket.
-pub(crate) fn send(
+pub(crate) fn sendmsg(
     socket: impl AsFd,
     (bytes, fds): (&[u8], &[impl AsFd]),
     sender: Option<UCred>,
@@ -67,10 +68,10 @@ pub(crate) fn send(
 
 /// Returns the type of the server socket at a path, if there is one. The server notices nothing: the probe connects an
 /// already connected socket, which the kernel refuses only after checking the file, its type and whether it listens.
-pub(crate) fn probe(path: &Path) -> Option<SocketKind> {
+pub(crate) fn probe_socket_kind(path: &Path) -> Option<SocketKind> {
     let address = SocketAddrUnix::new(path).ok()?;
     for kind in [SocketKind::Stream, SocketKind::Seqpacket] {
-        let (connected, _peer) = pair(kind).ok()?;
+        let (connected, _peer) = socket_pair(kind).ok()?;
         rustix::io::ioctl_fionbio(&connected, true).ok()?;
         match net::connect(&connected, &address) {
             Err(Errno::ISCONN | Errno::AGAIN) => return Some(kind),
@@ -82,12 +83,13 @@ pub(crate) fn probe(path: &Path) -> Option<SocketKind> {
 }
 
 /// Returns whether the other end of a socket or pipe is closed, or both directions are shut down.
-pub(crate) fn is_hung_up(end: impl AsFd) -> bool {
-    is_ready(end, PollFlags::empty())
+pub(crate) fn is_hung_up(fd: impl AsFd) -> bool {
+    is_ready(fd, PollFlags::empty())
 }
 
-pub(crate) fn is_ready(end: impl AsFd, events: PollFlags) -> bool {
-    let mut poll_fds = [PollFd::new(&end, events)];
+/// Returns whether `poll` reports one of `events`, an error or a hangup on the descriptor, without waiting.
+pub(crate) fn is_ready(fd: impl AsFd, events: PollFlags) -> bool {
+    let mut poll_fds = [PollFd::new(&fd, events)];
     poll(&mut poll_fds, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
 
@@ -100,16 +102,16 @@ pub(crate) fn open_path(path: &Path) -> io::Result<OwnedFd> {
 pub(crate) type FileId = (u64, u64);
 
 /// The fields of `stat` that the relay uses.
-pub(crate) struct Attributes {
+pub(crate) struct CachedStat {
     pub(crate) id: FileId,
     pub(crate) uid: u32,
 }
 
 /// Returns the file's cached attributes, since `fstat` would wait for the server of a FUSE or network file system.
-pub(crate) fn attributes(file: impl AsFd) -> io::Result<Attributes> {
+pub(crate) fn cached_stat(file: impl AsFd) -> io::Result<CachedStat> {
     let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let file = statx(file, "", cached, StatxFlags::INO | StatxFlags::UID)?;
-    Ok(Attributes { id: (makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino), uid: file.stx_uid })
+    Ok(CachedStat { id: (makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino), uid: file.stx_uid })
 }
 
 /// Returns the `/proc/self/fd` path of a descriptor.
@@ -118,7 +120,7 @@ pub(crate) fn proc_fd_path(descriptor: &OwnedFd) -> PathBuf {
 }
 
 /// Listen backlog: the largest that the kernel allows.
-pub(crate) const BACKLOG: i32 = i32::MAX;
+pub(crate) const LISTEN_BACKLOG: i32 = i32::MAX;
 
 #[cfg(test)]
 mod tests {
@@ -132,13 +134,13 @@ mod tests {
             let server = bind_replacing(kind, &path).unwrap();
             rustix::fs::chmod(&path, Mode::RWXU).unwrap();
             if kind != SocketKind::Datagram {
-                assert_eq!(probe(&path), None);
+                assert_eq!(probe_socket_kind(&path), None);
                 net::listen(&server, 1).unwrap();
             }
-            assert_eq!(probe(&path), Some(kind));
+            assert_eq!(probe_socket_kind(&path), Some(kind));
             assert!(net::accept(&server).is_err());
             drop(server);
-            assert_eq!(probe(&path), None);
+            assert_eq!(probe_socket_kind(&path), None);
         }
     }
 }

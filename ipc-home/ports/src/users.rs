@@ -46,7 +46,7 @@ impl From<User> for Credentials {
     }
 }
 
-/// The process at one end of a connection.
+/// The client or server process of a connection to a port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerProcess {
     /// Name of the process's home node.
@@ -83,7 +83,8 @@ pub struct TrustRule {
 }
 
 impl TrustRule {
-    pub(crate) fn covers(&self, node: &str, uid: u32) -> bool {
+    /// Returns whether this rule lets `node` connect on behalf of the user `uid`.
+    pub(crate) fn allows(&self, node: &str, uid: u32) -> bool {
         self.node.as_ref().is_none_or(|only| only == node) && self.uids.iter().any(|uids| uids.contains(&uid))
     }
 }
@@ -122,6 +123,7 @@ pub(crate) fn is_human_uid(uid: u32) -> bool {
 /// The uid ranges of human users. Debian and systemd use the gap between them for service accounts.
 const HUMAN_UIDS: [RangeInclusive<u32>; 2] = [1000..=59_999, 65_536..=i32::MAX.unsigned_abs()];
 
+/// Maximum number of supplementary groups that are accepted for a remote client.
 const GROUPS_MAX: usize = 1024;
 
 #[cfg(test)]
@@ -130,7 +132,7 @@ mod tests {
 
     #[test]
     fn system_users_are_trusted_only_by_name() {
-        let covers = |trust: &str, node, uid| trust.parse::<TrustRule>().unwrap().covers(node, uid);
+        let covers = |trust: &str, node, uid| trust.parse::<TrustRule>().unwrap().allows(node, uid);
         assert!(covers("people", "bravo", 1000) && covers("people", "bravo", 1_500_000));
         assert!(
             [0, 105, 999, 61_184, 65_534, u32::MAX].into_iter().all(|uid| !covers("people", "bravo", uid))

@@ -1,4 +1,4 @@
-//! A helper process that runs as one user and calls `connect` and `listen` for the relay.
+//! A port worker: a helper process that runs as one user and calls `connect` and `listen` for the relay.
 //!
 //! The kernel thus checks that user's permissions, and `SO_PEERCRED` and `/proc` show that user. No data passes through
 //! the worker: the relay keeps the sockets and sends with the worker's credentials.
@@ -50,15 +50,15 @@ pub(crate) struct Worker {
     socket: AsyncFd<OwnedFd>,
     /// Number of requests sent so far, used as the request ID.
     request_count: Mutex<u64>,
-    /// For each server, a lock on which pending connections queue.
-    connecting: RefCell<HashMap<FileId, Weak<Mutex<()>>>>,
-    /// The process is not reaped while its credentials are in use, so that its PID cannot be reused.
+    /// For each server socket file, a lock on which the pending connections to it queue.
+    connect_locks: RefCell<HashMap<FileId, Weak<Mutex<()>>>>,
+    /// The worker process. It is not reaped while its credentials are in use, so that its PID cannot be reused.
     _child: Child,
 }
 
 impl Worker {
     pub(crate) fn start(user: &User) -> io::Result<Worker> {
-        let (socket, child_socket) = unix::pair(SocketKind::Seqpacket)?;
+        let (socket, child_socket) = unix::socket_pair(SocketKind::Seqpacket)?;
         send_message(&socket, user, &[])?;
         // Use /proc/self/exe, because the binary on disk may have been replaced by another version.
         let mut command = Command::new("/proc/self/exe");
@@ -70,7 +70,7 @@ impl Worker {
             credentials: UCred { pid, uid: Uid::from_raw(user.uid), gid: Gid::from_raw(user.gid) },
             socket: readiness::readable(socket)?,
             request_count: Mutex::new(0),
-            connecting: RefCell::default(),
+            connect_locks: RefCell::default(),
             _child: child,
         })
     }
@@ -111,14 +111,15 @@ impl Worker {
         let _ = net::shutdown(&self.socket, net::Shutdown::Both);
         let user = machine::accounts::user_name(self.credentials.uid.as_raw());
         let seconds = REPLY_TIMEOUT.as_secs();
-        let text = format!("the homing-port process of {user} gave no answer for {seconds} s and was killed");
+        let text =
+            format!("the homing-port process of {user} did not respond for {seconds} s and was killed");
         io::Error::new(io::ErrorKind::TimedOut, text)
     }
 
     /// Connects `socket` to `file`, waiting while the server's backlog is full. The kernel has no event for free
     /// backlog space, so the first connection in the server's queue polls.
     pub(crate) async fn connect(&self, socket: &OwnedFd, file: &OwnedFd) -> io::Result<()> {
-        let queue = self.connect_lock(unix::attributes(file)?.id);
+        let queue = self.connect_lock(unix::cached_stat(file)?.id);
         let _first = queue.lock().await;
         let mut pause = Duration::from_millis(1);
         loop {
@@ -131,7 +132,7 @@ impl Worker {
     }
 
     fn connect_lock(&self, server: FileId) -> Rc<Mutex<()>> {
-        let mut queues = self.connecting.borrow_mut();
+        let mut queues = self.connect_locks.borrow_mut();
         queues.retain(|_, queue| queue.strong_count() > 0);
         let queue = queues.get(&server).and_then(Weak::upgrade).unwrap_or_default();
         queues.insert(server, Rc::downgrade(&queue));
@@ -154,19 +155,22 @@ pub fn main() -> io::Result<()> {
         let Ok(((number, request), fds)) = recv_message::<(u64, WorkerRequest)>(&relay) else {
             return Ok(());
         };
-        let result = execute(request, fds);
+        let result = execute_request(request, fds);
         let errno = result.as_ref().err().map(|error| error.raw_os_error().unwrap_or(libc::EINVAL));
         send_message(&relay, &(number, errno), &result.unwrap_or_default())?;
     }
 }
 
-fn execute(request: WorkerRequest, fds: Vec<OwnedFd>) -> io::Result<Vec<OwnedFd>> {
-    let connect = |socket, file| net::connect(socket, &SocketAddrUnix::new(unix::proc_fd_path(file))?);
+fn execute_request(request: WorkerRequest, fds: Vec<OwnedFd>) -> io::Result<Vec<OwnedFd>> {
     match (request, &fds[..]) {
         (WorkerRequest::OpenPath(path), []) => return Ok(vec![unix::open_path(path.as_ref())?]),
-        (WorkerRequest::SocketPair(kind), []) => return Ok(<[OwnedFd; 2]>::from(unix::pair(kind)?).into()),
-        (WorkerRequest::Connect, [socket, file]) => connect(socket, file)?,
-        (WorkerRequest::Listen, [socket]) => net::listen(socket, unix::BACKLOG)?,
+        (WorkerRequest::SocketPair(kind), []) => {
+            return unix::socket_pair(kind).map(|(one, other)| vec![one, other]);
+        }
+        (WorkerRequest::Connect, [socket, file]) => {
+            net::connect(socket, &SocketAddrUnix::new(unix::proc_fd_path(file))?)?
+        }
+        (WorkerRequest::Listen, [socket]) => net::listen(socket, unix::LISTEN_BACKLOG)?,
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     }
     Ok(Vec::new())
@@ -175,7 +179,7 @@ fn execute(request: WorkerRequest, fds: Vec<OwnedFd>) -> io::Result<Vec<OwnedFd>
 fn send_message(socket: impl AsFd, message: &impl Serialize, fds: &[OwnedFd]) -> io::Result<()> {
     let mut bytes = Vec::new();
     wire::encode(message, &mut bytes).map_err(io::Error::other)?;
-    unix::send(socket, (&bytes, fds), None, None)?;
+    unix::sendmsg(socket, (&bytes, fds), None, None)?;
     Ok(())
 }
 

@@ -1,4 +1,5 @@
-//! The relay's resources for one connection: a slot in its user's quota, and the worker whose credentials it uses.
+//! The relay's resources for one connection: a slot in its user's connection quota, and the port worker whose
+//! credentials it uses.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -16,18 +17,20 @@ use crate::control::Client;
 use crate::users::{PeerProcess, User};
 use crate::worker::Worker;
 
+/// The accounting and credentials of one relayed connection or passed descriptor.
 pub(super) struct ConnContext {
     pub(super) relay: Rc<Relay>,
     pub(super) traffic: Rc<PortTraffic>,
-    /// The worker process that represents the remote program locally.
+    /// The port worker whose credentials the local program sees as those of its peer.
     pub(super) worker: Rc<Worker>,
     /// UID of the local program. Blocking calls are charged to this user.
     pub(super) local_uid: u32,
-    /// The user who represents the remote program on passed descriptors, which may lead to any service of this node.
+    /// The user as whom the remote program acts on passed descriptors, which may lead to any service of this node.
     passed_fd_user: User,
     /// Counts this connection against the quota of the client's user.
     slot: ConnectionSlot,
-    /// Inode of the socket under which the client is registered for identity queries.
+    /// Inode of the socket that is connected to the server. It is the key under which `homing port who` finds the
+    /// remote client.
     inode: Option<u64>,
     /// Bytes transferred in both directions.
     bytes: Rc<Cell<u64>>,
@@ -52,18 +55,18 @@ pub(super) struct SharedResources {
     clients: RefCell<HashMap<u64, ClientEntry>>,
 }
 
-/// A worker, the time of its last use, and its claim on its user's share.
+/// A port worker, the time of its last use, and its place in its user's quota of workers.
 type CachedWorker = (Rc<Worker>, Instant, Claim);
 
 /// A client and the byte counter of its connection.
 type ClientEntry = (PeerProcess, Rc<Cell<u64>>);
 
 impl Relay {
-    /// Acquires a slot. If none is free, reports that and waits.
+    /// Takes one of the user's connection slots. If none is free, logs an event and waits.
     pub(super) async fn await_slot(&self, uid: u32, pool: SlotPool) -> ConnectionSlot {
         match self.shared.slots.try_acquire(uid, pool) {
             Ok(slot) => return slot,
-            Err(full) => self.notify_users(format!("connections to ports wait: {full}")),
+            Err(full) => self.log_event(format!("new connections to ports are delayed: {full}")),
         }
         self.shared.slots.acquire(uid, pool).await
     }
@@ -80,7 +83,7 @@ impl Relay {
         if !self.trusts(node, client.uid) {
             let user = user_name(client.uid);
             return Err(io::Error::other(format!(
-                "{node} may not speak for {user} at {}; to allow it there: \
+                "{node} is not trusted to connect as {user} to ports of {}; to allow it there: \
                  homing agent --port-users people,{node}:{user}",
                 self.settings.node_name
             )));
@@ -89,7 +92,7 @@ impl Relay {
         self.new_context(port, slot, &user.clone(), user)
     }
 
-    /// Creates the context for a local client of a server that `owner` runs at `home`.
+    /// Creates the context for a local client of the remote `port` (`HOME/NAME`), which belongs to `owner`.
     pub(super) fn outgoing_context(
         self: &Rc<Relay>,
         port: &str,
@@ -102,7 +105,7 @@ impl Relay {
     }
 
     fn trusts(&self, node: &str, uid: u32) -> bool {
-        self.trust.borrow().iter().any(|trust| trust.covers(node, uid))
+        self.trust_rules.borrow().iter().any(|trust| trust.allows(node, uid))
     }
 
     fn new_context(
@@ -120,10 +123,12 @@ impl Relay {
 
 impl ConnContext {
     /// Returns the client's user ID.
-    pub(super) fn uid(&self) -> u32 {
+    pub(super) fn client_uid(&self) -> u32 {
         self.slot.uid
     }
 
+    /// Creates the context for a descriptor that is passed over this connection. It takes another slot of the same
+    /// user.
     pub(super) fn for_passed_fd(&self) -> io::Result<ConnContext> {
         let slot = self.relay.shared.slots.try_acquire(self.slot.uid, self.slot.pool)?;
         let user = &self.passed_fd_user;
@@ -132,8 +137,8 @@ impl ConnContext {
         Ok(context)
     }
 
-    /// Records who is behind `socket` before the server can ask: the client, with the node name that the link has
-    /// authenticated and the groups that it was admitted with.
+    /// Records which remote process is the client behind `socket`, before the server can ask. The record has the
+    /// authenticated node name and only the groups that are valid on this node.
     pub(super) fn register_client(
         &mut self,
         socket: &OwnedFd,
@@ -147,6 +152,7 @@ impl ConnContext {
         Ok(())
     }
 
+    /// Counts one message of `bytes` bytes in the traffic statistics of the connection and its port.
     pub(super) fn record_message(&self, bytes: usize) {
         if bytes <= SPIN_MESSAGE_BYTES_MAX {
             // The receiver is dropped only when the relay exits.
@@ -177,6 +183,7 @@ impl Default for SharedResources {
 }
 
 impl SharedResources {
+    /// Returns the port worker of `user`, and starts one if none is running.
     pub(super) fn worker(&self, user: &User) -> io::Result<Rc<Worker>> {
         let mut workers = self.workers.borrow_mut();
         let too_many = |ShareExceeded { held, .. }| {
@@ -194,11 +201,11 @@ impl SharedResources {
         Ok(worker)
     }
 
-    pub(super) fn client(&self, inode: u64) -> Option<PeerProcess> {
+    pub(super) fn remote_client(&self, inode: u64) -> Option<PeerProcess> {
         self.clients.borrow().get(&inode).map(|(process, _)| process.clone())
     }
 
-    pub(super) fn clients(&self) -> HashMap<u64, Client> {
+    pub(super) fn remote_clients(&self) -> HashMap<u64, Client> {
         let client = |(&inode, (process, bytes)): (&u64, &ClientEntry)| {
             (inode, Client { process: process.clone(), inode, bytes: Some(bytes.get()) })
         };
@@ -224,9 +231,10 @@ impl SharedResources {
     }
 }
 
+/// Messages of up to this size make the relay busy-poll for the next one.
 const SPIN_MESSAGE_BYTES_MAX: usize = 4096;
 const WORKERS_MAX: u64 = 512;
 
-/// Worker limit per user. A user needs one worker for each combination of groups.
+/// Maximum number of port workers of one user, who needs one for each combination of groups.
 const WORKERS_PER_USER_MAX: u64 = 64;
 const WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);

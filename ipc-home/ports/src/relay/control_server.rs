@@ -15,10 +15,11 @@ use tokio::time::{sleep, timeout};
 use transport::NodeId;
 use transport::frame::{FrameError, Reader, Writer};
 
+use super::nodes::Node;
 use super::protocol::StreamHeader;
 use super::{Relay, home};
 use crate::control::{ControlRequest, FromRelay, Member, PortRow, PortUsage};
-use crate::names::{Listing, Name, Port, RelayContact};
+use crate::names::{Port, PortList, PortName, RelayContact};
 use crate::users::PeerProcess;
 
 pub(super) async fn serve(relay: &Rc<Relay>, listener: UnixListener) {
@@ -44,10 +45,10 @@ async fn handle_request(relay: &Rc<Relay>, caller: UCred, stream: &ClientStream)
     match reader.recv().await?.map(|(request, _)| request) {
         Some(ControlRequest::Attach(node, trust)) if uid == rustix::process::geteuid().as_raw() => {
             if node != relay.settings.node_id {
-                relay.node_changed.notify_one();
+                relay.node_id_changed.notify_one();
                 return Ok(());
             }
-            relay.trust.replace(trust);
+            relay.trust_rules.replace(trust);
             let mut notices = relay.notice_receiver.lock().await;
             let contact =
                 RelayContact { udp_port: relay.endpoint.local_addr().port(), key: relay.endpoint.key_hash() };
@@ -66,7 +67,7 @@ async fn handle_request(relay: &Rc<Relay>, caller: UCred, stream: &ClientStream)
             writer.send(&identify_client(relay, caller, inode).await, &[]).await
         }
         Some(ControlRequest::List) => {
-            for row in list(relay, uid).await {
+            for row in list_ports(relay, uid).await {
                 writer.send(&row.visible_to(uid), &[]).await?;
             }
             Ok(())
@@ -75,9 +76,10 @@ async fn handle_request(relay: &Rc<Relay>, caller: UCred, stream: &ClientStream)
     }
 }
 
-/// Identifies a client, but only to root, to the client's own user, and to the process that holds its connection.
+/// Returns the remote client behind the relay's socket with this inode, but only to root, to the client's own user, and
+/// to the server that holds the connection.
 async fn identify_client(relay: &Relay, caller: UCred, inode: u32) -> Option<PeerProcess> {
-    let client = relay.shared.client(inode.into())?;
+    let client = relay.shared.remote_client(inode.into())?;
     if [0, client.user.uid].contains(&caller.uid()) {
         return Some(client);
     }
@@ -88,20 +90,20 @@ async fn identify_client(relay: &Relay, caller: UCred, inode: u32) -> Option<Pee
     spawn_blocking(has_connection).await.ok()?.map(|_| client)
 }
 
-async fn list(relay: &Rc<Relay>, uid: u32) -> Vec<PortRow> {
-    let homes: Vec<_> =
-        relay.nodes.by_id.borrow().values().map(|node| (node.member.clone(), node.listing.clone())).collect();
-    let rows_of_home = async |(member, listing): (Member, Listing)| {
+async fn list_ports(relay: &Rc<Relay>, uid: u32) -> Vec<PortRow> {
+    let home = |node: &Node| (node.member.clone(), node.port_list.clone());
+    let homes: Vec<_> = relay.nodes.by_id.borrow().values().map(home).collect();
+    let rows_of_home = async |(member, port_list): (Member, PortList)| {
         let mut usage = timeout(USAGE_TIMEOUT, query_usage(relay, uid, member.id)).await.unwrap_or_default();
         let row =
             move |port: Port| PortRow { home: member.name.clone(), usage: usage.remove(&port.name), port };
-        listing.ports.into_iter().map(row)
+        port_list.ports.into_iter().map(row)
     };
-    let queries = homes.into_iter().filter(|(_, listing)| listing.needs_relays()).map(rows_of_home);
+    let queries = homes.into_iter().filter(|(_, port_list)| port_list.needs_relays()).map(rows_of_home);
     join_all(queries).await.into_iter().flatten().collect()
 }
 
-async fn query_usage(relay: &Rc<Relay>, uid: u32, node: NodeId) -> HashMap<Name, PortUsage> {
+async fn query_usage(relay: &Rc<Relay>, uid: u32, node: NodeId) -> HashMap<PortName, PortUsage> {
     if node == relay.settings.node_id {
         return home::collect_usage(relay).await;
     }

@@ -29,7 +29,7 @@ use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::SendQueue;
 use super::slots::SlotPool;
 use super::{export, import};
-use crate::end::{CloseKind, classify_all, with_message_buffer};
+use crate::local_fd::{CloseKind, classify_fds, with_message_buffer};
 use crate::names::SocketKind;
 use crate::users::{PeerProcess, User};
 use crate::worker::WorkerRequest;
@@ -43,23 +43,23 @@ struct DatagramSender {
     address: Vec<u8>,
 }
 
-/// The relay connection of one sender to the port's home.
-struct Session {
+/// The relay connection that carries one local sender's datagrams to the port's home, and the replies back.
+struct DatagramSession {
     send_queue: SendQueue,
     context: ConnContext,
     used_at: Cell<Instant>,
 }
 
-/// The sessions of one mirror. Each lasts until its relay connection closes, because the kernel does not report that a
-/// sender is gone.
+/// The datagram sessions of one mirror, by sender. Each lasts until its relay connection closes, because the kernel
+/// does not report that a sender is gone.
 #[derive(Default)]
-struct Sessions(HashMap<DatagramSender, Weak<Session>>);
+struct DatagramSessions(HashMap<DatagramSender, Weak<DatagramSession>>);
 
 pub(super) async fn serve(mirror: &Rc<Mirror>) {
     // Replies count against this one buffer until their clients read them. Without the privilege, the default size
     // stays.
     let _ = set_socket_send_buffer_size_force(&mirror.socket, UNREAD_REPLY_BYTES);
-    let mut sessions = Sessions::default();
+    let mut sessions = DatagramSessions::default();
     loop {
         let sent = match timeout(IDLE_TIMEOUT, next_datagram(&mirror.socket)).await {
             Ok(Ok((bytes, received))) => sessions.send(mirror, bytes, received).await,
@@ -70,13 +70,13 @@ pub(super) async fn serve(mirror: &Rc<Mirror>) {
             }
         };
         sent.unwrap_or_else(|error| {
-            mirror.relay.notify_users(format!("a datagram to port {} was dropped: {error}", mirror.name))
+            mirror.relay.log_event(format!("a datagram to port {} was dropped: {error}", mirror.name))
         });
     }
 }
 
-/// Receives the next datagram. If its sender has too many blocked closes, it is discarded without receiving its
-/// descriptors.
+/// Receives the next datagram. If too many descriptors from its sender are still blocked in `close`, the datagram is
+/// discarded without receiving its descriptors.
 async fn next_datagram(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, ReceivedMessage)> {
     let read = |socket: &Untrusted| {
         if is_any_congested()
@@ -97,13 +97,13 @@ async fn next_datagram(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, Receiv
         if let Err(error) = blocking::wait_for_pending_closes(uid).await {
             // Dropping the last reference to a file can block too.
             let socket = Untrusted::new(socket.get_ref().try_clone()?).charge(uid);
-            blocking::run(uid, move || Ok(recv(&socket, &mut [0], RecvFlags::DONTWAIT)?)).await?;
+            blocking::run_for_user(uid, move || Ok(recv(&socket, &mut [0], RecvFlags::DONTWAIT)?)).await?;
             return Err(error);
         }
     }
 }
 
-impl Sessions {
+impl DatagramSessions {
     async fn send(&mut self, mirror: &Rc<Mirror>, bytes: Bytes, received: ReceivedMessage) -> io::Result<()> {
         let from = received.sender.ok_or(io::ErrorKind::InvalidData)?;
         // A datagram carries no supplementary groups. The only relevant one, the port's, was checked here and is
@@ -117,7 +117,7 @@ impl Sessions {
         if !session.send_queue.wait_for_space().await {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
-        let fds = export::export_all(classify_all(received.descriptors)?, &session.context, false)?;
+        let fds = export::export_fds(classify_fds(received.descriptors)?, &session.context, false)?;
         session.send_queue.send(bytes, fds);
         session.used_at.set(Instant::now());
         Ok(())
@@ -128,14 +128,14 @@ impl Sessions {
         mirror: &Rc<Mirror>,
         sender: DatagramSender,
         pid: u32,
-    ) -> io::Result<Rc<Session>> {
+    ) -> io::Result<Rc<DatagramSession>> {
         self.evict_sessions(mirror, sender.user.uid).await;
         let client = PeerProcess::new(&mirror.relay.settings.node_name, pid, sender.user.clone());
         let slot = mirror.relay.shared.slots.try_acquire(sender.user.uid, SlotPool::Outgoing)?;
         let (relay_conn, context) =
-            mirror.open(slot, client, SocketKind::Datagram, !sender.address.is_empty()).await?;
+            mirror.connect_to_home(slot, client, SocketKind::Datagram, !sender.address.is_empty()).await?;
         // Like a passed descriptor, a reply address may lead to any service on this node.
-        let session = Rc::new(Session {
+        let session = Rc::new(DatagramSession {
             send_queue: relay_conn.send_queue.clone(),
             context: context.for_passed_fd()?,
             used_at: Cell::new(Instant::now()),
@@ -149,34 +149,34 @@ impl Sessions {
         Ok(session)
     }
 
-    /// Frees capacity for another session of a user, by closing sessions of that user only.
+    /// Makes room for another datagram session of the user `uid`, by closing only sessions of that user.
     async fn evict_sessions(&mut self, mirror: &Mirror, uid: u32) {
         let is_own = |sender: &DatagramSender| sender.user.uid == uid;
         self.close_matching(|_, _| false);
-        let count = self.last_uses(uid).count();
+        let count = self.last_use_times(uid).count();
         if count >= CLEANUP_THRESHOLD && count.is_multiple_of(CLEANUP_EVERY_SESSIONS) {
             let bound = spawn_blocking(sockets::bound_addresses).await.unwrap_or_default();
             let is_gone =
                 |sender: &DatagramSender| !sender.address.is_empty() && !bound.contains(&sender.address);
             // A sender in another network namespace is not listed, so the most recent ones are kept in any case.
-            let mut uses: Vec<Instant> = self.last_uses(uid).collect();
+            let mut uses: Vec<Instant> = self.last_use_times(uid).collect();
             uses.sort_unstable();
             let recent = uses.into_iter().nth_back(CLEANUP_THRESHOLD - CLEANUP_EVERY_SESSIONS - 1);
             self.close_matching(|sender, used_at| {
                 is_own(sender) && is_gone(sender) && Some(used_at) < recent
             });
         }
-        if self.last_uses(uid).count() >= SESSIONS_MAX {
-            let oldest = self.last_uses(uid).min();
+        if self.last_use_times(uid).count() >= SESSIONS_MAX {
+            let oldest = self.last_use_times(uid).min();
             self.close_matching(|sender, used_at| is_own(sender) && Some(used_at) == oldest);
             let (user, port) = (user_name(uid), &mirror.name);
-            mirror.relay.notify_users(format!(
+            mirror.relay.log_event(format!(
                 "{user} sends to port {port} from more than {SESSIONS_MAX} sockets; those idle longest get no replies"
 ));
         }
     }
 
-    fn last_uses(&self, uid: u32) -> impl Iterator<Item = Instant> {
+    fn last_use_times(&self, uid: u32) -> impl Iterator<Item = Instant> {
         let own = self.0.iter().filter(move |(sender, _)| sender.user.uid == uid);
         own.filter_map(|(_, session)| Some(session.upgrade()?.used_at.get()))
     }
@@ -190,13 +190,13 @@ impl Sessions {
     }
 }
 
-impl Drop for Sessions {
+impl Drop for DatagramSessions {
     fn drop(&mut self) {
         self.close_matching(|_, _| true);
     }
 }
 
-impl Session {
+impl DatagramSession {
     async fn deliver_replies(
         &self,
         mirror: &Mirror,
@@ -204,11 +204,12 @@ impl Session {
         mut relay_conn: RelayConnection,
     ) -> io::Result<()> {
         while let Incoming::Message(bytes, fds) = relay_conn.recv().await {
-            let fds = import::import_all(fds, &self.context).await?;
+            let fds = import::import_fds(fds, &self.context).await?;
             let (address, _file) = resolve_reply_address(mirror, sender).await?;
             // Poll, because an unconnected socket gets no event when the receiver has space again.
             let credentials = Some(self.context.worker.credentials);
-            while let Err(errno) = unix::send(&mirror.socket, (&bytes, &fds), credentials, Some(&address)) {
+            while let Err(errno) = unix::sendmsg(&mirror.socket, (&bytes, &fds), credentials, Some(&address))
+            {
                 if errno != Errno::AGAIN {
                     return Err(errno.into());
                 }
@@ -233,16 +234,16 @@ async fn resolve_reply_address(
     let path = OsStr::from_bytes(sender.address.strip_suffix(&[0]).unwrap_or(&sender.address));
     let worker = mirror.relay.shared.worker(&User::new(sender.user.uid, sender.user.gid))?;
     let [file] = worker.call(WorkerRequest::OpenPath(path.into()), &[]).await?;
-    if unix::attributes(&file)?.uid != sender.user.uid {
+    if unix::cached_stat(&file)?.uid != sender.user.uid {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     Ok((SocketAddrUnix::new(unix::proc_fd_path(&file))?, Some(file)))
 }
 
-/// The number of sessions that one user may have at one port.
+/// Maximum number of sockets from which one user may send to one datagram port and get replies.
 const SESSIONS_MAX: usize = 1024;
 
-/// Once a user has this many sessions, those whose sender sockets are closed get removed.
+/// Once a user has this many datagram sessions at a port, those whose sender sockets are closed get removed.
 const CLEANUP_THRESHOLD: usize = 256;
 
 /// Number of new sessions between cleanups, which are expensive because they list all sockets of the node.

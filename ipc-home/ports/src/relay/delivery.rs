@@ -1,34 +1,37 @@
-//! Bookkeeping for one end of a relay connection: whether every message was delivered, and which stream is in use. A
-//! pure state machine.
+//! Bookkeeping for one side of a relay connection: whether every message was delivered, and which QUIC stream is in use
+//! while the connection is rerouted. A pure state machine.
 
 use std::collections::VecDeque;
 
 use transport::NodeId;
 
-use super::protocol::{Frame, Route, ShortcutToken};
-use crate::end::CloseKind;
+use super::protocol::{Frame, RerouteToken, Route};
+use crate::local_fd::CloseKind;
 
 #[derive(Debug, Default)]
 pub(super) struct DeliveryState {
     sent: u64,
-    /// Number of messages received, in the other end's numbering.
+    /// Number of messages received. A reroute sets it to the number that the new peer has sent.
     received: u64,
-    /// Number of messages received but not yet delivered.
+    /// Number of messages received from the other relay but not yet written to the program.
     undelivered: u64,
-    offered_token: Option<ShortcutToken>,
-    /// Tokens of accepted shortcut offers whose senders still use the old stream.
-    accepted_tokens: VecDeque<ShortcutToken>,
+    /// Token of this side's unanswered offer to reroute the connection.
+    offered_token: Option<RerouteToken>,
+    /// Tokens of the reroute offers that this side has accepted, and whose senders still use the old stream.
+    accepted_tokens: VecDeque<RerouteToken>,
 }
 
-/// The action that a routing frame requires from this end.
+/// What a relay must do after it has received a [`Route`] message.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RouteAction {
-    /// The peer accepted this end's offer: send this frame, then switch both directions to the new stream.
+    /// The other relay has accepted this side's reroute offer: send this message, then switch both directions to the
+    /// new stream.
     OfferAccepted(Route),
-    /// Switch reading to the stream of the oldest accepted offer.
+    /// Continue reading on the new stream of the oldest accepted reroute offer.
     SwitchReceiver,
-    Duplicate,
-    /// The frame is not handled here: pass it to the owner of the connection.
+    /// The message repeats a reroute offer that was already accepted: ignore it.
+    Ignore,
+    /// The message does not complete a reroute: return it to the caller that reads the connection.
     PassThrough,
 }
 
@@ -50,46 +53,47 @@ impl DeliveryState {
         self.undelivered == 1
     }
 
-    /// Returns the final frame for a closed end. A reset has none.
-    pub(super) fn close_frame(&self, ending: CloseKind) -> Option<Frame> {
-        (ending == CloseKind::Clean && self.undelivered == 0)
+    /// Returns the `Close` frame to send after the program has closed its socket, or `None` if the connection must be
+    /// reset.
+    pub(super) fn close_frame(&self, close_kind: CloseKind) -> Option<Frame> {
+        (close_kind == CloseKind::Clean && self.undelivered == 0)
             .then_some(Frame::Close { received: self.received })
     }
 
-    /// Returns how the peer's close ends the connection: with a reset if a message crossed the close and was lost, so
-    /// that its sender finds out.
+    /// Returns whether the other relay's close, after it had delivered `received` messages, is clean. It is a reset if
+    /// a message was still in flight, so that its sender learns of the loss.
     pub(super) fn on_peer_close(&self, received: u64) -> CloseKind {
         if received == self.sent { CloseKind::Clean } else { CloseKind::Reset }
     }
 
-    /// Returns a shortcut offer. An unanswered offer is repeated with the same token, because the peer may just be
-    /// slow.
-    pub(super) fn offer(&mut self, node: NodeId, new_token: impl FnOnce() -> ShortcutToken) -> Route {
+    /// Returns an offer to reroute the connection straight to `node`, which is this node. An unanswered offer is
+    /// repeated with the same token, because the other relay may just be slow.
+    pub(super) fn offer_reroute(&mut self, node: NodeId, new_token: impl FnOnce() -> RerouteToken) -> Route {
         Route::Offer { node, token: *self.offered_token.get_or_insert_with(new_token), sent: self.sent }
     }
 
-    /// Accepts the offer that was just received. Returns the last frame for the old stream.
-    pub(super) fn accept_offer(&mut self, token: ShortcutToken, sent: u64) -> Route {
+    /// Accepts the reroute offer that was just received. Returns the last message for the old stream.
+    pub(super) fn accept_reroute(&mut self, token: RerouteToken, sent: u64) -> Route {
         self.received = sent;
         self.accepted_tokens.push_back(token);
-        Route::Moved { token, sent: self.sent }
+        Route::Switched { token, sent: self.sent }
     }
 
     pub(super) fn is_reply_to_own_offer(&self, route: Route) -> bool {
-        matches!(route, Route::Moved { token, .. } if self.offered_token == Some(token))
+        matches!(route, Route::Switched { token, .. } if self.offered_token == Some(token))
     }
 
     pub(super) fn on_route(&mut self, route: Route) -> RouteAction {
         match route {
-            Route::Moved { token, sent } if self.is_reply_to_own_offer(route) => {
+            Route::Switched { token, sent } if self.is_reply_to_own_offer(route) => {
                 (self.offered_token, self.received) = (None, sent);
-                RouteAction::OfferAccepted(Route::Moved { token, sent: self.sent })
+                RouteAction::OfferAccepted(Route::Switched { token, sent: self.sent })
             }
-            Route::Moved { token, .. } if self.accepted_tokens.front() == Some(&token) => {
+            Route::Switched { token, .. } if self.accepted_tokens.front() == Some(&token) => {
                 self.accepted_tokens.pop_front();
                 RouteAction::SwitchReceiver
             }
-            Route::Offer { token, .. } if self.accepted_tokens.contains(&token) => RouteAction::Duplicate,
+            Route::Offer { token, .. } if self.accepted_tokens.contains(&token) => RouteAction::Ignore,
             _ => RouteAction::PassThrough,
         }
     }
@@ -125,17 +129,17 @@ mod tests {
     }
 
     #[test]
-    fn message_counts_are_resynchronized_by_a_shortcut() {
+    fn message_counts_are_resynchronized_by_a_reroute() {
         let (mut leader, mut follower, mut former_peer) =
             (DeliveryState::default(), DeliveryState::default(), DeliveryState::default());
         transfer_one(&mut leader, &mut former_peer);
         transfer_one(&mut former_peer, &mut leader);
-        let offer = leader.offer(NodeId([1; 32]), || [1; 16]);
-        let repeated_offer = leader.offer(NodeId([1; 32]), || [2; 16]);
+        let offer = leader.offer_reroute(NodeId([1; 32]), || [1; 16]);
+        let repeated_offer = leader.offer_reroute(NodeId([1; 32]), || [2; 16]);
         assert_eq!(former_peer.on_route(offer), RouteAction::PassThrough);
         let Route::Offer { token, sent, .. } = offer else { panic!("{offer:?}") };
-        let moved = follower.accept_offer(token, sent);
-        assert_eq!(follower.on_route(repeated_offer), RouteAction::Duplicate);
+        let moved = follower.accept_reroute(token, sent);
+        assert_eq!(follower.on_route(repeated_offer), RouteAction::Ignore);
         transfer_one(&mut leader, &mut follower);
         assert_eq!(close_kind(&follower, &leader), CloseKind::Clean);
         let RouteAction::OfferAccepted(reply) = leader.on_route(moved) else {

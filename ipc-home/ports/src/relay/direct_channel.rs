@@ -1,9 +1,10 @@
-//! Sets up a direct channel between programs of two homes. Each relay acts as a proxy for the other
-//! home's warden, and forwards its own warden's messages over the relay connection.
+//! Sets up a direct channel between programs of two homes. Each relay acts as a proxy for the other home's warden, and
+//! forwards its own warden's messages over the relay connection.
 //!
-//! `Held` is sent after all of the program's data, so when it arrives that data is already in the receiver's socket.
-//! From then until its warden disconnects, the forwarder does not touch the socket. Each side sends one final message,
-//! and no new channel is set up until both have been sent.
+//! A warden sends [`PartnerMessage::Held`] once its program has stopped using the socket. The relay forwards it after
+//! all of the program's data, so when it arrives that data is already in the receiver's socket. From then until its
+//! warden disconnects, the forwarder does not touch the socket. Each relay ends with `Frame::DirectChannel(None)`, and
+//! no new channel is set up until both have sent it.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -24,18 +25,20 @@ use super::Relay;
 use super::forwarder::Forwarder;
 use super::protocol::Frame;
 use super::relay_conn::Incoming;
-use crate::end::{CloseKind, EndType};
+use crate::local_fd::{CloseKind, IpcKind};
 use crate::names::SocketKind;
 
-/// A forwarder's state for a direct channel.
+/// The progress of setting up a direct channel for one relayed connection.
 #[derive(Default)]
 pub(super) struct DirectChannelState {
-    /// True until this side has sent its final message.
+    /// True from the start of a direct channel until this relay has sent its last message about it.
     is_active: watch::Sender<bool>,
-    /// True until the other side has sent its final message.
+    /// True from the start of a direct channel until the other relay has sent its last message about it.
     is_peer_active: Cell<bool>,
     to_warden: RefCell<Option<mpsc::Sender<PartnerMessage>>>,
+    /// Whether the local warden has reported that its program has stopped using the socket.
     has_sent_held: Cell<bool>,
+    /// Whether the remote warden has reported that its program has stopped using the socket.
     has_received_held: Cell<bool>,
 }
 
@@ -46,19 +49,19 @@ struct WardenConnection {
     outgoing: Option<mpsc::UnboundedSender<PartnerMessage>>,
     incoming: mpsc::UnboundedReceiver<Option<PartnerMessage>>,
     /// The program's descriptor and socket inode, for a warden that did not initiate the channel.
-    program_end: Option<(Descriptor, u64)>,
+    program_socket: Option<(Descriptor, u64)>,
 }
 
 impl WardenConnection {
-    fn new(stream: UnixStream, program_end: Option<(Descriptor, u64)>) -> WardenConnection {
+    fn new(stream: UnixStream, program_socket: Option<(Descriptor, u64)>) -> WardenConnection {
         let (incoming_tx, incoming) = mpsc::unbounded_channel();
         let outgoing = partner::spawn_connection(stream, move |message| drop(incoming_tx.send(message)));
-        WardenConnection { outgoing: Some(outgoing), incoming, program_end }
+        WardenConnection { outgoing: Some(outgoing), incoming, program_socket }
     }
 
     fn send(&self, mut message: PartnerMessage) {
         if let PartnerMessage::Offer { receiver_descriptor, inode, .. } = &mut message
-            && let Some(end) = self.program_end
+            && let Some(end) = self.program_socket
         {
             (*receiver_descriptor, *inode) = end;
         }
@@ -77,7 +80,7 @@ pub(super) fn listen(relay: &Rc<Relay>) -> io::Result<()> {
                 return;
             };
             let find_forwarder =
-                |kind| relay.forwarders.borrow().get(&(inode, EndType::Socket(kind)))?.upgrade();
+                |kind| relay.forwarders.borrow().get(&(inode, IpcKind::Socket(kind)))?.upgrade();
             let forwarder = [SocketKind::Stream, SocketKind::Seqpacket].into_iter().find_map(find_forwarder);
             let Some(forwarder) = forwarder else { return };
             if forwarder.direct_channel.is_idle() && forwarder.is_exclusive() {
@@ -93,8 +96,9 @@ impl DirectChannelState {
         !*self.is_active.borrow() && !self.is_peer_active.get()
     }
 
-    /// Waits if necessary, so that the program's data and EOF are sent after the direct channel's messages.
-    pub(super) async fn before_sending(&self) {
+    /// If the local warden has taken the socket for a direct channel, waits until that channel has ended, so that the
+    /// program's later data and EOF follow the channel's messages.
+    pub(super) async fn wait_until_may_send(&self) {
         if self.has_sent_held.get() {
             self.wait_until_inactive().await;
         }
@@ -107,7 +111,8 @@ impl DirectChannelState {
 }
 
 impl Forwarder {
-    /// Consumes direct channel messages. Returns any other message, once it may be written to the socket.
+    /// Passes a direct channel message on to the local warden and returns `None`. Returns any other item, once it may
+    /// be written to the program's socket.
     pub(super) async fn filter_channel_message(self: &Rc<Forwarder>, received: Incoming) -> Option<Incoming> {
         let direct_channel = &self.direct_channel;
         match received {
@@ -138,7 +143,7 @@ impl Forwarder {
 
     /// Returns whether this forwarder is the only user of its socket and its relay connection.
     fn is_exclusive(&self) -> bool {
-        !self.is_spliced.get() && Rc::strong_count(&self.end) == 1
+        !self.is_spliced.get() && Rc::strong_count(&self.local_fd) == 1
     }
 
     fn start_direct_channel(self: &Rc<Forwarder>, warden: Option<WardenConnection>) {
@@ -162,7 +167,7 @@ impl Forwarder {
 
     /// Connects to the home warden of this forwarder's program, if that program is away.
     async fn connect_to_warden(&self) -> Option<WardenConnection> {
-        let inode = self.end.peer_inode().filter(|_| self.is_exclusive())?;
+        let inode = self.local_fd.peer_inode().filter(|_| self.is_exclusive())?;
         let _guard = self.context.relay.scan_lock.lock().await;
         let find = move || {
             procfs::processes().into_iter().find_map(|process| {
@@ -213,8 +218,10 @@ impl Forwarder {
     /// Forwards all data that the program has sent. Returns false if a direct channel is not possible.
     fn flush_program_data(&self) -> bool {
         let send = || {
-            while let Some(read) = self.end.try_read()? {
-                if !self.send(read, &self.send_queue, self.role.is_passed)? || self.send_queue.is_flooded() {
+            while let Some(read) = self.local_fd.try_read()? {
+                if !self.send_read(read, &self.send_queue, self.role.is_passed)?
+                    || self.send_queue.is_over_limit()
+                {
                     return Ok(false);
                 }
             }
@@ -233,4 +240,5 @@ impl Forwarder {
 /// Capacity of the queue to the warden. A warden sends at most six messages.
 const WARDEN_QUEUE_CAPACITY: usize = 8;
 
+/// How long a blocked write to the program may delay a direct channel before its setup is abandoned.
 const DELIVERY_TIMEOUT: Duration = Duration::from_millis(5);

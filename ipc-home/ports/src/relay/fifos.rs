@@ -27,8 +27,8 @@ use super::mirror::MirrorHandle;
 use super::protocol::{Frame, StreamHeader};
 use super::slots::SlotPool;
 use super::{Relay, home};
-use crate::end::{EndType, LocalEnd, ReadOutcome, open_pipe};
-use crate::names::{Name, Port};
+use crate::local_fd::{IpcKind, LocalFd, ReadOutcome, open_pipe};
+use crate::names::{Port, PortName};
 use crate::users::User;
 use crate::{blocking, unix};
 
@@ -72,7 +72,7 @@ struct FifoMirror {
 
 impl FifoMirror {
     fn create_fifo(&self) -> io::Result<Fifo> {
-        let (root, allowed) = (&self.relay.settings.root, allowed_mode(&self.port.name));
+        let (root, allowed) = (&self.relay.settings.root, remote_access_bit(&self.port.name));
         let temp_path = root.join(".fifo");
         // The temporary file exists only after an earlier failure.
         let _ = fs::remove_file(&temp_path);
@@ -82,11 +82,12 @@ impl FifoMirror {
         fs::rename(temp_path, root.join(&self.name)).map(|()| file)
     }
 
+    /// Waits for a local reader of the mirror, and copies to it the data of the FIFO at the port's home.
     async fn serve_reader(&self, file: &mut Fifo) -> io::Result<()> {
         let end = file.await_reader().await?;
         // Replace the FIFO: if the same one were reopened immediately, its reader could miss the EOF.
         *file = self.create_fifo()?;
-        let (_sending, mut receiving) = self.open().await?;
+        let (_sending, mut receiving) = self.open_stream().await?;
         loop {
             tokio::select! {
                 chunk = next_chunk(&mut receiving) => match chunk? {
@@ -98,19 +99,20 @@ impl FifoMirror {
         }
     }
 
-    /// Serves writers one after another, so that their data stays in order.
+    /// Sends the data of the mirror's local writers to the port's home, one writer after another, so that it stays in
+    /// order.
     async fn serve_writers(&self, file: &Fifo) -> io::Result<()> {
         let mut reader = file.open(OFlags::RDONLY).await?;
         // With a `PIPE_BUF`-sized pipe, each read returns whole writes and can be written atomically at home. This
         // fails if the pipe already holds more.
-        reader = blocking::run(file.uid, move || {
+        reader = blocking::run_for_user(file.uid, move || {
             let _ = rustix::pipe::fcntl_setpipe_size(&reader, libc::PIPE_BUF);
             Ok(reader)
         })
         .await?;
         loop {
-            let (end, mut stream) = (file.await_writer(reader).await?, self.open().await?);
-            send_all(&end, &mut stream).await?;
+            let (end, mut stream) = (file.await_writer(reader).await?, self.open_stream().await?);
+            copy_fifo_to_stream(&end, &mut stream).await?;
             // Reopen first, or a writer that reacts to the end of the stream and writes nothing would go unnoticed.
             reader = file.open(OFlags::RDONLY).await?;
             send_eof(&mut stream).await?;
@@ -118,34 +120,37 @@ impl FifoMirror {
         }
     }
 
-    async fn open(&self) -> io::Result<Stream> {
+    /// Opens a stream to the relay at the FIFO's home.
+    async fn open_stream(&self) -> io::Result<Stream> {
         let (name, uid) = (&self.port.name, self.port.uid);
         let link = self.relay.await_link(self.home).await?;
-        let claim = self.relay.await_stream(&link, uid).await;
+        let claim = self.relay.reserve_stream(&link, uid).await;
         let mut stream =
-            link.open_claimed(claim, StreamHeader::OwnedFifo { name: name.clone(), uid }).await?;
+            link.open_reserved(claim, StreamHeader::OwnedFifo { name: name.clone(), uid }).await?;
         if let Ok(Some(((), _))) = stream.1.frames.recv().await {
             return Ok(stream);
         }
         // An older relay has dropped the stream, so retry with the old request. This fails on a closed link, so no
         // other relay can get the request.
         drop(stream);
-        link.open_claimed(self.relay.await_stream(&link, uid).await, StreamHeader::Fifo(name.clone())).await
+        let claim = self.relay.reserve_stream(&link, uid).await;
+        link.open_reserved(claim, StreamHeader::Fifo(name.clone())).await
     }
 }
 
-/// Serves a FIFO at its home. `uid` is the owner of the mirror, which an older relay does not send.
-pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &Name, uid: Option<u32>, mut stream: Stream) {
+/// Connects a stream from another node's mirror to the local FIFO `name`. `uid` is the owner of that mirror, which an
+/// older relay does not send.
+pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &PortName, uid: Option<u32>, mut stream: Stream) {
     let port = format!("{}/{name}", relay.settings.node_name);
     let served = async {
         let is_requested = |port: &Port| port.is_fifo() && uid.is_none_or(|uid| uid == port.uid);
-        let listed = home::await_listing(relay, name, is_requested).await?;
+        let listed = home::await_published_port(relay, name, is_requested).await?;
         let owner = User::new(listed.uid, listed.gid);
         let slot = relay.await_slot(owner.uid, SlotPool::Incoming).await;
         let _context = relay.incoming_context(&port, slot, &stream.1.link.node.name, &owner)?;
         let file = find_local_fifo(relay, name, &owner.with_local_groups().into())?;
         if !is_read_remotely(name) {
-            return deliver_all(&file, &mut stream).await;
+            return copy_stream_to_fifo(&file, &mut stream).await;
         }
         let reader = file.open(OFlags::RDONLY).await?;
         let end = tokio::select! {
@@ -153,7 +158,7 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &Name, uid: Option<u3
             _ = next_chunk(&mut stream.1) => return Ok(()),
         };
         // An error means that the remote reader has left; the writer then gets `EPIPE`.
-        if send_all(&end, &mut stream).await.is_ok() {
+        if copy_fifo_to_stream(&end, &mut stream).await.is_ok() {
             // Close first, or the next writer could mistake this reader for a new one.
             end.close().await?;
             let _ = send_eof(&mut stream).await;
@@ -164,14 +169,14 @@ pub(super) async fn serve_at_home(relay: &Rc<Relay>, name: &Name, uid: Option<u3
 }
 
 /// Finds a local FIFO without following symlinks, and checks that `owner` owns it and may open it.
-fn find_local_fifo(relay: &Relay, name: &Name, owner: &Credentials) -> io::Result<Fifo> {
+fn find_local_fifo(relay: &Relay, name: &PortName, owner: &Credentials) -> io::Result<Fifo> {
     let node_dir = Handle::open_trusted(&relay.settings.node_dir())?;
     let file = owner.run_as(|| node_dir.open_beneath(name.path()))?;
     let metadata = file.metadata();
     if !metadata.file_type().is_fifo() || metadata.uid() != owner.uid {
         return Err(io::Error::other("the FIFO was replaced by another file"));
     }
-    if metadata.mode() & allowed_mode(name) == 0 {
+    if metadata.mode() & remote_access_bit(name) == 0 {
         return Err(Errno::ACCESS.into());
     }
     Ok(Fifo { file: Arc::new(file.into()), uid: owner.uid })
@@ -179,7 +184,7 @@ fn find_local_fifo(relay: &Relay, name: &Name, owner: &Credentials) -> io::Resul
 
 /// Writes the received data to the FIFO. The remote writer did not wait for a reader, so data that one reader leaves is
 /// kept for the next.
-async fn deliver_all(file: &Fifo, stream: &mut Stream) -> io::Result<()> {
+async fn copy_stream_to_fifo(file: &Fifo, stream: &mut Stream) -> io::Result<()> {
     let end = file.await_reader().await?;
     while let Some(bytes) = next_chunk(&mut stream.1).await? {
         for chunk in bytes.chunks(libc::PIPE_BUF) {
@@ -198,7 +203,7 @@ async fn send_eof((sending, _): &mut Stream) -> io::Result<()> {
 }
 
 /// Forwards the FIFO's data until the last writer has closed it.
-async fn send_all(end: &LocalEnd, (sending, receiving): &mut Stream) -> io::Result<()> {
+async fn copy_fifo_to_stream(end: &LocalFd, (sending, receiving): &mut Stream) -> io::Result<()> {
     loop {
         let read = tokio::select! {
             read = end.read() => read?,
@@ -218,7 +223,7 @@ async fn next_chunk(receiving: &mut RecvHalf) -> io::Result<Option<Bytes>> {
     }
 }
 
-/// An `O_PATH` descriptor of a FIFO, and the user whose [threads](blocking) open it.
+/// An `O_PATH` descriptor of a FIFO, and the user who is charged for the [blocking threads](blocking) that open it.
 struct Fifo {
     file: Arc<OwnedFd>,
     uid: u32,
@@ -226,19 +231,19 @@ struct Fifo {
 
 impl Fifo {
     /// Waits until the FIFO has a reader, and returns its write end.
-    async fn await_reader(&self) -> io::Result<LocalEnd> {
+    async fn await_reader(&self) -> io::Result<LocalFd> {
         let open = async || match self.open(OFlags::WRONLY).await {
             Err(error) if error.raw_os_error() == Some(libc::ENXIO) => Ok(None),
             opened => opened.map(Some),
         };
-        LocalEnd::new(self.poll_until(open).await?.into_inner(), EndType::PipeWriter, self.uid)
+        LocalFd::new(self.poll_until(open).await?.into_inner(), IpcKind::PipeWriter, self.uid)
     }
 
     /// Waits until the FIFO has had a writer. Before that, a read would return EOF.
-    async fn await_writer(&self, reader: Untrusted) -> io::Result<LocalEnd> {
+    async fn await_writer(&self, reader: Untrusted) -> io::Result<LocalFd> {
         let reader = readiness::untrusted(reader, false)?;
         drop(reader.readable().await?);
-        LocalEnd::new(reader.into_inner().into_inner(), EndType::PipeReader, self.uid)
+        LocalFd::new(reader.into_inner().into_inner(), IpcKind::PipeReader, self.uid)
     }
 
     /// Polls `check` with backoff, for conditions that have no kernel event. Fails if the FIFO is removed.
@@ -258,19 +263,19 @@ impl Fifo {
 
     async fn open(&self, access: OFlags) -> io::Result<Untrusted> {
         let (file, uid) = (Arc::clone(&self.file), self.uid);
-        blocking::run(uid, move || Ok(Untrusted::new(open_pipe(&file, access)?).charge(uid))).await
+        blocking::run_for_user(uid, move || Ok(Untrusted::new(open_pipe(&file, access)?).charge(uid))).await
     }
 }
 
 /// Returns the only permission bit that other nodes use: owner read or owner write.
-fn allowed_mode(name: &Name) -> u32 {
+fn remote_access_bit(name: &PortName) -> u32 {
     if is_read_remotely(name) { 0o400 } else { 0o200 }
 }
 
-fn is_read_remotely(name: &Name) -> bool {
+fn is_read_remotely(name: &PortName) -> bool {
     name.path().extension().is_some_and(|extension| extension == "out")
 }
 
-const ABORTED_MESSAGE: &str = "the other node aborted the transfer";
+const ABORTED_MESSAGE: &str = "the other node aborted the transfer through the FIFO";
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(1);

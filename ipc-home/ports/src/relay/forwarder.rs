@@ -15,61 +15,65 @@ use super::protocol::Frame;
 use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::SendQueue;
 use super::{export, import, splice};
-use crate::end::{CloseKind, LocalEnd, ReadOutcome};
+use crate::local_fd::{CloseKind, LocalFd, ReadOutcome};
 
+/// Copies data in both directions between a local program's socket or pipe and a relay connection.
 pub(super) struct Forwarder {
-    pub(super) end: Rc<LocalEnd>,
+    pub(super) local_fd: Rc<LocalFd>,
     pub(super) send_queue: SendQueue,
     pub(super) context: ConnContext,
     pub(super) role: ForwarderRole,
     pub(super) state: watch::Sender<ForwarderState>,
-    /// The connection to which incoming data goes after the program has passed its end to another node. Locked while a
-    /// message is delivered.
+    /// If the program has passed its socket or pipe to another node, the relay connection to that node, to which
+    /// incoming data now goes. Locked while a message is delivered.
     pub(super) splice_target: Mutex<Option<SendQueue>>,
-    /// Whether the connection was spliced to another one. If so, a close by the program no longer closes the relay
-    /// connection.
+    /// Whether the program has passed its socket or pipe to another node, so that the relay forwards between two relay
+    /// connections. A close by the program then no longer closes the relay connection.
     pub(super) is_spliced: Cell<bool>,
     pub(super) direct_channel: DirectChannelState,
 }
 
+/// Where a forwarder's socket or pipe came from, and its part in rerouting the connection.
 #[derive(Clone, Copy)]
 pub(super) struct ForwarderRole {
-    /// Whether this end offers shortcuts, which bypass nodes that only forward the connection. Exactly one end does.
-    pub(super) offers_shortcuts: bool,
+    /// Whether this side offers to reroute the connection around nodes that only forward it. Exactly one of the two
+    /// sides does.
+    pub(super) offers_reroute: bool,
     /// How many relays have forwarded the passed descriptor that this forwarder serves.
     pub(super) hops: u8,
-    /// Whether a program passed this end to the relay and may have kept a copy. Otherwise the relay created it.
+    /// Whether a program passed the socket or pipe to the relay and may have kept a copy. Otherwise the relay created
+    /// it.
     pub(super) is_passed: bool,
 }
 
 impl ForwarderRole {
     pub(super) const CLIENT: ForwarderRole =
-        ForwarderRole { offers_shortcuts: true, hops: 0, is_passed: false };
-    pub(super) const SERVER: ForwarderRole =
-        ForwarderRole { offers_shortcuts: false, ..ForwarderRole::CLIENT };
+        ForwarderRole { offers_reroute: true, hops: 0, is_passed: false };
+    pub(super) const SERVER: ForwarderRole = ForwarderRole { offers_reroute: false, ..ForwarderRole::CLIENT };
 
-    pub(super) fn passed(offers_shortcuts: bool) -> ForwarderRole {
-        ForwarderRole { offers_shortcuts, hops: 0, is_passed: true }
+    pub(super) fn passed(offers_reroute: bool) -> ForwarderRole {
+        ForwarderRole { offers_reroute, hops: 0, is_passed: true }
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ForwarderState {
     Open,
-    /// The program has closed its end, and all its data is queued on the relay connection.
+    /// The program has closed its socket or pipe, and all its data is queued on the relay connection.
     Closed,
+    /// The forwarder's task has ended.
     Finished,
 }
 
 impl Forwarder {
     pub(super) fn start(
-        end: Rc<LocalEnd>,
+        local_fd: Rc<LocalFd>,
         relay_conn: RelayConnection,
         context: ConnContext,
         role: ForwarderRole,
     ) {
         let forwarder = Rc::new(Forwarder {
-            end,
+            local_fd,
             send_queue: relay_conn.send_queue.clone(),
             context,
             role,
@@ -78,7 +82,12 @@ impl Forwarder {
             is_spliced: Cell::new(false),
             direct_channel: DirectChannelState::default(),
         });
-        forwarder.context.relay.forwarders.borrow_mut().insert(forwarder.end.id, Rc::downgrade(&forwarder));
+        forwarder
+            .context
+            .relay
+            .forwarders
+            .borrow_mut()
+            .insert(forwarder.local_fd.id, Rc::downgrade(&forwarder));
         spawn_local(async move {
             let outbound = async {
                 forwarder.forward_outbound().await?;
@@ -102,19 +111,19 @@ impl Forwarder {
     async fn forward_outbound(&self) -> io::Result<()> {
         let mut reached_eof = false;
         while !reached_eof && self.send_queue.wait_for_space().await {
-            let read = self.end.read().await?;
-            self.direct_channel.before_sending().await;
-            reached_eof = !self.send(read, &self.send_queue, self.role.is_passed)?;
+            let read = self.local_fd.read().await?;
+            self.direct_channel.wait_until_may_send().await;
+            reached_eof = !self.send_read(read, &self.send_queue, self.role.is_passed)?;
         }
         if !reached_eof {
-            self.end.shutdown(Shutdown::Read);
-        } else if !self.end.is_closed() {
+            self.local_fd.shutdown(Shutdown::Read);
+        } else if !self.local_fd.is_closed() {
             self.send_queue.send_control(Frame::HalfClose);
         }
-        let close_kind = self.end.wait_closed().await?;
+        let close_kind = self.local_fd.wait_closed().await?;
         if reached_eof {
-            // Release the held data, because a program that has only shut down both directions may still be reading.
-            self.end.consume_held()?;
+            // Consume the peeked data, because a program that has only shut down both directions may still be reading.
+            self.local_fd.consume_peeked()?;
         }
         if !self.is_spliced.get() {
             self.send_queue.close(close_kind);
@@ -123,12 +132,12 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Forwards one message; returns false at EOF. `counts_hops` means that a relay may have written the message, so its
-    /// descriptors' hops are counted.
-    pub(super) fn send(&self, read: ReadOutcome, to: &SendQueue, counts_hops: bool) -> io::Result<bool> {
+    /// Queues on `to` what was read from the program; returns false at EOF. `counts_hops` is true if a relay may have
+    /// written the message, so that the hop counts of its descriptors must be incremented.
+    pub(super) fn send_read(&self, read: ReadOutcome, to: &SendQueue, counts_hops: bool) -> io::Result<bool> {
         let ReadOutcome::Message(bytes, fds) = read else { return Ok(false) };
         self.context.record_message(bytes.len());
-        to.send(bytes, export::export_all(fds, &self.context, counts_hops)?);
+        to.send(bytes, export::export_fds(fds, &self.context, counts_hops)?);
         Ok(true)
     }
 
@@ -136,10 +145,10 @@ impl Forwarder {
         loop {
             let Some(received) = self.filter_channel_message(relay_conn.recv().await).await else { continue };
             let splice_target = self.splice_target.lock().await;
-            let is_transparent = *self.state.borrow() == ForwarderState::Closed;
+            let allows_reroute = *self.state.borrow() == ForwarderState::Closed;
             let flow = match &*splice_target {
                 Some(to) => {
-                    splice::forward_item(received, &relay_conn, to, &self.context, is_transparent).await
+                    splice::forward_item(received, &relay_conn, to, &self.context, allows_reroute).await
                 }
                 None => self.deliver(received, &mut relay_conn).await?,
             };
@@ -147,7 +156,11 @@ impl Forwarder {
                 ControlFlow::Continue(()) => {}
                 ControlFlow::Break(Some(close_kind)) => {
                     splice_target.iter().for_each(|splice_target| splice_target.close(close_kind));
-                    return if close_kind == CloseKind::Clean { self.end.consume_held() } else { Ok(()) };
+                    return if close_kind == CloseKind::Clean {
+                        self.local_fd.consume_peeked()
+                    } else {
+                        Ok(())
+                    };
                 }
                 ControlFlow::Break(None) => break,
             }
@@ -159,8 +172,8 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Delivers one received item to the program. Breaks with the way the connection closed, or with `None` if the
-    /// program has closed its end.
+    /// Delivers one item from the other relay to the program. Returns `Break(Some(_))` if the other relay has closed
+    /// the connection, and `Break(None)` if the program has.
     async fn deliver(
         &self,
         received: Incoming,
@@ -168,21 +181,21 @@ impl Forwarder {
     ) -> io::Result<ControlFlow<Option<CloseKind>>> {
         match received {
             Incoming::Message(bytes, fds) => {
-                let fds = import::import_all(fds, &self.context).await?;
-                if self.end.write(&bytes, fds, Some(self.context.worker.credentials)).await? {
+                let fds = import::import_fds(fds, &self.context).await?;
+                if self.local_fd.write(&bytes, fds, Some(self.context.worker.credentials)).await? {
                     relay_conn.mark_delivered();
                     self.context.record_message(bytes.len());
-                } else if self.end.is_closed() {
+                } else if self.local_fd.is_closed() {
                     return Ok(ControlFlow::Break(None));
                 } else if self.send_queue.delivery().is_first_undelivered() {
                     self.send_queue.send_control(Frame::StopReading);
                 }
             }
             Incoming::Control(Frame::Route(route)) => {
-                relay_conn.reroute(&self.context, route, self.role.offers_shortcuts).await
+                relay_conn.reroute(&self.context, route, self.role.offers_reroute).await
             }
-            Incoming::Control(Frame::HalfClose) => self.end.shutdown(Shutdown::Write),
-            Incoming::Control(_) => self.end.shutdown(Shutdown::Read),
+            Incoming::Control(Frame::HalfClose) => self.local_fd.shutdown(Shutdown::Write),
+            Incoming::Control(_) => self.local_fd.shutdown(Shutdown::Read),
             Incoming::Closed(close_kind) => return Ok(ControlFlow::Break(Some(close_kind))),
         }
         Ok(ControlFlow::Continue(()))

@@ -1,4 +1,4 @@
-//! Fuzzes the relay's decoders: messages from other relays, listings from other agents, and users' control requests.
+//! Fuzzes the relay's decoders: messages from other relays, port lists from other agents, and users' control requests.
 
 use fuzzing::messages::{messages, valid_inputs};
 use fuzzing::{choice, target};
@@ -6,17 +6,16 @@ use transport::NodeId;
 
 use super::protocol::{Frame, PassedFd, Route, StreamHeader};
 use crate::control::ControlRequest;
-use crate::end::FdType;
-use crate::names::{Listing, Name, Port, SocketKind};
+use crate::local_fd::FdType;
+use crate::names::{Port, PortList, PortName, SocketKind};
 use crate::users::{PeerProcess, User};
 
 #[test]
 fn port_message_decoders_survive_fuzzing() {
     let valid = || {
-        let (name, kind) = (Name::try_from("ana/cache".to_owned()).unwrap(), SocketKind::Stream);
+        let (name, kind) = (PortName::try_from("ana/cache".to_owned()).unwrap(), SocketKind::Stream);
         let client = PeerProcess { node: "bravo".into(), pid: 7, program: "curl".into(), user: User::NOBODY };
-        let passed_fd =
-            PassedFd { fd_type: FdType::Accepted(client.clone()), offers_shortcuts: true, hops: 1 };
+        let passed_fd = PassedFd { fd_type: FdType::Accepted(client.clone()), offers_reroute: true, hops: 1 };
         let offer = Route::Offer { node: NodeId([1; 32]), token: [2; 16], sent: 3 };
         let port = Port {
             name: name.clone(),
@@ -34,7 +33,7 @@ fn port_message_decoders_survive_fuzzing() {
                 "frame",
                 &[Frame::Message(vec![(1, passed_fd)]), Frame::Route(offer), Frame::Close { received: 5 }],
             ),
-            valid_inputs(2, "listing", &[Listing { ports: vec![port], ..Listing::default() }]),
+            valid_inputs(2, "listing", &[PortList { ports: vec![port], ..PortList::default() }]),
             valid_inputs(
                 3,
                 "question",
@@ -49,7 +48,7 @@ fn port_message_decoders_survive_fuzzing() {
     let decoders = [
         messages::<StreamHeader>(),
         messages::<Frame>(),
-        messages::<Listing>(),
+        messages::<PortList>(),
         messages::<ControlRequest>(),
     ];
     target!("messages").valid_inputs(valid).run(choice(decoders));

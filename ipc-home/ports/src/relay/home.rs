@@ -23,8 +23,8 @@ use super::relay_conn::RelayConnection;
 use super::slots::SlotPool;
 use super::{Relay, fifos, poll_until_some};
 use crate::control::{Client, PortUsage};
-use crate::end::{EndType, LocalEnd};
-use crate::names::{Name, Port};
+use crate::local_fd::{IpcKind, LocalFd};
+use crate::names::{Port, PortName};
 use crate::unix;
 use crate::users::{PeerProcess, User};
 use crate::worker::WorkerRequest;
@@ -45,16 +45,16 @@ pub(super) async fn handle_stream(relay: Rc<Relay>, header: StreamHeader, mut st
                     rustix::net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
                 }
                 context.register_client(&socket, client, relay_conn.peer_name())?;
-                context.local_uid = connect(&socket, &name, &context).await?;
-                let end = LocalEnd::new(socket.into_inner(), EndType::Socket(kind), context.local_uid)?;
+                context.local_uid = connect_to_port(&socket, &name, &context).await?;
+                let end = LocalFd::new(socket.into_inner(), IpcKind::Socket(kind), context.local_uid)?;
                 Forwarder::start(Rc::new(end), relay_conn, context, ForwarderRole::SERVER);
                 io::Result::Ok(())
             };
             connected.await.unwrap_or_else(|error| relay.report_reset(&port, &error));
         }
-        StreamHeader::Shortcut(token) => {
-            let offer = relay.offers.borrow_mut().remove(&token);
-            // If the offering connection has closed, the other end learns that on the old stream.
+        StreamHeader::Reroute(token) => {
+            let offer = relay.reroute_offers.borrow_mut().remove(&token);
+            // If the offering connection has closed, the other relay learns that on the old stream.
             let _ = offer.map(|offer| offer.send(stream).is_ok());
         }
         StreamHeader::Usage => {
@@ -70,22 +70,22 @@ pub(super) async fn handle_stream(relay: Rc<Relay>, header: StreamHeader, mut st
                 fifos::serve_at_home(&relay, &name, Some(uid), stream).await;
             }
         }
-        StreamHeader::PassedFd { .. } | StreamHeader::SupportsChannels => {}
+        StreamHeader::PassedFd { .. } | StreamHeader::HasDirectChannels => {}
     }
 }
 
-/// Connects `socket` to the port at `path` with the client's permissions, and returns the port's owner.
-async fn connect(socket: &OwnedFd, name: &Name, context: &ConnContext) -> io::Result<u32> {
+/// Connects `socket` to the local port `name` with the client's permissions, and returns the port's owner.
+async fn connect_to_port(socket: &OwnedFd, name: &PortName, context: &ConnContext) -> io::Result<u32> {
     let path = context.relay.settings.node_dir().join(name.path());
     let mut refused_by = None;
     loop {
         let [file] = context.worker.call(WorkerRequest::OpenPath(path.clone().into()), &[]).await?;
-        let found = unix::attributes(&file)?;
-        if refused_by.as_ref().map(unix::attributes).transpose()?.is_some_and(|last| last.id == found.id) {
+        let found = unix::cached_stat(&file)?;
+        if refused_by.as_ref().map(unix::cached_stat).transpose()?.is_some_and(|last| last.id == found.id) {
             return Err(rustix::io::Errno::CONNREFUSED.into());
         }
-        // Check the listing, because not every socket that a symlink points to is a port.
-        await_listing(&context.relay, name, |port| port.uid == found.uid).await?;
+        // Check the port list, because not every socket that a symlink points to is a port.
+        await_published_port(&context.relay, name, |port| port.uid == found.uid).await?;
         match context.worker.connect(socket, &file).await {
             // The server may have renamed a new socket over this one since it was looked up.
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => refused_by = Some(file),
@@ -94,36 +94,36 @@ async fn connect(socket: &OwnedFd, name: &Name, context: &ConnContext) -> io::Re
     }
 }
 
-/// Waits until a local port is listed and `matches`, and returns it. The other node may have received the listing
-/// before this relay.
-pub(super) async fn await_listing(
+/// Waits until this node's port list has a port `name` that `matches`, and returns it. The client's node may have
+/// received the list before this relay.
+pub(super) async fn await_published_port(
     relay: &Relay,
-    name: &Name,
+    name: &PortName,
     matches: impl Fn(&Port) -> bool,
 ) -> io::Result<Port> {
     let find = async || relay.nodes.port(relay.settings.node_id, name).filter(&matches);
-    let port = poll_until_some(LISTING_POLL_INTERVAL, LISTING_TIMEOUT, find).await;
+    let port = poll_until_some(PUBLISH_POLL_INTERVAL, PUBLISH_TIMEOUT, find).await;
     port.ok_or_else(|| io::Error::other("the socket or FIFO is not among the ports that its home publishes"))
 }
 
 /// Collects the usage of all local ports. This reads the descriptors of every process, so it runs only on request and
 /// never concurrently.
-pub(super) async fn collect_usage(relay: &Relay) -> HashMap<Name, PortUsage> {
-    let mut inspector = Arc::clone(&relay.scan_lock).lock_owned().await;
+pub(super) async fn collect_usage(relay: &Relay) -> HashMap<PortName, PortUsage> {
+    let mut prober = Arc::clone(&relay.scan_lock).lock_owned().await;
     let node = relay.settings.node_name.clone();
-    let rate = |name: &Name| relay.shared.traffic(format!("{node}/{name}")).messages_per_s.get();
+    let rate = |name: &PortName| relay.shared.traffic(format!("{node}/{name}")).messages_per_s.get();
     let names = relay.nodes.port_names(relay.settings.node_id);
     let rates: Vec<_> = names.iter().map(|name| (rate(name), name.clone())).collect();
-    let (node_dir, remote_clients) = (relay.settings.node_dir(), relay.shared.clients());
+    let (node_dir, remote_clients) = (relay.settings.node_dir(), relay.shared.remote_clients());
     let collect = move || {
-        let found = inspector.inspect(&node_dir, names, SYMLINK_TIMEOUT);
+        let found = prober.probe_names(&node_dir, names, SYMLINK_TIMEOUT);
         let (sockets, holders) = (sockets::unix_sockets(), socket_holders(&node));
         let holder = |inode: u32| holders.get(&inode.into()).cloned();
         let client = |inode: u32| {
             let local = || Some(Client { process: holder(inode)?, inode: inode.into(), bytes: None });
             remote_clients.get(&inode.into()).cloned().or_else(local)
         };
-        let port_usage = |(messages_per_s, name): (u64, Name)| {
+        let port_usage = |(messages_per_s, name): (u64, PortName)| {
             let file = &found.get(&name)?.file;
             let file = sockets::SocketFileId::new(file.dev(), file.ino());
             let port_sockets: Vec<_> = sockets.iter().filter(|socket| socket.file == Some(file)).collect();
@@ -157,5 +157,5 @@ fn socket_holders(node: &str) -> HashMap<u64, PeerProcess> {
 }
 
 const SYMLINK_TIMEOUT: Duration = Duration::from_millis(500);
-const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
-const LISTING_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
+const PUBLISH_POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -1,5 +1,5 @@
-//! Imports descriptors passed from another node. The program gets a descriptor of the same type, whose other end the
-//! relay holds.
+//! Imports descriptors passed from another node. The program gets a new descriptor of the same type, which is connected
+//! to the relay.
 
 use std::fs;
 use std::io;
@@ -20,27 +20,27 @@ use super::forwarder::{Forwarder, ForwarderRole};
 use super::protocol::PassedFd;
 use super::relay_conn::{Incoming, RelayConnection};
 use super::slots::SlotPool;
-use crate::end::{CloseKind, EndType, FdType, LocalEnd};
+use crate::local_fd::{CloseKind, FdType, IpcKind, LocalFd};
 use crate::names::SocketKind;
 use crate::unix;
 use crate::worker::WorkerRequest;
 
-pub(super) async fn import_all(
+pub(super) async fn import_fds(
     fds: Vec<(PassedFd, RelayConnection)>,
     parent: &ConnContext,
 ) -> io::Result<Vec<Untrusted>> {
     let mut descriptors = Vec::new();
-    for (PassedFd { fd_type, offers_shortcuts, hops }, relay_conn) in fds {
+    for (PassedFd { fd_type, offers_reroute, hops }, relay_conn) in fds {
         let context = parent.for_passed_fd()?;
         descriptors.push(match fd_type {
-            FdType::End(end_type) => {
-                let (relay_end, program_end) = create_ends(end_type, &context).await?;
-                let role = ForwarderRole { offers_shortcuts, hops, is_passed: false };
-                Forwarder::start(Rc::new(relay_end), relay_conn, context, role);
-                match end_type {
-                    EndType::Socket(_) => Untrusted::trusted(program_end),
+            FdType::SocketOrPipe(ipc_kind) => {
+                let (relay_fd, program_fd) = create_fd_pair(ipc_kind, &context).await?;
+                let role = ForwarderRole { offers_reroute, hops, is_passed: false };
+                Forwarder::start(Rc::new(relay_fd), relay_conn, context, role);
+                match ipc_kind {
+                    IpcKind::Socket(_) => Untrusted::trusted(program_fd),
                     // The receiver can lock the pipe before the relay has closed its copy.
-                    _ => Untrusted::new(program_end).charge(parent.local_uid),
+                    _ => Untrusted::new(program_fd).charge(parent.local_uid),
                 }
             }
             FdType::Listener(kind) => Untrusted::trusted(import_listener(kind, relay_conn, context).await?),
@@ -53,28 +53,28 @@ pub(super) async fn import_all(
     Ok(descriptors)
 }
 
-/// Creates a socket pair or pipe. Returns the relay's end and the program's end, which has the type `end_type`.
-async fn create_ends(end_type: EndType, context: &ConnContext) -> io::Result<(LocalEnd, OwnedFd)> {
-    let (relay_end, program_end, opposite) = match end_type {
-        EndType::Socket(kind) => {
-            let [relay_end, program_end] = context.worker.call(WorkerRequest::SocketPair(kind), &[]).await?;
-            let end = LocalEnd::new(relay_end, end_type, context.local_uid)?;
+/// Creates a socket pair or pipe. Returns the relay's descriptor and the program's, which is of the kind `ipc_kind`.
+async fn create_fd_pair(ipc_kind: IpcKind, context: &ConnContext) -> io::Result<(LocalFd, OwnedFd)> {
+    let (relay_fd, program_fd, opposite) = match ipc_kind {
+        IpcKind::Socket(kind) => {
+            let [relay_fd, program_fd] = context.worker.call(WorkerRequest::SocketPair(kind), &[]).await?;
+            let end = LocalFd::new(relay_fd, ipc_kind, context.local_uid)?;
             // Queue one byte to leave unread, so that even a program that never sends can be reset.
-            unix::send(&program_end, (&[0], &[] as &[OwnedFd]), None, None)?;
+            unix::sendmsg(&program_fd, (&[0], &[] as &[OwnedFd]), None, None)?;
             end.try_read()?;
-            return Ok((end, program_end));
+            return Ok((end, program_fd));
         }
-        EndType::PipeReader => {
-            pipe_with(PipeFlags::CLOEXEC).map(|(reader, writer)| (writer, reader, EndType::PipeWriter))?
+        IpcKind::PipeReader => {
+            pipe_with(PipeFlags::CLOEXEC).map(|(reader, writer)| (writer, reader, IpcKind::PipeWriter))?
         }
         // Use packet mode, so that a short write stays atomic among those of other writers.
-        EndType::PipeWriter => pipe_with(PipeFlags::CLOEXEC | PipeFlags::DIRECT)
-            .map(|(reader, writer)| (reader, writer, EndType::PipeReader))?,
+        IpcKind::PipeWriter => pipe_with(PipeFlags::CLOEXEC | PipeFlags::DIRECT)
+            .map(|(reader, writer)| (reader, writer, IpcKind::PipeReader))?,
     };
-    ioctl_fionbio(&relay_end, true)?;
+    ioctl_fionbio(&relay_fd, true)?;
     // Give the pipe to the user, because paths such as `/dev/stdin` reopen it.
-    fchown(&relay_end, Some(context.worker.credentials.uid), None)?;
-    Ok((LocalEnd::new(relay_end, opposite, context.local_uid)?, program_end))
+    fchown(&relay_fd, Some(context.worker.credentials.uid), None)?;
+    Ok((LocalFd::new(relay_fd, opposite, context.local_uid)?, program_fd))
 }
 
 async fn import_memfd(
@@ -82,7 +82,7 @@ async fn import_memfd(
     mut relay_conn: RelayConnection,
     context: &ConnContext,
 ) -> io::Result<OwnedFd> {
-    let mut copy = context.relay.memfds.create(context.uid()).await?;
+    let mut copy = context.relay.memfds.create(context.client_uid()).await?;
     loop {
         match relay_conn.recv().await {
             Incoming::Message(bytes, _) => copy.append(&bytes).await?,
@@ -105,18 +105,20 @@ async fn import_listener(
     rustix::fs::chmod(unix::proc_fd_path(&file), Mode::from_raw_mode(0o666))?;
     let [] = context.worker.call(WorkerRequest::Listen, &[&listener]).await?;
     ioctl_fionbio(&listener, false)?;
-    spawn_local(async move { connect_all(relay_conn, kind, &file, &context).await });
+    spawn_local(async move { replay_connections(relay_conn, kind, &file, &context).await });
     Ok(listener)
 }
 
-async fn connect_all(
+/// Connects to the imported listener `file` once for each connection that the original listener accepts on the other
+/// node.
+async fn replay_connections(
     mut relay_conn: RelayConnection,
     kind: SocketKind,
     file: &OwnedFd,
     parent: &ConnContext,
 ) {
     let mut closed = pin!(async {
-        while unix::probe(&unix::proc_fd_path(file)).is_some() {
+        while unix::probe_socket_kind(&unix::proc_fd_path(file)).is_some() {
             sleep(PROBE_INTERVAL).await
         }
     });
@@ -140,7 +142,7 @@ async fn connect_all(
             let socket = Untrusted::new(unix::socket(kind)?);
             context.register_client(&socket, client, node)?;
             context.worker.connect(&socket, file).await?;
-            let end = LocalEnd::new(socket.into_inner(), EndType::Socket(kind), context.local_uid)?;
+            let end = LocalFd::new(socket.into_inner(), IpcKind::Socket(kind), context.local_uid)?;
             Forwarder::start(Rc::new(end), relay_conn, context, ForwarderRole::SERVER);
             io::Result::Ok(())
         };
@@ -148,5 +150,5 @@ async fn connect_all(
     }
 }
 
-/// Interval for probing the listener, because no event reports that it was closed.
+/// Interval for checking whether the program has closed an imported listener, because no event reports that.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
-//! Computes which files this node needs for the cluster's ports, as a pure function of the listings.
+//! Computes which files this node needs for the cluster's ports, as a pure function of the port lists.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,6 +9,7 @@ use transport::NodeId;
 use super::nodes::Node;
 use crate::names::{ALL_DIR, ANY_DIR, Port};
 
+/// A file that the relay creates for a port: a mirror with the home of its port, or a symlink below `any/` or `all/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum PortFile {
     Socket(NodeId, Port),
@@ -17,14 +18,14 @@ pub(super) enum PortFile {
     Symlink(PathBuf),
 }
 
-/// Returns the files by their path relative to the ports root. No path is below another, so no file is created through
-/// a symlink.
+/// Returns the mirrors and symlinks that this node needs, by their path relative to the ports root. No path is below
+/// another, so no file is created through a symlink.
 pub(super) fn wanted_files<'a>(
     nodes: impl Iterator<Item = &'a Node>,
     (own_id, own_name): (NodeId, &str),
 ) -> BTreeMap<PathBuf, PortFile> {
     let (mut files, mut servers) = (BTreeMap::new(), Vec::new());
-    for Node { member, listing, is_lost, .. } in nodes {
+    for Node { member, port_list, is_lost, .. } in nodes {
         let is_own = member.id == own_id;
         if parse_node_name(&member.name).is_err()
             || [ANY_DIR, ALL_DIR].contains(&&*member.name)
@@ -32,7 +33,7 @@ pub(super) fn wanted_files<'a>(
         {
             continue;
         }
-        for port in &listing.ports {
+        for port in &port_list.ports {
             let (path, kind) =
                 (Path::new(&member.name).join(port.name.path()), port.kind.filter(|_| !is_lost));
             if !is_own && port.is_fifo() && !is_lost {
@@ -76,7 +77,8 @@ mod tests {
         let (id, distance) = (NodeId([number; 32]), Some(number.into()));
         let mut node = Node::new(Member { id, name: name.into(), ip: [10, 0, 0, number].into(), distance });
         let (name, kind) = (port.to_owned().try_into().unwrap(), Some(SocketKind::Stream));
-        node.listing.ports = vec![Port { name, kind, inode: 1, uid: 0, gid: 0, mode: 0o777, is_busy: false }];
+        node.port_list.ports =
+            vec![Port { name, kind, inode: 1, uid: 0, gid: 0, mode: 0o777, is_busy: false }];
         node
     }
 
@@ -91,9 +93,9 @@ mod tests {
             layout_at_n1(nodes)[Path::new("any/db")] == PortFile::Symlink(path.into())
         };
         assert!(is_any(&nodes, "n1/db"));
-        nodes[0].listing.ports[0].is_busy = true;
+        nodes[0].port_list.ports[0].is_busy = true;
         assert!(is_any(&nodes, "n2/db"));
-        nodes[1].listing.ports[0].kind = None;
+        nodes[1].port_list.ports[0].kind = None;
         assert!(is_any(&nodes, "n3/db"));
         nodes[2].member.distance = None;
         assert!(is_any(&nodes, "n1/db"));

@@ -19,18 +19,21 @@ use transport::frame::{FrameReceiver, FrameSender};
 use super::protocol::StreamHeader;
 use crate::control::Member;
 
+/// The QUIC connection to the relay of one node.
 pub(super) struct Link {
     pub(super) connection: Connection,
     /// The peer node, as it was known when the link was established.
     pub(super) node: Member,
     next_stream_number: Cell<u64>,
-    pub(super) supports_channels: Cell<bool>,
-    /// Per-user accounting of the streams that this relay has opened.
-    pub(super) streams: Shares,
-    /// Streams of passed descriptors whose message has not been read yet, by parent stream number and own number.
+    pub(super) has_direct_channels: Cell<bool>,
+    /// Per-user quotas on the streams that this relay opens on the link.
+    pub(super) stream_quota: Shares,
+    /// Streams of passed descriptors that arrived before the message that refers to them. The key is the number of the
+    /// stream of that message, and their own.
     pending_fd_streams: RefCell<HashMap<(u64, u64), Stream>>,
     stream_arrived: Notify,
-    /// Numbers of the streams that are no longer read. Their passed descriptors will never be claimed.
+    /// Numbers of the streams that are no longer read. The streams of descriptors passed on them are dropped on
+    /// arrival.
     closed_streams: RefCell<RangeInclusiveSet<u64>>,
 }
 
@@ -40,15 +43,15 @@ pub(super) struct SendHalf {
     pub(super) link: Rc<Link>,
     number: u64,
     pub(super) frames: FrameSender,
-    /// Shared by both halves of a stream that this relay has opened.
-    _slot: Option<Rc<Claim>>,
+    /// Counts the stream against its user's quota until both halves are dropped. `None` if the other relay opened it.
+    _quota: Option<Rc<Claim>>,
 }
 
 pub(super) struct RecvHalf {
     pub(super) link: Rc<Link>,
     number: u64,
     pub(super) frames: FrameReceiver,
-    _slot: Option<Rc<Claim>>,
+    _quota: Option<Rc<Claim>>,
 }
 
 impl Link {
@@ -57,31 +60,32 @@ impl Link {
             connection,
             node,
             next_stream_number: Cell::new(u64::from(was_dialled) << 63),
-            supports_channels: Cell::new(false),
-            streams: Shares::new(STREAMS_MAX, STREAMS_MAX),
+            has_direct_channels: Cell::new(false),
+            stream_quota: Shares::new(STREAMS_MAX, STREAMS_MAX),
             pending_fd_streams: RefCell::default(),
             stream_arrived: Notify::new(),
             closed_streams: RefCell::default(),
         })
     }
 
-    /// Claims a stream for a user; fails if that user's share of the link is used up.
-    pub(super) fn try_claim(&self, uid: u32) -> io::Result<Claim> {
-        self.streams.claim(uid, 1).map_err(|ShareExceeded { held, .. }| {
+    /// Reserves one stream of this link for the user `uid`. Fails if that user's quota is used up.
+    pub(super) fn try_reserve_stream(&self, uid: u32) -> io::Result<Claim> {
+        self.stream_quota.claim(uid, 1).map_err(|ShareExceeded { held, .. }| {
             let (user, node) = (user_name(uid), &self.node.name);
             io::Error::other(format!(
-                "{user} has {held} connections and passed descriptors to {node}, and the rest is kept for other users"
+                "{user} has {held} connections and passed descriptors to {node}, which is the per-user limit"
             ))
         })
     }
 
-    pub(super) async fn open_claimed(
+    /// Opens a stream that `claim` has reserved, and sends its header.
+    pub(super) async fn open_reserved(
         self: &Rc<Link>,
         claim: Claim,
         header: StreamHeader,
     ) -> io::Result<Stream> {
         let slot = Rc::new(claim);
-        let full = |_| io::Error::other(format!("too many connections to {}", self.node.name));
+        let full = |_| io::Error::other(format!("too many connections to the ports of {}", self.node.name));
         let opened = timeout(STREAM_TIMEOUT, self.connection.open(Channel::Ports)).await.map_err(full)?;
         let (mut sender, receiver) = opened.map_err(io::Error::other)?;
         let number = self.next_stream_number.replace(self.next_stream_number.get() + 1);
@@ -92,7 +96,7 @@ impl Link {
     /// Accepts the streams that the other relay opens, until the link closes.
     pub(super) async fn serve(self: &Rc<Link>, on_stream: impl Fn(StreamHeader, Stream) + Clone + 'static) {
         // Announce support for direct channels. This fails only if the link has closed.
-        let _ = self.open_claimed(self.streams.wait(0).await, StreamHeader::SupportsChannels).await;
+        let _ = self.open_reserved(self.stream_quota.wait(0).await, StreamHeader::HasDirectChannels).await;
         while let Some((_, sender, mut receiver)) = self.connection.accept().await {
             let (link, on_stream) = (Rc::clone(self), on_stream.clone());
             spawn_local(async move {
@@ -100,8 +104,8 @@ impl Link {
                     return;
                 };
                 let stream = link.wrap_stream(number, sender, receiver, None);
-                link.supports_channels
-                    .update(|supported| supported || matches!(header, StreamHeader::SupportsChannels));
+                link.has_direct_channels
+                    .update(|supported| supported || matches!(header, StreamHeader::HasDirectChannels));
                 let StreamHeader::PassedFd { parent } = header else { return on_stream(header, stream) };
                 if !link.closed_streams.borrow().contains(&parent) && link.connection.close_reason().is_none()
                 {
@@ -121,24 +125,24 @@ impl Link {
         receiver: FrameReceiver,
         slot: Option<Rc<Claim>>,
     ) -> Stream {
-        let sending = SendHalf { link: Rc::clone(self), number, frames: sender, _slot: slot.clone() };
-        (sending, RecvHalf { link: Rc::clone(self), number, frames: receiver, _slot: slot })
+        let sending = SendHalf { link: Rc::clone(self), number, frames: sender, _quota: slot.clone() };
+        (sending, RecvHalf { link: Rc::clone(self), number, frames: receiver, _quota: slot })
     }
 }
 
 impl SendHalf {
     /// Opens a stream for a passed descriptor, and returns it with the number by which the next message refers to it.
-    /// Waiting for the user's share throttles a sender whose receiver is behind.
+    /// It waits while the user's stream quota is used up, which throttles a sender whose receiver is behind.
     pub(super) async fn open_fd_stream(&self, uid: u32) -> io::Result<(u64, Stream)> {
-        let claim = timeout(STREAM_TIMEOUT, self.link.streams.wait(uid)).await?;
-        let stream = self.link.open_claimed(claim, StreamHeader::PassedFd { parent: self.number }).await?;
+        let claim = timeout(STREAM_TIMEOUT, self.link.stream_quota.wait(uid)).await?;
+        let stream = self.link.open_reserved(claim, StreamHeader::PassedFd { parent: self.number }).await?;
         Ok((stream.0.number, stream))
     }
 }
 
 impl RecvHalf {
     /// Waits for the stream of a descriptor that the last message referred to. Returns `None` if the link has closed.
-    pub(super) async fn claim_fd_stream(&self, number: u64) -> Option<Stream> {
+    pub(super) async fn take_fd_stream(&self, number: u64) -> Option<Stream> {
         loop {
             let stream = self.link.pending_fd_streams.borrow_mut().remove(&(self.number, number));
             if stream.is_some() || self.link.connection.close_reason().is_some() {

@@ -1,7 +1,7 @@
 //! Local copies of sealed memfds passed from other nodes.
 //!
 //! A copy uses this node's memory until the last program has closed and unmapped it, so it counts against its user's
-//! share until then. inotify reports when that happens.
+//! quota until then. inotify reports when that happens.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
@@ -23,14 +23,14 @@ use tokio::time::sleep;
 
 use crate::unix;
 
-/// Accounting for all existing memfd copies.
+/// Per-user quotas on the number and size of the local copies of memfds that other nodes have passed.
 pub(super) struct MemfdCopies {
     bytes: Shares,
     count: Shares,
     /// How long a new copy waits for the user's earlier copies to be closed.
     max_wait: Duration,
     watcher: OnceCell<OwnedFd>,
-    /// The claims of delivered copies, by inotify watch descriptor.
+    /// The quota that each copy holds after it was delivered to a program, by inotify watch descriptor.
     delivered: RefCell<HashMap<i32, [Claim; 2]>>,
 }
 
@@ -60,14 +60,15 @@ impl MemfdCopies {
     pub(super) async fn create(&self, uid: u32) -> io::Result<PartialMemfd<'_>> {
         let slot = self.claim_with_retry(|| self.count.claim(uid, 1)).await;
         let slot = slot.map_err(|ShareExceeded { held, .. }| {
-            io::Error::other(format!("{} has {held} memfds from other nodes here; {ADVICE}", user_name(uid)))
+            let user = user_name(uid);
+            io::Error::other(format!("{user} has {held} memfds from other nodes here; {QUOTA_ADVICE}"))
         })?;
         let file = memfd_create("homing-port", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?.into();
         let bytes = self.bytes.claim(uid, 0).map_err(io::Error::other)?;
         Ok(PartialMemfd { memfds: self, uid, file, length: 0, bytes, slot })
     }
 
-    /// Releases the claims of copies that have been closed.
+    /// Releases the quota of the memfd copies that programs have closed.
     pub(super) fn release_closed(&self) {
         let Some(watcher) = self.watcher.get() else { return };
         let mut buffer = [MaybeUninit::uninit(); 1024];
@@ -78,7 +79,8 @@ impl MemfdCopies {
         }
     }
 
-    /// Retries `claim` until it succeeds or times out. Waiting throttles a sender whose receiver is merely behind.
+    /// Retries `claim`, which takes from a user's quota, until it succeeds or times out. Waiting throttles a sender
+    /// whose receiver is merely behind.
     async fn claim_with_retry<T>(
         &self,
         mut claim: impl FnMut() -> Result<T, ShareExceeded>,
@@ -93,7 +95,7 @@ impl MemfdCopies {
         }
     }
 
-    fn watch(&self, memfd: &OwnedFd) -> io::Result<i32> {
+    fn watch_for_close(&self, memfd: &OwnedFd) -> io::Result<i32> {
         let watcher = match self.watcher.get() {
             Some(watcher) => watcher,
             None => {
@@ -110,7 +112,7 @@ impl PartialMemfd<'_> {
     pub(super) async fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let (mut offset, end) = (self.length, self.length + bytes.len() as u64);
         if end > BODY_BYTES_MAX {
-            return Err(io::Error::other("a memfd is larger than 1 GiB"));
+            return Err(io::Error::other("a memfd from another node is larger than 1 GiB"));
         }
         let pages: Vec<&[u8]> = bytes.chunks(ZEROS.len()).collect();
         let is_hole = |page: &[u8]| *page == ZEROS[..page.len()];
@@ -118,7 +120,7 @@ impl PartialMemfd<'_> {
         for run in pages.chunk_by(|one, next| is_hole(one) == is_hole(next)) {
             let (content, after) = rest.split_at(run.iter().map(|page| page.len()).sum());
             if !is_hole(run[0]) {
-                self.charge(content.len().next_multiple_of(ZEROS.len()) as u64).await?;
+                self.charge_bytes(content.len().next_multiple_of(ZEROS.len()) as u64).await?;
                 self.file.write_all_at(content, offset)?;
             }
             (rest, offset) = (after, offset + content.len() as u64);
@@ -133,7 +135,7 @@ impl PartialMemfd<'_> {
         fcntl_add_seals(&self.file, SEALS)?;
         self.file.seek(SeekFrom::Start(position))?;
         let memfd = OwnedFd::from(self.file);
-        let watch = self.memfds.watch(&memfd).map_err(|error| {
+        let watch = self.memfds.watch_for_close(&memfd).map_err(|error| {
             let advice = "raise the limits in sysctl fs.inotify";
             io::Error::other(format!("cannot watch the copy of a memfd: {error}; {advice}"))
         })?;
@@ -141,22 +143,22 @@ impl PartialMemfd<'_> {
         Ok(memfd)
     }
 
-    async fn charge(&mut self, amount: u64) -> io::Result<()> {
+    async fn charge_bytes(&mut self, amount: u64) -> io::Result<()> {
         let grown = self.memfds.claim_with_retry(|| self.bytes.grow(amount)).await;
         grown.map_err(|ShareExceeded { allowed, .. }| {
             let (user, allowed) = (user_name(self.uid), format_mib(allowed));
             io::Error::other(format!(
-                "the memfds of {user} from other nodes would take more than {allowed} here; {ADVICE}"
+                "the memfds of {user} from other nodes would take more than {allowed} here; {QUOTA_ADVICE}"
             ))
         })
     }
 }
 
-const ADVICE: &str = "close the memfds that were already received";
+const QUOTA_ADVICE: &str = "close the memfds that were already received";
 
 static ZEROS: [u8; 4096] = [0; 4096];
 
-/// Maximum number of copies. Each causes two events, and an inotify queue holds 16384 by default.
+/// Maximum number of memfd copies. Each causes two inotify events, and an inotify queue holds 16384 by default.
 const COPIES_MAX: u64 = 8000;
 const COPIES_PER_USER_MAX: u64 = 2000;
 

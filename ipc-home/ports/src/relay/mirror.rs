@@ -24,7 +24,7 @@ use super::protocol::StreamHeader;
 use super::relay_conn::RelayConnection;
 use super::slots::{ConnectionSlot, SlotPool};
 use super::{Relay, datagrams};
-use crate::end::{EndType, LocalEnd};
+use crate::local_fd::{IpcKind, LocalFd};
 use crate::names::{Port, SocketKind};
 use crate::users::{PeerProcess, User};
 use crate::worker::Worker;
@@ -38,8 +38,8 @@ pub(super) struct Mirror {
     pub(super) name: String,
     home: NodeId,
     owner: User,
-    /// The worker process that clients see as their peer.
-    _listener: Rc<Worker>,
+    /// The port worker that called `listen`. It is kept alive because clients see it as their peer in `SO_PEERCRED`.
+    _worker: Rc<Worker>,
 }
 
 /// Handle to the task that serves a mirror. Dropping it stops the task.
@@ -62,14 +62,14 @@ impl Mirror {
             name: name.display().to_string(),
             home,
             owner: Mirror::owner(port),
-            _listener: worker,
+            _worker: worker,
         });
         let (stop_handle, stopped) = oneshot::channel();
         spawn_local(async move {
             tokio::select! {
                 biased;
                 () = datagrams::serve(&mirror), if kind == SocketKind::Datagram => {}
-                () = mirror.accept_all(kind), if kind != SocketKind::Datagram => {}
+                () = mirror.accept_loop(kind), if kind != SocketKind::Datagram => {}
                 _ = stopped => {}
             }
         });
@@ -81,7 +81,7 @@ impl Mirror {
         User::new(port.uid, port.gid).with_local_groups()
     }
 
-    async fn accept_all(self: &Rc<Mirror>, kind: SocketKind) {
+    async fn accept_loop(self: &Rc<Mirror>, kind: SocketKind) {
         let mut stalls = HashMap::new();
         loop {
             let accepted = self.socket.async_io(Interest::READABLE, |socket| {
@@ -91,7 +91,7 @@ impl Mirror {
             });
             match accepted.await {
                 Ok(connection) => {
-                    let queued = self.enqueue(connection, kind, &mut stalls).await;
+                    let queued = self.enqueue_client(connection, kind, &mut stalls).await;
                     queued.unwrap_or_else(|error| self.relay.report_reset(&self.name, &error));
                 }
                 Err(error) => {
@@ -106,8 +106,8 @@ impl Mirror {
     /// its data and exited. While the user's queue is full this does not return, so the backlog fills and `connect`
     /// blocks as it does with a slow server.
     ///
-    /// `stalls` records for how long each user has held up the current backlog in this way.
-    async fn enqueue(
+    /// `stalls` records for how long each user has kept the mirror from accepting since its backlog was last empty.
+    async fn enqueue_client(
         self: &Rc<Mirror>,
         connection: Untrusted,
         kind: SocketKind,
@@ -131,20 +131,21 @@ impl Mirror {
         let queued = acquired?;
         let mirror = Rc::clone(self);
         spawn_local(async move {
-            let forwarded = mirror.forward(connection, kind, client, queued).await;
+            let forwarded = mirror.forward_client(connection, kind, client, queued).await;
             forwarded.unwrap_or_else(|error| mirror.relay.report_reset(&mirror.name, &error));
         });
         Ok(())
     }
 
-    /// Returns whether other users may connect and would be served immediately if the mirror accepted them.
+    /// Returns whether users other than the owner may connect to the port, and would be served immediately if the
+    /// mirror accepted them.
     fn could_serve_others(&self) -> bool {
         self.relay.nodes.is_reachable(self.home)
             && (self.relay.nodes.port(self.home, &self.port.name))
                 .is_some_and(|port| port.mode & 0o022 != 0 && !port.is_busy)
     }
 
-    async fn forward(
+    async fn forward_client(
         &self,
         connection: Untrusted,
         kind: SocketKind,
@@ -152,15 +153,15 @@ impl Mirror {
         queued: ConnectionSlot,
     ) -> io::Result<()> {
         let slot = self.relay.await_slot(client.user.uid, SlotPool::Outgoing).await;
-        let (relay_conn, context) = self.open(slot, client, kind, false).await?;
+        let (relay_conn, context) = self.connect_to_home(slot, client, kind, false).await?;
         drop(queued);
-        let end = LocalEnd::new(connection.into_inner(), EndType::Socket(kind), context.local_uid)?;
+        let end = LocalFd::new(connection.into_inner(), IpcKind::Socket(kind), context.local_uid)?;
         Forwarder::start(Rc::new(end), relay_conn, context, ForwarderRole::CLIENT);
         Ok(())
     }
 
     /// Opens a relay connection to the port's home for a local client.
-    pub(super) async fn open(
+    pub(super) async fn connect_to_home(
         &self,
         slot: ConnectionSlot,
         client: PeerProcess,
@@ -172,15 +173,16 @@ impl Mirror {
         let link = self.relay.await_link(self.home).await?;
         let claim = match kind {
             // One task serves all datagram senders, so it must not block for one of them.
-            SocketKind::Datagram => link.try_claim(context.uid())?,
-            _ => self.relay.await_stream(&link, context.uid()).await,
+            SocketKind::Datagram => link.try_reserve_stream(context.client_uid())?,
+            _ => self.relay.reserve_stream(&link, context.client_uid()).await,
         };
-        Ok((RelayConnection::new(link.open_claimed(claim, header).await?), context))
+        Ok((RelayConnection::new(link.open_reserved(claim, header).await?), context))
     }
 }
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Total time for which a user without a free slot may block other users of a port.
+/// Total time for which a user whose connection quota is used up may keep a mirror from accepting other users'
+/// connections.
 const STALL_MAX: Duration = Duration::from_secs(10);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);

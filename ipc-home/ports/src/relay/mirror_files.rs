@@ -1,7 +1,7 @@
 //! Keeps the files for other nodes' ports in sync with the [layout](super::layout).
 //!
 //! A listening socket needs a worker process of its owner, and the owner can stop that process. So each owner's sockets
-//! are prepared by a separate task, and the loop that installs them never waits for a worker.
+//! are created by a separate task, and the loop that renames them into place never waits for a worker.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, Permissions};
@@ -20,7 +20,7 @@ use super::layout::{self, PortFile};
 use super::mirror::{Mirror, MirrorHandle};
 use super::{Relay, Settings, fifos};
 use crate::names::{HOME_LINK, Port, SocketKind};
-use crate::registrar::directory;
+use crate::publisher::directory;
 use crate::unix;
 use crate::worker::{Worker, WorkerRequest};
 
@@ -29,17 +29,17 @@ struct MirrorFiles<'a> {
     relay: &'a Rc<Relay>,
     created: BTreeMap<PathBuf, (PortFile, Option<MirrorHandle>)>,
     /// Time of the last failed attempt to create each file.
-    failed: HashMap<PathBuf, Instant>,
-    /// The owners for whom a task is preparing listeners.
-    preparing: HashSet<u32>,
+    failed_at: HashMap<PathBuf, Instant>,
+    /// The port owners for whom a task is creating listening sockets.
+    busy_owners: HashSet<u32>,
     tasks: JoinSet<(u32, PreparedListeners)>,
 }
 
-/// Prepared listeners, each with the port that it was created for.
-type PreparedListeners = HashMap<PathBuf, (Port, io::Result<Listener>)>;
+/// Listening sockets that wait to be renamed to their final path, each with the port that it was created for.
+type PreparedListeners = HashMap<PathBuf, (Port, io::Result<PendingListener>)>;
 
 /// A listening socket that does not have its final name yet.
-struct Listener {
+struct PendingListener {
     socket: OwnedFd,
     temp_path: TempPath,
     worker: Rc<Worker>,
@@ -48,23 +48,24 @@ struct Listener {
 /// A temporary path that hides a half-initialized file. Dropping it removes the file unless that was renamed.
 struct TempPath(PathBuf);
 
+/// Creates and removes mirrors and symlinks whenever the cluster's ports change.
 pub(super) async fn sync_loop(relay: &Rc<Relay>) {
-    let (created, failed, preparing, tasks) = Default::default();
-    let mut files = MirrorFiles { relay, created, failed, preparing, tasks };
+    let (created, failed_at, busy_owners, tasks) = Default::default();
+    let mut files = MirrorFiles { relay, created, failed_at, busy_owners, tasks };
     let mut finished = None;
     loop {
         let others = std::iter::from_fn(|| files.tasks.try_join_next());
         let mut prepared = PreparedListeners::new();
         for task in finished.into_iter().chain(others) {
             let (uid, listeners) = Result::expect(task, "the task that prepares listeners must not panic");
-            files.preparing.remove(&uid);
+            files.busy_owners.remove(&uid);
             prepared.extend(listeners);
         }
-        files.update(prepared);
+        files.sync_files(prepared);
         finished = tokio::select! {
             Some(task) = files.tasks.join_next() => Some(task),
             () = relay.nodes.changed.notified() => None,
-            () = sleep(RETRY_DELAY), if !files.failed.is_empty() => None,
+            () = sleep(RETRY_DELAY), if !files.failed_at.is_empty() => None,
         };
     }
 }
@@ -83,7 +84,7 @@ pub(super) fn remove_all(root: &Path) -> io::Result<()> {
 }
 
 impl MirrorFiles<'_> {
-    fn update(&mut self, mut prepared: PreparedListeners) {
+    fn sync_files(&mut self, mut prepared: PreparedListeners) {
         let Settings { root, node_id, node_name, .. } = &self.relay.settings;
         let wanted = layout::wanted_files(self.relay.nodes.by_id.borrow().values(), (*node_id, node_name));
         for (path, _) in self.created.extract_if(.., |path, _| !wanted.contains_key(path)) {
@@ -91,7 +92,7 @@ impl MirrorFiles<'_> {
             let _ = fs::remove_file(root.join(&path));
             let _ = path.ancestors().skip(1).try_for_each(|directory| fs::remove_dir(root.join(directory)));
         }
-        self.failed.retain(|_, at| at.elapsed() < RETRY_DELAY);
+        self.failed_at.retain(|_, at| at.elapsed() < RETRY_DELAY);
         let mut to_prepare: HashMap<u32, Vec<(PathBuf, Port)>> = HashMap::new();
         // Create symlinks last, and only once their targets exist, so that a client that finds one reaches a live
         // server.
@@ -100,7 +101,7 @@ impl MirrorFiles<'_> {
         for (path, file) in others.into_iter().chain(links) {
             let is_pending = |path| wanted.get(path).is_some_and(|file| !self.is_up_to_date(path, file));
             if self.is_up_to_date(path, file)
-                || self.failed.contains_key(path)
+                || self.failed_at.contains_key(path)
                 || matches!(file, PortFile::Symlink(target) if is_pending(target))
             {
                 continue;
@@ -116,9 +117,9 @@ impl MirrorFiles<'_> {
                         to_prepare.entry(port.uid).or_default().push((path.clone(), port.clone()));
                         continue;
                     };
-                    listener.and_then(|Listener { socket, temp_path, worker }| {
+                    listener.and_then(|PendingListener { socket, temp_path, worker }| {
                         set_permissions(&temp_path.0, port)?;
-                        temp_path.install(&root.join(path))?;
+                        temp_path.rename_to(&root.join(path))?;
                         Mirror::serve(self.relay, path, (*home, port), socket, worker).map(Some)
                     })
                 }
@@ -128,13 +129,13 @@ impl MirrorFiles<'_> {
                 Ok(handle) => drop(self.created.insert(path.clone(), (file.clone(), handle))),
                 Err(error) => {
                     let message = format!("cannot create the mirror of port {}: {error}", path.display());
-                    self.relay.notify_users(message);
-                    self.failed.insert(path.clone(), Instant::now());
+                    self.relay.log_event(message);
+                    self.failed_at.insert(path.clone(), Instant::now());
                 }
             }
         }
         for (uid, ports) in to_prepare {
-            if self.preparing.insert(uid) {
+            if self.busy_owners.insert(uid) {
                 let relay = Rc::clone(self.relay);
                 self.tasks.spawn_local(async move { (uid, prepare_listeners(&relay, ports).await) });
             }
@@ -173,14 +174,15 @@ async fn prepare_listeners(relay: &Relay, ports: Vec<(PathBuf, Port)>) -> Prepar
             let (worker, temp_path) = (relay.shared.worker(&Mirror::owner(&port))?, TempPath::new(relay));
             let socket = unix::bind_replacing(port.kind.unwrap_or(SocketKind::Stream), &temp_path.0)?;
             let [] = worker.call(WorkerRequest::Listen, &[&socket]).await?;
-            Ok(Listener { socket, temp_path, worker })
+            Ok(PendingListener { socket, temp_path, worker })
         };
         prepared.insert(path, (port.clone(), listener.await));
     }
     prepared
 }
 
-/// Creates a file that needs no request to a worker.
+/// Creates a FIFO mirror, a datagram mirror, a symlink, or an unbound socket file for a port without a server. None of
+/// these waits for a port worker.
 fn create_file(relay: &Rc<Relay>, name: &Path, file: &PortFile) -> io::Result<Option<MirrorHandle>> {
     let path = relay.settings.root.join(name);
     path.parent().map(directory::create_public_dir).transpose()?;
@@ -189,7 +191,7 @@ fn create_file(relay: &Rc<Relay>, name: &Path, file: &PortFile) -> io::Result<Op
         PortFile::Symlink(target) => {
             let temp_path = TempPath::new(relay);
             symlink(name.iter().skip(1).map(|_| "..").collect::<PathBuf>().join(target), &temp_path.0)?;
-            temp_path.install(&path).map(|()| None)
+            temp_path.rename_to(&path).map(|()| None)
         }
         PortFile::Socket(home, port) if port.kind == Some(SocketKind::Datagram) => {
             let worker = relay.shared.worker(&Mirror::owner(port))?;
@@ -203,7 +205,7 @@ fn create_file(relay: &Rc<Relay>, name: &Path, file: &PortFile) -> io::Result<Op
             let temp_path = TempPath::new(relay);
             unix::bind_replacing(SocketKind::Stream, &temp_path.0)?;
             set_permissions(&temp_path.0, dead)?;
-            temp_path.install(&path).map(|()| None)
+            temp_path.rename_to(&path).map(|()| None)
         }
     }
 }
@@ -219,7 +221,7 @@ impl TempPath {
         TempPath(relay.settings.root.join(format!("{TEMP_PREFIX}{:x}", NEXT.fetch_add(1, Ordering::Relaxed))))
     }
 
-    fn install(self, path: &Path) -> io::Result<()> {
+    fn rename_to(self, path: &Path) -> io::Result<()> {
         path.parent().map(directory::create_public_dir).transpose()?;
         fs::rename(&self.0, path)
     }
@@ -227,7 +229,7 @@ impl TempPath {
 
 impl Drop for TempPath {
     fn drop(&mut self) {
-        // After `install` the temporary path no longer exists, and this fails harmlessly.
+        // After `rename_to` the temporary path no longer exists, and this fails harmlessly.
         let _ = fs::remove_file(&self.0);
     }
 }

@@ -5,7 +5,7 @@
 //!           its node's relay      QUIC    home's relay
 //! ```
 //! The relay is single-threaded and runs while the cluster has any port. Connections survive without the agent, which
-//! only supplies updates of port names and of the other relays' keys.
+//! only supplies updates of the port lists and of the other relays' keys.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -34,9 +34,9 @@ use transport::endpoint::{Executor, Liveness, Options, Profile, WardenEndpoint};
 use transport::identity::WardenKey;
 use transport::text::Text;
 
-use crate::end::{EndId, LocalEnd};
+use crate::local_fd::{LocalFd, LocalFdId};
 use crate::names::NODE_INFO_DIR;
-use crate::registrar::inspector::PortProber;
+use crate::publisher::prober::PortProber;
 use crate::users::TrustRule;
 use crate::{blocking, control};
 use forwarder::Forwarder;
@@ -73,7 +73,7 @@ mod splice;
 pub struct Settings {
     /// The ports root, which has a directory for each node.
     pub root: PathBuf,
-    /// Directory for the relay's lock file and the record of the cgroup that it has moved to.
+    /// Directory for the relay's lock file, and for the file that names the cgroup that the relay has moved to.
     pub records: PathBuf,
     /// This node's ID.
     pub node_id: NodeId,
@@ -94,30 +94,34 @@ impl Settings {
     }
 }
 
+/// The state of the relay process, which all its tasks share.
 struct Relay {
     settings: Settings,
     endpoint: WardenEndpoint,
-    trust: RefCell<Vec<TrustRule>>,
+    trust_rules: RefCell<Vec<TrustRule>>,
     nodes: nodes::Nodes,
     shared: context::SharedResources,
     memfds: memfds::MemfdCopies,
-    /// The forwarders by their local end, used to recognize a passed descriptor whose other end the relay holds.
-    forwarders: RefCell<HashMap<EndId, Weak<Forwarder>>>,
-    /// Socket and pipe ends that programs have passed to other nodes.
-    passed_ends: RefCell<HashMap<EndId, Weak<LocalEnd>>>,
-    /// Pending offers to move a connection to a direct stream, by token.
-    offers: RefCell<HashMap<protocol::ShortcutToken, oneshot::Sender<link::Stream>>>,
-    /// Lock that serializes scans of all processes' descriptors.
+    /// The forwarders by their local socket or pipe, used to recognize a passed descriptor that is connected to the
+    /// relay itself.
+    forwarders: RefCell<HashMap<LocalFdId, Weak<Forwarder>>>,
+    /// The sockets and pipes that local programs have passed to other nodes.
+    passed_fds: RefCell<HashMap<LocalFdId, Weak<LocalFd>>>,
+    /// This relay's unanswered offers to reroute a connection, by token. Each receives the stream that the other relay
+    /// opens.
+    reroute_offers: RefCell<HashMap<protocol::RerouteToken, oneshot::Sender<link::Stream>>>,
+    /// Lock that serializes the scans of all processes' descriptors. It also guards the cache of resolved symlinks.
     scan_lock: Arc<Mutex<PortProber>>,
     /// Signalled when this machine has left its cluster and has a new node ID, which stops the relay.
-    node_changed: Notify,
+    node_id_changed: Notify,
     /// Recently sent notices with their times, used to suppress duplicates.
     recent_notices: RefCell<HashMap<String, Instant>>,
-    /// Signalled for each short message to keep the relay spinning, since the next one may arrive faster than a thread
-    /// wakes up.
+    /// Signalled for each short message to keep the relay busy-polling, since the next one may arrive faster than a
+    /// thread wakes up.
     spin_trigger: mpsc::UnboundedSender<()>,
+    /// Warnings for the event log, which are sent to the agent.
     notices: mpsc::Sender<Text>,
-    /// Receiving end of `notices`; locked while an agent is attached.
+    /// The queue of warnings for the event log. It is locked while an agent is connected.
     notice_receiver: Mutex<mpsc::Receiver<Text>>,
 }
 
@@ -158,25 +162,25 @@ async fn serve(settings: Settings) -> io::Result<()> {
     let relay = Rc::new(Relay {
         settings,
         endpoint,
-        trust: RefCell::default(),
+        trust_rules: RefCell::default(),
         nodes: nodes::Nodes::default(),
         shared: context::SharedResources::default(),
         memfds: memfds::MemfdCopies::default(),
         forwarders: RefCell::default(),
-        passed_ends: RefCell::default(),
-        offers: RefCell::default(),
+        passed_fds: RefCell::default(),
+        reroute_offers: RefCell::default(),
         scan_lock: Arc::default(),
-        node_changed: Notify::new(),
+        node_id_changed: Notify::new(),
         recent_notices: RefCell::default(),
         spin_trigger: spinner,
         notices,
         notice_receiver: Mutex::new(notice_receiver),
     });
     if let Err(error) = node_ports::serve(&relay, &relay.settings.node_dir().join(NODE_INFO_DIR)) {
-        relay.notify_users(format!("cannot serve the ports below {NODE_INFO_DIR}/: {error}"));
+        relay.log_event(format!("cannot serve the ports below {NODE_INFO_DIR}/: {error}"));
     }
     if let Err(error) = direct_channel::listen(&relay) {
-        relay.notify_users(format!("direct channels to ports of other nodes are unavailable: {error}"));
+        relay.log_event(format!("direct channels to ports of other nodes are unavailable: {error}"));
     }
     writeln!(io::stdout())?;
     tokio::select! {
@@ -184,7 +188,7 @@ async fn serve(settings: Settings) -> io::Result<()> {
         () = mirror_files::sync_loop(&relay) => {}
         () = relay.accept_links() => {}
         () = relay.run_until_idle() => {}
-        () = relay.node_changed.notified() => {}
+        () = relay.node_id_changed.notified() => {}
         _ = terminate.recv() => {}
     }
     relay.endpoint.close().await;
@@ -192,16 +196,17 @@ async fn serve(settings: Settings) -> io::Result<()> {
 }
 
 impl Relay {
+    /// Does periodic cleanup, and returns once the relay has had no connections and the cluster no ports for a while.
     async fn run_until_idle(&self) {
         let (mut needed_at, mut attached_at) = (Instant::now(), Instant::now());
         while needed_at.elapsed() < IDLE_TIMEOUT {
             sleep(Duration::from_secs(1)).await;
             self.forwarders.borrow_mut().retain(|_, forwarder| forwarder.strong_count() > 0);
-            self.passed_ends.borrow_mut().retain(|_, end| end.strong_count() > 0);
-            self.offers.borrow_mut().retain(|_, offer| !offer.is_closed());
+            self.passed_fds.borrow_mut().retain(|_, end| end.strong_count() > 0);
+            self.reroute_offers.borrow_mut().retain(|_, offer| !offer.is_closed());
             self.recent_notices.borrow_mut().retain(|_, at| at.elapsed() < NOTICE_DEDUP_WINDOW);
             if let Err(error) = self.endpoint.handle_address_change() {
-                self.notify_users(format!("the relay has lost its IP address: {}", error_chain(&error)));
+                self.log_event(format!("the relay has lost its IP address: {}", error_chain(&error)));
             }
             if self.notice_receiver.try_lock().is_err() {
                 attached_at = Instant::now();
@@ -216,11 +221,11 @@ impl Relay {
     }
 
     fn report_reset(&self, port: &str, error: &io::Error) {
-        self.notify_users(format!("a connection to port {port} was reset: {error}"));
+        self.log_event(format!("a connection to port {port} was reset: {error}"));
     }
 
-    /// Sends a notice to the event log, suppressing recent duplicates.
-    fn notify_users(&self, text: String) {
+    /// Sends a warning to the event log, unless the same text was sent recently.
+    fn log_event(&self, text: String) {
         let mut recent_notices = self.recent_notices.borrow_mut();
         if recent_notices.len() < NOTICES_MAX
             && !recent_notices.contains_key(&text)

@@ -1,4 +1,4 @@
-//! `HOME/node/...`: ordinary request/reply ports that report information about a node.
+//! The status ports below `HOME/node/`: request/reply ports that report a node's time, processes, memory and devices.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,9 +20,9 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
 use super::Relay;
-use crate::registrar::directory;
+use crate::publisher::directory;
 
-type Report = fn() -> Value;
+type ReportFn = fn() -> Value;
 
 /// Serves the node information ports in `directory` for the lifetime of this process.
 pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
@@ -31,8 +31,8 @@ pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
     let (refusals, mut refused) = mpsc::channel(1);
     spawn_local(async move {
         while let Some((uid, ShareExceeded { held, .. })) = refused.recv().await {
-            let why = format!("{} has {held} of them open", user_name(uid));
-            relay.notify_users(format!("a connection to a port below node/ was reset: {why}"));
+            let why = format!("{} has {held} connections to those ports open", user_name(uid));
+            relay.log_event(format!("a connection to a status port below node/ was reset: {why}"));
         }
     });
     for (name, report) in REPORTS {
@@ -63,7 +63,7 @@ pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn serve_client(client: Port, report: Report) -> io::Result<()> {
+fn serve_client(client: Port, report: ReportFn) -> io::Result<()> {
     client.set_timeout(Some(IDLE_TIMEOUT))?;
     // The request's content is irrelevant, so its body and any passed descriptors are discarded.
     while rustix::io::read(&client, &mut [0])? > 0 {
@@ -87,7 +87,7 @@ fn device_report() -> Value {
 }
 
 /// The name of each port below `HOME/node/`, and the function that computes its reply.
-const REPORTS: [(&str, Report); 4] = [
+const REPORTS: [(&str, ReportFn); 4] = [
     ("time", || json!({ "unix_ms": unix_ms() })),
     ("process", process_report),
     (
@@ -97,7 +97,7 @@ const REPORTS: [(&str, Report); 4] = [
     ("device", device_report),
 ];
 
-/// Maximum number of clients. Each has its own thread.
+/// Maximum number of clients of a node's status ports. Each has its own thread.
 const CLIENTS_MAX: u64 = 256;
 const CLIENTS_PER_USER_MAX: u64 = 32;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

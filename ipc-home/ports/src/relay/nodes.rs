@@ -18,7 +18,7 @@ use super::link::{Link, Stream};
 use super::protocol::StreamHeader;
 use super::{Relay, home, poll_until_some};
 use crate::control::{Member, ToRelay};
-use crate::names::{Listing, Name, Port};
+use crate::names::{Port, PortList, PortName};
 
 #[derive(Default)]
 pub(super) struct Nodes {
@@ -28,7 +28,7 @@ pub(super) struct Nodes {
 
 pub(super) struct Node {
     pub(super) member: Member,
-    pub(super) listing: Listing,
+    pub(super) port_list: PortList,
     /// Whether neither the node's agent nor its relay has responded for the duration of the lease.
     pub(super) is_lost: bool,
     last_seen: Instant,
@@ -38,19 +38,19 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn new(member: Member) -> Node {
-        let (listing, links, dial_lock) = Default::default();
-        Node { member, listing, is_lost: false, last_seen: Instant::now(), links, dial_lock }
+        let (port_list, links, dial_lock) = Default::default();
+        Node { member, port_list, is_lost: false, last_seen: Instant::now(), links, dial_lock }
     }
 
     fn relay_key(&self) -> Option<KeyHash> {
-        self.listing.relay.map(|contact| contact.key)
+        self.port_list.relay.map(|contact| contact.key)
     }
 }
 
 impl Nodes {
-    /// Returns a port as its home lists it.
-    pub(super) fn port(&self, home: NodeId, name: &Name) -> Option<Port> {
-        self.by_id.borrow().get(&home)?.listing.ports.iter().find(|port| port.name == *name).cloned()
+    /// Returns the port `name` from the port list of the node `home`.
+    pub(super) fn port(&self, home: NodeId, name: &PortName) -> Option<Port> {
+        self.by_id.borrow().get(&home)?.port_list.ports.iter().find(|port| port.name == *name).cloned()
     }
 
     /// Returns whether a node's agent responds.
@@ -58,9 +58,9 @@ impl Nodes {
         self.by_id.borrow().get(&node).is_some_and(|node| node.member.distance.is_some())
     }
 
-    pub(super) fn port_names(&self, node_id: NodeId) -> Vec<Name> {
+    pub(super) fn port_names(&self, node_id: NodeId) -> Vec<PortName> {
         let nodes = self.by_id.borrow();
-        let ports = nodes.get(&node_id).into_iter().flat_map(|node| &node.listing.ports);
+        let ports = nodes.get(&node_id).into_iter().flat_map(|node| &node.port_list.ports);
         ports.map(|port| port.name.clone()).collect()
     }
 
@@ -77,29 +77,30 @@ impl Nodes {
                 self.changed.notify_one();
             }
         }
-        nodes.values().any(|node| node.listing.needs_relays())
+        nodes.values().any(|node| node.port_list.needs_relays())
     }
 }
 
 impl Relay {
+    /// Applies an update from the agent to the table of nodes, and disconnects relays that have left or were replaced.
     pub(super) fn apply_update(&self, update: ToRelay) {
         let mut nodes = self.nodes.by_id.borrow_mut();
         match update {
             ToRelay::Members(ids) => {
                 nodes.extract_if(.., |id, _| !ids.contains(id)).for_each(|(_, node)| self.disconnect(&node))
             }
-            ToRelay::Node(member, listing) => {
-                let key = listing.as_ref().and_then(|listing| listing.relay).map(|contact| contact.key);
+            ToRelay::Node(member, port_list) => {
+                let key = port_list.as_ref().and_then(|port_list| port_list.relay).map(|contact| contact.key);
                 let is_duplicate_key = key.is_some()
                     && nodes.values().any(|node| node.member.id != member.id && node.relay_key() == key);
                 let node = nodes.entry(member.id).or_insert_with(|| Node::new(member.clone()));
                 node.member = member;
-                if let Some(listing) = listing.filter(|_| !is_duplicate_key) {
+                if let Some(port_list) = port_list.filter(|_| !is_duplicate_key) {
                     if node.relay_key() != key {
                         self.disconnect(node);
                         key.into_iter().for_each(|key| self.endpoint.allow(key));
                     }
-                    node.listing = listing;
+                    node.port_list = port_list;
                 }
             }
         }
@@ -128,19 +129,19 @@ impl Relay {
         header: StreamHeader,
     ) -> io::Result<Stream> {
         let link = self.await_link(node).await?;
-        link.open_claimed(link.try_claim(uid)?, header).await
+        link.open_reserved(link.try_reserve_stream(uid)?, header).await
     }
 
-    /// Claims a stream from the user's share of a link. If none is free, reports that and waits.
-    pub(super) async fn await_stream(&self, link: &Link, uid: u32) -> Claim {
-        match link.try_claim(uid) {
+    /// Reserves one stream of `link` for the user `uid`. If that user's quota is used up, logs an event and waits.
+    pub(super) async fn reserve_stream(&self, link: &Link, uid: u32) -> Claim {
+        match link.try_reserve_stream(uid) {
             Ok(claim) => return claim,
-            Err(full) => self.notify_users(format!("connections to ports wait: {full}")),
+            Err(full) => self.log_event(format!("new connections to ports are delayed: {full}")),
         }
-        link.streams.wait(uid).await
+        link.stream_quota.wait(uid).await
     }
 
-    /// Returns the link to a node, dialing until it is established or times out.
+    /// Returns the QUIC connection to a node's relay, dialing until it is established or times out.
     pub(super) async fn await_link(self: &Rc<Relay>, node: NodeId) -> io::Result<Rc<Link>> {
         // Retry, because the other relay may still be starting or may not know this relay's key yet.
         let link = poll_until_some(DIAL_RETRY_DELAY, DIAL_TIMEOUT, async || self.try_connect(node).await);
@@ -159,7 +160,7 @@ impl Relay {
             if let Some(link) = node.links.iter().rfind(is_current) {
                 return Some(Rc::clone(link));
             }
-            (node.member.ip, node.listing.relay?)
+            (node.member.ip, node.port_list.relay?)
         };
         let ip = match self.endpoint.local_addr().ip() {
             _ if id != self.settings.node_id => ip,
@@ -189,5 +190,5 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(15);
 const DIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const DIAL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Maximum number of links to one node. Both sides may dial, and either may change its address.
+/// Maximum number of QUIC connections to the relay of one node. Both sides may dial, and either may change its address.
 const LINKS_PER_NODE_MAX: usize = 8;

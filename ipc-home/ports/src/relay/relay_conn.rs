@@ -1,5 +1,5 @@
-//! A relay connection carries one connection of programs between two relays. A shortcut can move it to another QUIC
-//! stream.
+//! A relay connection carries one connection of programs between two relays. [Rerouting](Route) can move it to another
+//! QUIC stream.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,20 +13,22 @@ use tokio::time::timeout;
 use super::context::ConnContext;
 use super::delivery::RouteAction;
 use super::link::{RecvHalf, Stream};
-use super::protocol::{Frame, PassedFd, Route, ShortcutToken, StreamHeader};
+use super::protocol::{Frame, PassedFd, RerouteToken, Route, StreamHeader};
 use super::send_queue::SendQueue;
-use crate::end::CloseKind;
+use crate::local_fd::CloseKind;
 
-/// One end of a relay connection. Dropping it makes the other relay's next send fail.
+/// This relay's side of a relay connection. Dropping it makes the other relay's next send fail.
 pub(super) struct RelayConnection {
     pub(super) send_queue: SendQueue,
     recv_stream: RecvHalf,
-    /// Delivers the new stream once a relay accepts this end's shortcut offer, and how long to wait for that stream.
+    /// While this side's reroute offer is unanswered: the channel on which the new stream arrives, and how long to wait
+    /// for it.
     pending_offer: Option<(oneshot::Receiver<Stream>, Duration)>,
-    /// Receiving streams of the offers that this end has accepted.
+    /// The new streams of the reroute offers that this side has accepted but does not read yet.
     accepted_streams: VecDeque<RecvHalf>,
 }
 
+/// An item received on a relay connection.
 pub(super) enum Incoming {
     /// A data message with its passed descriptors. Call [`RelayConnection::mark_delivered`] after delivering it.
     Message(Bytes, Vec<(PassedFd, RelayConnection)>),
@@ -40,29 +42,30 @@ impl RelayConnection {
         RelayConnection { send_queue, recv_stream, pending_offer: None, accepted_streams: VecDeque::new() }
     }
 
-    /// Returns the name of the node at the other end.
+    /// Returns the name of the other relay's node.
     pub(super) fn peer_name(&self) -> &str {
         &self.recv_stream.link.node.name
     }
 
-    /// Receives the next item. Not cancel-safe: a cancelled call leaves the connection unusable.
+    /// Receives the next message, control frame or close from the other relay. Not cancel-safe: a cancelled call leaves
+    /// the connection unusable.
     pub(super) async fn recv(&mut self) -> Incoming {
-        self.next().await.unwrap_or(Incoming::Closed(CloseKind::Reset))
+        self.recv_unless_reset().await.unwrap_or(Incoming::Closed(CloseKind::Reset))
     }
 
     pub(super) fn mark_delivered(&self) {
         self.send_queue.delivery().record_delivered();
     }
 
-    async fn next(&mut self) -> Option<Incoming> {
-        while !self.send_queue.is_flooded() {
+    async fn recv_unless_reset(&mut self) -> Option<Incoming> {
+        while !self.send_queue.is_over_limit() {
             let route = match self.recv_stream.frames.recv().await.ok()?? {
                 (Frame::Message(announced_fds), _) if announced_fds.len() > RIGHTS_MAX => return None,
                 (Frame::Message(announced_fds), bytes) => {
                     self.send_queue.delivery().record_received();
                     let mut fds = Vec::new();
                     for (number, passed_fd) in announced_fds {
-                        let stream = self.recv_stream.claim_fd_stream(number).await?;
+                        let stream = self.recv_stream.take_fd_stream(number).await?;
                         fds.push((passed_fd, RelayConnection::new(stream)));
                     }
                     return Some(Incoming::Message(bytes, fds));
@@ -88,37 +91,38 @@ impl RelayConnection {
                     self.recv_stream = recv_stream;
                 }
                 RouteAction::SwitchReceiver => self.recv_stream = self.accepted_streams.pop_front()?,
-                RouteAction::Duplicate => {}
+                RouteAction::Ignore => {}
                 RouteAction::PassThrough => return Some(Incoming::Control(Frame::Route(route))),
             }
         }
         None
     }
 
-    /// Negotiates a direct stream to the other end, bypassing nodes that only forward. Nothing changes if that fails.
-    pub(super) async fn reroute(&mut self, context: &ConnContext, route: Route, offers_shortcuts: bool) {
+    /// Makes or accepts an offer to move the connection to a stream that bypasses nodes that only forward it. Nothing
+    /// changes if that fails.
+    pub(super) async fn reroute(&mut self, context: &ConnContext, route: Route, offers_reroute: bool) {
         let relay = &context.relay;
         match route {
-            Route::Detour if offers_shortcuts => {
-                let mut token = ShortcutToken::default();
+            Route::Detour if offers_reroute => {
+                let mut token = RerouteToken::default();
                 if getrandom(&mut token, GetRandomFlags::empty()).is_err() {
                     return;
                 }
-                let offer = self.send_queue.delivery().offer(relay.settings.node_id, || {
+                let offer = self.send_queue.delivery().offer_reroute(relay.settings.node_id, || {
                     let (sender, receiver) = oneshot::channel();
-                    relay.offers.borrow_mut().insert(token, sender);
+                    relay.reroute_offers.borrow_mut().insert(token, sender);
                     self.pending_offer = Some((receiver, relay.settings.lease));
                     token
                 });
                 self.send_queue.send_control(Frame::Route(offer));
             }
             Route::Offer { node, token, sent }
-                if !offers_shortcuts && self.accepted_streams.len() < ACCEPTED_OFFERS_MAX =>
+                if !offers_reroute && self.accepted_streams.len() < ACCEPTED_OFFERS_MAX =>
             {
                 if let Ok((sending, recv_stream)) =
-                    relay.open_stream(node, context.uid(), StreamHeader::Shortcut(token)).await
+                    relay.open_stream(node, context.client_uid(), StreamHeader::Reroute(token)).await
                 {
-                    let last = self.send_queue.delivery().accept_offer(token, sent);
+                    let last = self.send_queue.delivery().accept_reroute(token, sent);
                     self.send_queue.switch_stream(last, sending);
                     self.accepted_streams.push_back(recv_stream);
                 }

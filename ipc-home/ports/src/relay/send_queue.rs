@@ -15,7 +15,7 @@ use super::delivery::DeliveryState;
 use super::link::SendHalf;
 use super::protocol::{Frame, PassedFd, Route};
 use super::relay_conn::RelayConnection;
-use crate::end::CloseKind;
+use crate::local_fd::CloseKind;
 
 /// The send queue of a relay connection. If the last clone is dropped before [`SendQueue::close`], the connection is
 /// reset after the queued data.
@@ -25,7 +25,8 @@ pub(super) struct SendQueue {
     queue: mpsc::UnboundedSender<QueuedItem>,
 }
 
-/// A descriptor to send, the user whom its stream is charged to, and a callback that receives its relay connection.
+/// A descriptor to pass to another node, the user whom its stream is charged to, and a callback that receives the relay
+/// connection that is opened for it.
 pub(super) type OutgoingFd = (PassedFd, u32, Box<dyn FnOnce(RelayConnection)>);
 
 #[derive(Default)]
@@ -38,8 +39,8 @@ struct QueueState {
 enum QueuedItem {
     Message(Bytes, Vec<OutgoingFd>),
     Control(Frame),
-    Switch(SendHalf),
-    End,
+    SwitchStream(SendHalf),
+    CloseStream,
 }
 
 impl SendQueue {
@@ -75,28 +76,28 @@ impl SendQueue {
     /// Sends `last` as the final frame on the old stream, then switches to `stream`.
     pub(super) fn switch_stream(&self, last: Route, stream: SendHalf) {
         self.send_control(Frame::Route(last));
-        self.push(QueuedItem::Switch(stream));
+        self.push(QueuedItem::SwitchStream(stream));
     }
 
     pub(super) fn close(&self, close_kind: CloseKind) {
         let last = self.delivery().close_frame(close_kind);
         last.into_iter().for_each(|last| self.send_control(last));
-        self.push(QueuedItem::End);
+        self.push(QueuedItem::CloseStream);
     }
 
     pub(super) fn delivery(&self) -> RefMut<'_, DeliveryState> {
         self.shared.delivery.borrow_mut()
     }
 
-    /// Returns whether the queue is over its hard limit, which happens only if the other relay requests replies without
-    /// reading them.
-    pub(super) fn is_flooded(&self) -> bool {
+    /// Returns whether the send queue is over its hard limit, which happens only if the other relay requests replies
+    /// without reading them.
+    pub(super) fn is_over_limit(&self) -> bool {
         self.shared.queued_bytes.get() > QUEUED_BYTES_MAX
     }
 
     fn push(&self, item: QueuedItem) {
         self.shared.queued_bytes.update(|bytes| bytes + item.charged_bytes());
-        // A message lost here is detected through the other end's message count.
+        // A message lost here is detected through the other relay's message count.
         let _ = self.queue.send(item);
     }
 }
@@ -128,10 +129,10 @@ async fn write_loop(
                 stream.frames.send_bytes(&Frame::Message(fds), bytes).await.map_err(io::Error::other)?;
             }
             // The peer does not support direct channels, so drop the frame; the offer is never answered.
-            QueuedItem::Control(Frame::DirectChannel(_)) if !stream.link.supports_channels.get() => {}
+            QueuedItem::Control(Frame::DirectChannel(_)) if !stream.link.has_direct_channels.get() => {}
             QueuedItem::Control(frame) => stream.frames.send(&frame, &[]).await.map_err(io::Error::other)?,
-            QueuedItem::Switch(next) => stream = next,
-            QueuedItem::End => break,
+            QueuedItem::SwitchStream(next) => stream = next,
+            QueuedItem::CloseStream => break,
         }
         shared.queued_bytes.update(|bytes| bytes - charged_bytes);
         shared.written.notify_waiters();

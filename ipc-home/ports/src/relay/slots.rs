@@ -5,8 +5,8 @@ use std::io;
 use machine::accounts::user_name;
 use machine::shares::{Claim, ShareExceeded, Shares};
 
-/// The pool that a connection slot is taken from. The directions are separate, because two nodes whose slots are all
-/// used by connections to each other would otherwise deadlock.
+/// The quota that a connection counts against. The directions are separate, because two nodes whose slots are all used
+/// by connections to each other would otherwise deadlock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotPool {
     /// Connections of local clients, and the descriptors passed over them.
@@ -17,30 +17,31 @@ pub(super) enum SlotPool {
     Queued,
 }
 
-/// One connection slot, which is freed on drop.
+/// Counts one connection against its user's quota until it is dropped.
 pub(super) struct ConnectionSlot {
     pub(super) uid: u32,
     pub(super) pool: SlotPool,
     _claim: Claim,
 }
 
-/// The pools of all users, indexed by [`SlotPool`].
+/// The per-user connection quotas, indexed by [`SlotPool`].
 pub(super) struct ConnectionSlots([Shares; 3]);
 
 impl Default for ConnectionSlots {
     fn default() -> ConnectionSlots {
         let direction = || Shares::new(SLOTS_PER_DIRECTION, SLOTS_PER_USER_MAX);
-        ConnectionSlots([direction(), direction(), Shares::new(QUEUED_TOTAL, QUEUED_PER_USER_MAX)])
+        ConnectionSlots([direction(), direction(), Shares::new(QUEUED_CONNECTIONS_MAX, QUEUED_PER_USER_MAX)])
     }
 }
 
 impl ConnectionSlots {
-    /// Waits for a slot. Slots are granted in request order.
+    /// Waits until the user's quota has room for one more connection, and takes that slot. Slots are granted in request
+    /// order.
     pub(super) async fn acquire(&self, uid: u32, pool: SlotPool) -> ConnectionSlot {
         ConnectionSlot { uid, pool, _claim: self.0[pool as usize].wait(uid).await }
     }
 
-    /// Takes a slot, or fails if none is free.
+    /// Takes a slot in the user's connection quota, or fails if none is free.
     pub(super) fn try_acquire(&self, uid: u32, pool: SlotPool) -> io::Result<ConnectionSlot> {
         let claim = self.0[pool as usize].claim(uid, 1).map_err(|ShareExceeded { held, .. }| {
             let what = if pool == SlotPool::Queued { "that wait for" } else { "and passed descriptors to" };
@@ -57,10 +58,10 @@ impl ConnectionSlots {
 const SLOTS_PER_USER_MAX: u64 = 2000;
 const QUEUED_PER_USER_MAX: u64 = 256;
 
-/// Total slots for each direction. A connection uses up to two of the relay's 20,000 descriptors, and a queued one uses
-/// one.
+/// Maximum number of incoming connections, and of outgoing ones, for all users together. A connection uses up to two of
+/// the relay's 20,000 descriptors, and a queued one uses one.
 const SLOTS_PER_DIRECTION: u64 = 4500;
-const QUEUED_TOTAL: u64 = 1500;
+const QUEUED_CONNECTIONS_MAX: u64 = 1500;
 
 #[cfg(test)]
 mod tests {

@@ -1,8 +1,8 @@
-//! When a descriptor from one node is passed on to another, its two relay connections are spliced here until their ends
-//! connect directly.
+//! When a program passes a socket or pipe that leads to one node on to another node, the relay splices the two relay
+//! connections: it forwards frames between them until the outer relays [reroute](Route) the connection around it.
 //!
-//! The program may have kept a copy of the descriptor and continue to send. Only when that copy is closed does the
-//! splice become *transparent* and forward routing messages.
+//! The program may have kept a copy of the descriptor and continue to send. So the relay forwards the messages for
+//! rerouting only once that copy is closed.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -13,26 +13,26 @@ use ipc_home::channels::protocol::PartnerMessage;
 use tokio::task::spawn_local;
 
 use super::context::ConnContext;
-use super::export::next_hop;
+use super::export::increment_hops;
 use super::forwarder::{Forwarder, ForwarderRole, ForwarderState};
 use super::protocol::{Frame, PassedFd, Route};
 use super::relay_conn::{Incoming, RelayConnection};
 use super::send_queue::{OutgoingFd, SendQueue};
-use crate::end::{CloseKind, LocalEnd};
+use crate::local_fd::{CloseKind, LocalFd};
 
-/// Splices `forwarder` to `relay_conn`. `passed_end` is the program's end of `forwarder`, and `relay_conn` leads to the
-/// node that it was passed to.
+/// Forwards frames between the relay connection of `forwarder` and `relay_conn`. `passed_fd` is the program's side of
+/// the forwarder's socket or pipe, and `relay_conn` leads to the node that the program passed it to.
 pub(super) async fn splice_connections(
     forwarder: Rc<Forwarder>,
-    passed_end: Rc<LocalEnd>,
+    passed_fd: Rc<LocalFd>,
     relay_conn: RelayConnection,
     context: ConnContext,
 ) {
-    match redirect(&forwarder, &passed_end, &relay_conn.send_queue).await {
-        Ok(true) => drop(passed_end),
+    match redirect_input(&forwarder, &passed_fd, &relay_conn.send_queue).await {
+        Ok(true) => drop(passed_fd),
         Ok(false) => {
-            let role = ForwarderRole::passed(!forwarder.role.offers_shortcuts);
-            return Forwarder::start(passed_end, relay_conn, context, role);
+            let role = ForwarderRole::passed(!forwarder.role.offers_reroute);
+            return Forwarder::start(passed_fd, relay_conn, context, role);
         }
         Err(error) => {
             forwarder.send_queue.close(CloseKind::Reset);
@@ -48,22 +48,22 @@ pub(super) async fn splice_connections(
             announce_detour([&back, &onward]);
         }
     };
-    let forwarding = forward(relay_conn, &back, &context, || *state.borrow() != ForwarderState::Open);
+    let forwarding = forward_all(relay_conn, &back, &context, || *state.borrow() != ForwarderState::Open);
     let (close_kind, ()) = tokio::join!(forwarding, on_last_close);
     back.close(close_kind);
 }
 
-/// Redirects the forwarder to `onward`, after forwarding the unread data of both directions. Returns false if the
-/// forwarder has closed in the meantime.
-async fn redirect(forwarder: &Forwarder, passed_end: &LocalEnd, onward: &SendQueue) -> io::Result<bool> {
+/// Makes the forwarder send its incoming data to `onward` and no longer to the program, after forwarding the unread
+/// data of both directions. Returns false if the forwarder has closed in the meantime.
+async fn redirect_input(forwarder: &Forwarder, passed_fd: &LocalFd, onward: &SendQueue) -> io::Result<bool> {
     let mut lock = pin!(forwarder.splice_target.lock());
-    // Keep reading while waiting for the lock: a delivery in progress may be blocked on the very end that was passed.
+    // Keep reading while waiting for the lock: a delivery in progress may be blocked on the very socket that was passed.
     let mut splice_target = loop {
         tokio::select! {
             biased;
             splice_target = &mut lock => break splice_target,
-            read = async { onward.wait_for_space().await; passed_end.read().await } => {
-                if !forwarder.send(read?, onward, true)? {
+            read = async { onward.wait_for_space().await; passed_fd.read().await } => {
+                if !forwarder.send_read(read?, onward, true)? {
                     break lock.await;
                 }
             }
@@ -72,59 +72,55 @@ async fn redirect(forwarder: &Forwarder, passed_end: &LocalEnd, onward: &SendQue
     if *forwarder.state.borrow() != ForwarderState::Open || forwarder.is_spliced.replace(true) {
         return Ok(false);
     }
-    if drain(forwarder, passed_end, onward, true).await? {
+    if drain(forwarder, passed_fd, onward, true).await? {
         onward.send_control(Frame::HalfClose);
     }
-    passed_end.consume_held()?;
+    passed_fd.consume_peeked()?;
     *splice_target = Some(onward.clone());
     drop(splice_target);
-    drain(forwarder, &forwarder.end, &forwarder.send_queue, false).await?;
+    drain(forwarder, &forwarder.local_fd, &forwarder.send_queue, false).await?;
     Ok(true)
 }
 
 /// Forwards all data that can be read from `from` now. Returns true at EOF.
-async fn drain(
-    forwarder: &Forwarder,
-    from: &LocalEnd,
-    to: &SendQueue,
-    counts_hops: bool,
-) -> io::Result<bool> {
+async fn drain(forwarder: &Forwarder, from: &LocalFd, to: &SendQueue, counts_hops: bool) -> io::Result<bool> {
     while to.wait_for_space().await
         && let Some(read) = from.read_now().await?
     {
-        if !forwarder.send(read, to, counts_hops)? {
+        if !forwarder.send_read(read, to, counts_hops)? {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-async fn forward(
+async fn forward_all(
     mut from: RelayConnection,
     to: &SendQueue,
     context: &ConnContext,
-    is_transparent: impl Fn() -> bool,
+    allows_reroute: impl Fn() -> bool,
 ) -> CloseKind {
     loop {
         let received = from.recv().await;
-        let flow = forward_item(received, &from, to, context, is_transparent()).await;
+        let flow = forward_item(received, &from, to, context, allows_reroute()).await;
         if let ControlFlow::Break(close_kind) = flow {
             return close_kind.unwrap_or(CloseKind::Reset);
         }
     }
 }
 
-/// Forwards one received item. Breaks with the way the connection closed, or with `None` if the target is closed.
+/// Forwards one item between two spliced relay connections. Returns `Break(Some(_))` if `from` has closed, and
+/// `Break(None)` if `to` has.
 pub(super) async fn forward_item(
     received: Incoming,
     from: &RelayConnection,
     to: &SendQueue,
     context: &ConnContext,
-    is_transparent: bool,
+    allows_reroute: bool,
 ) -> ControlFlow<Option<CloseKind>> {
     match received {
         Incoming::Closed(close_kind) => return ControlFlow::Break(Some(close_kind)),
-        Incoming::Control(Frame::Route(_)) if !is_transparent => {}
+        Incoming::Control(Frame::Route(_)) if !allows_reroute => {}
         // Decline direct channels: other processes may also send on a spliced connection.
         Incoming::Control(Frame::DirectChannel(Some(PartnerMessage::Offer { .. }))) => {
             from.send_queue.send_control(Frame::DirectChannel(None))
@@ -151,20 +147,23 @@ pub(super) async fn forward_item(
     ControlFlow::Continue(())
 }
 
-/// Forwards a descriptor found in a spliced message. No local program ever holds it.
+/// Forwards a descriptor that is passed in a message between two spliced relay connections. No local program ever holds
+/// it.
 fn forward_fd(passed_fd: PassedFd, inbound: RelayConnection, parent: &ConnContext) -> io::Result<OutgoingFd> {
     let context = parent.for_passed_fd()?;
     let start = move |outbound: RelayConnection| {
         spawn_local(async move {
             let (back, onward) = (inbound.send_queue.clone(), outbound.send_queue.clone());
             announce_detour([&back, &onward]);
-            let pump = async |from, to: SendQueue| to.close(forward(from, &to, &context, || true).await);
+            let pump = async |from, to: SendQueue| to.close(forward_all(from, &to, &context, || true).await);
             tokio::join!(pump(inbound, onward), pump(outbound, back));
         });
     };
-    Ok((PassedFd { hops: next_hop(passed_fd.hops)?, ..passed_fd }, parent.uid(), Box::new(start)))
+    let hops = increment_hops(passed_fd.hops)?;
+    Ok((PassedFd { hops, ..passed_fd }, parent.client_uid(), Box::new(start)))
 }
 
+/// Tells the relays on both sides that this node only forwards their connection, so that they reroute it.
 fn announce_detour(send_queues: [&SendQueue; 2]) {
     send_queues.iter().for_each(|send_queue| send_queue.send_control(Frame::Route(Route::Detour)));
 }

@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::unix;
 use crate::users::PeerProcess;
 
-/// Serves clients one at a time.
+/// Accepts clients one at a time, and runs `argv` for each of their requests.
 ///
 /// # Errors
 /// Fails if `accept` fails.
@@ -25,7 +25,7 @@ pub fn serve(root: &Path, listener: &Listener, argv: &[OsString]) -> io::Result<
     loop {
         let client = listener.accept()?;
         if let Err(error) = serve_client(root, &client, argv) {
-            tracing::debug!(%error, "a client disconnected");
+            tracing::debug!(%error, "the connection to a client of the port failed");
         }
     }
 }
@@ -37,7 +37,8 @@ fn serve_client(root: &Path, client: &Port, argv: &[OsString]) -> io::Result<()>
     while let Some(request) = client.recv()?.filter(|_| !unix::is_hung_up(client)) {
         let mut command = Command::new(program);
         command.args(args).env("HOMING_CLIENT", &address).env("HOMING_CLIENT_USER", &user);
-        if let Err(error) = run(command, &request.body, client).and_then(|reply| client.send(&reply, &[])) {
+        let reply = run_command(command, &request.body, client);
+        if let Err(error) = reply.and_then(|reply| client.send(&reply, &[])) {
             client.refuse(&format!("{}: {error}", program.display()))?;
         }
     }
@@ -45,7 +46,7 @@ fn serve_client(root: &Path, client: &Port, argv: &[OsString]) -> io::Result<()>
 }
 
 /// Runs the command for one request. If the client disconnects, the call is cancelled and the command is killed.
-fn run(mut command: Command, request: &[u8], client: &Port) -> io::Result<Vec<u8>> {
+fn run_command(mut command: Command, request: &[u8], client: &Port) -> io::Result<Vec<u8>> {
     let (exit_reader, exit_writer) = io::pipe()?;
     command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;

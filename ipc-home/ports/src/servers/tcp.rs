@@ -12,21 +12,21 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::sleep;
 
-use crate::end::{EndType, LocalEnd, ReadOutcome};
+use crate::local_fd::{IpcKind, LocalFd, ReadOutcome};
 use crate::names::SocketKind;
 
-/// `homing port share`: each client of the port gets a connection to `server`.
-pub async fn share(port: UnixListener, server: SocketAddr) {
-    serve(async || {
+/// Runs `homing port share` for a TCP server: proxies each client of the port to a new TCP connection to `server`.
+pub async fn proxy_port_to_tcp(port: UnixListener, server: SocketAddr) {
+    accept_loop(async || {
         let (client, _) = port.accept().await?;
         Ok(async move { proxy(client, TcpStream::connect(server).await?).await })
     })
     .await;
 }
 
-/// `homing port open`: each client of `listener` gets a connection to the port.
-pub async fn open(listener: TcpListener, port: PathBuf) {
-    serve(async || {
+/// Runs `homing port open`: proxies each TCP client of `listener` to a new connection to the port.
+pub async fn proxy_tcp_to_port(listener: TcpListener, port: PathBuf) {
+    accept_loop(async || {
         let ((client, _), port) = (listener.accept().await?, port.clone());
         set_socket_linger(&client, LINGER_RESET)?;
         Ok(async move { proxy(UnixStream::connect(port).await?, client).await })
@@ -34,8 +34,8 @@ pub async fn open(listener: TcpListener, port: PathBuf) {
     .await;
 }
 
-async fn serve<F: Future<Output = io::Result<()>> + 'static>(accept: impl AsyncFn() -> io::Result<F>) {
-    let log_reset = |error: io::Error| tracing::warn!("a connection was reset: {error}");
+async fn accept_loop<F: Future<Output = io::Result<()>> + 'static>(accept: impl AsyncFn() -> io::Result<F>) {
+    let log_reset = |error: io::Error| tracing::warn!("a proxied TCP connection was reset: {error}");
     let accept_all = async {
         loop {
             match accept().await.map_err(log_reset) {
@@ -52,7 +52,7 @@ async fn proxy(unix: UnixStream, mut tcp: TcpStream) -> io::Result<()> {
     set_socket_linger(&tcp, LINGER_RESET)?;
     tcp.set_nodelay(true)?;
     let uid = unix.peer_cred()?.uid();
-    let end = LocalEnd::new(unix.into_std()?.into(), EndType::Socket(SocketKind::Stream), uid)?;
+    let end = LocalFd::new(unix.into_std()?.into(), IpcKind::Socket(SocketKind::Stream), uid)?;
     let (mut reader, mut writer) = tcp.split();
     let to_tcp = async {
         loop {
@@ -81,9 +81,10 @@ async fn proxy(unix: UnixStream, mut tcp: TcpStream) -> io::Result<()> {
     if is_complete {
         set_socket_linger(&tcp, None)?;
     }
-    end.consume_held()
+    end.consume_peeked()
 }
 
+/// The `SO_LINGER` value that makes closing a TCP socket reset its connection.
 const LINGER_RESET: Option<Duration> = Some(Duration::ZERO);
 const CHUNK_BYTES: usize = 64 << 10;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);

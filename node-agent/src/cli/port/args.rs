@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 
 use clap::{Args, Subcommand, value_parser};
-use ports::names::{InvalidName, Name};
+use ports::names::{InvalidPortName, PortName};
 use ports::servers::queue::PRIORITY_MAX;
 
 use crate::cli::args::ReadArgs;
@@ -31,7 +31,7 @@ pub enum PortVerb {
         server: OsString,
         /// Name of the port in your port directory
         #[arg(long = "as", value_name = "NAME", value_parser = parse_name)]
-        name: Name,
+        name: PortName,
         /// Options that apply only to a TCP server.
         #[command(flatten)]
         options: ServeOptions,
@@ -49,7 +49,7 @@ pub enum PortVerb {
     Serve {
         /// Name of the port in your port directory
         #[arg(value_parser = parse_name)]
-        name: Name,
+        name: PortName,
         /// Maximum number of clients to serve at a time; others wait
         #[arg(long = "at-once", value_name = "N", default_value_t = 16, value_parser = value_parser!(u16).range(1..=128))]
         max_concurrent: u16,
@@ -71,7 +71,7 @@ pub enum PortVerb {
     Queue {
         /// Name of the port in your port directory
         #[arg(value_parser = parse_name)]
-        name: Name,
+        name: PortName,
         /// Number of queued messages at which senders block; with 0, each sender waits for a receiver [default: limited
         /// only by --memory]
         #[arg(long = "hold", value_name = "N")]
@@ -91,7 +91,7 @@ pub enum PortVerb {
     Rm {
         /// Name of the port in your port directory
         #[arg(value_parser = parse_name)]
-        name: Name,
+        name: PortName,
     },
 }
 
@@ -146,7 +146,7 @@ pub struct RecvArgs {
     pub no_wait: bool,
 }
 
-fn parse_name(text: &str) -> Result<Name, InvalidName> {
+fn parse_name(text: &str) -> Result<PortName, InvalidPortName> {
     text.to_owned().try_into()
 }
 

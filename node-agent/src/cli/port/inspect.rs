@@ -11,11 +11,12 @@ use protocol::view::Process;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{failure, ports_root};
+use super::{port_failure, ports_root};
 use crate::cli::args::Common;
 use crate::cli::table::{self, Align, Column, cell};
 use crate::cli::{fetch_view, print, print_json, use_colour};
 
+/// One port in the output of `homing port ls`.
 #[derive(Serialize)]
 struct PortEntry {
     name: String,
@@ -24,22 +25,24 @@ struct PortEntry {
     owner: String,
     mode: String,
     home: String,
-    server: Option<Program>,
+    server: Option<PeerEntry>,
     connections: Option<usize>,
     messages_per_s: Option<u64>,
 }
 
+/// A port's server or client, as `homing port ls` and `who` print it.
 #[derive(Serialize)]
-struct Program {
+struct PeerEntry {
     home: String,
     pid: u32,
     user: String,
+    /// The node where the process currently runs.
     at: String,
     command: String,
 }
 
-pub(super) async fn list(common: &Common, is_json: bool) -> Result<(), Failure> {
-    let (rows, processes) = (fetch_rows(common).await?, fetch_view(common).await.map(|view| view.processes));
+pub(super) async fn list_ports(common: &Common, is_json: bool) -> Result<(), Failure> {
+    let (rows, processes) = (fetch_ports(common).await?, fetch_view(common).await.map(|view| view.processes));
     // Without an agent, an empty list may only mean that the ports have not been scanned, so report the agent error.
     let processes = if rows.is_empty() { processes? } else { processes.unwrap_or_default() };
     let entry = |PortRow { home, port, usage }| PortEntry {
@@ -67,6 +70,7 @@ pub(super) async fn list(common: &Common, is_json: bool) -> Result<(), Failure> 
     print(&table::render(PORT_COLUMNS, entries.into_iter().map(row), use_colour(common.color)))
 }
 
+/// Runs `homing port who`: prints the clients of `port` or, without one, the peer of standard input.
 pub(super) async fn who(common: &Common, port: Option<&str>, is_json: bool) -> Result<(), Failure> {
     let clients = match port {
         Some(port) => fetch_clients(common, port).await?,
@@ -76,36 +80,37 @@ pub(super) async fn who(common: &Common, port: Option<&str>, is_json: bool) -> R
         })?],
     };
     let processes = fetch_view(common).await.map(|view| view.processes).unwrap_or_default();
-    let clients: Vec<Program> = clients.into_iter().map(|client| describe_peer(client, &processes)).collect();
+    let clients: Vec<PeerEntry> =
+        clients.into_iter().map(|client| describe_peer(client, &processes)).collect();
     if is_json {
         return print_json(&json!({ "v": 1, "clients": clients }));
     }
-    let row = |Program { home, pid, user, at, command }| vec![home, pid.to_string(), user, at, command];
+    let row = |PeerEntry { home, pid, user, at, command }| vec![home, pid.to_string(), user, at, command];
     print(&table::render(CLIENT_COLUMNS, clients.into_iter().map(row), use_colour(common.color)))
 }
 
 async fn fetch_clients(common: &Common, port: &str) -> Result<Vec<PeerProcess>, Failure> {
     let (what, root) = (format!("cannot list the clients of {port}"), ports_root(common));
-    let file = root.join(port).canonicalize().map_err(|error| failure(&what, &error))?;
+    let file = root.join(port).canonicalize().map_err(|error| port_failure(&what, &error))?;
     let is_same_port = |row: &PortRow| {
         root.join(&row.home).join(row.port.name.path()).canonicalize().is_ok_and(|other| other == file)
     };
-    let row = fetch_rows(common).await?.into_iter().find(is_same_port);
-    let row = row.ok_or_else(|| failure(&what, &io::ErrorKind::NotFound.into()))?;
+    let row = fetch_ports(common).await?.into_iter().find(is_same_port);
+    let row = row.ok_or_else(|| port_failure(&what, &io::ErrorKind::NotFound.into()))?;
     let no_reply =
         || Failure::new(ExitCode::Failed, what, format!("{} does not answer", row.home)).next("homing nodes");
     row.usage.map(|usage| usage.visible_clients().map(|client| client.process).collect()).ok_or_else(no_reply)
 }
 
-async fn fetch_rows(common: &Common) -> Result<Vec<PortRow>, Failure> {
-    control::list(&ports_root(common)).await.map_err(|error| failure("cannot query the relay", &error))
+async fn fetch_ports(common: &Common) -> Result<Vec<PortRow>, Failure> {
+    control::list(&ports_root(common)).await.map_err(|error| port_failure("cannot query the relay", &error))
 }
 
-fn describe_peer(PeerProcess { node, pid, program, user }: PeerProcess, processes: &[Process]) -> Program {
+fn describe_peer(PeerProcess { node, pid, program, user }: PeerProcess, processes: &[Process]) -> PeerEntry {
     let home = String::from(node);
     let process = processes.iter().find(|process| process.home == home && process.pid == pid);
     let at = process.map_or(&home, |process| &process.at).clone();
-    Program { home, pid, user: user_name(user.uid), at, command: program.into() }
+    PeerEntry { home, pid, user: user_name(user.uid), at, command: program.into() }
 }
 
 const PORT_COLUMNS: &[Column] = &[

@@ -14,20 +14,20 @@ use ports::names::{ALL_DIR, NODE_INFO_DIR};
 use ports::servers::queue::client;
 
 use super::args::{RecvArgs, SendArgs};
-use super::{failure, own_directory, ports_root};
+use super::{own_ports_dir, port_failure, ports_root};
 use crate::cli::args::Common;
 use crate::cli::output::{print_bytes, print_status};
 
 pub(super) fn call(common: &Common, port: &str, request: OsString) -> Result<(), Failure> {
     let request = read_message_body(request)?;
     let names = match port.strip_prefix("/node/").and_then(|rest| rest.split_once('/')) {
-        Some((node, name)) => vec![start_relays(common, format!("{node}/{NODE_INFO_DIR}/{name}"))?],
+        Some((node, name)) => vec![ensure_status_port(common, format!("{node}/{NODE_INFO_DIR}/{name}"))?],
         None => expand_port_name(common, port),
     };
     let call_port = |name: &str| {
         let port = connect_port(common, name)?;
         let reply = port.set_timeout(common.timeout).and_then(|()| port.call(&request, &[]));
-        reply.map_err(|error| failure(format!("the call to {name} failed"), &error))
+        reply.map_err(|error| port_failure(format!("the call to {name} failed"), &error))
     };
     thread::scope(|scope| {
         let calls: Vec<_> = names.iter().map(|name| scope.spawn(|| call_port(name))).collect();
@@ -47,9 +47,9 @@ pub(super) fn send(common: &Common, args: SendArgs) -> Result<(), Failure> {
             match client::put(queue, args.priority, body, wait_timeout(common, args.no_wait)) {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(Failure::new(ExitCode::Refused, refused, "the queue is full")),
-                Err(error) if error.kind() == io::ErrorKind::Other => Err(failure(refused, &error)),
+                Err(error) if error.kind() == io::ErrorKind::Other => Err(port_failure(refused, &error)),
                 Err(error) => {
-                    Err(failure(format!("cannot determine whether {name} accepted {what}"), &error))
+                    Err(port_failure(format!("cannot determine whether {name} accepted {what}"), &error))
                 }
             }
         });
@@ -73,7 +73,7 @@ pub(super) fn recv(common: &Common, args: &RecvArgs) -> Result<(), Failure> {
     for _ in 0..args.count {
         let received =
             client::get(&queue, args.from.as_deref().unwrap_or_default(), wait_timeout(common, args.no_wait));
-        let received = received.map_err(|error| failure(&what, &error))?;
+        let received = received.map_err(|error| port_failure(&what, &error))?;
         let (priority_and_sender, body) = received
             .ok_or_else(|| Failure::new(ExitCode::Refused, &what, "the queue has no matching message"))?;
         if common.verbose {
@@ -82,8 +82,9 @@ pub(super) fn recv(common: &Common, args: &RecvArgs) -> Result<(), Failure> {
         // Print before acknowledging, so that a message that cannot be written stays in the queue.
         print_bytes(&body)?;
         if !args.peek {
-            client::acknowledge(&queue)
-                .map_err(|error| failure(format!("{} may still hold the last message", args.port), &error))?;
+            client::acknowledge(&queue).map_err(|error| {
+                port_failure(format!("{} may still hold the last message", args.port), &error)
+            })?;
         }
     }
     Ok(())
@@ -105,20 +106,21 @@ fn expand_port_name(common: &Common, port: &str) -> Vec<String> {
 fn connect_port(common: &Common, name: &str) -> Result<Port, Failure> {
     let path = ports_root(common).join(name);
     let retry_timeout = common.timeout.unwrap_or(PROPAGATION_TIMEOUT).min(PROPAGATION_TIMEOUT);
-    retry(retry_timeout, || Port::to(&path)).map_err(|error| failure(format!("cannot reach {name}"), &error))
+    retry(retry_timeout, || Port::to(&path))
+        .map_err(|error| port_failure(format!("cannot reach {name}"), &error))
 }
 
-/// Makes sure that a node's status port exists. Relays serve these ports, but run only while the cluster has at least
-/// one port, so this creates a temporary one.
-fn start_relays(common: &Common, name: String) -> Result<String, Failure> {
+/// Makes sure that the status port `name` of a node exists, and returns the name. Relays serve these ports, but run
+/// only while the cluster has at least one port, so this creates a temporary one.
+fn ensure_status_port(common: &Common, name: String) -> Result<String, Failure> {
     let path = ports_root(common).join(&name);
     if !path.exists() {
         let temporary_port =
-            ports_root(common).join(own_directory(common)?).join(format!("asking-{}", std::process::id()));
+            ports_root(common).join(own_ports_dir(common)?).join(format!("asking-{}", std::process::id()));
         let started = Listener::at(&temporary_port).and_then(|_listener| {
             retry(RELAY_START_TIMEOUT, || path.metadata()).and(fs::remove_file(&temporary_port))
         });
-        started.map_err(|error| failure(format!("cannot reach {name}"), &error))?;
+        started.map_err(|error| port_failure(format!("cannot reach {name}"), &error))?;
     }
     Ok(name)
 }
@@ -133,7 +135,7 @@ fn retry<T>(retry_timeout: Duration, attempt: impl Fn() -> io::Result<T>) -> io:
     }
 }
 
-/// Consumes all results. Prints each failure except the last, which it returns.
+/// Prints each failure among `results` except the last, which it returns.
 fn report_failures(
     common: &Common,
     results: impl Iterator<Item = Result<(), Failure>>,
@@ -165,6 +167,7 @@ fn stdin_failure(error: io::Error) -> Failure {
     Failure::new(ExitCode::Failed, "cannot read standard input", error)
 }
 
+/// How long a change to a port may take to reach this node.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 const RELAY_START_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);

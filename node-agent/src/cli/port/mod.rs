@@ -23,13 +23,13 @@ mod publish;
 
 pub(super) fn port(common: &Common, verb: PortVerb) -> Result<(), Failure> {
     match verb {
-        PortVerb::Ls(args) => run_verb(common, inspect::list(common, args.json)),
+        PortVerb::Ls(args) => run_verb(common, inspect::list_ports(common, args.json)),
         PortVerb::Who { port, json } => run_verb(common, inspect::who(common, port.as_deref(), json)),
-        PortVerb::Dir => print(&format!("{}\n", ports_root(common).join(own_directory(common)?).display())),
+        PortVerb::Dir => print(&format!("{}\n", ports_root(common).join(own_ports_dir(common)?).display())),
         PortVerb::Share { server, name, options } => {
             OwnPort::new(common, &name)?.share(common, &server, &options)
         }
-        PortVerb::Open { port, tcp } => publish::open(common, &port, tcp),
+        PortVerb::Open { port, tcp } => publish::forward_tcp(common, &port, tcp),
         PortVerb::Serve { name, max_concurrent, options, command } => {
             let serve =
                 move |root: &Path, listener: &Listener| servers::command::serve(root, listener, &command);
@@ -43,7 +43,7 @@ pub(super) fn port(common: &Common, verb: PortVerb) -> Result<(), Failure> {
         PortVerb::Call { port, request } => messaging::call(common, &port, request.unwrap_or_default()),
         PortVerb::Send(args) => messaging::send(common, args),
         PortVerb::Recv(args) => messaging::recv(common, &args),
-        PortVerb::Rm { name } => publish::remove(common, &name),
+        PortVerb::Rm { name } => publish::remove_port(common, &name),
     }
 }
 
@@ -68,7 +68,7 @@ fn ports_root(common: &Common) -> PathBuf {
 }
 
 /// Returns the caller's port directory relative to the root: `HOME/USER`, or `HOME` for root.
-fn own_directory(common: &Common) -> Result<PathBuf, Failure> {
+fn own_ports_dir(common: &Common) -> Result<PathBuf, Failure> {
     let link = ports_root(common).join(homing_port::user_link(rustix::process::geteuid().as_raw()));
     if !link.exists() {
         // The agent creates a user's directory on their first request of any kind.
@@ -87,7 +87,7 @@ fn own_directory(common: &Common) -> Result<PathBuf, Failure> {
 }
 
 /// Converts an I/O error on a port into a failure with a suggested next step.
-fn failure(what: impl Into<String>, error: &io::Error) -> Failure {
+fn port_failure(what: impl Into<String>, error: &io::Error) -> Failure {
     let (text, list) = (error.to_string(), "homing port ls");
     let (code, why, next) = match error.kind() {
         ErrorKind::Other => return Failure::new(ExitCode::Failed, what, error),

@@ -1,4 +1,4 @@
-//! The verbs that create and remove ports.
+//! The subcommands of `homing port` that create and remove ports.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use homing_port::Listener;
 use machine::exit::{ExitCode, Failure};
-use ports::names::{HOME_LINK, NODE_INFO_DIR, Name, PATH_BYTES_MAX};
-use ports::registrar::check_limits;
+use ports::names::{HOME_LINK, NODE_INFO_DIR, PATH_BYTES_MAX, PortName};
+use ports::publisher::check_limits;
 use ports::servers::tcp;
 use rustix::fs::Mode;
 use rustix::process::{geteuid, setsid, umask};
@@ -23,30 +23,31 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::args::ServeOptions;
-use super::{failure, own_directory, ports_root};
+use super::{own_ports_dir, port_failure, ports_root};
 use crate::cli::args::Common;
 use crate::cli::dev::stop_on_signals;
 use crate::cli::output::print_bytes;
 use crate::cli::{block_on, print, start_logging};
 
-pub(super) fn open(common: &Common, port: &str, address: SocketAddr) -> Result<(), Failure> {
+/// Runs `homing port open`: listens on a TCP address and proxies its connections to a port.
+pub(super) fn forward_tcp(common: &Common, port: &str, address: SocketAddr) -> Result<(), Failure> {
     let path = ports_root(common).join(port);
     let path = find_postgres_socket(&path).unwrap_or(path);
     if !path.metadata().is_ok_and(|file| file.file_type().is_socket()) {
-        return Err(failure(format!("cannot open {port}"), &io::ErrorKind::NotFound.into()));
+        return Err(port_failure(format!("cannot open {port}"), &io::ErrorKind::NotFound.into()));
     }
     start_logging(common.verbose, common.quiet);
     block_on(async {
         let failed = |error| Failure::new(ExitCode::Failed, format!("cannot listen on {address}"), error);
         let listener = TcpListener::bind(address).await.map_err(failed)?;
         print(&format!("{}\n", listener.local_addr().map_err(failed)?))?;
-        tcp::open(listener, path).await;
+        tcp::proxy_tcp_to_port(listener, path).await;
         Ok(())
     })?
 }
 
-pub(super) fn remove(common: &Common, name: &Name) -> Result<(), Failure> {
-    let own_dir = own_directory(common)?;
+pub(super) fn remove_port(common: &Common, name: &PortName) -> Result<(), Failure> {
+    let own_dir = own_ports_dir(common)?;
     if ports_root(common).join(&own_dir).join(name.path()).symlink_metadata().is_err() {
         refuse_full_name(common, &own_dir, name)?;
     }
@@ -58,11 +59,12 @@ pub(super) fn remove(common: &Common, name: &Name) -> Result<(), Failure> {
         }
         None => fs::remove_file(path),
     };
-    removed.map_err(|error| failure(format!("cannot remove {name}"), &error))
+    removed.map_err(|error| port_failure(format!("cannot remove {name}"), &error))
 }
 
-/// Fails if `name` is a port as `port ls` lists it, with its home. `own_dir` is the caller's directory below the root.
-fn refuse_full_name(common: &Common, own_dir: &Path, name: &Name) -> Result<(), Failure> {
+/// Fails with a hint if `name` has the form `HOME/NAME` that `homing port ls` prints, because `homing port rm` takes a
+/// name within the caller's directory `own_dir`.
+fn refuse_full_name(common: &Common, own_dir: &Path, name: &PortName) -> Result<(), Failure> {
     let path = ports_root(common).join(name.path());
     let port = find_postgres_socket(&path).unwrap_or(path).metadata().ok();
     let Some(port) = port.filter(|file| file.file_type().is_socket() || file.file_type().is_fifo()) else {
@@ -74,7 +76,7 @@ fn refuse_full_name(common: &Common, own_dir: &Path, name: &Name) -> Result<(), 
         Err(_) => "at its home, as its owner: homing port rm NAME".into(),
     };
     let why = match port.uid() == geteuid().as_raw() {
-        true => "`port rm` takes a name within your directory at this node".to_owned(),
+        true => "`port rm` takes a name relative to your port directory on this node".to_owned(),
         false => format!("it belongs to {}", machine::accounts::user_name(port.uid())),
     };
     Err(Failure::new(ExitCode::NotFound, what, why).next(next))
@@ -88,14 +90,14 @@ pub(super) struct OwnPort {
     /// The ports root, which has a directory for each node.
     root: PathBuf,
     /// The port's path relative to this node's ports directory.
-    relative_name: Name,
+    relative_name: PortName,
 }
 
 impl OwnPort {
-    pub(super) fn new(common: &Common, name: &Name) -> Result<OwnPort, Failure> {
-        let (root, full_name) = (ports_root(common), own_directory(common)?.join(name.path()));
+    pub(super) fn new(common: &Common, name: &PortName) -> Result<OwnPort, Failure> {
+        let (root, full_name) = (ports_root(common), own_ports_dir(common)?.join(name.path()));
         let (path, relative_name) = (root.join(&full_name), full_name.iter().skip(1).collect::<PathBuf>());
-        let why = match Name::try_from(relative_name.display().to_string()) {
+        let why = match PortName::try_from(relative_name.display().to_string()) {
             Err(invalid) => invalid.to_string(),
             Ok(_) if relative_name.starts_with(NODE_INFO_DIR) => {
                 format!("names below {NODE_INFO_DIR}/ are reserved for the node's own status ports")
@@ -110,12 +112,12 @@ impl OwnPort {
         Err(Failure::new(ExitCode::Usage, format!("{} cannot be a port", path.display()), why))
     }
 
-    /// Removes the newly created file if it exceeds a limit, since other nodes would not mirror it. Checking before
-    /// creation would let concurrent commands pass together.
-    fn enforce_limits(&self, made: &Path) -> Result<(), Failure> {
+    /// Removes the newly created port file if its directory has too many ports or files, since other nodes would not
+    /// mirror it. Checking before creation would let concurrent commands pass together.
+    fn enforce_limits(&self, created: &Path) -> Result<(), Failure> {
         check_limits(&self.root.join(HOME_LINK), &self.relative_name).map_err(|excess| {
             // The owner may have removed the file already.
-            let _ = fs::remove_file(made);
+            let _ = fs::remove_file(created);
             Failure::new(ExitCode::Failed, format!("cannot create {}", self.name), excess)
                 .next("remove ports that are not in use: homing port ls, homing port rm NAME")
         })
@@ -155,12 +157,13 @@ impl OwnPort {
         start_logging(common.verbose, common.quiet);
         let work = async |listener: UnixListener| {
             listener.set_nonblocking(true)?;
-            tcp::share(listener.try_into()?, address).await;
+            tcp::proxy_port_to_tcp(listener.try_into()?, address).await;
             Ok(())
         };
         self.serve(options, |path| homing_port::clear(path).and_then(|()| UnixListener::bind(path)), work)
     }
 
+    /// Publishes an existing Unix socket as this port, by creating a symlink to it.
     fn share_socket(&self, socket: &Path, options: &ServeOptions) -> Result<(), Failure> {
         let refuse = |code, why: &str| Failure::new(code, format!("cannot share {}", socket.display()), why);
         let file = socket.metadata().ok().filter(|file| file.file_type().is_socket());
@@ -174,8 +177,8 @@ impl OwnPort {
         }
         let postgres_name = socket.file_name().filter(|name| is_postgres_socket(name));
         let link = postgres_name.map_or(self.path.clone(), |name| self.path.join(name));
-        let made = make_parent(&link).and_then(|()| symlink(std::path::absolute(socket)?, &link));
-        made.map_err(|error| failure(format!("cannot create {}", self.name), &error))?;
+        let created = create_parent_dirs(&link).and_then(|()| symlink(std::path::absolute(socket)?, &link));
+        created.map_err(|error| port_failure(format!("cannot create {}", self.name), &error))?;
         self.enforce_limits(&link)?;
         print_bytes(format!("{}\n", self.name).as_bytes())
     }
@@ -188,13 +191,13 @@ impl OwnPort {
         bind: impl FnOnce(&Path) -> io::Result<L>,
         work: impl AsyncFnOnce(L) -> io::Result<()>,
     ) -> Result<(), Failure> {
-        let failed = |error| failure(format!("cannot serve {}", self.name), &error);
+        let failed = |error| port_failure(format!("cannot serve {}", self.name), &error);
         if options.keep {
             return print_bytes(start_in_background().map_err(failed)?.as_bytes());
         }
         block_on(async {
             let stop = stop_on_signals()?;
-            make_parent(&self.path).map_err(failed)?;
+            create_parent_dirs(&self.path).map_err(failed)?;
             let listener =
                 with_creation_mode(options.mode.unwrap_or(0o600), || bind(&self.path)).map_err(failed)?;
             self.enforce_limits(&self.path)?;
@@ -234,15 +237,15 @@ fn detach_from_terminal() -> io::Result<()> {
 }
 
 /// Creates the parent directories with mode 755, so that only the socket's own mode decides who may connect.
-fn make_parent(path: &Path) -> io::Result<()> {
+fn create_parent_dirs(path: &Path) -> io::Result<()> {
     with_creation_mode(0o755, || path.parent().map_or(Ok(()), fs::create_dir_all))
 }
 
 fn with_creation_mode<T>(mode: u32, make: impl FnOnce() -> T) -> T {
     let previous_umask = umask(Mode::from_raw_mode(!mode & 0o777));
-    let made = make();
+    let created = make();
     umask(previous_umask);
-    made
+    created
 }
 
 /// Returns whether this is the name of a PostgreSQL socket. libpq is given a directory and looks for such a name in it.

@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{ioctl_fionbio, retry_on_intr};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use state::{ClientId, Outcome, Queue, QueuedMessage};
+use state::{ClientId, Queue, QueueReply, QueuedMessage};
 
 pub mod client;
 mod state;
@@ -27,15 +27,15 @@ pub struct QueueLimits {
     pub bytes: u64,
 }
 
-struct Server {
+struct QueueServer {
     queue: Queue<Message>,
-    clients: BTreeMap<ClientId, Connection>,
+    clients: BTreeMap<ClientId, QueueClient>,
 }
 
-struct Connection {
+struct QueueClient {
     port: Port,
     address: String,
-    awaits_outcome: bool,
+    awaits_reply: bool,
 }
 
 /// Runs the queue server forever.
@@ -45,7 +45,7 @@ struct Connection {
 pub fn serve(root: &Path, listener: &Listener, limits: QueueLimits) -> io::Result<()> {
     let descriptors = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: descriptors.maximum, ..descriptors })?;
-    let mut server = Server { queue: Queue::new(limits), clients: BTreeMap::new() };
+    let mut server = QueueServer { queue: Queue::new(limits), clients: BTreeMap::new() };
     // When descriptors run out, stop accepting until an existing client becomes ready.
     let mut listener_events = PollFlags::IN;
     for next in 0.. {
@@ -62,7 +62,7 @@ pub fn serve(root: &Path, listener: &Listener, limits: QueueLimits) -> io::Resul
             } else if let Ok(port) = listener.accept() {
                 ioctl_fionbio(&port, true)?;
                 let address = super::client_address(root, &port);
-                server.clients.insert(next, Connection { address, port, awaits_outcome: false });
+                server.clients.insert(next, QueueClient { address, port, awaits_reply: false });
             } else {
                 listener_events = PollFlags::empty();
             }
@@ -71,13 +71,13 @@ pub fn serve(root: &Path, listener: &Listener, limits: QueueLimits) -> io::Resul
     Ok(())
 }
 
-impl Server {
+impl QueueServer {
     fn serve_client(&mut self, client: ClientId) {
         if self.handle_request(client).is_none() {
             self.disconnect(client);
         }
-        while let Some((client, outcome)) = self.queue.outcomes.pop_front() {
-            if self.send_outcome(client, outcome).is_none() {
+        while let Some((client, reply)) = self.queue.replies.pop_front() {
+            if self.send_reply(client, reply).is_none() {
                 self.disconnect(client);
             }
         }
@@ -93,7 +93,7 @@ impl Server {
                 self.queue.cancel(client);
                 return Some(());
             }
-            _ if connection.awaits_outcome => return None,
+            _ if connection.awaits_reply => return None,
             // Refuse a message that would be too large to deliver once the header is prepended.
             _ if message.body.len() as u64 + MESSAGE_OVERHEAD_BYTES > BODY_BYTES_MAX
                 || message.rights.len() >= homing_port::RIGHTS_MAX =>
@@ -112,18 +112,18 @@ impl Server {
                 return connection.port.refuse(why).ok();
             }
         }
-        connection.awaits_outcome = true;
+        connection.awaits_reply = true;
         Some(())
     }
 
-    fn send_outcome(&mut self, client: ClientId, outcome: Outcome) -> Option<()> {
-        let Connection { port, awaits_outcome, .. } = self.clients.get_mut(&client)?;
-        *awaits_outcome = false;
-        let sent = match outcome {
-            Outcome::Done => port.send(b"ok", &[]),
-            Outcome::Cancelled => port.send(b"cancelled", &[]),
-            Outcome::NoMemory => port.refuse("the queue has used up its memory"),
-            Outcome::Delivered => {
+    fn send_reply(&mut self, client: ClientId, reply: QueueReply) -> Option<()> {
+        let QueueClient { port, awaits_reply, .. } = self.clients.get_mut(&client)?;
+        *awaits_reply = false;
+        let sent = match reply {
+            QueueReply::Done => port.send(b"ok", &[]),
+            QueueReply::Cancelled => port.send(b"cancelled", &[]),
+            QueueReply::NoMemory => port.refuse("the queue has reached its memory limit"),
+            QueueReply::Delivered => {
                 let QueuedMessage { priority, from, content, .. } = self.queue.unacked_message(client)?;
                 let rights: Vec<_> = content.rights.iter().map(AsFd::as_fd).collect();
                 let header = format!("message {priority} {from}\n");

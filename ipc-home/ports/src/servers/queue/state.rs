@@ -1,6 +1,6 @@
 //! The message queue as a pure state machine, without sockets or clocks.
 //!
-//! Every `put` and `get` has exactly one outcome, no matter when its `cancel` arrives. A delivered message stays in the
+//! Every `put` and `get` gets exactly one reply, no matter when its `cancel` arrives. A delivered message stays in the
 //! queue until its receiver acknowledges it.
 
 use std::cmp::Reverse;
@@ -19,8 +19,9 @@ pub(super) struct QueuedMessage<T> {
     pub(super) content: T,
 }
 
+/// The queue's reply to a client's `put`, `get` or acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum QueueReply {
     Done,
     /// A message is ready for the receiver; see [`Queue::unacked_message`].
     Delivered,
@@ -30,23 +31,24 @@ pub(super) enum Outcome {
 
 pub(super) struct Queue<T> {
     limits: QueueLimits,
-    stored: BTreeMap<(Reverse<u16>, u64), Entry<T>>,
+    stored: BTreeMap<(Reverse<u16>, u64), QueueEntry<T>>,
     /// Messages that wait for capacity, in arrival order.
-    waiting: VecDeque<Entry<T>>,
-    unacked: BTreeMap<ClientId, Entry<T>>,
+    blocked: VecDeque<QueueEntry<T>>,
+    /// Messages that were delivered but not yet acknowledged, by receiver.
+    unacked: BTreeMap<ClientId, QueueEntry<T>>,
     /// Waiting receivers, each with the sender that it asks for, or an empty string for any sender.
     receivers: VecDeque<(ClientId, String)>,
     /// Number of messages that use capacity: stored ones, and unacknowledged ones that came from the store.
     used_capacity: u64,
     bytes: u64,
     serial: u64,
-    pub(super) outcomes: VecDeque<(ClientId, Outcome)>,
+    pub(super) replies: VecDeque<(ClientId, QueueReply)>,
 }
 
-struct Entry<T> {
+struct QueueEntry<T> {
     message: QueuedMessage<T>,
     serial: u64,
-    /// The sender, while it is still waiting for its outcome.
+    /// The sender, while it is still waiting for its reply.
     sender: Option<ClientId>,
     /// Whether the sender cancelled while the message was unacknowledged. The cancellation takes effect if the message
     /// is requeued.
@@ -55,17 +57,17 @@ struct Entry<T> {
 
 impl<T> Queue<T> {
     pub(super) fn new(limits: QueueLimits) -> Queue<T> {
-        let (stored, waiting, unacked, receivers, outcomes) = Default::default();
-        Queue { limits, stored, waiting, unacked, receivers, used_capacity: 0, bytes: 0, serial: 0, outcomes }
+        let (stored, blocked, unacked, receivers, replies) = Default::default();
+        Queue { limits, stored, blocked, unacked, receivers, used_capacity: 0, bytes: 0, serial: 0, replies }
     }
 
     pub(super) fn put(&mut self, client: ClientId, message: QueuedMessage<T>) {
         if self.bytes + message.bytes > self.limits.bytes {
-            return self.outcomes.push_back((client, Outcome::NoMemory));
+            return self.replies.push_back((client, QueueReply::NoMemory));
         }
         (self.bytes, self.serial) = (self.bytes + message.bytes, self.serial + 1);
-        let entry = Entry { message, serial: self.serial, sender: Some(client), is_cancelled: false };
-        self.waiting.push_back(entry);
+        let entry = QueueEntry { message, serial: self.serial, sender: Some(client), is_cancelled: false };
+        self.blocked.push_back(entry);
         self.dispatch();
     }
 
@@ -83,23 +85,23 @@ impl<T> Queue<T> {
     pub(super) fn acknowledge(&mut self, client: ClientId) {
         if let Some(entry) = self.unacked.remove(&client) {
             self.used_capacity -= u64::from(entry.sender.is_none());
-            self.finish(&entry, Outcome::Done);
+            self.release_entry(&entry, QueueReply::Done);
         }
-        self.outcomes.push_back((client, Outcome::Done));
+        self.replies.push_back((client, QueueReply::Done));
         self.dispatch();
     }
 
-    /// Cancels the client's pending request. Does nothing if its outcome is already decided.
+    /// Cancels the client's pending request. Does nothing if the reply to it is already decided.
     pub(super) fn cancel(&mut self, client: ClientId) {
-        let is_from_client = |entry: &Entry<T>| entry.sender == Some(client);
+        let is_from_client = |entry: &QueueEntry<T>| entry.sender == Some(client);
         self.unacked.values_mut().for_each(|entry| entry.is_cancelled |= is_from_client(entry));
-        let waiting_at = self.waiting.iter().position(is_from_client);
-        if let Some(entry) = waiting_at.and_then(|at| self.waiting.remove(at)) {
-            self.finish(&entry, Outcome::Cancelled);
+        let waiting_at = self.blocked.iter().position(is_from_client);
+        if let Some(entry) = waiting_at.and_then(|at| self.blocked.remove(at)) {
+            self.release_entry(&entry, QueueReply::Cancelled);
         }
         if let Some(at) = self.receivers.iter().position(|(receiver, _)| *receiver == client) {
             self.receivers.remove(at);
-            self.outcomes.push_back((client, Outcome::Cancelled));
+            self.replies.push_back((client, QueueReply::Cancelled));
         }
     }
 
@@ -111,43 +113,46 @@ impl<T> Queue<T> {
 
     fn requeue_unacked(&mut self, client: ClientId) {
         match self.unacked.remove(&client) {
-            Some(entry) if entry.is_cancelled => self.finish(&entry, Outcome::Cancelled),
-            Some(entry) if entry.sender.is_some() => self.waiting.push_front(entry),
+            Some(entry) if entry.is_cancelled => self.release_entry(&entry, QueueReply::Cancelled),
+            Some(entry) if entry.sender.is_some() => self.blocked.push_front(entry),
             Some(entry) => self.store(entry),
             None => {}
         }
     }
 
-    fn finish(&mut self, entry: &Entry<T>, outcome: Outcome) {
+    /// Stops counting the bytes of a message that has left the queue, and sends `reply` to its sender if that still
+    /// waits.
+    fn release_entry(&mut self, entry: &QueueEntry<T>, reply: QueueReply) {
         self.bytes -= entry.message.bytes;
-        self.outcomes.extend(entry.sender.map(|sender| (sender, outcome)));
+        self.replies.extend(entry.sender.map(|sender| (sender, reply)));
     }
 
-    fn store(&mut self, entry: Entry<T>) {
+    fn store(&mut self, entry: QueueEntry<T>) {
         self.stored.insert((Reverse(entry.message.priority), entry.serial), entry);
     }
 
+    /// Stores the messages of blocked senders while there is capacity, and delivers messages to waiting receivers.
     fn dispatch(&mut self) {
         while self.used_capacity < self.limits.messages
-            && let Some(mut entry) = self.waiting.pop_front()
+            && let Some(mut entry) = self.blocked.pop_front()
         {
             self.used_capacity += 1;
-            self.outcomes.extend(entry.sender.take().map(|sender| (sender, Outcome::Done)));
+            self.replies.extend(entry.sender.take().map(|sender| (sender, QueueReply::Done)));
             self.store(entry);
         }
         for (receiver, from) in std::mem::take(&mut self.receivers) {
-            let is_wanted = |entry: &Entry<T>| from.is_empty() || entry.message.from == from;
+            let is_wanted = |entry: &QueueEntry<T>| from.is_empty() || entry.message.from == from;
             let stored =
                 self.stored.extract_if(.., |_, entry| is_wanted(entry)).next().map(|(_, entry)| entry);
             let from_blocked_sender = || {
-                let wanted = self.waiting.iter().enumerate().filter(|(_, entry)| is_wanted(entry));
+                let wanted = self.blocked.iter().enumerate().filter(|(_, entry)| is_wanted(entry));
                 let (at, _) = wanted.min_by_key(|(_, entry)| Reverse(entry.message.priority))?;
-                self.waiting.remove(at)
+                self.blocked.remove(at)
             };
             match stored.or_else(from_blocked_sender) {
                 Some(entry) => {
                     self.unacked.insert(receiver, entry);
-                    self.outcomes.push_back((receiver, Outcome::Delivered));
+                    self.replies.push_back((receiver, QueueReply::Delivered));
                 }
                 None => self.receivers.push_back((receiver, from)),
             }
@@ -199,9 +204,9 @@ mod tests {
             prop_assert_eq!(queue.bytes, queue.stored.len() as u64);
             prop_assert!(queue.stored.values().all(|entry| delivered.insert(entry.message.content)));
             for sender in (1..=senders).map(|number| number * 2) {
-                let outcomes: Vec<_> = queue.outcomes.iter().filter(|(client, _)| *client == sender).collect();
-                prop_assert_eq!(outcomes.len(), 1);
-                prop_assert_eq!(outcomes[0].1 == Outcome::Done, delivered.contains(&sender));
+                let replies: Vec<_> = queue.replies.iter().filter(|(client, _)| *client == sender).collect();
+                prop_assert_eq!(replies.len(), 1);
+                prop_assert_eq!(replies[0].1 == QueueReply::Done, delivered.contains(&sender));
             }
         }
     }

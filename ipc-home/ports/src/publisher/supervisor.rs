@@ -1,4 +1,4 @@
-//! Attaches to the relay, starting it if necessary, and sends it updates.
+//! Connects the agent to its relay, starts the relay if necessary, and sends it updates.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,19 +13,19 @@ use tokio::time::sleep;
 use transport::frame::FrameError;
 use transport::text::Text;
 
-use super::{Registrar, RelayConfig};
+use super::{PortPublisher, RelayConfig};
 use crate::control::{self, ControlConnection, ControlRequest, FromRelay, ToRelay};
-use crate::names::Listing;
+use crate::names::PortList;
 use crate::relay::{RELAY_VERB, Settings};
 
 /// The agent's task that keeps the relay running and sends it the cluster's members and port lists.
 pub(super) struct Supervisor<'a> {
-    pub(super) registrar: &'a Registrar,
+    pub(super) publisher: &'a PortPublisher,
     pub(super) config: RelayConfig,
     /// This node's port list as the agent sends it to the other nodes.
-    pub(super) listings: watch::Sender<Option<Listing>>,
+    pub(super) port_lists: watch::Sender<Option<PortList>>,
     pub(super) notices: &'a mpsc::Sender<Text>,
-    pub(super) own_listing: watch::Receiver<Listing>,
+    pub(super) own_list: watch::Receiver<PortList>,
     pub(super) cluster: watch::Receiver<super::ClusterPorts>,
 }
 
@@ -36,35 +36,37 @@ impl Supervisor<'_> {
             let Err(error) = self.attach_or_start().await else { continue };
             let text = format!("ports of other nodes are unreachable: {error}");
             if text != last_error {
-                self.notify_users(text.as_str().into());
+                self.log_event(text.as_str().into());
             }
             last_error = text;
             sleep(RETRY_DELAY).await;
         }
     }
 
+    /// Serves the connection to a running relay until it ends. If no relay runs, waits until one is needed and starts
+    /// it.
     async fn attach_or_start(&mut self) -> io::Result<()> {
-        let root = &self.registrar.root;
+        let root = &self.publisher.root;
         let attach = ControlRequest::Attach(self.config.settings.node_id, self.config.trust.clone());
         if let Some(connection) = control::send_request(root, &attach).await? {
             // However the connection ends, the next iteration reattaches or restarts the relay.
-            let _ = self.run_session(connection).await;
+            let _ = self.serve_relay(connection).await;
             sleep(RESTART_DELAY).await;
             return Ok(());
         }
-        self.registrar.update_listing(|listing| listing.relay = None);
+        self.publisher.update_port_list(|port_list| port_list.relay = None);
         // A leftover socket means that a relay was killed. Start a new one to remove its files.
         while !self.publish().needs_relays()
-            && !self.cluster.borrow().listings.values().any(|listing| listing.needs_relays())
+            && !self.cluster.borrow().port_lists.values().any(|port_list| port_list.needs_relays())
             && !control::socket_path(root).exists()
         {
             self.wait_for_change().await;
         }
-        self.start().await
+        self.start_relay().await
     }
 
     /// Starts the relay and waits for the byte that it writes once its control socket is ready.
-    async fn start(&self) -> io::Result<()> {
+    async fn start_relay(&self) -> io::Result<()> {
         let RelayConfig { program, log, settings, .. } = &self.config;
         let settings = serde_json::to_string::<Settings>(settings)?;
         let mut command = Command::new(program);
@@ -76,21 +78,22 @@ impl Supervisor<'_> {
         ready.map(drop).map_err(|_| io::Error::other(fs::read_to_string(log).unwrap_or_default().trim()))
     }
 
-    async fn run_session(&mut self, (mut reader, mut writer): ControlConnection) -> Result<(), FrameError> {
+    /// Sends changes of members and port lists to the relay and receives its warnings, until the connection ends.
+    async fn serve_relay(&mut self, (mut reader, mut writer): ControlConnection) -> Result<(), FrameError> {
         let Some((FromRelay::Contact(contact), _)) = reader.recv().await? else { return Ok(()) };
-        self.registrar.update_listing(|listing| listing.relay = Some(contact));
+        self.publisher.update_port_list(|port_list| port_list.relay = Some(contact));
         let mut published = BTreeMap::new();
         loop {
-            let (own_listing, cluster) =
-                (self.own_listing.borrow_and_update().clone(), self.cluster.borrow_and_update().clone());
+            let (own_list, cluster) =
+                (self.own_list.borrow_and_update().clone(), self.cluster.borrow_and_update().clone());
             for member in &cluster.members {
-                let listing = match member.id == self.config.settings.node_id {
-                    true => Some(&own_listing),
-                    false => cluster.listings.get(&member.id).map(AsRef::as_ref),
+                let port_list = match member.id == self.config.settings.node_id {
+                    true => Some(&own_list),
+                    false => cluster.port_lists.get(&member.id).map(AsRef::as_ref),
                 };
-                let state = (member.clone(), listing.map(|listing| listing.version));
+                let state = (member.clone(), port_list.map(|port_list| port_list.version));
                 if published.insert(member.id, state.clone()) != Some(state) {
-                    writer.send(&ToRelay::Node(member.clone(), listing.cloned()), &[]).await?;
+                    writer.send(&ToRelay::Node(member.clone(), port_list.cloned()), &[]).await?;
                 }
             }
             if !cluster.members.is_empty() {
@@ -101,32 +104,32 @@ impl Supervisor<'_> {
             tokio::select! {
                 () = self.wait_for_change() => {}
                 received = reader.recv() => match received? {
-                    Some((FromRelay::Notice(text), _)) => self.notify_users(text),
+                    Some((FromRelay::Notice(text), _)) => self.log_event(text),
                     _ => return Ok(()),
                 },
             }
         }
     }
 
-    /// Publishes this node's listing to the other nodes if it has changed, and returns it.
-    fn publish(&self) -> Listing {
-        let own_listing = self.own_listing.borrow().clone();
-        self.listings.send_if_modified(|published| {
-            let previous = published.replace(own_listing.clone());
-            previous.is_none_or(|previous| previous.version != own_listing.version)
+    /// Publishes this node's port list to the other nodes if it has changed, and returns it.
+    fn publish(&self) -> PortList {
+        let own_list = self.own_list.borrow().clone();
+        self.port_lists.send_if_modified(|published| {
+            let previous = published.replace(own_list.clone());
+            previous.is_none_or(|previous| previous.version != own_list.version)
         });
-        own_listing
+        own_list
     }
 
     async fn wait_for_change(&mut self) {
-        // These cannot fail, because the registrar owns the senders.
+        // These cannot fail, because the publisher owns the senders.
         tokio::select! {
-            _ = self.own_listing.changed() => {}
+            _ = self.own_list.changed() => {}
             _ = self.cluster.changed() => {}
         }
     }
 
-    fn notify_users(&self, text: Text) {
+    fn log_event(&self, text: Text) {
         // If the channel is full, drop the notice: the first ones of a flood are enough.
         let _ = self.notices.try_send(text);
     }

@@ -12,34 +12,34 @@ use machine::procfs;
 use machine::sockets;
 
 use super::directory::user_dir;
-use super::inspector::{PortProber, ProbedFile};
+use super::prober::{PortProber, ProbedFile};
 use super::quota::{DIRECTORY_PORTS_MAX, LimitExceeded, PortCandidate, truncate_fairly};
 use super::tree::{PortTree, may_be_port};
-use crate::names::{Name, PORTS_MAX, Port};
+use crate::names::{PORTS_MAX, Port, PortName};
 
-/// Finds the ports below `node_dir`, and adds its directories to `watcher`. `listed` is the result of the previous
-/// scan.
-pub(super) fn scan(
+/// Finds the ports below `node_dir`, and adds its directories to the inotify instance `watcher`. `listed` is the result
+/// of the previous scan. Returns the ports, sorted by name, and the limits that were exceeded.
+pub(super) fn scan_ports(
     node_dir: &Path,
     watcher: Option<&OwnedFd>,
     listed: &[Port],
-    inspector: &mut PortProber,
+    prober: &mut PortProber,
 ) -> (Vec<Port>, BTreeSet<LimitExceeded>) {
     let Ok(tree) = PortTree::open(node_dir) else { return Default::default() };
-    let mut by_directory: BTreeMap<Name, BTreeSet<&Name>> =
-        tree.top_level(watcher).into_iter().map(|name| (name, BTreeSet::new())).collect();
+    let mut by_directory: BTreeMap<PortName, BTreeSet<&PortName>> =
+        tree.top_level_names(watcher).into_iter().map(|name| (name, BTreeSet::new())).collect();
     for port in listed {
         by_directory.entry(port.name.first_component()).or_default().insert(&port.name);
     }
     let (mut candidates, mut exceeded_limits) = (Vec::new(), BTreeSet::new());
     for (directory, listed) in &by_directory {
-        candidates.extend(candidates_at(&tree, directory, listed, watcher, &mut exceeded_limits));
+        candidates.extend(find_candidates(&tree, directory, listed, watcher, &mut exceeded_limits));
     }
     let over_limit = truncate_fairly(&mut candidates, PORTS_MAX);
     exceeded_limits.extend(over_limit.into_iter().map(LimitExceeded::PortsOnNode));
 
     let names = candidates.into_iter().map(|candidate| candidate.name).collect();
-    let files = inspector.inspect(node_dir, names, SYMLINK_TIMEOUT);
+    let files = prober.probe_names(node_dir, names, SYMLINK_TIMEOUT);
     let busy_files = LazyCell::new(files_with_backlog);
     let to_port = |(name, ProbedFile { kind, file })| {
         let is_busy = busy_files.contains(&sockets::SocketFileId::new(file.dev(), file.ino()));
@@ -47,16 +47,16 @@ pub(super) fn scan(
         Port { name, kind, inode: file.ino(), uid: file.uid(), gid: file.gid(), mode, is_busy }
     };
     let ports: Vec<Port> = files.into_iter().map(to_port).collect();
-    exceeded_limits.extend(inspector.stalled_users().map(LimitExceeded::SymlinkTimeout));
-    update_mailboxes(node_dir, &tree, by_directory.keys(), &ports);
+    exceeded_limits.extend(prober.stalled_users().map(LimitExceeded::SymlinkTimeout));
+    update_pid_symlinks(node_dir, &tree, by_directory.keys(), &ports);
     (ports, exceeded_limits)
 }
 
-/// Returns the candidates at and below one top-level name.
-fn candidates_at(
+/// Returns the files that may be ports in one top-level entry of the ports directory, up to the limit for a directory.
+fn find_candidates(
     tree: &PortTree,
-    directory: &Name,
-    listed: &BTreeSet<&Name>,
+    directory: &PortName,
+    listed: &BTreeSet<&PortName>,
     watcher: Option<&OwnedFd>,
     exceeded_limits: &mut BTreeSet<LimitExceeded>,
 ) -> Vec<PortCandidate> {
@@ -73,10 +73,10 @@ fn candidates_at(
             walk.entries.insert(name.clone(), entry);
         }
     }
-    let candidate = |(name, entry): (Name, fs::Metadata)| PortCandidate {
-        // A hard link to another user's file must not use up that user's share.
+    let candidate = |(name, entry): (PortName, fs::Metadata)| PortCandidate {
+        // A hard link to another user's file must not use up that user's quota.
         uid: if owner == 0 { entry.uid() } else { owner },
-        is_listed: listed.contains(&name),
+        is_published: listed.contains(&name),
         inode: entry.ino(),
         name,
     };
@@ -93,17 +93,18 @@ fn files_with_backlog() -> Vec<sockets::SocketFileId> {
     busy.filter_map(|socket| socket.file).collect()
 }
 
-/// Maintains a symlink `PID` to `USER/PID` for as long as that is a port and the process belongs to the user.
-fn update_mailboxes<'a>(
+/// Maintains the symlinks `PID` to `USER/PID`, by which a process's own port (its mailbox) is found. Each exists as
+/// long as its target is a port and the process belongs to the user.
+fn update_pid_symlinks<'a>(
     node_dir: &Path,
     tree: &PortTree,
-    top_level: impl Iterator<Item = &'a Name>,
+    top_level: impl Iterator<Item = &'a PortName>,
     ports: &[Port],
 ) {
     let mut missing: BTreeMap<u32, &Port> =
         ports.iter().filter_map(|port| Some((mailbox_pid(port)?, port))).collect();
     for name in top_level {
-        let (Some(pid), path) = (numeric_name(name), node_dir.join(name.path())) else { continue };
+        let (Some(pid), path) = (parse_pid_name(name), node_dir.join(name.path())) else { continue };
         let Some(link) = tree.metadata(name).filter(fs::Metadata::is_symlink) else { continue };
         let is_stale = match link.uid() {
             // A root-owned link is a service with a numeric name, unless the agent exited before it could chown the
@@ -125,17 +126,18 @@ fn update_mailboxes<'a>(
     }
 }
 
-/// Returns the PID if this port is a process's mailbox: a socket named `USER/PID`, where the process belongs to the user.
+/// Returns the PID if this port is a process's mailbox: a socket named `USER/PID`, where the process belongs to the
+/// user.
 fn mailbox_pid(port: &Port) -> Option<u32> {
-    let pid = numeric_name(&port.name).filter(|_| port.uid != 0 && !port.is_fifo())?;
+    let pid = parse_pid_name(&port.name).filter(|_| port.uid != 0 && !port.is_fifo())?;
     let is_mailbox = port.name.path() == user_dir(port.uid).join(pid.to_string())
         && procfs::process(pid).is_some_and(|process| process.belongs_to(port.uid));
     is_mailbox.then_some(pid)
 }
 
-fn numeric_name(name: &Name) -> Option<u32> {
+fn parse_pid_name(name: &PortName) -> Option<u32> {
     name.path().file_name()?.to_str()?.parse().ok()
 }
 
-/// How long a scan waits for links. A later result goes into the next scan.
+/// How long a scan waits for symlinks to resolve. A later result goes into the next scan.
 const SYMLINK_TIMEOUT: Duration = Duration::from_millis(100);

@@ -14,36 +14,38 @@ use crate::names::SocketKind;
 use crate::unix;
 use crate::users::PeerProcess;
 
-/// The type of a passed descriptor.
+/// The type of a descriptor that a program passes to another node with `SCM_RIGHTS`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FdType {
-    End(EndType),
-    /// A listening socket. Each message on its relay connection carries one `Accepted` descriptor.
+    SocketOrPipe(IpcKind),
+    /// A listening socket. For each connection that it accepts, the relay sends an `Accepted` descriptor to the node
+    /// that it was passed to.
     Listener(SocketKind),
+    /// A connection that a passed listener has accepted, with its client.
     Accepted(PeerProcess),
-    /// A sealed memfd. Its content follows on its relay connection.
+    /// A sealed memfd with its file offset. Its content is sent on a separate stream.
     Memfd {
         position: u64,
     },
 }
 
-/// The type of one end of a socket connection or pipe.
+/// The kind of a descriptor that carries data: a connected socket, or the read or write side of a pipe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) enum EndType {
+pub(crate) enum IpcKind {
     Socket(SocketKind),
     PipeReader,
     PipeWriter,
 }
 
-/// Classifies the descriptors. The error names the first one that cannot be passed to another node.
-pub(crate) fn classify_all(descriptors: Vec<Untrusted>) -> io::Result<Vec<(FdType, Untrusted)>> {
+/// Determines the type of each passed descriptor. The error names the first one that cannot be passed to another node.
+pub(crate) fn classify_fds(descriptors: Vec<Untrusted>) -> io::Result<Vec<(FdType, Untrusted)>> {
     let refuse = |descriptor: &OwnedFd| {
         // Hide file paths, because every user can read the event log.
         let link = fs::read_link(unix::proc_fd_path(descriptor)).ok().filter(|link| link.is_relative());
         let description = link.map_or("a file".into(), |link| link.display().to_string());
         io::Error::other(format!(
-            "{description} was sent along; only connected or listening Unix sockets, pipes and sealed memfds \
-             of up to 1 GiB can be passed between nodes"
+            "{description} was passed with SCM_RIGHTS; only connected or listening Unix sockets, pipes and \
+             sealed memfds of up to 1 GiB can be passed between nodes"
         ))
     };
     let with_type = |fd: Untrusted| Ok((classify(&fd).ok_or_else(|| refuse(&fd))?, fd));
@@ -57,14 +59,14 @@ fn classify(descriptor: &OwnedFd) -> Option<FdType> {
     let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let file = statx(descriptor, "", cached, StatxFlags::TYPE | StatxFlags::SIZE).ok()?;
     match FileType::from_raw_mode(file.stx_mode.into()) {
-        FileType::Fifo if access == OFlags::RDONLY => Some(FdType::End(EndType::PipeReader)),
-        FileType::Fifo if access == OFlags::WRONLY => Some(FdType::End(EndType::PipeWriter)),
+        FileType::Fifo if access == OFlags::RDONLY => Some(FdType::SocketOrPipe(IpcKind::PipeReader)),
+        FileType::Fifo if access == OFlags::WRONLY => Some(FdType::SocketOrPipe(IpcKind::PipeWriter)),
         FileType::Socket if socket_domain(descriptor) == Ok(AddressFamily::UNIX) => {
             let is_kind = |kind: &SocketKind| socket_type(descriptor) == Ok((*kind).into());
             let kind = [SocketKind::Stream, SocketKind::Seqpacket].into_iter().find(is_kind)?;
             match socket_acceptconn(descriptor).ok()? {
                 true => Some(FdType::Listener(kind)),
-                false => getpeername(descriptor).ok().map(|_| FdType::End(EndType::Socket(kind))),
+                false => getpeername(descriptor).ok().map(|_| FdType::SocketOrPipe(IpcKind::Socket(kind))),
             }
         }
         FileType::RegularFile

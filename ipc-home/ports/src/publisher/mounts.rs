@@ -34,7 +34,7 @@ pub(super) fn unmount(node_dir: &Path) {
     }
 }
 
-/// Mounts a tmpfs on each directory. Ports work without the mounts, so a failure is only logged.
+/// Mounts a tmpfs with these size limits on each directory. Ports work without the mounts, so a failure is only logged.
 pub(super) fn mount_all(directories: impl IntoIterator<Item = PathBuf>, limits: &str) {
     if let Err(error) = directories.into_iter().try_for_each(|path| mount(&path, limits)) {
         tracing::warn!(%error, "cannot mount a tmpfs; the size of the port directories is not limited");
@@ -47,7 +47,7 @@ fn mount(path: &Path, limits: &str) -> io::Result<()> {
     }
     if fs::read_dir(path)?.next().is_some() {
         // A mount would hide sockets that were created under an older agent version.
-        tracing::warn!("the size of {} is not limited until an agent finds it empty", path.display());
+        tracing::warn!("{} is not empty, so no tmpfs is mounted to limit its size", path.display());
         return Ok(());
     }
     let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt"));
@@ -71,8 +71,8 @@ fn is_mount_point(path: &Path) -> bool {
     device(path) != path.parent().and_then(device)
 }
 
-/// Environment variable that disables the mounts. It is set for `homing dev` agents that have their own mount namespace
-/// while their users are outside it.
+/// Environment variable that disables the tmpfs mounts on port directories. It is set for `homing dev` agents that have
+/// their own mount namespace while their users are outside it.
 pub const NO_MOUNTS_VARIABLE: &str = "HOMING_DEV_NO_MOUNTS";
 
 /// Mount options for a user's tmpfs. Sockets need no blocks; the space is for the lock and PID files that servers put

@@ -1,4 +1,4 @@
-//! The relay's end of a socket or pipe whose other end belongs to a program.
+//! Non-blocking I/O on a socket or pipe that connects the relay to a local program.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -23,29 +23,33 @@ mod fd_type;
 mod pipe;
 mod read;
 
-pub(crate) use fd_type::{EndType, FdType, classify_all};
+pub(crate) use fd_type::{FdType, IpcKind, classify_fds};
 pub(crate) use pipe::open_pipe;
 pub(crate) use read::{ReadOutcome, with_message_buffer};
 
-/// Identifies an end by inode and type, because both ends of a pipe share an inode.
-pub(crate) type EndId = (u64, EndType);
+/// Identifies a socket, or one side of a pipe, by inode and kind, because both sides of a pipe have the same inode.
+pub(crate) type LocalFdId = (u64, IpcKind);
 
-/// The relay's end of a socket or pipe. Dropping it without [`LocalEnd::consume_held`] resets the connection.
-pub(crate) struct LocalEnd {
-    /// Registered for readability only; otherwise every read by the program would wake the relay.
+/// The relay's descriptor for a socket or pipe that leads to a local program. Dropping it without
+/// [`LocalFd::consume_peeked`] leaves data unread, so that the program sees a connection reset.
+pub(crate) struct LocalFd {
+    /// The socket or pipe. It is registered for readability only; otherwise every read by the program would wake the
+    /// relay.
     descriptor: AsyncFd<Arc<Untrusted>>,
-    end_type: EndType,
+    ipc_kind: IpcKind,
     /// UID of the local program. Blocking calls are charged to this user.
     uid: u32,
-    /// Whether a program passed the descriptor, and so may have kept a copy.
+    /// Whether a program passed this descriptor with `SCM_RIGHTS`, and so may have kept a copy.
     is_passed: bool,
     /// A pipe read whose result has not been consumed yet.
     pending_read: Mutex<Option<JoinHandle<Result<Bytes, Errno>>>>,
-    pub(crate) id: EndId,
-    /// Size of the last read, if its final byte or message was left in the socket so that a crash resets the peer.
-    held_bytes: Cell<Option<usize>>,
-    /// Size above which a read leaves nothing in the socket, because doing so has blocked the program's writes.
-    hold_limit: Cell<usize>,
+    pub(crate) id: LocalFdId,
+    /// Size of the last read, if its final byte or message was only peeked at. That data stays in the socket, so that
+    /// the program sees a connection reset if the relay crashes.
+    peeked_bytes: Cell<Option<usize>>,
+    /// Largest read whose final byte or message is left in the socket. It is lowered when unread data has blocked the
+    /// program's writes.
+    peek_limit: Cell<usize>,
     /// A message that was read together with the previous one and has not been returned yet.
     read_ahead: RefCell<Option<ReadOutcome>>,
     /// Whether `ECONNRESET` was seen. The kernel reports it only once, to the first call.
@@ -55,35 +59,35 @@ pub(crate) struct LocalEnd {
 /// How a connection was closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseKind {
-    /// All data that was sent has been delivered.
+    /// An orderly close: all data that was sent has been delivered.
     Clean,
     Reset,
 }
 
-impl LocalEnd {
+impl LocalFd {
     /// Wraps a descriptor. A pipe must have `O_NONBLOCK`; a socket need not. `uid` is the user of the program at the
     /// other end.
-    pub(crate) fn new(descriptor: OwnedFd, end_type: EndType, uid: u32) -> io::Result<LocalEnd> {
-        LocalEnd::wrap(Untrusted::new(descriptor), end_type, uid, false)
+    pub(crate) fn new(descriptor: OwnedFd, ipc_kind: IpcKind, uid: u32) -> io::Result<LocalFd> {
+        LocalFd::wrap(Untrusted::new(descriptor), ipc_kind, uid, false)
     }
 
-    /// Like [`LocalEnd::new`]. `is_passed` says whether a program passed `fd` to the relay and may have kept a copy.
-    pub(crate) fn wrap(fd: Untrusted, end_type: EndType, uid: u32, is_passed: bool) -> io::Result<LocalEnd> {
+    /// Like [`LocalFd::new`]. `is_passed` says whether a program passed `fd` to the relay and may have kept a copy.
+    pub(crate) fn wrap(fd: Untrusted, ipc_kind: IpcKind, uid: u32, is_passed: bool) -> io::Result<LocalFd> {
         let descriptor = fd.charge(uid);
-        if let EndType::Socket(kind) = end_type {
+        if let IpcKind::Socket(kind) = ipc_kind {
             set_peek_offset(descriptor.as_fd(), 0)?;
             // Only the presence of credentials distinguishes an empty message from EOF.
             set_socket_passcred(&descriptor, kind == SocketKind::Seqpacket)?;
         }
-        Ok(LocalEnd {
-            id: (unix::attributes(&descriptor)?.id.1, end_type),
+        Ok(LocalFd {
+            id: (unix::cached_stat(&descriptor)?.id.1, ipc_kind),
             descriptor: readiness::shared(Arc::new(descriptor))?,
-            end_type,
+            ipc_kind,
             uid,
             is_passed,
             pending_read: Mutex::new(None),
-            held_bytes: Cell::new(None),
-            hold_limit: Cell::new(usize::MAX),
+            peeked_bytes: Cell::new(None),
+            peek_limit: Cell::new(usize::MAX),
             read_ahead: RefCell::new(None),
             was_reset: Cell::new(false),
         })
@@ -98,8 +102,8 @@ impl LocalEnd {
     ) -> io::Result<bool> {
         let mut watch = None;
         loop {
-            let written = match self.end_type {
-                EndType::Socket(_) => unix::send(&self.descriptor, (bytes, &fds), sender, None),
+            let written = match self.ipc_kind {
+                IpcKind::Socket(_) => unix::sendmsg(&self.descriptor, (bytes, &fds), sender, None),
                 _ => self.write_pipe(bytes).await?,
             };
             match written {
@@ -126,11 +130,12 @@ impl LocalEnd {
         machine::sockets::peer_of(&self.descriptor).map(|peer| peer.inode.into())
     }
 
+    /// Returns whether the program has closed its side of the socket or pipe.
     pub(crate) fn is_closed(&self) -> bool {
         unix::is_hung_up(&self.descriptor)
     }
 
-    /// Waits until the program closes its end. The result is a reset if it left data unread.
+    /// Waits until the program closes its side of the socket or pipe. The result is a reset if it left data unread.
     pub(crate) async fn wait_closed(&self) -> io::Result<CloseKind> {
         let watch = self.register_writable()?;
         while !self.is_closed() {
@@ -145,7 +150,7 @@ impl LocalEnd {
     }
 }
 
-impl Drop for LocalEnd {
+impl Drop for LocalFd {
     fn drop(&mut self) {
         // Restore the socket options, in case a program has kept a copy of this socket. On a pipe both calls fail
         // harmlessly.

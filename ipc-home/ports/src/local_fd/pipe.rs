@@ -1,8 +1,8 @@
 //! Operations on pipes and FIFOs.
 //!
 //! Every operation except `poll` takes the pipe's lock, even with `O_NONBLOCK`, and any process that has the pipe can
-//! hold that lock indefinitely in a `splice` that waits for a socket. The operations therefore run on the
-//! [threads](blocking) of the pipe's user.
+//! hold that lock indefinitely in a `splice` that waits for a socket. The operations therefore run on
+//! [blocking threads](blocking) that are charged to the pipe's user.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,10 +15,10 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::read::CHUNK_BYTES;
-use super::{LocalEnd, ReadOutcome};
+use super::{LocalFd, ReadOutcome};
 use crate::{blocking, unix};
 
-impl LocalEnd {
+impl LocalFd {
     /// Reads from the pipe; returns `None` if it is empty. If this is cancelled, the next call returns the data.
     pub(super) async fn read_pipe(&self) -> io::Result<Option<ReadOutcome>> {
         let mut pending_read = self.pending_read.lock().await;
@@ -26,8 +26,10 @@ impl LocalEnd {
             let is_new = pending_read.is_none();
             let thread = match &mut *pending_read {
                 Some(thread) => thread,
-                None => pending_read
-                    .insert(blocking::start(self.uid, self.nonblocking_call(OFlags::RDONLY, read)).await),
+                None => {
+                    let read = self.nonblocking_call(OFlags::RDONLY, read_chunk);
+                    pending_read.insert(blocking::spawn_for_user(self.uid, read).await)
+                }
             };
             let read = thread.await;
             *pending_read = None;
@@ -41,11 +43,11 @@ impl LocalEnd {
         }
     }
 
-    /// Writes as much as fits.
+    /// Writes as many of `bytes` as fit into the pipe, and returns their number.
     pub(super) async fn write_pipe(&self, bytes: &[u8]) -> io::Result<Result<usize, Errno>> {
         let bytes = bytes.to_vec();
         let write = self.nonblocking_call(OFlags::WRONLY, move |pipe| rustix::io::write(pipe, &bytes));
-        let written = blocking::start(self.uid, write).await.await?;
+        let written = blocking::spawn_for_user(self.uid, write).await.await?;
         // Opening a FIFO that has no reader fails with `ENXIO`.
         Ok(written.map_err(|errno| if errno == Errno::NXIO { Errno::PIPE } else { errno }))
     }
@@ -53,7 +55,7 @@ impl LocalEnd {
     /// Returns whether all that was written to this pipe has been read.
     pub(crate) async fn is_drained(&self) -> io::Result<bool> {
         let pipe = Arc::clone(self.descriptor.get_ref());
-        blocking::run(self.uid, move || Ok(rustix::io::ioctl_fionread(&pipe)? == 0)).await
+        blocking::run_for_user(self.uid, move || Ok(rustix::io::ioctl_fionread(&pipe)? == 0)).await
     }
 
     /// Closes this pipe and, unlike dropping it, waits for the close to finish.
@@ -61,7 +63,7 @@ impl LocalEnd {
         let (pipe, uid) = (Arc::clone(self.descriptor.get_ref()), self.uid);
         drop(self);
         let close = move || drop(Arc::into_inner(pipe).map(Untrusted::into_inner));
-        Ok(blocking::start(uid, close).await.await?)
+        Ok(blocking::spawn_for_user(uid, close).await.await?)
     }
 
     /// Returns a closure that applies `work` to a descriptor with `O_NONBLOCK`. All copies of a descriptor share that
@@ -80,7 +82,7 @@ pub(crate) fn open_pipe(file: &OwnedFd, access: OFlags) -> Result<OwnedFd, Errno
     rustix::fs::open(unix::proc_fd_path(file), access | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
 }
 
-fn read(pipe: &OwnedFd) -> Result<Bytes, Errno> {
+fn read_chunk(pipe: &OwnedFd) -> Result<Bytes, Errno> {
     let mut buffer = Vec::with_capacity(CHUNK_BYTES);
     rustix::io::read(pipe, spare_capacity(&mut buffer))?;
     Ok(Bytes::copy_from_slice(&buffer))

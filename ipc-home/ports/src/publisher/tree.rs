@@ -12,33 +12,33 @@ use machine::accounts::groups_of;
 use machine::user_files::{Credentials, Handle};
 use rustix::fs::inotify::{self, WatchFlags};
 
-use crate::names::Name;
+use crate::names::PortName;
 use crate::users::User;
 
 /// An open handle to this node's ports directory.
 pub(super) struct PortTree {
     node_dir: Handle,
     /// Cached credentials of the owners of the symlinks followed so far, by uid and gid.
-    users: HashMap<(u32, u32), Credentials>,
+    link_owners: HashMap<(u32, u32), Credentials>,
 }
 
-/// The entries found in one user or service directory, at any depth.
+/// The sockets, FIFOs and symlinks found in one user or service directory, at any depth.
 #[derive(Default)]
 pub(super) struct DirectoryWalk {
-    pub(super) entries: BTreeMap<Name, Metadata>,
+    pub(super) entries: BTreeMap<PortName, Metadata>,
     /// Whether the walk stopped early, because there are more than [`FILES_MAX`] files of any kind.
     pub(super) is_truncated: bool,
-    files: usize,
+    file_count: usize,
 }
 
 impl PortTree {
     pub(super) fn open(node_dir: &Path) -> io::Result<PortTree> {
-        Ok(PortTree { node_dir: Handle::open_trusted(node_dir)?, users: HashMap::new() })
+        Ok(PortTree { node_dir: Handle::open_trusted(node_dir)?, link_owners: HashMap::new() })
     }
 
     /// Opens the socket or FIFO that a name refers to. A symlink is followed only to a socket that the link's owner can
     /// reach and owns; root's links may point to any socket. It waits for the file system that a link leads to.
-    pub(super) fn open_port(&mut self, name: &Name) -> Option<Handle> {
+    pub(super) fn open_port(&mut self, name: &PortName) -> Option<Handle> {
         let entry = self.node_dir.open_beneath(name.path()).ok()?;
         let (kind, uid, gid) = (entry.metadata().file_type(), entry.metadata().uid(), entry.metadata().gid());
         if !kind.is_symlink() {
@@ -46,7 +46,7 @@ impl PortTree {
         }
         let credentials =
             || User { groups: groups_of(uid), ..User::new(uid, gid).with_local_groups() }.into();
-        let owner = self.users.entry((uid, gid)).or_insert_with(credentials);
+        let owner = self.link_owners.entry((uid, gid)).or_insert_with(credentials);
         let directory = self.node_dir.open_beneath(Path::new(".").join(name.path()).parent()?).ok()?;
         let socket = directory.resolve_as(owner, &entry.link_target().ok()?).ok()?;
         let file = socket.metadata();
@@ -54,30 +54,31 @@ impl PortTree {
     }
 
     /// Opens the port with this name. A symlink does not count as a port.
-    pub(super) fn open_port_nofollow(&self, name: &Name) -> Option<Handle> {
+    pub(super) fn open_port_nofollow(&self, name: &PortName) -> Option<Handle> {
         let entry = self.node_dir.open_beneath(name.path()).ok()?;
         let kind = entry.metadata().file_type();
         (kind.is_socket() || kind.is_fifo()).then_some(entry)
     }
 
-    /// Returns the top-level names in this directory, which only root can create.
-    pub(super) fn top_level(&self, watcher: Option<&OwnedFd>) -> Vec<Name> {
+    /// Returns the top-level names in this node's ports directory, which only root can create.
+    pub(super) fn top_level_names(&self, watcher: Option<&OwnedFd>) -> Vec<PortName> {
         list_names(&self.node_dir, None, watcher).flatten().collect()
     }
 
     /// Returns the attributes of a file, without following links.
-    pub(super) fn metadata(&self, name: &Name) -> Option<Metadata> {
+    pub(super) fn metadata(&self, name: &PortName) -> Option<Metadata> {
         self.node_dir.open_beneath(name.path()).ok().map(|file| file.metadata().clone())
     }
 
-    /// Finds the entries at and below a name, and adds the directories to `watcher`.
-    pub(super) fn walk(&self, name: &Name, watcher: Option<&OwnedFd>) -> DirectoryWalk {
+    /// Finds the sockets, FIFOs and symlinks at and below `name`, and adds the directories to the inotify instance
+    /// `watcher`.
+    pub(super) fn walk(&self, name: &PortName, watcher: Option<&OwnedFd>) -> DirectoryWalk {
         let mut walk = DirectoryWalk::default();
-        self.visit(name.clone(), watcher, &mut walk);
+        self.walk_into(name.clone(), watcher, &mut walk);
         walk
     }
 
-    fn visit(&self, name: Name, watcher: Option<&OwnedFd>, walk: &mut DirectoryWalk) {
+    fn walk_into(&self, name: PortName, watcher: Option<&OwnedFd>, walk: &mut DirectoryWalk) {
         let Ok(file) = self.node_dir.open_beneath(name.path()) else { return };
         if !file.metadata().is_dir() {
             return walk
@@ -85,11 +86,11 @@ impl PortTree {
                 .extend(may_be_port(file.metadata()).then(|| (name, file.metadata().clone())));
         }
         for child in list_names(&file, Some(&name), watcher) {
-            walk.files += 1;
-            walk.is_truncated = walk.files > FILES_MAX;
+            walk.file_count += 1;
+            walk.is_truncated = walk.file_count > FILES_MAX;
             match child {
                 _ if walk.is_truncated => return,
-                Some(child) => self.visit(child, watcher, walk),
+                Some(child) => self.walk_into(child, watcher, walk),
                 None => {}
             }
         }
@@ -104,17 +105,17 @@ pub(super) fn may_be_port(file: &Metadata) -> bool {
 /// Lists a directory. Yields `None` for each file whose path is not a valid port name.
 fn list_names<'a>(
     directory: &Handle,
-    parent: Option<&'a Name>,
+    parent: Option<&'a PortName>,
     watcher: Option<&OwnedFd>,
-) -> impl Iterator<Item = Option<Name>> + use<'a> {
+) -> impl Iterator<Item = Option<PortName>> + use<'a> {
     if let Some(watcher) = watcher {
         let changes = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::ATTRIB;
         // Without the watch, the next periodic scan finds the change.
         let _ = inotify::add_watch(watcher, directory.path(), changes);
     }
     directory.entries().into_iter().flatten().flatten().map(move |entry| {
-        let path = parent.map_or(Path::new(""), Name::path).join(entry.file_name());
-        Name::try_from(path.into_os_string().into_string().ok()?).ok()
+        let path = parent.map_or(Path::new(""), PortName::path).join(entry.file_name());
+        PortName::try_from(path.into_os_string().into_string().ok()?).ok()
     })
 }
 

@@ -1,4 +1,4 @@
-//! Port quotas: selects which entries are listed when there are too many.
+//! Limits on the number of ports: selects which ones are published when there are too many.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -6,35 +6,35 @@ use std::path::Path;
 use machine::accounts::user_name;
 
 use super::tree::{FILES_MAX, PortTree};
-use crate::names::{Name, PORTS_MAX};
+use crate::names::{PORTS_MAX, PortName};
 
 /// A directory entry that may become a port.
 #[derive(Clone, Debug)]
 pub(super) struct PortCandidate {
-    pub(super) name: Name,
+    pub(super) name: PortName,
     /// The user whose quota the entry counts against.
     pub(super) uid: u32,
-    /// Whether the entry was in the previous listing.
-    pub(super) is_listed: bool,
+    /// Whether the entry was in the previously published port list.
+    pub(super) is_published: bool,
     /// Inode number, used as the age: a tmpfs numbers its inodes in order of creation.
     pub(super) inode: u64,
 }
 
-/// An exceeded limit that keeps ports from being listed.
+/// A limit that keeps some of this node's ports from being published to the other nodes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum LimitExceeded {
     #[error("the limit of {DIRECTORY_PORTS_MAX} ports in {0}/ is reached")]
-    PortsInDirectory(Name),
+    PortsInDirectory(PortName),
     #[error("the limit of {FILES_MAX} files in {0}/ is reached")]
-    FilesInDirectory(Name),
+    FilesInDirectory(PortName),
     #[error(
-        "the node's limit of {PORTS_MAX} ports is reached, and {} is among those who have the most",
+        "the node's limit of {PORTS_MAX} ports is reached, and {} is one of the users with the most ports",
         user_name(*.0)
     )]
     PortsOnNode(u32),
     #[error(
-        "the ports of {} that are links are not updated: one leads to a file system that does not answer",
+        "the symlinked ports of {} are not updated: one leads to a file system that does not respond",
         user_name(*.0)
     )]
     SymlinkTimeout(u32),
@@ -44,7 +44,7 @@ pub enum LimitExceeded {
 ///
 /// # Errors
 /// Returns the limit that is exceeded.
-pub fn check_limits(node_dir: &Path, port: &Name) -> Result<(), LimitExceeded> {
+pub fn check_limits(node_dir: &Path, port: &PortName) -> Result<(), LimitExceeded> {
     let directory = port.first_component();
     let Ok(walk) = PortTree::open(node_dir).map(|tree| tree.walk(&directory, None)) else { return Ok(()) };
     if walk.is_truncated {
@@ -54,10 +54,10 @@ pub fn check_limits(node_dir: &Path, port: &Name) -> Result<(), LimitExceeded> {
     if is_within_limit { Ok(()) } else { Err(LimitExceeded::PortsInDirectory(directory)) }
 }
 
-/// Keeps up to `limit` candidates, round-robin by user, so users with the most lose first. For each user, already
-/// listed ports have priority, then the oldest. Returns the users who lose some.
+/// Keeps up to `limit` candidate ports, round-robin by user, so that the users with the most lose ports first. For each
+/// user, already published ports have priority, then the oldest. Returns the users who lose some.
 pub(super) fn truncate_fairly(candidates: &mut Vec<PortCandidate>, limit: usize) -> BTreeSet<u32> {
-    candidates.sort_by_key(|candidate| (!candidate.is_listed, candidate.inode));
+    candidates.sort_by_key(|candidate| (!candidate.is_published, candidate.inode));
     let mut counts: HashMap<u32, usize> = HashMap::new();
     let rank = |candidate: PortCandidate| {
         (*counts.entry(candidate.uid).and_modify(|count| *count += 1).or_default(), candidate)
@@ -76,8 +76,8 @@ mod tests {
     use super::*;
 
     fn candidates(uid: u32, count: u64) -> Vec<PortCandidate> {
-        let name = |inode| Name::try_from(format!("uid{uid}/{inode}")).unwrap();
-        (0..count).map(|inode| PortCandidate { name: name(inode), uid, is_listed: false, inode }).collect()
+        let name = |inode| PortName::try_from(format!("uid{uid}/{inode}")).unwrap();
+        (0..count).map(|inode| PortCandidate { name: name(inode), uid, is_published: false, inode }).collect()
     }
 
     #[test]

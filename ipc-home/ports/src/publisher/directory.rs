@@ -21,7 +21,8 @@ pub(super) fn user_dir(uid: u32) -> PathBuf {
     }
 }
 
-pub(super) fn prepare(root: &Path, node: &str) -> io::Result<()> {
+/// Creates this node's ports directory, the `home` symlink to it, and the directories of the users in `/etc/passwd`.
+pub(super) fn create_node_dir(root: &Path, node: &str) -> io::Result<()> {
     let (home, previous) = (root.join(node), root.join(HOME_LINK).read_link().ok());
     create_public_dir(&home)?;
     mounts::mount_all([home.clone()], mounts::NODE_TMPFS_OPTIONS);
@@ -40,7 +41,7 @@ pub(super) fn prepare(root: &Path, node: &str) -> io::Result<()> {
     };
     let users: Vec<u32> = users.filter(has_directory).collect();
     mounts::mount_user_tmpfs(&home, mounts::subdirectories(&home));
-    users.iter().try_for_each(|&uid| link_user(root, uid))
+    users.iter().try_for_each(|&uid| create_user_symlink(root, uid))
 }
 
 /// Creates a user's directory, unless its name is taken, and the symlink by which clients find it.
@@ -52,7 +53,7 @@ pub(super) fn ensure_user_dir(root: &Path, uid: u32) -> io::Result<()> {
     let path = home.join(user_dir(uid));
     create_user_dir(&path, uid)?;
     mounts::mount_user_tmpfs(&home, [path]);
-    link_user(root, uid)
+    create_user_symlink(root, uid)
 }
 
 fn create_user_dir(path: &Path, uid: u32) -> io::Result<()> {
@@ -64,7 +65,7 @@ fn create_user_dir(path: &Path, uid: u32) -> io::Result<()> {
 
 /// Creates the symlink to a user's directory. This must come last, so that a client cannot bind a socket in a directory
 /// that is about to be mounted over.
-fn link_user(root: &Path, uid: u32) -> io::Result<()> {
+fn create_user_symlink(root: &Path, uid: u32) -> io::Result<()> {
     let link = root.join(homing_port::user_link(uid));
     if link.exists() {
         return Ok(());

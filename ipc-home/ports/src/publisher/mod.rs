@@ -1,5 +1,5 @@
-//! The agent's side of ports: lists this node's ports, and keeps the relay running and up to date while the cluster has
-//! any port.
+//! The agent's side of ports: finds this node's ports and publishes their list, and keeps the relay running and up to
+//! date while the cluster has any port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,15 +20,15 @@ use transport::NodeId;
 use transport::text::Text;
 
 use crate::control::Member;
-use crate::names::{Listing, PORTS_MAX};
+use crate::names::{PORTS_MAX, PortList};
 use crate::relay::Settings;
 use crate::users::TrustRule;
-use inspector::PortProber;
+use prober::PortProber;
 use supervisor::Supervisor;
 
 pub(crate) mod directory;
-pub(crate) mod inspector;
 mod mounts;
+pub(crate) mod prober;
 mod quota;
 mod scan;
 mod supervisor;
@@ -37,24 +37,26 @@ mod tree;
 pub use mounts::{NO_MOUNTS_VARIABLE, unmount_all};
 pub use quota::{LimitExceeded, check_limits};
 
-/// The agent's handle to the task that lists ports and supervises the relay.
+/// The agent's handle to the task that publishes this node's ports and supervises the relay.
 #[derive(Clone, Debug)]
-pub struct Registrar {
+pub struct PortPublisher {
     root: PathBuf,
-    own_listing: watch::Sender<Listing>,
+    own_list: watch::Sender<PortList>,
     cluster: watch::Sender<ClusterPorts>,
-    inspector: Arc<Mutex<PortProber>>,
+    prober: Arc<Mutex<PortProber>>,
 }
+
+pub use PortPublisher as Registrar;
 
 /// The inotify instance that watches this node's ports directory, if one could be created.
 type Inotify = Option<Arc<AsyncFd<OwnedFd>>>;
 
-/// The agent's view of the cluster's members and their listings.
+/// The agent's view of the cluster's members and their port lists.
 #[derive(Clone, Debug, Default)]
 struct ClusterPorts {
     /// All members, including this node.
     members: Vec<Member>,
-    listings: BTreeMap<NodeId, Arc<Listing>>,
+    port_lists: BTreeMap<NodeId, Arc<PortList>>,
 }
 
 /// Configuration for starting the relay and attaching to it.
@@ -66,37 +68,38 @@ pub struct RelayConfig {
     pub log: PathBuf,
     /// Settings that are fixed for the relay's lifetime.
     pub settings: Settings,
-    /// The users on whose behalf other nodes may connect.
+    /// The rules that say on behalf of which users other nodes may connect.
     pub trust: Vec<TrustRule>,
 }
 
-impl Registrar {
+impl PortPublisher {
     /// Creates this node's directory below the ports root `root`.
     ///
     /// # Errors
     /// Fails if the directory cannot be created.
-    pub fn new(root: PathBuf, node: &str) -> io::Result<Registrar> {
-        directory::prepare(&root, node)?;
-        let own_listing = watch::Sender::new(Listing { version: (unix_ms(), 0), ..Listing::default() });
-        Ok(Registrar { root, own_listing, cluster: watch::Sender::default(), inspector: Arc::default() })
+    pub fn new(root: PathBuf, node: &str) -> io::Result<PortPublisher> {
+        directory::create_node_dir(&root, node)?;
+        let own_list = watch::Sender::new(PortList { version: (unix_ms(), 0), ..PortList::default() });
+        Ok(PortPublisher { root, own_list, cluster: watch::Sender::default(), prober: Arc::default() })
     }
 
-    /// Runs forever. Sends this node's listing to `listings` for the other nodes, and messages for users to `notices`.
+    /// Scans for ports and supervises the relay, forever. Sends this node's port list to `port_lists` for the other
+    /// nodes, and warnings for the event log to `notices`.
     pub async fn run(
         self,
         config: RelayConfig,
-        listings: watch::Sender<Option<Listing>>,
+        port_lists: watch::Sender<Option<PortList>>,
         notices: mpsc::Sender<Text>,
     ) {
         let node_dir = self.root.join(&config.settings.node_name);
         let watcher = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).map_err(io::Error::from);
         let watcher = watcher.and_then(readiness::readable).ok().map(Arc::new);
-        // Scan before publishing anything: an empty listing from a restarted agent would remove ports and break
+        // Scan before publishing anything: an empty port list from a restarted agent would remove ports and break
         // connections.
         self.scan(node_dir.clone(), watcher.clone()).await;
-        let (own_listing, cluster) = (self.own_listing.subscribe(), self.cluster.subscribe());
+        let (own_list, cluster) = (self.own_list.subscribe(), self.cluster.subscribe());
         let supervisor =
-            Supervisor { registrar: &self, config, listings, notices: &notices, own_listing, cluster };
+            Supervisor { publisher: &self, config, port_lists, notices: &notices, own_list, cluster };
         tokio::join!(self.scan_loop(node_dir, watcher, &notices), supervisor.run());
     }
 
@@ -108,22 +111,22 @@ impl Registrar {
             }
             let has_left = |id: &NodeId| members.iter().all(|member| member.id != *id);
             for id in cluster.members.iter().map(|member| member.id).filter(has_left) {
-                cluster.listings.remove(&id);
+                cluster.port_lists.remove(&id);
             }
             cluster.members = members;
             true
         });
     }
 
-    /// Stores a listing received from another node, unless it is outdated.
-    pub fn on_listing(&self, node: NodeId, mut listing: Listing) {
-        listing.ports.truncate(PORTS_MAX);
+    /// Stores a port list received from another node, unless it is outdated.
+    pub fn on_listing(&self, node: NodeId, mut port_list: PortList) {
+        port_list.ports.truncate(PORTS_MAX);
         self.cluster.send_modify(|cluster| {
-            let (agent_started_ms, number) = listing.version;
+            let (agent_started_ms, number) = port_list.version;
             let is_newer =
-                |stored: &Arc<Listing>| stored.version.0 != agent_started_ms || stored.version.1 < number;
-            if cluster.listings.get(&node).is_none_or(is_newer) {
-                cluster.listings.insert(node, Arc::new(listing));
+                |stored: &Arc<PortList>| stored.version.0 != agent_started_ms || stored.version.1 < number;
+            if cluster.port_lists.get(&node).is_none_or(is_newer) {
+                cluster.port_lists.insert(node, Arc::new(port_list));
             }
         });
     }
@@ -135,8 +138,8 @@ impl Registrar {
         }
     }
 
-    /// Rescans soon after each change and then every second, because no event reports that a server has started
-    /// listening on its new file or has died.
+    /// Rescans the ports directory soon after each change and then every second, because no event reports that a server
+    /// has started listening on its new file or has died.
     async fn scan_loop(&self, node_dir: PathBuf, watcher: Inotify, notices: &mpsc::Sender<Text>) {
         let mut pause = SCAN_INTERVAL;
         let mut last_seen: BTreeMap<LimitExceeded, Instant> = BTreeMap::new();
@@ -148,18 +151,18 @@ impl Registrar {
                 let _ = watcher.async_io(Interest::READABLE, read).await;
             };
             let max_pause =
-                if self.own_listing.borrow().ports.is_empty() { EMPTY_SCAN_INTERVAL } else { SCAN_INTERVAL };
+                if self.own_list.borrow().ports.is_empty() { EMPTY_SCAN_INTERVAL } else { SCAN_INTERVAL };
             let has_changed = timeout(pause.min(max_pause), change).await.is_ok();
             pause = if has_changed { RESCAN_DELAY } else { (pause * 4).min(max_pause) };
             let started = Instant::now();
             last_seen.retain(|_, at| at.elapsed() < LIMIT_REPORT_COOLDOWN);
-            for excess in self.scan(node_dir.clone(), watcher.clone()).await {
-                let text = match excess {
-                    LimitExceeded::SymlinkTimeout(_) => excess.to_string(),
-                    _ => format!("some ports are missing on other nodes: {excess}; remove unused ones"),
+            for limit in self.scan(node_dir.clone(), watcher.clone()).await {
+                let text = match limit {
+                    LimitExceeded::SymlinkTimeout(_) => limit.to_string(),
+                    _ => format!("some ports are missing on other nodes: {limit}; remove unused ones"),
                 };
-                if last_seen.contains_key(&excess) || notices.try_send(text.as_str().into()).is_ok() {
-                    last_seen.insert(excess, started);
+                if last_seen.contains_key(&limit) || notices.try_send(text.as_str().into()).is_ok() {
+                    last_seen.insert(limit, started);
                 }
             }
             // Rate-limit the scans, so that a user who changes files constantly costs only a fraction of a CPU.
@@ -167,31 +170,33 @@ impl Registrar {
         }
     }
 
-    /// Updates the listing, and returns the limits that were exceeded.
+    /// Scans the ports directory once and updates this node's port list. Returns the limits that were exceeded.
     async fn scan(&self, node_dir: PathBuf, watcher: Inotify) -> BTreeSet<LimitExceeded> {
-        let listed = self.own_listing.borrow().ports.clone();
-        let inspector = Arc::clone(&self.inspector);
+        let listed = self.own_list.borrow().ports.clone();
+        let prober = Arc::clone(&self.prober);
         let scanned = spawn_blocking(move || {
-            let mut inspector = inspector.lock().unwrap_or_else(PoisonError::into_inner);
-            scan::scan(&node_dir, watcher.as_deref().map(AsyncFd::get_ref), &listed, &mut inspector)
+            let mut prober = prober.lock().unwrap_or_else(PoisonError::into_inner);
+            scan::scan_ports(&node_dir, watcher.as_deref().map(AsyncFd::get_ref), &listed, &mut prober)
         });
         let Ok((ports, exceeded_limits)) = scanned.await else { return BTreeSet::new() };
-        self.update_listing(|listing| listing.ports = ports);
+        self.update_port_list(|port_list| port_list.ports = ports);
         exceeded_limits
     }
 
-    fn update_listing(&self, change: impl FnOnce(&mut Listing)) {
-        self.own_listing.send_if_modified(|listing| {
-            let before = listing.clone();
-            change(listing);
-            let is_new = *listing != before;
-            listing.version.1 += u64::from(is_new);
+    /// Applies `change` to this node's port list, and increments its version if it differs.
+    fn update_port_list(&self, change: impl FnOnce(&mut PortList)) {
+        self.own_list.send_if_modified(|port_list| {
+            let before = port_list.clone();
+            change(port_list);
+            let is_new = *port_list != before;
+            port_list.version.1 += u64::from(is_new);
             is_new
         });
     }
 }
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between scans while this node has no port.
 const EMPTY_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 const RESCAN_DELAY: Duration = Duration::from_millis(15);
 

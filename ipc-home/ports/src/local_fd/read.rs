@@ -1,8 +1,8 @@
 //! Reads the data that a program has sent.
 //!
 //! The kernel resets the peer only if the closing socket has unread data, and a killed relay must not look like a
-//! server that has finished. So all data is read with `MSG_PEEK` first, and the last byte or message is *held*: it
-//! stays in the socket until the next one arrives or the connection closes cleanly.
+//! server that has finished. So all data is read with `MSG_PEEK` first, and the last byte or message stays in the
+//! socket until the next one arrives or the connection closes cleanly.
 
 use std::cell::RefCell;
 use std::io;
@@ -18,31 +18,32 @@ use rustix::net::{RecvFlags, recv};
 use tokio::time::timeout;
 use transport::frame::TAIL_BYTES_MAX;
 
-use super::{EndType, FdType, LocalEnd, classify_all};
+use super::{FdType, IpcKind, LocalFd, classify_fds};
 use crate::blocking;
 use crate::names::SocketKind;
 
+/// The result of reading from a program's socket or pipe.
 pub(crate) enum ReadOutcome {
     Message(Bytes, Vec<(FdType, Untrusted)>),
     /// End of file: the program will send nothing more.
     Eof,
 }
 
-impl LocalEnd {
+impl LocalFd {
     /// Waits for the next message or EOF. Cancel-safe.
     pub(crate) async fn read(&self) -> io::Result<ReadOutcome> {
         loop {
             if let Some(read) = self.read_now().await? {
                 return Ok(read);
             }
-            if let Some(bytes) = self.held_bytes.get().filter(|bytes| *bytes > ALWAYS_HOLD_BYTES)
+            if let Some(bytes) = self.peeked_bytes.get().filter(|bytes| *bytes > HARMLESS_UNREAD_BYTES)
                 && timeout(SENDER_STALL_TIMEOUT, self.descriptor.readable()).await.is_err()
                 && sockets::peer_of(&self.descriptor).is_none_or(|peer| peer.is_congested)
             {
-                // A single held byte keeps its whole buffer charged to the sender, which may be blocked until that is
+                // A single unread byte keeps its whole buffer charged to the sender, which may be blocked until that is
                 // freed.
-                self.hold_limit.set((bytes / 2).max(ALWAYS_HOLD_BYTES));
-                self.consume_held()?;
+                self.peek_limit.set((bytes / 2).max(HARMLESS_UNREAD_BYTES));
+                self.consume_peeked()?;
             }
             self.descriptor.readable().await?.clear_ready();
         }
@@ -50,10 +51,10 @@ impl LocalEnd {
 
     /// Reads the available data; returns `None` if there is none. Cancel-safe.
     pub(crate) async fn read_now(&self) -> io::Result<Option<ReadOutcome>> {
-        match self.end_type {
-            EndType::PipeWriter => Ok(Some(ReadOutcome::Eof)),
-            EndType::PipeReader => self.read_pipe().await,
-            EndType::Socket(_) => {
+        match self.ipc_kind {
+            IpcKind::PipeWriter => Ok(Some(ReadOutcome::Eof)),
+            IpcKind::PipeReader => self.read_pipe().await,
+            IpcKind::Socket(_) => {
                 blocking::wait_for_pending_closes(self.uid).await?;
                 self.try_read()
             }
@@ -66,10 +67,10 @@ impl LocalEnd {
         if let Some(ahead) = self.read_ahead.take() {
             return Ok(Some(ahead));
         }
-        let read = with_message_buffer(|buffer| match self.end_type {
-            EndType::PipeReader | EndType::PipeWriter => Err(rustix::io::Errno::NOTSOCK.into()),
-            EndType::Socket(SocketKind::Stream) => self.read_bytes(&mut buffer[..CHUNK_BYTES]),
-            EndType::Socket(kind) => self.read_message(kind, buffer),
+        let read = with_message_buffer(|buffer| match self.ipc_kind {
+            IpcKind::PipeReader | IpcKind::PipeWriter => Err(rustix::io::Errno::NOTSOCK.into()),
+            IpcKind::Socket(SocketKind::Stream) => self.read_bytes(&mut buffer[..CHUNK_BYTES]),
+            IpcKind::Socket(kind) => self.read_message(kind, buffer),
         });
         match read {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
@@ -77,9 +78,10 @@ impl LocalEnd {
         }
     }
 
-    /// Consumes the held byte or message, so that closing the socket does not reset the peer.
-    pub(crate) fn consume_held(&self) -> io::Result<()> {
-        self.held_bytes.take().map_or(Ok(()), |_| self.consume(&mut [0]).map(drop))
+    /// Removes from the socket the last byte or message, which was only peeked at, so that closing the socket does not
+    /// reset the peer.
+    pub(crate) fn consume_peeked(&self) -> io::Result<()> {
+        self.peeked_bytes.take().map_or(Ok(()), |_| self.consume(&mut [0]).map(drop))
     }
 
     fn read_message(&self, kind: SocketKind, buffer: &mut [u8]) -> io::Result<ReadOutcome> {
@@ -87,10 +89,10 @@ impl LocalEnd {
         if kind == SocketKind::Seqpacket && peeked.sender.is_none() {
             return Ok(ReadOutcome::Eof);
         }
-        let fds = classify_all(peeked.descriptors)?;
-        self.consume_held()?;
-        // Never hold a message that carries descriptors: it would keep them open.
-        self.hold(peeked.bytes, kind == SocketKind::Seqpacket && fds.is_empty())?;
+        let fds = classify_fds(peeked.descriptors)?;
+        self.consume_peeked()?;
+        // Never leave a message with descriptors unread: that would keep them open.
+        self.leave_unread(peeked.bytes, kind == SocketKind::Seqpacket && fds.is_empty())?;
         Ok(ReadOutcome::Message(Bytes::copy_from_slice(&buffer[..peeked.bytes]), fds))
     }
 
@@ -103,17 +105,17 @@ impl LocalEnd {
             return Ok(ReadOutcome::Eof);
         };
         let mut bytes = Bytes::copy_from_slice(&buffer[..count]);
-        if classify_all(descriptors)?.is_empty() {
+        if classify_fds(descriptors)?.is_empty() {
             self.consume_all_but_last(count, buffer)?;
             return Ok(ReadOutcome::Message(bytes, Vec::new()));
         }
         // The descriptors are attached to one of these bytes or to a later one. Only reading byte by byte reveals
         // which.
-        self.consume_held()?;
+        self.consume_peeked()?;
         let searched = count.min(FD_SEARCH_BYTES_MAX);
         for at in 0..searched {
             let received = receive(self.descriptor.as_fd(), &mut [0], false)?.charge(self.uid);
-            let fds = classify_all(received.descriptors)?;
+            let fds = classify_fds(received.descriptors)?;
             if !fds.is_empty() {
                 self.consume_all_but_last(count - at - 1, buffer)?;
                 let with_fds = ReadOutcome::Message(bytes.split_off(at), fds);
@@ -128,20 +130,23 @@ impl LocalEnd {
         Ok(ReadOutcome::Message(bytes.split_to(searched), Vec::new()))
     }
 
-    /// Consumes the previously held byte and all but the last of `count` peeked bytes.
+    /// Removes from the socket the byte that the previous read left there, and all but the last of `count` peeked
+    /// bytes.
     fn consume_all_but_last(&self, count: usize, buffer: &mut [u8]) -> io::Result<()> {
         let Some(others) = count.checked_sub(1) else { return Ok(()) };
-        let mut remaining = others + usize::from(self.held_bytes.take().is_some());
+        let mut remaining = others + usize::from(self.peeked_bytes.take().is_some());
         while remaining > 0 {
             let consumed = NonZero::new(self.consume(&mut buffer[..remaining])?);
             remaining -= consumed.ok_or(io::ErrorKind::UnexpectedEof)?.get();
         }
-        self.hold(count, true)
+        self.leave_unread(count, true)
     }
 
-    fn hold(&self, bytes: usize, may_hold: bool) -> io::Result<()> {
-        self.held_bytes.set(Some(bytes));
-        if may_hold && bytes <= self.hold_limit.get() { Ok(()) } else { self.consume_held() }
+    /// Leaves the last byte or message of a read of `bytes` bytes in the socket if that is allowed, and consumes it
+    /// otherwise.
+    fn leave_unread(&self, bytes: usize, may_leave: bool) -> io::Result<()> {
+        self.peeked_bytes.set(Some(bytes));
+        if may_leave && bytes <= self.peek_limit.get() { Ok(()) } else { self.consume_peeked() }
     }
 
     fn peek(&self, buffer: &mut [u8]) -> io::Result<ReceivedMessage> {
@@ -153,7 +158,7 @@ impl LocalEnd {
         }
     }
 
-    /// Consumes data that was already peeked at.
+    /// Removes data from the socket that was already read with `MSG_PEEK`.
     fn consume(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             // A program that has kept a copy of the socket can replace the peeked data with messages that carry
@@ -179,11 +184,13 @@ pub(crate) fn with_message_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
 /// Maximum number of stream bytes in one frame.
 pub(super) const CHUNK_BYTES: usize = 128 << 10;
 
-/// Maximum number of bytes that are read one by one before yielding to other connections.
+/// Maximum number of bytes that are read one by one, to find the byte that carries passed descriptors, before other
+/// connections get a turn.
 const FD_SEARCH_BYTES_MAX: usize = 4096;
 
-/// Holding this many bytes leaves the sender writable even with the smallest `SO_SNDBUF`.
-const ALWAYS_HOLD_BYTES: usize = 128;
+/// A read of up to this size may always stay in the socket: the sender can still write, even with the smallest
+/// `SO_SNDBUF`.
+const HARMLESS_UNREAD_BYTES: usize = 128;
 
-/// A sender that is silent for this long may be blocked by the held data.
+/// A program that sends nothing for this long may be blocked by the data that the relay has left unread in its socket.
 const SENDER_STALL_TIMEOUT: Duration = Duration::from_millis(5);
