@@ -36,7 +36,7 @@ impl Context<'_> {
         let pid = self.programs.representative_pid(process).unwrap_or(process.pid);
         match self.peers.name_of_number(node) {
             name if name == self.me.name => self.programs.confinement_of(process.pid).is_none(),
-            // A family that is away may have older wardens, so only a refusal shows which nodes it cannot use.
+            // A family that is away may have older wardens. The negotiation checks their version.
             _ if !self.is_away(process) && self.runs_another_version(node) => false,
             name => self.programs.may_run_at(self.cluster_state, pid, &name),
         }
@@ -44,7 +44,12 @@ impl Context<'_> {
 
     /// Returns whether a node is known to refuse the programs that leave this home now, because of its version.
     pub(super) fn runs_another_version(&self, node: NodeNumber) -> bool {
-        self.peers.id_of_number(node).is_some_and(|id| limits::runs_another_version(self.peers, id))
+        self.runs_current_version(node) == Some(false)
+    }
+
+    /// Returns whether a peer starts wardens of this build's version. `None` if that is unknown, or for this node.
+    pub(super) fn runs_current_version(&self, node: NodeNumber) -> Option<bool> {
+        limits::runs_current_version(self.peers, self.peers.id_of_number(node)?)
     }
 
     /// Returns whether `node` hosts the body of a process of this home.

@@ -61,8 +61,7 @@ impl Balancer {
             mem_mib: usage.mem_mib,
             affinity: usage.affinity(),
         });
-        let entries = self.gossip.table().freshest(now, usize::MAX);
-        let nodes: Vec<NodeLoad> = entries.iter().filter_map(|entry| entry.load().ok()).collect();
+        let nodes = self.gossiped_loads(now);
         let tick = evict::Event::Tick { bodies: &leaving.collect::<Vec<_>>(), nodes: &nodes };
         for action in eviction.step(tick, &distance, &tunables) {
             match action {
@@ -74,8 +73,11 @@ impl Balancer {
                     let is_own = usage.process.home == context.me.id;
                     let is_allowed_target =
                         |node: &&NodeLoad| !is_own || context.may_run_on(&usage.process, node.node);
-                    let targets =
-                        eviction_targets(nodes.iter().filter(is_allowed_target), to, tunables.max_attempts);
+                    let targets = eviction_targets(
+                        nodes.iter().filter(is_allowed_target),
+                        Some(to),
+                        tunables.max_attempts,
+                    );
                     let (source, benefit_min_s) = (LoadEntry::from_load(&local_load), tunables.benefit_min_s);
                     let request = RebalanceRequest { usage, cause, source, benefit_min_s, targets };
                     self.submit_request(context, request);
@@ -117,16 +119,14 @@ fn set_guests_throttled(families: &Families, throttle: bool) {
 }
 
 /// Returns the nodes to ask: `first`, followed by all other open nodes in case the process may not run on `first`.
-fn eviction_targets<'a>(
+pub(super) fn eviction_targets<'a>(
     nodes: impl Iterator<Item = &'a NodeLoad>,
-    first: NodeNumber,
+    first: Option<NodeNumber>,
     count: usize,
 ) -> Vec<(LoadEntry, Estimate)> {
-    let mut order: Vec<&NodeLoad> =
-        nodes.filter(|node| node.node == first || node.admission.is_open()).collect();
-    order.sort_by(|a, b| {
-        (a.node != first).cmp(&(b.node != first)).then(a.slowdown().total_cmp(&b.slowdown()))
-    });
+    let is_first = |node: &NodeLoad| Some(node.node) == first;
+    let mut order: Vec<&NodeLoad> = nodes.filter(|node| is_first(node) || node.admission.is_open()).collect();
+    order.sort_by(|a, b| is_first(b).cmp(&is_first(a)).then(a.slowdown().total_cmp(&b.slowdown())));
     order.into_iter().take(count).map(|node| (LoadEntry::from_load(node), Estimate::default())).collect()
 }
 

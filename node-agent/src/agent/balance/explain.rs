@@ -53,10 +53,8 @@ impl Balancer {
         let tunables = self.tunables;
         let mem_mib = memory_bytes.map_or(tunables.memory_guess_mib, super::mib);
         let program = Program { demand: 1.0, mem_mib, affinity: Affinity::home_only(me) };
-        let entries = self.gossip.table().freshest(now, usize::MAX);
-        let others = entries.iter().filter_map(|entry| entry.load().ok());
-        let others: Vec<NodeLoad> =
-            others.filter(|other| !context.runs_another_version(other.node)).collect();
+        let mut others = self.gossiped_loads(now);
+        others.retain(|other| !context.runs_another_version(other.node));
         let distance = self.distances(context);
         let offers = placement::rank(&program, &home, &others, &distance, &mut self.random, &tunables);
         let fits = home.plus_load(0.0, mem_mib).memory_share() <= tunables.memory_hard;

@@ -162,6 +162,9 @@ struct TrackedFamily {
     retry_after: Duration,
     /// Whether a migration of the family has been refused outright. Only the first refusal is logged.
     was_refused: bool,
+    /// Whether the wardens that made the family's last offer have this build's version. `None` until this agent has
+    /// seen an offer: wardens outlive upgrades.
+    has_current_wardens: Option<bool>,
     /// Last known usage: as measured here, or as its guest reported in a rebalance request.
     last_usage: Option<FamilyUsage>,
     /// Rate at which the family dirtied memory during its last migration, in MiB/s.

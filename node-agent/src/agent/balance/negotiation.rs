@@ -3,18 +3,22 @@
 
 use std::time::Duration;
 
+use cluster::membership::node_number;
 use policy::balance::decision::{Decision, DecisionOutcome, Estimate, LoadSummary};
 use policy::balance::placement;
 use policy::balance::reservations::Refusal;
 use policy::balance::search::{TargetQuery, TargetSearch};
-use policy::balance::{Cause, NodeNumber};
+use policy::balance::{Cause, NodeLoad, NodeNumber};
 use policy::gossip::{self, LoadEntry};
 use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
+use protocol::control::Offer;
 use protocol::peer::PeerResponse;
 use tokio::sync::oneshot;
 use transport::{NodeId, ProcessId};
 
+use super::eviction::eviction_targets;
 use super::{Action, Balancer, Context};
+use crate::mover::limits::has_current_wardens;
 
 /// A rebalance request whose candidate targets are being asked for capacity.
 #[derive(Debug)]
@@ -60,7 +64,6 @@ impl Balancer {
             return self.finish_negotiation(negotiation(request), None, now);
         }
         request.targets.truncate(tunables.max_attempts);
-        request.targets.retain(|(target, _)| context.may_run_on(&process, NodeNumber(target.node)));
         let is_own = from == context.me.id;
         let tracked = self.tracked_family(process);
         request.usage.dirty_mib_s = tracked.dirty_mib_s;
@@ -69,20 +72,32 @@ impl Balancer {
             // usage.
             tracked.last_usage = Some(request.usage.clone());
         }
-        let migration_history = &tracked.migration_history;
-        if !migration_history.may_leave(request.cause, now, &tunables) {
-            request.targets.clear();
-        }
-        request.targets.retain(|(target, _)| {
-            migration_history.may_go_to(NodeNumber(target.node), request.cause, now, &tunables)
-        });
-        if tracked.was_refused && request.cause != Cause::Benefit && !request.targets.is_empty() {
+        let (was_refused, history) = (tracked.was_refused, tracked.migration_history.clone());
+        let wardens_are_current = tracked.has_current_wardens.filter(|_| context.is_away(&process));
+        let (cause, source) = (request.cause, NodeNumber(request.source.node));
+        let is_allowed = |node| {
+            history.may_leave(cause, now, &tunables)
+                && history.may_go_to(node, cause, now, &tunables)
+                && context.may_run_on(&process, node)
+                && may_be_same_version(wardens_are_current, context.runs_current_version(node))
+        };
+        let mut spare_nodes = if cause.is_load_balancing() { Vec::new() } else { self.gossiped_loads(now) };
+        spare_nodes.retain(|spare| spare.node != source);
+        replace_unusable_targets(&mut request.targets, &spare_nodes, is_allowed);
+        // An eviction names home first once another node has failed, and must then not be diverted again.
+        let is_elsewhere = |(target, _): &(LoadEntry, _)| target.node != node_number(context.me.id).0;
+        if was_refused && cause != Cause::Benefit && request.targets.first().is_some_and(is_elsewhere) {
             // Ask a random target first, because the best one may be the very one that always refuses this family.
             let other = self.random.below(request.targets.len());
             request.targets.swap(0, other);
         }
         self.negotiations.insert(process, negotiation(request));
         self.query_next_target(context, process);
+    }
+
+    /// Records the version of a family's wardens from their offer, so that nodes of another version are not asked.
+    pub(in crate::agent) fn record_warden_version(&mut self, offer: &Offer) {
+        self.tracked_family(offer.process).has_current_wardens = Some(has_current_wardens(&offer.needs));
     }
 
     /// Asks the next target for capacity. If there is none, the family stays.
@@ -200,6 +215,26 @@ impl Balancer {
     }
 }
 
+/// Returns false if a family's wardens and a node are known to have different versions. Each argument is whether that
+/// side has this build's version, if that is known.
+fn may_be_same_version(wardens_are_current: Option<bool>, node_is_current: Option<bool>) -> bool {
+    wardens_are_current.zip(node_is_current).is_none_or(|(wardens, node)| wardens == node)
+}
+
+/// Removes the targets that are not allowed, and appends as many of the least loaded `spare_nodes` that are. A guest
+/// proposes only a few targets, and does not know which of them the family can use.
+fn replace_unusable_targets(
+    targets: &mut Vec<(LoadEntry, Estimate)>,
+    spare_nodes: &[NodeLoad],
+    is_allowed: impl Fn(NodeNumber) -> bool,
+) {
+    let removed = targets.extract_if(.., |(target, _)| !is_allowed(NodeNumber(target.node))).count();
+    let is_listed = |node: NodeNumber| targets.iter().any(|(target, _)| target.node == node.0);
+    let usable = spare_nodes.iter().filter(|spare| !is_listed(spare.node) && is_allowed(spare.node));
+    let replacements = eviction_targets(usable, None, removed);
+    targets.extend(replacements);
+}
+
 /// Builds the decision from the figures of both nodes. Returns `None` if they are invalid.
 fn build_decision(
     negotiation: &Negotiation,
@@ -218,4 +253,28 @@ fn build_decision(
         target_estimate: Some(target_estimate),
         outcome: DecisionOutcome::Migrate,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_known_version_mismatch_excludes_a_node() {
+        for is_current in [false, true] {
+            assert!(may_be_same_version(Some(is_current), Some(is_current)));
+            assert!(!may_be_same_version(Some(is_current), Some(!is_current)));
+            assert!(may_be_same_version(Some(is_current), None));
+            assert!(may_be_same_version(None, Some(is_current)));
+        }
+    }
+
+    #[test]
+    fn eviction_asks_a_usable_node_that_the_guest_did_not_propose() {
+        let node = |number| NodeLoad::new(NodeNumber(number), 1.0, 1.0, 1000.0).unwrap();
+        let nodes: Vec<NodeLoad> = (1..=40).map(node).collect();
+        let mut targets = eviction_targets(nodes.iter(), Some(NodeNumber(1)), 16);
+        replace_unusable_targets(&mut targets, &nodes, |node| [3, 40].contains(&node.0));
+        assert_eq!(targets.iter().map(|(target, _)| target.node).collect::<Vec<_>>(), [3, 40]);
+    }
 }

@@ -119,6 +119,11 @@ impl Balancer {
         Some(RebalanceRequest { usage, cause: best.cause, source, benefit_min_s, targets })
     }
 
+    /// Returns the load of every other node, as it was gossiped.
+    pub(super) fn gossiped_loads(&self, now: Duration) -> Vec<NodeLoad> {
+        self.gossip.table().freshest(now, usize::MAX).iter().filter_map(|entry| entry.load().ok()).collect()
+    }
+
     /// Returns the loads of the other nodes that a decision considers, adjusted for comparison with this node.
     pub(super) fn candidate_loads(&self, local_load: &NodeLoad, now: Duration) -> Vec<NodeLoad> {
         let entries = self.gossip.table().freshest(now, self.tunables.window);

@@ -145,6 +145,7 @@ impl Agent {
                 Action::SendToWarden(message) => active.send_to_warden(message),
                 Action::Place { node, offer } => {
                     active.progress.bytes_total = Some(offer.needs.memory_bytes);
+                    self.balancer.record_warden_version(&offer);
                     self.send_offer_to_target(move_id, &node, offer, PeerRequest::Place);
                 }
                 Action::Check { node, offer } => {

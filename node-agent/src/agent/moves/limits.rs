@@ -17,11 +17,10 @@ pub(in crate::agent) fn cached_limits(peers: &Peers, id: NodeId) -> Limits {
     peers.get(id).map_or_else(Limits::default, |peer| Limits::from_capabilities(&peer.capabilities))
 }
 
-/// Returns whether a node is known to refuse the wardens that this node starts. One whose capabilities have not arrived
-/// yet is worth asking.
-pub(in crate::agent) fn runs_another_version(peers: &Peers, id: NodeId) -> bool {
-    peers.get(id).is_some_and(|peer| peer.capabilities != Capabilities::default())
-        && cached_limits(peers, id).family_protocol != Some(FAMILY_PROTOCOL)
+/// Returns whether a node starts wardens of this build's version, or `None` if its capabilities have not arrived yet.
+pub(in crate::agent) fn runs_current_version(peers: &Peers, id: NodeId) -> Option<bool> {
+    peers.get(id).filter(|peer| peer.capabilities != Capabilities::default())?;
+    Some(cached_limits(peers, id).family_protocol == Some(FAMILY_PROTOCOL))
 }
 
 /// Asks the home warden on `socket` for its family's requirements, unless none of `nodes` restricts them.
