@@ -116,6 +116,11 @@ impl Families {
         }
     }
 
+    /// Returns whether `pid` is a home warden, including one that is exiting because its family is back home.
+    pub(in crate::agent) fn is_home_warden(&self, pid: u32) -> bool {
+        self.0.values().any(|family| family.status.role == WardenRole::Home && family.status.pid == pid)
+    }
+
     /// Returns the last status of the warden at this socket.
     pub(in crate::agent) fn status(&self, socket: &Path) -> Option<&WardenStatus> {
         self.0.get(socket).map(|family| &family.status)

@@ -95,10 +95,24 @@ impl Inspector {
         self.refusals.insert(process.pid, Refusal { process, at: Instant::now(), reason });
     }
 
-    /// Returns why a process cannot leave home, if that is known.
-    pub(in crate::agent) fn obstacle(&self, pid: u32) -> Option<&str> {
-        let inspected = self.inspections.get(&pid).and_then(|inspection| inspection.obstacle.as_deref());
-        inspected.or_else(|| Some(&self.refusals.get(&pid)?.reason))
+    /// Returns why a process cannot leave home, if that is known. `is_home_warden` identifies the tracers that do not
+    /// prevent a migration.
+    pub(in crate::agent) fn obstacle(
+        &self,
+        pid: u32,
+        is_home_warden: impl Fn(u32) -> bool,
+    ) -> Option<String> {
+        let inspection = self.inspections.get(&pid);
+        // Reread the tracer: a home warden stays attached for a moment after its process has come home.
+        if inspection.is_some_and(|inspection| inspection.process.tracer != 0)
+            && let Some(Process { tracer, .. }) = procfs::process(pid)
+            && tracer != 0
+            && !is_home_warden(tracer)
+        {
+            return Some(format!("it is traced by process {tracer}"));
+        }
+        let inspected = inspection.and_then(|inspection| inspection.obstacle.clone());
+        inspected.or_else(|| Some(self.refusals.get(&pid)?.reason.clone()))
     }
 
     /// Returns whether it is known with which processes this one would migrate.
@@ -142,12 +156,11 @@ impl Inspector {
 
 fn inspect(process: Process) -> Inspection {
     let pid = process.pid;
-    let traced = (process.tracer != 0).then(|| format!("it is traced by process {}", process.tracer));
     // `obstacles::measure` would compare the process with every other one of the node.
     let first_obstacle = || obstacles::find_frozen(pid).ok()?.into_iter().next();
-    let obstacle = traced
-        .or_else(first_obstacle)
-        .or_else(|| Some(layout::read(pid, &Side::Home).ok()?.1.first()?.to_string()));
+    let unsupported_mapping = || Some(layout::read(pid, &Side::Home).ok()?.1.first()?.to_string());
+    // `Inspector::obstacle` reports a tracer, for as long as it is attached.
+    let obstacle = if process.tracer == 0 { first_obstacle().or_else(unsupported_mapping) } else { None };
     Inspection {
         process,
         at: Instant::now(),
@@ -204,6 +217,15 @@ const URGENT_CPU_BUDGET_DIVISOR: u32 = 20;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_tracer_that_has_detached_is_no_obstacle() {
+        let pid = std::process::id();
+        let while_traced = Process { tracer: 1, ..procfs::process(pid).unwrap() };
+        let mut inspector = Inspector::default();
+        inspector.inspections.insert(pid, inspect(while_traced));
+        assert_eq!(inspector.obstacle(pid, |_| false), None);
+    }
 
     #[test]
     fn sharing_is_transitive_and_the_oldest_process_is_first() {

@@ -102,8 +102,8 @@ impl Programs {
     pub(super) fn migration_obstacle(&self, pid: u32) -> Option<String> {
         let privilege =
             self.managed.last_reading(pid)?.process.privilege().filter(|_| !self.supervisor.allow_root);
-        let obstacle = privilege.or_else(|| self.inspector.obstacle(pid))?;
-        self.families.by_home_pid(pid).is_none().then(|| obstacle.to_owned())
+        let inspected = || self.inspector.obstacle(pid, |tracer| self.families.is_home_warden(tracer));
+        privilege.map(str::to_owned).or_else(inspected).filter(|_| self.families.by_home_pid(pid).is_none())
     }
 
     /// Finds a process of this node that the caller may migrate. `name_of_node` returns the name of the node that runs
