@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use machine::clock::thread_cpu_time;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-/// Runs one measurement at a time. The owner polls for the result.
+/// Measures one batch of items at a time, each of which yields a `T`. The owner polls for the results.
 ///
 /// Reading a process's mappings waits for a lock that the process can hold, so callers keep one instance per user.
 #[derive(Debug)]
 pub(super) struct BackgroundMeasurement<T> {
-    running: Option<oneshot::Receiver<(T, Duration)>>,
+    running: Option<oneshot::Receiver<(Vec<T>, Duration)>>,
     last_started: Instant,
     last_cpu_time: Duration,
 }
@@ -22,16 +22,15 @@ impl<T> Default for BackgroundMeasurement<T> {
 }
 
 impl<T: Send + 'static> BackgroundMeasurement<T> {
-    /// Returns the result of the running measurement once it is complete.
-    pub(super) fn take_result(&mut self) -> Option<T> {
-        let received = self.running.as_mut()?.try_recv();
-        if matches!(received, Err(TryRecvError::Empty)) {
-            return None;
+    /// Returns the results of the running batch once it is complete, and nothing until then.
+    pub(super) fn take_results(&mut self) -> Vec<T> {
+        let received = self.running.as_mut().map(oneshot::Receiver::try_recv);
+        if !matches!(received, Some(Err(TryRecvError::Empty))) {
+            self.running = None;
         }
-        self.running = None;
-        let (result, cost) = received.ok()?;
-        self.last_cpu_time = cost;
-        Some(result)
+        let Some(Ok((results, cpu_time))) = received else { return Vec::new() };
+        self.last_cpu_time = cpu_time;
+        results
     }
 
     /// Returns whether another measurement keeps the total within `1/cpu_budget_divisor` of a core.
@@ -39,12 +38,13 @@ impl<T: Send + 'static> BackgroundMeasurement<T> {
         self.running.is_none() && self.last_started.elapsed() >= self.last_cpu_time * cpu_budget_divisor
     }
 
-    pub(super) fn start(&mut self, measure: impl FnOnce() -> T + Send + 'static) {
+    /// Starts applying `measure` to each item of `batch`, on another thread.
+    pub(super) fn start<I: Send + 'static>(&mut self, batch: Vec<I>, measure: fn(I) -> T) {
         let (sender, receiver) = oneshot::channel();
         (self.running, self.last_started) = (Some(receiver), Instant::now());
         tokio::task::spawn_blocking(move || {
             let before = thread_cpu_time();
-            let result = measure();
+            let result = batch.into_iter().map(measure).collect();
             // The receiver may have been dropped.
             let _ = sender.send((result, thread_cpu_time().saturating_sub(before)));
         });

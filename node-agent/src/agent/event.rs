@@ -15,8 +15,7 @@ use transport::{Capabilities, NodeId};
 
 use super::access::Caller;
 use super::balance::BalancerMessage;
-use super::credentials::certificate::IssuedCertificate;
-use super::credentials::error::RenewalError;
+use super::credentials::certificate::RenewalResult;
 use super::jobs::ReconcileResult;
 use super::peers::DialError;
 use super::peers::newcomers::IdentityCheck;
@@ -71,7 +70,7 @@ pub(super) enum Event {
     /// The replicated state has changed.
     StateChanged,
     /// The result of a request for a new certificate.
-    CertificateResult(Result<IssuedCertificate, RenewalError>),
+    CertificateResult(RenewalResult),
     /// A reconciliation of one of this node's tasks has finished.
     TaskReconciled { task: TaskId, attempt: u32, result: ReconcileResult },
     /// A task of this node has started or ended.

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cluster::swim;
 use machine::accounts::user_name;
 use machine::clock::unix_ms;
 use machine::exit::Failure;
@@ -143,7 +144,7 @@ impl Agent {
                     self.programs.scan();
                 }
                 self.with_balancer(Balancer::tick);
-                let dead = self.peers.ping(self.started.elapsed());
+                let dead = self.peers.step_swim(swim::Event::Tick { now: self.started.elapsed() });
                 self.forget_node_loads(dead);
             }
             Event::ClientRequest { caller, request, reply } => {
@@ -157,7 +158,10 @@ impl Agent {
             Event::PeerCapabilities { id, capabilities } => self.on_capabilities(id, capabilities),
             Event::OneWayReachable { id, advertised, from } => self.on_one_way_link(id, advertised, from),
             Event::IdentityChecked(check) => self.on_identity_checked(*check),
-            Event::UnverifiedPeerRequest { request, reply } => self.on_unverified_request(&request, reply),
+            Event::UnverifiedPeerRequest { request, reply } => {
+                // Sending fails only if the peer has disconnected and no longer waits for the reply.
+                let _ = reply.send(self.introduction_response(&request));
+            }
             Event::PeerRequested { id, request, reply } => self.on_peer_request(id, request, reply),
             Event::JoinHandled { name, is_renewal, from, refusal } => {
                 self.on_join_handled(&name, is_renewal, from, refusal);
@@ -177,7 +181,8 @@ impl Agent {
                 self.with_balancer(|balancer, context| balancer.handle_message(context, message))
             }
             Event::SwimDatagram(datagram) => {
-                let dead = self.peers.on_swim_datagram(self.started.elapsed(), datagram);
+                let dead =
+                    self.peers.step_swim(swim::Event::Received { now: self.started.elapsed(), datagram });
                 self.forget_node_loads(dead);
             }
             Event::StateChanged => self.on_state_committed(),
@@ -258,18 +263,13 @@ impl Agent {
     }
 
     fn on_join_handled(&mut self, name: &str, is_renewal: bool, from: SocketAddr, refusal: Option<Text>) {
-        match refusal {
-            None => {
-                let outcome = if is_renewal { "was issued a new certificate, at" } else { "joined from" };
-                let text = format!("{name} {outcome} {}", from.ip());
-                let kind = if is_renewal { EventKind::Other } else { EventKind::NodeJoined };
-                self.log_node_event(EventLevel::Info, kind, name, text);
-            }
-            Some(reason) => {
-                let text = format!("{} asked to join and was refused: {reason}", from.ip());
-                self.log_event(EventLevel::Warning, EventSubject::default(), text);
-            }
+        if let Some(reason) = refusal {
+            let text = format!("{} asked to join and was refused: {reason}", from.ip());
+            return self.log_event(EventLevel::Warning, EventSubject::default(), text);
         }
+        let outcome = if is_renewal { "was issued a new certificate, at" } else { "joined from" };
+        let kind = if is_renewal { EventKind::Other } else { EventKind::NodeJoined };
+        self.log_node_event(EventLevel::Info, kind, name, format!("{name} {outcome} {}", from.ip()));
     }
 
     /// Removes these nodes as targets for load balancing.

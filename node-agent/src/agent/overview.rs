@@ -34,7 +34,7 @@ impl Agent {
                 rtt_ms: peer.and_then(|peer| peer.rtt_ms()),
                 last_seen_unix_ms: peer.and_then(|peer| peer.last_report_unix_ms),
                 load_history: peer.map(|peer| peer.load_history.clone()).unwrap_or_default(),
-                report: peer.and_then(|peer| peer.report.as_ref()),
+                report: self.peers.report(member.id),
             }
         });
         let nodes: Vec<NodeSnapshot<'_>> = std::iter::once(own).chain(others).collect();

@@ -16,10 +16,7 @@ use super::{Agent, Event, Reply};
 impl Agent {
     pub(super) fn handle_local_request(&mut self, caller: Caller, request: Request, reply: Reply) {
         // The request may name a process that started after the last scan.
-        if matches!(
-            request,
-            Request::View { .. } | Request::Move(_) | Request::Why { .. } | Request::Pin { .. }
-        ) {
+        if let Request::View { .. } | Request::Move(_) | Request::Why { .. } | Request::Pin { .. } = request {
             self.programs.find_descendants();
         }
         if let Err(failure) = self.start_local_request(caller, request, reply.clone()) {
@@ -39,7 +36,11 @@ impl Agent {
                 return Ok(());
             }
             Request::Why { pid, node } => {
-                let query = self.prepare_why_query(caller, pid, node.as_deref())?;
+                let process = self.find_process(pid, caller)?;
+                let target = node.map(|name| self.peers.id_of(&name)).transpose()?;
+                let first = self.programs.family_leader(&process);
+                let gains = self.with_balancer(|balancer, context| balancer.estimate_gains(context, &first));
+                let query = why::WhyQuery::new(&self.programs, &self.peers, &process, target, gains);
                 let supervisor = Arc::clone(&self.programs.supervisor);
                 return reply_later(reply, async move { Ok(why::explain(&supervisor, query).await) });
             }
@@ -161,19 +162,6 @@ impl Agent {
         })
     }
 
-    fn prepare_why_query(
-        &mut self,
-        caller: Caller,
-        pid: u32,
-        node: Option<&str>,
-    ) -> Result<why::WhyQuery, Failure> {
-        let process = self.find_process(pid, caller)?;
-        let target = node.map(|name| self.peers.id_of(name)).transpose()?;
-        let first = self.programs.process_id(self.programs.family_leader(&process));
-        let gains = self.with_balancer(|balancer, context| balancer.estimate_gains(context, &first));
-        Ok(why::WhyQuery::new(&self.programs, &self.peers, &process, target, gains))
-    }
-
     fn register(&mut self, caller: Caller, is_alone: bool) -> Result<Response, Failure> {
         let summary = format!("cannot register at {}", self.node.me.name);
         let Some(pid) = caller.pid else {
@@ -193,12 +181,11 @@ impl Agent {
     fn pin(&mut self, caller: Caller, pid: u32, pinned: bool) -> Result<Response, Failure> {
         let process = self.find_process(pid, caller)?;
         let first = self.programs.family_leader(&process);
-        if self.programs.managed.get(first.0).is_none() {
+        if self.programs.managed.get(first.pid).is_none() {
             // Only managed processes migrate automatically, so start managing this one.
             self.programs.managed.manage(&process);
         }
-        let family = self.programs.process_id(first);
-        if self.programs.managed_members(&family).is_empty()
+        if self.programs.managed_members(&first).is_empty()
             && let Some(limit) = self.programs.managed.reached_limit(process.uids[0])
         {
             let summary =
@@ -206,7 +193,7 @@ impl Agent {
             let hint = "it is not managed, so it does not migrate automatically; try again when other processes have exited";
             return Err(Failure::new(ExitCode::Refused, summary, limit).next(hint));
         }
-        self.programs.pin_run(&family, pinned);
+        self.programs.pin_run(&first, pinned);
         self.send_split_permissions();
         Ok(Response::Pinned { at: self.programs.current_node(pid) })
     }

@@ -138,17 +138,14 @@ impl WardenSupervisor {
             spawn(command).await
         };
         let mut child = start().await?;
-        loop {
+        let error = loop {
             match connect_if_alive(&socket, deadline).await {
                 Ok(None) => {}
                 Ok(Some(connection)) => {
                     reap(child, ports);
                     return Ok(connection);
                 }
-                Err(error) => {
-                    kill_unused_warden(child, &socket).await;
-                    return Err(error);
-                }
+                Err(error) => break error,
             }
             let exit_status = child.try_wait().map_err(WardenError::Start)?;
             if exit_status.is_some_and(|status| status.success()) && Instant::now() < deadline {
@@ -161,11 +158,12 @@ impl WardenSupervisor {
                 return Err(error);
             }
             if Instant::now() >= deadline {
-                kill_unused_warden(child, &socket).await;
-                return Err(WardenError::Timeout);
+                break WardenError::Timeout;
             }
             sleep(CONNECT_RETRY_DELAY).await;
-        }
+        };
+        kill_unused_warden(child, &socket).await;
+        Err(error)
     }
 
     /// Starts a guest warden for an offer. Returns its acceptance, its PID and its socket path.
@@ -192,23 +190,17 @@ impl WardenSupervisor {
             let reply = Reader::new(stdout).recv::<Accept>().await.map_err(WardenError::Transport)?;
             reply.map(|(accept, _)| accept).ok_or_else(|| exit_error(&socket))
         };
-        match timeout_at(deadline, exchange).await {
+        let error = match timeout_at(deadline, exchange).await {
             Ok(Ok(accept)) => {
                 reap(child, ports);
-                Ok((accept, pid, socket))
+                return Ok((accept, pid, socket));
             }
             // If the warden has exited, its log explains more than a broken pipe does.
-            Ok(Err(error)) => {
-                let has_exited = timeout_at(deadline, child.wait()).await.is_ok();
-                let error = if has_exited { exit_error(&socket) } else { error };
-                kill_unused_warden(child, &socket).await;
-                Err(error)
-            }
-            Err(_) => {
-                kill_unused_warden(child, &socket).await;
-                Err(WardenError::Timeout)
-            }
-        }
+            Ok(Err(error)) => timeout_at(deadline, child.wait()).await.map_or(error, |_| exit_error(&socket)),
+            Err(_) => WardenError::Timeout,
+        };
+        kill_unused_warden(child, &socket).await;
+        Err(error)
     }
 
     /// Removes the files of a dead warden, unless any warden is starting. In that case the next poll does it.

@@ -231,7 +231,7 @@ async fn move_to_unreachable_node_is_refused() {
     let failure = alpha.expect_failure(responses).await;
     assert_eq!(failure.code, ExitCode::Refused);
     assert!(failure.to_string().contains("bravo: the node does not answer"), "{failure}");
-    assert!(alpha.agent.moves.is_empty());
+    assert!(alpha.agent.moves.progress().is_empty());
 }
 
 #[tokio::test]

@@ -9,66 +9,55 @@ use protocol::control::{Accept, Offer, ToWarden, WardenRole, WardenStatus};
 use protocol::peer::PeerResponse;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use transport::Epoch;
+use transport::{Epoch, ProcessId};
 
 use super::Event;
 use super::peers::Peer;
-use super::supervisor::WardenSupervisor;
+use super::supervisor::{WardenError, WardenSupervisor};
 use crate::mover::{self, PREPARE_TIMEOUT, Refusal};
 
 /// Relays commands and replies between a mover and the home warden for one move, starting the warden if necessary.
 pub(super) async fn relay_home_warden(
     supervisor: Arc<WardenSupervisor>,
-    (pid, start_ticks): (u32, u64),
+    ProcessId { pid, start_ticks, .. }: ProcessId,
     mut commands: mpsc::Receiver<ToWarden>,
     move_id: u64,
     events: mpsc::Sender<Event>,
 ) {
-    let notify_mover = async |event| {
-        Event::Move { move_id, event }.send_to(&events).await;
-    };
+    let notify_mover = async |event| Event::Move { move_id, event }.send_to(&events).await;
     let deadline = Instant::now() + PREPARE_TIMEOUT;
-    let mut connection = match supervisor.connect_home_warden(pid, start_ticks, deadline).await {
-        Ok(connection) => connection,
-        Err(error) => return notify_mover(mover::Event::WardenLost(error_chain(&error))).await,
-    };
-    notify_mover(mover::Event::WardenFound).await;
-    // An idle warden whose family is at home exits, possibly just as we connect. In that case reconnect once.
-    let mut first_command: Option<ToWarden> = None;
-    let mut may_be_exiting = true;
-    loop {
-        let received = tokio::select! {
-            command = commands.recv() => match command {
-                None => return,
-                Some(command) => {
+    let relay = async {
+        let mut connection = supervisor.connect_home_warden(pid, start_ticks, deadline).await?;
+        notify_mover(mover::Event::WardenFound).await;
+        // An idle warden whose family is at home exits, possibly just as we connect. In that case reconnect once.
+        let mut first_command: Option<ToWarden> = None;
+        let mut may_be_exiting = true;
+        loop {
+            let received = tokio::select! {
+                command = commands.recv() => {
+                    let Some(command) = command else { return Ok::<(), WardenError>(()) };
                     let sent = connection.send(&command).await.map(|()| None);
                     first_command.get_or_insert(command);
                     sent
                 }
-            },
-            received = connection.recv() => received.map(Some),
-        };
-        match received {
-            Ok(None) => {}
-            Ok(Some(message)) => {
-                may_be_exiting = false;
-                notify_mover(mover::Event::WardenMessage(message)).await;
-            }
-            Err(_) if may_be_exiting && matches!(first_command, None | Some(ToWarden::Prepare)) => {
-                may_be_exiting = false;
-                let reconnect = async {
+                received = connection.recv() => received.map(Some),
+            };
+            match received {
+                Ok(None) => continue,
+                Ok(Some(message)) => notify_mover(mover::Event::WardenMessage(message)).await,
+                Err(_) if may_be_exiting && matches!(first_command, None | Some(ToWarden::Prepare)) => {
                     connection = supervisor.connect_home_warden(pid, start_ticks, deadline).await?;
-                    match &first_command {
-                        Some(prepare) => connection.send(prepare).await,
-                        None => Ok(()),
+                    if let Some(prepare) = &first_command {
+                        connection.send(prepare).await?;
                     }
-                };
-                if let Err(error) = reconnect.await {
-                    return notify_mover(mover::Event::WardenLost(error_chain(&error))).await;
                 }
+                Err(error) => return Err(error),
             }
-            Err(error) => return notify_mover(mover::Event::WardenLost(error_chain(&error))).await,
+            may_be_exiting = false;
         }
+    };
+    if let Err(error) = relay.await {
+        notify_mover(mover::Event::WardenLost(error_chain(&error))).await;
     }
 }
 

@@ -5,12 +5,12 @@ use machine::exit::{ExitCode, Failure, error_chain};
 use machine::procfs::{self, Process};
 use protocol::api::{Gain, NodeVerdict, Reachability, Reason, Response, WhyReport};
 use protocol::control::{FromWarden, Offer, Requirements, ToWarden};
-use protocol::peer::{PeerRequest, PeerResponse};
+use protocol::peer::PeerRequest;
 use tokio::join;
 use tokio::time::{Instant, timeout_at};
-use transport::NodeId;
 use transport::endpoint::Connection;
 use transport::text::Text;
+use transport::{NodeId, ProcessId};
 
 use super::access;
 use super::moves::limits;
@@ -24,7 +24,7 @@ use crate::mover::{PREPARE_TIMEOUT, Refusal};
 #[derive(Debug)]
 pub(super) struct WhyQuery {
     report: WhyReport,
-    first: (u32, u64),
+    first: ProcessId,
     /// Memory of the family at its guest, or 0 at home.
     body_bytes: u64,
     nodes: Vec<Candidate>,
@@ -69,6 +69,7 @@ impl WhyQuery {
         let reason = |failure: Failure| Reason { text: failure.why.join("; "), fix: failure.next };
         let mut obstacles: Vec<Reason> = checks.into_iter().filter_map(Result::err).map(reason).collect();
         obstacles.extend(supervisor.obstacles.get().leaving.filter(|_| at == home));
+        let family = programs.families.by_home_pid(pid);
         let mut report = WhyReport {
             pid,
             command: process.comm.clone(),
@@ -77,16 +78,13 @@ impl WhyQuery {
             pinned: programs.is_process_pinned(pid),
             nodes: Vec::new(),
             confined: programs.confinement_of(pid).map(|policy| policy.to_string()),
-            refused_calls: Vec::new(),
+            refused_calls: family.map(|family| family.status.refused_calls.clone()).unwrap_or_default(),
             at,
         };
         if report.at != report.home && wanted.is_none_or(|id| id == supervisor.node_id) {
             // A process can always return home unless it is confined.
             let reasons = programs.check_may_return_home(process).err().map(reason).into_iter().collect();
             report.nodes.push(NodeVerdict { node: report.home.clone(), reasons, gain: None });
-        }
-        if let Some(family) = programs.families.by_home_pid(pid) {
-            report.refused_calls = family.status.refused_calls.clone();
         }
         let body_bytes = programs.body_bytes(pid, peers);
         WhyQuery { report, first: programs.family_leader(process), body_bytes, nodes, gains }
@@ -106,26 +104,21 @@ pub(super) async fn explain(supervisor: &WardenSupervisor, query: WhyQuery) -> R
         Err(error) => return inspection_failure(&report, &error_chain(&error)),
     };
     offer.needs.memory_bytes = offer.needs.memory_bytes.max(body_bytes);
-    let answers = nodes.into_iter().map(
-        async |Candidate { id, name, connection, supports_echo, limits: known_limits }| {
-            let reasons = match connection {
-                Err(refusal) => vec![refusal.reason()],
-                Ok(connection) => {
-                    let (refusals, (reachability, _)) = join!(
-                        check(&connection, &offer),
-                        probe_node(supervisor, id, (&connection, supports_echo))
-                    );
-                    let blocked = (reachability == Reachability::WardenPortsBlocked)
-                        .then(|| probe::blocked_reason(&supervisor.ports));
-                    let limit_refusals =
-                        limits::check(&connection, known_limits, &offer.needs, requirements).await;
-                    refusals.iter().chain(&limit_refusals).map(Refusal::reason).chain(blocked).collect()
-                }
-            };
-            NodeVerdict { node: name, reasons, gain: None }
-        },
-    );
-    report.nodes.extend(join_all(answers).await);
+    let verdicts = nodes.into_iter().map(async |node| {
+        let reasons = match &node.connection {
+            Err(refusal) => vec![refusal.reason()],
+            Ok(connection) => {
+                let probe = probe_node(supervisor, node.id, (connection, node.supports_echo));
+                let (refusals, (reachability, _)) = join!(check(connection, &offer), probe);
+                let blocked = (reachability == Reachability::WardenPortsBlocked)
+                    .then(|| probe::blocked_reason(&supervisor.ports));
+                let limit_refusals = limits::check(connection, node.limits, &offer.needs, requirements).await;
+                refusals.iter().chain(&limit_refusals).map(Refusal::reason).chain(blocked).collect()
+            }
+        };
+        NodeVerdict { node: node.name, reasons, gain: None }
+    });
+    report.nodes.extend(join_all(verdicts).await);
     for node in &mut report.nodes {
         node.gain = gains.iter().find(|(name, _)| *name == node.node).map(|(_, gain)| *gain);
     }
@@ -134,12 +127,9 @@ pub(super) async fn explain(supervisor: &WardenSupervisor, query: WhyQuery) -> R
 
 /// Asks a node for its reasons to refuse the offer.
 async fn check(connection: &Connection, offer: &Offer) -> Vec<Refusal> {
-    match peers::send_request(connection, &PeerRequest::Check(Box::new(offer.clone()))).await {
-        // Bound the list: a well-behaved node never sends more.
-        Ok(PeerResponse::Refused(refusals)) => refusals.into_iter().take(REFUSALS_MAX).collect(),
-        Ok(_) => vec![Refusal::Unreachable { reason: "the node sent an unexpected reply".into() }],
-        Err(refusal) => vec![refusal],
-    }
+    let response = peers::send_request(connection, &PeerRequest::Check(Box::new(offer.clone()))).await;
+    // Bound the list: a well-behaved node never sends more.
+    peers::refusals_in(response).into_iter().take(REFUSALS_MAX).collect()
 }
 
 /// Maximum number of refusals that are shown per node.
@@ -149,7 +139,7 @@ const REFUSALS_MAX: usize = 16;
 /// why the family cannot leave.
 async fn prepare(
     supervisor: &WardenSupervisor,
-    (pid, start_ticks): (u32, u64),
+    ProcessId { pid, start_ticks, .. }: ProcessId,
     nodes: &[Limits],
 ) -> Result<Result<(Offer, Requirements), Vec<Text>>, WardenError> {
     let mut deadline = Instant::now() + PREPARE_TIMEOUT;

@@ -51,9 +51,7 @@ impl Agent {
                 let reason = decision.describe(|number| self.peers.name_of_number(number));
                 let started = self.start_balancing_move(negotiation.process(), decision.target.node, reason);
                 let to = started.then_some(decision.target.node);
-                self.with_balancer(|balancer, context| {
-                    balancer.finish_negotiation(*negotiation, to, context.now)
-                });
+                self.balancer.finish_negotiation(*negotiation, to, self.started.elapsed());
             }
             Action::Split { process, reason } => {
                 self.start_balancing_move(process, node_number(self.node.me.id), reason);

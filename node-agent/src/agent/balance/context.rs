@@ -70,8 +70,7 @@ impl Context<'_> {
     pub(super) fn is_moving(&self, process: &ProcessId) -> bool {
         let family = self.programs.families.by_first_process(process);
         process.home == self.me.id
-            && (family.is_some_and(|family| family.status.moving)
-                || self.moves.is_moving((process.pid, process.start_ticks)))
+            && (family.is_some_and(|family| family.status.moving) || self.moves.is_moving(*process))
     }
 
     /// Returns whether a guest process is currently migrating away from this node.

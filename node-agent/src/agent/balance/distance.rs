@@ -2,48 +2,35 @@
 
 use policy::balance::{Distance, NodeNumber};
 
-/// Round-trip times to the other members, updated once a second.
+/// Round-trip times to the other members, updated once a second. The time between two other nodes is unknown, and is
+/// assumed to be the mean of the measured ones.
 ///
 /// A busy node replies late, which says nothing about the network, so the minimum of the last few minutes is used.
-#[derive(Debug, Default)]
-pub(super) struct RoundTrips(Vec<(NodeNumber, f64)>);
-
-impl RoundTrips {
-    /// Records the latest round-trip times, in seconds. Nodes that are not listed are forgotten.
-    pub(super) fn update(&mut self, measured_s: impl Iterator<Item = (NodeNumber, f64)>) {
-        let previous = |node| {
-            self.0.iter().find(|(previous, _)| *previous == node).map(|(_, rtt_s)| rtt_s * RTT_GROWTH_MAX)
-        };
-        let shortest = |(node, rtt_s): (NodeNumber, f64)| {
-            (node, previous(node).map_or(rtt_s, |previous| rtt_s.min(previous)))
-        };
-        self.0 = measured_s.map(shortest).collect();
-    }
-
-    pub(super) fn all(&self) -> Vec<(NodeNumber, f64)> {
-        self.0.clone()
-    }
-}
-
-/// Round-trip times as measured by this node. The time between two other nodes is unknown, and is assumed to be the
-/// mean of the measured ones.
 #[derive(Clone, Debug)]
-pub(super) struct Distances {
+pub(super) struct RoundTrips {
     me: NodeNumber,
     from_here_s: Vec<(NodeNumber, f64)>,
     mean_s: f64,
 }
 
-impl Distances {
-    /// Creates the distances from the round-trip times measured at `me`, in seconds.
-    pub(super) fn new(me: NodeNumber, from_here_s: Vec<(NodeNumber, f64)>) -> Distances {
-        let sum_s: f64 = from_here_s.iter().map(|(_, rtt_s)| rtt_s).sum();
-        let count = u32::try_from(from_here_s.len().max(1)).unwrap_or(u32::MAX);
-        Distances { me, mean_s: sum_s / f64::from(count), from_here_s }
+impl RoundTrips {
+    pub(super) fn new(me: NodeNumber) -> RoundTrips {
+        RoundTrips { me, from_here_s: Vec::new(), mean_s: 0.0 }
+    }
+
+    /// Records the latest round-trip times, in seconds. Nodes that are not listed are forgotten.
+    pub(super) fn update(&mut self, measured_s: impl Iterator<Item = (NodeNumber, f64)>) {
+        let shortest = |(node, rtt_s): (NodeNumber, f64)| {
+            let previous = self.from_here_s.iter().find(|(previous, _)| *previous == node);
+            (node, previous.map_or(rtt_s, |(_, previous_s)| rtt_s.min(previous_s * RTT_GROWTH_MAX)))
+        };
+        self.from_here_s = measured_s.map(shortest).collect();
+        let count = u32::try_from(self.from_here_s.len().max(1)).unwrap_or(u32::MAX);
+        self.mean_s = self.from_here_s.iter().map(|(_, rtt_s)| rtt_s).sum::<f64>() / f64::from(count);
     }
 }
 
-impl Distance for Distances {
+impl Distance for RoundTrips {
     fn rtt_s(&self, a: NodeNumber, b: NodeNumber) -> f64 {
         let other = if a == self.me { b } else { a };
         let is_known = a == self.me || b == self.me;
@@ -61,13 +48,13 @@ mod tests {
 
     #[test]
     fn rtt_ignores_spikes_but_follows_lasting_changes() {
-        let (mut round_trips, node) = (RoundTrips::default(), NodeNumber(7));
+        let (mut round_trips, node) = (RoundTrips::new(NodeNumber(1)), NodeNumber(7));
         round_trips.update([(node, 0.001)].into_iter());
         round_trips.update([(node, 3.0)].into_iter());
-        assert!(round_trips.all()[0].1 < 0.0011);
+        assert!(round_trips.from_here_s[0].1 < 0.0011);
         (0..400).for_each(|_| round_trips.update([(node, 0.03)].into_iter()));
-        assert_eq!(round_trips.all(), [(node, 0.03)]);
+        assert_eq!(round_trips.from_here_s, [(node, 0.03)]);
         round_trips.update(std::iter::empty());
-        assert!(round_trips.all().is_empty());
+        assert!(round_trips.from_here_s.is_empty());
     }
 }

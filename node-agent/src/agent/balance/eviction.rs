@@ -19,7 +19,7 @@ use crate::agent::programs::families::Families;
 impl Balancer {
     /// Migrates processes away, a few at a time, while this node is draining or reclaimed by its owner.
     pub(super) fn run_eviction(&mut self, context: &Context<'_>) {
-        let now = context.now;
+        let (now, name) = (context.now, &context.me.name);
         let has_guests = context.programs.families.guests().next().is_some();
         self.gate.poll_owner(now, has_guests, |pid| context.programs.managed.get(pid).is_some());
         let Some(local_load) = self.load(context) else { return };
@@ -41,10 +41,10 @@ impl Balancer {
         let former = former.filter(|(previous_cause, _)| *previous_cause == cause);
         let mut eviction = former.map(|(_, eviction)| eviction).unwrap_or_else(|| {
             self.eviction_end_logged = false;
-            self.log_eviction_event(context, "is being emptied: its processes are migrating away");
+            self.log_event(None, format!("{name} is being emptied: its processes are migrating away"));
             Eviction::new(local_load.node)
         });
-        let (usage, distance, tunables) = (self.family_usages(), self.distances(context), self.tunables);
+        let (usage, distance, tunables) = (self.family_usages(), self.round_trips.clone(), self.tunables);
         for number in eviction.migrating().to_vec() {
             match usage.iter().find(|usage| family_number(usage) == number) {
                 None => eviction.step(evict::Event::Departed(number), &distance, &tunables),
@@ -87,15 +87,11 @@ impl Balancer {
                 // Report only once: local processes that cannot leave are retried indefinitely.
                 evict::Action::Empty if std::mem::replace(&mut self.eviction_end_logged, true) => {}
                 evict::Action::Empty => {
-                    self.log_eviction_event(context, "no longer hosts any guest processes")
+                    self.log_event(None, format!("{name} no longer hosts any guest processes"))
                 }
             }
         }
         self.eviction = Some((cause, eviction));
-    }
-
-    fn log_eviction_event(&mut self, context: &Context<'_>, text: &str) {
-        self.log_event(None, format!("{} {text}", context.me.name));
     }
 }
 

@@ -23,7 +23,6 @@ impl Balancer {
         let Some(source) = location.ok().and_then(|location| self.load_of(context, location)) else {
             return Vec::new();
         };
-        let distance = self.distances(context);
         let tunables = &self.tunables;
         let family = usage.as_process(0, &tracked.migration_history, true);
         let members =
@@ -31,8 +30,14 @@ impl Balancer {
         let others = members.filter(|node| *node != source.node);
         let gain = |node: NodeNumber| {
             let target = self.load_of(context, node)?.snap_speed_to(&source);
-            let estimate =
-                migration::estimate(&family, &source, &target, &distance, tunables.benefit_min_s, tunables);
+            let estimate = migration::estimate(
+                &family,
+                &source,
+                &target,
+                &self.round_trips,
+                tunables.benefit_min_s,
+                tunables,
+            );
             let gain = Gain { saves_s: estimate.benefit_s, needed_s: estimate.threshold_s };
             Some((context.peers.name_of_number(node), gain))
         };
@@ -55,8 +60,8 @@ impl Balancer {
         let program = Program { demand: 1.0, mem_mib, affinity: Affinity::home_only(me) };
         let mut others = self.gossiped_loads(now);
         others.retain(|other| !context.runs_another_version(other.node));
-        let distance = self.distances(context);
-        let offers = placement::rank(&program, &home, &others, &distance, &mut self.random, &tunables);
+        let offers =
+            placement::rank(&program, &home, &others, &self.round_trips, &mut self.random, &tunables);
         let fits = home.plus_load(0.0, mem_mib).memory_share() <= tunables.memory_hard;
         let home = (fits && !home.admission.draining).then_some(me);
         let nodes = offers.iter().map(|offer| offer.node.node).chain(home);

@@ -220,7 +220,7 @@ impl Balancer {
             guests_throttled: None,
             eviction_end_logged: false,
             profiles: ProfileStore::load(dirs.profiles()),
-            round_trips: RoundTrips::default(),
+            round_trips: RoundTrips::new(node_number(me)),
             pending_actions: Vec::new(),
         }
     }
@@ -254,12 +254,6 @@ impl Balancer {
 
     fn log_event(&mut self, pid: Option<u32>, text: String) {
         self.pending_actions.push(Action::LogEvent { pid, text });
-    }
-
-    /// Returns the usage of a new program, with the values predicted from its earlier runs.
-    fn predicted_usage(&self, usage: FamilyUsage) -> FamilyUsage {
-        let Some(program) = self.program_key_of(&usage.process) else { return usage };
-        self.profiles.predict_usage(program, usage)
     }
 
     fn program_key_of(&self, process: &ProcessId) -> Option<&str> {

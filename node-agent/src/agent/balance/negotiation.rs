@@ -143,28 +143,25 @@ impl Balancer {
             Ok(target_estimate) => target_estimate,
             Err(refusal) => {
                 if refusal == Refusal::NotWorthIt {
-                    self.record_actual_load(context, process, &reply.load);
+                    self.record_actual_load(process, &reply.load);
                 }
                 return self.query_next_target(context, process);
             }
         };
         let Some(negotiation) = self.negotiations.remove(&process) else { return };
-        let Some(decision) = build_decision(&negotiation, &reply, target_estimate) else {
+        // The family may have been pinned or moved while waiting for the reply.
+        let decision = build_decision(&negotiation, &reply, target_estimate)
+            .filter(|decision| self.may_migrate(context, &process, decision.cause));
+        let Some(decision) = decision.map(Box::new) else {
             return self.finish_negotiation(negotiation, None, now);
         };
-        // The family may have been pinned or moved while waiting for the reply.
-        if !self.may_migrate(context, &process, decision.cause) {
-            return self.finish_negotiation(negotiation, None, now);
-        }
-        self.pending_actions
-            .push(Action::Move { negotiation: Box::new(negotiation), decision: Box::new(decision) });
+        self.pending_actions.push(Action::Move { negotiation: Box::new(negotiation), decision });
     }
 
     /// Records that the queried target is busier than assumed. A new program may still go there if the other targets
     /// are no better.
-    fn record_actual_load(&mut self, context: &Context<'_>, process: ProcessId, actual_load: &LoadEntry) {
-        let distance = self.distances(context);
-        let Balancer { negotiations, tunables, .. } = self;
+    fn record_actual_load(&mut self, process: ProcessId, actual_load: &LoadEntry) {
+        let Balancer { negotiations, tunables, round_trips, .. } = self;
         let Some(Negotiation { request, search, current_query: Some(sent_query), .. }) =
             negotiations.get_mut(&process)
         else {
@@ -174,7 +171,7 @@ impl Balancer {
             (request.cause, request.source.load(), actual_load.load())
         {
             let target = target.snap_speed_to(&source);
-            let cost = placement::cost(&request.usage.as_program(), &target, &distance, tunables);
+            let cost = placement::cost(&request.usage.as_program(), &target, round_trips, tunables);
             let sent_query = TargetQuery { node: *actual_load, ..*sent_query };
             search.record_refusal(sent_query, placement::estimate(sent_query.source_estimate.here_s, cost));
         }

@@ -21,15 +21,12 @@ impl Balancer {
             return None;
         }
         let candidates = self.candidate_loads(&local_load, now);
-        new_programs
-            .into_iter()
-            .find_map(|usage| self.placement_request(context, &local_load, &candidates, usage))
+        new_programs.into_iter().find_map(|usage| self.placement_request(&local_load, &candidates, usage))
     }
 
     /// Returns a rebalance request for a new program if it would run faster on any node in `candidates` than here.
     pub(in crate::agent) fn placement_request(
         &mut self,
-        context: &Context<'_>,
         local_load: &NodeLoad,
         candidates: &[NodeLoad],
         usage: FamilyUsage,
@@ -38,15 +35,17 @@ impl Balancer {
         // receives rounded figures, so home must use the same ones, or the two would disagree about home's cost.
         let home = LoadEntry::from_load(&local_load.plus_load(-usage.demand, -usage.mem_mib));
         let rounded_load = home.load().ok()?;
-        let usage = self.predicted_usage(usage);
-        let (distance, tunables) = (self.distances(context), self.tunables);
-        let program = usage.as_program();
+        let usage = match self.program_key_of(&usage.process) {
+            Some(program) => self.profiles.predict_usage(program, usage),
+            None => usage,
+        };
+        let Balancer { round_trips, random, tunables, .. } = self;
         let offers =
-            placement::rank(&program, &rounded_load, candidates, &distance, &mut self.random, &tunables);
+            placement::rank(&usage.as_program(), &rounded_load, candidates, round_trips, random, tunables);
         let mut targets = Vec::new();
         for offer in &offers {
-            let estimate = placement::estimate(offer.home_cost, offer.cost);
-            targets.push((LoadEntry::from_load(&offer.node), estimate));
+            targets
+                .push((LoadEntry::from_load(&offer.node), placement::estimate(offer.home_cost, offer.cost)));
         }
         let (cause, source, benefit_min_s) = (Cause::Start, home, tunables.benefit_min_s);
         (!targets.is_empty()).then_some(RebalanceRequest { usage, cause, source, benefit_min_s, targets })

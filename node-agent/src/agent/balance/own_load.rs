@@ -19,7 +19,7 @@ pub(super) struct OwnLoad {
     configured_cores: Option<f64>,
     /// Whether the node shares its machine with other nodes, so that machine-wide load figures do not apply to it.
     shares_machine: bool,
-    cores: f64,
+    pub(super) cores: f64,
     /// CPU demand of unmanaged processes, in cores.
     background_demand: f64,
     /// Cores spent on executing forwarded calls. They are included in `background_demand` where that can be measured.
@@ -28,7 +28,7 @@ pub(super) struct OwnLoad {
     memory: Option<(u64, u64)>,
     measured_at: Option<Duration>,
     pressure_gauge: PressureGauge,
-    pressure: MemoryPressure,
+    pub(super) pressure: MemoryPressure,
 }
 
 impl OwnLoad {
@@ -90,11 +90,7 @@ impl OwnLoad {
 
     /// Replaces the machine's cores and memory by what this node may use of them.
     pub(super) fn apply_capacity(&self, sample: &mut NodeSample) {
-        #[expect(
-            clippy::cast_possible_truncation,
-            clippy::cast_sign_loss,
-            reason = "the core count is small and positive"
-        )]
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "small and positive")]
         let cores = self.cores.ceil() as u32;
         sample.cpus = cores;
         if let Some(memory) = self.memory.filter(|(total_bytes, _)| *total_bytes < sample.mem_total_bytes) {
@@ -102,17 +98,9 @@ impl OwnLoad {
         }
     }
 
-    pub(super) fn cores(&self) -> f64 {
-        self.cores
-    }
-
     /// Returns the CPU speed, or 1 until it has been measured.
     pub(super) fn speed(&self) -> f64 {
         self.speed.get().copied().unwrap_or(1.0)
-    }
-
-    pub(super) fn pressure(&self) -> MemoryPressure {
-        self.pressure
     }
 }
 

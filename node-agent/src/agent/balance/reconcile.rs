@@ -7,14 +7,13 @@ use protocol::balance::FamilyUsage;
 use transport::ProcessId;
 
 use super::target::reservation_key;
-use super::{Arrival, Balancer, Context, TrackedFamily, history};
+use super::{Balancer, Context, TrackedFamily, history};
 
 impl Balancer {
     /// Releases the reservations of families that have arrived or are overdue, and forgets families that have left.
     pub(super) fn reconcile(&mut self, context: &Context<'_>) {
         let now = context.now;
-        let present: Vec<ProcessId> = self.meter.iter().map(|(process, _)| *process).collect();
-        for process in &present {
+        for (process, _) in self.meter.iter() {
             let arrival = self.arrivals.get(process);
             let migration_history = match arrival {
                 _ if process.home == context.me.id => MigrationHistory::default(),
@@ -26,18 +25,16 @@ impl Balancer {
             self.tracked_families.entry(*process).or_insert(new);
         }
         let is_here = |process: &ProcessId| self.meter.get(process).is_some();
-        let is_finished = |(process, arrival): &(&ProcessId, &Arrival)| {
-            let tunables = &self.tunables;
+        self.arrivals.retain(|process, arrival| {
             let timeout =
-                if arrival.in_transfer { MIGRATION_START_TIMEOUT } else { tunables.reservation_timeout };
+                if arrival.in_transfer { MIGRATION_START_TIMEOUT } else { self.tunables.reservation_timeout };
             let is_late = now.saturating_sub(arrival.since) > timeout;
-            is_here(process) || is_late && !context.is_expected(process)
-        };
-        let finished = self.arrivals.iter().filter(is_finished).map(|(process, _)| *process);
-        for process in finished.collect::<Vec<_>>() {
-            self.reservations.release(reservation_key(&process));
-            self.arrivals.remove(&process);
-        }
+            let is_finished = is_here(process) || is_late && !context.is_expected(process);
+            if is_finished {
+                self.reservations.release(reservation_key(process));
+            }
+            !is_finished
+        });
         let is_leaving = |process: &ProcessId, since: Duration| match process.home == context.me.id {
             true => self.negotiations.contains_key(process) || context.is_moving(process),
             false => {
@@ -45,9 +42,8 @@ impl Balancer {
                     && (now.saturating_sub(since) < MIGRATION_START_TIMEOUT || context.is_departing(process))
             }
         };
-        let departed = self.leaving.iter().filter(|(process, since)| !is_leaving(process, **since));
-        for process in departed.map(|(process, _)| *process).collect::<Vec<_>>() {
-            self.leaving.remove(&process);
+        let departed = self.leaving.extract_if(.., |process, since| !is_leaving(process, *since));
+        for (process, _) in departed.collect::<Vec<_>>() {
             match self.meter.get(&process) {
                 _ if process.home == context.me.id => {}
                 None => self.brake.record_migration(now),

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use cluster::membership::node_number;
 use policy::balance::migration::{self, Process, RankContext};
 use policy::balance::{Cause, NodeLoad, NodeNumber};
 use policy::balance::{memory_relief, payback};
@@ -10,7 +9,6 @@ use policy::gossip::LoadEntry;
 use protocol::balance::{FamilyUsage, RebalanceRequest};
 use transport::ProcessId;
 
-use super::distance::Distances;
 use super::meter::Measurement;
 use super::{Action, Balancer, Context};
 
@@ -23,7 +21,7 @@ impl Balancer {
         // A request that is refused immediately also frees its slot immediately, so the loop needs a bound.
         for _ in 0..REQUESTS_MAX {
             let leaving_mib = self.leaving.keys().map(|process| self.mem_mib_of(process));
-            if !self.tunables.has_out_slot(self.own_load.cores(), leaving_mib) {
+            if !self.tunables.has_out_slot(self.own_load.cores, leaving_mib) {
                 return;
             }
             let Some(request) = self.best_request(context).or_else(|| self.request_for_new_program(context))
@@ -74,8 +72,7 @@ impl Balancer {
         let local_load = self.load_without_leaving(context)?;
         let entries = gossip.table().freshest(now, tunables.window);
         let benefit_min_s = brake.benefit_min_s(now, entries.iter().map(|entry| entry.moves_30s), tunables);
-        let load = |entry: &LoadEntry| self.adjusted_load(&local_load, entry, now);
-        let window: Vec<NodeLoad> = entries.iter().filter_map(load).collect();
+        let window = self.candidate_loads(&local_load, now);
         let usage = self.family_usages();
         let processes: Vec<Process<'_>> = (0..)
             .zip(&usage)
@@ -87,24 +84,22 @@ impl Balancer {
             .collect();
         let affine_numbers =
             migration::affine_node_numbers(&processes).into_iter().filter(|node| *node != local_load.node);
-        let affine_nodes: Vec<NodeLoad> =
-            affine_numbers.filter_map(|node| load(&gossip.table().get(node, now)?)).collect();
-        let distance = self.distances(context);
+        let affine_nodes: Vec<NodeLoad> = affine_numbers
+            .filter_map(|node| self.adjusted_load(&local_load, &gossip.table().get(node, now)?, now))
+            .collect();
         let rank_context = RankContext {
             window: &window,
             affine_nodes: &affine_nodes,
-            distance: &distance,
+            distance: &self.round_trips,
             now,
             benefit_min_s,
             tunables,
         };
         // Relieving memory pressure takes priority over migrations for CPU load.
-        let is_low_on_memory = memory_relief::is_needed(&local_load, self.own_load.pressure(), tunables);
-        let mut proposals = if is_low_on_memory {
-            memory_relief::rank(&local_load, &processes, &rank_context)
-        } else {
-            Vec::new()
-        };
+        let mut proposals = Vec::new();
+        if memory_relief::is_needed(&local_load, self.own_load.pressure, tunables) {
+            proposals = memory_relief::rank(&local_load, &processes, &rank_context);
+        }
         let repaying = processes.iter().filter(|process| {
             let usage = usize::try_from(process.number).ok().and_then(|index| usage.get(index));
             process.movable && usage.is_some_and(|usage| self.repays_migration(context, usage))
@@ -187,13 +182,8 @@ impl Balancer {
             return self.may_migrate(context, process, cause)
                 && context.programs.inspector.is_sharing_known(process.pid);
         }
-        let mut guests =
-            context.programs.families.guests().filter(|family| family.status.process == *process);
-        guests.next().is_some_and(|family| !family.status.moving)
-    }
-
-    pub(super) fn distances(&self, context: &Context<'_>) -> Distances {
-        Distances::new(node_number(context.me.id), self.round_trips.all())
+        let mut guests = context.programs.families.guests();
+        guests.find(|family| family.status.process == *process).is_some_and(|family| !family.status.moving)
     }
 }
 

@@ -35,7 +35,7 @@ impl Balancer {
         let guest_id = context.peers.id_of(&status.at).ok()?;
         let guest = self.gossip.table().get(node_number(guest_id), now)?.load().ok()?;
         let load_per_core = |node: &NodeLoad, more: f64| (node.demand() + more) / node.cores();
-        let bodies = context.peers.get(guest_id)?.report.as_ref()?.bodies.iter();
+        let bodies = context.peers.report(guest_id)?.bodies.iter();
         let bodies: Vec<_> = bodies.filter(|body| body.family == process).collect();
         let fair_percent = 100.0 / load_per_core(&guest, 0.0).max(1.0);
         let busy_count =

@@ -43,13 +43,13 @@ impl Balancer {
         let measured = self.load(context).ok_or(Refusal::Closed)?;
         let reported = source.load().map_err(|_| Refusal::InvalidRequest)?;
         let source = reported.snap_speed_to(&measured);
-        let (distance, is_home) = (self.distances(context), usage.process.home == context.me.id);
+        let is_home = usage.process.home == context.me.id;
         let migration_history = MigrationHistory::on_arrival(previous_nodes.iter().copied(), now);
         // Cap the demand at this node's cores, so that an inflated request cannot drive away the processes that run
         // here.
         let demand = usage.demand.min(measured.cores().max(1.0));
-        let pressure = self.own_load.pressure();
-        let Balancer { reservations, tunables, arrivals, .. } = self;
+        let pressure = self.own_load.pressure;
+        let Balancer { reservations, tunables, arrivals, round_trips: distance, .. } = self;
         // A node under memory pressure would only pass the family on.
         if cause.is_load_balancing() && memory_relief::is_needed(&measured, pressure, tunables) {
             return Err(Refusal::Memory);
@@ -62,7 +62,7 @@ impl Balancer {
         let estimate = match cause {
             Cause::Memory => {
                 memory_relief::admit(reservations, &reservation, &measured, tunables)?;
-                migration::estimate(&process, &source, &measured, &distance, threshold_s, tunables)
+                migration::estimate(&process, &source, &measured, distance, threshold_s, tunables)
             }
             Cause::Benefit => migration::admit(
                 reservations,
@@ -70,7 +70,7 @@ impl Balancer {
                 &measured,
                 &process,
                 &source,
-                &distance,
+                distance,
                 threshold_s,
                 tunables,
             )?,
@@ -78,7 +78,7 @@ impl Balancer {
                 // Compute as home does: use home's speed for both nodes if they are similar, and home's load without
                 // the program.
                 let (program, target) = (usage.as_program(), measured.snap_speed_to(&reported));
-                let home_cost = placement::cost(&program, &reported, &distance, tunables);
+                let home_cost = placement::cost(&program, &reported, distance, tunables);
                 let cost_max = placement::cost_max(home_cost, *benefit_min_s);
                 placement::admit(
                     reservations,
@@ -86,17 +86,17 @@ impl Balancer {
                     &target,
                     cost_max,
                     &program,
-                    &distance,
+                    distance,
                     tunables,
                 )?;
-                placement::estimate(home_cost, placement::cost(&program, &target, &distance, tunables))
+                placement::estimate(home_cost, placement::cost(&program, &target, distance, tunables))
             }
             Cause::Owner | Cause::Drain | Cause::Recall => {
                 // Home always accepts its own processes, and any node with capacity accepts evicted ones.
                 let admitted =
                     reservations.admit(&reservation, &measured, tunables.memory_hard, tunables, |_| true);
                 admitted.or_else(|refusal| if is_home { Ok(()) } else { Err(refusal) })?;
-                migration::estimate(&process, &source, &measured, &distance, threshold_s, tunables)
+                migration::estimate(&process, &source, &measured, distance, threshold_s, tunables)
             }
         };
         // Convert the age to this node's CPU speed.

@@ -69,12 +69,9 @@ impl LeaveCheck<'_> {
         if has_ca_key && self.is_rotating() {
             return refused(ROTATION_IN_PROGRESS_MESSAGE.into(), ROTATION_HINT.into());
         }
-        let reports =
-            self.peers.members.iter().filter_map(|member| self.peers.get(member.id)?.report.as_ref());
-        let moved: Vec<&Process> = reports
-            .flat_map(|report| &report.processes)
-            .filter(|process| process.at != process.home)
-            .collect();
+        let reports = self.peers.members.iter().filter_map(|member| self.peers.report(member.id));
+        let processes = reports.flat_map(|report| &report.processes);
+        let moved: Vec<&Process> = processes.filter(|process| process.at != process.home).collect();
         let own = self.programs.families.homes().filter(|family| family.status.at == name).count();
         let guests = own + moved.iter().filter(|process| process.at == name).count();
         let away = moved.iter().filter(|process| process.home == name).count();

@@ -50,9 +50,8 @@ impl Consensus {
         let own = state.membership.nodes().get(&me.id);
         let is_outdated = own.is_some_and(|node| node.addr != Some(me.addr));
         if is_outdated && self.address_task.as_ref().is_none_or(JoinHandle::is_finished) {
-            let (handle, me, events) = (self.participant.handle().clone(), me.clone(), events.clone());
-            self.address_task =
-                Some(tokio::spawn(async move { publish_address(&handle, &me, &events).await }));
+            let handle = self.participant.handle().clone();
+            self.address_task = Some(tokio::spawn(publish_address(handle, me.clone(), events.clone())));
         }
     }
 
@@ -72,10 +71,18 @@ impl Consensus {
     }
 }
 
+/// Returns the members in the replicated state that have published an address.
+pub(super) fn committed_members(membership: &membership::Membership) -> Vec<Member> {
+    let nodes = membership.nodes().iter();
+    nodes
+        .filter_map(|(id, node)| Some(Member { id: *id, name: node.name.clone(), addr: node.addr? }))
+        .collect()
+}
+
 /// Proposes this node's address, and retries until there is a quorum.
-async fn publish_address(handle: &Handle, me: &Member, events: &mpsc::Sender<Event>) {
+async fn publish_address(handle: Handle, me: Member, events: mpsc::Sender<Event>) {
     while !events.is_closed() {
-        match handle.propose(set_address_command(me)).await {
+        match handle.propose(set_address_command(&me)).await {
             Ok(_) => return,
             Err(ProposeError::NoQuorum { .. }) => {}
             Err(error) => {

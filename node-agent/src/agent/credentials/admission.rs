@@ -16,7 +16,7 @@ use transport::identity::{CertificateAuthority, IdentityError, NodeIdentity, Tok
 use transport::join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest, serve_request};
 use transport::text::Text;
 
-use crate::agent::consensus::commit;
+use crate::agent::consensus::{commit, committed_members};
 use crate::agent::credentials::ca::Signer;
 use crate::agent::credentials::error::SigningError;
 use crate::agent::credentials::join_info::JoinInfo;
@@ -203,11 +203,9 @@ impl Admitter {
 
     /// Returns the cluster information for a joining node, including the members that it can dial.
     fn join_info(&self, server: bool) -> JoinInfo {
-        let state = self.state();
-        let others = state.membership.nodes().iter().filter(|(id, _)| **id != self.me.id);
-        let reachable = others
-            .filter_map(|(id, node)| Some(Member { id: *id, name: node.name.clone(), addr: node.addr? }));
-        let members = std::iter::once(self.me.clone()).chain(reachable).collect();
+        let others = committed_members(&self.state().membership).into_iter();
+        let members =
+            std::iter::once(self.me.clone()).chain(others.filter(|node| node.id != self.me.id)).collect();
         JoinInfo { cluster: self.cluster.clone(), members, server }
     }
 }

@@ -19,10 +19,9 @@ use crate::agent::log::Notice;
 use crate::agent::peers::{self, Peers};
 use crate::agent::{Event, is_recent};
 
-/// The node's current certificate and the state of its renewal.
-#[derive(Debug)]
-pub(in crate::agent) struct CertificateState {
-    pub(in crate::agent) identity: NodeIdentity,
+/// Progress of the renewal of this node's certificate.
+#[derive(Debug, Default)]
+pub(super) struct RenewalState {
     /// When a new certificate was last requested.
     last_request: Option<Instant>,
     /// Number of renewal requests made with the key alone, after the certificate expired.
@@ -39,21 +38,6 @@ pub(in crate::agent) struct CertificateState {
     pub(in crate::agent) pending_identity: Option<NodeIdentity>,
 }
 
-impl CertificateState {
-    pub(in crate::agent) fn new(identity: &NodeIdentity) -> CertificateState {
-        CertificateState {
-            identity: identity.clone(),
-            last_request: None,
-            key_only_attempts: 0,
-            confirmed_step: None,
-            last_warning: None,
-            rejected_at: None,
-            unsaved_since: None,
-            pending_identity: None,
-        }
-    }
-}
-
 #[derive(Debug)]
 pub(in crate::agent) struct IssuedCertificate {
     certificate_pem: String,
@@ -61,56 +45,47 @@ pub(in crate::agent) struct IssuedCertificate {
     authorities_pem: Option<String>,
 }
 
+/// The outcome of a request for a new certificate for this node.
+pub(in crate::agent) type RenewalResult = Result<IssuedCertificate, RenewalError>;
+
 impl Credentials {
     /// Requests a new certificate if renewal is due, and retries a failed save.
     pub(in crate::agent) fn renew_if_due(&mut self, peers: &Peers, cluster_state: &State) {
         let now = SystemTime::now();
-        if now >= self.certificate.identity.expires_at() && !self.admitter.has_ca_key() {
+        if now >= self.identity.expires_at() && !self.admitter.has_ca_key() {
             self.request_with_key_only(peers);
-        } else if now >= self.certificate.identity.renewal_time() {
+        } else if now >= self.identity.renewal_time() {
             self.request_certificate(RENEWAL_RETRY_INTERVAL, peers, cluster_state);
         }
-        if self.certificate.unsaved_since.is_some_and(|since| since.elapsed() >= RENEWAL_RETRY_INTERVAL) {
+        if self.renewal.unsaved_since.is_some_and(|since| since.elapsed() >= RENEWAL_RETRY_INTERVAL) {
             self.save_certificate();
         }
     }
 
     /// Saves the current certificate. Otherwise a restarted agent would load the previous one, which may have expired.
     fn save_certificate(&mut self) {
-        let saved = self.certificate.identity.save(&self.dir);
-        self.certificate.unsaved_since = saved.is_err().then(Instant::now);
+        let saved = self.identity.save(&self.dir);
+        self.renewal.unsaved_since = saved.is_err().then(Instant::now);
         if let Err(error) = saved {
             tracing::error!("cannot save the new certificate, will retry: {}", error_chain(&error));
         }
     }
 
     /// Requests a new certificate from the CA node, unless the last request was less than `retry_interval` ago.
-    pub(super) fn request_certificate(
-        &mut self,
-        retry_interval: Duration,
-        peers: &Peers,
-        cluster_state: &State,
-    ) {
-        if is_recent(self.certificate.last_request, retry_interval) {
+    pub(super) fn request_certificate(&mut self, retry_interval: Duration, peers: &Peers, state: &State) {
+        if is_recent(self.renewal.last_request, retry_interval) {
             return;
         }
-        let servers = cluster_state.membership.servers();
+        let servers = state.membership.servers();
         let connections: Vec<Connection> = servers.filter_map(|(id, _)| peers.connection(id).ok()).collect();
-        if connections.is_empty()
-            && !self.admitter.has_ca_key()
-            && self.started.elapsed() < STARTUP_GRACE_PERIOD
-        {
+        let can_be_signed = !connections.is_empty() || self.admitter.has_ca_key();
+        if !can_be_signed && self.started.elapsed() < STARTUP_GRACE_PERIOD {
             return;
         }
-        self.certificate.last_request = Some(Instant::now());
-        let request_der = match self.certificate.identity.renewal_request() {
+        self.renewal.last_request = Some(Instant::now());
+        let request_der = match self.identity.renewal_request().map_err(|error| error_chain(&error)) {
             Ok(request_der) => request_der,
-            Err(error) => {
-                return tracing::error!(
-                    "cannot create a certificate signing request: {}",
-                    error_chain(&error)
-                );
-            }
+            Err(reason) => return tracing::error!("cannot create a certificate signing request: {reason}"),
         };
         let locally_signed = self.admitter.renew(self.me, &request_der);
         let events = self.events.clone();
@@ -127,74 +102,50 @@ impl Credentials {
     /// Requests a new certificate from each member in turn, using the join protocol. No peer accepts an expired
     /// certificate, but the CA node recognizes this node's key.
     fn request_with_key_only(&mut self, peers: &Peers) {
-        let backoff = EXPIRED_RETRY_INTERVAL * 2u32.pow(self.certificate.key_only_attempts.min(4));
-        if is_recent(self.certificate.last_request, backoff) {
+        let backoff = EXPIRED_RETRY_INTERVAL * 2u32.pow(self.renewal.key_only_attempts.min(4));
+        if is_recent(self.renewal.last_request, backoff) {
             return;
         }
-        self.certificate.last_request = Some(Instant::now());
-        self.certificate.key_only_attempts += 1;
+        self.renewal.last_request = Some(Instant::now());
+        self.renewal.key_only_attempts += 1;
         let members = &peers.members;
         let addrs: Vec<SocketAddr> =
             members.iter().flat_map(|member| members.dial_addrs(member.id)).collect();
-        let (identity, events) = (self.certificate.identity.clone(), self.events.clone());
+        let (identity, events) = (self.identity.clone(), self.events.clone());
         tokio::spawn(async move {
-            let mut result = Err(RenewalError::NoMember);
-            for addr in addrs {
-                result = match join::renew(addr, &identity).await {
-                    Ok(JoinGrant { certificate_pem, authorities_pem, .. }) => {
-                        Ok(IssuedCertificate { certificate_pem, authorities_pem: Some(authorities_pem) })
-                    }
-                    // Report an explicit refusal in preference to errors from unreachable members.
-                    Err(error @ JoinError::Refused(_)) => Err(error.into()),
-                    Err(error) => {
-                        result.map_err(|previous| if previous.is_refusal() { previous } else { error.into() })
-                    }
-                };
-                if result.is_ok() {
-                    break;
-                }
-            }
-            Event::CertificateResult(result).send_to(&events).await;
+            Event::CertificateResult(renew_expired(&identity, addrs).await).send_to(&events).await;
         });
     }
 
-    pub(in crate::agent) fn on_certificate_result(
-        &mut self,
-        result: Result<IssuedCertificate, RenewalError>,
-    ) -> Option<Notice> {
+    pub(in crate::agent) fn on_certificate_result(&mut self, result: RenewalResult) -> Option<Notice> {
         let renewed = result.and_then(|IssuedCertificate { certificate_pem, authorities_pem }| {
-            let identity = &self.certificate.identity;
+            let identity = &self.identity;
             let with_cas =
                 authorities_pem.map_or(Ok(identity.clone()), |pem| identity.with_trusted_cas(&pem));
             Ok(with_cas?.with_certificate(certificate_pem)?)
         });
         match renewed.map_err(|error| error_chain(&error)) {
-            Ok(identity) => {
-                self.certificate.pending_identity = Some(identity);
-                None
-            }
-            Err(reason) if SystemTime::now() >= self.certificate.identity.renewal_time() => {
-                self.warn_of_expiry(&reason)
+            Ok(identity) => self.renewal.pending_identity = Some(identity),
+            Err(reason) if SystemTime::now() >= self.identity.renewal_time() => {
+                return self.warn_of_expiry(&reason);
             }
             // The request was for a CA rotation, which waits for this node; the current certificate is not about to
             // expire.
-            Err(reason) => {
-                tracing::info!("no new certificate yet: {reason}");
-                None
-            }
+            Err(reason) => tracing::info!("no new certificate yet: {reason}"),
         }
+        None
     }
 
     /// Installs a pending new identity in the endpoint, and saves it.
     pub(in crate::agent) fn install_pending_identity(&mut self, endpoint: &AgentEndpoint) -> Option<Notice> {
-        let identity = self.certificate.pending_identity.take()?;
+        let identity = self.renewal.pending_identity.take()?;
         if let Err(error) = endpoint.renew(&identity) {
-            self.certificate.rejected_at = Some(Instant::now());
+            self.renewal.rejected_at = Some(Instant::now());
             return self.warn_of_expiry(&error_chain(&error));
         }
-        let previous = std::mem::replace(&mut self.certificate.identity, identity);
+        let previous = std::mem::replace(&mut self.identity, identity);
         self.save_certificate();
-        let (identity, name) = (&self.certificate.identity, self.name.clone());
+        let (identity, name) = (&self.identity, &self.name);
         let text = if identity.expires_at() != previous.expires_at() {
             format!("{name} has a new certificate, valid for {} days", self.days_left())
         } else if identity.trusted_cas().len() < previous.trusted_cas().len() {
@@ -206,11 +157,11 @@ impl Credentials {
     }
 
     fn warn_of_expiry(&mut self, reason: &str) -> Option<Notice> {
-        if is_recent(self.certificate.last_warning, RENEWAL_RETRY_INTERVAL) {
+        if is_recent(self.renewal.last_warning, RENEWAL_RETRY_INTERVAL) {
             return None;
         }
-        self.certificate.last_warning = Some(Instant::now());
-        let name = self.name.clone();
+        self.renewal.last_warning = Some(Instant::now());
+        let name = &self.name;
         let text = format!(
             "{name} cannot renew its certificate: {reason}; the current one expires in {} days, after \
              which other nodes will reject it",
@@ -220,10 +171,25 @@ impl Credentials {
     }
 
     fn days_left(&self) -> u64 {
-        let left =
-            self.certificate.identity.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
+        let left = self.identity.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
         left.as_secs().div_ceil(SECONDS_PER_DAY)
     }
+}
+
+/// Asks the member at each address in turn to renew an expired certificate, until one does.
+async fn renew_expired(identity: &NodeIdentity, addrs: Vec<SocketAddr>) -> RenewalResult {
+    let mut reason = RenewalError::NoMember;
+    for addr in addrs {
+        match join::renew(addr, identity).await {
+            Ok(JoinGrant { certificate_pem, authorities_pem, .. }) => {
+                return Ok(IssuedCertificate { certificate_pem, authorities_pem: Some(authorities_pem) });
+            }
+            // Report an explicit refusal in preference to errors from unreachable members.
+            Err(error) if reason.is_refusal() && !matches!(error, JoinError::Refused(_)) => {}
+            Err(error) => reason = error.into(),
+        }
+    }
+    Err(reason)
 }
 
 /// Sends a signing request to each server in turn, until the one with the CA key signs it.

@@ -10,7 +10,7 @@ use transport::identity::NodeIdentity;
 use super::Event;
 use crate::members::Member;
 use admission::Admitter;
-use certificate::CertificateState;
+use certificate::RenewalState;
 
 pub(super) mod admission;
 mod ca;
@@ -25,7 +25,8 @@ pub use join_info::JoinInfo;
 #[derive(Debug)]
 pub(super) struct Credentials {
     /// The certificate that this node presents to peers.
-    certificate: CertificateState,
+    identity: NodeIdentity,
+    renewal: RenewalState,
     /// Signs certificates for other nodes, if this node has the CA key.
     pub(super) admitter: Admitter,
     me: NodeId,
@@ -45,7 +46,7 @@ impl Credentials {
         dir: PathBuf,
         events: mpsc::Sender<Event>,
     ) -> Credentials {
-        let (certificate, started) = (CertificateState::new(identity), Instant::now());
-        Credentials { certificate, admitter, me: me.id, name: me.name.clone(), dir, started, events }
+        let (identity, renewal, started) = (identity.clone(), RenewalState::default(), Instant::now());
+        Credentials { identity, renewal, admitter, me: me.id, name: me.name.clone(), dir, started, events }
     }
 }

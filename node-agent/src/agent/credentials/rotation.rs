@@ -16,14 +16,9 @@ use crate::agent::peers::Peers;
 impl Credentials {
     /// Performs the current step of the committed rotation, or confirms that it is done. Call this repeatedly until the
     /// rotation ends.
-    pub(in crate::agent) fn follow_rotation(
-        &mut self,
-        peers: &Peers,
-        cluster_state: &State,
-        handle: &Handle,
-    ) {
-        let Some(rotation) = cluster_state.membership.rotation() else { return };
-        let (identity, new_ca_pem) = (&self.certificate.identity, rotation.authority_pem.as_str());
+    pub(in crate::agent) fn follow_rotation(&mut self, peers: &Peers, state: &State, handle: &Handle) {
+        let Some(rotation) = state.membership.rotation() else { return };
+        let (identity, new_ca_pem) = (&self.identity, rotation.authority_pem.as_str());
         let (current_pem, is_issued_by_new_ca) =
             (identity.trusted_cas_pem(), identity.is_issued_by(new_ca_pem));
         let trusted = match rotation.step {
@@ -36,7 +31,7 @@ impl Credentials {
         }
         match rotation.step {
             RotationStep::Show | RotationStep::Forget if !is_issued_by_new_ca => {
-                self.request_certificate(CERTIFICATE_RETRY_INTERVAL, peers, cluster_state)
+                self.request_certificate(CERTIFICATE_RETRY_INTERVAL, peers, state)
             }
             RotationStep::Trust | RotationStep::Show => self.confirm_step(rotation, handle),
             RotationStep::Forget => {
@@ -52,17 +47,12 @@ impl Credentials {
     /// Closes connections authenticated by any other CA, which would otherwise stay open indefinitely. Members
     /// reconnect.
     fn set_trusted_cas(&mut self, authorities_pem: &str, peers: &Peers) {
-        if is_recent(self.certificate.rejected_at, TRUST_RETRY_DELAY) {
+        if is_recent(self.renewal.rejected_at, TRUST_RETRY_DELAY) {
             return;
         }
-        match self.certificate.identity.with_trusted_cas(authorities_pem) {
-            Ok(identity) => self.certificate.pending_identity = Some(identity),
-            Err(error) => {
-                return tracing::error!(
-                    "cannot parse the cluster's new CA certificate: {}",
-                    error_chain(&error)
-                );
-            }
+        match self.identity.with_trusted_cas(authorities_pem).map_err(|error| error_chain(&error)) {
+            Ok(identity) => self.renewal.pending_identity = Some(identity),
+            Err(reason) => return tracing::error!("cannot parse the cluster's new CA certificate: {reason}"),
         }
         for (_, connection) in peers.connections() {
             if !connection.is_issued_by(authorities_pem) {
@@ -74,19 +64,19 @@ impl Credentials {
     /// Returns whether a connection, which may predate a rotation, uses a certificate from a CA that is no longer
     /// trusted.
     pub(in crate::agent) fn uses_replaced_ca(&self, connection: &Connection) -> bool {
-        !connection.is_issued_by(self.certificate.identity.trusted_cas_pem())
+        !connection.is_issued_by(self.identity.trusted_cas_pem())
     }
 
     fn confirm_step(&mut self, rotation: &Rotation, handle: &Handle) {
-        let confirmed = self.certificate.confirmed_step.filter(|(step, _)| *step == rotation.step);
+        let confirmed = self.renewal.confirmed_step.filter(|(step, _)| *step == rotation.step);
         if rotation.has_confirmed(self.me) || is_recent(confirmed.map(|(_, at)| at), CONFIRM_RETRY_INTERVAL) {
             return;
         }
         // Save first: a node that forgot the new CA on restart could not connect to any peer.
-        if let Err(error) = self.certificate.identity.save(&self.dir) {
+        if let Err(error) = self.identity.save(&self.dir) {
             return tracing::error!("cannot save the cluster's new CA certificate: {}", error_chain(&error));
         }
-        self.certificate.confirmed_step = Some((rotation.step, Instant::now()));
+        self.renewal.confirmed_step = Some((rotation.step, Instant::now()));
         let (handle, step) = (handle.clone(), rotation.step);
         let confirmation =
             membership::Command::ConfirmRotationStep { id: self.me, number: rotation.number, step };
@@ -100,7 +90,7 @@ impl Credentials {
     /// Returns the trusted CAs and the nodes for which a rotation is waiting.
     pub(in crate::agent) fn ca_report(&self, cluster_state: &State) -> Response {
         let membership = &cluster_state.membership;
-        let authorities = self.certificate.identity.trusted_cas().into_iter();
+        let authorities = self.identity.trusted_cas().into_iter();
         let waits_for = |rotation: &Rotation| {
             let nodes = membership.nodes().iter().filter(|(id, _)| !rotation.has_confirmed(**id));
             nodes.map(|(_, node)| node.name.clone()).collect()

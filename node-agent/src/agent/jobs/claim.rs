@@ -30,13 +30,13 @@ impl QueueHead {
 impl Jobs {
     /// Claims every startable task that fits and is placed on this node. If two nodes claim the same task, the queue
     /// assigns it to the first.
-    pub(super) fn claim_tasks(&mut self, context: &Context<'_>, cluster_state: &ClusterState) {
+    pub(super) fn claim_tasks(&mut self, context: &Context<'_>, state: &ClusterState) {
         self.queue_head = None;
-        let ready = cluster_state.queue.ready();
+        let ready = state.queue.ready();
         if ready.is_empty() {
             return;
         }
-        let mut capacities = self.node_capacities(context, cluster_state);
+        let mut capacities = self.node_capacities(context, state);
         let mut claimed = 0;
         for (job, count) in ready {
             for (task, attempt) in job.waiting().take(usize::try_from(count).unwrap_or(usize::MAX)) {
@@ -78,34 +78,26 @@ impl Jobs {
     }
 
     /// Returns the capacity of every node, minus what its tasks occupy.
-    pub(super) fn node_capacities(
-        &self,
-        context: &Context<'_>,
-        cluster_state: &ClusterState,
-    ) -> Vec<NodeCapacity> {
+    pub(super) fn node_capacities(&self, context: &Context<'_>, state: &ClusterState) -> Vec<NodeCapacity> {
         let local = NodeCapacity::new(self.me.id, &self.me.name, true, Some(node_resources(&context.sample)));
         let others = context.peers.members.iter().map(|member| {
-            let peer = context.peers.get(member.id);
-            let resources =
-                peer.and_then(|peer| peer.report.as_ref()).map(|report| node_resources(&report.sample));
+            let resources = context.peers.report(member.id).map(|report| node_resources(&report.sample));
             let is_up = context.peers.state_of(member.id) == NodeState::Ok;
             NodeCapacity::new(member.id, &member.name, is_up, resources)
         });
         let mut capacities: Vec<NodeCapacity> = std::iter::once(local).chain(others).collect();
         for capacity in &mut capacities {
-            capacity.is_drained = cluster_state.drains.get(capacity.id).is_some();
+            capacity.is_drained = state.drains.get(capacity.id).is_some();
             let reported =
                 context.peers.accounting(capacity.id).into_iter().flat_map(|accounting| &accounting.immobile);
             let local = self.usage.immobile.keys().filter(|_| capacity.id == self.me.id);
-            let jobs =
-                reported.map(|(job, _)| job).chain(local).filter_map(|job| cluster_state.queue.job(*job));
+            let jobs = reported.map(|(job, _)| job).chain(local).filter_map(|job| state.queue.job(*job));
             capacity.immobile = jobs.map(|job| ProgramKey::from_spec(&job.spec)).collect();
         }
-        let claimed =
-            cluster_state.queue.active().filter_map(|(_, job, task)| Some((task.state.node()?, &job.spec)));
+        let claimed = state.queue.active().filter_map(|(_, job, task)| Some((task.state.node()?, &job.spec)));
         let being_claimed =
             self.local_tasks.iter().filter(|(_, local)| local.is_reconciling).filter_map(|(id, _)| {
-                let job = cluster_state.queue.job(id.job)?;
+                let job = state.queue.job(id.job)?;
                 let is_committed = job.stored_task(id.index).is_some_and(|task| task.state.node().is_some());
                 (!is_committed).then_some((self.me.id, &job.spec))
             });

@@ -1,16 +1,14 @@
 //! Job submission: validates a job against the cluster before it is proposed to the queue.
 
 use cluster::queue::{Command, Dependency, Home, Refused, Reply, Submission};
-use cluster::{
-    Command as ClusterCommand, Handle, ProposalId, ProposeError, Refused as ClusterRefused,
-    Reply as ClusterReply,
-};
+use cluster::{Handle, ProposalId, ProposeError};
 use jobs::share::PendingSubmissions;
 use jobs::{capacity, launch};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
-use protocol::api::jobs::NewJob;
+use protocol::api::jobs::{JobResponse, NewJob};
 
+use super::requests::JobResult;
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
 use crate::agent::accounting::MANAGES_PROCESS_TREES;
@@ -50,10 +48,7 @@ impl Jobs {
         if usual_home && let Some(local_node) = nodes.first() {
             spec.home = capacity::default_home(&spec, local_node);
         }
-        let home = match &spec.home {
-            Home::Node(name) => Some(name),
-            Home::Any => None,
-        };
+        let home = if let Home::Node(name) = &spec.home { Some(name) } else { None };
         for name in spec.nodes.iter().chain(&spec.not_nodes).chain(home) {
             if !nodes.iter().any(|node| node.name == *name) {
                 let node_names = nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
@@ -81,24 +76,24 @@ impl Jobs {
     }
 }
 
-/// Proposes a submission to the queue, and returns the job's ID.
+/// Proposes a submission to the queue, and returns the response with the job's ID.
 pub(super) async fn submit(
-    handle: &Handle,
-    pending_submissions: &PendingSubmissions,
+    handle: Handle,
+    pending_submissions: PendingSubmissions,
     proposal_id: ProposalId,
     submission: Submission,
-) -> Result<u64, Failure> {
+) -> JobResult {
     let summary = "cannot submit";
     let cluster_state = handle.state().borrow().clone();
     // A retried submission may already be in the queue.
     let is_new = cluster_state.outcome(&proposal_id).is_none();
     let claim = pending_submissions.claim(&cluster_state.queue, &submission);
     if is_new && claim.is_none() {
-        return Err(queue_failure(summary, &ClusterRefused::Queue(Refused::Full).into()));
+        return Err(queue_failure(summary, &cluster::Refused::Queue(Refused::Full).into()));
     }
-    let command = ClusterCommand::Queue(Command::Submit(Box::new(submission)));
+    let command = cluster::Command::Queue(Command::Submit(Box::new(submission)));
     match handle.propose_and_wait_applied(proposal_id, command).await {
-        Ok(ClusterReply::Queue(Reply::Submitted { job })) => Ok(job),
+        Ok(cluster::Reply::Queue(Reply::Submitted { job })) => Ok(JobResponse::Submitted { job }),
         Ok(other) => {
             Err(cannot_submit(ExitCode::Failed, format!("unexpected reply from the cluster: {other:?}")))
         }
@@ -109,7 +104,7 @@ pub(super) async fn submit(
 /// Converts the error of a failed queue command into a user-facing failure with a hint.
 pub(super) fn queue_failure(summary: &str, error: &ProposeError) -> Failure {
     let (code, hint) = match error {
-        ProposeError::Refused(ClusterRefused::Queue(refusal)) => match refusal {
+        ProposeError::Refused(cluster::Refused::Queue(refusal)) => match refusal {
             Refused::NoSuchJob { .. } | Refused::NoSuchTask { .. } => {
                 (ExitCode::NotFound, "list the jobs: homing jobs --all")
             }
@@ -126,7 +121,7 @@ pub(super) fn queue_failure(summary: &str, error: &ProposeError) -> Failure {
             Refused::InvalidSpec(_) => (ExitCode::Usage, "see homing submit --help"),
             _ => (ExitCode::Failed, "see homing jobs --all"),
         },
-        ProposeError::Refused(ClusterRefused::NotAllowed) => (
+        ProposeError::Refused(cluster::Refused::NotAllowed) => (
             ExitCode::NotAllowed,
             "run this on the node where the job was submitted, or on a server: homing raft status",
         ),

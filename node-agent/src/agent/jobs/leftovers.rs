@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use cluster::queue::{Command, Job, Refused, TaskId};
-use cluster::{ProposeError, Refused as ClusterRefused};
+use cluster::{ProposeError, Refused::Queue};
 use jobs::record::{Record, StartedProcess};
 use jobs::{propose, reconcile, tree};
 use machine::clock::unix_ms;
@@ -16,9 +16,10 @@ use transport::NodeId;
 use transport::endpoint::Connection;
 
 use super::error::TaskError;
-use super::requests::respond;
-use super::{Context, Jobs, intake, peers};
-use crate::agent::Reply;
+use super::intake::queue_failure;
+use super::requests::JobResult;
+use super::rows::selection_label;
+use super::{Context, Jobs, peers};
 use crate::agent::accounting::MANAGES_PROCESS_TREES;
 
 impl Jobs {
@@ -27,30 +28,28 @@ impl Jobs {
         &self,
         context: &Context<'_>,
         uid: u32,
-        (job, index): (Arc<Job>, Option<u32>),
-        reply: Reply,
-    ) {
-        let summary = format!("cannot cancel {}", index.map_or(job.id.to_string(), |index| job.label(index)));
+        job: Arc<Job>,
+        index: Option<u32>,
+    ) -> impl Future<Output = JobResult> + use<> {
+        let summary = format!("cannot cancel {}", selection_label(&job, index));
         let is_leftover = |usage: &TaskUsage| usage.is_over && matches_task(job.id, index, usage.task);
         let usage = self.all_usage(context).filter(|(_, usage)| is_leftover(usage));
         let homes_with_leftovers: BTreeMap<NodeId, String> =
             usage.map(|(home, _)| (home, context.peers.name_of(home))).collect();
-        let capable =
-            context.peers.connections().filter(|(id, _)| context.peers.supports(*id, MANAGES_PROCESS_TREES));
-        let connections: BTreeMap<NodeId, Connection> =
-            capable.map(|(id, peer_connection)| (id, peer_connection.clone())).collect();
+        let mut connections: BTreeMap<_, _> =
+            context.peers.connections().map(|(id, link)| (id, link.clone())).collect();
+        connections.retain(|id, _| context.peers.supports(*id, MANAGES_PROCESS_TREES));
         let (handle, me, dir) = (self.handle.clone(), self.me.id, self.dir.clone());
-        tokio::spawn(async move {
+        async move {
             let command = Command::Cancel { job: job.id, index, by: uid, at_unix_ms: unix_ms() };
-            let cancelled = propose(&handle, command).await;
-            let was_over = matches!(
-                cancelled,
-                Err(ProposeError::Refused(ClusterRefused::Queue(Refused::AlreadyFinished { .. })))
-            );
-            let mut result = cancelled.map_err(|error| intake::queue_failure(&summary, &error));
-            if result.is_err() && !was_over {
-                return respond(&reply, result.map(|()| JobResponse::Done));
-            }
+            let mut result = match propose(&handle, command).await {
+                Ok(()) => Ok(JobResponse::Done),
+                // A finished job may still have leftover processes to kill.
+                Err(error @ ProposeError::Refused(Queue(Refused::AlreadyFinished { .. }))) => {
+                    Err(queue_failure(&summary, &error))
+                }
+                Err(error) => return Err(queue_failure(&summary, &error)),
+            };
             // Reread the job: tasks may have finished while the command was being committed.
             let job = handle.state().borrow().queue.job(job.id).cloned().unwrap_or(job);
             let tasks = job.stored_tasks().filter(|(task_index, task)| {
@@ -66,20 +65,19 @@ impl Jobs {
                     None => Err(TaskError::NotConnected),
                 };
                 match (killed, homes_with_leftovers.get(&home)) {
-                    (Ok(true), _) => result = Ok(()),
+                    (Ok(true), _) => result = Ok(JobResponse::Done),
                     (Err(reason), Some(name)) => {
                         failures.push(format!("it has left processes running at {name}: {reason}"))
                     }
                     _ => {}
                 }
             }
-            if !failures.is_empty() {
-                let failure =
-                    Failure::new(ExitCode::Failed, summary, "").next("run the cancel again on that node");
-                result = Err(Failure { why: failures, ..failure });
+            if failures.is_empty() {
+                return result;
             }
-            respond(&reply, result.map(|()| JobResponse::Done));
-        });
+            let failure = Failure { why: failures, ..Failure::new(ExitCode::Failed, summary, "") };
+            Err(failure.next("run the cancel again on that node"))
+        }
     }
 
     /// Kills a job's leftover processes on this node at the request of peer `from`. Resolves to whether there were any.

@@ -43,11 +43,8 @@ impl Agent {
                 Some(private_bytes.min(procfs::process(child.parent)?.anon_bytes))
             });
         }
-        let report = self.peers.id_of(from).ok().and_then(|guest| self.peers.get(guest)?.report.as_ref());
-        let size = |pid| {
-            let mut bodies = report?.bodies.iter().filter(|body| body.family.home == self.node.me.id);
-            Some(bodies.find(|body| body.pid == pid)?.rss_bytes)
-        };
+        let bodies = self.peers.bodies_at(from).iter().filter(|body| body.family.home == self.node.me.id);
+        let size = |pid| Some(bodies.clone().find(|body| body.pid == pid)?.rss_bytes);
         let credit = |pid| Some((pid, size(parent(pid)?)?.min(size(pid).unwrap_or(u64::MAX))));
         for (pid, bytes) in forked.into_iter().filter(is_member).filter_map(credit).collect::<Vec<_>>() {
             self.programs.managed.record_copied_bytes(pid, bytes);

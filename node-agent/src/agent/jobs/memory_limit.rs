@@ -20,7 +20,7 @@ use crate::agent::programs::Programs;
 /// limit.
 #[derive(Debug, Default)]
 pub(super) struct MemoryEnforcer {
-    by_user: HashMap<u32, BackgroundMeasurement<Vec<(MemoryLimitedAttempt, u64)>>>,
+    by_user: HashMap<u32, BackgroundMeasurement<(MemoryLimitedAttempt, u64)>>,
     over_limit: HashSet<RunMark>,
 }
 
@@ -43,11 +43,11 @@ impl Jobs {
         let mut running: HashMap<u32, Vec<MemoryLimitedAttempt>> = HashMap::new();
         for (task, local_task) in &self.local_tasks {
             let Some(job) = state.queue.job(task.job) else { continue };
-            let (Some(limit_bytes), Some(started)) = (job.spec.memory_limit_bytes(), &local_task.program)
-            else {
-                continue;
-            };
-            if let Some(attempt) = programs.attempt_of(started.pid).filter(|attempt| attempt.task == *task) {
+            if let Some(limit_bytes) = job.spec.memory_limit_bytes()
+                && let Some(started) = &local_task.program
+                && let Some(attempt) =
+                    programs.attempt_of(started.pid).filter(|attempt| attempt.task == *task)
+            {
                 let (attempt, started) = (attempt.number, started.clone());
                 let limited = MemoryLimitedAttempt { task: *task, attempt, started, limit_bytes };
                 running.entry(job.owner.uid).or_default().push(limited);
@@ -58,9 +58,7 @@ impl Jobs {
             running.values().flatten().map(|limited| limited.started.mark()).collect();
         over_limit.retain(|mark| marks.contains(mark));
         let mut killed = Vec::new();
-        for (limited, used_bytes) in
-            by_user.values_mut().filter_map(BackgroundMeasurement::take_result).flatten()
-        {
+        for (limited, used_bytes) in by_user.values_mut().flat_map(BackgroundMeasurement::take_results) {
             let mark = limited.started.mark();
             if used_bytes <= limited.limit_bytes || !marks.contains(&mark) {
                 over_limit.remove(&mark);
@@ -77,20 +75,18 @@ impl Jobs {
         for (uid, tasks) in running {
             let background = by_user.entry(uid).or_default();
             if background.is_ready(CPU_BUDGET_DIVISOR) {
-                let away = |limited: &MemoryLimitedAttempt| {
-                    self.usage.away.get(&limited.started.mark()).cloned().unwrap_or_default()
+                let with_away = |limited: MemoryLimitedAttempt| {
+                    (self.usage.away.get(&limited.started.mark()).cloned().unwrap_or_default(), limited)
                 };
-                let trees: Vec<_> = tasks.into_iter().map(|limited| (away(&limited), limited)).collect();
-                background.start(move || {
-                    trees.into_iter().map(|(away, limited)| measure(limited, &away)).collect()
-                });
+                background.start(tasks.into_iter().map(with_away).collect(), measure);
             }
         }
         killed
     }
 }
 
-fn measure(limited: MemoryLimitedAttempt, away: &AwayUsage) -> (MemoryLimitedAttempt, u64) {
+/// Returns an attempt with the memory that it uses on all nodes, in bytes.
+fn measure((away, limited): (AwayUsage, MemoryLimitedAttempt)) -> (MemoryLimitedAttempt, u64) {
     // Walk the process tree instead of using the managed processes, which a task could escape with `run --alone`.
     let mut at_home = tree::processes(&limited.started, Instant::now());
     at_home.retain(|process| !away.pids.contains(&process.pid));

@@ -60,11 +60,7 @@ use usage::JobUsage;
 pub(super) struct Jobs {
     /// Directory of the task records.
     dir: PathBuf,
-    homing_binary: PathBuf,
-    agent_socket: PathBuf,
-    wardens_dir: PathBuf,
-    /// Whether jobs submitted on other nodes may run as root.
-    allow_root: bool,
+    options: Options,
     me: Member,
     /// Handle for reading the replicated queue and proposing changes to it.
     handle: Handle,
@@ -127,10 +123,7 @@ impl Jobs {
     pub(super) fn new(options: &Options, handle: &Handle, me: &Member, events: mpsc::Sender<Event>) -> Jobs {
         Jobs {
             dir: options.dirs.jobs(),
-            homing_binary: options.program.clone(),
-            agent_socket: options.socket.clone(),
-            wardens_dir: options.dirs.wardens(),
-            allow_root: options.allow_root,
+            options: options.clone(),
             me: me.clone(),
             handle: handle.clone(),
             events,
@@ -184,10 +177,10 @@ impl Jobs {
         }
         self.recheck_unchanged(unchanged);
         self.reconcile(context);
-        cgroup::remove_empty(&self.wardens_dir);
+        cgroup::remove_empty(&self.options.dirs.wardens());
         self.enforce_quota(turn == 0);
         if turn == 0 {
-            losses::remove_stale(&self.wardens_dir);
+            losses::remove_stale(&self.options.dirs.wardens());
             self.delete_stale_records();
         }
     }
@@ -231,11 +224,11 @@ impl Jobs {
             desired,
             record: Record::for_attempt(&self.dir, task, attempt),
             node: self.me.id,
-            program: self.homing_binary.clone(),
-            socket: self.agent_socket.clone(),
-            wardens: self.wardens_dir.clone(),
+            program: self.options.program.clone(),
+            socket: self.options.socket.clone(),
+            wardens: self.options.dirs.wardens(),
             handle: self.handle.clone(),
-            is_remote_submission: job.origin != self.me.id && !self.allow_root,
+            is_remote_submission: job.origin != self.me.id && !self.options.allow_root,
         };
         let events = self.events.clone();
         tokio::spawn(async move {

@@ -8,18 +8,21 @@ use protocol::api::jobs::{JobResponse, Output};
 use protocol::peer::{PeerError, PeerRequest, PeerResponse};
 use rustix::process::Signal;
 use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
 use transport::NodeId;
+use transport::endpoint::Connection;
 
 use super::error::TaskError;
-use super::requests::respond;
+use super::requests::JobResult;
+use super::rows::selection_label;
 use super::{Context, Jobs, Record, peers};
-use crate::agent::Reply;
-use crate::agent::access::Caller;
+use crate::mover::Refusal;
 use jobs::output::{self, OutputChunk, Stream};
 use jobs::signal;
 
 /// The attempt of a task whose output is being read.
-struct OutputAttempt {
+pub(super) struct OutputAttempt {
+    task: TaskId,
     number: u32,
     /// Home node of the attempt, which has its output; `None` if it has not started.
     home: Option<NodeId>,
@@ -29,22 +32,22 @@ struct OutputAttempt {
 
 impl OutputAttempt {
     /// Returns the requested attempt, or by default the last one that has started.
-    fn select(job: &Job, index: u32, requested: Option<u32>) -> OutputAttempt {
-        let Some(task) = job.stored_task(index) else {
-            let is_over = job.end_of(index).is_some();
-            return OutputAttempt { number: 0, home: None, is_over, has_next_attempt: false };
+    pub(super) fn select(job: &Job, id: TaskId, requested: Option<u32>) -> OutputAttempt {
+        let Some(task) = job.stored_task(id.index) else {
+            let is_over = job.end_of(id.index).is_some();
+            return OutputAttempt { task: id, number: 0, home: None, is_over, has_next_attempt: false };
         };
         let (current, home) = (task.attempt, task.state.last_node());
         let last_started = if home.is_none() { current.saturating_sub(1) } else { current };
         let number = requested.unwrap_or(last_started).min(current);
         if number == current {
             let is_over = task.state.end().is_some();
-            return OutputAttempt { number, home, is_over, has_next_attempt: false };
+            return OutputAttempt { task: id, number, home, is_over, has_next_attempt: false };
         }
         // A task can be cancelled before its next attempt starts.
         let has_next_attempt = number + 1 < current || home.is_some() || task.state.end().is_none();
         // Only the previous attempt's home is recorded. If an earlier attempt ran elsewhere, its output is not found.
-        OutputAttempt { number, home: task.node_before, is_over: true, has_next_attempt }
+        OutputAttempt { task: id, number, home: task.node_before, is_over: true, has_next_attempt }
     }
 }
 
@@ -56,71 +59,54 @@ pub(in crate::agent) struct OutputPosition {
 }
 
 impl Jobs {
-    pub(super) fn reply_with_output(
+    /// Reads a chunk of an attempt's output for user `uid`, from this node's disk or from the attempt's home.
+    pub(super) fn fetch_output(
         &self,
         context: &Context<'_>,
-        caller: Caller,
+        uid: u32,
         job: &Job,
-        (id, attempt): (TaskId, Option<u32>),
+        attempt: OutputAttempt,
         position: OutputPosition,
-        reply: Reply,
-    ) {
-        let summary = format!("cannot read the output of {}", job.label(id.index));
-        let OutputAttempt { number: attempt, home, is_over: is_finished, has_next_attempt } =
-            OutputAttempt::select(job, id.index, attempt);
-        let missing =
-            Failure::new(ExitCode::NotFound, format!("{summary}, attempt {attempt}"), PeerError::OutputGone)
-                .next("to keep all output of a job, submit it with --stdout FILE and --stderr FILE");
-        let [stdout, stderr] = job.spec.outputs();
-        let path = match position.stream {
-            Stream::Out => stdout,
-            Stream::Err => stderr,
-        };
-        let empty = Output {
-            piece: OutputChunk::default(),
-            attempt,
-            is_finished,
-            will_retry: is_finished && has_next_attempt,
-            file: path.clone(),
-            dropped_bytes: 0,
-        };
-        let Some(home) = home.filter(|_| path.is_none()) else {
-            return respond(&reply, Ok(JobResponse::Output(Box::new(empty))));
-        };
-        let to_response = move |(chunk, dropped_bytes): (OutputChunk, u64)| {
-            // Report the end only with an empty chunk: more output may remain after this one.
-            let is_finished = is_finished && chunk.bytes.is_empty();
-            JobResponse::Output(Box::new(Output { piece: chunk, is_finished, dropped_bytes, ..empty }))
-        };
-        if home == self.me.id {
-            let record = Record::for_attempt(&self.dir, id, attempt);
-            tokio::task::spawn_blocking(move || {
-                let failure = |error| match error {
-                    TaskError::OutputGone => missing,
-                    error => Failure::new(ExitCode::Failed, summary, error),
-                };
-                respond(&reply, read_output(&record, position).map(to_response).map_err(failure));
-            });
-            return;
-        }
+    ) -> impl Future<Output = JobResult> + use<> {
+        let OutputAttempt { task, number: attempt, home, is_over: is_finished, has_next_attempt } = attempt;
         let OutputPosition { stream, offset } = position;
-        let request = PeerRequest::Output { task: id, attempt, stream, offset, uid: caller.uid };
-        let (connection, name) = (context.peers.connection(home), context.peers.name_of(home));
-        tokio::spawn(async move {
-            let unreachable = |reason: TaskError| {
-                let failure =
-                    Failure::new(ExitCode::NoAgent, summary.clone(), format!("its home {name}: {reason}"));
-                failure.next("retry when the node is reachable again: homing nodes")
+        let summary = format!("cannot read the output of {}", job.label(task.index));
+        let [stdout, stderr] = job.spec.outputs();
+        let file = match stream {
+            Stream::Out => stdout.clone(),
+            Stream::Err => stderr.clone(),
+        };
+        let record = Record::for_attempt(&self.dir, task, attempt);
+        let remote = home.filter(|home| *home != self.me.id);
+        let remote = remote.map(|home| (context.peers.connection(home), context.peers.name_of(home)));
+        async move {
+            let read = match &remote {
+                _ if home.is_none() || file.is_some() => Ok((OutputChunk::default(), 0)),
+                None => spawn_blocking(move || read_output(&record, position))
+                    .await
+                    .unwrap_or_else(|panic| Err(panic.into())),
+                Some((connection, _)) => {
+                    let request = PeerRequest::Output { task, attempt, stream, offset, uid };
+                    read_remote_output(connection.clone(), &request).await
+                }
             };
-            let read = match peers::send_if_connected(connection, &request).await {
-                Ok(PeerResponse::Output(Ok(read))) => Ok(to_response(read)),
-                Ok(PeerResponse::Output(Err(PeerError::OutputGone))) => Err(missing),
-                Ok(PeerResponse::Output(Err(reason))) => Err(unreachable(TaskError::FromPeer(reason))),
-                Ok(_) => Err(unreachable(TaskError::UnexpectedReply)),
-                Err(refusal) => Err(unreachable(refusal.into())),
-            };
-            respond(&reply, read);
-        });
+            let (piece, dropped_bytes) = read.map_err(|error| match (error, remote) {
+                (error @ TaskError::OutputGone, _) => {
+                    Failure::new(ExitCode::NotFound, format!("{summary}, attempt {attempt}"), error)
+                        .next("to keep all output of a job, submit it with --stdout FILE and --stderr FILE")
+                }
+                (error, None) => Failure::new(ExitCode::Failed, summary, error),
+                (error, Some((_, name))) => {
+                    Failure::new(ExitCode::NoAgent, summary, format!("its home {name}: {error}"))
+                        .next("retry when the node is reachable again: homing nodes")
+                }
+            })?;
+            let will_retry = is_finished && has_next_attempt;
+            // Report the end only with an empty chunk: more output may remain after this one.
+            let is_finished = is_finished && piece.bytes.is_empty();
+            let output = Output { piece, attempt, is_finished, will_retry, file, dropped_bytes };
+            Ok(JobResponse::Output(Box::new(output)))
+        }
     }
 
     pub(in crate::agent) fn on_peer_output(
@@ -133,7 +119,7 @@ impl Jobs {
     ) {
         let allowed = self.check_peer_may_act(from, task).and_then(|()| self.check_owner(task, uid));
         let record = Record::for_attempt(&self.dir, task, attempt);
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             let read = allowed.and_then(|()| read_output(&record, position));
             // The peer may have disconnected.
             let _ = reply.send(PeerResponse::Output(read.map_err(|error| error.to_string().into())));
@@ -141,26 +127,27 @@ impl Jobs {
     }
 
     /// Sends a signal to all running tasks of a job, or to one task.
-    pub(super) fn kill(
+    pub(super) fn signal_tasks(
         &self,
         context: &Context<'_>,
-        caller: Caller,
+        uid: u32,
         job: &Job,
         index: Option<u32>,
         signal: i32,
-        reply: Reply,
-    ) {
-        let summary =
-            format!("cannot send a signal to {}", index.map_or(job.id.to_string(), |index| job.label(index)));
-        let running: Vec<(TaskId, u32, NodeId)> = job
-            .stored_tasks()
-            .filter(|(task_index, _)| index.is_none_or(|index| index == *task_index))
-            .filter_map(|(index, task)| match task.state {
-                State::Running { node, .. } => Some((TaskId { job: job.id, index }, task.attempt, node)),
-                _ => None,
-            })
-            .collect();
-        if running.is_empty() {
+    ) -> Result<impl Future<Output = JobResult> + use<>, Failure> {
+        let summary = format!("cannot send a signal to {}", selection_label(job, index));
+        let (mut local, mut remote, since) = (Vec::new(), Vec::new(), Instant::now());
+        for (index, task) in job.stored_tasks().filter(|(own, _)| index.is_none_or(|index| index == *own)) {
+            let State::Running { node, .. } = task.state else { continue };
+            let (task, attempt) = (TaskId { job: job.id, index }, task.attempt);
+            if node == self.me.id {
+                local.push(self.signal_local_task((task, attempt), signal, uid, since));
+            } else {
+                let request = PeerRequest::Signal { task, attempt, signal, uid };
+                remote.push((context.peers.connection(node), context.peers.name_of(node), request));
+            }
+        }
+        if local.is_empty() && remote.is_empty() {
             let (reason, hint) = if job.is_finished() {
                 let hint =
                     "see homing jobs --all; homing cancel kills any processes that it has left running";
@@ -168,18 +155,9 @@ impl Jobs {
             } else {
                 ("none of its tasks is running", "to cancel waiting tasks: homing cancel")
             };
-            return respond(&reply, Err(Failure::new(ExitCode::Refused, summary, reason).next(hint)));
+            return Err(Failure::new(ExitCode::Refused, summary, reason).next(hint));
         }
-        let (mut local, mut remote, since) = (Vec::new(), Vec::new(), Instant::now());
-        for (task, attempt, node) in running {
-            if node == self.me.id {
-                local.push(self.signal_local_task((task, attempt), signal, caller.uid, since));
-            } else {
-                let request = PeerRequest::Signal { task, attempt, signal, uid: caller.uid };
-                remote.push((context.peers.connection(node), context.peers.name_of(node), request));
-            }
-        }
-        tokio::spawn(async move {
+        Ok(async move {
             let mut failures = Vec::new();
             for signalled in local {
                 failures.extend(signalled.await.err().map(|error| error.to_string()));
@@ -193,10 +171,10 @@ impl Jobs {
                 failures.extend(result.err().map(|reason| format!("{name}: {reason}")));
             }
             if failures.is_empty() {
-                return respond(&reply, Ok(JobResponse::Done));
+                return Ok(JobResponse::Done);
             }
-            respond(&reply, Err(Failure { why: failures, ..Failure::new(ExitCode::Failed, summary, "") }));
-        });
+            Err(Failure { why: failures, ..Failure::new(ExitCode::Failed, summary, "") })
+        })
     }
 
     /// Sends a signal to a task whose home is this node, with the permissions of user `uid`.
@@ -216,7 +194,7 @@ impl Jobs {
                 started.filter(|started| started.process().is_some()).ok_or(TaskError::NotRunning)?;
             Ok(signal::send(&started, signal, uid, since)?)
         };
-        async move { tokio::task::spawn_blocking(send).await? }
+        async move { spawn_blocking(send).await? }
     }
 
     /// Checks that a peer may act for a user on a task: it must be the node where the job was submitted, or a Raft
@@ -234,6 +212,18 @@ impl Jobs {
         let cluster_state = self.cluster_state();
         let job = cluster_state.queue.job(task.job).ok_or(TaskError::UnknownJob)?;
         if uid == 0 || uid == job.owner.uid { Ok(()) } else { Err(TaskError::NotOwner) }
+    }
+}
+
+/// Sends an `Output` request to a task's home. Returns the chunk and the number of bytes that were dropped.
+async fn read_remote_output(
+    home: Result<Connection, Refusal>,
+    request: &PeerRequest,
+) -> Result<(OutputChunk, u64), TaskError> {
+    match peers::send_if_connected(home, request).await? {
+        PeerResponse::Output(Err(PeerError::OutputGone)) => Err(TaskError::OutputGone),
+        PeerResponse::Output(read) => read.map_err(TaskError::FromPeer),
+        _ => Err(TaskError::UnexpectedReply),
     }
 }
 

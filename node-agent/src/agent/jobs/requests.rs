@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
+use cluster::Handle;
 use cluster::queue::{Command, Job, TaskId};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse};
 use protocol::api::{Request, Response};
 
 use super::freshness::Freshness;
-use super::output::OutputPosition;
+use super::output::{OutputAttempt, OutputPosition};
+use super::rows::RowBuilder;
 use super::{Context, Jobs, intake};
 use crate::agent::access::Caller;
 use crate::agent::moves::send_response;
@@ -26,12 +28,11 @@ impl Jobs {
     ) {
         if *self.freshness.borrow() == Freshness::MaybeStale {
             let (mut freshness, events) = (self.freshness.clone(), self.events.clone());
+            let retry = Event::ClientRequest { caller, request: Request::Job(request), reply };
             tokio::spawn(async move {
                 // If the agent is shutting down, the request is dropped.
                 if freshness.wait_for(|state| *state != Freshness::MaybeStale).await.is_ok() {
-                    Event::ClientRequest { caller, request: Request::Job(request), reply }
-                        .send_to(&events)
-                        .await;
+                    retry.send_to(&events).await;
                 }
             });
             return;
@@ -57,46 +58,49 @@ impl Jobs {
     ) -> Result<(), Failure> {
         let handle = self.handle.clone();
         match request {
-            JobRequest::SubmissionId => {
-                tokio::spawn(async move {
-                    let proposal_id = handle.new_request_id().await;
-                    let proposal_id =
-                        proposal_id.map_err(|error| intake::queue_failure("cannot submit", &error));
-                    respond(&reply, proposal_id.map(JobResponse::SubmissionId));
-                });
-            }
+            JobRequest::SubmissionId => respond_later(reply, async move {
+                let proposal_id = handle.new_request_id().await.map(JobResponse::SubmissionId);
+                proposal_id.map_err(|error| intake::queue_failure("cannot submit", &error))
+            }),
             JobRequest::Submit { submission_id, job } => {
                 let submission = self.prepare_submission(context, caller, *job)?;
                 let pending = self.pending_submissions.clone();
-                tokio::spawn(async move {
-                    let submitted = intake::submit(&handle, &pending, submission_id, submission).await;
-                    respond(&reply, submitted.map(|job| JobResponse::Submitted { job }));
-                });
+                respond_later(reply, intake::submit(handle, pending, submission_id, submission));
             }
-            JobRequest::List { job, all } => respond(&reply, self.rows(context, caller, job.as_deref(), all)),
+            JobRequest::List { job, all } => {
+                respond(&reply, RowBuilder::new(self, context, caller).rows(job.as_deref(), all))
+            }
             JobRequest::Find { job } => {
                 let (job, index) = self.find_job(caller, &job)?;
-                respond(&reply, Ok(self.single_row_response(context, caller, &job, index)));
+                let row = RowBuilder::new(self, context, caller).row(&job, index);
+                respond(&reply, Ok(JobResponse::Row(Box::new(row))));
             }
             JobRequest::Output { job, attempt, stream, offset } => {
-                let (job, id) = self.find_task(caller, &job)?;
+                let (job, task) = self.find_task(caller, &job)?;
+                let attempt = OutputAttempt::select(&job, task, attempt);
                 let position = OutputPosition { stream, offset };
-                self.reply_with_output(context, caller, &job, (id, attempt), position, reply);
+                respond_later(reply, self.fetch_output(context, caller.uid, &job, attempt, position));
             }
             JobRequest::Kill { job, signal } => {
                 let (job, index) = self.find_accessible_job(caller, &job)?;
-                self.kill(context, caller, &job, index, signal, reply);
+                respond_later(reply, self.signal_tasks(context, caller.uid, &job, index, signal)?);
             }
             JobRequest::Hold { job } => {
-                let command = |job| Command::Hold { job, by: caller.uid };
-                self.propose_job_command(caller, &job, "cannot hold", command, reply)?;
+                let summary = format!("cannot hold {job}");
+                let job = self.find_whole_job(caller, &job, &summary)?;
+                respond_later(reply, propose_command(handle, Command::Hold { job, by: caller.uid }, summary));
             }
             JobRequest::Resume { job } => {
-                let command = |job| Command::Resume { job, by: caller.uid };
-                self.propose_job_command(caller, &job, "cannot resume", command, reply)?;
+                let summary = format!("cannot resume {job}");
+                let job = self.find_whole_job(caller, &job, &summary)?;
+                respond_later(
+                    reply,
+                    propose_command(handle, Command::Resume { job, by: caller.uid }, summary),
+                );
             }
             JobRequest::Cancel { job } => {
-                self.cancel(context, caller.uid, self.find_accessible_job(caller, &job)?, reply)
+                let (job, index) = self.find_accessible_job(caller, &job)?;
+                respond_later(reply, self.cancel(context, caller.uid, job, index));
             }
             JobRequest::TaskChanged { task } => {
                 if caller.uid == 0 {
@@ -111,40 +115,31 @@ impl Jobs {
     /// Resolves a job ID, task ID or name to the job and, for a task, its index. Names refer to the caller's own jobs.
     pub(super) fn find_job(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, Option<u32>), Failure> {
         let cluster_state = self.cluster_state();
-        let summary = || format!("cannot find job {text}");
-        let missing = |reason: String| {
-            Failure::new(ExitCode::NotFound, summary(), reason).next("list the jobs: homing jobs --all")
+        let missing = |reason: &str| {
+            let failure = Failure::new(ExitCode::NotFound, format!("cannot find job {text}"), reason);
+            failure.next("list the jobs: homing jobs --all")
         };
         let (number, index) = match text.parse::<TaskId>() {
             Ok(TaskId { job, index }) => (Some(job), Some(index)),
             Err(()) => (text.parse().ok(), None),
         };
-        let job = match number {
-            Some(number) => cluster_state.queue.job(number),
-            None => cluster_state.queue.by_name(text, caller.uid),
+        let queue = &cluster_state.queue;
+        let (job, reason_if_missing) = match number {
+            Some(id) if queue.was_issued(id) => {
+                (queue.job(id), "it ended long ago, and its record has been removed")
+            }
+            Some(id) => (queue.job(id), "no job has this number"),
+            None => (queue.by_name(text, caller.uid), "none of your jobs has this name"),
         };
-        let Some(job) = job else {
-            let reason = match number {
-                Some(number) if cluster_state.queue.was_issued(number) => {
-                    "it ended long ago, and its record has been removed".into()
-                }
-                Some(_) => "no job has this number".into(),
-                None => "none of your jobs has this name".into(),
-            };
-            return Err(missing(reason));
-        };
+        let job = job.ok_or_else(|| missing(reason_if_missing))?;
         if let Some(index) = index.filter(|index| job.spec.array.is_none() || !job.has_task(*index)) {
-            return Err(missing(format!("job {} has no task {index}", job.id)));
+            return Err(missing(&format!("job {} has no task {index}", job.id)));
         }
         Ok((Arc::clone(job), index))
     }
 
     /// Like `find_job`, but fails unless the caller may access the job.
-    pub(super) fn find_accessible_job(
-        &self,
-        caller: Caller,
-        text: &str,
-    ) -> Result<(Arc<Job>, Option<u32>), Failure> {
+    fn find_accessible_job(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, Option<u32>), Failure> {
         let (job, index) = self.find_job(caller, text)?;
         // Output can contain secrets, so it needs the same permission as the command line.
         if caller.is_allowed(Action::ReadCommand, job.owner.uid) {
@@ -168,31 +163,32 @@ impl Jobs {
         Ok((job, id))
     }
 
-    /// Proposes the command that `command` builds from the ID of a whole job, which the caller must be allowed to access.
-    fn propose_job_command(
-        &self,
-        caller: Caller,
-        text: &str,
-        summary: &str,
-        command: impl FnOnce(u64) -> Command,
-        reply: Reply,
-    ) -> Result<(), Failure> {
-        let summary = format!("{summary} {text}");
+    /// Resolves `text` to the ID of a whole job that the caller may access. `summary` is the first line of the error.
+    fn find_whole_job(&self, caller: Caller, text: &str, summary: &str) -> Result<u64, Failure> {
         let (job, index) = self.find_accessible_job(caller, text)?;
         if index.is_some() {
             let reason = "it is a single task, and this applies only to whole jobs";
             let hint = format!("name the job: {}", job.id);
             return Err(Failure::new(ExitCode::Usage, summary, reason).next(hint));
         }
-        let (handle, command) = (self.handle.clone(), command(job.id));
-        tokio::spawn(async move {
-            let result = propose(&handle, command).await.map(|()| JobResponse::Done);
-            respond(&reply, result.map_err(|error| intake::queue_failure(&summary, &error)));
-        });
-        Ok(())
+        Ok(job.id)
     }
 }
 
-pub(super) fn respond(reply: &Reply, response: Result<JobResponse, Failure>) {
+/// The reply to a user's request about jobs.
+pub(super) type JobResult = Result<JobResponse, Failure>;
+
+/// Proposes a command to the queue and waits for its commit. `summary` is the first line of the error.
+async fn propose_command(handle: Handle, command: Command, summary: String) -> JobResult {
+    propose(&handle, command).await.map_err(|error| intake::queue_failure(&summary, &error))?;
+    Ok(JobResponse::Done)
+}
+
+/// Replies to a client from a background task, once `response` has completed.
+fn respond_later(reply: Reply, response: impl Future<Output = JobResult> + Send + 'static) {
+    tokio::spawn(async move { respond(&reply, response.await) });
+}
+
+fn respond(reply: &Reply, response: JobResult) {
     send_response(reply, response.map(Response::Job).unwrap_or_else(Response::Failed));
 }

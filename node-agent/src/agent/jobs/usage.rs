@@ -63,15 +63,14 @@ impl JobUsage {
             let away = AwayUsage::measure(programs, pids);
             let at_home = processes().filter(|process| !away.pids.contains(&process.pid));
             let home_bytes: Option<u64> = at_home.map(|process| proportional_bytes(programs, process)).sum();
+            let home_bytes = home_bytes.filter(|_| !away.is_incomplete);
             self.tasks.push(TaskUsage {
                 task: attempt.task,
                 attempt: attempt.number,
                 is_over: attempt.is_over,
                 processes: u32::try_from(pids.len()).unwrap_or(u32::MAX),
                 cpu_ms: home_ms.saturating_add(programs.runs.get(*mark).map_or(0, |run| run.away_cpu_ms)),
-                memory_bytes: home_bytes
-                    .filter(|_| !away.is_incomplete)
-                    .map(|bytes| away.total_bytes_with_home(bytes)),
+                memory_bytes: home_bytes.map(|bytes| away.total_bytes_with_home(bytes)),
                 nodes: busiest_nodes(programs, peers, pids),
             });
             match mobility(programs, pids, balancing_enabled).filter(|_| !attempt.is_over) {
@@ -129,22 +128,20 @@ impl AwayUsage {
         let tree: HashSet<u32> = pids.iter().copied().collect();
         let copied = |pid| programs.managed.get(pid).map_or(0, |managed| managed.copied_bytes);
         let mut away = AwayUsage::default();
-        let families = programs.families.homes().map(|family| &family.status);
-        for status in families.filter(|status| status.at != status.home_name) {
-            let all = || status.processes.iter().map(|process| process.pid);
+        for family in programs.families.homes().filter(|family| family.status.at != family.status.home_name) {
+            let all = || family.pids();
             // Tasks that share memory with each other migrate as one family.
             let is_in_other_task = |pid: &u32| !tree.contains(pid) && programs.managed.get(*pid).is_some();
             if !all().any(|pid| tree.contains(&pid)) {
                 continue;
             }
             away.pids.extend(all());
-            let reported = programs.away.memory_bytes(&status.process, &status.at);
+            let reported = programs.away.memory_bytes(&family.status.process, &family.status.at);
             away.is_incomplete |= reported.is_none();
             let bytes_per_process =
                 reported.unwrap_or(0).saturating_sub(all().map(copied).sum()) / all().count() as u64;
-            away.bytes = away.bytes.saturating_add(
-                bytes_per_process * all().filter(|pid| !is_in_other_task(pid)).count() as u64,
-            );
+            let own_processes = all().filter(|pid| !is_in_other_task(pid)).count() as u64;
+            away.bytes = away.bytes.saturating_add(bytes_per_process * own_processes);
         }
         let at_home = pids.iter().filter(|pid| !away.pids.contains(pid));
         let at_home = at_home.filter_map(|pid| programs.managed.last_reading(*pid));
@@ -170,9 +167,7 @@ enum Mobility {
 fn mobility(programs: &Programs, pids: &[u32], balancing_enabled: bool) -> Option<Mobility> {
     let readings = pids.iter().filter_map(|pid| programs.managed.last_reading(*pid));
     let mut reason = None;
-    for process in
-        readings.filter(|reading| reading.busy_polls >= BUSY_READINGS_MIN).map(|reading| &reading.process)
-    {
+    for Reading { process, .. } in readings.filter(|reading| reading.busy_polls >= BUSY_READINGS_MIN) {
         let pinned = || programs.is_process_pinned(process.pid).then(|| "it is pinned".to_owned());
         let balancing_off =
             || (!balancing_enabled).then(|| "automatic load balancing is off on that node".to_owned());
@@ -193,7 +188,7 @@ fn busiest_nodes(programs: &Programs, peers: &Peers, pids: &[u32]) -> Vec<NodeNu
     let first = pids.iter().min_by_key(|pid| programs.managed.get(**pid).map(|managed| managed.start_ticks));
     for pid in pids {
         let Ok(node) = peers.id_of(&programs.current_node(*pid)) else { continue };
-        let is_cpu_bound = match peers.get(node).and_then(|peer| peer.report.as_ref()) {
+        let is_cpu_bound = match peers.report(node) {
             Some(report) => report.bodies.iter().any(|body| {
                 body.pid == *pid
                     && body.family.home == programs.supervisor.node_id

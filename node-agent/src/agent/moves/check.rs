@@ -57,7 +57,7 @@ impl Moves {
         // A warden that is still running after the family came home already has its UDP ports.
         if from == home
             && let Err(error) = supervisor.port_shares.claim(process.uids[0])
-            && !supervisor.home_socket(first.0, first.1).exists()
+            && !supervisor.home_socket(first.pid, first.start_ticks).exists()
         {
             return Err(Failure::new(ExitCode::Refused, summary(), error).next(NoUdpPorts::FIX));
         }

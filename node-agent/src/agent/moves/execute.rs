@@ -10,7 +10,9 @@ use protocol::control::{FromWarden, MoveReport, Offer};
 use protocol::peer::{PeerRequest, PeerResponse};
 use protocol::view::{EventKind, EventLevel};
 
-use super::{ActiveMove, MoveOrigin, failure_line, limits, send_response};
+use super::{
+    ActiveMove, COMMANDS_MAX, MoveOrigin, failure_line, limits, refuse_if_uid_changed, send_response,
+};
 use crate::agent::access::Caller;
 use crate::agent::programs::warden_events::fetch_first_status;
 use crate::agent::warden_tasks::relay_home_warden;
@@ -27,16 +29,13 @@ impl Agent {
     ) {
         self.process_homecomings();
         match self.check_move(caller, request) {
-            Ok(Some((process, order))) => {
-                self.start_move(&process, order, request.wait, Some(reply), None);
-            }
+            Ok(Some((process, order))) => self.start_move(&process, order, request.wait, Some(reply), None),
             Ok(None) => {
                 // Like any manual move, this pins the process where the user wants it.
-                if let Some(reading) =
-                    self.programs.managed.last_reading(request.pid).filter(|_| !request.dry_run)
+                if !request.dry_run
+                    && let Some(reading) = self.programs.managed.last_reading(request.pid)
                 {
-                    let first = self.programs.process_id(self.programs.family_leader(&reading.process));
-                    self.programs.pin(&first, true);
+                    self.programs.pin(&self.programs.family_leader(&reading.process), true);
                 }
                 let location = self.programs.current_node(request.pid);
                 send_response(&reply, Response::AlreadyThere { at: location });
@@ -60,26 +59,28 @@ impl Agent {
 
     /// Passes an event to a mover, and executes the resulting actions.
     pub(in crate::agent) fn on_move(&mut self, move_id: u64, event: mover::Event) {
-        if matches!(event, mover::Event::WardenFound)
-            && let Some(active) = self.moves.active.get(&move_id)
-        {
-            let (pid, start_ticks) = active.origin.first;
-            let is_dry_run = active.mover.command().dry_run;
-            let socket = self.programs.supervisor.home_socket(pid, start_ticks);
-            tokio::spawn(fetch_first_status(socket, self.events.clone()));
-            if !is_dry_run {
-                self.send_split_permission(self.programs.process_id((pid, start_ticks)));
+        let Some(active) = self.moves.active.get(&move_id) else { return };
+        let MoveOrigin { first, uid, .. } = active.origin;
+        let MoveCommand { pid, dry_run: is_dry_run, .. } = *active.mover.command();
+        let event = match event {
+            mover::Event::WardenFound => {
+                let socket = self.programs.supervisor.home_socket(first.pid, first.start_ticks);
+                tokio::spawn(fetch_first_status(socket, self.events.clone()));
+                if !is_dry_run {
+                    self.send_split_permission(first);
+                }
+                event
             }
-        }
-        let is_failure = matches!(
-            event,
             mover::Event::WardenLost(_) | mover::Event::WardenMessage(FromWarden::Refused(_))
-        );
-        let active = self.moves.active.get(&move_id).filter(|_| is_failure);
-        let has_exited = active.is_some_and(|active| procfs::has_exited(active.mover.command().pid));
-        let event = if has_exited { mover::Event::ProcessExited } else { event };
-        let allow_root = self.programs.supervisor.allow_root;
-        let actions = self.moves.step(move_id, self.started.elapsed(), event, allow_root);
+                if procfs::has_exited(pid) =>
+            {
+                mover::Event::ProcessExited
+            }
+            event if self.programs.supervisor.allow_root => event,
+            event => refuse_if_uid_changed(event, uid),
+        };
+        let Some(active) = self.moves.active.get_mut(&move_id) else { return };
+        let actions = active.mover.step(self.started.elapsed(), event);
         self.execute_mover_actions(move_id, actions);
     }
 
@@ -117,11 +118,10 @@ impl Agent {
             }
         }
         let (first, command) = (self.programs.family_leader(process), process.comm.clone());
-        let id = self.programs.process_id(first);
-        let was_pinned = (reason.is_none() && !order.dry_run).then(|| self.programs.has_own_pin(&id));
+        let was_pinned = (reason.is_none() && !order.dry_run).then(|| self.programs.has_own_pin(&first));
         if was_pinned.is_some() {
             // Pin now: an agent that restarts during the move would not know that a user requested it.
-            self.programs.pin(&id, true);
+            self.programs.pin(&first, true);
         }
         let origin = MoveOrigin { command, first, uid: process.uids[0], reply, wait, reason, was_pinned };
         let (move_id, actions) = self.moves.begin(order, origin, self.started.elapsed());
@@ -130,17 +130,23 @@ impl Agent {
 
     fn execute_mover_actions(&mut self, move_id: u64, actions: Vec<Action>) {
         for mut action in actions {
+            let Some(active) = self.moves.active.get_mut(&move_id) else { return };
             if let Action::Place { offer, .. } | Action::Check { offer, .. } = &mut action {
-                let order = self.moves.active.get(&move_id).map(|active| active.mover.command());
-                let away_bytes = order.map_or(0, |order| self.programs.body_bytes(order.pid, &self.peers));
+                let away_bytes = self.programs.body_bytes(active.mover.command().pid, &self.peers);
                 offer.needs.memory_bytes = offer.needs.memory_bytes.max(away_bytes);
             }
-            let Some(active) = self.moves.active.get_mut(&move_id) else { return };
             match action {
                 Action::FindWarden => {
                     let (supervisor, events) = (Arc::clone(&self.programs.supervisor), self.events.clone());
-                    let (first, commands) = (active.origin.first, active.open_warden_channel());
-                    tokio::spawn(relay_home_warden(supervisor, first, commands, move_id, events));
+                    let (to_warden, commands) = tokio::sync::mpsc::channel(COMMANDS_MAX);
+                    active.to_warden = Some(to_warden);
+                    tokio::spawn(relay_home_warden(
+                        supervisor,
+                        active.origin.first,
+                        commands,
+                        move_id,
+                        events,
+                    ));
                 }
                 Action::SendToWarden(message) => active.send_to_warden(message),
                 Action::Place { node, offer } => {
@@ -182,12 +188,7 @@ impl Agent {
             };
             let event = match response.await {
                 Ok(PeerResponse::Accepted(accept)) => mover::Event::Placed(accept),
-                Ok(PeerResponse::Refused(refusals)) => mover::Event::Checked(refusals),
-                Ok(_) => {
-                    let reason = "the node sent an unexpected reply".into();
-                    mover::Event::Checked(vec![Refusal::Unreachable { reason }])
-                }
-                Err(refusal) => mover::Event::Checked(vec![refusal]),
+                other => mover::Event::Checked(peers::refusals_in(other)),
             };
             Event::Move { move_id, event }.send_to(&events).await;
         });
@@ -196,10 +197,10 @@ impl Agent {
     fn finish_move(&mut self, move_id: u64, outcome: Outcome) {
         let Some(ActiveMove { mover, origin, .. }) = self.moves.active.remove(&move_id) else { return };
         let order = mover.command();
-        let process = self.programs.process_id(origin.first);
+        let process = origin.first;
         let response = match outcome {
             Outcome::Moved(report) => {
-                let members = self.programs.families.members_of(origin.first.0);
+                let members = self.programs.families.members_of(origin.first.pid);
                 self.programs.record_migration(order.pid, origin.first, &origin.command, &report);
                 if order.from != order.home {
                     self.credit_forked_memory(&members, &order.from);

@@ -9,6 +9,7 @@ use protocol::api::Response;
 use protocol::control::{FromWarden, ToWarden};
 use protocol::view::{MoveInProgress, ProcessRef};
 use tokio::sync::mpsc;
+use transport::ProcessId;
 
 use super::Reply;
 use crate::mover::{self, Action, MoveCommand, Mover};
@@ -37,8 +38,8 @@ struct ActiveMove {
 #[derive(Debug)]
 struct MoveOrigin {
     command: String,
-    /// PID and start time of the family's first process.
-    first: (u32, u64),
+    /// The family's first process.
+    first: ProcessId,
     /// UID of the process at the time of the request.
     uid: u32,
     reply: Option<Reply>,
@@ -50,13 +51,8 @@ struct MoveOrigin {
 }
 
 impl Moves {
-    #[cfg(test)]
-    pub(super) fn is_empty(&self) -> bool {
-        self.active.is_empty()
-    }
-
-    /// Returns whether the family whose first process has this PID and start time is moving.
-    pub(super) fn is_moving(&self, first: (u32, u64)) -> bool {
+    /// Returns whether the family with this first process is moving.
+    pub(super) fn is_moving(&self, first: ProcessId) -> bool {
         self.active.values().any(|active_move| active_move.origin.first == first)
     }
 
@@ -89,23 +85,9 @@ impl Moves {
         self.active.insert(self.last_move_id, ActiveMove { mover, origin, to_warden: None, progress });
         (self.last_move_id, actions)
     }
-
-    /// Passes an event to a mover, and returns the actions that it requests.
-    fn step(&mut self, move_id: u64, now: Duration, event: mover::Event, allow_root: bool) -> Vec<Action> {
-        let Some(active_move) = self.active.get_mut(&move_id) else { return Vec::new() };
-        let event = if allow_root { event } else { refuse_if_uid_changed(event, active_move.origin.uid) };
-        active_move.mover.step(now, event)
-    }
 }
 
 impl ActiveMove {
-    /// Creates the command channel to the home warden's task, and returns its receiver.
-    fn open_warden_channel(&mut self) -> mpsc::Receiver<ToWarden> {
-        let (to_warden, commands) = mpsc::channel(COMMANDS_MAX);
-        self.to_warden = Some(to_warden);
-        commands
-    }
-
     fn send_to_warden(&self, message: ToWarden) {
         // If the task has ended, it reports that itself.
         let _ = self.to_warden.as_ref().map(|warden| warden.try_send(message));

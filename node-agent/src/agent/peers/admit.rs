@@ -51,10 +51,8 @@ impl Agent {
         }
     }
 
-    pub(in crate::agent) fn on_identity_checked(
-        &mut self,
-        IdentityCheck { new_peer, introduction, previous_machine, previous_serial }: IdentityCheck,
-    ) {
+    pub(in crate::agent) fn on_identity_checked(&mut self, check: IdentityCheck) {
+        let IdentityCheck { new_peer, introduction, previous_machine, previous_serial } = check;
         let (id, name) = (new_peer.id, new_peer.name.clone());
         let Some((hello, capabilities)) = introduction else {
             let peer = self.peers.entry(id);

@@ -6,13 +6,13 @@ use cluster::MEMBERS_MAX;
 use cluster::membership::{Membership, Role, node_number};
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
 use protocol::view::{EventKind, EventLevel};
-use tokio::sync::oneshot;
 use transport::endpoint::{CODE_DONE, Connection};
 use transport::{Capabilities, NodeId};
 
 use super::probe::SUPPORTS_ECHO;
 use super::{DialError, Peer, REMOVED_CLOSE_REASON, capabilities, send_request};
 use crate::agent::accounting::MANAGES_PROCESS_TREES;
+use crate::agent::consensus::committed_members;
 use crate::agent::flows::{REPORTS_OFFLOADED_ENDS, REPORTS_OPEN_ENDS};
 use crate::agent::identity::MachineIdentity;
 use crate::agent::jobs::Jobs;
@@ -40,33 +40,25 @@ impl Agent {
         self.consensus.participant.connections().remove(id);
         self.balancer.forget_node(node_number(id));
         self.check_clone_rejection(id, &reason);
-        if let Some(member) = self.peers.members.get(id) {
-            let name = member.name.clone();
-            let text = match reason.as_str() {
-                REMOVED_CLOSE_REASON => {
-                    let me = &self.node.me.name;
-                    format!(
-                        "{name} reports that {me} was removed from the cluster; to join again, first \
-                         run: homing leave --force"
-                    )
-                }
-                "" => format!("{name} is no longer connected; wardens on both nodes keep running"),
-                reason => {
-                    format!("{name} is no longer connected ({reason}); wardens on both nodes keep running")
-                }
-            };
-            self.log_node_event(EventLevel::Warning, EventKind::NodeDisconnected, &name, text);
-        }
+        let Some(name) = self.peers.members.get(id).map(|member| member.name.clone()) else { return };
+        let me = &self.node.me.name;
+        let text = match reason.as_str() {
+            REMOVED_CLOSE_REASON => format!(
+                "{name} reports that {me} was removed from the cluster; to join again, first \
+                 run: homing leave --force"
+            ),
+            "" => format!("{name} is no longer connected; wardens on both nodes keep running"),
+            reason => format!("{name} is no longer connected ({reason}); wardens on both nodes keep running"),
+        };
+        self.log_node_event(EventLevel::Warning, EventKind::NodeDisconnected, &name, text);
     }
 
     /// Exchanges `Hello` messages with a peer, fetches its capabilities and sends it the latest report.
     pub(in crate::agent) fn send_hello(&self, id: NodeId, connection: Connection) {
-        let (hello, events) = (self.hello(), self.events.clone());
+        let (hello, events) = (PeerRequest::Hello(self.hello()), self.events.clone());
         let report = report_request(self.reporter.report.clone());
         tokio::spawn(async move {
-            if let Ok(PeerResponse::Hello(hello)) =
-                send_request(&connection, &PeerRequest::Hello(hello)).await
-            {
+            if let Ok(PeerResponse::Hello(hello)) = send_request(&connection, &hello).await {
                 Event::PeerGreeted { id, hello }.send_to(&events).await;
             }
             let capabilities = capabilities::fetch(&connection).await;
@@ -148,10 +140,8 @@ impl Agent {
     pub(in crate::agent) fn merge_members(&mut self, members: impl IntoIterator<Item = Member>) {
         let mut changed = false;
         let state = self.consensus.state();
-        let is_removed = |id: &NodeId| state.membership.removed().contains(id);
-        for member in
-            members.into_iter().filter(|member| member.id != self.node.me.id && !is_removed(&member.id))
-        {
+        let is_peer = |id: NodeId| id != self.node.me.id && !state.membership.removed().contains(&id);
+        for member in members.into_iter().filter(|member| is_peer(member.id)) {
             changed |= self.peers.members.upsert(member);
         }
         if !changed {
@@ -172,13 +162,9 @@ impl Agent {
     /// Applies the membership in the replicated state. Without a quorum, the list on disk remains in effect.
     pub(in crate::agent) fn on_state_committed(&mut self) {
         let state = self.consensus.state();
-        let nodes = state.membership.nodes();
-        let members = nodes
-            .iter()
-            .filter_map(|(id, node)| Some(Member { id: *id, name: node.name.clone(), addr: node.addr? }))
-            // A connected node has reported its own address, which takes precedence.
-            .filter(|member| !self.peers.get(member.id).is_some_and(Peer::has_sent_hello));
-        let members: Vec<Member> = members.collect();
+        let mut members = committed_members(&state.membership);
+        // A connected node has reported its own address, which takes precedence.
+        members.retain(|member| !self.peers.get(member.id).is_some_and(Peer::has_sent_hello));
         self.merge_members(members);
         let mut removed_any = false;
         for id in state.membership.removed() {
@@ -239,18 +225,12 @@ impl Agent {
         self.log_event(EventLevel::Warning, EventSubject::node(&name), text);
     }
 
-    /// Replies to a peer whose machine has not passed the identity check yet.
-    pub(in crate::agent) fn on_unverified_request(
-        &self,
-        request: &PeerRequest,
-        reply: oneshot::Sender<PeerResponse>,
-    ) {
-        let response = match request {
+    /// Returns the response to a `Hello` or `Capabilities` request of a peer that has not passed the identity check yet.
+    pub(in crate::agent) fn introduction_response(&self, request: &PeerRequest) -> PeerResponse {
+        match request {
             PeerRequest::Capabilities => PeerResponse::Capabilities(self.own_capabilities()),
             _ => PeerResponse::Hello(self.hello()),
-        };
-        // Sending fails only if the peer has disconnected and no longer waits for the reply.
-        let _ = reply.send(response);
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster::membership::node_number;
-use cluster::swim::{Action, Datagram, Event, Liveness};
+use cluster::swim::{Action, Event, Liveness};
 use policy::balance::NodeNumber;
 use protocol::view::NodeState;
 use transport::NodeId;
@@ -11,38 +11,21 @@ use transport::NodeId;
 use super::{Peer, Peers};
 
 impl Peers {
-    /// Returns when [`Peers::ping`] is due next, on the same clock as its `now` argument.
+    /// Returns when SWIM needs its next `Tick`, relative to the start of the agent.
     pub(in crate::agent) fn next_ping(&self) -> Duration {
         self.swim.next_due()
-    }
-
-    /// Advances the SWIM timers, which sends pings and detects missed replies. Returns the nodes that were newly
-    /// declared dead.
-    pub(in crate::agent) fn ping(&mut self, now: Duration) -> Vec<NodeNumber> {
-        let actions = self.swim.step(Event::Tick { now });
-        self.apply_swim_actions(actions)
     }
 
     /// Sets the nodes that SWIM monitors to the current members. Returns the nodes that were newly declared dead.
     pub(in crate::agent) fn sync_swim_members(&mut self) -> Vec<NodeNumber> {
         let members: Vec<NodeNumber> = self.members.iter().map(|member| node_number(member.id)).collect();
-        let actions = self.swim.step(Event::Members(&members));
-        self.apply_swim_actions(actions)
+        self.step_swim(Event::Members(&members))
     }
 
-    /// Handles a SWIM datagram from a member. Returns the nodes that were newly declared dead.
-    pub(in crate::agent) fn on_swim_datagram(
-        &mut self,
-        now: Duration,
-        datagram: Datagram,
-    ) -> Vec<NodeNumber> {
-        let actions = self.swim.step(Event::Received { now, datagram });
-        self.apply_swim_actions(actions)
-    }
-
-    fn apply_swim_actions(&self, actions: Vec<Action>) -> Vec<NodeNumber> {
+    /// Passes an event to SWIM and sends the resulting datagrams. Returns the nodes that were newly declared dead.
+    pub(in crate::agent) fn step_swim(&mut self, event: Event<'_>) -> Vec<NodeNumber> {
         let mut dead = Vec::new();
-        for action in actions {
+        for action in self.swim.step(event) {
             match action {
                 Action::Send { to, bytes } => {
                     if let Some((_, connection)) = self.connections().find(|(id, _)| node_number(*id) == to) {
@@ -83,7 +66,7 @@ impl Peers {
 
     fn peer_state(&self, peer: &Peer, verdict: Option<Liveness>) -> NodeState {
         // In a large cluster, each node's reports arrive less often.
-        let silence = peer.since_last_report().map(|silence| silence / self.report_cycle_s());
+        let silence = peer.last_report_at.map(|at| at.elapsed() / self.report_cycle_s());
         classify(peer.is_connected(), silence, verdict)
     }
 }

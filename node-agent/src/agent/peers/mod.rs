@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::swim::Swim;
-use protocol::peer::Machine;
+use protocol::peer::{BodySample, Machine, Report};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use transport::endpoint::{AgentEndpoint, CODE_DONE, Closed, Connection};
@@ -31,9 +31,9 @@ mod rpc;
 pub(super) use dialling::{DUPLICATE_CLOSE_REASON, DialError};
 use dialling::{close_duplicate, dial_candidates};
 use newcomers::UnverifiedPeer;
-use peer::{ActiveConnection, BACKOFF_MIN, DIAL_STAGGER};
+use peer::{ActiveConnection, RedialTimer};
 pub(super) use peer::{Peer, push_load_sample};
-pub(super) use rpc::{send_if_connected, send_request, serve};
+pub(super) use rpc::{refusals_in, send_if_connected, send_request, serve};
 
 /// The other members of the cluster and the state of the connections to them.
 #[derive(Debug)]
@@ -75,10 +75,27 @@ impl Peers {
         self.by_id.get(&id)
     }
 
+    /// Returns the last status report that a peer has sent.
+    pub(super) fn report(&self, id: NodeId) -> Option<&Report> {
+        self.get(id)?.report.as_ref()
+    }
+
+    /// Returns the guest processes of the node with this name, according to its last report.
+    pub(super) fn bodies_at(&self, name: &str) -> &[BodySample] {
+        let report = self.members.by_name(name).and_then(|member| self.report(member.id));
+        report.map_or(&[], |report| &report.bodies)
+    }
+
     /// Returns the mutable state of a peer, creating it if needed.
     pub(super) fn entry(&mut self, id: NodeId) -> &mut Peer {
-        let peer_id_is_smaller = id < self.me;
-        self.by_id.entry(id).or_insert_with(|| Peer::new(peer_id_is_smaller))
+        let redial = RedialTimer { due: Instant::now() + self.dial_stagger(id), ..RedialTimer::default() };
+        self.by_id.entry(id).or_insert_with(|| Peer { redial, ..Peer::default() })
+    }
+
+    /// Returns how long this node waits before it dials `id`. If both sides dialled at once, each would close the other's
+    /// connection, again and again.
+    fn dial_stagger(&self, id: NodeId) -> Duration {
+        if id < self.me { DIAL_STAGGER } else { Duration::ZERO }
     }
 
     /// Registers a new connection. Returns its serial number and whether it is now the active connection.
@@ -86,12 +103,8 @@ impl Peers {
     /// When both sides dial at the same time, both keep the connection that the node with the smaller ID dialled.
     /// Otherwise the new connection wins: a node dials only if it has none, so the old one belongs to a previous agent.
     /// No new requests are sent on the losing connection, but pending ones are answered.
-    pub(super) fn add_connection(
-        &mut self,
-        (id, name): (NodeId, &str),
-        connection: &Connection,
-        dialled: bool,
-    ) -> (u64, bool) {
+    fn add_connection(&mut self, new_peer: &UnverifiedPeer) -> (u64, bool) {
+        let UnverifiedPeer { id, ref name, ref connection, dialled, .. } = *new_peer;
         let own_dial_wins = self.me < id;
         self.last_serial += 1;
         let serial = self.last_serial;
@@ -116,20 +129,17 @@ impl Peers {
     /// Records that a connection has closed. If it was the active one, returns the peer's close reason, which may be
     /// empty.
     pub(super) fn on_closed(&mut self, id: NodeId, serial: u64) -> Option<String> {
-        let peer_id_is_smaller = id < self.me;
+        let stagger = self.dial_stagger(id);
         // Do not create an entry: a removed node must not be dialled again.
         let peer = self.by_id.get_mut(&id)?;
         let link = peer.connection.take_if(|link| link.serial == serial)?;
-        // Stagger the redial. If both sides dialled at once, each would close the other's connection, again and again.
-        let stagger = if peer_id_is_smaller { DIAL_STAGGER } else { Duration::ZERO };
-        let mut pause = Duration::ZERO;
         if link.since.elapsed() < SIMULTANEOUS_DIAL_WINDOW {
-            // Back off: a peer that closes the connection immediately may do so every time.
-            (pause, peer.backoff) = (peer.backoff, (peer.backoff * 2).min(BACKOFF_MAX));
+            // A peer that closes the connection immediately may do so every time.
+            peer.redial.back_off();
         } else {
-            peer.backoff = BACKOFF_MIN;
+            peer.redial = RedialTimer::default();
         }
-        peer.dial_at = Instant::now() + stagger + pause;
+        peer.redial.due += stagger;
         match link.connection.close_reason() {
             Some(Closed::Peer { reason, .. }) => Some(reason),
             _ => Some(String::new()),
@@ -143,15 +153,14 @@ impl Peers {
         let is_new_error = peer.error.as_ref() != Some(&error);
         peer.dialling = false;
         peer.error = Some(error);
-        peer.dial_at = Instant::now() + peer.backoff;
-        peer.backoff = (peer.backoff * 2).min(BACKOFF_MAX);
+        peer.redial.back_off();
         is_new_error
     }
 
     /// Records that an outgoing connection is not needed because the peer has dialled too.
     pub(super) fn abandon_dial(&mut self, id: NodeId) {
         if let Some(peer) = self.by_id.get_mut(&id) {
-            (peer.dialling, peer.dial_at) = (false, Instant::now() + peer.backoff);
+            (peer.dialling, peer.redial.due) = (false, Instant::now() + peer.redial.backoff);
         }
     }
 
@@ -181,12 +190,10 @@ impl Peers {
         let Ok(connection) = self.connection(id) else { return };
         let from = connection.remote_address().ip();
         let addrs = self.members.dial_addrs(id);
-        let Some(advertised) = addrs.first().copied().filter(|_| !addrs.iter().any(|addr| addr.ip() == from))
-        else {
-            return;
-        };
-        let peer = self.entry(id);
-        if peer.last_probed.replace((advertised, from)) == Some((advertised, from)) {
+        let Some(&advertised) = addrs.first() else { return };
+        if addrs.iter().any(|addr| addr.ip() == from)
+            || self.entry(id).last_probed.replace((advertised, from)) == Some((advertised, from))
+        {
             return;
         }
         let events = events.clone();
@@ -201,7 +208,7 @@ impl Peers {
     pub(super) fn next_dial(&self) -> Option<Instant> {
         let members = self.members.iter().filter_map(|member| self.by_id.get(&member.id));
         let waiting = members.filter(|peer| peer.connection.is_none() && !peer.dialling);
-        waiting.map(|peer| peer.dial_at).min()
+        waiting.map(|peer| peer.redial.due).min()
     }
 
     /// Dials every disconnected member whose retry time has come.
@@ -209,7 +216,7 @@ impl Peers {
         let now = Instant::now();
         for id in self.members.iter().map(|member| member.id).collect::<Vec<_>>() {
             let peer = self.entry(id);
-            if peer.connection.is_some() || peer.dialling || peer.dial_at > now {
+            if peer.connection.is_some() || peer.dialling || peer.redial.due > now {
                 continue;
             }
             peer.dialling = true;
@@ -293,7 +300,8 @@ pub(super) const REMOVED_CLOSE_REASON: &str = "this node was removed from the cl
 /// as with two dozen.
 const REPORTS_PER_SECOND_MAX: usize = 24;
 
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// How long the node with the greater ID waits, so that the other node dials first.
+const DIAL_STAGGER: Duration = Duration::from_millis(300);
 
 /// Two connections between the same nodes that are made within this time count as a simultaneous dial.
 const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(1);

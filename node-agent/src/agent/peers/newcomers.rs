@@ -58,10 +58,7 @@ impl UnverifiedPeer {
 impl Peers {
     /// Queues a new peer for an identity check. Returns it instead if it can be admitted immediately, because no
     /// machine has used its identity before.
-    pub(in crate::agent) fn queue_identity_check(
-        &mut self,
-        new_peer: UnverifiedPeer,
-    ) -> Option<UnverifiedPeer> {
+    pub(super) fn queue_identity_check(&mut self, new_peer: UnverifiedPeer) -> Option<UnverifiedPeer> {
         let id = new_peer.id;
         if self.members.presence(id).is_none() && self.serial(id).is_none() {
             return Some(new_peer);
@@ -126,11 +123,10 @@ impl Peers {
 
     /// Admits a new peer as the member. Returns false if both sides dialled and the other connection is used.
     pub(in crate::agent) fn admit(&mut self, new_peer: UnverifiedPeer, events: &mpsc::Sender<Event>) -> bool {
-        let UnverifiedPeer { id, name, connection, dialled, admitted_serial } = new_peer;
-        let (serial, is_used) = self.add_connection((id, &name), &connection, dialled);
-        admitted_serial.send_replace(Some(serial));
+        let (serial, is_used) = self.add_connection(&new_peer);
+        new_peer.admitted_serial.send_replace(Some(serial));
         if is_used {
-            tokio::spawn(receive_datagrams(connection, id, events.clone()));
+            tokio::spawn(receive_datagrams(new_peer.connection, new_peer.id, events.clone()));
         }
         is_used
     }

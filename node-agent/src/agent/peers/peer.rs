@@ -11,7 +11,7 @@ use transport::endpoint::Connection;
 use super::dialling::DialError;
 
 /// This node's state for one other node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::agent) struct Peer {
     pub(super) connection: Option<ActiveConnection>,
     /// Reference count of the duplicate connections to this peer that wait to be closed.
@@ -19,8 +19,7 @@ pub(in crate::agent) struct Peer {
     pub(super) dialling: bool,
     /// Number of connections under this identity whose identity check is pending.
     pub(in crate::agent) pending_checks: usize,
-    pub(super) dial_at: Instant,
-    pub(super) backoff: Duration,
+    pub(super) redial: RedialTimer,
     pub(super) error: Option<DialError>,
     pub(super) last_report_at: Option<Instant>,
     /// Node name from the peer's certificate.
@@ -47,32 +46,28 @@ pub(super) struct ActiveConnection {
     pub(super) since: Instant,
 }
 
-impl Peer {
-    /// Creates the state of a disconnected peer. The node with the greater ID sets `dial_later`, so that duplicate
-    /// connections are rare.
-    pub(super) fn new(dial_later: bool) -> Peer {
-        let wait = if dial_later { DIAL_STAGGER } else { Duration::ZERO };
-        Peer {
-            connection: None,
-            duplicates: Arc::default(),
-            dialling: false,
-            pending_checks: 0,
-            dial_at: Instant::now() + wait,
-            backoff: BACKOFF_MIN,
-            error: None,
-            last_report_at: None,
-            name: None,
-            last_report_unix_ms: None,
-            machine: None,
-            capabilities: Capabilities::default(),
-            report: None,
-            accounting: None,
-            last_probed: None,
-            has_ca_key: false,
-            load_history: Vec::new(),
-        }
-    }
+/// When a disconnected peer is dialled next, with exponential backoff.
+#[derive(Debug)]
+pub(super) struct RedialTimer {
+    pub(super) due: Instant,
+    /// Delay after the next failure.
+    pub(super) backoff: Duration,
+}
 
+impl Default for RedialTimer {
+    fn default() -> RedialTimer {
+        RedialTimer { due: Instant::now(), backoff: BACKOFF_MIN }
+    }
+}
+
+impl RedialTimer {
+    /// Schedules the next dial after the current backoff, and doubles the backoff.
+    pub(super) fn back_off(&mut self) {
+        (self.due, self.backoff) = (Instant::now() + self.backoff, (self.backoff * 2).min(BACKOFF_MAX));
+    }
+}
+
+impl Peer {
     pub(in crate::agent) fn record_report(&mut self, report: Report, unix_ms: u64) {
         self.last_report_at = Some(Instant::now());
         self.last_report_unix_ms = Some(unix_ms);
@@ -93,11 +88,6 @@ impl Peer {
         self.connection.is_some()
     }
 
-    /// Returns the time since the peer's last report, if it has sent one.
-    pub(in crate::agent) fn since_last_report(&self) -> Option<Duration> {
-        self.last_report_at.map(|at| at.elapsed())
-    }
-
     pub(in crate::agent) fn rtt_ms(&self) -> Option<f32> {
         self.connection.as_ref().map(|link| link.connection.rtt().as_secs_f32() * 1000.0)
     }
@@ -112,7 +102,6 @@ pub(in crate::agent) fn push_load_sample(history: &mut Vec<f32>, cpu_percent: f3
 }
 
 /// Delay before the first redial.
-pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(500);
-
-/// How long the node with the greater ID waits, so that the other node dials first.
-pub(super) const DIAL_STAGGER: Duration = Duration::from_millis(300);
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+/// Longest delay between two dials of a peer.
+const BACKOFF_MAX: Duration = Duration::from_secs(10);

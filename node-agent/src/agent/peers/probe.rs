@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use machine::config::UdpPortRange;
 use policy::balance::Random;
 use protocol::api::{ConnectivityReport, Reachability, Reason, Response};
@@ -32,18 +33,12 @@ impl Peers {
         let nodes: Vec<_> = self.members.iter().map(|member| target(member.id)).collect();
         let supervisor = Arc::clone(supervisor);
         async move {
-            let mut probes = tokio::task::JoinSet::new();
-            for (id, name, supports_echo, connection) in nodes {
-                let supervisor = Arc::clone(&supervisor);
-                probes.spawn(async move {
-                    let reachability = match connection {
-                        Err(refusal) => (Reachability::Unreachable(refusal.to_string()), None),
-                        Ok(connection) => probe_node(&supervisor, id, (&connection, supports_echo)).await,
-                    };
-                    (name, reachability)
+            let probes =
+                nodes.into_iter().map(async |(id, name, supports_echo, connection)| match connection {
+                    Err(refusal) => (name, (Reachability::Unreachable(refusal.to_string()), None)),
+                    Ok(connection) => (name, probe_node(&supervisor, id, (&connection, supports_echo)).await),
                 });
-            }
-            let mut results = probes.join_all().await;
+            let mut results = join_all(probes).await;
             results.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
             let is_own = |addr: &SocketAddr| {
                 addr.ip() == advertised.ip() || others.iter().any(|own| own.ip() == addr.ip())
@@ -89,15 +84,14 @@ pub(in crate::agent) async fn probe_node(
         return (Reachability::Unknown, None);
     }
     let nonce = Random::new(unix_ms() ^ u64::from(id.0[0]) << 56).next_bits();
+    let unreachable = |reason: &str| (Reachability::Unreachable(reason.to_owned()), None);
     let echo = match send_request(connection, &PeerRequest::Echo { nonce }).await {
         Ok(PeerResponse::Echo(Some(echo))) => echo,
-        Ok(_) => {
-            return (Reachability::Unreachable("the node has no free UDP port for a warden".into()), None);
-        }
-        Err(refusal) => return (Reachability::Unreachable(refusal.to_string()), None),
+        Ok(_) => return unreachable("the node has no free UDP port for a warden"),
+        Err(refusal) => return unreachable(&refusal.to_string()),
     };
     let Some(socket) = bind_warden_port(supervisor.bind_ip(), &supervisor.ports, nonce) else {
-        return (Reachability::Unreachable("this node has no free UDP port for a warden".into()), None);
+        return unreachable("this node has no free UDP port for a warden");
     };
     let is_open = is_echoed(&socket, echo.echo_addr, nonce).await;
     (if is_open { Reachability::Open } else { Reachability::WardenPortsBlocked }, Some(echo.observed_addr))

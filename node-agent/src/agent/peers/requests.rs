@@ -90,13 +90,11 @@ impl Agent {
                     balancer.start_negotiation(context, id, *proposal, Some(reply))
                 });
             }
-            PeerRequest::Capacity(capacity_request) => {
-                match self.with_balancer(|balancer, context| {
-                    balancer.on_capacity_request(context, id, &capacity_request)
-                }) {
-                    Some(capacity) => PeerResponse::Capacity(Box::new(capacity)),
-                    None => return,
-                }
+            PeerRequest::Capacity(request) => {
+                let reply = self
+                    .with_balancer(|balancer, context| balancer.on_capacity_request(context, id, &request));
+                let Some(reply) = reply else { return };
+                PeerResponse::Capacity(Box::new(reply))
             }
             PeerRequest::Output { task, attempt, stream, offset, uid } => {
                 let wanted = OutputPosition { stream, offset };

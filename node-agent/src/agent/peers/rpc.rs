@@ -53,6 +53,15 @@ pub(in crate::agent) async fn send_if_connected(
     send_request(&connection?, request).await
 }
 
+/// Returns the reasons why a node does not accept a family, from its reply to an offer or from the lack of one.
+pub(in crate::agent) fn refusals_in(response: Result<PeerResponse, Refusal>) -> Vec<Refusal> {
+    match response {
+        Ok(PeerResponse::Refused(refusals)) => refusals,
+        Ok(_) => vec![Refusal::Unreachable { reason: "the node sent an unexpected reply".into() }],
+        Err(refusal) => vec![refusal],
+    }
+}
+
 /// Serves the other agent's requests until the connection closes. Until `admitted_serial` is set, only `Hello` and
 /// `Capabilities` requests are answered; all others wait.
 pub(in crate::agent) async fn serve(

@@ -10,13 +10,13 @@ use protocol::peer::GuestUsage;
 use transport::{NodeId, ProcessId};
 
 use super::Programs;
-use super::families::Families;
+use super::families::{Families, Family};
 use crate::agent::background::BackgroundMeasurement;
 
 /// Measures the resource usage of the guest families on this node.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct GuestMeter {
-    by_home: HashMap<NodeId, BackgroundMeasurement<Vec<(u32, MemorySample)>>>,
+    by_home: HashMap<NodeId, BackgroundMeasurement<(u32, MemorySample)>>,
     /// The last memory measurement of each guest family, keyed by the PID of its guest warden.
     measured: HashMap<u32, MemorySample>,
     /// Final figures of families that have left. They are repeated until every home has been sent a report.
@@ -52,14 +52,11 @@ impl GuestMeter {
     }
 
     fn measure_memory(&mut self, families: &Families) {
-        self.measured
-            .extend(self.by_home.values_mut().filter_map(BackgroundMeasurement::take_result).flatten());
+        self.measured.extend(self.by_home.values_mut().flat_map(BackgroundMeasurement::take_results));
         let wardens: HashSet<u32> = families.guests().map(|family| family.status.pid).collect();
         self.measured.retain(|warden, _| wardens.contains(warden));
         let mut due: HashMap<NodeId, Vec<(u32, u64, Vec<u32>)>> = HashMap::new();
-        for status in
-            families.guests().map(|family| &family.status).filter(|status| !status.processes.is_empty())
-        {
+        for Family { status, .. } in families.guests().filter(|family| !family.status.processes.is_empty()) {
             let pids: Vec<u32> = status.processes.iter().map(|body| body.local_pid).collect();
             let resident_bytes: u64 =
                 pids.iter().filter_map(|pid| procfs::process(*pid)).map(|body| body.rss_bytes).sum();
@@ -76,11 +73,10 @@ impl GuestMeter {
         for (home, stays) in due {
             let background = self.by_home.entry(home).or_default();
             if background.is_ready(CPU_BUDGET_DIVISOR) {
-                let measure = |(warden, resident_bytes, pids): (u32, u64, Vec<u32>)| {
+                background.start(stays, |(warden, resident_bytes, pids)| {
                     let bytes = pids.into_iter().filter_map(ProcessMemory::body_pss_bytes).sum();
                     (warden, MemorySample { resident_bytes, bytes })
-                };
-                background.start(move || stays.into_iter().map(measure).collect());
+                });
             }
         }
     }

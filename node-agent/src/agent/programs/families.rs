@@ -27,6 +27,18 @@ pub(in crate::agent) struct Family {
     sampled_at: Instant,
 }
 
+impl Family {
+    /// Iterates over the PIDs that the family's processes have at home.
+    pub(in crate::agent) fn pids(&self) -> impl Iterator<Item = u32> {
+        self.status.processes.iter().map(|process| process.pid)
+    }
+
+    /// Returns whether the family has a process with this PID at home.
+    fn contains(&self, pid: u32) -> bool {
+        self.pids().any(|member| member == pid)
+    }
+}
+
 impl Families {
     /// Stores a warden's status. Returns whether it is the first status from this warden.
     pub(in crate::agent) fn update(&mut self, socket: &Path, status: WardenStatus, now: Instant) -> bool {
@@ -75,18 +87,14 @@ impl Families {
 
     /// Records a failed migration of a process of this node, so that another can be requested immediately.
     pub(in crate::agent) fn record_failed_migration(&mut self, pid: u32) {
-        let homes = self.0.values_mut().filter(|family| family.status.role == WardenRole::Home);
-        for family in homes.filter(|family| family.status.processes.iter().any(|process| process.pid == pid))
-        {
+        for family in self.homes_mut().filter(|family| family.contains(pid)) {
             family.status.moving = false;
         }
     }
 
     /// Records that the family whose first process is `first` came home on its own.
     pub(in crate::agent) fn record_homecoming(&mut self, first: u32) {
-        let statuses = self.0.values_mut().map(|family| &mut family.status);
-        for status in statuses.filter(|status| status.role == WardenRole::Home && status.process.pid == first)
-        {
+        for Family { status, .. } in self.homes_mut().filter(|family| family.status.process.pid == first) {
             (status.at, status.moving) = (status.home_name.clone(), false);
         }
     }
@@ -106,13 +114,10 @@ impl Families {
     /// status.
     pub(in crate::agent) fn add_deputy(&mut self, process: &Process) {
         let Process { pid, tracer, threads, .. } = *process;
-        let mut statuses = self.0.values_mut().map(|family| &mut family.status);
-        let status =
-            statuses.find(|status| status.role == WardenRole::Home && tracer != 0 && status.pid == tracer);
-        if let Some(status) = status.filter(|status| status.processes.iter().all(|cached| cached.pid != pid))
-        {
+        let family = self.homes_mut().find(|family| tracer != 0 && family.status.pid == tracer);
+        if let Some(family) = family.filter(|family| !family.contains(pid)) {
             let command = process.comm.clone();
-            status.processes.push(ProcessStatus { pid, local_pid: pid, command, threads });
+            family.status.processes.push(ProcessStatus { pid, local_pid: pid, command, threads });
         }
     }
 
@@ -139,7 +144,7 @@ impl Families {
 
     /// Returns the family that contains the process with this PID, among those whose home is this node.
     pub(in crate::agent) fn by_home_pid(&self, pid: u32) -> Option<&Family> {
-        self.homes().find(|family| family.status.processes.iter().any(|process| process.pid == pid))
+        self.homes().find(|family| family.contains(pid))
     }
 
     /// Returns the family of this node whose first process is `first`. That process may have exited before the others.
@@ -151,8 +156,7 @@ impl Families {
     /// family.
     pub(in crate::agent) fn members_of(&self, first: u32) -> Vec<u32> {
         let family = self.homes().find(|family| family.status.process.pid == first);
-        family
-            .map_or(vec![first], |family| family.status.processes.iter().map(|process| process.pid).collect())
+        family.map_or(vec![first], |family| family.pids().collect())
     }
 
     /// Returns the family of another home that has a body with this local PID.
@@ -167,6 +171,11 @@ impl Families {
         let is_back_home = |status: &WardenStatus| status.at == status.home_name && !status.moving;
         let homes = self.0.values().filter(|family| family.status.role == WardenRole::Home);
         homes.filter(move |family| !is_back_home(&family.status))
+    }
+
+    /// Iterates over the families that have a home warden on this node, including those that are back home.
+    fn homes_mut(&mut self) -> impl Iterator<Item = &mut Family> {
+        self.0.values_mut().filter(|family| family.status.role == WardenRole::Home)
     }
 
     /// Iterates over the families that this node hosts for other homes.

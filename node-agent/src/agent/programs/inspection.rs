@@ -14,7 +14,7 @@ use crate::agent::background::BackgroundMeasurement;
 /// The latest inspection results, and the inspections in progress.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Inspector {
-    by_user: HashMap<u32, BackgroundMeasurement<Vec<Inspection>>>,
+    by_user: HashMap<u32, BackgroundMeasurement<Inspection>>,
     inspections: HashMap<u32, Inspection>,
     /// Why the home warden refused the last migration. The warden checks more than an inspection does.
     refusals: HashMap<u32, Refusal>,
@@ -44,7 +44,7 @@ impl Inspector {
     /// Collects finished inspections and starts those that are due. `at_home` holds every managed process that runs at
     /// home.
     pub(in crate::agent) fn tick(&mut self, at_home: &HashMap<u32, &Process>) {
-        let finished = self.by_user.values_mut().filter_map(BackgroundMeasurement::take_result).flatten();
+        let finished = self.by_user.values_mut().flat_map(BackgroundMeasurement::take_results);
         self.inspections.extend(finished.map(|inspection| (inspection.process.pid, inspection)));
         let is_same = |known: &Process| {
             let now = at_home.get(&known.pid);
@@ -54,10 +54,8 @@ impl Inspector {
         let gone = gone.filter(|(_, inspection)| inspection.memory.shared_bytes >= SHARED_BYTES_MIN);
         let users: HashSet<u32> = gone.map(|(_, inspection)| inspection.process.uids[0]).collect();
         // When a process exits, the remaining processes' proportional share of its shared pages grows.
-        for inspection in
-            self.inspections.values_mut().filter(|inspection| users.contains(&inspection.process.uids[0]))
-        {
-            inspection.is_outdated |= inspection.memory.shared_bytes >= SHARED_BYTES_MIN;
+        for Inspection { process, memory, is_outdated, .. } in self.inspections.values_mut() {
+            *is_outdated |= users.contains(&process.uids[0]) && memory.shared_bytes >= SHARED_BYTES_MIN;
         }
         self.refusals.retain(|_, refusal| is_same(&refusal.process) && refusal.at.elapsed() < REFUSAL_TTL);
 
@@ -84,8 +82,7 @@ impl Inspector {
             let background = self.by_user.entry(uid).or_default();
             let divisor = if is_urgent(batch[0]) { URGENT_CPU_BUDGET_DIVISOR } else { CPU_BUDGET_DIVISOR };
             if background.is_ready(divisor) {
-                let batch: Vec<Process> = batch.into_iter().take(BATCH_MAX).cloned().collect();
-                background.start(move || batch.into_iter().map(inspect).collect());
+                background.start(batch.into_iter().take(BATCH_MAX).cloned().collect(), inspect);
             }
         }
     }
@@ -122,10 +119,8 @@ impl Inspector {
 
     /// Returns by how much [`Process::own_bytes`] overstates a process's share of the memory, once it has been inspected.
     pub(in crate::agent) fn overcount_bytes(&self, pid: u32) -> Option<u64> {
-        let overcount = |inspection: &Inspection| {
-            inspection.process.own_bytes().saturating_sub(inspection.memory.proportional_bytes)
-        };
-        self.inspections.get(&pid).map(overcount)
+        let Inspection { process, memory, .. } = self.inspections.get(&pid)?;
+        Some(process.own_bytes().saturating_sub(memory.proportional_bytes))
     }
 
     /// Returns the groups of two or more processes that share memory, each with its oldest process first.

@@ -15,7 +15,7 @@ use crate::agent::peers::Peers;
 use crate::agent::supervisor::WardenSupervisor;
 use away_usage::{AwayAccounts, GuestMeter};
 use descendants::Scanner;
-use families::Families;
+use families::{Families, Family};
 use inspection::Inspector;
 use managed::ManagedProcesses;
 use runs::Runs;
@@ -87,11 +87,10 @@ impl Programs {
 
     /// Returns the managed processes that run at home and are not about to leave.
     pub(super) fn pids_at_home(&self) -> Vec<u32> {
-        let statuses = || self.families.homes().map(|family| &family.status);
-        let members: HashSet<u32> =
-            statuses().flat_map(|status| &status.processes).map(|process| process.pid).collect();
+        let members: HashSet<u32> = self.families.homes().flat_map(Family::pids).collect();
         // A warden lists a child that was forked away from home only in its next status.
-        let wardens: HashSet<u32> = statuses().map(|status| status.pid).filter(|pid| *pid != 0).collect();
+        let wardens = self.families.homes().map(|family| family.status.pid);
+        let wardens: HashSet<u32> = wardens.filter(|pid| *pid != 0).collect();
         let is_deputy = |pid: u32| {
             self.managed.last_reading(pid).is_some_and(|reading| wardens.contains(&reading.process.tracer))
         };
@@ -134,33 +133,26 @@ impl Programs {
         family.map_or_else(|| self.supervisor.node_name.clone(), |family| family.status.at.clone())
     }
 
-    /// Returns the PID and start time of the first process in this process's family.
-    pub(super) fn family_leader(&self, process: &Process) -> (u32, u64) {
-        self.families.by_home_pid(process.pid).map_or((process.pid, process.start_ticks), |family| {
-            (family.status.process.pid, family.status.process.start_ticks)
-        })
-    }
-
-    /// Returns the cluster-wide ID of the local process with this PID and start time.
-    pub(super) fn process_id(&self, (pid, start_ticks): (u32, u64)) -> ProcessId {
-        ProcessId { home: self.supervisor.node_id, pid, start_ticks }
+    /// Returns the cluster-wide ID of the first process in this process's family.
+    pub(super) fn family_leader(&self, process: &Process) -> ProcessId {
+        let own =
+            ProcessId { home: self.supervisor.node_id, pid: process.pid, start_ticks: process.start_ticks };
+        self.families.by_home_pid(process.pid).map_or(own, |family| family.status.process)
     }
 
     /// Returns the resident memory of a process's family, as last reported by its guest. The deputies at home hold no
     /// memory while the family is away.
     pub(super) fn body_bytes(&self, pid: u32, peers: &Peers) -> u64 {
         let Some(family) = self.families.by_home_pid(pid).map(|family| &family.status) else { return 0 };
-        let guest = peers.members.by_name(&family.at).and_then(|member| peers.get(member.id));
-        let bodies = guest.and_then(|guest| guest.report.as_ref()).map_or(&[][..], |report| &report.bodies);
-        bodies.iter().filter(|body| body.family == family.process).map(|body| body.rss_bytes).sum()
+        let bodies = peers.bodies_at(&family.at).iter();
+        bodies.filter(|body| body.family == family.process).map(|body| body.rss_bytes).sum()
     }
 
     /// Returns the PID that represents a family of this node: that of its first process, or of another member if the
     /// first has exited.
     pub(super) fn representative_pid(&self, first: &ProcessId) -> Option<u32> {
         let Some(family) = self.families.by_first_process(first) else { return Some(first.pid) };
-        let pids = || family.status.processes.iter().map(|process| process.pid);
-        pids().find(|pid| *pid == first.pid).or_else(|| pids().next())
+        family.pids().find(|pid| *pid == first.pid).or_else(|| family.pids().next())
     }
 
     /// Returns the managed processes in a family of this node. The first process may have exited before the others.
@@ -168,10 +160,8 @@ impl Programs {
         let is_first = |pid: &u32| {
             self.managed.get(*pid).is_some_and(|managed| managed.start_ticks == first.start_ticks)
         };
-        let family =
-            self.families.by_first_process(first).into_iter().flat_map(|family| &family.status.processes);
-        let others = family.map(|process| process.pid).filter(|pid| *pid != first.pid);
-        let others = others.filter(|pid| self.managed.get(*pid).is_some());
+        let members = self.families.by_first_process(first).into_iter().flat_map(Family::pids);
+        let others = members.filter(|pid| *pid != first.pid && self.managed.get(*pid).is_some());
         std::iter::once(first.pid).filter(is_first).chain(others).collect()
     }
 
@@ -180,18 +170,18 @@ impl Programs {
     pub(super) fn record_migration(
         &mut self,
         pid: u32,
-        first: (u32, u64),
+        first: ProcessId,
         command: &str,
         report: &MoveReport,
     ) {
         let first_process =
-            ProcessStatus { pid: first.0, local_pid: first.0, command: command.to_owned(), threads: 1 };
+            ProcessStatus { pid: first.pid, local_pid: first.pid, command: command.to_owned(), threads: 1 };
         let status = WardenStatus {
             // Placeholder until the warden reports its status: no process has PID 0.
             pid: 0,
             key: KeyHash([0; 32]),
             role: WardenRole::Home,
-            process: self.process_id(first),
+            process: first,
             home_name: self.supervisor.node_name.clone(),
             at: report.at.clone(),
             epoch: report.epoch,
@@ -202,8 +192,8 @@ impl Programs {
             effects: 0,
             refused_calls: Vec::new(),
         };
-        self.families.record_migration(&self.supervisor.home_socket(first.0, first.1), status);
+        self.families.record_migration(&self.supervisor.home_socket(first.pid, first.start_ticks), status);
         self.managed.record_migration(pid, report.pause_us);
-        self.away.open(self.process_id(first), self.run_of(pid));
+        self.away.open(first, self.run_of(pid));
     }
 }

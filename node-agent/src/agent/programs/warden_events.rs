@@ -29,10 +29,7 @@ pub(in crate::agent) async fn fetch_first_status(socket: PathBuf, events: mpsc::
             Err(WardenError::Gone) => return,
             // A guest warden replies only once the home warden has connected.
             Err(_) => {}
-            Ok(status) => {
-                Event::WardenStatusReceived { socket, status: Ok(status) }.send_to(&events).await;
-                return;
-            }
+            status @ Ok(_) => return Event::WardenStatusReceived { socket, status }.send_to(&events).await,
         }
     }
 }
@@ -143,23 +140,19 @@ impl Agent {
         let lease_expired = fs::remove_file(socket.with_extension(HOME_UNREACHABLE_FILE)).is_ok();
         self.programs.supervisor.remove_dead_warden_files(socket);
         let WardenStatus { role, process, key, home_name, at, .. } = status;
+        let pid = process.pid;
         let text = match role {
             WardenRole::Home if at == home_name => {
-                format!("{}: its home warden was killed; the process continues at home", process.pid)
+                format!("{pid}: its home warden was killed; the process continues at home")
             }
-            WardenRole::Home => {
-                format!("{}: its home warden was killed, and so was the process", process.pid)
-            }
-            WardenRole::Guest if lease_expired => {
-                format!(
-                    "{} of {home_name}: terminated here because its home warden did not answer before \
-                     the lease expired",
-                    process.pid
-                )
-            }
-            WardenRole::Guest => format!("{} of {home_name}: its guest warden was killed", process.pid),
+            WardenRole::Home => format!("{pid}: its home warden was killed, and so was the process"),
+            WardenRole::Guest if lease_expired => format!(
+                "{pid} of {home_name}: terminated here because its home warden did not answer before \
+                 the lease expired"
+            ),
+            WardenRole::Guest => format!("{pid} of {home_name}: its guest warden was killed"),
         };
-        let subject = EventSubject::process(&home_name, process.pid).with_kind(EventKind::WardenDied);
+        let subject = EventSubject::process(&home_name, pid).with_kind(EventKind::WardenDied);
         self.log_event(EventLevel::Warning, subject, text);
         let affected_peers =
             self.peers.connections().filter(|(id, _)| role == WardenRole::Home || *id == process.home);
@@ -192,9 +185,7 @@ impl Agent {
             let text = format!("{}: its guest warden at {node} is gone; the process {outcome}", process.pid);
             self.log_process_event(EventLevel::Warning, EventKind::WardenDied, process.pid, text);
         }
-        for socket in self.programs.supervisor.sockets_of(process) {
-            spawn_notify(socket, ToWarden::PeerGone { key });
-        }
+        notify_wardens(self.programs.supervisor.sockets_of(process), &ToWarden::PeerGone { key });
     }
 
     /// Handles a node that is back after losing power or otherwise losing all its processes. Nothing that ran there
@@ -208,26 +199,26 @@ impl Agent {
     /// Sends a newly connected node's IP address to the local wardens, which may be trying to reach their peers on that
     /// node.
     pub(in crate::agent) fn notify_node_address(&self, name: &str, ip: IpAddr) {
-        for socket in self.programs.supervisor.sockets() {
-            spawn_notify(socket, ToWarden::NodeAt { node: name.to_owned(), ip });
-        }
+        notify_wardens(self.programs.supervisor.sockets(), &ToWarden::NodeAt { node: name.to_owned(), ip });
     }
 
     /// Notifies the local wardens that a node is gone. Bodies on that node are given up, and its guest processes on
     /// this node are terminated.
     pub(in crate::agent) fn notify_node_gone(&self, name: &str) {
-        for socket in self.programs.supervisor.sockets() {
-            spawn_notify(socket, ToWarden::NodeGone { node: name.to_owned() });
-        }
+        notify_wardens(self.programs.supervisor.sockets(), &ToWarden::NodeGone { node: name.to_owned() });
     }
 }
 
-fn spawn_notify(socket: PathBuf, message: ToWarden) {
-    tokio::spawn(async move {
-        if let Err(error) = supervisor::notify(&socket, &message).await {
-            tracing::debug!("cannot notify warden {}: {}", socket.display(), error_chain(&error));
-        }
-    });
+/// Sends a message to each of these wardens in the background. Failures are only logged.
+fn notify_wardens(sockets: Vec<PathBuf>, message: &ToWarden) {
+    for socket in sockets {
+        let message = message.clone();
+        tokio::spawn(async move {
+            if let Err(error) = supervisor::notify(&socket, &message).await {
+                tracing::debug!("cannot notify warden {}: {}", socket.display(), error_chain(&error));
+            }
+        });
+    }
 }
 
 /// Attempts to get a new warden's first status. Each waits at most a second.

@@ -156,8 +156,8 @@ impl Reporter {
 /// Returns the PIDs of the managed processes, and of the children in families that are away, which count as managed
 /// while their warden lists them. Returns at most [`view::PROCESSES_MAX`].
 fn own_pids(programs: &Programs) -> Vec<u32> {
-    let members = programs.families.homes().flat_map(|family| &family.status.processes);
-    let others = members.map(|member| member.pid).filter(|pid| programs.managed.get(*pid).is_none());
+    let members = programs.families.homes().flat_map(Family::pids);
+    let others = members.filter(|pid| programs.managed.get(*pid).is_none());
     let mut pids: Vec<u32> = programs.managed.pids().into_iter().chain(others).collect();
     if pids.len() > view::PROCESSES_MAX {
         // The list will be truncated, so interleave the users to give each a fair share.

@@ -97,9 +97,7 @@ async fn home_computes_with_the_rounded_load_that_it_reports() {
     let (here, there) = (load(me, 0.3, 41.0), load(NodeNumber(2), 1.0, 2.0));
     let proposal = {
         let facts = reported_load(agent.node.me.id, 7);
-        agent
-            .with_balancer(|balancer, context| balancer.placement_request(context, &here, &[there], facts))
-            .unwrap()
+        agent.with_balancer(|balancer, _| balancer.placement_request(&here, &[there], facts)).unwrap()
     };
     let (tunables, distance) = (Tunables::default(), UniformDistance(0.0));
     let reported_cost =
@@ -126,7 +124,7 @@ async fn only_the_hosting_node_may_propose_a_move() {
         let reply = send_request(&mut alpha.agent, BRAVO, PeerRequest::ProposeMove(Box::new(proposal))).await;
         assert!(matches!(reply, Some(PeerResponse::Decided(None))), "{reply:?}");
     }
-    assert!(alpha.agent.moves.is_empty());
+    assert!(alpha.agent.moves.progress().is_empty());
 }
 
 fn may_balance(agent: &mut Agent, process: &ProcessId) -> bool {
